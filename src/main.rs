@@ -1,7 +1,7 @@
-//! The `tertulia` command: runs a node, and is a client of a running cluster.
+//! The `tertulia` command, which runs a node or acts as a client of a running cluster.
 //!
-//! This package must contain only argument parsing and output. `docs/architecture.md` describes the library
-//! crates in the directories next to this file.
+//! This package must contain only argument parsing and output. `docs/architecture.md` describes the
+//! library crates in the directories next to this file.
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 

@@ -1,8 +1,5 @@
-//! Admission control: charges each request to a memory account, from before its body is read until
-//! the client has read the response.
-//!
-//! A request on a private route is authenticated first, so it uses the anonymous pool only if its
-//! credentials cannot be checked immediately.
+//! A request on a private route is authenticated first and charged to its user. It is charged to
+//! the anonymous pool only while authentication has to wait.
 
 use super::auth::authenticate_header;
 use super::context::RequestContext;

@@ -98,10 +98,14 @@ fn messages_have_one_body_and_bounded_attributes() {
     assert_rejected::<SendRequest>(&batch("{}"), "validation-failed", "messages[1].body");
     let conflicting = batch(r#"{"body": "a", "body_base64": "YQ=="}"#);
     assert_rejected::<SendRequest>(&conflicting, "validation-failed", "messages[1].body_base64");
-    let key = batch(r#"{"body": "a", "attributes": {"a b": ""}}"#);
-    assert_rejected::<SendRequest>(&key, "validation-failed", "messages[1].attributes");
-    let value = format!(r#"{{"body": "a", "attributes": {{"k": "{}"}}}}"#, "é".repeat(513));
-    assert_rejected::<SendRequest>(&batch(&value), "validation-failed", "messages[1].attributes.k");
+    let invalid_key = batch(r#"{"body": "a", "attributes": {"a b": ""}}"#);
+    assert_rejected::<SendRequest>(&invalid_key, "validation-failed", "messages[1].attributes");
+    let oversized = format!(r#"{{"body": "a", "attributes": {{"k": "{}"}}}}"#, "é".repeat(513));
+    assert_rejected::<SendRequest>(
+        &batch(&oversized),
+        "validation-failed",
+        "messages[1].attributes.k",
+    );
     let valid = format!(r#"{{"body_base64": "", "attributes": {{"k": "{}"}}}}"#, "é".repeat(512));
     assert_eq!(decode_error::<SendRequest>(batch(&valid).as_bytes()), None);
 }

@@ -18,7 +18,7 @@ macro_rules! files {
 }
 
 /// The name and source of each module, listed after the modules it imports. They are bundled as
-/// `all.js` because separate requests would take the browser longer than processing the code.
+/// `all.js`, because fetching them one by one would take the browser longer than running them.
 const MODULES: &[(&str, &str)] = files! {
     "lib.js" "texts-admin.js" "texts-common.js" "texts-messages.js" "state.js" "api.js" "text.js"
     "source.js" "components.js" "charts.js" "forms.js" "cluster.js" "send.js" "settings.js"
@@ -28,7 +28,7 @@ const MODULES: &[(&str, &str)] = files! {
 /// Stylesheets, bundled as `all.css`.
 const STYLES: &[(&str, &str)] = files! { "base.css" "components.css" };
 /// Files that are served unchanged.
-const OTHERS: &[(&str, &str)] = files! {
+const VERBATIM_FILES: &[(&str, &str)] = files! {
     "icon.svg" "index.html" "vendor/hooks.js" "vendor/htm.LICENSE" "vendor/htm.js"
     "vendor/preact.LICENSE" "vendor/preact.js"
 };
@@ -65,7 +65,7 @@ fn build_script() -> String {
 
 /// Adds a route for each console file.
 pub(super) fn routes(route: Route) -> Route {
-    let others = OTHERS.iter().map(|(name, text)| (*name, (*text).to_owned()));
+    let others = VERBATIM_FILES.iter().map(|(name, text)| (*name, (*text).to_owned()));
     let files = others.chain([("all.js", build_script()), ("all.css", bundle(STYLES))]);
     files.fold(route, |route, (name, text)| {
         let (path, content_type) = match name.rsplit('.').next() {
@@ -96,7 +96,7 @@ mod tests {
         };
         let mut found: BTreeSet<String> = names("").chain(names("vendor/")).collect();
         found.retain(|name| name.contains('.') && !name.ends_with(".md") && !name.ends_with(".ts"));
-        let served = [MODULES, STYLES, OTHERS].concat();
+        let served = [MODULES, STYLES, VERBATIM_FILES].concat();
         assert_eq!(found, served.iter().map(|(name, _)| (*name).to_owned()).collect());
     }
 

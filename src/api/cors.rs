@@ -19,7 +19,7 @@ const ALLOWED_HEADERS: &str = "authorization, baggage, content-encoding, content
 /// The response headers that a script may read.
 const EXPOSED_HEADERS: &str = "etag, retry-after, x-request-id";
 /// How long a browser may cache a preflight response, in seconds.
-const MAX_AGE: &str = "600";
+const MAX_AGE_SECONDS: &str = "600";
 
 /// Returns the request's `Origin` header if that origin is allowed.
 #[must_use]
@@ -31,9 +31,9 @@ pub fn allowed_origin(allowed: &[String], request: &Request) -> Option<HeaderVal
     allowed.iter().any(|entry| origin == entry.as_str()).then(|| origin.clone())
 }
 
-/// Returns a problem for a cross-origin request from an origin that is not allowed, unless it only
-/// reads public data. Browsers hide the response from such a page, but still attach credentials to
-/// its form submissions and image requests.
+/// Returns an error if the request comes from an origin that is not allowed, unless it only reads
+/// public data. Relying on the browser is not enough: it hides the response from such a page, but
+/// still attaches credentials to the page's form submissions and image requests.
 #[must_use]
 pub fn check_origin(request: &Request, ctx: &RequestContext) -> Option<Problem> {
     let is_harmless =
@@ -66,7 +66,7 @@ pub fn preflight(
         .status(StatusCode::NO_CONTENT)
         .header(ACCESS_CONTROL_ALLOW_METHODS, routes::allowed_methods(route?.template))
         .header(ACCESS_CONTROL_ALLOW_HEADERS, ALLOWED_HEADERS)
-        .header(ACCESS_CONTROL_MAX_AGE, MAX_AGE);
+        .header(ACCESS_CONTROL_MAX_AGE, MAX_AGE_SECONDS);
     Some(response.finish())
 }
 

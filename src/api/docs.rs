@@ -15,15 +15,16 @@ use poem_openapi::OpenApiService;
 use sha2::{Digest as _, Sha256};
 use std::sync::LazyLock;
 
-/// Keeps the operation ids next to the paths on one line, and stops inline code from overlapping.
+/// Overrides for Swagger UI's stylesheet. They keep each operation id on the same line as its path,
+/// and stop inline code from overlapping.
 const STYLE: &str = "\
     .swagger-ui .opblock .opblock-summary-operation-id\
     {white-space:nowrap;word-break:normal;flex:none;max-width:none}\
     @media(max-width:760px){.swagger-ui .opblock .opblock-summary-operation-id{display:none}}\
     .swagger-ui .renderedMarkdown code{padding:1px 4px}.swagger-ui .renderedMarkdown a code{text-decoration:underline}";
 
-/// Opens links from the introduction to an operation in the same tab, because a new tab would not
-/// have the credentials.
+/// A script that opens the introduction's links to operations in the same tab. A new tab would not
+/// have the credentials that the user has entered.
 const LINK_SCRIPT: &str = "\
     document.addEventListener('click', event => {\n  \
       const link = event.target.closest('.information-container a[href*=\"#/\"]');\n  \

@@ -245,16 +245,16 @@ async fn cors_allows_only_listed_origins() {
 // The credentials for the endpoint that `with_handler` most recently created on this thread.
 thread_local!(static TOKEN: std::cell::RefCell<String> = const { std::cell::RefCell::new(String::new()) });
 
-/// Creates an endpoint that runs `work` behind the middleware instead of the real handlers. Also
+/// Creates an endpoint that runs `handler` behind the middleware instead of the real handlers. Also
 /// registers a user, whose credentials [`authenticated`] adds to requests.
-async fn with_handler<F, Fut>(work: F) -> BoxEndpoint<'static>
+async fn with_handler<F, Fut>(handler: F) -> BoxEndpoint<'static>
 where
     F: Fn(Request) -> Fut + Send + Sync + 'static,
     Fut: Future<Output = poem::Result<Response>> + Send + 'static,
 {
     let api = api(Readiness::Ready);
     TOKEN.set(create_session(&api.broker, "ana").await);
-    endpoint_with(api, Box::new(move |request, _| Box::pin(work(request))))
+    endpoint_with(api, Box::new(move |request, _| Box::pin(handler(request))))
 }
 
 /// Registers a user and returns an `Authorization` header value for a new session.

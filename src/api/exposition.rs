@@ -43,8 +43,8 @@ fn gauge_header(name: &str, help: &str) -> String {
     format!("# HELP {name} {help}\n# TYPE {name} gauge\n")
 }
 
-/// Renders the series of the queues and subscriptions that the caller may see. Every replica
-/// exports them.
+/// Renders the series of the queues and subscriptions that the caller may see. Each node that
+/// replicates a queue exports that queue's series.
 fn queue_series(broker: &Broker, caller: &Caller) -> String {
     let (depths, omitted) = broker.messages.visible_depths(caller);
     let mut messages = gauge_header(

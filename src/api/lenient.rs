@@ -109,8 +109,8 @@ mod tests {
 
     proptest! {
         #[test]
-        fn normalize_drops_only_null_fields_and_zero_fractions(value in value(), nulls in any::<bool>()) {
-            let nulls = if nulls { Nulls::Keep } else { Nulls::Drop };
+        fn normalize_drops_only_null_fields_and_zero_fractions(value in value(), keep_nulls in any::<bool>()) {
+            let nulls = if keep_nulls { Nulls::Keep } else { Nulls::Drop };
             for text in [format!("{value}"), format!("{value:#}")] {
                 let parsed: Value = serde_json::from_str(&normalize(&text, nulls)).unwrap();
                 prop_assert_eq!(parsed, expected(&value, nulls));

@@ -1,13 +1,13 @@
-//! The REST API: routes, request validation, error responses, the OpenAPI document, the console, and the HTTP
-//! server ([`httpd`]).
+//! The REST API: routes, request validation, error responses, the OpenAPI document, the console,
+//! and the HTTP server ([`httpd`]).
 //!
-//! It must not know about replication or storage, and it makes no decisions of its own: it translates between HTTP
-//! and the broker crate.
+//! This crate only translates between HTTP and the broker crate. It must not know about replication
+//! or storage.
 //!
-//! [`httpd`] accepts a connection and calls [`endpoint`]. A request passes `middleware` (deadline, headers,
-//! logging), `admission` (authentication, memory quota) and `dispatch`, and reaches a handler in [`resources`],
-//! which parses its [`params`] and [`body`]. Every error becomes a [`problem`]. [`spec`] builds the OpenAPI document
-//! from the handlers.
+//! [`httpd`] accepts a connection and calls [`endpoint`]. A request passes through `middleware`
+//! (deadline, headers, logging), `admission` (authentication, memory quota) and `dispatch`. It then
+//! reaches a handler in [`resources`], which parses its [`params`] and [`body`]. Every error
+//! becomes a [`problem`]. [`spec`] builds the OpenAPI document from the handlers.
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 // A problem is built only once per failed request, so boxing it would gain nothing.
@@ -71,7 +71,7 @@ pub enum MetricsAccess {
 /// The dependencies and settings of the API.
 pub struct ApiDeps {
     pub broker: Arc<Broker>,
-    /// This node's id, which is included in problems.
+    /// This node's id, which is included in error responses.
     pub node: NodeId,
     /// Whether this node accepts requests.
     pub ready: watch::Receiver<Readiness>,
@@ -93,7 +93,7 @@ pub struct ApiDeps {
 /// The state shared by all requests.
 pub struct ApiState {
     pub broker: Arc<Broker>,
-    /// This node's id, which is included in problems.
+    /// This node's id, which is included in error responses.
     pub node: String,
     /// Whether this node accepts requests.
     pub ready: watch::Receiver<Readiness>,
@@ -123,26 +123,26 @@ pub fn endpoint(deps: ApiDeps) -> BoxEndpoint<'static> {
 }
 
 /// Wraps `handlers` in the middleware.
-fn endpoint_with(app: ApiDeps, handlers: middleware::Dispatch) -> BoxEndpoint<'static> {
-    let options = BodyOptions { body_bytes_max: app.max_body_bytes, ..BodyOptions::default() };
-    let (bodies, spawn) = (BodyReader::new(options, app.spawn.clone()), app.spawn.clone());
-    let memory = app.broker.memory.clone();
+fn endpoint_with(deps: ApiDeps, handlers: middleware::Dispatch) -> BoxEndpoint<'static> {
+    let options = BodyOptions { body_bytes_max: deps.max_body_bytes, ..BodyOptions::default() };
+    let (bodies, spawn) = (BodyReader::new(options, deps.spawn.clone()), deps.spawn.clone());
+    let memory = deps.broker.memory.clone();
     let app = ApiState {
-        broker: app.broker,
-        node: app.node.to_string(),
-        ready: app.ready,
+        broker: deps.broker,
+        node: deps.node.to_string(),
+        ready: deps.ready,
         metrics: Arc::new(move || {
             metrics::gauge!("tertulia_http_memory_bytes").set(memory.used_bytes() as f64);
-            (app.metrics)()
+            (deps.metrics)()
         }),
-        metrics_access: app.metrics_access,
-        rng: app.rng,
-        clock: app.clock,
-        max_body_bytes: app.max_body_bytes,
-        cors_origins: app.cors_origins,
-        trusted_proxies: app.trusted_proxies,
+        metrics_access: deps.metrics_access,
+        rng: deps.rng,
+        clock: deps.clock,
+        max_body_bytes: deps.max_body_bytes,
+        cors_origins: deps.cors_origins,
+        trusted_proxies: deps.trusted_proxies,
         push_slots: push::PushSlots::default(),
-        parsers: parsers::ParserPool::new(app.spawn),
+        parsers: parsers::ParserPool::new(deps.spawn),
     };
     middleware::ApiEndpoint {
         app: Arc::new(app),

@@ -82,14 +82,14 @@ impl Endpoint for ApiEndpoint {
             response = respond_checked(admission::memory_full_problem(error), &ctx, route);
             let _ = admission::charge_response(&mut response, None, &ctx).await;
         }
-        // Some clients send their password only after a Basic challenge. Browsers get none, because
-        // it would open their login dialog.
+        // Some clients send their password only after a Basic challenge. Browsers are not
+        // challenged, because that would open their login dialog.
         if response.status() == StatusCode::UNAUTHORIZED && !is_browser {
             let basic = HeaderValue::from_static("Basic realm=\"tertulia\", charset=\"UTF-8\"");
             response.headers_mut().append(WWW_AUTHENTICATE, basic);
         }
-        // Close the connection with this response, because closing it later could race with the
-        // client's next request.
+        // During shutdown, close the connection with this response. Closing it later could race
+        // with the client's next request.
         let should_close = is_http_1 && *self.app.ready.borrow() == Readiness::Stopping;
         if should_close && response.status() != StatusCode::SWITCHING_PROTOCOLS {
             response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
@@ -212,8 +212,9 @@ fn check_request(
     check_path(request.uri().path(), route).or_else(|| cors::check_origin(request, ctx))
 }
 
-/// Counts the parameters before the query is decoded, because a two-byte parameter takes many times
-/// as much memory once decoded.
+/// Returns whether the query has more than [`PARAMETERS_MAX`] parameters. They are counted before
+/// decoding, because a decoded parameter takes many times the two bytes that it may occupy in the
+/// query.
 fn has_too_many_parameters(request: &Request) -> bool {
     request.uri().query().is_some_and(|query| query.split('&').nth(PARAMETERS_MAX).is_some())
 }
@@ -270,16 +271,16 @@ fn close_if_body_unread(mut response: Response, request: &Request) -> Response {
     response
 }
 
-/// Drains the unread request body in the background while the response is sent. Closes the
-/// connection instead if the client sent `Expect`, and so has not sent the body yet, or if it has
-/// no credentials.
+/// Drains the unread request body in the background while the response is sent. The connection is
+/// closed instead in two cases: the client has no credentials, or it sent `Expect` and therefore
+/// has not sent the body yet.
 fn discard_body(response: Response, request: &mut Request) -> Response {
     let headers = request.headers();
     let has_credentials = [AUTHORIZATION, COOKIE].iter().any(|name| headers.contains_key(name));
     let should_drain = has_credentials && has_body(request) && !headers.contains_key(EXPECT);
     match request.data::<Upgrades>().cloned().filter(|_| should_drain) {
-        Some(tasks) => {
-            tasks.serve(discard(request.take_body()));
+        Some(upgrades) => {
+            upgrades.serve(discard(request.take_body()));
             response
         }
         None => close_if_body_unread(response, request),

@@ -76,10 +76,10 @@ impl<'a, T: Segment> ApiExtractor<'a> for Path<T> {
         options: ExtractParamOptions<()>,
     ) -> poem::Result<Self> {
         // poem-openapi names path parameters by index.
-        let number = options.name.strip_prefix("param").and_then(|number| number.parse().ok());
-        let found = RequestContext::from_extensions(request).operation.zip(number);
+        let index = options.name.strip_prefix("param").and_then(|number| number.parse().ok());
+        let target = RequestContext::from_extensions(request).operation.zip(index);
         let text =
-            found.and_then(|(op, index)| routes::parameter(op.path, request.uri().path(), index));
+            target.and_then(|(op, index)| routes::parameter(op.path, request.uri().path(), index));
         Ok(Self(T::read(&text.unwrap_or_default())?))
     }
 }

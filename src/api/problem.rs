@@ -50,7 +50,8 @@ pub struct Problem {
     /// How many seconds to wait before retrying. Equal to the `Retry-After` header.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub retry_after_seconds: Option<i32>,
-    /// The fields, headers and parameters that caused the error. Contains at least the first one.
+    /// The fields, headers and parameters that caused the error. If there are several, the list may
+    /// be incomplete.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub errors: Option<Vec<FieldError>>,
 }
@@ -150,8 +151,8 @@ impl Problem {
             "subscription" => "{subscription}",
             _ => return self,
         };
-        let name = template.split('/').zip(path.split('/')).find(|(it, _)| *it == parameter);
-        if let Some((_, name)) = name {
+        let segment = template.split('/').zip(path.split('/')).find(|(it, _)| *it == parameter);
+        if let Some((_, name)) = segment {
             let named = format!("{kind} `{}` not found", truncate(name, 200));
             self.detail = self.detail.replacen(&format!("{kind} not found"), &named, 1);
         }

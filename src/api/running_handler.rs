@@ -14,8 +14,9 @@ use tertulia_base::memory::Reservation;
 /// The write operations that are canceled when the client disconnects.
 const CANCEL_ON_DISCONNECT: [&str; 2] = ["receive_messages", "receive_subscription_messages"];
 
-/// A handler that runs in its request's task. If a write is dropped before it completes, it
-/// continues in a new task. This is rare, so most requests avoid the cost of spawning.
+/// A handler that runs in its request's task. If the handler of a write is dropped before it
+/// completes, it continues in a new task. This is rare, so most requests avoid the cost of
+/// spawning.
 pub(super) struct RunningHandler<'a> {
     /// The handler's future, with the request slot and body reservation that it holds until it
     /// completes.

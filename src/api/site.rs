@@ -34,13 +34,15 @@ pub(super) fn is_local(request: &Request) -> bool {
 }
 
 /// Returns whether a request is local and the listener is bound to a loopback address. A TCP proxy
-/// adds no headers, so a listener that other machines can reach never treats a request as local.
+/// adds no headers, so its requests would pass [`is_local`]. For that reason, this returns false on
+/// any listener that other machines can reach.
 pub(super) fn is_local_only(request: &Request) -> bool {
     is_loopback(request.local_addr()) && is_local(request)
 }
 
 /// Returns whether a browser reports that the request comes from another origin. A different port
-/// on the same host is a different origin. Non-browser clients send neither header.
+/// on the same host is a different origin. Non-browser clients send neither `Sec-Fetch-Site` nor
+/// `Origin`, so their requests are never cross-origin.
 pub(super) fn is_cross_origin(request: &Request) -> bool {
     let headers = request.headers();
     if let Some(site) = headers.get("sec-fetch-site") {

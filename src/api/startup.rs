@@ -19,7 +19,8 @@ use tokio::sync::watch;
 
 /// An endpoint that stands in for the API during startup.
 pub struct StartupEndpoint {
-    /// This node's id, which is included in problems. Set once it has been read from the store.
+    /// This node's id, which is included in error responses. Set once it has been read from the
+    /// store.
     pub node: OnceLock<NodeId>,
     /// The readiness state, which explains why the node does not serve requests yet.
     pub ready: watch::Receiver<Readiness>,

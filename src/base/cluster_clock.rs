@@ -12,12 +12,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 /// The smallest offset that is reported as skew. Clocks synchronized by NTP differ by far less.
 const SKEW_SECONDS_MIN: u64 = 5;
-/// The start of 2026. A clock that shows an earlier time was never set, and is left out of the
-/// median.
+/// The earliest plausible wall time, the start of 2026. A clock that shows an earlier time was
+/// never set, and is left out of the median.
 const VALID_WALL_MS_MIN: u64 = 1_767_225_600_000;
 
-/// How long a clock that steps away from the cluster time keeps its previous vote. Members read
-/// each other's clocks every second.
+/// How long the local clock keeps its previous vote after it steps away from the cluster time. This
+/// leaves time for fresh readings, since members read each other's clocks every second.
 const STEP_DELAY_MS: u64 = 3_000;
 /// Marks an offset or a time that is not set.
 const UNSET: i64 = i64::MAX;
@@ -30,7 +30,8 @@ pub struct ClusterClock {
     local: Arc<dyn Clock>,
     /// The wall clock of each other member minus the local boottime, in ms.
     peer_offsets: Mutex<BTreeMap<NodeId, i64>>,
-    /// The median is the local wall clock's offset, clamped to `low..=high`.
+    /// `low` and `high` are the peer offsets on either side of the median. Clamping the local
+    /// clock's offset to `low..=high` yields the median of all clocks.
     low: AtomicI64,
     high: AtomicI64,
     /// The median of the peer offsets, used when the local clock is left out.
@@ -45,8 +46,9 @@ pub struct ClusterClock {
     peer_count: AtomicUsize,
     /// A lower bound of the cluster time, as an offset. See [`Self::set_floor`].
     floor: AtomicI64,
-    /// While the known clocks are an even number and others are missing, the upper median is the
-    /// local clock's offset, clamped to `high..=tie_high`. `i64::MIN` otherwise.
+    /// The upper bound for the upper median, which is the local clock's offset clamped to
+    /// `high..=tie_high`. It is `i64::MIN` unless an even number of clocks is known and at least
+    /// one is missing.
     tie_high: AtomicI64,
 }
 
@@ -98,10 +100,11 @@ impl ClusterClock {
         wall_ms
     }
 
-    /// Sets a cluster time, in ms, that this node stored before it restarted.
+    /// Sets the floor: a cluster time, in ms, that this node stored before it restarted.
     ///
-    /// A restarted node may know only two of three clocks, and one of them may be wrong. It then
-    /// takes the earlier one, unless only the later one is past this time [F24].
+    /// A restarted node may know only two of three clocks, and one of them may be wrong. It
+    /// normally uses the earlier clock, but switches to the later one if only the earlier one is
+    /// behind the floor [F24].
     pub fn set_floor(&self, wall_ms: u64) {
         self.floor.store(diff_ms(wall_ms, self.boottime_ms()), Ordering::Relaxed);
     }
@@ -272,8 +275,8 @@ mod tests {
         }
     }
 
-    /// Returns the cluster time on a member whose clock shows `walls[0]` and that has observed the
-    /// remaining values on its peers.
+    /// Returns the cluster time on a member whose own clock shows `walls[0]` and whose peers'
+    /// clocks show the remaining values.
     fn median(walls: &[u64]) -> u64 {
         let clock = ClusterClock::new(ManualClock::new(walls[0]));
         for (index, wall_ms) in walls.iter().enumerate().skip(1) {

@@ -80,8 +80,8 @@ impl Connections {
         let (network, mut table) = (network_of(address), self.lock());
         let network_count = table.by_network.get(&network).map_or(0, BTreeMap::len);
         if !is_fair(table.capacity, table.count, if is_proxy { 0 } else { network_count }, 1) {
-            // Evict from the same address or, if it has no connections, from the address with the
-            // most.
+            // Evict one of this address's connections. If it has none, pick the address with the
+            // most connections.
             let largest =
                 || table.by_network.iter().max_by_key(|(_, connections)| connections.len());
             let victim = if network_count > 0 { network } else { *largest()?.0 };
@@ -222,22 +222,22 @@ mod tests {
 
     #[tokio::test]
     async fn idle_connections_are_evicted_to_free_buffer_memory() {
-        use crate::limits::CONNECTION_POOL_BYTES_MAX as ALL;
+        use crate::limits::CONNECTION_POOL_BYTES_MAX as POOL_BYTES;
         let (table, memory) = (Connections::new(10), crate::memory::Memory::default());
         let permits: Vec<_> = (0..3).map(|_| table.admit(address(1), false).unwrap()).collect();
         let account = memory.connection_account(address(1), false);
-        permits.iter().for_each(|permit| permit.charge(&account, ALL / 8).unwrap());
+        permits.iter().for_each(|permit| permit.charge(&account, POOL_BYTES / 8).unwrap());
         let _busy = permits[1].start_request();
-        permits[0].charge(&account, ALL / 8 * 3).unwrap();
+        permits[0].charge(&account, POOL_BYTES / 8 * 3).unwrap();
         assert_eq!(
             (eviction_flags(&permits), memory.used_bytes()),
-            (vec![false, false, true], ALL / 2)
+            (vec![false, false, true], POOL_BYTES / 2)
         );
-        assert_eq!(permits[0].charge(&account, ALL / 2), Err(MemoryFull));
+        assert_eq!(permits[0].charge(&account, POOL_BYTES / 2), Err(MemoryFull));
         assert_eq!(permits[2].charge(&account, 1), Err(MemoryFull), "the connection was evicted");
         let proxy = table.admit(address(2), true).unwrap();
-        proxy.charge(&memory.connection_account(address(2), true), ALL / 8 * 3).unwrap();
-        assert!(memory.connection_account(address(3), false).reserve(ALL / 64).is_ok());
+        proxy.charge(&memory.connection_account(address(2), true), POOL_BYTES / 8 * 3).unwrap();
+        assert!(memory.connection_account(address(3), false).reserve(POOL_BYTES / 64).is_ok());
         drop((permits, proxy));
         assert_eq!(memory.used_bytes(), 0);
     }

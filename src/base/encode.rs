@@ -15,8 +15,8 @@ pub fn encode<T: Serialize + ?Sized>(value: &T, capacity: usize) -> Vec<u8> {
         .expect("all sequences have a known length")
 }
 
-/// The output buffer of [`encode`]. Unlike `postcard::to_extend`, it does not copy payloads byte by
-/// byte.
+/// The output buffer of [`encode`]. It copies payloads in bulk, whereas `postcard::to_extend`
+/// copies them byte by byte.
 struct EncodedBytes(Vec<u8>);
 
 impl Flavor for EncodedBytes {

@@ -165,11 +165,11 @@ pub async fn blocking<T: Send + 'static>(
     spawn: &dyn Spawn,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> T {
-    let (sender, result) = tokio::sync::oneshot::channel();
+    let (sender, receiver) = tokio::sync::oneshot::channel();
     spawn.blocking(Box::new(move || {
         let _ = sender.send(work());
     }));
-    result.await.expect("blocking task panicked or was dropped")
+    receiver.await.expect("blocking task panicked or was dropped")
 }
 
 /// Spawns a task from a destructor. If the runtime has already shut down, the task is dropped
@@ -180,9 +180,9 @@ pub fn spawn_from_drop(spawn: &dyn Spawn, task: BoxFuture<'static, ()>) {
     }
 }
 
-/// Runs `work`, which processes `bytes` bytes. For a large input, the runtime first moves this
-/// thread's other tasks to another thread. A single-threaded runtime, such as a simulation's,
-/// always runs the work inline.
+/// Runs CPU-bound `work` whose input is `bytes` bytes long. For a large input, the runtime first
+/// moves this thread's other tasks to another thread. A single-threaded runtime, such as a
+/// simulation's, always runs the work inline.
 pub fn run_cpu_bound<T>(bytes: usize, work: impl FnOnce() -> T) -> T {
     use tokio::runtime::{Handle, RuntimeFlavor};
     let is_multi_thread = |runtime: Handle| runtime.runtime_flavor() == RuntimeFlavor::MultiThread;

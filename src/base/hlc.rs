@@ -38,8 +38,8 @@ pub struct HlcClock {
 struct State {
     /// The highest timestamp generated or merged since the wall clock was last set back.
     last: (u64, u32),
-    /// The highest monotonic timestamp. Initialized from the stored timestamp, which may have been
-    /// monotonic.
+    /// The highest timestamp returned by [`HlcClock::monotonic`]. It starts at the stored
+    /// timestamp, which may have come from that method before a restart.
     floor: (u64, u32),
 }
 

@@ -35,8 +35,8 @@ impl fmt::Debug for NodeId {
 }
 
 /// Identifies one run of a node, and is fsynced before the node does anything else. It is greater
-/// than every earlier incarnation, even if the data directory was restored from an older copy. If
-/// the clock is correct, it equals the Unix time in seconds.
+/// than every earlier incarnation, even if the data directory was restored from a backup. If the
+/// clock is correct, it equals the Unix time in seconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Incarnation(pub u64);
 
@@ -75,8 +75,8 @@ macro_rules! random_id {
 }
 
 random_id!(
-    /// Identifies one creation of a named object. All data is keyed by generation, never by
-    /// name [R39].
+    /// Identifies one instance of a named object. An object that is deleted and recreated gets a
+    /// new generation. All data is keyed by generation, never by name [R39].
     Generation
 );
 random_id!(

@@ -1,11 +1,11 @@
 //! Types and traits that every other crate uses: identifiers, validated names, limits, memory and
 //! connection quotas, clocks, and the status of background tasks.
 //!
-//! It must not know about the protocol, storage or the API. Any edit here rebuilds the whole
+//! This crate must not depend on the protocol, storage or the API. Any edit here rebuilds the whole
 //! workspace, so something that only one crate needs belongs in that crate.
 //!
-//! Requests do not pass through this crate. Other crates reach clocks, disks, sockets, tasks and
-//! entropy through the traits in [`env`], which lets the simulation replace them.
+//! Other crates access clocks, disks, sockets, tasks and entropy through the traits in [`env`],
+//! which lets the simulation replace them.
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 

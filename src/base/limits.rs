@@ -1,6 +1,6 @@
-//! All limits of a node, each with its unit and, where they exist, the setting that overrides it
-//! and the metric that tracks it. When a limit is "shared", a single user or address gets at most
-//! half of it; see `base::shares`.
+//! The limits of a node. Each comment names the setting that overrides the limit and the metric
+//! that tracks it, if any. A limit is "shared" when a single user or address gets at most half of
+//! it; see [`crate::shares`].
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ pub const CONNECTION_POOL_BYTES_MAX: usize = 512 << 20;
 pub const CONNECTION_OVERHEAD_BYTES: usize = 32 << 10;
 /// Maximum size of a connection's read buffer, and also of its write buffer.
 pub const CONNECTION_BUFFER_BYTES_MAX: usize = 128 << 10;
-/// Maximum client requests in progress, excluding those that are waiting. Shared by user, with all
+/// Maximum client requests in progress, not counting waiting receives. Shared by user, with all
 /// anonymous clients counted as one user. Further requests get 503 `overloaded`. Metric
 /// `tertulia_http_requests_in_flight`.
 pub const REQUESTS_IN_FLIGHT_MAX: usize = 2_048;
@@ -68,15 +68,15 @@ pub const ERROR_POOL_BYTES_MAX: usize = 16 << 20;
 /// to its head and body. `tests/bench/connections.py BINARY` measures the actual usage of a waiting
 /// request.
 pub const REQUEST_OVERHEAD_BYTES: usize = 32 << 10;
-/// A complete body is charged this multiple of its size, because it stays in memory while it is
-/// parsed, encrypted and written.
+/// Memory charge for a complete body, as a multiple of its size. The body stays in memory while it
+/// is parsed, encrypted and written.
 pub const BODY_COST_FACTOR: usize = 4;
 /// Maximum bytes of an incomplete request head that a connection buffers free of charge: one HTTP/2
 /// frame.
 pub const SMALL_HEAD_BYTES_MAX: usize = 16 << 10;
-/// Memory charged to the anonymous pool for a larger head until it is complete. The charge is fixed
-/// because in HTTP/2 a single byte can expand to a whole field, so the bytes received do not
-/// predict the decoded size.
+/// Memory charged to the anonymous pool while a head above [`SMALL_HEAD_BYTES_MAX`] is read. The
+/// charge is fixed because in HTTP/2 a single byte can expand to a whole field, so the bytes
+/// received do not predict the decoded size.
 pub const LARGE_HEAD_BYTES: usize = 8 * HEADER_BYTES_MAX;
 /// Fixed memory charge for an unread response, in addition to its body.
 pub const RESPONSE_OVERHEAD_BYTES: usize = 4 << 10;
@@ -93,8 +93,8 @@ pub const SMALL_READ_BYTES_MAX: usize = 256 << 10;
 /// Inputs up to this size are parsed, encrypted, decrypted and encoded directly on a runtime worker
 /// thread.
 pub const INLINE_WORK_BYTES_MAX: usize = 256 << 10;
-/// Maximum larger bodies and frames parsed concurrently, using at most half of the cores. Others
-/// wait.
+/// Maximum inputs above [`INLINE_WORK_BYTES_MAX`] that are parsed concurrently. At most half of the
+/// cores are used, and further inputs wait.
 pub const LARGE_PARSE_CONCURRENCY: usize = 4;
 /// Timeout for an operation, excluding time spent waiting for messages [R54].
 pub const OPERATION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -261,8 +261,8 @@ pub const SEGMENT_BYTES: u64 = 16 << 20;
 /// A checkpoint writes the memtable to the tables when it reaches this many rows. The checkpoint in
 /// progress may hold the same number again. Metric `tertulia_checkpoint_duration_seconds`.
 pub const MEMTABLE_ROWS_MAX: usize = 16_384;
-/// Once a segment is this old, its next commit starts a checkpoint. Before the checkpoint, a
-/// corrupt record loses a whole commit if the node crashes. In the tables it loses only one row.
+/// Age at which a segment's next commit starts a checkpoint. This limits the impact of corruption:
+/// after a crash, a corrupt journal record loses a whole commit, but a corrupt table only one row.
 pub const SEGMENT_AGE_MAX: Duration = Duration::from_secs(60);
 /// Maximum segments that may stay less than a quarter full, in the expectation that consumers will
 /// soon empty them. The payloads of any further sparse segments are moved into the tables.
@@ -319,14 +319,14 @@ pub const ACCEPTORS: usize = 3;
 /// fail.
 pub const ACCEPTORS_MAX: usize = 5;
 /// How long a member must be offline before it is excluded and its data is re-replicated. Until
-/// then, no `Idempotency-Key` is removed whose message the member may still store.
+/// then, an `Idempotency-Key` is retained if the member may still store its message.
 pub const EXCLUDE_AFTER: Duration = Duration::from_secs(15 * 60);
 /// How often a node checks for offline members.
 pub const EXCLUSION_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// Minimum delay before a node retries a failed handoff during a layout change.
 pub const HANDOFF_BACKOFF: Duration = Duration::from_millis(500);
-/// How long a member that is needed only for a layout change may block a quorum before the change
-/// is rolled back to its first phase.
+/// How long a layout change may block a quorum by waiting for a member that only the change needs.
+/// After that, the change is rolled back to its first phase.
 pub const ROLLBACK_AFTER: Duration = Duration::from_secs(2);
 /// Maximum queues and topics without unsettled messages that a new replica requests from an old one
 /// in one call.
@@ -344,13 +344,13 @@ pub const REGISTER_CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for deciding a change to a record. On timeout, the request fails with 503 and an
 /// `outcome`. Metric `tertulia_metadata_proposals_total`.
 pub const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(4);
-/// How long the response to a change waits for all nodes that appear alive to learn of the change.
+/// How long a write to a record waits for all live nodes to learn of it before it responds.
 pub const BROADCAST_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a node trusts its cached copy of a record, which may have been revoked, after its last
-/// contact with the record's acceptors [R42]. Metric `tertulia_metadata_quorum_reads_total`.
+/// How long a node trusts a cached record after its last contact with the record's acceptors. This
+/// bounds the delay of a revocation [R42]. Metric `tertulia_metadata_quorum_reads_total`.
 pub const RECORD_CACHE_TTL: Duration = Duration::from_secs(5);
-/// How long a revocation waits for an unresponsive member: [`RECORD_CACHE_TTL`] on that member's
-/// clock, which may run 2 % slower.
+/// How long a revocation waits for an unresponsive member. This is [`RECORD_CACHE_TTL`] plus a
+/// margin, because that member's clock may run 2 % slower.
 pub const REVOCATION_TIMEOUT: Duration = Duration::from_millis(5_200);
 /// How often a node polls each other member for changes to records.
 pub const CHANGES_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -375,8 +375,8 @@ pub const TOMBSTONE_TTL_MS: u64 = 3_600_000;
 
 /// Maximum size of a frame between nodes.
 pub const FRAME_BYTES_MAX: usize = 32 << 20;
-/// How long a node that does not replicate a stream watches it on a replica before it repeats the
-/// request.
+/// Timeout for a watch request, which a node sends to a replica to wait for messages in a stream
+/// that it does not replicate. On timeout, the node repeats the request.
 pub const WATCH_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often replicas compare streams that have changed or have a waiting consumer.
 pub const COMPARE_INTERVAL: Duration = Duration::from_secs(1);
@@ -388,7 +388,7 @@ pub const COUNT_TIMEOUT: Duration = Duration::from_millis(500);
 pub const COMPARE_STREAMS_MAX: usize = 1_024;
 /// How often replicas compare the digests of all their slots.
 pub const COMPARE_SLOTS_INTERVAL: Duration = Duration::from_secs(5);
-/// Maximum stream digests in one response. The digests of one slot are always allowed.
+/// Maximum stream digests in one response. One full slot is always allowed.
 pub const SLOT_STREAMS_MAX: usize = 65_536;
 /// Maximum messages in one pull response.
 pub const PULL_MESSAGES_MAX: usize = 512;
@@ -406,10 +406,10 @@ pub const PEER_BATCH_BYTES_MAX: usize = 1 << 20;
 pub const SEND_QUEUE_BYTES_MAX: usize = 64 << 20;
 /// Maximum bytes of messages in one pull response. One message is always allowed.
 pub const PULL_BYTES_MAX: usize = 1 << 20;
-/// When a grant reaches this age, a replica checks whether the other replicas have it too.
+/// Age at which a replica checks whether the other replicas also have a grant.
 pub const ORPHAN_CHECK_AGE: Duration = Duration::from_secs(10);
-/// After this many messages have been copied over a link, the gaps between their sequence numbers
-/// are closed [F16].
+/// Number of messages copied over a link before the gaps between their sequence numbers are
+/// closed [F16].
 pub const CLOSE_GAPS_AFTER_COPIES: usize = 16;
 /// Minimum interval between two attempts to close the gaps of one link.
 pub const CLOSE_GAPS_INTERVAL: Duration = Duration::from_secs(1);
@@ -440,8 +440,8 @@ pub const PEER_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 pub const PEER_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum size of an RPC handshake message.
 pub const PEER_HANDSHAKE_BYTES_MAX: usize = 1_024;
-/// A call that times out closes its connection if nothing has been read from the peer for this long
-/// while calls were pending.
+/// How long a peer may stay silent while calls are pending. After that, the next call that times
+/// out closes the connection.
 pub const PEER_UNRESPONSIVE_AFTER: Duration = Duration::from_secs(2);
 /// Interval between heartbeats on a peer connection. The server sends them, with its clock reading.
 pub const PEER_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
@@ -464,8 +464,8 @@ pub const PEER_BACKOFF_MIN: Duration = Duration::from_millis(100);
 pub const PEER_BACKOFF_MAX: Duration = Duration::from_secs(2);
 /// How long a call waits for a connection.
 pub const PEER_WAIT_TIMEOUT: Duration = Duration::from_millis(500);
-/// How often a node reports its commit count to its peers. If its data directory is restored from
-/// an older copy, the loss of commits made since the last report goes undetected.
+/// How often a node reports its commit count to its peers. If its data directory is restored from a
+/// backup, the loss of commits made since the last report goes undetected.
 pub const COMMIT_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum nodes that bootstrap a cluster together. Setting `cluster.seeds`.
 pub const SEEDS_MAX: usize = 200;

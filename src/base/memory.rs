@@ -68,8 +68,8 @@ pub struct Memory(Arc<Mutex<Pools>>);
 
 struct Pools {
     users: Ledger<UserId>,
-    /// The bytes of `users`, counted by address, so that many users at one address cannot starve
-    /// other addresses.
+    /// The same memory as in `users`, but counted by address, so that many users at one address
+    /// cannot starve other addresses.
     addresses: Ledger<IpAddr>,
     anonymous: Ledger<IpAddr>,
     errors: Ledger<IpAddr>,
@@ -141,7 +141,8 @@ impl Memory {
         self.account(PoolKind::Anonymous, address)
     }
 
-    /// Returns the account for error responses to a client, whose own account may be exhausted.
+    /// Returns the account for error responses. It is separate because the client's own account may
+    /// be exhausted.
     #[must_use]
     pub fn error_account(&self, address: IpAddr) -> Account {
         self.account(PoolKind::ErrorResponse, address)
@@ -154,8 +155,8 @@ impl Memory {
         self.account(PoolKind::Connection { is_proxy }, address)
     }
 
-    /// Returns the message bytes at which a receive or browse stops reading, so that its response
-    /// fits in the user's share.
+    /// Returns the maximum message bytes that a receive or browse request reads, so that its
+    /// response fits in the user's share.
     #[must_use]
     pub fn page_bytes_max(&self) -> usize {
         RECEIVE_BYTES_MAX.min(self.lock().plan.users / 16)

@@ -33,7 +33,8 @@ impl dyn Rng + '_ {
     }
 }
 
-/// Bytes fetched from the operating system per call. One message uses 28.
+/// The number of bytes fetched from the operating system per call. Each message consumes 28 random
+/// bytes.
 const BLOCK_BYTES: usize = 512;
 
 /// Random bytes fetched from the operating system. The first `remaining` bytes are unused.
@@ -86,9 +87,9 @@ mod tests {
         let values: BTreeSet<[u8; 12]> = (0..1_000).map(|_| rng.bytes()).collect();
         assert_eq!(values.len(), 1_000);
         assert!(!values.contains(&[0; 12]));
-        BLOCK.with_borrow(|values| {
-            assert!(values.bytes[values.remaining..].iter().all(|byte| *byte == 0));
-            assert!(values.remaining > 0);
+        BLOCK.with_borrow(|block| {
+            assert!(block.bytes[block.remaining..].iter().all(|byte| *byte == 0));
+            assert!(block.remaining > 0);
         });
         let (mut first, mut second) = ([0; BLOCK_BYTES + 1], [0; BLOCK_BYTES + 1]);
         rng.fill(&mut first);

@@ -45,14 +45,14 @@ rules! {
         CorruptReplicasGiveNoEvidence = "R13",
         /// A store request from an earlier incarnation of a node is rejected.
         RejectOldIncarnations = "R17",
-        /// A lease lasts slightly longer on the replicas than for its holder.
+        /// A lease lasts slightly longer on the replicas than the consumer is told.
         ReplicasAddLeaseMargin = "R22",
         /// A renewal by the broker never shortens a lease.
         RenewalsNeverShorten = "R21",
         /// A message's TTL no longer applies once the message is dead-lettered.
         DeadLetteringClearsTtl = "R35",
-        /// A dispatcher never reuses a fencing token, even if its own replica granted nothing under
-        /// it.
+        /// A dispatcher never reuses a fencing token, even if the local replica granted nothing
+        /// under that token.
         FencingTokensAreUnique = "R23",
         /// Fencing tokens only increase.
         FencingTokensIncrease = "R24",
@@ -77,8 +77,8 @@ rules! {
         KeyGcRequiresAllReplicas = "F1",
         /// A send with a known key and different content is rejected.
         RejectKeyConflicts = "F2",
-        /// A replica that has granted a later lease, or has another active lease, rejects the ack
-        /// and does not store it.
+        /// A replica rejects an ack, without storing it, if it has granted a later lease or another
+        /// lease is active.
         AckRequiresCurrentLease = "F4",
         /// A sealed queue rejects sends.
         SealedQueuesRejectSends = "F5",
@@ -98,17 +98,16 @@ rules! {
         /// A node that replaces a corrupt store never votes to bootstrap a new cluster.
         ReplacementsDoNotBootstrap = "R59",
     }
-    /// Rules that coordinators enforce. Tests start a process with complete replicas and one of
-    /// them disabled.
+    /// Rules that coordinators enforce. Tests disable one of them in a process that runs complete
+    /// replicas.
     COORDINATION: 17 = {
         /// A vote counts only if it comes from the node that the request was sent to.
         OnlyReplicasVote = "R1",
-        /// A replica with a corrupt copy of a stream does not vote on the stream until it has
-        /// copied it again.
+        /// A corrupt replica does not vote until it has copied the stream again.
         CorruptReplicasDoNotVote = "R8",
         /// A sequence number that its node never allocated does not count as known.
         IgnoreUnallocatedSequences = "R14",
-        /// A node that becomes a replica again starts with an empty copy.
+        /// A node that becomes a replica again starts with no data.
         FormerReplicasStartEmpty = "R15",
         /// A lease that expired before it reached the client is not delivered.
         ExpiredLeasesAreNotDelivered = "R20",
@@ -118,7 +117,7 @@ rules! {
         EmptyRequiresMajority = "R26",
         /// A read fails if a replica reports a layout that the coordinator does not have.
         ReadsRequireCurrentLayout = "F27",
-        /// A keyed publish is evaluated against the latest set of readers.
+        /// A keyed publish is evaluated against the latest subscription set.
         KeyedPublishSeesAllReaders = "R36",
         /// A node that does not replicate a stream gives no evidence about it.
         OnlyReplicasGiveEvidence = "F15",
@@ -130,7 +129,7 @@ rules! {
         AutoAckRequiresMajority = "F12",
         /// Sequence numbers are closed as unused only if no replica has ever seen them.
         ClosingGapsRequiresAllReplicas = "F16",
-        /// The id of a linked copy is derived from the original message and the link.
+        /// The id of a forwarded message is derived from the original message and the link.
         CopyIdsDeriveFromSource = "F17",
         /// A replica does not act on a request that specifies a newer version of the record than
         /// its own.
@@ -138,8 +137,7 @@ rules! {
         /// A stream that no record refers to is not stored.
         DropUnknownStreams = "R40",
     }
-    /// Rules for names, permissions and credentials. Tests start a complete node with one of them
-    /// disabled.
+    /// Rules for names, permissions and credentials. Tests disable one of them in a complete node.
     METADATA: 8 = {
         /// Revoking a permission waits for every node that may still have it cached.
         RevocationsReachAllNodes = "F3",
@@ -151,7 +149,7 @@ rules! {
         PasswordCacheIsVersioned = "F21",
         /// All data is stored under the generation, never under the name.
         DataIsKeyedByGeneration = "R39",
-        /// A node stops trusting its copy of a record after five seconds without contact with the
+        /// A node stops trusting a cached record after five seconds without contact with the
         /// record's acceptors.
         CachedRecordsExpire = "R42",
         /// A change to a record is based on the version that it replaces.
@@ -159,8 +157,8 @@ rules! {
         /// A long poll is authorized again before it returns a message.
         LongPollsAreReauthorized = "R45",
     }
-    /// Rules for lookups. Tests hide a change from the queried node, with the rule enabled and
-    /// disabled.
+    /// Rules for lookups. Tests hide a change from the queried node, and compare the result with
+    /// and without the rule.
     LOOKUPS: 2 = {
         /// A name is reported as not found only after the acceptors of its record have been
         /// queried.
@@ -201,9 +199,9 @@ mod switches {
     pub const DISABLED_RULE_VAR: &str = "TERTULIA_TEST_WITHOUT";
 
     pub(super) static DISABLED_IN_PROCESS: LazyLock<Option<Rule>> = LazyLock::new(|| {
-        let name = std::env::var(DISABLED_RULE_VAR).ok()?;
+        let id = std::env::var(DISABLED_RULE_VAR).ok()?;
         let mut rules = Rule::COORDINATION.into_iter().chain(Rule::METADATA);
-        rules.find(|rule| rule.id() == name)
+        rules.find(|rule| rule.id() == id)
     });
 
     thread_local! {

@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// Returns whether a holder with `allocated` units may get `additional` units when `total` of
-/// `capacity` is in use.
+/// Returns whether a holder that has `allocated` units may get `additional` more. `total` is the
+/// number of units in use across the pool.
 #[must_use]
 pub fn is_fair(capacity: usize, total: usize, allocated: usize, additional: usize) -> bool {
     let free = capacity.saturating_sub(total);

@@ -205,7 +205,7 @@ impl ClusterControl {
         let deps = &self.cluster;
         let is_local = node == deps.node;
         let gossiped: Option<&Member> = gossip.get(&node);
-        // A placement id is the id of the node that held it first.
+        // A joining node uses its own id as its placement id, whereas a learner inherits one.
         let has_own_placement_id =
             layout.target_members().get(&node).is_some_and(|member| member.node == node);
         let role = match (layout.is_member(node), layout.is_target_member(node)) {
@@ -255,7 +255,7 @@ impl ClusterControl {
 /// Returns human-readable descriptions of the disk and clock problems that a node reports.
 #[must_use]
 pub fn health_problems(health: Health) -> Vec<String> {
-    let Health { is_disk_full, corrupt_streams: streams, corrupt_messages, .. } = health;
+    let Health { is_disk_full, corrupt_streams, corrupt_messages, .. } = health;
     let clock = clock_problem(health.clock_offset_seconds);
     let disk = match (is_disk_full, health.is_disk_low) {
         (true, _) => Some("the disk is full, so sends are rejected; free up or add disk space"),
@@ -264,13 +264,13 @@ pub fn health_problems(health: Health) -> Vec<String> {
         }
         (false, false) => None,
     };
-    let streams = match streams {
+    let streams = match corrupt_streams {
         0 => None,
         1 => {
             Some("a queue or topic is corrupt on disk; see the node's log for its name".to_owned())
         }
         _ => Some(format!(
-            "{streams} queues or topics are corrupt on disk; see the node's log for their names"
+            "{corrupt_streams} queues or topics are corrupt on disk; see the node's log for their names"
         )),
     };
     let messages = match corrupt_messages {

@@ -16,12 +16,12 @@ const CURSOR_CHARS_MAX: usize = 512;
 /// Issues and verifies cursors for one list and its filters.
 #[derive(Clone, Copy)]
 pub struct Paginator<'a> {
-    /// The list's name, followed by each filter.
+    /// The list's name, followed by the value of each filter.
     parts: &'a [&'a [u8]],
 }
 
 impl<'a> Paginator<'a> {
-    /// Creates a paginator from the list's name, followed by each filter.
+    /// Creates a paginator from the list's name, followed by the value of each filter.
     #[must_use]
     pub fn new(parts: &'a [&'a [u8]]) -> Self {
         Self { parts }
@@ -33,13 +33,13 @@ impl<'a> Paginator<'a> {
         keys.mac_cursor(&parts)
     }
 
-    /// Returns the cursor for the page that follows the item named `last`.
+    /// Returns the cursor for the page that follows the item with the sort key `last`.
     #[must_use]
     pub fn encode_cursor(&self, keys: &Keys, last: &[u8]) -> String {
         URL_SAFE_NO_PAD.encode([&self.mac(keys, last), last].concat())
     }
 
-    /// Returns the name of the last item on the previous page, or `None` for the first page.
+    /// Returns the sort key of the last item on the previous page, or `None` for the first page.
     ///
     /// # Errors
     /// Returns `Invalid` if the cursor was not issued for this list.
@@ -74,12 +74,12 @@ impl<'a> Paginator<'a> {
         keys: &Keys,
         mut items: Vec<T>,
         limit: usize,
-        name: impl Fn(&T) -> Vec<u8>,
+        sort_key: impl Fn(&T) -> Vec<u8>,
     ) -> Page<T> {
         let has_more = items.len() > limit;
         items.truncate(limit);
         let last = items.last().filter(|_| has_more);
-        let next = last.map(|last| self.encode_cursor(keys, &name(last)));
+        let next = last.map(|last| self.encode_cursor(keys, &sort_key(last)));
         Page { items, next }
     }
 }

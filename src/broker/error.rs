@@ -5,7 +5,8 @@ use super::access::quotas::Quota;
 use super::cluster::layout::AtRisk;
 use tertulia_protocol::settings::{Difference, Violation};
 
-/// The resource was just created, or its deletion started and was rejected. The client must retry.
+/// The error returned when a resource was just created, or when a deletion of it started and was
+/// then rejected. The client must retry.
 pub(super) const CHANGED_CONCURRENTLY: BrokerError =
     BrokerError::Overloaded { reason: "the resource was modified concurrently; retry the request" };
 

@@ -213,7 +213,7 @@ pub struct RequestOrigin {
     pub address: IpAddr,
     /// The request id that appears in responses and in the log.
     pub request_id: Arc<str>,
-    /// Whether the request came from this machine and no other machine can reach the node.
+    /// Whether the request came from this machine, and the node is not reachable from any other.
     pub is_local: bool,
 }
 

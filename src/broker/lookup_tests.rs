@@ -43,15 +43,15 @@ async fn r41_queue_created_on_another_node_is_not_reported_missing() {
     );
 }
 
-/// Stops this node from receiving changes decided on other nodes. Returns the other node's record
-/// for `key`.
+/// Stops this node from receiving changes decided on other nodes. Returns the record for `key` as
+/// `other` sees it.
 fn block_updates(nodes: &TestCluster, other: &Arc<Registers>, key: &RecordKey) -> Arc<Record> {
     nodes.block_sync(MEMBERS[0]);
     other.catalog().get(key).unwrap()
 }
 
 /// Regression test: a node concluded from a stale record that no change was needed, so a
-/// subscription stayed in the reader set forever.
+/// subscription stayed in the subscription set forever.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r41_no_op_update_is_confirmed_with_acceptors() {
     let nodes = TestCluster::default();
@@ -111,8 +111,8 @@ async fn r40_grant_update_preserves_grants_of_unknown_users() {
     assert!(grants.len() == 2 && grants.contains_key(&unknown_user), "{grants:?}");
 }
 
-/// Deleting the user would leave a queue that was just created through another node without an
-/// owner.
+/// A queue was just created through another node. Deleting the user would leave that queue without
+/// an owner, so the deletion must fail.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f21_user_deletion_fails_if_ownership_cannot_be_verified() {
     let nodes = TestCluster::default();

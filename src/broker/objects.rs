@@ -115,8 +115,8 @@ impl Objects {
     }
 
     /// Creates an object from `draft`, which may read the records in `related`. If the object
-    /// exists and the caller may manage it, checks its settings with `compare` instead. Returns
-    /// whether the object was created.
+    /// already exists and the caller may manage it, this checks its settings with `compare`
+    /// instead. Returns whether the object was created.
     async fn put_object<T: Object>(
         &self,
         caller: &Caller,
@@ -240,8 +240,8 @@ impl Objects {
             }
             Some(None) => Vec::new(),
         };
-        let name = |entry: &Entry<T>| entry.name.clone().into_bytes();
-        Ok(paginator.page(&self.keys, entries, limit, name))
+        let sort_key = |entry: &Entry<T>| entry.name.clone().into_bytes();
+        Ok(paginator.page(&self.keys, entries, limit, sort_key))
     }
 
     fn resolve_owner(&self, caller: &Caller, owner: &str) -> BrokerResult<Option<UserId>> {

@@ -23,9 +23,9 @@ async fn publish(broker: &Arc<Broker>, caller: &Caller, text: &str, routing_key:
     let messages = vec![message(text, routing_key)];
     let results =
         broker.messages.publish(caller, "news", messages, Durability::Quorum, false, None).await;
-    let results = results.unwrap().remove(0);
-    assert!(matches!(results.result.status, SendStatus::Stored { .. }));
-    results.matched
+    let published = results.unwrap().remove(0);
+    assert!(matches!(published.result.status, SendStatus::Stored { .. }));
+    published.matched
 }
 
 async fn subscribe(broker: &Broker, caller: &Caller, name: &str, change: SubscriptionChange) {
@@ -249,7 +249,7 @@ async fn r33_queue_forwards_dead_letters_and_cycles_are_rejected() {
     let cycle_error =
         broker.objects.update_queue(&ana, "dlq", with_dlq("work"), None).await.unwrap_err();
     assert!(
-        matches!(cycle_error, BrokerError::Invalid(faults) if faults[0].field == "dead_letter_queue")
+        matches!(cycle_error, BrokerError::Invalid(errors) if errors[0].field == "dead_letter_queue")
     );
     assert!(broker.objects.put_queue(&ana, "self", with_dlq("self")).await.is_err());
     assert!(broker.objects.put_queue(&ana, "lost", with_dlq("nowhere")).await.is_err());
@@ -346,7 +346,8 @@ async fn f17_stuck_messages_do_not_block_later_ones() {
     assert_eq!(texts(&receive(&broker, &ana, Source::Queue("dlq")).await), ["behind"]);
 }
 
-/// If a batch moved atomically, the link would be blocked whenever the whole batch does not fit.
+/// A link must be able to move part of a batch. Otherwise it would be blocked whenever the whole
+/// batch does not fit in the target queue.
 #[tokio::test]
 async fn link_moves_partial_batch_into_full_queue_in_order() {
     let broker = broker();

@@ -1,12 +1,12 @@
 //! Reads and updates records on behalf of the broker.
 //!
-//! Requests are checked against this node's copies of the records, which may lack a change that was
-//! just made through another node. A request is therefore rejected only after the records'
-//! acceptors have been queried [R41]. If this node has been out of contact with them long enough to
-//! have missed a revocation, it queries them before any response [R42, F3].
+//! Requests are checked against this node's local records, which may lack a change that was just
+//! made through another node. A request is therefore rejected only after the records' acceptors
+//! have been queried [R41]. If this node has been out of contact with them long enough to have
+//! missed a revocation, it queries them before any response [R42, F3].
 //!
 //! An update applies a rule to the latest version, writes the result by compare-and-swap, and
-//! retries after a conflict. Without `If-Match`, the last writer therefore wins, per field.
+//! retries after a conflict. Without `If-Match`, the last write to each field therefore wins.
 
 use super::{BrokerDeps, BrokerError, BrokerResult, map_change_error};
 use futures_util::future::{FutureExt as _, join_all};
@@ -58,8 +58,8 @@ impl Records {
         Self { catalog, registers, conflict_locks: KeyLocks::default() }
     }
 
-    /// Runs `check` against this node's copies of the records under `keys`. If it fails, brings the
-    /// copies up to date and runs it once more.
+    /// Runs `check` against the local records under `keys`. If it fails, brings those records up to
+    /// date and runs it once more.
     ///
     /// # Errors
     /// Returns the error of the second run, or `NotEnoughReplicas` if the acceptors must be queried
@@ -87,14 +87,14 @@ impl Records {
             .await
     }
 
-    /// Updates this node's copy of a record to the latest decided version.
+    /// Updates the local record to the latest decided version.
     pub(crate) async fn confirm(&self, key: &RecordKey) -> BrokerResult<()> {
-        // Boxed because few requests get here, but every request's future would include the size of
-        // this one.
+        // Boxed to keep callers' futures small. Few requests get here, but every request's future
+        // would otherwise have to be large enough to hold this one.
         self.registers.confirm(key).boxed().await.map_err(|error| map_change_error(&error))
     }
 
-    /// Updates this node's copies of several records to their latest decided versions.
+    /// Updates several local records to their latest decided versions.
     pub(crate) async fn confirm_all(&self, keys: &[RecordKey]) -> BrokerResult<()> {
         for key in keys {
             self.confirm(key).await?;
@@ -123,7 +123,7 @@ impl Records {
         self.update_with(key, &[], rule).await
     }
 
-    /// Works like [`Self::update`], for a rule that also reads the records under `related`.
+    /// Like [`Self::update`], but for a rule that also reads the records under `related`.
     pub(crate) async fn update_with(
         &self,
         key: &RecordKey,
@@ -154,7 +154,7 @@ impl Records {
             let base = if rule_on(Rule::UpdatesUseLatestVersion) { &latest } else { &initial };
             let next = match (rule(base.as_ref()), &superseded) {
                 // An earlier attempt may have succeeded, and the name may have been recreated
-                // since.
+                // since. The outcome of this update is therefore unknown.
                 (Ok(Step::Keep(record)), Some((error, generation)))
                     if record.generation != *generation =>
                 {
@@ -187,8 +187,8 @@ impl Records {
                     (is_confirmed, guard) = (true, Some(self.conflict_locks.lock(key).await));
                 }
                 Err(ChangeError::Conflict(_)) => {}
-                // If this attempt did succeed, the rule will find nothing to change in the next
-                // one.
+                // This attempt may have succeeded. Retry anyway: if it did, the rule will find
+                // nothing to change.
                 Err(error @ ChangeError::Superseded) => superseded = Some((error, generation)),
                 Err(error) => {
                     return Err(unknown_outcome.unwrap_or_else(|| map_change_error(&error)));
@@ -212,8 +212,9 @@ impl Records {
         Err(CONTENDED)
     }
 
-    /// Frees a credential's record. If the record is already free, waits until no node accepts the
-    /// credential, because the request that freed it may still be waiting for that [R42].
+    /// Frees a credential's record. If the record is already free, this still waits until no node
+    /// accepts the credential, because the earlier revocation may not have reached all nodes
+    /// yet [R42].
     pub(crate) async fn revoke(&self, key: &RecordKey) -> BrokerResult<()> {
         match self.free(key).await? {
             true => Ok(()),

@@ -293,7 +293,7 @@ async fn send_over_max_bytes_is_rejected_until_space_is_freed() {
     let text = "a".repeat(1_000);
     assert!(matches!(send(&broker, &ana, &text).await, SendStatus::Stored { .. }));
     let full = BrokerError::QuotaExceeded {
-        resource: "bytes in this queue or topic; consume or purge messages, or raise max_bytes",
+        resource: "bytes in this queue or topic (`max_bytes`)",
         limit: 2_000,
     };
     assert!(matches!(send(&broker, &ana, &text).await, SendStatus::Failed(it) if it == full));
@@ -352,7 +352,7 @@ async fn failures_cause_backoff_then_dead_lettering() {
     let received = receive(&broker, &ana).await;
     settle(&broker, &ana, &received[0], FAILED).await;
     assert!(receive(&broker, &ana).await.is_empty(), "the message should be in backoff");
-    // Jitter may shorten the backoff, but never more than doubles it.
+    // Jitter adds at most 10% to the backoff, so waiting twice as long is enough.
     clock.advance_ms(200_000);
     let redelivered = receive(&broker, &ana).await;
     assert_eq!(redelivered[0].failure_count, 1);
@@ -395,20 +395,21 @@ async fn long_poll_gets_messages_when_queue_resumes() {
         let (idle_tx, idle_rx) = tokio::sync::oneshot::channel();
         let (broker, ana, mut idle_tx) = (broker.clone(), ana.clone(), Some(idle_tx));
         tasks.push(tokio::spawn(async move {
-            let wait = ReceiveRequest { max_messages: 1, wait_seconds: 30, ..Default::default() };
+            let request =
+                ReceiveRequest { max_messages: 1, wait_seconds: 30, ..Default::default() };
             let on_idle = || {
                 if let Some(idle_tx) = idle_tx.take() {
                     let _ = idle_tx.send(());
                 }
             };
-            broker.messages.receive(&ana, Source::Queue("q"), wait, on_idle).await
+            broker.messages.receive(&ana, Source::Queue("q"), request, on_idle).await
         }));
         idle_rx.await.unwrap();
     }
     let resume = QueueChange { paused: Some(false), ..empty_change() };
     broker.objects.update_queue(&ana, "q", resume, None).await.unwrap();
-    for wait in tasks {
-        let result = tokio::time::timeout(std::time::Duration::from_secs(10), wait).await;
+    for task in tasks {
+        let result = tokio::time::timeout(std::time::Duration::from_secs(10), task).await;
         assert_eq!(result.expect("the receive was not woken").unwrap().unwrap().len(), 1);
     }
 }
@@ -417,8 +418,8 @@ async fn long_poll_gets_messages_when_queue_resumes() {
 async fn full_queue_rejects_only_messages_that_do_not_fit() {
     let (broker, _, ana) =
         setup_queue(QueueChange { max_bytes: Some(2_000), ..empty_change() }).await;
-    let message = |len, name: &str| OutgoingMessage {
-        dedup_id: Some(name.to_owned()),
+    let message = |len, dedup_id: &str| OutgoingMessage {
+        dedup_id: Some(dedup_id.to_owned()),
         ..OutgoingMessage::from_body(Body::Text("a".repeat(len)))
     };
     let send = async |messages| {

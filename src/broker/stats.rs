@@ -36,7 +36,7 @@ use tokio_util::sync::CancellationToken;
 /// The interval between history samples, in seconds. Members are polled at least this often.
 pub const STEP_SECONDS: u64 = 10;
 const STEP_MS: u64 = STEP_SECONDS * 1_000;
-/// The polling interval while clients are reading stats, in ms. It must divide a step evenly.
+/// The polling interval while clients are reading stats, in ms. It must divide `STEP_MS` evenly.
 const ROUND_MS: u64 = 2_000;
 /// The maximum number of open stats streams per node, shared fairly among users (see
 /// `base::shares`).
@@ -141,8 +141,8 @@ pub struct StatsCollector {
     rounds: watch::Sender<Arc<OnceCell<ClusterState>>>,
     /// Limits queries to one at a time, and so to one core, because a query may scan all queues.
     query_semaphore: Arc<Semaphore>,
-    /// Allows each user one request in the queue for `query_semaphore`, so that one user cannot
-    /// starve other users.
+    /// Lets each user have at most one request waiting for `query_semaphore`, so that one user
+    /// cannot starve the others.
     user_semaphores: Mutex<BTreeMap<UserId, Weak<Semaphore>>>,
     watchers: FairPool<UserId>,
 }
@@ -174,8 +174,8 @@ impl StatsCollector {
         }
     }
 
-    /// Polls the members for their stats until the node stops: at the end of each step, and more
-    /// often while clients are reading stats.
+    /// Polls the members for their stats until the node stops. Polling happens at the end of each
+    /// step, and more often while clients are reading stats.
     pub async fn run(self: Arc<Self>, task: Task) {
         let mut ticks = tokio::time::interval_at(self.started, Duration::from_millis(ROUND_MS));
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);

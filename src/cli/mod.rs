@@ -96,12 +96,13 @@ pub fn run() -> u8 {
 /// Moves the subcommand in front of any leading connection flags. Users often type those first, but
 /// they are defined on the subcommand.
 fn move_command_first(mut args: Vec<OsString>) -> Vec<OsString> {
-    const FLAGS: [&str; 6] = ["--endpoint", "--ca", "--token-file", "--profile", "--output", "-o"];
+    const CONNECTION_FLAGS: [&str; 6] =
+        ["--endpoint", "--ca", "--token-file", "--profile", "--output", "-o"];
     let mut index = 1;
     while let Some(arg) = args.get(index).and_then(|arg| arg.to_str()) {
         match arg.split_once('=') {
-            Some((flag, _)) if FLAGS.contains(&flag) => index += 1,
-            None if FLAGS.contains(&arg) => index += 2,
+            Some((flag, _)) if CONNECTION_FLAGS.contains(&flag) => index += 1,
+            None if CONNECTION_FLAGS.contains(&arg) => index += 2,
             _ => {
                 args[1..=index].rotate_right(1);
                 break;

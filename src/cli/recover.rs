@@ -19,7 +19,7 @@ use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
 /// The maximum number of incomplete queues and topics that are listed by name.
-const LISTED_MAX: usize = 20;
+const LISTED_STREAMS_MAX: usize = 20;
 
 /// Printed after other stores have been merged.
 const MERGE_WARNING: &str = "\
@@ -44,8 +44,8 @@ Example:
 pub(super) struct RecoverFlags {
     #[command(flatten)]
     node: ServeFlags,
-    /// Merge a local copy of another member's `store` directory; can be repeated, and also works
-    /// later while this node is the only member
+    /// Merge a local copy of another member's `store` directory; can be repeated. Also works after
+    /// a recovery, as long as this node is the only member
     #[arg(long, value_name = "DIR")]
     merge_from: Vec<PathBuf>,
     /// Skip the confirmation prompt
@@ -66,12 +66,12 @@ pub(super) async fn recover(flags: &RecoverFlags) -> Result<(), CliError> {
     };
     let copy = match SurvivingCopy::open(&deps()?, &settings) {
         Ok(copy) => Some(copy),
-        // The node is already recovered, and another store has been found since.
+        // The node was recovered by an earlier run, so this run only merges stores.
         Err(RecoveryError::SingleNode) if !stores.is_empty() => None,
         Err(error) => {
             let member_file = MemberFile::awaiting_replacement(&settings.data_dir);
-            let hint = |it: MemberFile| {
-                CliError::new(FAILURE, anyhow!("{error}. {}", replacement_hint(it.node)))
+            let hint = |file: MemberFile| {
+                CliError::new(FAILURE, anyhow!("{error}. {}", replacement_hint(file.node)))
             };
             return Err(member_file.map(hint).unwrap_or_else(|| to_cli_error(error)));
         }
@@ -93,10 +93,10 @@ pub(super) async fn recover(flags: &RecoverFlags) -> Result<(), CliError> {
         return Ok(());
     }
     let result = merge::merge_stores(deps()?, &settings, stores).await;
-    let MergeReport { names, messages, skipped, deleted_elsewhere } =
+    let MergeReport { objects, messages, skipped, deleted_elsewhere } =
         result.map_err(|error| to_cli_error(error.into()))?;
-    print(format!("\nMerged from the other stores: {names} objects, {messages} messages.\n"))?;
-    if names > 0 || messages > 0 {
+    print(format!("\nMerged from the other stores: {objects} objects, {messages} messages.\n"))?;
+    if objects > 0 || messages > 0 {
         print(MERGE_WARNING)?;
     }
     if !deleted_elsewhere.is_empty() {
@@ -135,7 +135,8 @@ fn open_store(path: &PathBuf) -> Result<NamedStore, CliError> {
     Ok((path.display().to_string(), Arc::new(disk)))
 }
 
-/// Turns the surviving copy into a single-node cluster, after confirmation unless `yes` is set.
+/// Turns the surviving store into a single-node cluster. Prompts for confirmation first, unless
+/// `yes` is set.
 async fn confirm_and_recover(
     copy: SurvivingCopy,
     deps: &NodeDeps,
@@ -177,17 +178,18 @@ fn format_summary(summary: &CopySummary) -> String {
     let last_sent = i128::from(summary.last_sent_ms) * 1_000_000;
     let last_sent =
         OffsetDateTime::from_unix_timestamp_nanos(last_sent).ok().filter(|_| last_sent > 0);
-    let last_sent = last_sent.and_then(|at| at.replace_nanosecond(0).ok()?.format(&Rfc3339).ok());
+    let last_sent =
+        last_sent.and_then(|time| time.replace_nanosecond(0).ok()?.format(&Rfc3339).ok());
     let last_sent_text = last_sent
-        .map_or_else(String::new, |at| format!(" It received its latest message at {at}."));
+        .map_or_else(String::new, |time| format!(" It received its latest message at {time}."));
     let mut text = format!(
         "This is the store of node {}.{last_sent_text}\nUsers: {}; queues and topics: {}.\n\n\
          Other members, considered lost:\n",
         summary.node, summary.users, summary.streams
     );
-    for (node, at) in &summary.others {
-        let at = at.map_or_else(|| "address unknown".to_owned(), |at| at.to_string());
-        text += &format!("  {node}  {at}\n");
+    for (node, address) in &summary.others {
+        let address = address.map_or_else(|| "address unknown".to_owned(), |addr| addr.to_string());
+        text += &format!("  {node}  {address}\n");
     }
     text += "
 Data that only these members had is lost, unless you merge their stores. The latest messages may be
@@ -195,11 +197,13 @@ missing, and the latest changes may be undone: acknowledged messages may be rede
 queues or revoked permissions may be restored. All sessions are revoked.
 ";
     if !summary.missing_streams.is_empty() {
-        let (names, count) =
-            (summary.missing_streams.iter().take(LISTED_MAX), summary.missing_streams.len());
+        let (names, count) = (
+            summary.missing_streams.iter().take(LISTED_STREAMS_MAX),
+            summary.missing_streams.len(),
+        );
         let names: Vec<&str> = names.map(String::as_str).collect();
-        let more = if count > LISTED_MAX {
-            format!(" and {} more", count - LISTED_MAX)
+        let more = if count > LISTED_STREAMS_MAX {
+            format!(" and {} more", count - LISTED_STREAMS_MAX)
         } else {
             String::new()
         };

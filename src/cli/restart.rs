@@ -17,16 +17,17 @@ const MEMBER_FILE_PERIOD: Duration = Duration::from_millis(500);
 /// Moves the store aside and restarts as a new node, if that is the remedy for `error`. Returns
 /// `None` if it is not; otherwise returns only on failure.
 pub(super) fn with_new_store(data_dir: &Path, error: &StartError) -> Option<CliError> {
-    let obsolete = || data_dir.join(format!("{}.older-{}", data_dir::STORE, SystemClock.wall_ms()));
+    let obsolete_store_path =
+        || data_dir.join(format!("{}.older-{}", data_dir::STORE, SystemClock.wall_ms()));
     let backup = match error {
         // The cluster has replaced the node, or the node was never a member [R4, F14].
-        StartError::Replaced { .. } | StartError::Unused { .. } => obsolete(),
+        StartError::Replaced { .. } | StartError::Unused { .. } => obsolete_store_path(),
         // Without the `member` file, the node may be the only member and its store the only
         // replica [R59].
         _ if error.is_data_loss() => {
             let backup = MemberFile::read(data_dir)?.corrupt_store_path(data_dir);
-            // If a backup already exists, the new store is corrupt too, and a third one would not
-            // help.
+            // If a backup already exists, the store was replaced once before and is corrupt again.
+            // Replacing it a second time would not help.
             Some(backup).filter(|backup| !backup.exists())?
         }
         _ => return None,

@@ -54,8 +54,8 @@ pub(super) fn prompt_password(prompt: &str) -> anyhow::Result<Zeroizing<String>>
         bail!("cannot prompt for a password without a terminal; use --password-file");
     };
     // Turn echo off before the prompt appears, or a script that responds immediately would expose
-    // the password. The `rpassword` crate (8.0) prompts first. After Ctrl-C, the shell restores the
-    // terminal.
+    // the password. This rules out the `rpassword` crate (8.0), which prompts first. If the user
+    // presses Ctrl-C, the shell turns echo back on.
     let original = tcgetattr(&terminal)?;
     let mut silent = original.clone();
     silent.local_modes.remove(LocalModes::ECHO);

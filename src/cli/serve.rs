@@ -28,8 +28,8 @@ use tokio_util::sync::CancellationToken;
 use zeroize::Zeroizing;
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
-/// 2026-01-01, which is earlier than any release.
-const BUILD_YEAR_MS: u64 = 1_767_225_600_000;
+/// The earliest plausible wall-clock time: 2026-01-01, which is before any release.
+const WALL_CLOCK_MIN_MS: u64 = 1_767_225_600_000;
 /// The flag that makes a node stop when its parent process exits.
 pub(super) const UNTIL_STDIN_CLOSES: &str = "--until-stdin-closes";
 /// How often the metrics recorder runs its periodic maintenance.
@@ -131,7 +131,7 @@ pub(super) fn compact(flags: &ServeFlags) -> Result<(), CliError> {
     let settings = load_settings(flags)?;
     let path = settings.data_dir.join(data_dir::STORE);
     let bytes = || FileDisk::allocated_bytes(&path).with_context(|| path.display().to_string());
-    // This fails for a missing store, which opening would create.
+    // Measure before opening: this fails if the store is missing, whereas opening would create one.
     let before = bytes()?;
     let store = open_disk(&settings)?;
     Store::compact(&store, &StoreSettings { cache_bytes: COMPACT_CACHE_BYTES, ..settings.store })
@@ -151,11 +151,11 @@ pub(super) fn open_disk(settings: &Settings) -> Result<FileDisk, CliError> {
 pub(super) fn serve(flags: &ServeFlags) -> Result<(), CliError> {
     super::allocator::tune_for_container();
     let settings = load_settings(flags)?;
-    let lines = match settings.log.format {
+    let line_format = match settings.log.format {
         LogFormat::Text => LineFormat::Text,
         LogFormat::Json => LineFormat::Json,
     };
-    telemetry::init_log(lines, &settings.log.level)
+    telemetry::init_log(line_format, &settings.log.level)
         .map_err(|error| CliError::new(CONFIGURATION, error))?;
     check_machine()?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -170,7 +170,7 @@ pub(super) fn serve(flags: &ServeFlags) -> Result<(), CliError> {
 
 fn check_machine() -> Result<(), CliError> {
     let now_ms = tertulia_base::clock::SystemClock.wall_ms();
-    if now_ms < BUILD_YEAR_MS {
+    if now_ms < WALL_CLOCK_MIN_MS {
         let error = anyhow!("the system clock is earlier than this release; set the correct time");
         return Err(CliError::new(FAILURE, error));
     }
@@ -192,8 +192,8 @@ fn check_machine() -> Result<(), CliError> {
 
 fn build_deps(settings: &Settings) -> Result<NodeDeps, CliError> {
     let data_dir = &settings.data_dir;
-    // A first start must not leave a data directory behind if its port is in use, usually by
-    // another broker.
+    // On a first start, check the port before creating the data directory. If the port is in use,
+    // usually by another broker, no directory is left behind.
     let addr = settings.http.listen;
     if !data_dir.exists()
         && let Err(error) = std::net::TcpListener::bind(addr)
@@ -224,8 +224,8 @@ fn build_deps(settings: &Settings) -> Result<NodeDeps, CliError> {
 /// start.
 fn admin_password(settings: &Settings) -> Result<Option<Zeroizing<String>>, CliError> {
     let Some(admin) = &settings.auth.first_admin else { return Ok(None) };
-    // Check the PID file, not the store: a member that has lost or replaced its store gets the
-    // administrator from its peers.
+    // Use the PID file, not the store, to detect a first start. A member that has lost or replaced
+    // its store gets the administrator from its peers.
     let (file, has_run) =
         (admin.password_file.display(), settings.data_dir.join(data_dir::PID).exists());
     match std::fs::read_to_string(&admin.password_file).map(Zeroizing::new) {
@@ -251,7 +251,7 @@ async fn run(mut settings: Settings, until_stdin_closes: bool) -> Result<(), Cli
     let parent_exited = stdin_closed(until_stdin_closes);
     let mut deps = build_deps(&settings)?;
     if let Some(member) = MemberFile::awaiting_replacement(&settings.data_dir) {
-        // An existing member needs no seeds, so the settings may have none.
+        // The configuration of an existing member may list no seeds, so add its former peers.
         settings.cluster.seeds.extend(member.peers.iter().map(ToString::to_string));
         deps.replaces = Some(member.node);
     }
@@ -266,7 +266,8 @@ async fn run(mut settings: Settings, until_stdin_closes: bool) -> Result<(), Cli
         }
     };
     let background = async {
-        // Peers normally respond quickly. Otherwise the banner reports that the node is not ready.
+        // Peers normally respond quickly. If they do not, the banner reports that the node is not
+        // ready.
         node.wait_until_ready(BANNER_WAIT).await;
         // A closed or blocked standard output must not stop or delay the node.
         let text = banner(&settings, &node);
@@ -299,8 +300,8 @@ async fn run(mut settings: Settings, until_stdin_closes: bool) -> Result<(), Cli
     unless_signaled((&mut terminate, &mut interrupt), shutdown).await?
 }
 
-/// Returns a hook that writes the files for clients. It must not run until the data is known to
-/// belong to this secret.
+/// Returns a hook that writes the CA certificate and the setup token for clients. Both are derived
+/// from the cluster secret, so the hook must not run until the store is known to match that secret.
 fn publish_files(deps: &NodeDeps, settings: &Settings) -> Hook {
     let keys = Keys::derive(&deps.secret, &settings.cluster.name);
     let ca =

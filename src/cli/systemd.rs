@@ -1,7 +1,7 @@
 //! Reports the node's readiness to systemd (`sd_notify(3)`).
 //!
-//! The protocol is one datagram of text. The `sd-notify` crate (0.5) does not support abstract
-//! socket addresses, and blocks while the socket is full.
+//! The protocol is one datagram of text. It is implemented here because the `sd-notify` crate (0.5)
+//! does not support abstract socket addresses and blocks while the socket is full.
 
 use std::io;
 use std::os::linux::net::SocketAddrExt as _;

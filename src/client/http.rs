@@ -209,7 +209,8 @@ impl Connection {
         if let Some(authorization) = &self.authorization {
             request = request.header(AUTHORIZATION, authorization.clone());
         }
-        // Paths consist of validated names and receipts. An invalid request is reported as never
+        // Building the request should not fail, because paths consist of validated names and
+        // receipts. If it does, report a connect error, which tells the caller that nothing was
         // sent.
         let invalid = |_| TransportError::Connect(ConnectError::Io(io::ErrorKind::InvalidInput));
         request.body(Full::new(call.body.clone())).map_err(invalid)

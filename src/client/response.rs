@@ -10,7 +10,7 @@ use std::time::Duration;
 /// The maximum delay between attempts, regardless of `Retry-After`.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(5);
 /// The minimum delay between attempts, also used if there is no `Retry-After`.
-const RETRY_DELAY: Duration = Duration::from_millis(100);
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
 
 /// An error in establishing a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -90,8 +90,8 @@ impl Response {
     /// Returns the delay before a retry for a 429 or 503, and `None` for any other status.
     #[must_use]
     pub fn retry_after(&self) -> Option<Duration> {
-        let requested = self.retry_after_seconds.map_or(RETRY_DELAY, Duration::from_secs);
-        matches!(self.status, 429 | 503).then(|| requested.clamp(RETRY_DELAY, RETRY_DELAY_MAX))
+        let requested = self.retry_after_seconds.map_or(RETRY_DELAY_MIN, Duration::from_secs);
+        matches!(self.status, 429 | 503).then(|| requested.clamp(RETRY_DELAY_MIN, RETRY_DELAY_MAX))
     }
 }
 
@@ -129,13 +129,13 @@ pub struct FieldError<'a> {
 }
 
 impl<'a> Problem<'a> {
-    /// Parses an error response. Returns an empty problem if the body is not one.
+    /// Parses an error response. Returns an empty `Problem` if the body cannot be parsed.
     #[must_use]
     pub fn parse(response: &'a Response) -> Self {
         serde_json::from_slice(&response.body).unwrap_or_default()
     }
 
-    /// Returns whether the outcome is unknown, so that the request may have taken effect.
+    /// Returns whether the outcome is unknown, meaning that the request may have taken effect.
     #[must_use]
     pub fn is_unknown(&self) -> bool {
         self.outcome == "unknown"
@@ -153,9 +153,9 @@ pub fn retry_delay(
         Ok(response) => response
             .retry_after()
             .filter(|_| is_retryable || !Problem::parse(response).is_unknown()),
-        Err(TransportError::Connect(_)) => Some(RETRY_DELAY),
+        Err(TransportError::Connect(_)) => Some(RETRY_DELAY_MIN),
         Err(TransportError::Disconnected | TransportError::Timeout) => {
-            is_retryable.then_some(RETRY_DELAY)
+            is_retryable.then_some(RETRY_DELAY_MIN)
         }
     }
 }
@@ -182,8 +182,11 @@ mod tests {
         assert_eq!(delay(&response(429, Some(1), "{}")), second);
         assert_eq!(delay(&response(503, Some(1), "{\"outcome\":\"not_stored\"}")), second);
         assert_eq!(delay(&response(503, Some(3600), "no JSON")), Some(RETRY_DELAY_MAX));
-        assert_eq!(delay(&response(503, None, "{}")), Some(RETRY_DELAY));
-        assert_eq!(delay(&Err(TransportError::Connect(ConnectError::Timeout))), Some(RETRY_DELAY));
+        assert_eq!(delay(&response(503, None, "{}")), Some(RETRY_DELAY_MIN));
+        assert_eq!(
+            delay(&Err(TransportError::Connect(ConnectError::Timeout))),
+            Some(RETRY_DELAY_MIN)
+        );
         let unknown = response(503, Some(1), "{\"outcome\":\"unknown\"}");
         for result in [&unknown, &Err(TransportError::Disconnected), &Err(TransportError::Timeout)]
         {

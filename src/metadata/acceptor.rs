@@ -20,14 +20,14 @@ use tokio::time::Instant;
 /// Version of the row format.
 const FORMAT: u8 = 1;
 
-/// Upper bound on the size of the floor's row.
+/// Upper bound on the size of the row that stores the version floor.
 const FLOOR_BYTES: usize = 128;
 
 /// Number of rows per store read.
 const PAGE_ROWS: usize = 1_000;
 
 /// A record key and its acceptor state.
-type NamedAcceptor = (RecordKey, Acceptor);
+type AcceptorEntry = (RecordKey, Acceptor);
 
 /// The human-readable reason why an acceptor cannot respond. The proposer counts no vote from it.
 #[derive(Debug)]
@@ -68,7 +68,8 @@ pub(super) struct PendingResponse<T> {
 #[derive(Clone, Copy)]
 struct Corruption {
     since: Instant,
-    /// Whether a request named exactly this key. If not, the row's key may be corrupt too.
+    /// Whether the key came from a request. Otherwise it was read from the corrupt row, and may be
+    /// wrong.
     was_requested: bool,
 }
 
@@ -133,8 +134,8 @@ impl Acceptors {
         self.corrupt.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the keys whose rows have been unreadable for at least `min_age`. A key that was only
-    /// read from a corrupt row is included only if `record_exists` confirms it.
+    /// Returns the keys whose rows have been unreadable for at least `min_age`. A key that was read
+    /// from a corrupt row may be wrong, so it is included only if `record_exists` confirms it.
     pub(super) fn corrupt_keys(
         &self,
         min_age: Duration,
@@ -242,15 +243,15 @@ impl Acceptors {
         Ok(Ok(PendingResponse { response, ticket }))
     }
 
-    /// Removes the registers that are free at the given versions, and their records, in one commit.
-    /// Returns the removed ones. A register with a write in flight is skipped [F28].
+    /// Removes the acceptor state and the record of each key that is free at the given version, in
+    /// one commit. Returns the removed keys. A key with a write in flight is skipped [F28].
     pub(super) fn remove(
         &self,
-        names: Vec<KeyVersion>,
+        tombstones: Vec<KeyVersion>,
     ) -> Result<(Vec<KeyVersion>, Ticket), Unavailable> {
         let pending = self.pending();
         let (mut floor, mut ops, mut removed) = (Floor::default(), Vec::new(), Vec::new());
-        for (key, version) in names {
+        for (key, version) in tombstones {
             let state = self.load(&key)?;
             let is_free = |vote: &Accepted| {
                 (vote.record.state, vote.record.version) == (RecordState::Free, version)
@@ -279,8 +280,8 @@ impl Acceptors {
         after: Option<&RecordKey>,
         include: impl Fn(&RecordKey) -> bool,
         is_required: impl Fn(&RecordKey) -> bool,
-    ) -> Result<(Vec<NamedAcceptor>, Option<RecordKey>), Unavailable> {
-        // Promises may not be durable yet.
+    ) -> Result<(Vec<AcceptorEntry>, Option<RecordKey>), Unavailable> {
+        // Wait until all submitted promises are durable, so that the scan sees them.
         self.store.barrier().await.map_err(closed_error)?;
         let from = after.map(rows::row_key);
         let from = from.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
@@ -300,7 +301,7 @@ impl Acceptors {
             }
             if let Some(row) = row.filter(|_| include(&key)) {
                 bytes += row_key.len() + row.bytes.len();
-                // A single state always fits in a frame, and so do several up to this size.
+                // A frame can hold any single state, or several that stay within this limit.
                 if !states.is_empty() && bytes > PULL_RECORDS_BYTES_MAX {
                     is_last_page = false;
                     break;
@@ -343,13 +344,13 @@ impl Acceptors {
         }
     }
 
-    /// Merges another acceptor's promises, accepted records and floor. Returns the votes that were
-    /// skipped because they are below a locally promised ballot: this node cannot determine whether
-    /// their records are decided.
+    /// Merges another acceptor's promises, accepted records and floor. Votes below a locally
+    /// promised ballot are skipped and returned, because this node cannot determine whether their
+    /// records are decided.
     pub(super) async fn merge(
         self: &Arc<Self>,
         floor: Floor,
-        states: Vec<NamedAcceptor>,
+        states: Vec<AcceptorEntry>,
     ) -> Result<Vec<(RecordKey, Accepted)>, Unavailable> {
         let ticket = {
             let _pending = self.pending();
@@ -357,8 +358,8 @@ impl Acceptors {
             self.store.submit(admission, vec![self.shared_floor.raise(floor)])
         };
         ticket.await.map_err(closed_error)?;
-        // The floor's ballot only covers collected names: nothing was promised for a key without a
-        // row.
+        // The floor's ballot applies only to collected records. Nothing was promised for a key
+        // without a row, so its promise is reset before the remote state is merged.
         let absent = self.shared_floor.get().acceptor();
         let join = |local: &mut Acceptor, remote: &Acceptor| {
             let before = local.clone();
@@ -396,8 +397,8 @@ impl Acceptors {
         self.execute(key, WriteClass::Reserve, salvage).await?
     }
 
-    /// Records that one write of the state is durable. After the last one, the store has the latest
-    /// state.
+    /// Marks one in-flight write of a key as durable. After the last one, the state is read from
+    /// the store again.
     pub(super) fn mark_durable(&self, key: &RecordKey) {
         let mut pending = self.pending();
         if let Some((_, writes)) = pending.get_mut(key) {

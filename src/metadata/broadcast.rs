@@ -4,7 +4,7 @@
 use super::client::AcceptorClient;
 use super::index::is_long_expired;
 use super::registers::ChangeError;
-use super::wire::{KeyVersion, NamedRecord, Request, Response};
+use super::wire::{KeyVersion, RecordEntry, Request, Response};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -27,12 +27,12 @@ pub(super) enum CompareMode {
     /// Only if the member's changelog does not go back far enough.
     IfNeeded,
     Always,
-    /// Like `Always`, and also checks with the acceptors whether each name that the member lacks
-    /// was collected.
+    /// Like `Always`, but also checks with the acceptors whether the records that the member lacks
+    /// were garbage-collected.
     AlwaysAndCollect,
 }
 
-/// The local catalog digest and a member's gossiped one, while they differ.
+/// Tracks a mismatch between the local catalog digest and the one that a member gossips.
 #[derive(Debug, Default)]
 struct DigestMismatch {
     digests: Option<(u64, u64)>,
@@ -58,10 +58,11 @@ pub(super) struct ChangelogCursor {
 }
 
 impl AcceptorClient {
-    /// Broadcasts a decided record. For a revocation, on return every member either has the record
-    /// or has been out of sync for so long that it queries a majority before trusting its
-    /// copy [R42, F3]. For any other record, waits up to [`BROADCAST_TIMEOUT`] for the members that
-    /// appear to be up.
+    /// Broadcasts a decided record.
+    ///
+    /// For a revocation, waits until every member either has the record or has been out of sync for
+    /// so long that it no longer trusts its catalog without a quorum read [R42, F3]. For any other
+    /// record, waits up to [`BROADCAST_TIMEOUT`] for the members that appear to be up.
     ///
     /// # Errors
     /// Returns [`ChangeError::Unknown`] if the record is decided but too few nodes acknowledged it.
@@ -95,7 +96,7 @@ impl AcceptorClient {
             }
         }
         // A node that the latest layout removed may not know that yet, and may still trust its
-        // copy.
+        // catalog. Until the layout has propagated, acks from all members are not enough.
         let is_layout_propagated =
             self.propagated_layout.load(Ordering::SeqCst) >= self.layout_version();
         if !is_revocation
@@ -113,8 +114,8 @@ impl AcceptorClient {
         Ok(())
     }
 
-    /// Starts polling each other member for changes every second, until it leaves or this node
-    /// stops.
+    /// Starts polling each other member for changes every second. Polling stops when that member
+    /// leaves or this node stops.
     pub(super) fn start_sync(self: &Arc<Self>) {
         let client = Arc::clone(self);
         self.deps.spawn.task(Box::pin(async move { client.watch_layout().await }));
@@ -212,8 +213,8 @@ impl AcceptorClient {
             };
             self.record_clocks(node, &clocks, sent_ms);
             let Some(changed) = changed else {
-                // The comparison covers all changes before this position, and the changelog all
-                // later ones.
+                // The changelog does not reach back to the cursor. A full comparison covers the
+                // changes before `next_position`, and the changelog covers the rest.
                 self.compare_with(node, mode).await?;
                 has_compared = true;
                 *cursor = ChangelogCursor { log_id, after: next_position };
@@ -275,7 +276,8 @@ impl AcceptorClient {
         Some(())
     }
 
-    /// Confirms with the acceptors each name in a bucket that this node has and the peer lacks.
+    /// Runs a quorum read for each record in a bucket that this node has and the peer lacks. This
+    /// frees the records that the other nodes have garbage-collected.
     async fn free_collected(self: &Arc<Self>, bucket: u8, peer_keys: &[KeyVersion]) -> Option<()> {
         let peer_keys: BTreeSet<&RecordKey> = peer_keys.iter().map(|(key, _)| key).collect();
         for (key, _) in self.deps.catalog.versions(bucket) {
@@ -306,18 +308,18 @@ impl AcceptorClient {
             };
             let received: BTreeSet<&RecordKey> = records.iter().map(|(key, _)| key).collect();
             match received.iter().next_back() {
-                // The response preserves the request order, so keys missing before the last one
-                // were collected.
+                // The response preserves the request order. A key that is missing before the last
+                // received one was garbage-collected, so it is not requested again.
                 Some(last) => keys.retain(|key| key > *last),
                 None => keys.retain(|key| !batch.contains(key)),
             }
             let now_ms = self.deps.clock.wall_ms();
             // A locally known record is updated regardless of the wall clock: a revoked session
             // must not be missed just because the clock is temporarily wrong.
-            let should_learn = |(key, record): &NamedRecord| {
+            let should_learn = |(key, record): &RecordEntry| {
                 !is_long_expired(record, now_ms) || self.deps.catalog.get(key).is_some()
             };
-            let records: Vec<NamedRecord> = records.into_iter().filter(should_learn).collect();
+            let records: Vec<RecordEntry> = records.into_iter().filter(should_learn).collect();
             metrics::counter!("tertulia_records_pulled_total").increment(records.len() as u64);
             self.learn_reported(records).await.ok()?;
         }

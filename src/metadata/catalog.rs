@@ -175,7 +175,7 @@ impl Catalog {
         (record.subscription()?.topic == topic_record.generation).then_some(record)
     }
 
-    /// Looks up a live or sealed queue or topic by the generation that keys its data.
+    /// Looks up a live or sealed queue or topic by its generation.
     #[must_use]
     pub fn stream_by_generation(&self, generation: Generation) -> Option<(RecordKey, Arc<Record>)> {
         let index = self.read();
@@ -183,8 +183,8 @@ impl Catalog {
         Some((key.clone(), Arc::clone(index.records.get(key)?.value())))
     }
 
-    /// Returns whether the catalog has nothing to lose: no user, queue or topic, and no layout that
-    /// other nodes use.
+    /// Returns whether the catalog can be discarded safely: it has no user, queue or topic, and no
+    /// layout that other nodes use.
     #[must_use]
     pub fn is_unused(&self) -> bool {
         let index = self.read();
@@ -196,8 +196,8 @@ impl Catalog {
     #[must_use]
     pub fn all_records(&self) -> Vec<(RecordKey, Arc<Record>)> {
         let index = self.read();
-        let item = index.records.iter();
-        item.map(|(key, item)| (key.clone(), Arc::clone(item.value()))).collect()
+        let entries = index.records.iter();
+        entries.map(|(key, entry)| (key.clone(), Arc::clone(entry.value()))).collect()
     }
 
     /// Returns a single digest of all records. Equal digests imply equal records.
@@ -215,7 +215,7 @@ impl Catalog {
     pub(super) fn versions(&self, bucket: u8) -> Vec<(RecordKey, u64)> {
         let index = self.read();
         let version = |key: &RecordKey| Some((key.clone(), index.records.get(key)?.version()));
-        index.buckets.names(bucket).filter_map(version).collect()
+        index.buckets.keys(bucket).filter_map(version).collect()
     }
 
     /// Returns up to 500 tombstones of sessions and API keys that are old enough to collect.
@@ -227,8 +227,8 @@ impl Catalog {
         expired.take(CREDENTIAL_GC_BATCH_MAX).map(|(_, key)| key.clone()).collect()
     }
 
-    /// Returns up to `max` free names after `after` that still have a tombstone, with their
-    /// versions, in key order.
+    /// Returns the keys and versions of up to `max` tombstones in key order, starting after the key
+    /// `after`.
     pub(super) fn free_names(&self, after: Option<&RecordKey>, max: usize) -> Vec<KeyVersion> {
         let index = self.read();
         let from = after.map_or(Bound::Unbounded, Bound::Excluded);
@@ -305,8 +305,8 @@ impl Catalog {
         Some((key.clone(), Arc::clone(index.records.get(key)?.value())))
     }
 
-    /// Returns the live and sealed subscriptions of a topic generation, in name order. There are at
-    /// most slightly over 1,000.
+    /// Returns the live and sealed subscriptions of a topic generation, in name order. The limit
+    /// per topic bounds the result to about 1,000.
     #[must_use]
     pub fn subscriptions_of(&self, topic: Generation) -> Vec<(RecordKey, Arc<Record>)> {
         let index = self.read();
@@ -360,7 +360,7 @@ impl Catalog {
         index.orphans.iter().take(CREDENTIAL_GC_BATCH_MAX).filter_map(get_record).collect()
     }
 
-    /// Returns a user's sessions, oldest first. There are at most slightly over 100.
+    /// Returns a user's sessions, oldest first. The limit per user bounds the result to about 100.
     #[must_use]
     pub fn sessions_of(&self, user: UserId) -> Vec<(RecordKey, Arc<Record>)> {
         let index = self.read();
@@ -446,7 +446,8 @@ impl Catalog {
         expired.take(CREDENTIAL_GC_BATCH_MAX).map(|(_, key)| key.clone()).collect()
     }
 
-    /// Subscribes to a counter of published changes, which wakes the tasks that depend on records.
+    /// Subscribes to a counter of published changes. Tasks that depend on records use it to wake
+    /// up.
     #[must_use]
     pub fn watch_changes(&self) -> watch::Receiver<u64> {
         self.changed.subscribe()

@@ -1,5 +1,5 @@
 //! The client side of the acceptors: which nodes decide a record, how to call them, and how fresh
-//! this node's copy is [R42, F3].
+//! this node's catalog is [R42, F3].
 
 use super::acceptor::Acceptors;
 use super::catalog::Catalog;
@@ -8,7 +8,7 @@ use super::layouts::Layouts;
 use super::learner::Learner;
 use super::registers::{ChangeError, RegistersOpenError};
 use super::version_floor::SharedFloor;
-use super::wire::{KeyVersion, NamedRecord, RECORDS_CALL, Request, Response};
+use super::wire::{KeyVersion, RECORDS_CALL, RecordEntry, Request, Response};
 use bytes::Bytes;
 use sha2::{Digest as _, Sha256};
 use std::collections::{BTreeMap, BTreeSet};
@@ -64,29 +64,30 @@ pub(super) struct AcceptorClient {
     pub(super) ballot_counter: AtomicU64,
     /// Serializes local changes of each record.
     pub(super) locks: super::key_lock::KeyLocks,
-    /// Tombstones that this node could not collect on request because a write was in flight. The
-    /// other members have collected them, so this node must retry on its own.
+    /// Tombstones that this node was told to collect but skipped, because a write was in flight.
+    /// The other members have collected them, so this node must retry on its own.
     pub(super) gc_retries: Mutex<BTreeSet<KeyVersion>>,
     /// When this node last fully synced with each other member.
     sync_times: Mutex<SyncTimes>,
     /// Notified when `sync_times` changes.
     synced_notify: Notify,
-    /// The latest layout version that has reached every node, including those that it removed. Any
-    /// node that it has not reached has been out of sync for so long that it trusts none of its
+    /// The latest layout version that has propagated. Every node, including those that the layout
+    /// removed, either knows it or has been out of sync for so long that it trusts none of its
     /// records.
     pub(super) propagated_layout: AtomicU64,
     pub(super) listener: OnceLock<super::notices::NoticeListener>,
 }
 
-/// When this node last fully synced with each member. Each time is the start of the sync, in ms of
-/// boottime.
+/// When this node last fully synced with each member. Each time is the start of the sync, in
+/// milliseconds on the boottime clock.
 #[derive(Default)]
 pub(super) struct SyncTimes {
     by_member_ms: BTreeMap<NodeId, u64>,
-    /// The earliest sync time if all other members have one, and the layout that lists them.
+    /// The active layout and the oldest sync time of any other member. `None` until all of them
+    /// have been synced.
     all_members: Option<(ViewId, u64)>,
-    /// The time since which this node has synced with enough members to intersect every majority,
-    /// and the layout that lists them.
+    /// The active layout and the oldest sync time among the most recently synced members that form
+    /// a read quorum with this node.
     quorum_intersection: Option<(ViewId, u64)>,
 }
 
@@ -124,17 +125,17 @@ impl AcceptorClient {
         self.deps.layouts.is_voting_member()
     }
 
-    /// Returns the acceptors of a record, which are placed like a stream's replicas, by a hash of
-    /// the key. The next layout is decided by all members of the current one, without the joining
-    /// nodes, so that the members can always roll a change back.
+    /// Returns the acceptors of a record. They are placed like a stream's replicas, by a hash of
+    /// the key. The layout record is an exception: all current members decide it. Joining nodes do
+    /// not count, so that the members can always roll a change back.
     pub(super) fn view_of(&self, key: &RecordKey) -> View {
         let active = self.deps.layouts.current();
         if key.kind == Kind::Layout {
             return active.placement.members().clone().decided_by_old_set();
         }
         let hash = Sha256::new().chain_update(super::rows::row_key(key)).finalize();
-        let name: [u8; 16] = hash[..16].try_into().expect("the slice has 16 bytes");
-        active.placement.acceptors_of(Generation(name))
+        let placement_key: [u8; 16] = hash[..16].try_into().expect("the slice has 16 bytes");
+        active.placement.acceptors_of(Generation(placement_key))
     }
 
     /// Returns the view in which a majority must accept a record. A layout that changes the members
@@ -174,25 +175,25 @@ impl AcceptorClient {
     }
 
     fn is_recent(&self, synced_ms: u64) -> bool {
-        let fresh_ms = u64::try_from(RECORD_CACHE_TTL.as_millis()).unwrap_or(u64::MAX);
-        self.deps.clock.boottime_ms().saturating_sub(synced_ms) < fresh_ms
+        let ttl_ms = u64::try_from(RECORD_CACHE_TTL.as_millis()).unwrap_or(u64::MAX);
+        self.deps.clock.boottime_ms().saturating_sub(synced_ms) < ttl_ms
     }
 
-    /// Returns whether this node is sure to know any layout that has been active for
-    /// [`RECORD_CACHE_TTL`]. Under a later layout a record may have different acceptors, whose
-    /// revocations do not wait for nodes that have left.
+    /// Returns whether this node is guaranteed to know every layout that has been active for at
+    /// least [`RECORD_CACHE_TTL`]. This matters because a newer layout may give a record different
+    /// acceptors, and revocations do not wait for nodes that have left.
     pub(super) fn is_layout_fresh(&self) -> bool {
         let (synced_at, active) =
             (self.sync_times().quorum_intersection, self.deps.layouts.current());
         let is_current = |(layout, synced_ms)| layout == active.id && self.is_recent(synced_ms);
-        // Fast path, because every request calls this: enough members were synced recently.
+        // Every request calls this, so first check the cached sync time of a read quorum.
         (synced_at.is_some_and(is_current) && self.is_member())
             || self.is_fresh(active.placement.members())
     }
 
-    /// Returns whether this node's copy of a record can be trusted (see
-    /// [`AcceptorClient::is_fresh`]). Usually all other members were synced recently, which avoids
-    /// looking up the record's acceptors.
+    /// Returns whether a record in the local catalog can be trusted (see
+    /// [`AcceptorClient::is_fresh`]). In the common case, all other members were synced recently,
+    /// and the record's acceptors do not have to be looked up.
     pub(super) fn is_record_fresh(&self, key: &RecordKey) -> bool {
         let (all_synced_at, active) = (self.sync_times().all_members, self.deps.layouts.current());
         let is_current = |(layout, synced_ms)| layout == active.id && self.is_recent(synced_ms);
@@ -201,9 +202,9 @@ impl AcceptorClient {
         (has_synced_all && self.is_member()) || has_synced_acceptors()
     }
 
-    /// Returns whether this node knows every revocation decided more than [`RECORD_CACHE_TTL`] ago,
-    /// because it has synced with enough acceptors to intersect every majority. Revocations do not
-    /// wait for non-members, so a non-member is never fresh.
+    /// Returns whether this node has synced with a read quorum of the acceptors recently, and so
+    /// knows every revocation decided more than [`RECORD_CACHE_TTL`] ago. Revocations do not wait
+    /// for non-members, so a non-member is never fresh.
     pub(super) fn is_fresh(&self, view: &View) -> bool {
         if !rule_on(Rule::CachedRecordsExpire) {
             return true;
@@ -222,13 +223,13 @@ impl AcceptorClient {
         quorum::is_read_quorum(view, &synced.collect())
     }
 
-    /// Returns whether this node's copy of every record can be trusted (see
+    /// Returns whether all records in the local catalog can be trusted (see
     /// [`AcceptorClient::is_fresh`]).
     pub(super) fn are_all_records_fresh(&self) -> bool {
         self.deps.layouts.current().placement.acceptors().all(|view| self.is_fresh(&view))
     }
 
-    /// Waits until this node's copy of every record can be trusted.
+    /// Waits until all records in the local catalog can be trusted.
     pub(super) async fn wait_until_fresh(&self) {
         loop {
             let notified = self.synced_notify.notified();
@@ -270,15 +271,15 @@ impl AcceptorClient {
         quorum::is_read_quorum(view, &view.replicas().into_iter().filter(is_reachable).collect())
     }
 
-    /// Returns whether this node is responsible for cleaning up a record, as the first of its
-    /// acceptors that appears to be up.
+    /// Returns whether this node is responsible for cleaning up a record. That is the job of the
+    /// record's first acceptor that appears to be up.
     pub(super) fn is_cleanup_owner(&self, key: &RecordKey) -> bool {
         let is_reachable = |acceptor: &NodeId| *acceptor == self.deps.node || self.is_up(*acceptor);
         self.view_of(key).replicas().into_iter().find(is_reachable) == Some(self.deps.node)
     }
 
-    /// Returns a ballot counter above any seen so far. The wall clock only saves rounds and never
-    /// affects correctness.
+    /// Returns a ballot counter above any seen so far. Starting from the wall clock makes
+    /// preemption less likely, but correctness does not depend on the clock.
     pub(super) fn next_counter(&self) -> u64 {
         let now_ms = self.deps.clock.wall_ms();
         let last = self.ballot_counter.fetch_max(now_ms, Ordering::SeqCst).max(now_ms);
@@ -350,8 +351,8 @@ impl AcceptorClient {
     ///
     /// # Errors
     /// Fails if the records cannot be written to the store.
-    pub(super) async fn learn(&self, records: Vec<NamedRecord>) -> Result<(), ChangeError> {
-        let is_known = |(key, record): &NamedRecord| {
+    pub(super) async fn learn(&self, records: Vec<RecordEntry>) -> Result<(), ChangeError> {
+        let is_known = |(key, record): &RecordEntry| {
             self.deps.catalog.get(key).is_some_and(|local| local.version >= record.version)
         };
         // Records in the catalog are already durable.

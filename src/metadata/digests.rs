@@ -1,22 +1,22 @@
-//! Digests that two nodes use to compare their catalogs. Names are hashed into buckets, and each
-//! bucket has a digest. The digests are updated on every change, because a returning node queries
-//! bucket after bucket.
+//! Digests that two nodes use to compare their catalogs. Record keys are hashed into buckets, and
+//! each bucket has a digest. The digests are updated on every change, so that it is cheap to serve
+//! a node that is catching up and queries many buckets in a row.
 
 use super::rows::row_key;
 use sha2::{Digest as _, Sha256};
 use std::collections::BTreeSet;
 use tertulia_protocol::record::RecordKey;
 
-/// The number of buckets: one per first byte of a name's hash.
+/// The number of buckets. The first byte of a key's hash selects the bucket.
 const BUCKETS: usize = 256;
 
 pub(super) struct Buckets(Vec<Bucket>);
 
 #[derive(Clone, Default)]
 struct Bucket {
-    /// Covers the names and their versions.
+    /// A hash of the keys and their versions.
     digest: u64,
-    names: BTreeSet<RecordKey>,
+    keys: BTreeSet<RecordKey>,
 }
 
 impl Default for Buckets {
@@ -28,17 +28,17 @@ impl Default for Buckets {
 impl Buckets {
     /// Replaces the version of a record. `None` means that the record is absent.
     pub(super) fn update(&mut self, key: &RecordKey, old: Option<u64>, new: Option<u64>) {
-        let name = Sha256::digest(row_key(key));
-        let bucket = &mut self.0[usize::from(name[0])];
+        let key_hash = Sha256::digest(row_key(key));
+        let bucket = &mut self.0[usize::from(key_hash[0])];
         for version in [old, new].into_iter().flatten() {
-            let hash = Sha256::new().chain_update(name).chain_update(version.to_le_bytes());
+            let hash = Sha256::new().chain_update(key_hash).chain_update(version.to_le_bytes());
             let hash = hash.finalize();
             bucket.digest ^=
                 u64::from_le_bytes(hash[..8].try_into().expect("the slice has 8 bytes"));
         }
         match new {
-            Some(_) => _ = bucket.names.insert(key.clone()),
-            None => _ = bucket.names.remove(key),
+            Some(_) => _ = bucket.keys.insert(key.clone()),
+            None => _ = bucket.keys.remove(key),
         }
     }
 
@@ -48,9 +48,9 @@ impl Buckets {
         self.0.iter().map(|bucket| bucket.digest).collect()
     }
 
-    /// Returns the names in a bucket.
-    pub(super) fn names(&self, bucket: u8) -> impl Iterator<Item = &RecordKey> {
-        self.0[usize::from(bucket)].names.iter()
+    /// Returns the keys in a bucket.
+    pub(super) fn keys(&self, bucket: u8) -> impl Iterator<Item = &RecordKey> {
+        self.0[usize::from(bucket)].keys.iter()
     }
 }
 
@@ -60,7 +60,7 @@ mod tests {
     use tertulia_protocol::record::Kind;
 
     #[test]
-    fn digests_depend_only_on_current_names_and_versions() {
+    fn digests_depend_only_on_current_keys_and_versions() {
         let key = |n: usize| RecordKey::new(Kind::Queue, format!("q{n}").as_str());
         let (mut left, mut right) = (Buckets::default(), Buckets::default());
         for n in 0..1_000 {
@@ -72,8 +72,7 @@ mod tests {
         assert_ne!(left.digests(), right.digests());
         right.update(&key(1_000), Some(1), None);
         assert_eq!(left.digests(), right.digests());
-        let names: BTreeSet<&RecordKey> =
-            (0..=255).flat_map(|bucket| right.names(bucket)).collect();
-        assert_eq!(names.len(), 1_000);
+        let keys: BTreeSet<&RecordKey> = (0..=255).flat_map(|bucket| right.keys(bucket)).collect();
+        assert_eq!(keys.len(), 1_000);
     }
 }

@@ -20,9 +20,9 @@ const CONFIRM_CONCURRENCY: usize = 32;
 type VotePage = (Vec<(RecordKey, Acceptor)>, Option<RecordKey>);
 
 impl Registers {
-    /// Removes this node's acceptor state for the names that it is not an acceptor of, or only
-    /// becomes one of through the layout change in progress. That state is stale, and the other
-    /// nodes may have collected the name.
+    /// Removes this node's acceptor state for the records that it was not an acceptor of before the
+    /// layout change in progress. That state is stale, and the other nodes may have
+    /// garbage-collected the records.
     ///
     /// # Errors
     /// Fails if the store cannot be read or written.
@@ -32,8 +32,7 @@ impl Registers {
         client.acceptors.remove_stale(is_stale).await.map_err(|_| ChangeError::Unknown)
     }
 
-    /// Copies another member's acceptor state for the names that this node becomes an acceptor of
-    /// in `view`.
+    /// Copies another member's acceptor state for the records that `view` assigns to this node.
     ///
     /// # Errors
     /// Returns [`ChangeError::NoQuorum`] if the member does not respond, or is still processing
@@ -56,10 +55,10 @@ impl AcceptorClient {
                 if self.has_surviving_quorum(&key) {
                     self.complete(&key).await.ok()?;
                 } else {
-                    // Every round in this view needs the lost acceptors, and no ballot outlives its
-                    // view, so the locally promised ballot cannot decide anything. Without the
-                    // vote, a majority of the new acceptors could report that the record does not
-                    // exist.
+                    // Store the vote despite the local promise, or a majority of the new acceptors
+                    // could report that the record does not exist. This is safe because the
+                    // promised ballot cannot decide anything: it is valid only in this view, where
+                    // every round needs the lost acceptors.
                     self.acceptors.salvage(&key, vote).await.ok()?;
                 }
             }
@@ -69,16 +68,15 @@ impl AcceptorClient {
             }
         }
         // Also fetch the member's decided records, such as the queues and topics that it stores
-        // data for. Free the names that were collected while this node was not a member, or it
-        // would now trust a stale copy, for example of a deleted user.
+        // data for. Free the records that were garbage-collected while this node was not a member.
+        // Otherwise it would trust stale records, such as that of a deleted user.
         self.sync_from(from, &mut ChangelogCursor::default(), CompareMode::AlwaysAndCollect)
             .await?;
         Some(())
     }
 
-    /// Returns a page of acceptor states to a node that must copy them. That node may already be an
-    /// acceptor: it may have missed a decision, and the acceptors that know of it may be about to
-    /// leave.
+    /// Returns a page of acceptor states to a node that must copy them. Even an existing acceptor
+    /// must copy, because it may have missed a decision that only the leaving acceptors know of.
     pub(super) async fn serve_handoff(
         self: &Arc<Self>,
         view: ViewId,
@@ -136,9 +134,9 @@ impl AcceptorClient {
             return Some(page);
         }
         let confirmations = ahead.into_iter().map(|key| async move { self.confirm(&key).await });
-        let mut confirmed = stream::iter(confirmations).buffer_unordered(CONFIRM_CONCURRENCY);
-        while let Some(confirmed) = confirmed.next().await {
-            confirmed.ok()?;
+        let mut results = stream::iter(confirmations).buffer_unordered(CONFIRM_CONCURRENCY);
+        while let Some(result) = results.next().await {
+            result.ok()?;
         }
         self.acceptors.page(after, is_acceptor, is_required).await.ok()
     }
@@ -213,8 +211,8 @@ mod tests {
     const PROMISED_BALLOT: Ballot = Ballot { counter: 9, proposer: 2 };
 
     /// Declares the first of two acceptors lost and replaces it. The new acceptor has promised a
-    /// higher ballot than that of the second acceptor's vote. Returns the new acceptor's state
-    /// after it has copied from the second.
+    /// ballot above that of the second acceptor's vote. Returns the new acceptor's state after it
+    /// has copied from the second.
     async fn copy_vote_below_promise(is_lost_node_up: bool) -> Acceptor {
         let (nodes, [old, second], new) = (TestCluster::default(), MEMBERS, NodeId(3));
         let registers = [old, second, new].map(|node| nodes.start(node));
@@ -249,7 +247,8 @@ mod tests {
         next.id()
     }
 
-    /// Each of the two nodes knows a name that the other lacks, and that may have been collected.
+    /// Each of the two nodes has a record that the other lacks. Either record may have been
+    /// garbage-collected.
     #[tokio::test]
     async fn r2_f28_handoff_does_not_wait_for_lost_acceptors() {
         let (nodes, [old, second], new) = (TestCluster::default(), MEMBERS, NodeId(3));

@@ -19,13 +19,13 @@ type KeysBy<T> = BTreeMap<T, BTreeSet<RecordKey>>;
 #[derive(Default)]
 pub(super) struct Index {
     pub(super) records: BTreeMap<RecordKey, Versioned<Arc<Record>>>,
-    /// The names and digests that are compared with those of other nodes.
+    /// The record keys and digests that are used to compare catalogs with other nodes.
     pub(super) buckets: Buckets,
     /// Live users.
     pub(super) users: BTreeMap<UserId, UserName>,
     /// Live users that are administrators and not disabled.
     pub(super) admins: BTreeSet<UserId>,
-    /// Live queues and topics, and sealed ones, which still have data until their name is free.
+    /// Live and sealed queues and topics. A sealed one still has data until its name is free.
     pub(super) streams: BTreeMap<Generation, RecordKey>,
     pub(super) owned_queues: BTreeMap<UserId, BTreeSet<QueueName>>,
     pub(super) owned_topics: BTreeMap<UserId, BTreeSet<TopicName>>,
@@ -52,7 +52,7 @@ pub(super) struct Index {
     pub(super) credential_tombstones: BTreeSet<(u64, RecordKey)>,
     /// Tombstones of free names, kept until all members agree to collect them.
     pub(super) free: BTreeSet<RecordKey>,
-    /// Deleted queues and topics, kept until a background task takes them to delete their data.
+    /// Deleted queues and topics whose data a background task has yet to delete.
     pub(super) deleted_streams: Vec<Generation>,
 }
 
@@ -108,7 +108,8 @@ impl Index {
                 self.deleted_streams.push(old.generation);
             }
         } else if is_stream(key.kind) && record.state == RecordState::Free {
-            // The previous record may have been corrupt on this node, so its data may still exist.
+            // The previous record may have been lost to corruption on this node. Its data may still
+            // exist, so schedule it for deletion.
             self.deleted_streams.push(record.generation);
         }
         self.add_to_indexes(key, &record);
@@ -297,8 +298,8 @@ impl Index {
         }
     }
 
-    /// Returns when a credential expires, which is immediately if its user is deleted or not known
-    /// yet.
+    /// Returns when a credential expires. It expires immediately if its user is deleted or not
+    /// known yet.
     fn effective_expiry(&self, user: UserId, expires_ms: Option<u64>) -> Option<u64> {
         if self.users.contains_key(&user) { expires_ms } else { Some(0) }
     }
@@ -350,7 +351,7 @@ fn remove_from_set<K: Ord, T: Ord>(index: &mut BTreeMap<K, BTreeSet<T>>, key: &K
     }
 }
 
-/// Returns whether a record of this kind owns data, keyed by its generation.
+/// Returns whether records of this kind have message data, which is stored under their generation.
 fn is_stream(kind: Kind) -> bool {
     matches!(kind, Kind::Queue | Kind::Topic)
 }

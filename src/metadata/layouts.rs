@@ -20,10 +20,9 @@ use tokio::sync::watch;
 
 /// Key in [`Table::Node`] of the last layout version for which this node finished copying.
 const COPIED_KEY: &[u8] = b"copied";
-/// Key of the start version of the last change for which this node removed its stale data as a new
-/// replica.
+/// Key of the row that stores [`CopyProgress::change_cleanup`].
 const CHANGE_CLEANUP_KEY: &[u8] = b"change-cleanup";
-/// Key of the version in which this node rejoined, written once it has removed its stale data.
+/// Key of the row that stores [`CopyProgress::rejoin_cleanup`].
 const REJOIN_CLEANUP_KEY: &[u8] = b"rejoin-cleanup";
 /// Version of the row format.
 const FORMAT: u8 = 1;
@@ -35,11 +34,11 @@ pub struct ActiveLayout {
     pub id: ViewId,
     /// The view in which this node votes, or [`ViewId::NONE`] if it does not vote.
     pub voting_view: ViewId,
-    /// Whether this node has removed its stale data where it becomes a replica. It votes there only
-    /// afterward.
+    /// Whether this node has removed its stale data for the replicas that the current change
+    /// assigns to it. Until then, it does not vote for those replicas.
     pub is_change_cleanup_done: bool,
-    /// Whether this node has removed its stale data where it rejoins as a replica. It votes there
-    /// only afterward.
+    /// Whether this node has removed its stale data for the replicas that it takes back by
+    /// rejoining. Until then, it does not vote for those replicas.
     pub is_rejoin_cleanup_done: bool,
     /// Which nodes replicate what.
     pub placement: Arc<Placement>,
@@ -48,7 +47,7 @@ pub struct ActiveLayout {
 }
 
 impl ActiveLayout {
-    /// Returns whether this node, whose id is `node`, may vote in a view.
+    /// Returns whether this node may vote in a view. `node` must be this node's id.
     #[must_use]
     pub fn can_vote_in(&self, view: &View, node: NodeId) -> bool {
         view.contains(node)
@@ -63,10 +62,9 @@ impl ActiveLayout {
 struct CopyProgress {
     /// The last version for which the node finished copying.
     copied: u64,
-    /// The start version of the last change for which the node removed its stale data as a new
-    /// replica.
+    /// The start version of the last layout change for which the node has removed its stale data.
     change_cleanup: u64,
-    /// The version in which the node rejoined, set once it has removed its stale data.
+    /// The layout version in which the node last rejoined. Set once it has removed its stale data.
     rejoin_cleanup: u64,
 }
 
@@ -324,9 +322,9 @@ fn build_active(
 }
 
 impl Registers {
-    /// Durably records that this node has removed its stale data where it becomes a replica or an
-    /// acceptor, so that it can vote there. `start_version` is the layout version that started the
-    /// change.
+    /// Durably records that this node has removed its stale data for the streams and records that a
+    /// layout change assigns to it. It can then vote on them. `start_version` is the layout version
+    /// that started the change.
     ///
     /// # Errors
     /// Fails if the store cannot be written.
@@ -340,8 +338,9 @@ impl Registers {
         Ok(())
     }
 
-    /// Durably records that this node has removed its stale data where it is a replica again, so
-    /// that it can vote there. `since` is the layout version in which it rejoined.
+    /// Durably records that this node has removed its stale data for the streams that it replicates
+    /// again after rejoining. It can then vote on them. `since` is the layout version in which it
+    /// rejoined.
     ///
     /// # Errors
     /// Fails if the store cannot be written.

@@ -5,7 +5,7 @@ use super::changelog::Changelog;
 use super::layouts::Layouts;
 use super::registers::ChangeError;
 use super::rows::put;
-use super::wire::{KeyVersion, NamedRecord};
+use super::wire::{KeyVersion, RecordEntry};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tertulia_protocol::record::{Kind, RecordKey};
@@ -42,11 +42,11 @@ impl Learner {
     /// # Errors
     /// Returns [`ChangeError::NotStored`] if the store rejects the write, and
     /// [`ChangeError::Unknown`] if it closes before confirming it.
-    pub(super) async fn learn(&self, records: Vec<NamedRecord>) -> Result<(), ChangeError> {
+    pub(super) async fn learn(&self, records: Vec<RecordEntry>) -> Result<(), ChangeError> {
         let (changes, ticket) = self.write(&records)?;
         ticket.await.map_err(|_| ChangeError::Unknown)?;
-        // This includes records that another call wrote and is about to publish, since they are
-        // durable by now.
+        // Publish all records, including those that another call wrote and has not published yet.
+        // They are durable by now too.
         self.publish(records, changes);
         Ok(())
     }
@@ -68,9 +68,9 @@ impl Learner {
         Ok(output)
     }
 
-    /// Adds durable records to the catalog, and appends `changes`, which the caller wrote, to the
-    /// changelog.
-    pub(super) fn publish(&self, records: Vec<NamedRecord>, changes: Vec<KeyVersion>) {
+    /// Adds durable records to the catalog and appends `changes` to the changelog. `changes` lists
+    /// the versions that the caller itself wrote.
+    pub(super) fn publish(&self, records: Vec<RecordEntry>, changes: Vec<KeyVersion>) {
         for (key, record) in records {
             if key.kind == Kind::Layout {
                 self.layouts.activate(&record);
@@ -92,28 +92,28 @@ impl Learner {
         local.max(in_flight.get(key).copied().unwrap_or(0))
     }
 
-    /// Calls `action` with the names that are still free at their versions. No record can be
-    /// submitted to the store while it runs.
+    /// Calls `action` with those of `tombstones` that are still the latest version of their record.
+    /// No record can be submitted to the store while it runs.
     pub(super) fn with_free_names<T>(
         &self,
-        mut names: Vec<KeyVersion>,
+        mut tombstones: Vec<KeyVersion>,
         action: impl FnOnce(Vec<KeyVersion>) -> T,
     ) -> T {
         let in_flight = self.in_flight();
-        names.retain(|(key, version)| {
+        tombstones.retain(|(key, version)| {
             !in_flight.contains_key(key) && self.catalog.is_free_at(key, *version)
         });
-        action(names)
+        action(tombstones)
     }
 
     fn write(
         &self,
-        records: &[NamedRecord],
+        records: &[RecordEntry],
     ) -> Result<(Vec<(RecordKey, u64)>, Ticket), ChangeError> {
         let mut in_flight = self.in_flight();
         let is_newer =
-            |(key, record): &&NamedRecord| record.version > self.latest_version(key, &in_flight);
-        let changes: Vec<&NamedRecord> = records.iter().filter(is_newer).collect();
+            |(key, record): &&RecordEntry| record.version > self.latest_version(key, &in_flight);
+        let changes: Vec<&RecordEntry> = records.iter().filter(is_newer).collect();
         if changes.is_empty() {
             // Another call may still be writing these versions, and the barrier waits for it.
             return Ok((Vec::new(), self.store.barrier()));

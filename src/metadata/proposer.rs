@@ -37,7 +37,7 @@ pub(super) enum RoundResult<T> {
 #[derive(Default)]
 struct QuorumRead {
     votes: Vec<(NodeId, Accepted)>,
-    /// The highest version that any of these acceptors has collected.
+    /// The highest version floor among these acceptors.
     floor: u64,
 }
 
@@ -61,8 +61,8 @@ pub(super) enum Outcome {
     Regressed(Option<Accepted>),
     /// The register has no record.
     Absent,
-    /// The name was collected, so its new versions must exceed `floor`. If `may_have_won` is set,
-    /// the proposed record may have been decided and then collected.
+    /// The name's tombstone was garbage-collected, so new versions must exceed `floor`. If
+    /// `may_have_won` is set, the proposed record may have been decided, deleted and collected.
     BelowFloor { floor: u64, may_have_won: bool },
 }
 
@@ -130,8 +130,8 @@ impl AcceptorClient {
         is_create: bool,
     ) -> Result<Outcome, ChangeError> {
         let proposal = Proposal { record, is_create };
-        if let Some(decided) = self.decide_locally(key, proposal).await {
-            return decided;
+        if let Some(result) = self.decide_locally(key, proposal).await {
+            return result;
         }
         if self.lacks_disk_space(key, record) {
             return Err(ChangeError::NotStored("the disks of too many nodes are full"));
@@ -139,9 +139,9 @@ impl AcceptorClient {
         self.decide_with_quorum(key, Some(proposal)).await
     }
 
-    /// Returns whether so many acceptors have full disks that no majority would accept the record.
-    /// Proposing it anyway would make the caller wait for the full timeout, only to get an unknown
-    /// outcome.
+    /// Returns whether so many acceptors have full disks that no majority can accept the record.
+    /// Such a proposal is rejected early, so that the caller does not wait for the full timeout
+    /// only to get an unknown outcome.
     fn lacks_disk_space(&self, key: &RecordKey, record: &Record) -> bool {
         let RegistersDeps { node, store, catalog, layouts, members, .. } = &self.deps;
         // During a layout change, the acceptors may use their disk reserve for any record.
@@ -176,15 +176,15 @@ impl AcceptorClient {
     ) -> Result<Outcome, ChangeError> {
         let mut was_proposed = false;
         let rounds = self.run_rounds(key, proposal, &mut was_proposed);
-        let decided = tokio::time::timeout(PROPOSAL_TIMEOUT, rounds).await;
-        let outcome = match &decided {
+        let result = tokio::time::timeout(PROPOSAL_TIMEOUT, rounds).await;
+        let label = match &result {
             Ok(_) => "decided",
             Err(_) if was_proposed => "unknown",
             Err(_) => "no_quorum",
         };
-        metrics::counter!("tertulia_metadata_proposals_total", "outcome" => outcome).increment(1);
-        match decided {
-            Ok(decided) => Ok(decided),
+        metrics::counter!("tertulia_metadata_proposals_total", "outcome" => label).increment(1);
+        match result {
+            Ok(outcome) => Ok(outcome),
             Err(_) if was_proposed => Err(ChangeError::Unknown),
             Err(_) => Err(ChangeError::NoQuorum),
         }
@@ -215,7 +215,7 @@ impl AcceptorClient {
                 };
                 let record = match next {
                     Ok(record) => record,
-                    Err(decided) => return decided,
+                    Err(outcome) => return outcome,
                 };
                 *was_proposed |= proposal.is_some_and(|it| Arc::ptr_eq(it.record, &record));
                 let round = self.run_accept_phase(&view, key, ballot, Arc::clone(&record)).await;
@@ -302,7 +302,7 @@ impl AcceptorClient {
         if is_preempted { RoundResult::Preempted } else { RoundResult::NoQuorum }
     }
 
-    /// Updates this node's copy of a record with a quorum read. On return, the node knows
+    /// Updates a record in the local catalog with a quorum read. On return, the node knows
     /// everything that was decided before the call [R41]. While a new layout is propagating to the
     /// acceptors, retries for up to [`PROPOSAL_TIMEOUT`].
     ///
@@ -332,11 +332,13 @@ impl AcceptorClient {
         }
     }
 
-    /// Frees a name that was deleted and collected without this node noticing. Called when a
-    /// majority of the acceptors has no record of it, with the highest of their floors. `local` is
-    /// the local record from before the read, because the responses prove nothing about later ones.
-    /// Only a version below the floor proves that all members deleted and collected the
-    /// record [F28].
+    /// Frees a record that was deleted and garbage-collected without this node noticing. Called
+    /// when a majority of the acceptors does not have the record; `floor` is the highest of their
+    /// floors.
+    ///
+    /// The record is freed only if its version is below the floor, which proves that all members
+    /// deleted and collected it [F28]. `local` is the local record from before the read, because
+    /// the responses prove nothing about later versions.
     async fn free_if_collected(
         &self,
         key: &RecordKey,

@@ -1,6 +1,6 @@
-//! Recovers records from a single acceptor's state. This is needed when the cluster has lost its
-//! majority and this node becomes the only acceptor of all names, and when rows are corrupt on a
-//! single-node cluster.
+//! Recovers records from a single acceptor's state. This is needed in two cases: when the cluster
+//! has lost its majority and this node becomes the only acceptor of all records, and when rows are
+//! corrupt on a single-node cluster.
 
 use super::catalog::{Catalog, Scan};
 use super::registers::RegistersOpenError;
@@ -16,14 +16,15 @@ use tertulia_protocol::record::{Kind, Phase, Record, RecordKey, RecordState, Val
 use tertulia_protocol::register::{Accepted, Acceptor, Ballot, Floor};
 use tertulia_store::{ReadError, Row, RowOp, Table};
 
-/// Added to every version. The lost acceptors may have decided later versions than this node knows,
-/// and versions that clients remember must not match any new record.
+/// The amount by which recovery increases every record version. The lost acceptors may have decided
+/// later versions than this node knows, and versions that clients remember must not match any new
+/// record.
 const VERSION_JUMP: u64 = 1 << 32;
 /// The generation of the layout record, which is created only once.
 const LAYOUT_GENERATION: Generation = Generation([0; 16]);
 
 /// Number of rows per store read.
-const BATCH_SIZE: usize = 1_000;
+const BATCH_ROWS: usize = 1_000;
 
 /// The stored state of one register.
 #[derive(Default)]
@@ -43,9 +44,9 @@ impl StoredRegister {
     }
 }
 
-/// Returns the writes that make this node the only acceptor under `layout`, and the names that
-/// could not be recovered. All sessions are dropped, because the lost acceptors may have revoked
-/// them.
+/// Returns the writes that make this node the only acceptor under `layout`, and the display names
+/// of the records that could not be recovered. All sessions are dropped, because the lost acceptors
+/// may have revoked them.
 ///
 /// # Errors
 /// Returns [`RegistersOpenError`] if the tables cannot be read.
@@ -53,16 +54,16 @@ pub fn recover_as_single_node(
     scan: impl Scan,
     layout: &Layout,
 ) -> Result<(Vec<RowOp>, Vec<String>), RegistersOpenError> {
-    let mut names: BTreeMap<Vec<u8>, StoredRegister> = BTreeMap::new();
+    let mut registers: BTreeMap<Vec<u8>, StoredRegister> = BTreeMap::new();
     for_each_row(&scan, Table::Records, |key, row| {
-        let register = names.entry(key.clone()).or_default();
+        let register = registers.entry(key.clone()).or_default();
         match row.and_then(|row| rows::decode(rows::record_key(&key).ok()?.kind, &row).ok()) {
             Some(record) => register.merge(record),
             None => register.is_corrupt = true,
         }
     })?;
     for_each_row(&scan, Table::Acceptors, |key, row| {
-        let register = names.entry(key).or_default();
+        let register = registers.entry(key).or_default();
         match row.and_then(|row| postcard::from_bytes::<Acceptor>(&row.bytes).ok()) {
             Some(state) => {
                 register.promised = state.promised;
@@ -75,15 +76,15 @@ pub fn recover_as_single_node(
     let key = Bound::Included(version_floor::KEY);
     let row = scan(Table::Node, key, key, 1)?.pop();
     let floor = version_floor::read(row.and_then(|(_, row)| row.ok()))?;
-    let counter = names.values().map(|register| register.promised.counter).max().unwrap_or(0);
+    let counter = registers.values().map(|register| register.promised.counter).max().unwrap_or(0);
     let counter = counter.max(floor.ballot.counter) + 1;
     let ballot = Ballot { counter, proposer: 0 };
     let mut ops =
         vec![version_floor::put(&Floor { version: floor.version + VERSION_JUMP, ballot })];
     let mut lost = BTreeSet::new();
-    let register = names.entry(rows::row_key(&RecordKey::layout())).or_default();
+    let register = registers.entry(rows::row_key(&RecordKey::layout())).or_default();
     rows::read_layout(&scan).ok().flatten().into_iter().for_each(|record| register.merge(record));
-    for (row_key, register) in names {
+    for (row_key, register) in registers {
         // The key of a corrupt row may be corrupt too.
         let key = rows::record_key(&row_key).ok();
         let record = match (key.as_ref().map(|key| key.kind), register.record) {
@@ -109,9 +110,10 @@ pub fn recover_as_single_node(
     Ok((ops, lost.into_iter().collect()))
 }
 
-/// Returns whether a record from another node's store is newer than the local one. Versions alone
-/// are not enough: since recovery, this node has assigned its own, both for user changes and for
-/// records merged from other stores. So the time of the last update must not be earlier either.
+/// Returns whether a record from another node's store is newer than the local one. It must have a
+/// higher version and must not have an earlier update time. The version alone is not enough,
+/// because this node has assigned its own versions since recovery, both to user changes and to
+/// records merged from other stores.
 #[must_use]
 pub fn is_newer(other: &Record, local: &Record) -> bool {
     let times = updated_ms(other).zip(updated_ms(local));
@@ -130,8 +132,8 @@ fn updated_ms(record: &Record) -> Option<u64> {
     }
 }
 
-/// Raises the version of a record. Subscriptions restart, because other nodes may have stored the
-/// topic.
+/// Raises the version of a record. Subscriptions return to the starting phase and are activated
+/// again, because this node may not have been a replica of their topic.
 fn bump_version(Record { version, mut value, generation, state }: Record) -> Record {
     match &mut value {
         Value::Readers(set) => set.version += VERSION_JUMP,
@@ -177,8 +179,8 @@ fn layout_record(previous: Option<Record>, layout: &Layout) -> Record {
 
 impl Catalog {
     /// Restores records with corrupt rows from this node's acceptor state, and returns the rows to
-    /// write. Valid only if this node is the only acceptor of all names, so that every accepted
-    /// record is decided.
+    /// write. Valid only if this node is the only acceptor of all records, because only then is
+    /// every accepted record decided.
     ///
     /// # Errors
     /// Returns [`RegistersOpenError`] if the rows cannot be read.
@@ -200,10 +202,13 @@ impl Catalog {
         Ok(restored)
     }
 
-    /// Rebuilds corrupt votes from the decided records, and missing votes too if `has_lost_rows` is
-    /// set. Returns the rows to write. Valid only at startup on a node that is the only acceptor of
-    /// all names: no proposal is in flight, and the node learns each record in the commit that
-    /// accepts it. Once a join has started, the node can no longer repair the votes on its own.
+    /// Rebuilds corrupt votes from the decided records, and returns the rows to write. If
+    /// `has_lost_rows` is set, also rebuilds missing votes.
+    ///
+    /// Valid only at startup on a node that is the only acceptor of all records. In that case no
+    /// proposal is in flight, and the node has learned each record in the commit that accepted it.
+    /// This cannot be left until later: once another node starts joining, this node can no longer
+    /// repair its votes on its own.
     ///
     /// # Errors
     /// Returns [`ReadError`] if the rows cannot be read.
@@ -212,34 +217,34 @@ impl Catalog {
         scan: impl Scan,
         has_lost_rows: bool,
     ) -> Result<Vec<RowOp>, ReadError> {
-        let mut names = BTreeSet::new();
+        let mut row_keys = BTreeSet::new();
         if has_lost_rows {
-            names.insert(rows::row_key(&RecordKey::layout()));
-            for_each_row(&scan, Table::Records, |row_key, _| _ = names.insert(row_key))?;
+            row_keys.insert(rows::row_key(&RecordKey::layout()));
+            for_each_row(&scan, Table::Records, |row_key, _| _ = row_keys.insert(row_key))?;
         }
         let mut counter = 0;
         for_each_row(&scan, Table::Acceptors, |row_key, row| {
             match row.and_then(|row| postcard::from_bytes::<Acceptor>(&row.bytes).ok()) {
                 Some(state) => {
                     counter = counter.max(state.promised.counter);
-                    names.remove(&row_key);
+                    row_keys.remove(&row_key);
                 }
-                None => _ = names.insert(row_key),
+                None => _ = row_keys.insert(row_key),
             }
         })?;
         let ballot = Ballot { counter: counter + 1, proposer: 0 };
         let vote = |row_key: Vec<u8>| {
             let key = rows::record_key(&row_key).ok()?;
             let accepted = self.get(&key).map(|record| Accepted { ballot, record });
-            // If the record is corrupt too, the name's state is unknown and must not be treated as
-            // free.
+            // If the record is corrupt too, the register's state is unknown. Write no vote, so that
+            // the name is not treated as free.
             (accepted.is_some() || !self.corrupt_keys().contains(&key))
                 .then(|| super::acceptor::put(row_key, &Acceptor { promised: ballot, accepted }))
         };
-        Ok(names.into_iter().filter_map(vote).collect())
+        Ok(row_keys.into_iter().filter_map(vote).collect())
     }
 
-    /// Marks the catalog as not partial, because other nodes will send the missing records.
+    /// Marks the catalog as not partial. Called when other nodes can supply the missing records.
     pub fn clear_partial(&self) {
         self.is_partial.store(false, Ordering::Relaxed);
     }
@@ -267,9 +272,9 @@ pub(super) fn for_each_row(
     let mut last: Option<Vec<u8>> = None;
     loop {
         let from = last.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
-        let rows = scan(table, from, Bound::Unbounded, BATCH_SIZE)?;
+        let rows = scan(table, from, Bound::Unbounded, BATCH_ROWS)?;
         let last_intact = rows.iter().rfind(|(_, row)| row.is_ok()).map(|(key, _)| key.clone());
-        let is_last_batch = rows.len() < BATCH_SIZE || last_intact.is_none();
+        let is_last_batch = rows.len() < BATCH_ROWS || last_intact.is_none();
         rows.into_iter().for_each(|(key, row)| visit(key, row.ok()));
         if is_last_batch {
             return Ok(());
@@ -348,7 +353,7 @@ mod tests {
             |value: &Value| matches!(value, Value::Readers(set) if set.version == 5 + VERSION_JUMP);
         assert!(is_readers(&catalog.get(&readers).unwrap().value));
         assert_eq!(latest_layout(scan).unwrap(), Some(single_node_layout));
-        // The node can vote on each of these names, and new names get versions above the floor.
+        // The node can vote on the recovered records, and new records get versions above the floor.
         let row = store.get(Table::Acceptors, &rows::row_key(&readers)).unwrap().unwrap();
         let state: Acceptor = postcard::from_bytes(&row.bytes).unwrap();
         assert!(state.accepted.is_some() && state.promised.counter > 9);

@@ -24,7 +24,7 @@ use tertulia_store::{ReadError, WriteClass};
 /// The new contents of a record. Its version is derived from the record that it replaces.
 #[derive(Clone, Debug)]
 pub struct Draft {
-    /// Identifies this creation of the name.
+    /// Distinguishes this resource from earlier ones with the same name.
     pub generation: Generation,
     pub state: RecordState,
     pub value: Value,
@@ -100,7 +100,7 @@ impl Registers {
         server::handler(Arc::clone(&self.client))
     }
 
-    /// Ensures that this node's copy of a record has missed no revocation [F3]. Sends no requests
+    /// Ensures that the local catalog has missed no revocation of a record [F3]. Sends no requests
     /// as long as the node is in sync with the record's acceptors.
     ///
     /// # Errors
@@ -110,7 +110,8 @@ impl Registers {
             return Ok(());
         }
         // Confirm the layout first, because it determines the record's acceptors. Both reads go
-        // through `Self::confirm`, so that the R41 mutant fails no matter how slowly its test runs.
+        // through `Self::confirm`, so that the mutation test for R41 disables them too. Otherwise
+        // they could hide the mutation in a slow test run.
         if !self.client.is_layout_fresh() {
             Box::pin(self.confirm(&RecordKey::layout())).await?;
         }
@@ -118,7 +119,7 @@ impl Registers {
         Box::pin(self.confirm(key)).await
     }
 
-    /// Updates this node's copy of a record with a quorum read. Called before responding that
+    /// Updates a record in the local catalog with a quorum read. Called before responding that
     /// something does not exist [R41].
     ///
     /// # Errors
@@ -127,9 +128,9 @@ impl Registers {
         if rule_on(Rule::NotFoundRequiresQuorum) { self.client.confirm(key).await } else { Ok(()) }
     }
 
-    /// Waits until this node's copy of a record has reached as many nodes as a revocation
-    /// must [R42]. Used by a request that finds a permission already revoked, and cannot know
-    /// whether the other nodes have seen that.
+    /// Broadcasts the local version of a record and waits as if it were a revocation [R42]. A
+    /// request calls this when it finds a permission already revoked, because it cannot know
+    /// whether the other nodes have seen the revocation.
     ///
     /// # Errors
     /// Returns [`ChangeError::Unknown`] if too few nodes acknowledge the record.
@@ -147,7 +148,7 @@ impl Registers {
         self.client.is_layout_fresh()
     }
 
-    /// Returns whether this node's copy of all records can be trusted without a quorum read.
+    /// Returns whether all records in the local catalog can be trusted without a quorum read.
     #[must_use]
     pub fn is_fresh(&self) -> bool {
         self.client.are_all_records_fresh()
@@ -171,8 +172,8 @@ impl Registers {
         !self.client.is_layout_fresh() && self.client.can_reach_quorum()
     }
 
-    /// Returns whether this node is responsible for cleaning up a record, as the first of its
-    /// acceptors that appears to be up.
+    /// Returns whether this node is responsible for cleaning up a record. That is the job of the
+    /// record's first acceptor that appears to be up.
     #[must_use]
     pub fn is_cleanup_owner(&self, key: &RecordKey) -> bool {
         self.client.is_cleanup_owner(key)
@@ -200,7 +201,8 @@ impl Registers {
         let lock = client.locks.lock(&key).await;
         let current = self.catalog().get(&key);
         if current.as_ref().map_or(0, |record| record.version) != expected_version {
-            // The local copy may be stale, and the caller must act on the decided record [R41].
+            // The local catalog may be stale, so refresh it first. The caller must act on the
+            // decided record [R41].
             drop(lock);
             self.confirm(&key).await?;
             return Err(ChangeError::Conflict(self.catalog().get(&key)));
@@ -209,7 +211,8 @@ impl Registers {
             && next.state == RecordState::Free
             && is_single_use(key.kind)
         {
-            // The value determines when the tombstone may be collected.
+            // Keep the value, because its expiry time determines when the tombstone may be
+            // collected.
             next.value = current.value.clone();
         }
         let is_create = current.as_ref().is_none_or(|current| current.state == RecordState::Free);
@@ -218,7 +221,7 @@ impl Registers {
             current.as_ref().is_some_and(|current| is_revocation(current, &next));
         let mut outcome = client.decide(&key, &next, is_create).await?;
         if let Outcome::BelowFloor { floor, may_have_won: false } = outcome {
-            // The acceptors' floor is higher than this node's.
+            // The acceptors' floor is higher than this node's, so retry with a version above it.
             next = Arc::new(Record { version: floor + 1, ..(*next).clone() });
             outcome = client.decide(&key, &next, is_create).await?;
         }
@@ -256,7 +259,8 @@ impl Registers {
         }
     }
 
-    /// Returns the next version of a record. A collected name continues above the floor [F28].
+    /// Returns the next version of a record. A free or unknown name gets a version above the floor,
+    /// because an earlier tombstone of it may have been collected [F28].
     fn version_after(&self, current: Option<&Record>) -> u64 {
         let floor = self.client.floor.get().version;
         match current {
@@ -322,7 +326,7 @@ pub(super) fn write_class(current: Option<&Record>, next: &Record) -> WriteClass
         Value::Layout(_) => true,
         // Users have to log in to empty queues, and may have to change their password first.
         Value::Session(_) => true,
-        // This record is written at startup.
+        // This record is written at startup, which must succeed on a full disk.
         Value::FirstAdmin(_) => true,
         Value::User(user) => user.disabled || current.is_some(),
         Value::Queue(queue) => queue.deletion != DeletionState::NotRequested,

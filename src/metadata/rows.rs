@@ -1,6 +1,6 @@
 //! The storage format of records. The key is the kind's byte followed by the name, and the value is
-//! postcard. The decided layout is in the node table, whose rows are stored twice, because a node
-//! cannot start without it.
+//! encoded with postcard. A node cannot start without the decided layout, so that record is kept in
+//! the node table, whose rows are stored twice.
 
 use super::catalog::Scan;
 use super::registers::RegistersOpenError;
@@ -14,7 +14,7 @@ pub(super) const FORMAT: u8 = 1;
 /// Key of the decided layout in [`Table::Node`].
 const LAYOUT_KEY: &[u8] = b"layout";
 
-/// These numbers are persisted, so new ones may only be appended.
+/// Returns the byte that encodes a kind. These values are persisted, so they must never change.
 fn kind_byte(kind: Kind) -> u8 {
     match kind {
         Kind::User => 0,
@@ -224,8 +224,8 @@ mod tests {
     fn readers() -> Value {
         let filter = Filter { routing_key: Some("a.#".into()), attributes: BTreeMap::new() };
         let filters = BTreeMap::from([(SubscriptionId([9; 16]), filter)]);
-        let starting = BTreeSet::from([SubscriptionId([8; 16])]);
-        Value::Readers(SubscriptionSet { version: 5, filters, backfilling: starting })
+        let backfilling = BTreeSet::from([SubscriptionId([8; 16])]);
+        Value::Readers(SubscriptionSet { version: 5, filters, backfilling })
     }
 
     fn layout() -> Value {
@@ -242,13 +242,13 @@ mod tests {
             phase: ChangePhase::Joint,
             copied: BTreeSet::from([NodeId(8)]),
         };
-        let past = BTreeSet::from([NodeId(3)]);
+        let former_members = BTreeSet::from([NodeId(3)]);
         Value::Layout(Layout {
             version: 4,
             slots: 256,
             members,
             change: Some(change),
-            former_members: past,
+            former_members,
             last_loss_version: 3,
         })
     }

@@ -1,7 +1,7 @@
 //! Handles metadata requests from other nodes.
 
 use super::client::AcceptorClient;
-use super::wire::{NamedRecord, Request, Response};
+use super::wire::{RecordEntry, Request, Response};
 use bytes::Bytes;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -60,8 +60,10 @@ impl AcceptorClient {
             Request::Digests => Response::Digests(self.deps.catalog.digests()),
             Request::Versions(bucket) => Response::Versions(self.deps.catalog.versions(bucket)),
             Request::Pull(keys) => Response::Records(self.load_records(&keys)),
-            Request::CheckFree(names) => Response::FreeStatus(self.free_statuses(&names).await),
-            Request::Collect(names) => match self.collect_local(names).await {
+            Request::CheckFree(tombstones) => {
+                Response::FreeStatus(self.free_statuses(&tombstones).await)
+            }
+            Request::Collect(tombstones) => match self.collect_local(tombstones).await {
                 Some(count) => Response::Collected(count),
                 None => Response::Rejected,
             },
@@ -124,7 +126,7 @@ impl AcceptorClient {
         }
     }
 
-    fn load_records(&self, keys: &[RecordKey]) -> Vec<NamedRecord> {
+    fn load_records(&self, keys: &[RecordKey]) -> Vec<RecordEntry> {
         let (mut records, mut bytes) = (Vec::new(), 0);
         for key in keys.iter().take(PULL_RECORDS_MAX) {
             let Some(record) = self.deps.catalog.get(key) else { continue };

@@ -14,7 +14,7 @@ use tertulia_protocol::register::{Ballot, Preempted};
 /// The reason why nothing was written.
 enum NoWrite {
     Preempted(Preempted),
-    /// There is nothing to accept.
+    /// The outcome is already known, so there is nothing to accept.
     Decided(Outcome),
     Unavailable(Unavailable),
 }
@@ -43,7 +43,7 @@ impl AcceptorClient {
                     self.ballot_counter.fetch_max(promised.counter, Ordering::SeqCst);
                     continue;
                 }
-                Err(NoWrite::Decided(decided)) => return Some(Ok(decided)),
+                Err(NoWrite::Decided(outcome)) => return Some(Ok(outcome)),
                 Err(NoWrite::Unavailable(Unavailable(reason))) => {
                     return Some(Err(ChangeError::NotStored(reason)));
                 }
@@ -58,8 +58,8 @@ impl AcceptorClient {
                 Some(())
             };
             let is_durable = self.run_detached(commit).await.flatten().is_some();
-            let decided = is_durable.then(|| to_outcome(proposal, record, false));
-            return Some(decided.ok_or(ChangeError::Unknown));
+            let outcome = is_durable.then(|| to_outcome(proposal, record, false));
+            return Some(outcome.ok_or(ChangeError::Unknown));
         }
     }
 

@@ -24,7 +24,7 @@ use tokio::sync::watch;
 /// The initial members of the cluster. Tests may start other nodes too.
 pub const MEMBERS: [NodeId; 2] = [NodeId(1), NodeId(2)];
 
-/// The reachable nodes, and the nodes that receive no decided records.
+/// The state of the simulated network.
 #[derive(Default)]
 struct Network {
     handlers: BTreeMap<NodeId, Handler>,

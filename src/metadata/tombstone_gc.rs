@@ -10,7 +10,7 @@ use super::catalog::Catalog;
 use super::client::AcceptorClient;
 use super::registers::{ChangeError, Registers};
 use super::rows;
-use super::wire::{FreeStatus, KeyVersion, NamedRecord, Request, Response};
+use super::wire::{FreeStatus, KeyVersion, RecordEntry, Request, Response};
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use std::collections::BTreeSet;
 use std::ops::Bound;
@@ -25,7 +25,8 @@ use tertulia_store::{RowOp, ScannedKey, Store, Table, WriteClass};
 const REPROPOSALS_MAX: usize = 16;
 /// Number of concurrent quorum reads. A new member may have a large number of records to confirm.
 const CONFIRM_CONCURRENCY: usize = 64;
-/// Every nth round also covers the names that other nodes should have collected.
+/// The number of rounds between full rounds. A full round also covers the tombstones that other
+/// nodes are responsible for collecting.
 const FULL_ROUND_INTERVAL: u64 = 8;
 
 /// Progress of the tombstone GC task.
@@ -46,9 +47,10 @@ impl Registers {
             .filter(|_| free.len() == CREDENTIAL_GC_BATCH_MAX)
             .map(|(key, _)| key.clone());
         let is_full_round = cursor.rounds.is_multiple_of(FULL_ROUND_INTERVAL);
-        let is_retry = |name: &KeyVersion| self.client.lock_gc_retries().remove(name);
-        let is_due =
-            |name: &KeyVersion| is_retry(name) || is_full_round || self.is_cleanup_owner(&name.0);
+        let is_retry = |tombstone: &KeyVersion| self.client.lock_gc_retries().remove(tombstone);
+        let is_due = |tombstone: &KeyVersion| {
+            is_retry(tombstone) || is_full_round || self.is_cleanup_owner(&tombstone.0)
+        };
         let free: Vec<_> = free.into_iter().filter(is_due).collect();
         if free.is_empty() {
             return 0;
@@ -104,7 +106,8 @@ pub(super) fn is_data_deleted(store: &Store, catalog: &Catalog, key: &RecordKey)
             let is_in_stream = |(key, _): &ScannedKey| key.starts_with(&record.generation.0);
             rows.is_ok_and(|rows| !rows.iter().any(is_in_stream))
         }
-        // A node that still knew the topic would recreate its subscription set.
+        // A node that still knows the topic would recreate its subscription set, so the topic must
+        // be gone first.
         Kind::Readers => {
             let topic = <[u8; 16]>::try_from(&key.name[..]).map(Generation);
             topic.is_ok_and(|topic| catalog.stream_by_generation(topic).is_none())
@@ -114,17 +117,17 @@ pub(super) fn is_data_deleted(store: &Store, catalog: &Catalog, key: &RecordKey)
 }
 
 impl AcceptorClient {
-    /// Collects the tombstones of those names that are free on all members. Returns the count for
-    /// this node.
-    async fn collect_on_all_members(self: &Arc<Self>, mut names: Vec<KeyVersion>) -> usize {
+    /// Collects each of `tombstones` whose name is free on all members. Returns how many were
+    /// collected on this node.
+    async fn collect_on_all_members(self: &Arc<Self>, mut tombstones: Vec<KeyVersion>) -> usize {
         let peers = self.peers();
         if !self.is_member() || !peers.iter().all(|node| self.is_up(*node)) {
             return 0;
         }
         let members: Vec<NodeId> = peers.into_iter().chain([self.deps.node]).collect();
-        let request = Request::CheckFree(names.clone());
+        let request = Request::CheckFree(tombstones.clone());
         let mut responses = self.call_all(&members, &request, REGISTER_CALL_TIMEOUT);
-        let (mut response_count, mut statuses) = (0, vec![FreeStatus::Free; names.len()]);
+        let (mut response_count, mut statuses) = (0, vec![FreeStatus::Free; tombstones.len()]);
         while let Some((_, response)) = responses.recv().await {
             let Some(Response::FreeStatus(reported)) = response else { return 0 };
             if reported.len() != statuses.len() {
@@ -138,23 +141,23 @@ impl AcceptorClient {
         if response_count < members.len() {
             return 0;
         }
-        let missed = names
+        let missed = tombstones
             .iter()
             .zip(&statuses)
             .filter(|(_, status)| **status == FreeStatus::AcceptorBehind);
         for ((key, _), _) in missed.take(REPROPOSALS_MAX) {
-            // Every responding acceptor accepts the tombstone again, so the next round can collect
-            // it.
+            // Propose the tombstone again, so that the acceptors that missed it accept it. The next
+            // round can then collect it.
             let _ = self.complete(key).await;
         }
         let mut statuses = statuses.into_iter();
-        names.retain(|_| statuses.next() == Some(FreeStatus::Free));
-        if names.is_empty() {
+        tombstones.retain(|_| statuses.next() == Some(FreeStatus::Free));
+        if tombstones.is_empty() {
             return 0;
         }
         let mut local_count = 0;
         let mut responses =
-            self.call_all(&members, &Request::Collect(names), REGISTER_CALL_TIMEOUT);
+            self.call_all(&members, &Request::Collect(tombstones), REGISTER_CALL_TIMEOUT);
         while let Some((node, response)) = responses.recv().await {
             if let (true, Some(Response::Collected(count))) = (node == self.deps.node, response) {
                 local_count = count;
@@ -167,18 +170,18 @@ impl AcceptorClient {
         self.gc_retries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns `true` during a layout change, when a new acceptor may have copied a name's state
-    /// from before the name became free.
+    /// Returns whether garbage collection is paused. It pauses during a layout change, because a
+    /// new acceptor may have copied a record's state from before its deletion.
     fn is_gc_paused(&self) -> bool {
         self.deps.layouts.current().layout.change.is_some()
     }
 
-    pub(super) async fn free_statuses(&self, names: &[KeyVersion]) -> Vec<FreeStatus> {
+    pub(super) async fn free_statuses(&self, tombstones: &[KeyVersion]) -> Vec<FreeStatus> {
         if self.is_gc_paused() {
-            return vec![FreeStatus::NotFree; names.len()];
+            return vec![FreeStatus::NotFree; tombstones.len()];
         }
-        let mut statuses = Vec::with_capacity(names.len());
-        for (key, version) in names {
+        let mut statuses = Vec::with_capacity(tombstones.len());
+        for (key, version) in tombstones {
             statuses.push(self.free_status(key, *version).await);
         }
         statuses
@@ -186,7 +189,8 @@ impl AcceptorClient {
 
     async fn free_status(&self, key: &RecordKey, version: u64) -> FreeStatus {
         if self.deps.catalog.get(key).is_none() {
-            // This node may not have seen the name yet, and an old record for it may still arrive.
+            // This node may not have seen the record yet, in which case an old version may still
+            // arrive.
             if self.floor.get().version < version {
                 return FreeStatus::NotFree;
             }
@@ -220,14 +224,18 @@ impl AcceptorClient {
 
     /// Collects the tombstones of the names that are still free. Returns the count, or `None` if
     /// the store rejects writes.
-    pub(super) async fn collect_local(self: &Arc<Self>, names: Vec<KeyVersion>) -> Option<usize> {
+    pub(super) async fn collect_local(
+        self: &Arc<Self>,
+        tombstones: Vec<KeyVersion>,
+    ) -> Option<usize> {
         if self.is_gc_paused() {
             return Some(0);
         }
         let client = Arc::clone(self);
         let removal = async move {
-            let remove = |names| client.acceptors.remove(names);
-            let (removed, durable) = client.learner.with_free_names(names.clone(), remove).ok()?;
+            let remove = |tombstones| client.acceptors.remove(tombstones);
+            let (removed, durable) =
+                client.learner.with_free_names(tombstones.clone(), remove).ok()?;
             durable.await.ok()?;
             removed
                 .iter()
@@ -236,31 +244,33 @@ impl AcceptorClient {
                 |(key, version): &KeyVersion| client.deps.catalog.is_free_at(key, *version);
             let mut retries = client.lock_gc_retries();
             retries.retain(needs_retry);
-            retries.extend(names.into_iter().filter(needs_retry));
+            retries.extend(tombstones.into_iter().filter(needs_retry));
             Some(removed.len())
         };
         self.run_detached(removal).await.flatten()
     }
 
     /// Learns records that another node reports as decided. A record that is unknown locally and
-    /// not above the floor may have been collected since, so it is confirmed with its acceptors
-    /// first. If most of them were declared lost, the report is the best remaining evidence.
+    /// not above the floor may have been garbage-collected since, so it is confirmed with its
+    /// acceptors first. If most of them were declared lost, the report is trusted as the best
+    /// remaining evidence.
     ///
     /// # Errors
     /// Returns [`ChangeError::NoQuorum`] if the acceptors do not respond, or an error if the write
     /// fails.
     pub(super) async fn learn_reported(
         self: &Arc<Self>,
-        records: Vec<NamedRecord>,
+        records: Vec<RecordEntry>,
     ) -> Result<(), ChangeError> {
         let floor = self.floor.get().version;
-        let may_be_collected = |(key, record): &NamedRecord| {
+        let may_be_collected = |(key, record): &RecordEntry| {
             record.version <= floor
                 && self.deps.catalog.get(key).is_none()
                 && self.has_surviving_quorum(key)
         };
         let (suspect, trusted): (Vec<_>, Vec<_>) = records.into_iter().partition(may_be_collected);
-        // The name may have been deleted since, and this node may have collected the tombstone.
+        // Confirm the records that are not tombstones. Each may have been deleted since, and this
+        // node may have collected its tombstone already.
         let live = suspect.into_iter().filter(|(_, record)| record.state != RecordState::Free);
         let confirmations = live.map(|(key, _)| {
             let client = Arc::clone(self);
@@ -297,7 +307,7 @@ mod tests {
         node1.change(key.clone(), 0, draft.clone()).await.unwrap();
         let free = Draft { state: RecordState::Free, value: Value::Empty, ..draft };
         node1.change(key.clone(), 1, free).await.unwrap();
-        let (client, names) = (node2.client.clone(), vec![(key.clone(), 2)]);
+        let (client, tombstones) = (node2.client.clone(), vec![(key.clone(), 2)]);
         // While the disk is busy with this row, the acceptor's write for the name stays pending.
         let bytes = vec![0; 4 << 20];
         let admission = node2.client.deps.store.admit(WriteClass::Reserve, bytes.len()).unwrap();
@@ -306,10 +316,10 @@ mod tests {
         let mut pending_vote =
             Box::pin(client.acceptors.execute(&key, WriteClass::Reserve, |_| Ok::<_, ()>(())));
         assert!(poll!(pending_vote.as_mut()).is_pending());
-        assert_eq!(client.collect_local(names.clone()).await, Some(0));
+        assert_eq!(client.collect_local(tombstones.clone()).await, Some(0));
         pending_vote.await.unwrap().unwrap();
         large_write.await.unwrap();
-        assert_eq!(node1.client.collect_local(names).await, Some(1));
+        assert_eq!(node1.client.collect_local(tombstones).await, Some(1));
         assert_eq!(node2.collect_tombstones(&mut TombstoneGcCursor::default()).await, 1);
         assert!(node2.catalog().get(&key).is_none());
     }
@@ -357,8 +367,8 @@ mod tests {
         assert_eq!(new_node.catalog().live(&key), None);
     }
 
-    /// A node does not store the tombstone of a name that it never knew if its floor is above that
-    /// version.
+    /// A node does not store the tombstone of an unknown record if its floor is above the
+    /// tombstone's version. A later report of the live record must not resurrect it.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn f3_stale_report_does_not_resurrect_deleted_record() {
         let nodes = TestCluster::default();

@@ -1,5 +1,5 @@
-//! The floor: the highest version and the highest ballot of any name whose tombstone this node has
-//! collected. It is all that remains of those names [F28].
+//! The floor: the highest version and the highest ballot among the tombstones that this node has
+//! collected. It is the only state that remains of those records [F28].
 
 use super::registers::RegistersOpenError;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -31,7 +31,7 @@ impl SharedFloor {
     }
 
     /// Raises the floor in memory, and returns the row to write in the same commit that removes the
-    /// names. The row must be submitted to the store before the floor is raised again.
+    /// tombstones. The row must be submitted to the store before the floor is raised again.
     pub(super) fn raise(&self, to: Floor) -> RowOp {
         let mut floor = self.lock();
         *floor = floor.join(to);

@@ -1,10 +1,12 @@
-//! Repairs an acceptor that cannot read what it promised and accepted for a name.
+//! Repairs an acceptor that cannot read what it promised and accepted for a record.
 //!
-//! Such an acceptor does not vote on that name, because it might contradict an earlier vote [R8].
+//! Such an acceptor does not vote on that record, because it might contradict an earlier vote [R8].
 //! To vote again, it runs a ballot of its own and collects promises from enough other acceptors to
-//! intersect every majority. After that, no lower ballot can succeed, and any decided record is
-//! among those they have accepted, so the acceptor accepts the latest one. It may also have
-//! promised higher ballots, so it first waits until their proposers have timed out.
+//! intersect every majority. After that, no lower ballot can succeed, and their responses include
+//! any decided record. The acceptor then accepts the latest record among the responses.
+//!
+//! The acceptor may also have promised higher ballots before the corruption, so it first waits
+//! until their proposers have timed out.
 
 use super::client::AcceptorClient;
 use super::proposer::RoundResult;
@@ -16,14 +18,14 @@ use tertulia_protocol::quorum::is_read_quorum;
 use tertulia_protocol::record::RecordKey;
 use tertulia_protocol::register::{Accepted, Acceptor, Ballot};
 
-/// Time after which every proposer that obtained a promise before the corruption was detected has
-/// timed out.
+/// How long to wait after detecting corruption before repairing a vote. By then, every proposer
+/// that obtained an earlier promise has timed out.
 const PROPOSAL_EXPIRY: Duration =
     Duration::from_secs(PROPOSAL_TIMEOUT.as_secs() + REGISTER_CALL_TIMEOUT.as_secs() + 1);
 
 impl Registers {
-    /// Repairs this node's unreadable acceptor states, where enough other acceptors respond. Called
-    /// by a background task.
+    /// Repairs this node's unreadable acceptor states. A state is skipped if too few other
+    /// acceptors respond. Called by a background task.
     pub async fn repair_votes(&self) {
         let record_exists = |key: &RecordKey| self.catalog().get(key).is_some();
         for key in self.client.acceptors.corrupt_keys(PROPOSAL_EXPIRY, record_exists) {

@@ -11,7 +11,7 @@ use tertulia_protocol::register::{Accepted, Acceptor, Ballot, Floor};
 pub const RECORDS_CALL: u16 = 4;
 
 /// A record and its key.
-pub(super) type NamedRecord = (RecordKey, Arc<Record>);
+pub(super) type RecordEntry = (RecordKey, Arc<Record>);
 
 /// A record key and a version of that record.
 pub(super) type KeyVersion = (RecordKey, u64);
@@ -26,7 +26,7 @@ pub(super) enum Request {
     /// Reads the record that an acceptor has accepted.
     Read(ViewId, RecordKey),
     /// Announces decided records.
-    Decided(Vec<NamedRecord>),
+    Decided(Vec<RecordEntry>),
     /// Fetches the changes after a position in a changelog. Each incarnation of a node has its own
     /// log.
     Changes { log_id: u64, after: u64 },
@@ -36,10 +36,10 @@ pub(super) enum Request {
     Versions(u8),
     /// Fetches the records with these keys.
     Pull(Vec<RecordKey>),
-    /// Checks whether these names are free on the receiver at these versions, with their data
-    /// deleted.
+    /// Checks, for each key, whether the receiver has a tombstone at this version and has deleted
+    /// the record's data.
     CheckFree(Vec<KeyVersion>),
-    /// Collects the tombstones of these names, which are free on all members.
+    /// Collects these tombstones. All members must have reported them as free.
     Collect(Vec<KeyVersion>),
     /// Fetches the acceptor states that node `to` must copy, starting after the key `after`.
     /// Succeeds only once the receiver has finished all requests from before `view`.
@@ -88,11 +88,11 @@ pub(super) enum Response {
     /// The versions of the records in the bucket.
     Versions(Vec<KeyVersion>),
     /// As many of the requested records as fit, and at least one if any exists.
-    Records(Vec<NamedRecord>),
-    /// The ballot is promised, and the acceptor has no record for the name. New versions must
-    /// exceed this one.
+    Records(Vec<RecordEntry>),
+    /// The ballot is promised, and the acceptor has no record for the key. Contains the acceptor's
+    /// version floor, which new versions must exceed.
     Vacant(u64),
-    /// One status per requested name.
+    /// One status per requested key.
     FreeStatus(Vec<FreeStatus>),
     /// The number of collected tombstones.
     Collected(usize),
@@ -130,7 +130,7 @@ mod tests {
         let record = |n| (key(n), queue.clone());
         let records = |count| Response::Records((0..count).map(record).collect());
         let record_bytes = (bytes(&records(1_100)) - bytes(&records(100))) / 1_000;
-        // Each row of the settings table adds about 5 bytes.
+        // Exclude the settings, because each new setting adds about 5 bytes.
         let settings = postcard::to_stdvec(&queue.queue().unwrap().config).unwrap().len();
         assert_size("a queue without its settings", record_bytes - settings, 126);
     }

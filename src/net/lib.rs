@@ -1,11 +1,12 @@
-//! Communication between nodes: [`rpc`] carries calls over mutual TLS, and [`membership`] tracks by gossip which
-//! nodes appear to be alive.
+//! Communication between nodes: [`rpc`] carries calls over mutual TLS, and [`membership`] uses
+//! gossip to track which nodes appear to be alive.
 //!
-//! It must not know what a call means. A call is a kind and opaque bytes; the wire types belong to the crate that
-//! sends them. Gossip is only a hint about which node to call first, never an input to a decision.
+//! This crate must not interpret calls. A call consists of a kind and opaque bytes, and the wire
+//! types belong to the crate that sends them. Gossip is only a hint about which node to call first,
+//! and never affects the outcome of an operation.
 //!
-//! The metadata and replication crates send calls through [`rpc`]. On the remote node, the server dispatches each
-//! call to the [`rpc::Handler`] that the node crate registered for its kind.
+//! The metadata and replication crates send calls through [`rpc`]. On the remote node, the server
+//! dispatches each call to the [`rpc::Handler`] that the node crate registered for its kind.
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 

@@ -64,7 +64,7 @@ pub(super) async fn run(
     serve_during(server, endpoint, bootstrapper.run(seeds, rng)).await
 }
 
-/// Checks whether a single-node cluster must yield to a cluster found at its seeds.
+/// Checks whether a single-node cluster must give way to another cluster that its seeds belong to.
 ///
 /// # Errors
 /// Returns [`StartError::StaleData`] if a seed has a newer layout, or [`StartError::Unused`] if the

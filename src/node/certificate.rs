@@ -50,8 +50,8 @@ enum CertificateSource {
     ClusterCa { ca: Box<ClientCa>, hosts: Vec<String>, issued_ms: u64, renew_at_ms: u64 },
 }
 
-/// How far the clock may be set back before the certificate is reissued. Must be less than the time
-/// by which certificates are backdated.
+/// How far the clock may be set back before the certificate is reissued. Must be less than the
+/// amount by which certificates are backdated.
 const CLOCK_SETBACK_MS_MAX: u64 = 30 * 60_000;
 
 /// Background task that reloads or renews the serving certificate.

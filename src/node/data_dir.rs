@@ -10,7 +10,7 @@ use tertulia_security::ClusterSecret;
 use tertulia_store::{FileDisk, is_out_of_space};
 use zeroize::Zeroizing;
 
-/// The store's subdirectory.
+/// The name of the store's subdirectory.
 pub const STORE: &str = "store";
 /// The store file of earlier versions, which is no longer supported.
 const OLD_STORE: &str = "tertulia.redb";
@@ -90,8 +90,8 @@ fn make_private(dir: &Path) -> io::Result<()> {
     fs::set_permissions(dir, Permissions::from_mode(0o700))
 }
 
-/// Returns whether a directory contains only store files. Other programs also use directories named
-/// `store`.
+/// Returns whether a directory contains only store files. The directory name alone proves nothing,
+/// because other programs use `store` too.
 fn is_store(path: &Path) -> bool {
     let names = || FileDisk::FILES.into_iter().chain([FileDisk::BALLAST]);
     let is_store_file = |entry: fs::DirEntry| names().any(|name| entry.file_name() == name);

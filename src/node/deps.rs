@@ -35,8 +35,8 @@ pub struct NodeDeps {
     pub metrics: Arc<dyn Fn() -> String + Send + Sync>,
     /// Whether peer connections use TLS. Only simulations disable it.
     pub peer_tls: bool,
-    /// The member whose corrupt store was replaced by this node's store. If set, the node joins the
-    /// cluster as that member's replacement and never bootstraps a new one.
+    /// The member that ran in this data directory until its store became corrupt. If set, the node
+    /// joins the cluster as that member's replacement and never bootstraps a new cluster.
     pub replaces: Option<NodeId>,
     /// Called after the store is verified to belong to this node and before the API starts serving.
     /// The argument is true if the node knows of no administrator.

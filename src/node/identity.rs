@@ -15,7 +15,8 @@ const TAG: u8 = 1;
 const IDENTITY: &[u8] = b"identity";
 const STAMP: &[u8] = b"stamp";
 
-/// Generated along with the data directory, so an empty disk always yields a new node [R1].
+/// A node's identity. It is generated along with the data directory, so an empty disk always yields
+/// a new node [R1].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeIdentity {
     pub node: NodeId,

@@ -1,10 +1,10 @@
-//! A running node: loads the [`config`], sets up [`telemetry`], opens the data directory, connects the other
-//! crates, and shuts them down in order.
+//! A running node: loads the [`config`], sets up [`telemetry`], opens the data directory, connects
+//! the other crates, and shuts them down in order.
 //!
-//! It must not contain protocol or product rules, and it must not know about the command line.
+//! This crate must not contain protocol or product rules, and must not know about the command line.
 //!
-//! Requests do not pass through this crate. [`Node::start`] binds the listeners, and registers the API as the HTTP
-//! endpoint and the metadata and replication servers as RPC handlers.
+//! Requests do not pass through this crate. [`Node::start`] binds the listeners. It then registers
+//! the API as the HTTP endpoint, and the metadata and replication servers as RPC handlers.
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 

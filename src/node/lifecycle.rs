@@ -29,8 +29,8 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-/// Awaits a startup step, but returns an error if the store fails first. A failed store persists
-/// nothing for this node or its peers, so the step would never finish [R7].
+/// Awaits a startup step, but returns an error if the store fails first. A failed store accepts no
+/// more writes, so the step would otherwise wait forever [R7].
 async fn abort_on_store_failure<T>(
     mut failed: watch::Receiver<bool>,
     start: impl Future<Output = Result<T, StartError>>,
@@ -101,8 +101,8 @@ impl Node {
     /// wait for peers indefinitely.
     ///
     /// On failure, the store is closed before this returns, so it can be reopened. The exception is
-    /// a store that is still being opened: exiting the process at that point is as safe as killing
-    /// it.
+    /// a store that is still being opened. The process may exit at that point anyway, because the
+    /// store recovers as it does after a crash.
     ///
     /// # Errors
     /// Returns [`StartError`] if startup fails or is cancelled, in which case nothing is served.
@@ -236,8 +236,8 @@ impl Node {
         self.broker.access.needs_first_admin()
     }
 
-    /// Checks for a new certificate immediately instead of at the next interval. Returns once new
-    /// connections get the result.
+    /// Checks for a new certificate immediately instead of at the next interval. On return, new
+    /// connections use the new certificate, if there is one.
     pub async fn reload_certificate(&self) {
         let (reply, response) = oneshot::channel();
         if let Some(requests) = &self.cert_reload

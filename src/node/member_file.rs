@@ -48,8 +48,8 @@ impl MemberFile {
 
     /// Removes the file. Used when the node is the only member or has left the cluster.
     pub fn remove(data_dir: &Path) {
-        // A leftover file matters only if the store later becomes corrupt, and even then the store
-        // is preserved.
+        // Ignore errors. A leftover file matters only if the store later becomes corrupt, and even
+        // then the store is preserved.
         let _ = fs::remove_file(data_dir.join(NAME));
     }
 

@@ -1,13 +1,13 @@
 //! Merges other members' stores into a recovered cluster [G17]. After the loss of a majority, each
-//! surviving copy may lack data that another one has, so the recovered copy imports from the
+//! surviving store may lack data that another one has, so the recovered node imports from the
 //! others.
 //!
 //! Each source store is treated as a replica that has been offline, and is compared using the
 //! normal repair protocol.
 //!
 //! A single node soon garbage-collects tombstones and the deduplication keys of settled messages.
-//! Merging a store after that resurrects those names and messages, because they are
-//! indistinguishable from ones that this copy missed.
+//! Merging a store after that resurrects the deleted records and settled messages, because they are
+//! indistinguishable from ones that this node missed.
 
 use super::deps::NodeDeps;
 use super::identity::{NodeIdentity, Stamp};
@@ -54,14 +54,14 @@ pub const WRONG_CLUSTER: &str = "the store belongs to another cluster";
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MergeReport {
     /// The number of users, API keys, queues, topics and subscriptions that were missing or
-    /// outdated in this copy.
-    pub names: usize,
+    /// outdated on this node.
+    pub objects: usize,
     /// The number of messages added to queues and topics.
     pub messages: u64,
     /// The items that could not be merged, with reasons. Their source stores are still needed.
     pub skipped: Vec<String>,
-    /// Resources that were deleted in another copy but still exist here. The operator decides
-    /// whether to delete them.
+    /// Resources that were deleted in a source store but still exist on this node. The operator
+    /// decides whether to delete them.
     pub deleted_elsewhere: Vec<String>,
 }
 
@@ -71,7 +71,7 @@ pub type NamedStore = (String, Arc<dyn Disk>);
 /// The records read from a store.
 type StoredRecords = [(RecordKey, Arc<Record>)];
 
-/// Deleted names, each with the generation that was deleted.
+/// The keys of deleted records, each with the generation that was deleted.
 type Tombstones = BTreeSet<(RecordKey, Generation)>;
 
 /// Another member's store, opened for this merge only.
@@ -133,11 +133,11 @@ struct StoreOpener<'a> {
 }
 
 fn read_identity(
-    open: &OpenStore,
+    store: &OpenStore,
     keys: &Keys,
     settings: &Settings,
 ) -> Result<(NodeIdentity, Stamp), StartError> {
-    let row = |key| open.get(Table::Node, key).map_err(StartError::from);
+    let row = |key| store.get(Table::Node, key).map_err(StartError::from);
     let (Some(identity), Some(stamp)) = (row(NodeIdentity::KEY)?, row(Stamp::KEY)?) else {
         return Err(StartError::Unusable("the store is empty".to_owned()));
     };
@@ -158,8 +158,8 @@ pub fn store_owner(
     disk: Arc<dyn Disk>,
 ) -> Result<NodeId, String> {
     let keys = Keys::derive(&deps.secret, &settings.cluster.name);
-    let open = Store::open(disk, &settings.store).map_err(StartError::from);
-    let result = open.and_then(|open| read_identity(&open, &keys, settings));
+    let store = Store::open(disk, &settings.store).map_err(StartError::from);
+    let result = store.and_then(|store| read_identity(&store, &keys, settings));
     result.map(|(identity, _)| identity.node).map_err(|error| error.cause())
 }
 
@@ -173,16 +173,17 @@ impl StoreOpener<'_> {
     ) -> Result<SourceStore, StartError> {
         let Self { keys, settings, clock, spawn } = self;
         Store::open(disk.clone(), &settings.store)?.find_corrupt_pages();
-        let open = Store::open(disk, &settings.store)?;
-        let (identity, stamp) = read_identity(&open, keys, settings)?;
-        let records = Catalog::open(|table, from, to, limit| open.scan(table, from, to, limit));
+        let open_store = Store::open(disk, &settings.store)?;
+        let (identity, stamp) = read_identity(&open_store, keys, settings)?;
+        let records =
+            Catalog::open(|table, from, to, limit| open_store.scan(table, from, to, limit));
         let records = records.map_err(|error| StartError::Records(error.to_string()))?;
-        let (node, has_data_loss) = (identity.node, open.has_data_loss()?);
+        let (node, has_data_loss) = (identity.node, open_store.has_data_loss()?);
         let options = StoreOptions {
             reserve_bytes: 0,
             stamp: Arc::new(move |commit| Stamp { commit, ..stamp }.put()),
         };
-        let store = open.start(&**spawn, options, stamp.commit);
+        let store = open_store.start(&**spawn, options, stamp.commit);
         let service_clock = Arc::new(ServiceClock::resume(clock.clone(), Some(stamp.service)));
         let replica = Replica::new(ReplicaDeps {
             node,
@@ -193,7 +194,7 @@ impl StoreOpener<'_> {
             hlc: Arc::new(HlcClock::new(clock.clone(), node, Some(stamp.hlc))),
             spawn: spawn.clone(),
             timers: Timers::new(service_clock),
-            // Act as a single node, so that everything in the store counts as evidence.
+            // Use a single-node layout, so that the replica responds for every stream in the store.
             layouts: Layouts::initial(node, &InitialLayout::single_node(node), true),
             streams_max: limits::STREAMS_LOADED_MAX,
             corruption: CorruptionTracker::open(&store)?,
@@ -247,8 +248,7 @@ pub async fn merge_stores(
             Err(error) => report.skipped.push(format!("{name}: {}", error.cause())),
         }
     }
-    // Apply deletions last, because a later store may add a name that an earlier one recorded as
-    // deleted.
+    // Apply deletions last, because a later store may add a record that an earlier one has deleted.
     merge_deletions(node.registers(), &deletions, &mut report).await;
     node.stop().await;
     Ok(report)
@@ -259,8 +259,8 @@ fn read_tombstones(
     disk: Arc<dyn Disk>,
     settings: &StoreSettings,
 ) -> Result<Tombstones, StartError> {
-    let open = Store::open(disk, settings)?;
-    let records = Catalog::open(|table, from, to, limit| open.scan(table, from, to, limit));
+    let store = Store::open(disk, settings)?;
+    let records = Catalog::open(|table, from, to, limit| store.scan(table, from, to, limit));
     let records = records.map_err(|error| StartError::Records(error.to_string()))?;
     let free =
         records.all_records().into_iter().filter(|(_, record)| record.state == RecordState::Free);
@@ -279,7 +279,7 @@ fn isolated_settings(settings: &Settings) -> Settings {
     settings
 }
 
-/// Creates the records that this node lacks, and updates those that are newer in the other copy.
+/// Creates the records that this node lacks, and updates those that are newer in the source store.
 /// `deleted` holds this node's tombstones.
 async fn merge_records(
     registers: &Registers,
@@ -311,8 +311,8 @@ async fn merge_records(
                 ));
             }
             Some(existing) if existing.state != RecordState::Live => {}
-            // Subscriptions and their topics' reader sets are activated again instead of being
-            // copied.
+            // Existing subscriptions and subscription sets are not overwritten. Activating the
+            // imported subscriptions updates the sets.
             Some(_) if matches!(key.kind, Kind::Readers | Kind::Subscription) => {}
             Some(existing)
                 if existing.value != record.value && recovery::is_newer(record, &existing) =>
@@ -324,8 +324,8 @@ async fn merge_records(
     }
 }
 
-/// Revokes the API keys that were revoked in other copies, and reports the users, queues and topics
-/// that were deleted there. `deletions` holds the sealed and free records of those copies.
+/// Revokes the API keys that were revoked in the source stores, and reports the users, queues and
+/// topics that were deleted in them. `deletions` holds the sealed and free records of those stores.
 async fn merge_deletions(
     registers: &Registers,
     deletions: &StoredRecords,
@@ -333,7 +333,8 @@ async fn merge_deletions(
 ) {
     for (key, record) in deletions {
         let Some(existing) = registers.catalog().get(key) else { continue };
-        // A seal may have been lifted since, but a deletion is final regardless of versions.
+        // A sealed record may have become live again since, so it counts only if it is newer. A
+        // completed deletion is final, regardless of versions.
         let is_newer = record.state == RecordState::Free || recovery::is_newer(record, &existing);
         if !is_newer
             || existing.state != RecordState::Live
@@ -351,7 +352,7 @@ async fn merge_deletions(
     }
 }
 
-/// Replaces the given version of a record with the record from another copy.
+/// Replaces the given version of a record with the record from a source store.
 async fn import_record(
     registers: &Registers,
     key: &RecordKey,
@@ -364,7 +365,7 @@ async fn import_record(
         subscription.phase = Phase::Starting;
     }
     match registers.change(key.clone(), version, Draft { generation, state, value }).await {
-        Ok(_) => report.names += 1,
+        Ok(_) => report.objects += 1,
         Err(error) => report.skipped.push(format!("{}: {error}", display_key(key))),
     }
 }
@@ -406,7 +407,7 @@ async fn salvage_both(
     repairer.salvage_target(stream, other.node).await
 }
 
-/// Compares every queue and topic with the other copy, and imports the missing messages.
+/// Compares every queue and topic with the source store, and imports the missing messages.
 async fn merge_messages(replication: &Replication, other: &SourceStore, report: &mut MergeReport) {
     let Replication { coordinator, repairer, .. } = replication;
     coordinator.peers().clone().insert(other.node, Arc::new(other.source.clone()));
@@ -439,10 +440,10 @@ async fn merge_messages(replication: &Replication, other: &SourceStore, report: 
         };
         report.messages += count(stream).await.saturating_sub(count_before);
         let problem = match missing {
-            None => "corrupt in the other copy".to_owned(),
+            None => "corrupt in the other store".to_owned(),
             Some(0) if corrupt == 0 => continue,
-            Some(0) => format!("{corrupt} messages are corrupt in this copy"),
-            Some(missing) => format!("{missing} messages are corrupt in the other copy"),
+            Some(0) => format!("{corrupt} messages are corrupt in this node's store"),
+            Some(missing) => format!("{missing} messages are corrupt in the other store"),
         };
         report.skipped.push(format!("{}: {problem}", display_key(&key)));
     }
@@ -455,8 +456,8 @@ mod tests {
     use tertulia_metadata::testing::{queue, single_node_registers};
     use tertulia_store::{FileDisk, scratch, scratch_at, small_settings};
 
-    /// Returns the records of a copy that contains one queue.
-    fn copy_with_queue(version: u64, updated_ms: u64) -> [(RecordKey, Arc<Record>); 1] {
+    /// Returns the records of a source store that contains one queue.
+    fn source_with_queue(version: u64, updated_ms: u64) -> [(RecordKey, Arc<Record>); 1] {
         let (key, Draft { generation, state, mut value }) = queue("q");
         if let Value::Queue(queue) = &mut value {
             queue.updated_ms = updated_ms;
@@ -469,9 +470,9 @@ mod tests {
         let (registers, mut report) =
             (single_node_registers(NodeId(1), scratch()), MergeReport::default());
         for (version, updated_ms, expected_ms) in [(4, 400, 400), (9, 900, 900), (7, 700, 900)] {
-            let copy = copy_with_queue(version, updated_ms);
-            merge_records(&registers, &copy, &Tombstones::new(), &mut report).await;
-            let stored = registers.catalog().get(&copy[0].0).unwrap();
+            let source = source_with_queue(version, updated_ms);
+            merge_records(&registers, &source, &Tombstones::new(), &mut report).await;
+            let stored = registers.catalog().get(&source[0].0).unwrap();
             assert_eq!(stored.queue().unwrap().updated_ms, expected_ms);
         }
     }
@@ -485,7 +486,7 @@ mod tests {
         let free = Draft { state: RecordState::Free, value: Value::Empty, ..draft };
         registers.change(key.clone(), 1, free).await.unwrap();
         store.close().await;
-        // The registers keep their files locked.
+        // The registers still hold the file locks, so read a copy of the files.
         let unlocked_dir = tempfile::tempdir().unwrap();
         for name in FileDisk::FILES {
             std::fs::copy(dir.path().join(name), unlocked_dir.path().join(name)).unwrap();
@@ -499,7 +500,7 @@ mod tests {
         let without_tombstones = single_node_registers(NodeId(1), scratch());
         merge_records(
             &without_tombstones,
-            &copy_with_queue(1, 100),
+            &source_with_queue(1, 100),
             &deleted,
             &mut MergeReport::default(),
         )
@@ -518,14 +519,14 @@ mod tests {
         merge_deletions(&registers, &in_state(RecordState::Sealed), &mut report).await;
         assert!(
             report.deleted_elsewhere.is_empty(),
-            "a seal that is not newer may have been lifted"
+            "a sealed record that is not newer may have become live again"
         );
         merge_deletions(&registers, &in_state(RecordState::Free), &mut report).await;
         assert_eq!(report.deleted_elsewhere, ["Queue q"]);
     }
 
     #[tokio::test]
-    async fn g17_name_recreated_in_another_copy_is_merged() {
+    async fn g17_name_recreated_in_another_store_is_merged() {
         let (registers, mut report) =
             (single_node_registers(NodeId(1), scratch()), MergeReport::default());
         let (key, draft) = queue("q");
@@ -534,8 +535,8 @@ mod tests {
         let free = Draft { state: RecordState::Free, value: Value::Empty, ..old_draft };
         registers.change(key.clone(), 1, free).await.unwrap();
         for (version, is_merged) in [(1, false), (3, true)] {
-            let copy = copy_with_queue(version, 100);
-            merge_records(&registers, &copy, &Tombstones::new(), &mut report).await;
+            let source = source_with_queue(version, 100);
+            merge_records(&registers, &source, &Tombstones::new(), &mut report).await;
             assert_eq!(registers.catalog().live(&key).is_some(), is_merged, "version {version}");
         }
     }

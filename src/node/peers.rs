@@ -160,7 +160,7 @@ impl PeerNetwork {
     ) -> GossipFactory {
         let (node, incarnation) = (self.local.node, startup.incarnation);
         let mut seeds = settings.other_seeds();
-        // A member may be started without seeds.
+        // Add the saved peer addresses, because a member may be started without seeds.
         seeds.extend(self.addresses.borrow().values().map(|peer| peer.addr.to_string()));
         let cipher = DatagramCipher::new(keys, node, incarnation, &*deps.rng);
         let (cluster_name, catalog) = (settings.cluster.name.clone(), startup.catalog.clone());
@@ -357,7 +357,7 @@ async fn persist_addresses(
     let mut persisted = BTreeMap::new();
     loop {
         let mut known: BTreeMap<NodeId, SocketAddr> =
-            addresses.borrow_and_update().iter().map(|(node, known)| (*node, known.addr)).collect();
+            addresses.borrow_and_update().iter().map(|(node, peer)| (*node, peer.addr)).collect();
         let layout = layouts.current();
         known.retain(|node, _| layout.peers.contains(node));
         let row = identity::put_addresses(&known);

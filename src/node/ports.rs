@@ -150,8 +150,8 @@ fn select_advertised_addr(listen: IpAddr, addresses: &[SocketAddr]) -> Option<So
     candidates.find(|addr| addr.is_ipv4() == listen.is_ipv4()).or(first).copied()
 }
 
-/// Returns the local address used to reach the seeds, or `fallback` if there is none. Needed
-/// because the host name resolves to loopback on many machines.
+/// Returns the local address used to reach the seeds, or `fallback` if there is none. Used when the
+/// host name resolves only to loopback, which is common.
 async fn local_addr_for_seeds(
     net: &dyn Net,
     settings: &Settings,

@@ -81,13 +81,13 @@ pub enum RecoveryError {
     },
 }
 
-/// A summary of what a surviving copy contains and may be missing.
+/// A summary of what a surviving member's data contains and may be missing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CopySummary {
-    /// The node that the copy belongs to.
+    /// The node that the data belongs to.
     pub node: NodeId,
-    /// When the newest message known to this copy was sent, in Unix milliseconds, or 0 if there was
-    /// none.
+    /// When the newest message known to this member was sent, in Unix milliseconds, or 0 if there
+    /// was none.
     pub last_sent_ms: u64,
     /// The other members and their last known addresses.
     pub others: BTreeMap<NodeId, Option<SocketAddr>>,
@@ -157,20 +157,21 @@ impl SurvivingCopy {
         Ok(Self { store, identity, stamp, initial, layout, catalog, addresses })
     }
 
-    /// Returns whether `node` is a current or former member of this copy's cluster.
+    /// Returns whether `node` is a current or former member of the old cluster.
     #[must_use]
     pub fn knows_member(&self, node: NodeId) -> bool {
         self.layout.is_participant(node) || self.layout.former_members.contains(&node)
     }
 
-    /// Summarizes what the copy contains and may be missing.
+    /// Summarizes what the data contains and may be missing.
     #[must_use]
     pub fn summary(&self) -> CopySummary {
         let local = self.identity.node;
         let with_address = |node: NodeId| (node, self.addresses.get(&node).copied());
         let placement = Placement::new(&self.layout);
         let streams = self.catalog.replication_factors();
-        // A rejoining member had not finished copying its replicas.
+        // A member that was still rejoining had not finished copying, so none of its replicas is
+        // complete.
         let is_rejoining = self.layout.rejoining() == Some(local);
         let is_missing = |(stream, replication_factor): &(_, usize)| {
             is_rejoining
@@ -227,26 +228,26 @@ impl SurvivingCopy {
         seeds.extend(settings.other_seeds());
         let round = Seeds::new(seeds, dialer, addresses).query_all().await;
         let is_same_cluster = |state: &BootstrapState| matches!(state, BootstrapState::Active { layout, .. } if *layout == self.initial);
-        let mut remote: Vec<_> = round.into_values().flatten().collect();
-        // Ignore members of a cluster that this copy was recovered from, because their data is
-        // older.
-        let is_other_cluster = |remote: &&BootstrapReport| {
+        let mut reports: Vec<_> = round.into_values().flatten().collect();
+        // If this cluster is itself the result of a recovery, ignore the members of its
+        // predecessor, because their data is older.
+        let is_other_cluster = |report: &&BootstrapReport| {
             self.layout.len() > 1
-                && !self.layout.former_members.contains(&remote.node)
-                && remote.has_data
-                && matches!(remote.state, BootstrapState::Active { .. })
-                && !is_same_cluster(&remote.state)
+                && !self.layout.former_members.contains(&report.node)
+                && report.has_data
+                && matches!(report.state, BootstrapState::Active { .. })
+                && !is_same_cluster(&report.state)
         };
-        if let Some(other) = remote.iter().find(is_other_cluster) {
+        if let Some(other) = reports.iter().find(is_other_cluster) {
             return Err(RecoveryError::AlreadyRecovered { node: other.node });
         }
-        remote.retain(|remote| is_same_cluster(&remote.state) && remote.node != node);
-        if let Some(newer) = remote.iter().find(|remote| remote.version > self.layout.version) {
+        reports.retain(|report| is_same_cluster(&report.state) && report.node != node);
+        if let Some(newer) = reports.iter().find(|report| report.version > self.layout.version) {
             return Err(RecoveryError::NewerCopy { node: newer.node });
         }
-        let responders: BTreeSet<NodeId> = remote
+        let responders: BTreeSet<NodeId> = reports
             .iter()
-            .map(|remote| remote.node)
+            .map(|report| report.node)
             .filter(|node| self.layout.is_member(*node))
             .collect();
         let (responders, members) = (responders.len(), self.layout.len());
@@ -256,8 +257,8 @@ impl SurvivingCopy {
         }
     }
 
-    /// Turns the copy into a new single-node cluster in one commit. Returns the new node id and the
-    /// names of the unreadable records.
+    /// Turns the member's data into a new single-node cluster in one commit. Returns the new node
+    /// id and the names of the unreadable records.
     ///
     /// # Errors
     /// Returns [`StartError`] on failure, in which case nothing has changed.

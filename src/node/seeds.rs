@@ -1,5 +1,5 @@
-//! Queries the seeds: for their bootstrap state before the cluster exists, and afterwards to
-//! discover members whose addresses are unknown.
+//! Queries the seeds. Before the cluster exists, this fetches their bootstrap state. Afterwards, it
+//! discovers members whose addresses are unknown.
 
 use super::bootstrap::{BOOTSTRAP_CALL, jittered};
 use bytes::Bytes;
@@ -137,7 +137,7 @@ impl Seeds {
 }
 
 /// Copies addresses from gossip for nodes that are alive or had no address. Removes nodes that are
-/// in neither gossip nor `participants`, which would otherwise be dialed forever. Returns whether
+/// in neither gossip nor `participants`, so that they are not dialed forever. Returns whether
 /// anything changed.
 fn update_addresses(
     known: &mut Addresses,

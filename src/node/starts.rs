@@ -1,5 +1,5 @@
-//! Detects a data directory that was restored from an older copy. Before voting, a node checks its
-//! start history against what the other members recorded, and it records their starts in turn. The
+//! Detects a data directory that was restored from an older backup. Before voting, a node checks
+//! its start history against what the other members recorded. It also records their starts. The
 //! rules are in `layout::starts` [R4, F14].
 
 use super::bootstrap::{jittered, serve_during};
@@ -30,11 +30,11 @@ use tokio_util::sync::CancellationToken;
 /// Open to non-members, because a node does not act as a member until it has the response.
 pub(super) const STARTS_CALL: u16 = 101;
 
-/// A node's query or report about its own start. New fields may only be appended.
+/// A node's query or report about its own start. Fields may only be added at the end.
 #[derive(Debug, Serialize, Deserialize)]
 struct StartRequest {
     node: NodeId,
-    /// `None` for a query that reports nothing.
+    /// The start to report, or `None` to only query.
     start: Option<NodeStart>,
 }
 
@@ -87,14 +87,14 @@ impl PeerStarts {
         }
         let response_for = |start| StartResponse { start, is_removed: false };
         let entry = {
-            let mut known = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
-            let previous = known.get(&request.node).copied();
+            let mut entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
+            let previous = entries.get(&request.node).copied();
             let Some(start) = request.start else {
                 return Some(response_for(previous.map(|known| known.start)));
             };
             let start = NodeStart::merge(previous.map(|known| known.start), start);
             let entry = PeerStart { start, durable: previous.and_then(|known| known.durable) };
-            known.insert(request.node, entry);
+            entries.insert(request.node, entry);
             entry
         };
         // Persist the start before responding. Otherwise, after this node restarts, the peer's
@@ -110,8 +110,8 @@ impl PeerStarts {
                 false => self.store.submit(admission, vec![row]),
             };
             write.await.ok()?;
-            let mut known = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
-            if let Some(known) = known.get_mut(&request.node) {
+            let mut entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
+            if let Some(known) = entries.get_mut(&request.node) {
                 known.durable = Some(entry.start);
             }
         }
@@ -137,7 +137,8 @@ struct StartResponses {
     responders: BTreeSet<NodeId>,
     /// The last start of this node that each responder recorded.
     starts: Vec<NodeStart>,
-    /// The number of responders that are members. A joining node has no records yet.
+    /// The number of responders that are members. Joining nodes do not count, because they have
+    /// recorded no starts yet.
     members: usize,
     /// Whether any responder reported that this node was removed.
     is_removed: bool,
@@ -216,11 +217,11 @@ impl StartCheck<'_> {
         loop {
             // Reporting this start overwrites a peer's record of the previous one, so query that
             // record first.
-            let remote = self.query(None, |peer| !verified.contains(peer)).await?;
-            if remote.starts.iter().any(|remote| self.startup.starts.is_behind(remote)) {
+            let responses = self.query(None, |peer| !verified.contains(peer)).await?;
+            if responses.starts.iter().any(|remote| self.startup.starts.is_behind(remote)) {
                 return Err(StartError::StaleData { node });
             }
-            verified.extend(remote.responders);
+            verified.extend(responses.responders);
             let layout = &self.layouts.current().layout;
             let members = verified.iter().filter(|peer| layout.is_member(**peer)).count();
             if members >= self.required {
@@ -232,12 +233,12 @@ impl StartCheck<'_> {
                     self.startup.starts.push(start);
                     self.startup.put(vec![identity::put_starts(&self.startup.starts)]).await?;
                 }
-                let remote = self.query(Some(start), |peer| verified.contains(peer)).await?;
+                let responses = self.query(Some(start), |peer| verified.contains(peer)).await?;
                 // Another process started first, using a copy of this data directory.
-                if remote.starts.iter().any(|remote| !remote.is_same(&start)) {
+                if responses.starts.iter().any(|remote| !remote.is_same(&start)) {
                     return Err(StartError::StaleData { node });
                 }
-                if remote.members >= self.required {
+                if responses.members >= self.required {
                     return Ok(());
                 }
             }
@@ -312,12 +313,12 @@ impl StartReporter {
                 continue;
             }
             let current = NodeStart { commit: self.store.last_external_commit(), ..self.start };
-            // A slow member must not delay the next report to the others, because a restored copy
-            // that is newer than the last report goes undetected.
+            // A slow member must not delay the next report to the others. A restored backup goes
+            // undetected if it is newer than the last report.
             let (interval, started_at) = (limits::COMMIT_REPORT_INTERVAL, Instant::now());
             let cluster = (&clients, &*layouts);
             let should_query = |peer: &NodeId| verified.contains(peer);
-            let (remote, unverified) = tokio::join!(
+            let (responses, unverified) = tokio::join!(
                 query_peers(cluster, self.node, Some(current), (interval, should_query)),
                 // A member that was offline when this node started may know that its data is an
                 // older copy.
@@ -330,7 +331,7 @@ impl StartReporter {
             );
             let is_older =
                 |remote: &NodeStart| !remote.is_same(&current) && self.starts.is_behind(remote);
-            if remote.starts.iter().any(|remote| !remote.is_same(&current))
+            if responses.starts.iter().any(|remote| !remote.is_same(&current))
                 || unverified.starts.iter().any(is_older)
             {
                 return self.shut_down();
@@ -353,8 +354,9 @@ impl StartReporter {
         self.superseded.cancel();
     }
 
-    /// Persists this start before it is reported to any member. A node that has just become a
-    /// member has not done so yet. Returns whether the start is durable.
+    /// Persists this start unless it is durable already, and returns whether it is now. This must
+    /// happen before the start is reported, and a node that has just become a member has not done
+    /// it yet.
     async fn persist_start(&mut self) -> bool {
         if self.starts.contains(&self.start) {
             return true;

@@ -75,8 +75,9 @@ impl StartupState {
             Some(row) => Some(Stamp::read(&row)?),
             None => None,
         };
-        // Incrementing is not enough: a directory restored from a backup would reuse incarnations,
-        // and old receipts and ids would match new messages.
+        // Also raise the incarnation to the wall time in seconds. With an increment alone, a
+        // directory restored from a backup would reuse incarnations, and old receipts and ids would
+        // match new messages.
         let next = last.map_or(0, |stamp| stamp.incarnation.0) + 1;
         let incarnation = Incarnation(next.max(system_clock.wall_ms() / 1_000));
         let start = NodeStart { incarnation, nonce: (*deps.rng).u64(), commit: 0 };

@@ -59,11 +59,11 @@ pub(super) fn check_keys(
     state: &BootstrapState,
     catalog: &Catalog,
 ) -> Result<(), StartError> {
-    let differs = [
+    let checks = [
         (identity.cluster_name != settings.cluster.name, "cluster.name"),
         (identity.secret_id != keys.id(), "secret"),
     ];
-    let Some((_, setting)) = differs.into_iter().find(|(differs, _)| *differs) else {
+    let Some((_, setting)) = checks.into_iter().find(|(differs, _)| *differs) else {
         return Ok(());
     };
     let is_in_cluster = match state {
@@ -102,7 +102,7 @@ pub(super) fn initial_state(
 /// Follow-up work for corruption found while opening the store.
 #[derive(Default)]
 pub(super) struct DataLoss {
-    /// Data was lost that other nodes may rely on and cannot supply.
+    /// Whether data was lost that other nodes may rely on but cannot restore.
     pub(super) has_data_loss: bool,
     /// Streams that may have lost rows. They must be marked corrupt in the same commit as the other
     /// startup rows.
@@ -114,7 +114,7 @@ pub(super) struct DataLoss {
 /// members.
 pub(super) fn handle_corruption(
     node: NodeId,
-    open: &OpenStore,
+    store: &OpenStore,
     catalog: &Catalog,
     state: &BootstrapState,
     rows: &mut Vec<RowOp>,
@@ -123,16 +123,16 @@ pub(super) fn handle_corruption(
         let name = String::from_utf8_lossy(name).into_owned();
         tracing::error!(?kind, name, "found a corrupt record on disk");
     }
-    let (has_data_loss, ranges) = (open.has_data_loss()?, open.lost_ranges()?);
+    let (has_data_loss, ranges) = (store.has_data_loss()?, store.lost_ranges()?);
     let members = participants(catalog, state);
     if members == BTreeSet::from([node]) {
         if catalog.is_partial() || has_data_loss {
             let restored_rows =
-                catalog.restore(|table, from, to, limit| open.scan(table, from, to, limit));
+                catalog.restore(|table, from, to, limit| store.scan(table, from, to, limit));
             rows.extend(restored_rows.map_err(|error| StartError::Records(error.to_string()))?);
         }
         let votes = catalog.restore_votes(
-            |table, from, to, limit| open.scan(table, from, to, limit),
+            |table, from, to, limit| store.scan(table, from, to, limit),
             has_data_loss,
         );
         rows.extend(votes?);

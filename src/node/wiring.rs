@@ -355,8 +355,8 @@ pub(super) fn watch_readiness(node: &Node, deps: &NodeDeps) {
                     false => tracing::warn!("{}", problems.join("; ")),
                 }
                 last_problems = problems;
-                // Wake waiting consumers, which may now have to wait on another node or be able to
-                // wait here again.
+                // Wake waiting consumers, because the disk problems affect whether this node or
+                // another one dispatches their queues.
                 coordinator.replica().loaded_cells().iter().for_each(|cell| cell.notify_all());
             }
             let current = compute_readiness(&registers, &layouts, &broker, replaces);
@@ -436,7 +436,7 @@ async fn run_credential_gc(broker: Arc<Broker>, task: Task) {
     }
 }
 
-/// Background task that collects tombstones present on all nodes and repairs corrupt votes.
+/// Background task that garbage-collects tombstones and repairs corrupt votes.
 async fn run_tombstone_gc(registers: Arc<Registers>, task: Task) {
     let mut cursor = TombstoneGcCursor::default();
     loop {

@@ -119,16 +119,16 @@ struct CompiledFilter {
 }
 
 impl CompiledFilter {
-    /// Adds the position after each reached `#`, which may match zero segments. Patterns have no
-    /// consecutive `#`.
+    /// Also marks the position after each reached `#` as reached, because `#` may match zero
+    /// segments. One step is enough, since compilation collapses consecutive `#` segments.
     fn skip_hashes(&self, reached: Positions) -> Positions {
         reached | (reached & self.hashes) << 1
     }
 }
 
 /// A set of filters compiled for matching together. All paths through a pattern are tracked in
-/// parallel as the bits of one integer (the shift-and algorithm), so matching a key takes one step
-/// per segment and filter for any pattern.
+/// parallel as the bits of one integer (the shift-and algorithm). Matching therefore takes one step
+/// per key segment and filter, however many wildcards the patterns have.
 #[derive(Debug, Default)]
 pub struct Matcher {
     filters: Vec<CompiledFilter>,
@@ -189,14 +189,14 @@ impl Matcher {
     ) -> Vec<usize> {
         let key = routing_key.unwrap_or_default();
         let candidates = cache.entry(key).or_insert_with(|| self.match_key(key));
-        let mut matched = vec![0; self.filters.len()];
-        let requiring =
+        let mut match_counts = vec![0; self.filters.len()];
+        let filter_indexes =
             attributes.iter().filter_map(|(key, value)| self.attributes.get(key)?.get(value));
-        requiring.flatten().for_each(|index| matched[*index] += 1);
+        filter_indexes.flatten().for_each(|index| match_counts[*index] += 1);
         candidates
             .iter()
             .copied()
-            .filter(|index| matched[*index] == self.filters[*index].attributes)
+            .filter(|index| match_counts[*index] == self.filters[*index].attributes)
             .collect()
     }
 

@@ -161,7 +161,8 @@ impl Attempt {
         }
     }
 
-    /// Returns this attempt with the redrives and the schedule of the previous attempt.
+    /// Returns this attempt with the redrive history and the schedule copied from the previous
+    /// attempt.
     #[must_use]
     pub fn with_history(self, last: Option<&Self>) -> Self {
         let Self { redrives, redriven_ms, schedule, .. } = *last.unwrap_or(&self);
@@ -193,9 +194,10 @@ impl Attempt {
         self.requester == item.requester && self.counter == item.counter
     }
 
-    /// Returns this attempt under a ballot that no lease uses. A replica stores it when it frees a
-    /// message without a request from the lease holder, because other replicas end their lease when
-    /// they see its ballot released [R29].
+    /// Returns this attempt with a requester id that no lease uses. A replica stores the result
+    /// when it releases a message on its own initiative. If it stored the original ballot as
+    /// released, other replicas would see that and end a lease that its holder never
+    /// released [R29].
     #[must_use]
     pub fn without_holder(self) -> Self {
         Self { requester: RequesterId([0; 16]), ..self }
@@ -255,7 +257,7 @@ impl Attempt {
 }
 
 /// Decides whether the requester may lease the message. `last` is the replica's latest attempt for
-/// the message.
+/// the message. The requested `counter` must exceed both `floor` and the counter of that attempt.
 #[must_use]
 pub fn decide_lease(
     last: Option<&Attempt>,
@@ -279,8 +281,8 @@ pub fn decide_lease(
                 }
             };
         }
-        let is_own = last.requester == requester && !rule_on(Rule::NoDuplicateGrants);
-        if last.is_leased(now_ms) && !is_own {
+        let is_own_lease = last.requester == requester && !rule_on(Rule::NoDuplicateGrants);
+        if last.is_leased(now_ms) && !is_own_lease {
             return LeaseVote::AlreadyLeased;
         }
         receive_count = last.receive_count;
@@ -326,8 +328,8 @@ pub fn decide_settle(
             let is_dead = is_present && last.is_some_and(|last| last.is_dead(now_ms));
             return if is_dead { SettleVote::Accepted } else { SettleVote::LeaseLost };
         }
-        // A withdrawal counts regardless of leases: this replica grants nothing more under that
-        // ballot.
+        // A withdrawal is always accepted. It only makes this replica stop granting leases under
+        // that ballot.
         SettleAction::Withdraw => return SettleVote::Accepted,
         _ => {}
     }
@@ -359,8 +361,8 @@ pub fn decide_settle(
 /// expired, so it never grants a lease that any old replica would reject [R49].
 ///
 /// An active lease inherits a dead-lettering or redrive that only the other attempt records. The
-/// lease may come from a replica that missed its end, and a dead message must not become ready when
-/// that lease expires.
+/// lease may come from a replica that missed its release, and a dead message must not become ready
+/// when that stale lease expires.
 #[must_use]
 pub fn merge_attempts(local: Option<Attempt>, remote: Attempt, now_ms: u64) -> Option<Attempt> {
     let Some(local) = local else { return Some(remote) };
@@ -618,8 +620,8 @@ mod tests {
         );
     }
 
-    /// One old replica has missed the end of a lease, while the other knows what happened to the
-    /// message.
+    /// One old replica still has a stale lease, while the other knows that the message has since
+    /// been dead-lettered or redriven.
     #[test]
     fn r49_stale_lease_does_not_hide_dead_lettering_or_redrive() {
         let until = |until_ms| LeaseState::Leased { until_ms };

@@ -2,7 +2,7 @@
 //! variants may only be appended and struct fields must not change.
 
 use super::lease::Attempt;
-use super::stream::{DeliveryMeta, Identity, Position, SubscriptionSet};
+use super::stream::{DedupEntry, DeliveryMeta, Position, SubscriptionSet};
 use crate::crdt::context::DotSet;
 use crate::crdt::dot::{Dot, KeyedId};
 use crate::layout::view::ViewId;
@@ -50,8 +50,8 @@ pub struct StoreOp {
     pub header: OpHeader,
     /// The messages, in the sender's order.
     pub envelopes: Vec<Arc<Envelope>>,
-    /// Dots of copies that were never stored and never will be. They count as seen, so that
-    /// contexts stay small [F16].
+    /// The dots of forwarded messages that were never stored and never will be. The replica marks
+    /// them as seen, so that its context has no gaps and stays small [F16].
     pub closed: DotSet,
 }
 
@@ -120,7 +120,8 @@ pub struct LeaseDot {
     /// For a topic message, the subscriptions for which it is unsettled at the sending replica.
     /// Subscriptions added later are not listed.
     pub pending: Vec<SubscriptionId>,
-    /// Applies only with `envelope`. See [`crate::time::Moment::retained_from_ms`].
+    /// The start of the message's retention, which is used only if `envelope` is set. See
+    /// [`crate::time::Moment::retained_from_ms`].
     pub retained_from_ms: u64,
 }
 
@@ -207,10 +208,11 @@ pub enum ReleaseOutcome {
     Poison,
 }
 
-/// Closes a stream to sends or to all operations, as required by a version of its record [F5].
+/// A marker that closes a stream to sends or to all operations while it is being deleted [F5].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Seal {
-    /// The record version that requested the seal. A higher live version lifts it.
+    /// The record version that requested the seal. A later version in which the record is live
+    /// again lifts the seal.
     pub record_version: u64,
     pub scope: SealScope,
     /// The queue's name, which a restarted node uses to find the record and complete the deletion.
@@ -245,8 +247,8 @@ pub enum Request {
     Subscription(OpHeader, SubscriptionOp),
     /// Permanently rejects these ballots, except those whose lease is active on this replica [F10].
     RejectBallots(OpHeader, SubscriptionId, Vec<(RequesterId, u64)>),
-    /// Undoes all grants of a request whose response was lost, and grants that request nothing
-    /// more [R25].
+    /// Undoes all grants of a request whose response was lost, and rejects any further lease under
+    /// that request id [R25].
     Withdraw(OpHeader, SubscriptionId, RequesterId),
     /// Returns the messages that are leased to this request [F26].
     ListLeases(OpHeader, SubscriptionId, RequesterId),
@@ -277,18 +279,18 @@ impl Request {
     }
 }
 
-/// An operation on readers as a whole.
+/// An operation that affects a whole reader or the subscription set.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum SubscriptionOp {
     /// Settles exactly these messages for a reader, regardless of grants [R32].
     Purge(SubscriptionId, DotSet),
     /// Installs the next version of the topic's subscription set.
     Put(SubscriptionSet),
-    /// Adds messages to a new reader even though they predate it.
+    /// Backfills a new reader with messages that predate it.
     Adopt(SubscriptionId, Vec<Position>),
 }
 
-/// A replica's response together with its identity.
+/// A replica's response, together with the node that sent it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VoterResponse {
     pub voter: Voter,
@@ -459,10 +461,10 @@ pub enum Change {
     PutDeliveryMeta(Dot, DeliveryMeta),
     /// Deletes delivery metadata that is no longer needed.
     DeleteDeliveryMeta(Dot),
-    /// Stores a keyed message's identity [F1].
-    PutIdentity(KeyedId, Identity),
-    /// Deletes the identity of a settled message whose window has expired.
-    DeleteIdentity(KeyedId),
+    /// Stores a keyed message's deduplication entry [F1].
+    PutDedupEntry(KeyedId, DedupEntry),
+    /// Deletes the deduplication entry of a settled message whose window has expired.
+    DeleteDedupEntry(KeyedId),
     /// Stores a grant, as one row per request.
     PutGrant(SubscriptionId, RequesterId, super::lease::GrantRow),
     /// Deletes a grant that has no messages left.
@@ -478,7 +480,7 @@ pub enum Change {
     DeleteReason(SubscriptionId, Dot),
     /// Stores the stream's context and seal.
     PutMeta,
-    /// Stores a reader's floor and purge state.
+    /// Stores a reader's counter floor and purge state.
     PutReader(SubscriptionId),
     /// Deletes a reader.
     DeleteReader(SubscriptionId),

@@ -242,7 +242,8 @@ mod tests {
             }
         }
 
-        /// A rejoining member votes before it has copied anything.
+        /// A rejoining member votes before it has copied anything, so every quorum must also
+        /// include a replica that has the data.
         #[test]
         #[cfg_attr(debug_assertions, ignore = "slow")]
         fn g19_majority_with_rejoining_member_sees_earlier_decisions(
@@ -265,7 +266,7 @@ mod tests {
             prop_assert!(!is_quorum(&old, &later) || is_quorum(&new, &later));
         }
 
-        /// [R2, R48]: after a change, every majority includes a node that knows each decision made
+        /// [R2, R48] After a change, every majority includes a node that knows each decision made
         /// before or during the change, provided that each replica that must copy has done so from
         /// a read quorum of the old replicas.
         #[test]

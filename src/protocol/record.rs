@@ -31,7 +31,7 @@ pub enum Kind {
     Topic,
     /// A subscription, by `topic/name`.
     Subscription,
-    /// The set of a topic's subscriptions, by the topic's generation.
+    /// A topic's subscription set, by the topic's generation.
     Readers,
     /// The layout, once it has changed since bootstrap. It is a single register.
     Layout,
@@ -79,7 +79,7 @@ pub enum RecordState {
 /// One version of a record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
-    /// Identifies this particular creation of the name [R39].
+    /// Distinguishes this object from earlier and later objects with the same name [R39].
     pub generation: Generation,
     /// The version starts at 1 and never resets, even if the name is deleted and recreated [F8].
     pub version: u64,
@@ -155,7 +155,7 @@ pub enum Value {
     FirstAdmin(UserId),
     Topic(Topic),
     Subscription(Subscription),
-    /// The set of a topic's subscriptions. Each version has exactly one set [R36].
+    /// A topic's subscription set. A majority decides each version of it exactly once [R36].
     Readers(SubscriptionSet),
     Layout(Layout),
 }
@@ -199,7 +199,7 @@ pub struct Grant {
     pub permissions: BTreeSet<Permission>,
     /// The name of the user who created the grant.
     pub granted_by: String,
-    /// The wall time of the grant, in ms.
+    /// When the grant was created, in wall-clock ms.
     pub granted_ms: u64,
     /// The grantee's name at the time of the grant (`*` for everyone).
     pub grantee_name: String,
@@ -217,9 +217,9 @@ pub struct Topic {
     pub data_key: Vec<u8>,
     /// The permissions of other users.
     pub grants: BTreeMap<Grantee, Grant>,
-    /// Wall time of the creation, in ms.
+    /// The creation time, in wall-clock ms.
     pub created_ms: u64,
-    /// Wall time of the last change, in ms.
+    /// The time of the last change, in wall-clock ms.
     pub updated_ms: u64,
 }
 
@@ -230,8 +230,8 @@ impl std::fmt::Debug for Topic {
     }
 }
 
-/// The conditions that a message must all meet to reach a subscription. They are fixed for the
-/// subscription's generation [F17].
+/// The conditions that a message must meet to reach a subscription. They cannot be changed without
+/// recreating the subscription [F17].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Filter {
     /// A pattern of segments separated by `.`, in which `*` matches one segment and `#` matches any
@@ -284,9 +284,9 @@ pub struct Subscription {
     /// subscription.
     pub deliver_to: Option<Target>,
     pub phase: Phase,
-    /// Wall time of the creation, in ms.
+    /// The creation time, in wall-clock ms.
     pub created_ms: u64,
-    /// Wall time of the last change, in ms.
+    /// The time of the last change, in wall-clock ms.
     pub updated_ms: u64,
 }
 
@@ -315,9 +315,9 @@ pub struct Queue {
     pub data_key: Vec<u8>,
     /// The permissions of other users.
     pub grants: BTreeMap<Grantee, Grant>,
-    /// Wall time of the creation, in ms.
+    /// The creation time, in wall-clock ms.
     pub created_ms: u64,
-    /// Wall time of the last change, in ms.
+    /// The time of the last change, in wall-clock ms.
     pub updated_ms: u64,
     /// The number of purges started. It is part of the ids of keyed messages, so each purge frees
     /// all keys.

@@ -86,10 +86,10 @@ impl Acceptor {
 
 impl Acceptor {
     /// Merges in another acceptor's state when a node copies the registers assigned to it. The node
-    /// then responds as that acceptor would have [R37]. The other record is accepted only if a
-    /// proposer could have it accepted here, that is, if its ballot is not below the promised one.
-    /// Returns `false` if a newer record was skipped for that reason, in which case this node
-    /// cannot determine whether a majority has decided it.
+    /// then responds as that acceptor would have [R37]. The other record is accepted only if its
+    /// ballot is at least the locally promised one, just as if a proposer had sent it. Returns
+    /// `false` if a newer record was skipped for that reason, in which case this node cannot
+    /// determine whether a majority has decided it.
     #[must_use]
     pub fn join(&mut self, other: &Self) -> bool {
         let ballot = |it: &Self| it.accepted.as_ref().map(|accepted| accepted.ballot);
@@ -112,24 +112,24 @@ impl Acceptor {
     }
 }
 
-/// An acceptor's summary of all the names that it has garbage-collected [F28].
+/// An acceptor's summary of all the registers that it has garbage-collected [F28].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Floor {
-    /// An upper bound on the versions of the collected names.
+    /// An upper bound on the versions of the collected registers.
     pub version: u64,
-    /// An upper bound on the ballots promised for the collected names.
+    /// An upper bound on the ballots promised for the collected registers.
     pub ballot: Ballot,
 }
 
 impl Floor {
-    /// Returns the floor that covers the names of both floors.
+    /// Returns the lowest floor that covers both floors.
     #[must_use]
     pub fn join(self, other: Self) -> Self {
         let version = self.version.max(other.version);
         Self { version, ballot: self.ballot.max(other.ballot) }
     }
 
-    /// Returns the acceptor state for a name that has no stored state.
+    /// Returns the acceptor state for a register that has no stored state.
     #[must_use]
     pub fn acceptor(&self) -> Acceptor {
         Acceptor { promised: self.ballot, accepted: None }
@@ -154,7 +154,7 @@ pub enum ProposerAction {
     ProposeExisting(Arc<Record>),
     /// Propose nothing. The register is behind a version that the proposer knows to be decided.
     RecordMissing,
-    /// Propose nothing. New versions of this name must exceed the given number.
+    /// Propose nothing. The proposer must retry with a version above the given number.
     VersionTooLow(u64),
 }
 
@@ -173,9 +173,9 @@ pub fn plan_update(latest: Option<&Accepted>, proposal: &Arc<Record>) -> Propose
     }
 }
 
-/// Returns the action of a proposer that claims a free or unknown name. `floor` is the highest
-/// version that an acceptor has garbage-collected. Versions may skip numbers here, but never
-/// decrease [F8].
+/// Returns the action of a proposer that claims a free or unknown name. The new version may skip
+/// numbers, but it must exceed `floor`, the highest version that an acceptor has
+/// garbage-collected [F8].
 #[must_use]
 pub fn plan_create(
     latest: Option<&Accepted>,
@@ -184,8 +184,8 @@ pub fn plan_create(
 ) -> ProposerAction {
     match latest {
         Some(accepted) if accepted.record == *proposal => ProposerAction::ProposeOwn,
-        // This includes a free name at this version or later, because the proposal may have been
-        // decided and then deleted.
+        // A free record at the proposed version or later also wins, because the proposal may have
+        // been decided and then deleted.
         Some(accepted)
             if accepted.record.state != RecordState::Free
                 || (rule_on(Rule::VersionsNeverRestart)

@@ -21,8 +21,8 @@ use group::settings;
 use spec::{Field, bytes, choice, count, seconds};
 use tertulia_base::limits::{LEASE_SECONDS_MAX, MESSAGE_BYTES_MAX, REPLICAS_MAX, STREAM_BYTES_MAX};
 
-const DAY: i64 = 86_400;
-const TEN_YEARS: i64 = 3_650 * DAY;
+const DAY_SECONDS: i64 = 86_400;
+const TEN_YEARS_SECONDS: i64 = 3_650 * DAY_SECONDS;
 
 settings! {
     // Queues and subscriptions.
@@ -40,9 +40,9 @@ settings! {
         13 dead_letter_queue: Option<String> = None, QueueName;
         /// The delay before a message is redelivered after its first failure. It doubles with each further
         /// failure, and must not exceed the maximum backoff.
-        7 backoff_min_seconds: i32 = 1, seconds(0, DAY);
+        7 backoff_min_seconds: i32 = 1, seconds(0, DAY_SECONDS);
         /// The maximum delay before a failed message is redelivered.
-        8 backoff_max_seconds: i32 = 600, seconds(0, DAY);
+        8 backoff_max_seconds: i32 = 600, seconds(0, DAY_SECONDS);
         /// The maximum number of messages leased at the same time.
         10 max_in_flight: i32 = 120_000, count(1, 1_000_000);
         /// Stops delivery: receives return no messages, and a subscription moves none to its queue.
@@ -54,9 +54,9 @@ settings! {
     // Queues and topics.
     retention {
         /// How long an unacknowledged message is retained, counted from when it is due.
-        4 retention_seconds: i32 = 1_209_600, seconds(60, TEN_YEARS);
+        4 retention_seconds: i32 = 1_209_600, seconds(60, TEN_YEARS_SECONDS);
         /// How long the deduplication key of a message is remembered. With 0, keys are rejected.
-        9 dedup_window_seconds: i32 = 600, seconds(0, 7 * DAY);
+        9 dedup_window_seconds: i32 = 600, seconds(0, 7 * DAY_SECONDS);
         /// The maximum size of one message: body, attributes and content type.
         2 max_message_bytes: i32 = 1 << 20, bytes(1, MESSAGE_BYTES_MAX as i64);
         /// The maximum total size of all messages. 0 means no limit.
@@ -68,7 +68,7 @@ settings! {
     queue {
         /// How long a new message waits before it can be received, unless its sender specifies a delay. It must
         /// not exceed the retention.
-        5 delay_seconds: i32 = 0, seconds(0, TEN_YEARS);
+        5 delay_seconds: i32 = 0, seconds(0, TEN_YEARS_SECONDS);
         /// Turns a message whose TTL or retention has expired into a dead letter instead of dropping it.
         16 dead_letter_expired: bool = false, Boolean;
     }

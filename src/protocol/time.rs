@@ -73,18 +73,18 @@ impl Moment {
         Self { wall_ms, ..Self::from_past(wall_ms.max(retained_from_ms), now_ms, offset) }
     }
 
-    /// Returns the cluster time from which this replica measures retention. It is later than
-    /// [`Self::wall_ms`] if the clock has since jumped forward, because such a jump must not expire
-    /// the message on replicas that copy it.
+    /// Returns the cluster time from which this replica measures retention. If the cluster clock
+    /// has jumped forward since [`Self::wall_ms`], the result is later by the same amount, so that
+    /// the jump does not expire the message on replicas that copy it.
     #[must_use]
     pub fn retained_from_ms(self, offset: ClockOffset) -> u64 {
         let from_ms = self.service_ms.saturating_add(offset.0).saturating_sub(SKEW_MS);
         self.wall_ms.max(u64::try_from(from_ms).unwrap_or(0))
     }
 
-    /// Returns the service clock reading at which `duration_ms` has passed on either clock.
-    /// Downtime counts, and setting the wall clock back does not postpone the deadline. Delays and
-    /// TTLs use this.
+    /// Returns the service clock reading at which `duration_ms` has passed on whichever clock gets
+    /// there first. Downtime therefore counts, and setting the wall clock back does not postpone
+    /// the deadline. Delays and TTLs use this.
     #[must_use]
     pub fn deadline_ms(self, duration_ms: u64, offset: ClockOffset) -> u64 {
         let service_ms = self.service_ms.min(offset.service_ms(self.wall_ms));

@@ -1,15 +1,19 @@
 //! Replication of messages: quorum writes, leases, repair and background maintenance.
 //!
-//! It must not know about users, permissions, names or HTTP. It only reads the metadata catalog.
+//! This crate must not know about users, permissions, names or HTTP. It only reads the metadata
+//! catalog.
 //!
-//! Every operation takes the same path, even with a single replica. The broker calls [`operations`], which sends
-//! the request to all replicas through [`quorum::coordinator`]. Each [`replica`] decides by the rules of the protocol
-//! crate and commits to its store, and the coordinator counts the votes.
+//! Every operation takes the same path, even with a single replica. The broker calls
+//! [`operations`], which sends the request to all replicas through [`quorum::coordinator`]. Each
+//! [`replica`] decides by the rules of the protocol crate and commits to its store, and the
+//! coordinator counts the votes.
 //!
 //! Each module uses only those listed before it:
 //!
-//! - [`replica`]: this node's copy of each stream. It decides under a lock and replies after the fsync.
-//! - [`quorum`]: calls the replicas of a stream, counts their votes, and picks the node that runs an operation.
+//! - [`replica`]: the local replica of each stream. It decides under a lock and replies after the
+//!   fsync.
+//! - [`quorum`]: calls the replicas of a stream, counts their votes, and picks the node that runs
+//!   an operation.
 //! - [`repair`]: compares streams with other replicas and pulls what is missing (anti-entropy).
 //! - [`operations`]: client operations: send, receive, settle, browse, purge, subscribe.
 //! - [`maintenance`]: background work: expiry, dead letters, links, expired keys, orphaned leases.

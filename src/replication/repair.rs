@@ -99,14 +99,14 @@ impl Replica {
     }
 }
 
-/// Maximum concurrent rounds that check which keyed messages a majority holds.
+/// Maximum concurrent rounds that check which keyed messages a majority stores.
 const MAJORITY_CHECKS_MAX: usize = 4;
 
 /// Keeps this node's replica in sync with the other replicas.
 pub struct Repairer {
     coordinator: Arc<Coordinator>,
     replica: Arc<Replica>,
-    /// Held during a round that checks which keyed messages a majority holds.
+    /// Held during a round that checks which keyed messages a majority stores.
     majority_checks: Semaphore,
     /// Held while a stream's rows are salvaged or deleted. Interleaving the two could leave a
     /// context without its messages.
@@ -135,8 +135,8 @@ impl Repairer {
     ) -> Result<RepairResponse, RepairError> {
         let peer = self.coordinator.peers().get(peer).ok_or(RepairError::NoResponse)?;
         let response = wire::call(&*peer, &request, RESPONSE_TIMEOUT).await?;
-        if let RepairResponse::Summary(_, version) | RepairResponse::SetVersion(_, version) =
-            &response
+        if let RepairResponse::Summary(_, version)
+        | RepairResponse::SubscriptionsVersion(_, version) = &response
         {
             self.peer_layout_version.fetch_max(*version, Ordering::SeqCst);
         }
@@ -146,13 +146,13 @@ impl Repairer {
         }
     }
 
-    pub(super) async fn fetch_set(
+    pub(super) async fn fetch_subscriptions(
         &self,
         cell: &Arc<StreamCell>,
         peer: NodeId,
     ) -> Result<(), RepairError> {
-        let request = RepairRequest::Set(cell.generation);
-        let RepairResponse::Set(set) = self.call_peer(peer, request).await? else {
+        let request = RepairRequest::Subscriptions(cell.generation);
+        let RepairResponse::Subscriptions(set) = self.call_peer(peer, request).await? else {
             return Err(RepairError::NoResponse);
         };
         let replica = &self.replica;
@@ -271,8 +271,8 @@ impl Repairer {
         if messages.is_empty() {
             return Ok(());
         }
-        let weight = |r: &RepairMessage| r.envelope.ciphertext.len() + ROW_BYTES;
-        let size = (WriteClass::Growth, messages.iter().map(weight).sum());
+        let message_bytes = |r: &RepairMessage| r.envelope.ciphertext.len() + ROW_BYTES;
+        let size = (WriteClass::Growth, messages.iter().map(message_bytes).sum());
         metrics::counter!("tertulia_messages_repaired_total").increment(messages.len() as u64);
         self.replica
             .apply_repair(cell, size, |state, now_ms| ((), state.merge_messages(&messages, now_ms)))

@@ -76,7 +76,7 @@ pub struct ReplicaDeps {
     pub corruption: Arc<CorruptionTracker>,
 }
 
-/// This node's copy of its streams.
+/// This node's replicas of its streams.
 pub struct Replica {
     pub(super) deps: ReplicaDeps,
     pub(super) loaded: LoadedStreams,
@@ -190,7 +190,8 @@ impl Replica {
 
     /// Returns the service clock's time in ms, and the cluster clock's offset from it.
     pub(super) fn clocks(&self) -> (u64, ClockOffset) {
-        // With this order, preemption between the two reads makes deadlines later, never earlier.
+        // Read the clocks in this order, so that preemption between the two reads can only make
+        // deadlines later, never earlier.
         let wall_ms = self.deps.hlc.wall_ms();
         let now_ms = self.deps.service_clock.now_ms();
         (now_ms, ClockOffset::between(now_ms, wall_ms))
@@ -383,7 +384,7 @@ impl Replica {
             Request::Context(header) => self.handle_context(header).await,
             Request::Subscription(header, op) => self.handle_subscription(header, op).await,
             Request::RejectBallots(header, reader, ballots) => {
-                self.disown(header, *reader, ballots).await
+                self.reject_ballots(header, *reader, ballots).await
             }
             Request::ListLeases(header, reader, requester) => {
                 self.leases_of(header, *reader, *requester).await
@@ -404,9 +405,9 @@ impl Replica {
         flush: Flush,
     ) -> Result<(Ticket, Response), ReplicaError> {
         let cell = self.cell_for(&op.header).await?;
-        let reasons: usize =
+        let reason_bytes: usize =
             op.reasons.values().map(|ciphertext| ROW_BYTES + ciphertext.len()).sum();
-        let bytes = op.items.len() * ROW_BYTES + reasons;
+        let bytes = op.items.len() * ROW_BYTES + reason_bytes;
         let admission = self.admit(WriteClass::Reserve, bytes)?.with_flush(flush);
         let wall_ms = self.deps.hlc.wall_ms();
         let (ticket, votes) = self.decide(&cell, op.reader, |stream, now_ms| {

@@ -36,7 +36,7 @@ impl Operations {
     }
 
     /// Looks up the target stream on this node. Fails with `Behind` if the caller has a newer
-    /// record [F20], or if the local copy is missing or corrupt. The caller then tries another
+    /// record [F20], or if the local replica is missing or corrupt. The caller then tries another
     /// node.
     async fn resolve_target(
         &self,
@@ -77,7 +77,7 @@ impl Operations {
             ForwardRequest::Store(target, sender, messages, needs_all) => {
                 let stream = self.resolve_target(target, deadline).await?;
                 let stored = self.store_local(&stream, &sender, messages, needs_all).await;
-                // The node that forwarded the request has no copy of the messages, so this node
+                // The node that forwarded the request does not store the messages, so this node
                 // delivers them to linked queues.
                 let replica = &self.replica;
                 let has_link =
@@ -130,9 +130,9 @@ impl Operations {
             ForwardRequest::ClusterStats => {
                 ForwardResult::ClusterStats(self.count_dispatched().await)
             }
-            ForwardRequest::Adopt(target, reader, filter) => {
+            ForwardRequest::Backfill(target, reader, filter) => {
                 let stream = self.resolve_target(target, deadline).await?;
-                ForwardResult::Adopted(self.adopt_backlog(&stream, reader, &filter).await?)
+                ForwardResult::Backfilled(self.backfill_reader(&stream, reader, &filter).await?)
             }
         })
     }
@@ -157,7 +157,7 @@ pub fn forward_handler(operations: Arc<Operations>) -> Handler {
 /// Returns the handler for repair requests from other replicas.
 #[must_use]
 pub fn repair_handler(replica: Arc<Replica>) -> Handler {
-    Arc::new(move |body: Bytes, _left| {
+    Arc::new(move |body: Bytes, _time_left| {
         let replica = replica.clone();
         Box::pin(async move {
             let response = match postcard::from_bytes::<RepairRequest>(&body) {
@@ -178,7 +178,7 @@ pub fn replica_handlers(replica: &Arc<Replica>) -> [(u16, Handler); 2] {
 }
 
 fn replica_handler(replica: Arc<Replica>, flush: Flush) -> Handler {
-    Arc::new(move |body: Bytes, _left| {
+    Arc::new(move |body: Bytes, _time_left| {
         let replica = replica.clone();
         Box::pin(async move {
             let Ok(request) = postcard::from_bytes::<Request>(&body) else {

@@ -57,15 +57,15 @@ impl CertificateNames {
 /// Returns whether `text` is a valid DNS host name (RFC 1123).
 #[must_use]
 pub fn is_host_name(text: &str) -> bool {
-    let is_label = |l: &str| {
-        !l.is_empty()
-            && l.len() <= 63
-            && !l.starts_with('-')
-            && !l.ends_with('-')
-            && l.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-')
+    let is_label = |label: &str| {
+        !label.is_empty()
+            && label.len() <= 63
+            && !label.starts_with('-')
+            && !label.ends_with('-')
+            && label.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-')
     };
     // A numeric last label indicates a mistyped IP address.
-    let is_numeric = |l: &str| l.bytes().all(|b| b.is_ascii_digit());
+    let is_numeric = |label: &str| label.bytes().all(|b| b.is_ascii_digit());
     text.len() <= 253
         && text.split('.').all(is_label)
         && !text.split('.').next_back().is_some_and(is_numeric)

@@ -12,12 +12,13 @@ use zeroize::Zeroizing;
 const FORMAT: u8 = 1;
 /// Domain separation label. Data encrypted for another purpose cannot be decrypted as a datagram.
 const PURPOSE: &[u8; 17] = b"tertulia/1 gossip";
-/// The header holds the format, key id, node, incarnation, salt and counter.
+/// The size of the header, which holds the format, key id, node, incarnation, salt and counter.
 const HEADER_BYTES: usize = 1 + 4 + 4 * 8;
-/// Maximum senders with a replay window, far more than a cluster has nodes. The least recently seen
-/// sender is evicted.
+/// Maximum senders whose replay windows are tracked, which is far more than a cluster has nodes.
+/// Beyond that, the least recently seen sender is evicted.
 const SENDERS_MAX: usize = 1_024;
-/// A datagram is rejected if its counter is at least this far behind the highest one received.
+/// The size of the replay window. A datagram is rejected if its counter is at least this far behind
+/// the highest one received.
 const REPLAY_WINDOW: u64 = 128;
 
 /// The number of bytes that encryption adds to a datagram.
@@ -180,7 +181,7 @@ fn derive(key: &[u8; 32], sender: DatagramSender, epoch: u32) -> Aes256Gcm {
     ciphers::cipher(&keys::subkey(key, &info))
 }
 
-/// A subkey encrypts 2^32 datagrams [F7].
+/// Returns the epoch that selects the subkey. Each subkey encrypts 2^32 datagrams [F7].
 fn epoch_of(counter: u64) -> u32 {
     (counter >> 32) as u32
 }
@@ -239,35 +240,38 @@ mod tests {
 
     #[test]
     fn replayed_and_reflected_datagrams_are_rejected() {
-        let (mut local_node, mut peer) = (new_cipher(1), new_cipher(2));
-        let datagram = local_node.encrypt(b"hi");
+        let (mut local, mut peer) = (new_cipher(1), new_cipher(2));
+        let datagram = local.encrypt(b"hi");
         assert_eq!(datagram.len(), 2 + DATAGRAM_OVERHEAD_BYTES);
         let (sender, plaintext) = peer.decrypt(&datagram).unwrap();
         assert_eq!((sender.node, &plaintext[..]), (NodeId(1), &b"hi"[..]));
-        assert!(peer.decrypt(&datagram).is_none(), "a replay");
-        assert!(local_node.decrypt(&datagram).is_none(), "a reflection");
+        assert!(peer.decrypt(&datagram).is_none(), "a replayed datagram should be rejected");
+        assert!(local.decrypt(&datagram).is_none(), "a node should reject its own datagram");
     }
 
     #[test]
     fn reordered_datagrams_are_accepted_once_within_window() {
-        let (mut local_node, mut peer) = (new_cipher(1), new_cipher(2));
-        let datagram: Vec<_> =
-            (0..300u32).map(|index| local_node.encrypt(&index.to_be_bytes())).collect();
+        let (mut local, mut peer) = (new_cipher(1), new_cipher(2));
+        let datagrams: Vec<_> =
+            (0..300u32).map(|index| local.encrypt(&index.to_be_bytes())).collect();
         for index in [5usize, 3, 100, 4, 227] {
-            assert!(peer.decrypt(&datagram[index]).is_some(), "{index}");
-            assert!(peer.decrypt(&datagram[index]).is_none(), "{index} again");
+            assert!(peer.decrypt(&datagrams[index]).is_some(), "{index}");
+            assert!(peer.decrypt(&datagrams[index]).is_none(), "{index} again");
         }
         // Datagrams that are 128 or more behind the highest counter are outside the window.
-        assert!(peer.decrypt(&datagram[99]).is_none());
-        assert!(peer.decrypt(&datagram[101]).is_some());
-        assert!(peer.decrypt(&datagram[299]).is_some());
-        assert!(peer.decrypt(&datagram[227]).is_none(), "accepted before the window moved");
-        assert!(peer.decrypt(&datagram[228]).is_some());
+        assert!(peer.decrypt(&datagrams[99]).is_none());
+        assert!(peer.decrypt(&datagrams[101]).is_some());
+        assert!(peer.decrypt(&datagrams[299]).is_some());
+        assert!(
+            peer.decrypt(&datagrams[227]).is_none(),
+            "a replay should be rejected after the window moves"
+        );
+        assert!(peer.decrypt(&datagrams[228]).is_some());
     }
 
     #[test]
     fn foreign_tampered_and_truncated_datagrams_are_rejected() {
-        let (mut local_node, mut peer) = (new_cipher(1), new_cipher(2));
+        let (mut local, mut peer) = (new_cipher(1), new_cipher(2));
         let other_keys = Keys::derive(&ClusterSecret::generate(&SystemRng), "prod");
         let foreign =
             DatagramCipher::new(&other_keys, NodeId(3), Incarnation(1), &SystemRng).encrypt(b"hi");
@@ -276,7 +280,7 @@ mod tests {
         let mut forged = foreign;
         forged[1..5].copy_from_slice(&golden_keys().id().to_be_bytes());
         assert!(peer.decrypt(&forged).is_none());
-        let datagram = local_node.encrypt(b"hi");
+        let datagram = local.encrypt(b"hi");
         for bit in 0..datagram.len() * 8 {
             let mut tampered = datagram.clone();
             tampered[bit / 8] ^= 1 << (bit % 8);

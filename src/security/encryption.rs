@@ -9,7 +9,8 @@ use tertulia_base::ids::{Incarnation, NodeId};
 use tertulia_base::rng::Rng;
 use tertulia_protocol::crdt::dot::Dot;
 
-/// One subkey encrypts 2^20 messages, far below NIST's limit of 2^32 for random nonces.
+/// The number of low sequence number bits that share a subkey. One subkey thus encrypts 2^20
+/// messages, far below NIST's limit of 2^32 for random nonces.
 const SUBKEY_SEQ_BITS: u32 = 20;
 
 const FORMAT: &[u8; 18] = b"tertulia/1 message";
@@ -24,7 +25,7 @@ pub struct Ciphertext {
     pub bytes: Vec<u8>,
 }
 
-/// Identifies a subkey of a data key that is shared by many messages.
+/// Identifies a subkey of a data key. Consecutive messages from one incarnation share a subkey.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct SubkeyId {
     node: NodeId,
@@ -64,7 +65,7 @@ pub fn decrypt_message(
 
 /// Encrypts a message's failure reason, and returns the nonce followed by the ciphertext. Each
 /// message has its own subkey for reasons, separate from the one for its content. `aad` identifies
-/// whose reason it is.
+/// the stream and reader that the reason belongs to.
 #[must_use]
 pub fn encrypt_reason(
     key: &DataKey,
@@ -261,8 +262,8 @@ mod tests {
         assert_ne!(content_mac(&key, &[b"plain"]), content_mac(&other, &[b"plain"]));
     }
 
-    /// Changing the cipher makes stored messages unreadable. Changing the MAC makes them differ
-    /// from their own copies.
+    /// Changing the cipher would make stored messages unreadable. Changing the MAC would make
+    /// identical messages compare as different.
     #[test]
     fn ciphertext_and_mac_match_golden_values() {
         let key = fixed_key();

@@ -39,7 +39,7 @@ pub enum SecretError {
     },
 }
 
-/// The secret that only the nodes of a cluster share: at least 32 random bytes.
+/// The secret shared by the nodes of a cluster. It consists of at least 32 random bytes.
 pub struct ClusterSecret(Zeroizing<Vec<u8>>);
 
 impl ClusterSecret {
@@ -326,7 +326,7 @@ pub(super) mod tests {
         assert_ne!(*Keys::derive(&other, "prod").store, *keys.store);
     }
 
-    /// Changing a derivation locks every cluster out of its data.
+    /// Changing a derivation would lock every existing cluster out of its data.
     #[test]
     fn derivation_matches_golden_values() {
         let keys = golden_keys();

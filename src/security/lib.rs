@@ -1,13 +1,15 @@
-//! Cryptography: key derivation, encryption at rest, password hashing, tokens, receipts and certificates.
+//! Cryptography: key derivation, encryption at rest, password hashing, tokens, receipts and
+//! certificates.
 //!
-//! It must not know about permissions, storage, HTTP or the network. It verifies that a credential is authentic,
-//! never what the credential allows.
+//! This crate must not depend on permissions, storage, HTTP or the network. It verifies that a
+//! credential is authentic, but does not decide what the credential allows.
 //!
-//! At startup a node parses the [`ClusterSecret`] and derives all [`Keys`] from it with HKDF-SHA256 [F6]. Requests
-//! then use [`Passwords`], [`Token`], [`encrypt_message`] and [`ReceiptCipher`].
+//! At startup a node parses the [`ClusterSecret`] and derives all [`Keys`] from it with
+//! HKDF-SHA256 [F6]. Requests then use [`Passwords`], [`Token`], [`encrypt_message`] and
+//! [`ReceiptCipher`].
 //!
-//! Two rules hold throughout. A long-lived key never encrypts data itself: it derives subkeys that each encrypt a
-//! bounded amount [F7]. Secrets are zeroed on drop and do not implement `Debug`.
+//! Two rules hold throughout. A long-lived key never encrypts data itself: it derives subkeys that
+//! each encrypt a bounded amount [F7]. Secrets are zeroed on drop and do not implement `Debug`.
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 

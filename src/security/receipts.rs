@@ -18,7 +18,7 @@ use zeroize::Zeroizing;
 const FORMAT: u8 = 1;
 /// Domain separation label. Data encrypted for another purpose cannot be decrypted as a receipt.
 const PURPOSE: &[u8; 18] = b"tertulia/1 receipt";
-/// The header holds the format, node, incarnation, salt and counter.
+/// The size of the header, which holds the format, node, incarnation, salt and counter.
 const HEADER_BYTES: usize = 1 + 4 * 8;
 
 /// The largest plaintext whose receipt fits in [`RECEIPT_CHARS_MAX`].
@@ -301,7 +301,8 @@ mod tests {
         assert!(local.subkeys.get(&id).is_some());
     }
 
-    /// Consumers hold receipts across an upgrade.
+    /// Receipts issued by an earlier release must stay valid, because consumers hold them across an
+    /// upgrade.
     #[test]
     fn golden_receipt_decrypts() {
         assert_eq!(new_cipher(1, 1).decrypt(GOLDEN_RECEIPT).unwrap(), b"plain");

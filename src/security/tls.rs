@@ -237,7 +237,8 @@ impl PublicKeyData for LeafKey {
 }
 
 /// Reduces 48 big-endian bytes modulo the order of P-256 to get a private key. The 128 extra bits
-/// make the bias negligible. Computes upper · 2^256 + lower in the scalar field, in constant time.
+/// make the bias negligible. Computes `upper * 2^256 + lower` in the scalar field, in constant
+/// time.
 fn secret_key_from(bytes: &[u8; 48]) -> SecretKey {
     let (upper, lower) = bytes.split_at(16);
     let mut upper_word = Zeroizing::new([0; 32]);

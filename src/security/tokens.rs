@@ -130,7 +130,7 @@ mod tests {
         }
     }
 
-    /// Changing the hash invalidates every session and API key.
+    /// Changing the hash would invalidate every existing session and API key.
     #[test]
     fn hash_matches_golden_value() {
         let text = format!("tts_{}", "A".repeat(43));

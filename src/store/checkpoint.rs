@@ -18,8 +18,8 @@ use redb::WriteTransaction;
 use std::collections::{BTreeMap, BTreeSet};
 use tertulia_base::limits::SPARSE_SEGMENTS_MAX;
 
-/// Maximum number of sparse segments that one checkpoint evacuates. This is one more than it can
-/// add.
+/// Maximum number of sparse segments that one checkpoint evacuates. A checkpoint adds at most one
+/// sparse segment, so their number shrinks over time.
 const EVACUATIONS_MAX: usize = 2;
 
 type OpenTable<'a> = redb::Table<'a, &'static [u8], &'static [u8]>;
@@ -49,8 +49,8 @@ pub(super) struct Checkpointer {
     pub(super) position: JournalPosition,
     /// The closed segments, each with the number of bytes that the tables reference in it.
     live: BTreeMap<SegmentNumber, u64>,
-    /// Segments that were evacuated. If one is still live, it has a corrupt pointer or index and is
-    /// not read again.
+    /// Segments that were evacuated. One that is still live afterwards has a corrupt pointer or
+    /// index, so evacuation is not attempted again.
     evacuated: BTreeSet<SegmentNumber>,
     turnover: TableTurnover,
 }
@@ -60,7 +60,7 @@ impl Checkpointer {
         Self { position, live, evacuated: BTreeSet::new(), turnover: TableTurnover::default() }
     }
 
-    /// Returns the closed segments, which still hold payloads, in order.
+    /// Returns, in order, the closed segments that still hold payloads.
     pub(super) fn closed_segments(&self) -> impl Iterator<Item = SegmentNumber> {
         self.live.keys().copied()
     }
@@ -77,7 +77,7 @@ impl Checkpointer {
         changes: &Changes,
         kind: Checkpoint,
     ) -> Result<TableTurnover, redb::Error> {
-        let (journal, before, used_segments) =
+        let (journal, live_before, used_segments) =
             (&rows.journal, self.live.clone(), self.used_segments());
         let to_move = match kind {
             Checkpoint::SegmentEnd { space, .. } if space != PayloadSpace::None => {
@@ -96,14 +96,15 @@ impl Checkpointer {
                 self.move_payload(&mut messages, journal, &key, extent)?;
             }
             drop(messages);
-            for (table, rows) in changes {
-                self.put_rows(transaction, (journal, &retained), *table, rows)?;
+            for (table, table_changes) in changes {
+                self.put_rows(transaction, (journal, &retained), *table, table_changes)?;
             }
             self.live.retain(|_, bytes| *bytes > 0);
             self.evacuated.retain(|segment| self.live.contains_key(segment));
             self.advance(kind);
-            let segments = before.keys().chain(self.live.keys());
-            let changed = segments.filter(|segment| before.get(segment) != self.live.get(segment));
+            let segments = live_before.keys().chain(self.live.keys());
+            let changed =
+                segments.filter(|segment| live_before.get(segment) != self.live.get(segment));
             let segment_rows =
                 changed.map(|segment| segment_row(*segment, self.live.get(segment).copied()));
             mirror::put_rows(
@@ -145,7 +146,8 @@ impl Checkpointer {
         rows.filter_referenced(messages)
     }
 
-    /// Opens the lowest free segments to replace those that the checkpoint closes.
+    /// Advances the journal position, replacing the segments that the checkpoint closes with the
+    /// lowest free ones.
     fn advance(&mut self, kind: Checkpoint) {
         let (next_record, still_open) = match kind {
             Checkpoint::Direct => return,

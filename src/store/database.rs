@@ -116,8 +116,8 @@ impl Rows {
         let (mut found, mut truncated_at) =
             self.scan_once((copy, table), (from, to), limit, &restore)?;
         let mut intact = found.iter().filter(|(_, row)| row.is_ok()).count();
-        // Some recent rows were corrupt. Keep scanning, because a short result would signal the end
-        // of the range.
+        // Corrupt memtable rows may have left the result short of `limit`. Keep scanning, because a
+        // short result would signal the end of the range.
         while let Some(last) = truncated_at.filter(|_| intact < limit) {
             let rest = (Bound::Excluded(&last[..]), to);
             let (more, next) = self.scan_once((copy, table), rest, limit - intact, &restore)?;
@@ -131,8 +131,8 @@ impl Rows {
         Ok(found)
     }
 
-    /// Scans as far as `limit` memtable rows reach. Also returns the last key covered if that
-    /// truncated the range.
+    /// Performs one scan that copies at most `limit` rows from the memtable. If that limit cut the
+    /// range short, also returns the last key covered.
     fn scan_once<T: RowView>(
         &self,
         (copy, table): (RowCopy, Table),
@@ -172,9 +172,9 @@ impl Rows {
         self.read(table, |_| (), filter).unwrap_or_default()
     }
 
-    /// Returns deletions for the intact rows with `prefix`, starting at `from` and limited to what
-    /// fits in one checkpoint, along with the next key to continue at. Returns nothing if a page is
-    /// corrupt, which a scan will report.
+    /// Returns deletions for the intact rows with `prefix`, starting at `from`, and the key at
+    /// which to continue. The deletions are limited to what fits in one checkpoint. Returns nothing
+    /// if a page is corrupt, and leaves it to a later scan to report that.
     pub(super) fn plan_removals(
         &self,
         table: Table,
@@ -285,8 +285,8 @@ impl Rows {
         result
     }
 
-    /// Corrupt metadata is restored from its replicas immediately, so this flag is the only sign of
-    /// the bad disk that an operator sees.
+    /// Sets `had_corrupt_metadata` if `table` holds metadata. Corrupt metadata is restored from its
+    /// replicas immediately, so an operator would otherwise never learn of the bad disk.
     fn record_corruption(&self, table: Table) {
         if matches!(table, Table::Node | Table::Records | Table::Acceptors) {
             self.had_corrupt_metadata.store(true, Ordering::Relaxed);

@@ -28,16 +28,17 @@ pub struct FileDisk {
 /// The unit in which the operating system reports a file's allocated size.
 const SECTOR_BYTES: u64 = 512;
 
-/// Holds `None` if the file could not be created, for example on a disk without free inodes.
+/// The ballast file, or `None` if it could not be created, for example on a disk without free
+/// inodes.
 #[derive(Debug)]
 struct SystemBallast(Option<File>);
 
 #[derive(Debug)]
 struct SystemFile {
     file: File,
-    /// The store's directory and its parent, until the first sync of either file. A new file's name
-    /// is durable only once its directory is synced. The sync is deferred so that a node starts
-    /// listening before it waits for the disk.
+    /// The store's directory and its parent, which are synced along with the first sync of either
+    /// file. A new file's name is durable only once its directory is synced. The sync is deferred
+    /// so that a node starts listening before it waits for the disk.
     unsynced_directories: Arc<Mutex<Vec<File>>>,
 }
 
@@ -237,8 +238,8 @@ impl GuardedFile {
         &self,
         ranges: impl IntoIterator<Item = Range<u64>>,
     ) -> io::Result<()> {
-        /// The page cache holds pages in groups of up to 2 MiB, and does not drop a group that
-        /// extends beyond the range.
+        /// Extra bytes to drop on each side of a range. The page cache holds pages in groups of up
+        /// to 2 MiB, and does not drop a group that extends beyond the range.
         const MARGIN_BYTES: u64 = 2 << 20;
         self.sync()?;
         for Range { start, end } in
@@ -273,17 +274,17 @@ mod tests {
     #[test]
     fn reads_return_written_data_and_fail_past_the_end() {
         let directory = tempfile::tempdir().unwrap();
-        let disk = FileDisk::open(directory.path().join("store")).unwrap().journal();
-        assert!(disk.is_empty().unwrap());
-        disk.set_len(8).unwrap();
-        disk.write(6, b"abcd").unwrap();
-        disk.sync().unwrap();
+        let file = FileDisk::open(directory.path().join("store")).unwrap().journal();
+        assert!(file.is_empty().unwrap());
+        file.set_len(8).unwrap();
+        file.write(6, b"abcd").unwrap();
+        file.sync().unwrap();
         let mut out = [9; 10];
-        disk.read(0, &mut out).unwrap();
+        file.read(0, &mut out).unwrap();
         assert_eq!(&out, b"\0\0\0\0\0\0abcd");
-        assert_eq!(disk.len().unwrap(), 10);
-        assert_eq!(disk.read(1, &mut out).unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
-        assert!(disk.free_bytes().unwrap() > 0);
+        assert_eq!(file.len().unwrap(), 10);
+        assert_eq!(file.read(1, &mut out).unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
+        assert!(file.free_bytes().unwrap() > 0);
     }
 
     #[test]

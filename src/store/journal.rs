@@ -8,19 +8,20 @@
 use super::codec::Extent;
 use super::disk::GuardedFile;
 use super::memtable::{Changes, merge_into};
-use super::record::{self, JournalRecord, PAGE, StoreId};
+use super::record::{self, JournalRecord, PAGE_BYTES, StoreId};
 use serde::{Deserialize, Serialize};
 use std::io;
 
 /// Each half of the header page starts with this, followed by the store's id.
 const MAGIC: [u8; 16] = *b"tertulia journal";
-/// An fsync that allocates blocks takes twice as long, which matters for records up to this size.
-/// So after [`SHORT_RUN_MIN`] short records in a row, a record that reaches unallocated blocks is
-/// followed by [`FILL_BYTES`] of zeros.
+/// The maximum size of a short record. An fsync that allocates blocks takes twice as long, which is
+/// significant for records this small.
 const SHORT_BYTES_MAX: usize = 16 << 10;
-/// Under load, short records alternate with long ones, and zero-filling would only double the bytes
-/// written.
+/// The number of consecutive short records after which the journal preallocates blocks by writing
+/// [`FILL_BYTES`] of zeros ahead. Under load, short records alternate with long ones, and
+/// zero-filling would only double the bytes written.
 const SHORT_RUN_MIN: u32 = 16;
+/// The number of zero bytes written ahead to preallocate blocks.
 const FILL_BYTES: u64 = 256 << 10;
 /// Maximum bytes discarded per system call. Commits wait for the call, which takes 10 ms or more
 /// for a whole segment.
@@ -61,13 +62,13 @@ pub(super) struct Journal {
 impl Journal {
     /// Returns whether the file is too short to hold a record.
     pub(super) fn is_unused(file: &GuardedFile) -> io::Result<bool> {
-        Ok(file.len()? <= PAGE as u64)
+        Ok(file.len()? <= PAGE_BYTES as u64)
     }
 
     /// Initializes an unused file as the journal of a store, and syncs it.
     pub(super) fn create(file: &GuardedFile, id: &StoreId) -> io::Result<()> {
         let mut half = [MAGIC, *id].concat();
-        half.resize(PAGE / 2, 0);
+        half.resize(PAGE_BYTES / 2, 0);
         file.write(0, &half.repeat(2))?;
         file.sync()
     }
@@ -75,20 +76,21 @@ impl Journal {
     /// Opens the journal. Returns `None` if it belongs to a different store than the tables, or has
     /// no valid header.
     pub(super) fn open(file: GuardedFile, position: &JournalPosition) -> io::Result<Option<Self>> {
-        let (JournalPosition { id, segment_bytes, .. }, mut head) = (*position, [0; PAGE]);
-        if file.len()? >= PAGE as u64 {
+        let (JournalPosition { id, segment_bytes, .. }, mut head) = (*position, [0; PAGE_BYTES]);
+        if file.len()? >= PAGE_BYTES as u64 {
             file.read(0, &mut head)?;
         }
-        let is_own = head.chunks(PAGE / 2).any(|half| half.starts_with(&[MAGIC, id].concat()));
-        Ok(is_own.then_some(Self { file, id, segment_bytes }))
+        let is_same_store =
+            head.chunks(PAGE_BYTES / 2).any(|half| half.starts_with(&[MAGIC, id].concat()));
+        Ok(is_same_store.then_some(Self { file, id, segment_bytes }))
     }
 
     fn start_of(&self, segment: SegmentNumber) -> u64 {
-        PAGE as u64 + u64::from(segment) * self.segment_bytes
+        PAGE_BYTES as u64 + u64::from(segment) * self.segment_bytes
     }
 
     pub(super) fn segment_of(&self, extent: Extent) -> SegmentNumber {
-        (extent.offset.saturating_sub(PAGE as u64) / self.segment_bytes) as SegmentNumber
+        (extent.offset.saturating_sub(PAGE_BYTES as u64) / self.segment_bytes) as SegmentNumber
     }
 
     /// Reads an encoded payload without verifying it. A payload that extends past the end of the
@@ -118,7 +120,7 @@ impl Journal {
         while offset < bytes.len() {
             let found =
                 record::parse(&self.id, min_number, &bytes[offset..], start + offset as u64);
-            offset += found.as_ref().map_or(PAGE, |record| record.bytes);
+            offset += found.as_ref().map_or(PAGE_BYTES, |record| record.bytes);
             records.extend(found);
         }
         Ok(records)
@@ -140,8 +142,8 @@ impl Journal {
             // A record or seal is written only after the previous record is durable.
             unapplied.has_lost_records |= number > unapplied.next_record;
             unapplied.next_record = number + u64::from(!changes.is_empty());
-            // So only the last record can be torn by a power loss. In any other, a bad payload is
-            // corruption.
+            // It follows that only the last record can be torn by a power loss. In any other
+            // record, a bad payload is corruption.
             if is_intact || Some(number) < last {
                 merge_into(&mut unapplied.changes, changes);
             }
@@ -169,7 +171,7 @@ impl Journal {
             free_start = start + self.segment_bytes;
         }
         // Keep one page after the header, so that a used journal is never mistaken for a new one.
-        let end = free_start.max(2 * PAGE as u64);
+        let end = free_start.max(2 * PAGE_BYTES as u64);
         if self.file.len()? > end { self.file.set_len(end) } else { Ok(()) }
     }
 }
@@ -222,7 +224,7 @@ impl Appender {
 
     /// Returns whether a record of this size and its seal fit in the current segment.
     pub(super) fn fits(&self, bytes: usize) -> bool {
-        self.write_offset + (bytes + PAGE) as u64 <= self.journal.segment_bytes
+        self.write_offset + (bytes + PAGE_BYTES) as u64 <= self.journal.segment_bytes
     }
 
     /// Continues writing at the start of another segment.

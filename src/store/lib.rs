@@ -1,7 +1,7 @@
 //! The storage engine that holds all of a node's data: rows by table and key, written in atomic
 //! batches, with checksums and free-space accounting.
 //!
-//! It must not know what a row means. It is the only crate that uses redb.
+//! This crate treats rows as opaque bytes, and is the only one that uses redb.
 //!
 //! A writer calls [`Store::admit`], then [`Store::submit`]. The commit becomes one record in the
 //! journal. Its rows stay in the memtable until a background checkpoint moves them into redb;

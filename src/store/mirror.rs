@@ -1,9 +1,9 @@
 //! A second copy of [`Table::Node`].
 //!
-//! Other tables can be restored from other nodes, or lose only one queue to a corrupt row. A node
-//! cannot start without its own rows, and no other node has them. So each row is written twice in
-//! one transaction. A corrupt row is read from the mirror, and repaired when the store is
-//! opened [R8].
+//! A corrupt row in another table can be restored from other nodes, or affects only one queue. But
+//! a node cannot start without its own rows, and no other node has them, so each of these rows is
+//! written twice in one transaction. A corrupt row is read from the mirror, and repaired when the
+//! store is opened [R8].
 
 use super::Table;
 use super::codec::{self, HEADER_BYTES, Row};

@@ -1,7 +1,8 @@
 //! Rebuilds corrupt tables while the store is running [R8].
 //!
-//! This path records no lost ranges. The caller first gets a [`LossReport`], durably records that
-//! it no longer relies on those rows, and only then requests the rebuild.
+//! Unlike a rebuild at startup, this does not persist the lost ranges. Instead, the caller first
+//! gets a [`LossReport`], durably records that it no longer relies on those rows, and only then
+//! requests the rebuild.
 
 use super::database::{Rows, catch_panic};
 use super::paged_file::BLOCK_BYTES;
@@ -18,7 +19,7 @@ pub struct LossReport {
     /// The key ranges in corrupt pages.
     pub ranges: Vec<LostRange>,
     /// The number of corrupt pages known before the assessment. The ranges cover all of them.
-    corrupt_pages: usize,
+    corrupt_page_count: usize,
 }
 
 /// Number of pages that [`Store::verify_cached`] reads per call.
@@ -36,8 +37,8 @@ pub enum CacheCheck {
     },
     /// No pages remain.
     Done,
-    /// A page is corrupt, and the next call skips it. The cache hides it from a rebuild until the
-    /// store is reopened.
+    /// A page is corrupt on disk, and the next call skips it. redb still serves the page from its
+    /// cache, so a rebuild does not see the corruption until the store is reopened.
     Corrupt,
 }
 
@@ -50,7 +51,7 @@ pub(super) struct RebuildJob {
 impl RebuildJob {
     /// Runs the rebuild. On an error, the caller must fail the store.
     pub(super) fn run(self, rows: &Rows) -> Result<(), String> {
-        let is_current = || rows.file.corrupt_pages() == self.report.corrupt_pages;
+        let is_current = || rows.file.corrupt_page_count() == self.report.corrupt_page_count;
         let is_corrupt = |table: &Table| self.report.ranges.iter().any(|range| range.is_in(*table));
         let mut is_outdated = !is_current();
         if !is_outdated {
@@ -96,7 +97,7 @@ impl Store {
     #[must_use]
     pub fn pending_corruption(&self) -> Option<usize> {
         let file = &self.shared.rows.file;
-        file.needs_rebuild().then(|| file.corrupt_pages())
+        file.needs_rebuild().then(|| file.corrupt_page_count())
     }
 
     /// Retries the pages for which the disk returned errors, and returns how many still fail.
@@ -131,9 +132,9 @@ impl Store {
     /// Returns a message for operators if the tables cannot be read.
     pub fn assess_loss(&self) -> Result<LossReport, String> {
         let rows = &self.shared.rows;
-        let corrupt_pages = rows.file.corrupt_pages();
+        let corrupt_page_count = rows.file.corrupt_page_count();
         let ranges = catch_panic(|| rebuild::assess_loss(&rows.snapshot()?))?;
-        Ok(LossReport { ranges, corrupt_pages })
+        Ok(LossReport { ranges, corrupt_page_count })
     }
 
     /// Replaces the corrupt tables, after which the rows in the report's ranges are absent. Returns

@@ -111,10 +111,10 @@ fn replay_journal(rows: &Rows, checkpointer: &mut Checkpointer) -> Result<(), re
     checkpointer.run(rows, &changes, Checkpoint::Replay { next_record }).map(drop)
 }
 
-/// Reads one copy of the node's own rows, in which a corrupt row has no value. Returns `None` if
-/// the table's structure is corrupt.
+/// Reads one copy of the node's own rows. A corrupt row is returned without a value. Returns `None`
+/// if the table's structure is corrupt.
 fn read_own_rows(database: &Database, copy: RowCopy) -> Result<Option<TableChanges>, OpenError> {
-    let result = || -> Result<Option<TableChanges>, redb::Error> {
+    let read_rows = || -> Result<Option<TableChanges>, redb::Error> {
         let table = database.begin_read()?.open_table(copy.definition(Table::Node))?;
         let (mut rows, mut last) = (TableChanges::new(), None);
         for entry in table.iter()? {
@@ -135,7 +135,7 @@ fn read_own_rows(database: &Database, copy: RowCopy) -> Result<Option<TableChang
         }
         Ok((rows.len() as u64 == table.len()?).then_some(rows))
     };
-    match catch_unwind(AssertUnwindSafe(result)) {
+    match catch_unwind(AssertUnwindSafe(read_rows)) {
         Ok(Err(redb::Error::Io(error))) => Err(error.into()),
         result => Ok(result.ok().and_then(Result::ok).flatten()),
     }
@@ -170,8 +170,9 @@ fn repair_own_rows(database: &Database) -> Result<(TableChanges, bool), OpenErro
 
 const BOTH_COPIES_CORRUPT: &str = "both copies of the node table are corrupt";
 
-/// Merges two corrupt copies, and fails unless every row is intact in at least one. A segment whose
-/// row was lost would be considered free and overwritten.
+/// Merges two corrupt copies, and fails unless every row is intact in at least one. Continuing
+/// without a row is unsafe: a segment whose row is missing would be considered free and
+/// overwritten.
 fn merge_intact_rows(
     mut rows: TableChanges,
     other: TableChanges,

@@ -11,7 +11,7 @@ use super::codec;
 pub(super) const CHECKSUM_BYTES: usize = 16;
 /// The type byte at the start of a leaf.
 const LEAF: u8 = 1;
-/// The unused tail of other pages is detected in chunks of this size.
+/// A chunk of zeros, used to find the unused tail of a page that is not a leaf with rows.
 const ZEROS: [u8; 64] = [0; 64];
 
 /// The checksum of the first `len` bytes of a page. A `len` of 0 matches nothing.
@@ -57,11 +57,12 @@ impl PageChecksum {
         Self { used: PrefixChecksum::compute(offset, page, used), keys: PrefixChecksum::default() }
     }
 
-    /// Returns whether redb may use a page read at `offset`, meaning that it is intact or only
-    /// values are corrupt. If so, zeroes its unused tail, which no checksum covers.
+    /// Verifies a page that was read at `offset`, and returns whether redb may use it. A page is
+    /// usable if it is intact or only its values are corrupt. The unused tail of a usable page is
+    /// zeroed, because no checksum covers it.
     pub(super) fn verify(self, offset: u64, page: &mut [u8]) -> bool {
-        // A stale version of a leaf may have the same keys. It is recognized by having no corrupt
-        // row.
+        // A stale version of a leaf may have the same keys, but all its rows are intact. Requiring
+        // a corrupt row rules that case out.
         let has_corrupt_row = |leaf: Leaf| leaf.verify_rows().any(|is_intact| !is_intact);
         let is_usable = self.used.matches(offset, page)
             || (self.keys.matches(offset, page)

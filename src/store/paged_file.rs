@@ -1,15 +1,16 @@
 //! The tables file as redb sees it. Every page is verified when it is read [R8].
 //!
-//! The file starts with two blocks that each hold a copy of the header. Groups follow: two copies
-//! of a checksum block, then the 256 redb blocks that they cover.
+//! The file starts with two blocks that each hold a copy of the header. The rest is divided into
+//! groups, each consisting of two copies of a checksum block and the 256 redb blocks that they
+//! cover.
 //!
-//! A power loss causes no false alarm. redb never overwrites a page that a durable commit refers
-//! to, and syncs new pages before the header that refers to them. Their checksums are written
-//! before that sync. A header shares one sector with its checksum.
+//! A power loss is never mistaken for corruption. redb never overwrites a page that a durable
+//! commit refers to, and syncs new pages before the header that refers to them. Their checksums are
+//! written before that sync. A header shares one sector with its checksum.
 //!
 //! A corrupt page is reported by unwinding with a [`CorruptPage`], which callers of redb catch
-//! along with its panics. An I/O error would make redb fail every later operation, including reads
-//! of intact pages.
+//! along with its panics. Returning an I/O error instead would make redb fail every later
+//! operation, including reads of intact pages.
 
 use super::OpenError;
 use super::disk::GuardedFile;
@@ -44,7 +45,8 @@ pub(super) struct CorruptPage(u64);
 #[derive(Debug)]
 struct Header {
     redb: [u8; REDB_HEADER_BYTES],
-    /// The file's length as redb sees it. If redb saw a truncated file, it would reuse pages that are still referenced.
+    /// The file's length as redb sees it. It is stored because redb would reuse pages that are
+    /// still referenced if it saw a truncated file.
     len: u64,
     /// Whether a corrupt page has been found since the tables were last rebuilt.
     needs_rebuild: bool,
@@ -96,7 +98,8 @@ pub(super) struct PagedFile {
     file: GuardedFile,
     header: Arc<Mutex<Header>>,
     pages: Arc<Mutex<Pages>>,
-    /// Also locked during a write, so that a page is never verified halfway through one.
+    /// The pages that redb may have cached. This is also locked during a write, so that a
+    /// half-written page is never verified.
     cached: Arc<Mutex<PageMap>>,
 }
 
@@ -190,7 +193,7 @@ impl PagedFile {
     }
 
     /// Returns how many corrupt pages this process has found.
-    pub(super) fn corrupt_pages(&self) -> usize {
+    pub(super) fn corrupt_page_count(&self) -> usize {
         lock(&self.pages).corrupt_count
     }
 
@@ -232,14 +235,14 @@ impl PagedFile {
         Ok(())
     }
 
-    /// Verifies the first possibly cached page at or after block `from`. Returns its blocks, or
-    /// `None` if no page remains.
+    /// Verifies the next page that redb may have cached, starting at block `from`. Returns the
+    /// page's blocks, or `None` if no page remains.
     pub(super) fn verify_cached(&self, from: usize) -> Result<Option<Range<usize>>, CorruptPage> {
         let cached = lock(&self.cached);
         let Some(blocks) = cached.next(from) else { return Ok(None) };
         let offset = blocks.start as u64 * BLOCK_BYTES;
-        // Skip known corrupt pages: redb has reread such a page, and its table is rebuilt without
-        // it.
+        // Skip pages that are known to be corrupt. redb has already tried to read them from disk,
+        // so the rebuild will drop them.
         if !lock(&self.pages).corrupt.contains(&offset) {
             self.read_page(offset, &mut vec![0; blocks.len() * BLOCK_BYTES as usize])?;
         }

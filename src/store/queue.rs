@@ -1,4 +1,5 @@
-//! The writer's queue. A command can be queued without waking the writer, and then shares the fsync of a later one.
+//! The writer's queue. A command can be queued without waking the writer, in which case it shares
+//! the fsync of a later command.
 
 use super::StoreClosed;
 use super::writer::WriterCommand;
@@ -13,8 +14,8 @@ use tokio::sync::{mpsc, oneshot};
 pub enum Flush {
     /// As soon as the writer is idle.
     Now,
-    /// With the next commit, which [`super::Store::wait_durable`] triggers after this delay at the
-    /// latest.
+    /// With the next commit. If none happens within this delay, [`super::Store::wait_durable`]
+    /// triggers one.
     Within(Duration),
 }
 
@@ -119,7 +120,8 @@ impl QueueReceiver {
         self.peeked.take().or_else(|| self.commands.try_recv().ok())
     }
 
-    /// Returns whether no queued command has a pending wakeup.
+    /// Returns whether the writer has nothing urgent to do, because the queue is empty or no wakeup
+    /// is pending.
     pub(super) fn is_idle(&self) -> bool {
         self.wakeup.is_empty() || self.commands.is_empty()
     }

@@ -19,8 +19,8 @@ use serde::{Deserialize, Serialize};
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use tertulia_base::encode::encode;
 
-/// Length of the probe keys used to find the end of a corrupt page. Intact rows whose keys share a
-/// prefix of this length with that end may be skipped, and then count as lost.
+/// Length of the probe keys used to find the end of a corrupt page. An intact row may be skipped
+/// and counted as lost if its key shares this many leading bytes with the last key of that page.
 const PROBE_BYTES: usize = 64;
 
 type Definition<'a> = TableDefinition<'a, &'static [u8], &'static [u8]>;

@@ -8,9 +8,9 @@ use super::Table;
 use super::codec::{self, Extent};
 use super::memtable::{Changes, RowValue};
 
-/// Each record starts on a new page, so that writing it never touches a page with older durable
-/// records.
-pub(super) const PAGE: usize = 4096;
+/// The alignment of records. Each record starts on a new page, so that writing it never touches a
+/// page with older durable records.
+pub(super) const PAGE_BYTES: usize = 4096;
 /// Size of the header: checksum, store id, record number, index length and payload length.
 const HEADER_BYTES: usize = 4 + 16 + 8 + 4 + 4;
 const REMOVED: u8 = 0;
@@ -55,14 +55,14 @@ fn section_sizes(changes: &Changes) -> (usize, usize) {
 /// Returns the size of a commit's record in bytes.
 pub(super) fn size(changes: &Changes) -> usize {
     let (index, payloads) = section_sizes(changes);
-    (index + payloads).next_multiple_of(PAGE)
+    (index + payloads).next_multiple_of(PAGE_BYTES)
 }
 
 /// Encodes a commit as the record to be written at `offset`. Replaces the payloads in `changes`
 /// with pointers into the record.
 pub(super) fn encode(id: &StoreId, number: u64, changes: &mut Changes, offset: u64) -> Vec<u8> {
     let (index_end, payload_bytes) = section_sizes(changes);
-    let mut record = vec![0; (index_end + payload_bytes).next_multiple_of(PAGE)];
+    let mut record = vec![0; (index_end + payload_bytes).next_multiple_of(PAGE_BYTES)];
     let mut head = Vec::with_capacity(index_end);
     let put_len = |head: &mut Vec<u8>, len: usize| head.extend((len as u32).to_le_bytes());
     head.extend(id);
@@ -159,7 +159,7 @@ pub(super) fn parse(
         };
         changes.entry(table).or_default().insert(key.to_vec(), value);
     }
-    let bytes = (index_end + payload_bytes).next_multiple_of(PAGE);
+    let bytes = (index_end + payload_bytes).next_multiple_of(PAGE_BYTES);
     Some(JournalRecord { number, changes, is_intact, bytes })
 }
 
@@ -180,7 +180,7 @@ mod tests {
     #[test]
     fn record_matches_golden_bytes() {
         let mut changes = commit(vec![5, 5]);
-        assert_eq!(size(&changes), PAGE);
+        assert_eq!(size(&changes), PAGE_BYTES);
         let page = encode(&ID, 2, &mut changes, 8_192);
         let index = b"\x03\x04\0\0\0gone\0\x03\x01\0\0\0m\x02\x07\0\0\0\x05\x01\0\0\0g\x01\x07\x01\0\0\0\x06";
         let end = HEADER_BYTES + index.len();
@@ -189,7 +189,7 @@ mod tests {
         assert_eq!((&page[4..20], &page[HEADER_BYTES..end]), (&ID[..], &index[..]));
         let extent = Extent { offset: 8_192 + end as u64, len: 7 };
         assert_eq!(changes[&Table::Messages][&b"m"[..]], Some(RowValue::InJournal(extent)));
-        let expected = JournalRecord { number: 2, changes, is_intact: true, bytes: PAGE };
+        let expected = JournalRecord { number: 2, changes, is_intact: true, bytes: PAGE_BYTES };
         assert_eq!(parse(&ID, 2, &page, 8_192), Some(expected));
         assert_eq!(Table::ALL.map(Table::number), [0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10]);
     }

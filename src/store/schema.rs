@@ -5,7 +5,7 @@ use super::disk::GuardedFile;
 use super::journal::{Journal, JournalPosition, SegmentNumber};
 use super::memtable::{RowValue, TableChanges};
 use super::paged_file::HEADERS_BYTES;
-use super::record::PAGE;
+use super::record::PAGE_BYTES;
 use super::{OpenError, Table, mirror};
 use redb::{Database, ReadableDatabase, TableHandle};
 use std::collections::BTreeMap;
@@ -24,7 +24,7 @@ const SEGMENT_KEY: &[u8] = b"segment/";
 /// The key of the data loss marker. The row lists the key ranges lost in corrupt pages, or is empty
 /// if a journal record was lost.
 pub(super) const LOST_KEY: &[u8] = b"lost-write";
-/// The tag of all these rows.
+/// The format tag of the store's own rows.
 const TAG: u8 = 1;
 
 type OwnRow = (Vec<u8>, Option<RowValue>);
@@ -80,7 +80,8 @@ pub(super) fn check_schema(own_rows: &TableChanges) -> Result<(), OpenError> {
 
 /// The maximum length of the file before redb's first commit.
 const UNINITIALIZED_BYTES_MAX: u64 = 256 << 10;
-/// Before its first commit, redb writes only its header, and writes the leading magic number last.
+/// The length of redb's magic number. Before its first commit, redb writes only its header, and
+/// writes the leading magic number last.
 const MAGIC_BYTES: usize = 9;
 
 /// Truncates a file whose creation was interrupted by a power loss. Such a file holds no commit and
@@ -93,8 +94,8 @@ pub(super) fn reset_if_uninitialized(file: &GuardedFile) -> Result<(), OpenError
     }
     let mut bytes = vec![0; usize::try_from(len).unwrap_or_default()];
     let is_zero = |bytes: &[u8]| bytes.iter().all(|byte| *byte == 0);
-    // Stop if the magic number is present, so that a bad sector further on affects only its own
-    // page.
+    // Check the magic number before reading the whole file, so that a bad sector later in a valid
+    // file does not fail the open.
     let magic = &mut bytes[..MAGIC_BYTES.min(len as usize)];
     if file.read(0, magic).is_err() || !is_zero(magic) {
         return Ok(());
@@ -126,7 +127,7 @@ pub(super) fn ensure_tables(
         let id = (&SystemRng as &dyn Rng).bytes();
         // Create the journal first. Until the tables exist, the next startup recreates both.
         Journal::create(journal, &id)?;
-        let segment_bytes = segment_bytes.next_multiple_of(PAGE as u64);
+        let segment_bytes = segment_bytes.next_multiple_of(PAGE_BYTES as u64);
         let position = JournalPosition { id, segment_bytes, next_record: 1, open: [0, 1] };
         return create_tables(database, &position).map_err(open_error);
     }

@@ -20,10 +20,10 @@ use tokio::time::Instant;
 pub(super) const CHECKPOINT_BYTES_MAX: u64 =
     2 * COMMIT_BYTES_MAX as u64 + (COMMIT_ROWS_MAX + MEMTABLE_ROWS_MAX) as u64 * 4096;
 /// Minimum interval between the writer's free space queries.
-pub(super) const REFRESH_BUSY: Duration = Duration::from_millis(50);
+pub(super) const WRITER_REFRESH_INTERVAL: Duration = Duration::from_millis(50);
 /// Minimum interval between free space queries by other callers, which matters when nothing is
 /// being written.
-const REFRESH_IDLE: Duration = Duration::from_secs(1);
+const IDLE_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a disk keeps counting as full after it regains only a little space.
 const FULL_HOLD_MS: u64 = 10_000;
 
@@ -74,7 +74,7 @@ pub(super) struct Space {
     /// Bytes of messages removed from the tables since they were opened and not yet reused. The
     /// file does not shrink, and new rows fill this space.
     reusable: AtomicU64,
-    /// Until when a disk with little space still counts as full, in ms since `created_at`.
+    /// The time until which a nearly full disk still counts as full, in ms since `created_at`.
     full_until_ms: AtomicU64,
     created_at: Instant,
     read_at: Mutex<Instant>,
@@ -144,7 +144,7 @@ impl Space {
             .map_err(|_| NoSpace::QueueFull)?;
         let admission = Admission { space: self.clone(), bytes, flush: Flush::Now };
         if class == WriteClass::Growth {
-            self.refresh(REFRESH_IDLE);
+            self.refresh(IDLE_REFRESH_INTERVAL);
             // Account for the queued bytes and for the batch that is being written.
             let pending_bytes = (before + bytes) as u64 + CHECKPOINT_BYTES_MAX;
             if self.free_bytes() < self.min_free_bytes().saturating_add(pending_bytes) {
@@ -155,9 +155,9 @@ impl Space {
     }
 
     /// Returns the part of the reserve that must be free on the disk. Reusable space in the tables
-    /// file covers the rest. Only half of that space counts, because pages are shared and rounded
-    /// up, and it covers at most half of the reserve. If that overestimates it, acknowledgments
-    /// still have the other half.
+    /// file covers the rest. Only half of the reusable space counts, because pages are shared and
+    /// rounded up. It may cover at most half of the reserve, so that settlements still have the
+    /// other half if the estimate is too high.
     fn min_free_bytes(&self) -> u64 {
         let reusable = self.reusable.load(Ordering::Acquire) / 2;
         self.reserve_bytes - reusable.min(self.reserve_bytes / 2)
@@ -167,7 +167,7 @@ impl Space {
     /// only after it gains extra space or some time passes, because other nodes act on this flag
     /// and it should not flap with every message.
     pub(super) fn is_full(&self) -> bool {
-        self.refresh(REFRESH_IDLE);
+        self.refresh(IDLE_REFRESH_INTERVAL);
         let min_free = self.min_free_bytes().saturating_add(CHECKPOINT_BYTES_MAX);
         let free = self.free_bytes();
         if free >= min_free.saturating_add(CHECKPOINT_BYTES_MAX) {
@@ -182,7 +182,7 @@ impl Space {
 
     /// Returns whether an operator should be warned about low disk space.
     pub(super) fn is_low(&self) -> bool {
-        self.refresh(REFRESH_IDLE);
+        self.refresh(IDLE_REFRESH_INTERVAL);
         self.free_bytes()
             < self
                 .reserve_bytes
@@ -309,7 +309,7 @@ mod tests {
     fn free_space_is_cached() {
         let (disk, space) = space(1 << 40, 0);
         (0..1000).for_each(|_| drop(space.admit(WriteClass::Growth, 1)));
-        (0..1000).for_each(|_| space.refresh(REFRESH_BUSY));
+        (0..1000).for_each(|_| space.refresh(WRITER_REFRESH_INTERVAL));
         assert!(disk.1.load(Ordering::Relaxed) <= 3, "{disk:?}");
         disk.0.store(5, Ordering::Relaxed);
         space.refresh(Duration::ZERO);

@@ -76,12 +76,12 @@ async fn rows_and_stamp_survive_a_close() {
 async fn last_op_on_a_key_wins() {
     let dir = TestDir::new();
     let store = dir.start(0);
-    let (a, b, t) = (&b"a"[..], &b"b"[..], Table::Records);
-    let first = submit(&store, vec![put(t, a, b"1"), delete(t, b), put(t, b, b"1")]);
-    let second = submit(&store, vec![put(t, a, b"2"), delete(t, b)]);
+    let (a, b, table) = (&b"a"[..], &b"b"[..], Table::Records);
+    let first = submit(&store, vec![put(table, a, b"1"), delete(table, b), put(table, b, b"1")]);
+    let second = submit(&store, vec![put(table, a, b"2"), delete(table, b)]);
     assert!(first.await.unwrap() <= second.await.unwrap());
-    assert_eq!(value(&store, t, a).unwrap(), b"2");
-    assert_eq!(value(&store, t, b), None);
+    assert_eq!(value(&store, table, a).unwrap(), b"2");
+    assert_eq!(value(&store, table, b), None);
 }
 
 #[tokio::test]
@@ -136,11 +136,11 @@ async fn scan_respects_bounds_and_limit() {
     let ops = (0..100u8).map(|n| put(Table::Messages, &[n], &[n; 300])).collect();
     submit(&store, ops).await.unwrap();
     let scan = |from, to, limit| keys(store.scan(Table::Messages, from, to, limit).unwrap());
-    let key = |from: u8, to: u8| (from..to).map(|n| vec![n]).collect::<Vec<_>>();
-    assert_eq!(scan(Bound::Unbounded, Bound::Unbounded, 1000), key(0, 100));
-    assert_eq!(scan(Bound::Included(&[5]), Bound::Excluded(&[9]), 1000), key(5, 9));
-    assert_eq!(scan(Bound::Excluded(&[5]), Bound::Included(&[9]), 1000), key(6, 10));
-    assert_eq!(scan(Bound::Excluded(&[5]), Bound::Unbounded, 3), key(6, 9));
+    let key_range = |from: u8, to: u8| (from..to).map(|n| vec![n]).collect::<Vec<_>>();
+    assert_eq!(scan(Bound::Unbounded, Bound::Unbounded, 1000), key_range(0, 100));
+    assert_eq!(scan(Bound::Included(&[5]), Bound::Excluded(&[9]), 1000), key_range(5, 9));
+    assert_eq!(scan(Bound::Excluded(&[5]), Bound::Included(&[9]), 1000), key_range(6, 10));
+    assert_eq!(scan(Bound::Excluded(&[5]), Bound::Unbounded, 3), key_range(6, 9));
     assert!(scan(Bound::Included(&[9]), Bound::Excluded(&[5]), 9).is_empty());
     assert!(scan(Bound::Unbounded, Bound::Unbounded, 0).is_empty());
     let empty = store.scan(Table::Grants, Bound::Included(&[9]), Bound::Unbounded, 9);
@@ -183,7 +183,7 @@ async fn r7_panic_in_a_commit_fails_the_store() {
 #[tokio::test]
 async fn schema_mismatch_is_rejected_with_a_remedy() {
     for (schema, remedy) in
-        [(9u32, "start the version that wrote it"), (6, "move or delete the data directory")]
+        [(10u32, "start the version that wrote it"), (6, "move or delete the data directory")]
     {
         let dir = TestDir::new();
         let store = dir.start(0);
@@ -211,8 +211,9 @@ async fn missing_table_is_reported_as_corruption() {
     assert!(matches!(dir.open(), Err(OpenError::Corrupt(_))));
 }
 
-/// Corrupts each byte of the key and the value, wherever the row occurs in the file. The second
-/// round corrupts the other copy, which proves that the first was repaired.
+/// Corrupts each byte of the key and the value in turn, wherever the row occurs in the file. Each
+/// byte is corrupted first in one copy and then in the other, which proves that the first copy was
+/// repaired.
 #[tokio::test]
 async fn r8_corrupt_node_row_is_repaired_from_its_other_copy() {
     const KEY: &[u8] = b"identity";

@@ -11,7 +11,7 @@ use super::journal::Appender;
 use super::memtable::{Changes, RowValue};
 use super::online_rebuild::RebuildJob;
 use super::queue::{QueueReceiver, QueueSender, queue};
-use super::space::{Admission, REFRESH_BUSY, Space};
+use super::space::{Admission, Space, WRITER_REFRESH_INTERVAL};
 use super::{RowOp, Stamper, Table, record};
 use metrics::{Counter, Gauge, Histogram};
 use std::convert::Infallible;
@@ -285,7 +285,7 @@ impl Writer {
     async fn run(mut self) {
         self.metrics.record_queue(&self.shared.space);
         while let Some(mut batch) = self.next_batch().await {
-            self.shared.space.refresh(REFRESH_BUSY);
+            self.shared.space.refresh(WRITER_REFRESH_INTERVAL);
             self.metrics.record_queue(&self.shared.space);
             if let Err(reason) = self.write(&mut batch).await {
                 return self.fail(&reason, batch).await;
@@ -311,8 +311,8 @@ impl Writer {
             // under contention, so that a single submitter does not wait for unrelated threads.
             std::thread::yield_now();
         }
-        // Capping batches at a quarter of a segment packs segments well, and means that only a
-        // single submission can exceed one.
+        // Cap batches at a quarter of a segment. This packs segments well, and ensures that only a
+        // single oversized submission can exceed a segment.
         let bytes_max = COMMIT_BYTES_MAX.min(self.shared.rows.journal.segment_bytes as usize / 4);
         while let Some(command) = self.queue.take() {
             let Some(next) = self.handle_command(command) else { continue };
@@ -407,8 +407,8 @@ impl Writer {
         if self.appender.is_empty() {
             return Ok(());
         }
-        // Wait for the last checkpoint, which durably selects the next segment and waits out reads
-        // of its old payloads.
+        // Wait for the previous checkpoint. It durably selects the next segment, and waits until no
+        // read uses that segment's old payloads.
         let checkpointer = self.take_checkpointer().await?;
         self.appender.switch(checkpointer.position.open[1]);
         let kind = Checkpoint::SegmentEnd {
@@ -435,7 +435,7 @@ impl Writer {
             // Jobs run sequentially, so the previous one has finished.
             let checkpointer =
                 last.try_recv().ok().flatten().and_then(|checkpointer| job(&shared, checkpointer));
-            // The files must be unlocked by the time a closing writer exits.
+            // Drop the store before replying, so that its files are unlocked when the writer exits.
             drop(shared);
             let _ = reply_tx.send(checkpointer);
         }));

@@ -18,7 +18,7 @@ pub enum Event {
     Sent { body: String },
     /// The send was definitely rejected.
     NotSent { body: String },
-    /// A message was delivered by a receive invoked when the history had `invoked` events.
+    /// A message was delivered. `invoked` is the length of the history when the receive started.
     Delivered { body: String, fence: i64, invoked: usize },
     /// An ack was invoked.
     Acking { body: String },
@@ -141,10 +141,11 @@ pub enum Op {
     Release,
     /// Removes all messages of a queue.
     Purge,
-    /// Covers a whole queue, from the end of the last fault until the queue is empty.
+    /// The drain of a whole queue. It lasts from the end of the last fault until the queue is
+    /// empty.
     Drain,
-    /// A receive of at most one message with `auto_ack`. If the response is lost, the message is
-    /// unknown.
+    /// A receive of at most one message with `auto_ack`. If the response is lost, the client does
+    /// not know which message was consumed.
     Take,
 }
 
@@ -170,7 +171,7 @@ enum Boundary {
 /// Parses a history file, whose lines may be in any order, into events ordered by time.
 pub fn read(text: &str) -> Result<Vec<Event>, String> {
     let mut events: Vec<(u64, Boundary, Event)> = Vec::new();
-    // Each delivery has the return time and the invocation time of its receive.
+    // Each entry is the receive's return time, its invocation time, and the delivery.
     let mut receives: Vec<(u64, u64, Event)> = Vec::new();
     for (index, line) in text.lines().enumerate() {
         let line_error = |message: String| format!("line {}: {message}", index + 1);
@@ -237,10 +238,11 @@ fn merge_events(
     merged.collect()
 }
 
-/// Formats a history as a file. Timestamps count events, and every client has the number 0.
+/// Serializes a history in the file format. Timestamps are derived from the event indexes, and all
+/// lines use process 0.
 pub fn write(history: &[Event]) -> String {
     let mut lines: Vec<Line> = Vec::new();
-    // The last pending send and the last pending ack of each message.
+    // The line index of the last pending send and of the last pending ack, for each message.
     let mut pending: BTreeMap<(bool, &str), usize> = BTreeMap::new();
     for (index, event) in history.iter().enumerate() {
         // Events get odd timestamps, so that a receive can start between two of them.
@@ -292,13 +294,13 @@ pub struct CheckResult {
     pub delivered_after_rejection: BTreeSet<String>,
     /// Messages delivered by a receive that started after their ack succeeded (C-ACK).
     pub delivered_after_ack: BTreeSet<String>,
-    /// Messages delivered with a repeated fencing token, or by a receive that started after a
-    /// delivery with a higher token (C-ATTEMPT).
+    /// Messages delivered with a repeated fencing token, or with a lower token than a delivery that
+    /// returned before the receive started (C-ATTEMPT).
     pub fence_regressed: BTreeSet<String>,
     /// Messages whose send was acknowledged, but that no client tried to ack or delete (C-CONS).
     pub unsettled: BTreeSet<String>,
-    /// Messages that appeared under two ids in one queue or topic, and so were stored
-    /// twice [G8, G15].
+    /// Messages that were stored twice, as shown by two different ids in one queue or
+    /// topic [G8, G15].
     pub multiple_ids: BTreeSet<String>,
     /// Number of acknowledged sends.
     pub sent: usize,

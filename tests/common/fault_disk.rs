@@ -1,18 +1,5 @@
-//! A fault-injecting disk: two in-memory [`BlockFile`]s that model a write-back cache.
-//!
-//! Writes that have not been synced are *pending*. [`FaultDisk::power_loss`] uses a seed to decide
-//! whether each pending write survives, is lost, or is torn at 512-byte sectors, and returns the
-//! disk as it would be after a restart. From then on, the old disk fails every write and sync.
-//! Files are sparse: only written blocks take up space, and only they count toward the size set by
-//! `set_cap`. A sync covers only its own file.
-//!
-//! A failed sync behaves as on Linux: it permanently loses some pending writes, which readers still
-//! see until the cache is dropped.
-//!
-//! An *image* is both files concatenated, preceded by the length of the first in eight bytes.
-//!
-//! This module is self-contained. Include it with
-//! `#[path = "../common/fault_disk.rs"] mod fault_disk;`.
+//! An *image* is the length of the tables file (eight bytes), followed by the contents of both
+//! files.
 #![allow(dead_code)]
 
 use std::collections::BTreeSet;
@@ -22,8 +9,8 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use tertulia_base::env::{BallastFile, BlockFile, Disk};
 use tertulia_store::StoreSettings;
 
-const SECTOR: usize = 512;
-const BLOCK: usize = 4096;
+const SECTOR_BYTES: usize = 512;
+const BLOCK_BYTES: usize = 4096;
 /// The error message of an injected read failure.
 pub const READ_ERROR: &str = "EIO on read";
 
@@ -112,7 +99,7 @@ struct State {
     operations_left: Option<u64>,
     operations: u64,
     syncs: u64,
-    /// One entry each for the tables and the journal.
+    /// The most bytes freed by a single call, for the tables file and for the journal.
     largest_release_bytes: [u64; 2],
 }
 
@@ -129,7 +116,7 @@ impl FaultDisk {
             cached: file.to_vec(),
             durable: file.to_vec(),
             pending: Vec::new(),
-            allocated: file.chunks(BLOCK).map(|block| block != [0; BLOCK]).collect(),
+            allocated: file.chunks(BLOCK_BYTES).map(|block| block != [0; BLOCK_BYTES]).collect(),
             has_lost_writes: false,
             bad_sectors: BTreeSet::new(),
         });
@@ -259,8 +246,8 @@ impl FaultDisk {
         self.lock().rejected_writes
     }
 
-    /// Returns whether the last write failed for lack of space, although the store has had a
-    /// ballast.
+    /// Returns whether the last write failed for lack of space even though the store had already
+    /// allocated its ballast.
     pub fn has_failed_for_space(&self) -> bool {
         let state = self.lock();
         state.is_out_of_space && state.has_had_ballast
@@ -335,7 +322,7 @@ impl FaultDisk {
         let mut state = self.lock();
         let (file, offset) = state.locate(offset);
         for bytes in [&mut file.cached, &mut file.durable] {
-            if let Some(block) = bytes.chunks_mut(BLOCK).nth(offset / BLOCK) {
+            if let Some(block) = bytes.chunks_mut(BLOCK_BYTES).nth(offset / BLOCK_BYTES) {
                 block.fill(0);
             }
         }
@@ -361,8 +348,9 @@ impl PendingOp {
 impl State {
     /// Translates an image offset into a file and an offset within it.
     fn locate(&mut self, offset: usize) -> (&mut FileState, usize) {
-        let (offset, tables) = (offset - size_of::<usize>(), self.files[0].cached.len());
-        let (file, offset) = if offset < tables { (0, offset) } else { (1, offset - tables) };
+        let (offset, tables_len) = (offset - size_of::<usize>(), self.files[0].cached.len());
+        let (file, offset) =
+            if offset < tables_len { (0, offset) } else { (1, offset - tables_len) };
         (&mut self.files[file], offset)
     }
 
@@ -370,7 +358,7 @@ impl State {
         self.ballast_bytes + self.files.iter().map(FileState::allocated_bytes).sum::<u64>()
     }
 
-    /// Applies a change that may free blocks, and records the largest amount freed.
+    /// Applies a change that may free blocks, and updates `largest_release_bytes`.
     fn release(&mut self, file: usize, change: impl FnOnce(&mut FileState)) {
         let before = self.files[file].allocated_bytes();
         change(&mut self.files[file]);
@@ -395,7 +383,7 @@ impl State {
 
 impl FileState {
     fn allocated_bytes(&self) -> u64 {
-        (self.allocated.iter().filter(|allocated| **allocated).count() * BLOCK) as u64
+        (self.allocated.iter().filter(|allocated| **allocated).count() * BLOCK_BYTES) as u64
     }
 
     fn after_power_loss(&self, rng: &mut Xorshift, survival_percent: u64) -> Vec<u8> {
@@ -406,9 +394,9 @@ impl FileState {
                 (0, _) => {}
                 (1, _) | (_, PendingOp::Len(_)) => pending.apply(&mut image),
                 (_, PendingOp::Write(offset, bytes)) => {
-                    for (sector, torn) in bytes.chunks(SECTOR).enumerate() {
+                    for (sector, torn) in bytes.chunks(SECTOR_BYTES).enumerate() {
                         if rng.next().is_multiple_of(2) {
-                            let offset = offset + (sector * SECTOR) as u64;
+                            let offset = offset + (sector * SECTOR_BYTES) as u64;
                             PendingOp::Write(offset, torn.to_vec()).apply(&mut image);
                         }
                     }
@@ -434,7 +422,8 @@ impl FileState {
 
     /// Returns the blocks that a write would newly allocate.
     fn new_blocks(&self, offset: u64, len: usize) -> Vec<usize> {
-        let (first, end) = (offset as usize / BLOCK, (offset as usize + len).div_ceil(BLOCK));
+        let (first, end) =
+            (offset as usize / BLOCK_BYTES, (offset as usize + len).div_ceil(BLOCK_BYTES));
         (first..end).filter(|block| !self.allocated.get(*block).copied().unwrap_or(false)).collect()
     }
 
@@ -445,7 +434,7 @@ impl FileState {
         };
         self.bad_sectors.retain(|offset| !replaced.contains(offset));
         pending.apply(&mut self.cached);
-        self.allocated.resize(self.cached.len().div_ceil(BLOCK), false);
+        self.allocated.resize(self.cached.len().div_ceil(BLOCK_BYTES), false);
         self.pending.push(pending);
     }
 }
@@ -515,7 +504,7 @@ impl BlockFile for FaultFile {
             return Err(io::Error::other("EIO on write"));
         }
         let blocks = state.files[self.1].new_blocks(offset, bytes.len());
-        let needed = (blocks.len() * BLOCK) as u64;
+        let needed = (blocks.len() * BLOCK_BYTES) as u64;
         state.is_out_of_space =
             state.cap.is_some_and(|cap| needed > 0 && state.allocated_bytes() + needed > cap);
         if state.is_out_of_space {
@@ -541,7 +530,7 @@ impl BlockFile for FaultFile {
             let (first, end) = (offset as usize, file.cached.len().min((offset + len) as usize));
             if first < end {
                 file.put(PendingOp::Write(offset, vec![0; end - first]));
-                file.allocated[first.div_ceil(BLOCK)..end / BLOCK].fill(false);
+                file.allocated[first.div_ceil(BLOCK_BYTES)..end / BLOCK_BYTES].fill(false);
             }
         });
         check_power(is_power_off)

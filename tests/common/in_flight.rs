@@ -8,9 +8,9 @@ use futures_util::future::BoxFuture;
 use tertulia_base::env::{Spawn, SystemSpawn};
 use tokio_util::task::TaskTracker;
 
-/// Counts calls to replicas, and the tasks that may be about to make one because they have not
-/// started yet or are being polled. A task that waits for anything else, such as a retry backoff,
-/// does not count.
+/// Counts calls to replicas. It also counts tasks that have not started yet or are being polled,
+/// because they may be about to make a call. A task that waits for anything else, such as a retry
+/// backoff, does not count.
 #[derive(Clone)]
 pub struct InFlight(TaskTracker);
 

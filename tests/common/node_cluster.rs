@@ -143,8 +143,8 @@ impl Cluster {
         self.nodes[index] = Some(node.unwrap());
     }
 
-    /// Starts all nodes concurrently, because each needs a majority to report its last recorded
-    /// start.
+    /// Starts all nodes concurrently. A node cannot finish starting until a majority has reported
+    /// its last recorded start.
     pub async fn start_all(&mut self) {
         let start = |index: usize| {
             self.try_start_node(Some(index), &self.disks[index], self.clocks[index].clone())

@@ -216,7 +216,8 @@ struct Member {
     stream: StreamRef,
 }
 
-/// A cluster of replicas. Methods that take no node use node 0 as the coordinator.
+/// A cluster of replicas. A method with the suffix `_at` runs on the given node. Methods that take
+/// no node use node 0 as the coordinator.
 #[derive(Clone)]
 pub struct ReplicaCluster(Arc<Inner>);
 
@@ -519,8 +520,8 @@ impl ReplicaCluster {
         self.0.members[node].maintenance.collect_keys().await;
     }
 
-    /// Makes a node drop the data that it would not store under a layout without it. Returns the
-    /// number of affected streams.
+    /// Makes a node drop its data as if it had been removed from the layout. Returns the number of
+    /// affected streams.
     pub async fn drop_as_removed(&self, node: usize) -> usize {
         let Member { coordinator, repairer, .. } = &self.0.members[node];
         let current = coordinator.layouts().current();
@@ -530,8 +531,8 @@ impl ReplicaCluster {
         repairer.drop_moved(&next).await.unwrap()
     }
 
-    /// Makes a node drop the data that it must discard when rejoining after exclusion. Returns the
-    /// number of affected streams.
+    /// Makes a node drop its data as if it were rejoining after an exclusion. Returns the number of
+    /// affected streams.
     pub async fn drop_as_rejoining(&self, node: usize) -> usize {
         let Member { coordinator, repairer, .. } = &self.0.members[node];
         let current = coordinator.layouts().current();
@@ -552,7 +553,7 @@ impl ReplicaCluster {
         layouts.activate(&Record { version, generation: STREAM, state: RecordState::Live, value });
     }
 
-    /// Returns whether a node knows a message id.
+    /// Returns whether a node has ever seen the message with this id.
     pub async fn is_known(&self, node: usize, dot: Dot) -> bool {
         let cell = self.0.members[node].replica.cell(STREAM).await.unwrap();
         cell.decide(|stream| stream.is_known(dot))
@@ -712,7 +713,7 @@ impl ReplicaCluster {
         count
     }
 
-    /// Makes one node request that another verify its stored messages. Returns whether they are
+    /// Makes `node` request that `other` verify its stored messages. Returns whether they are
     /// intact.
     pub async fn verify_on_peer(&self, node: usize, other: usize) -> bool {
         self.0.members[node].repairer.verify_on_peer(STREAM, NodeId(other as u64)).await.unwrap()
@@ -815,7 +816,7 @@ impl ReplicaCluster {
         (replicas, others)
     }
 
-    /// Listens for messages at a node.
+    /// Registers a listener for ready messages on a node.
     pub async fn listen_at(&self, node: usize) -> MessageListener {
         let Member { operations, stream, .. } = &self.0.members[node];
         operations
@@ -824,7 +825,7 @@ impl ReplicaCluster {
             .unwrap()
     }
 
-    /// Looks up a message through a node.
+    /// Looks up a message, with `node` as the coordinator.
     pub async fn find_at(&self, node: usize, id: MessageId) -> Option<MessageSnapshot> {
         let Member { operations, stream, .. } = &self.0.members[node];
         operations
@@ -846,7 +847,7 @@ impl ReplicaCluster {
             .unwrap()
     }
 
-    /// Redrives dead letters through a node.
+    /// Redrives dead letters, with `node` as the coordinator.
     pub async fn redrive_at(&self, node: usize, max: usize) -> RedriveResult {
         let Member { operations, stream, .. } = &self.0.members[node];
         self.complete(operations.redrive(&stream.with_new_deadline(), SubscriptionId::QUEUE, max))
@@ -854,7 +855,7 @@ impl ReplicaCluster {
             .unwrap()
     }
 
-    /// Removes a message through a node.
+    /// Removes a message, with `node` as the coordinator.
     pub async fn remove_at(&self, node: usize, id: MessageId) -> SettleOutcome {
         let Member { operations, stream, .. } = &self.0.members[node];
         self.complete(operations.remove(&stream.with_new_deadline(), SubscriptionId::QUEUE, id))
@@ -914,8 +915,8 @@ impl ReplicaCluster {
         self.complete(operations.store(&stream, &sender, vec![message], false)).await.remove(0)
     }
 
-    /// Returns the stream reference of an operation that was forwarded to a node and therefore runs
-    /// there.
+    /// Returns a stream reference that marks an operation as already forwarded, so that `node` runs
+    /// the operation itself.
     fn forwarded_to(&self, node: usize) -> StreamRef {
         let deadline = Deadline::forwarded(Duration::from_secs(60));
         StreamRef { deadline, ..self.0.members[node].stream.clone() }
@@ -931,12 +932,12 @@ impl ReplicaCluster {
     pub async fn send_all_at(&self, node: usize, messages: Vec<NewMessage>) {
         let sender = Sender { id: UserId([1; 16]), name: "alice".into() };
         let Member { operations, stream, .. } = &self.0.members[node];
-        let stored = self
+        let outcomes = self
             .complete(operations.store(&stream.with_new_deadline(), &sender, messages, false))
             .await;
         assert!(
-            stored.iter().all(|stored| matches!(stored, StoreOutcome::Done { .. })),
-            "{stored:?}"
+            outcomes.iter().all(|outcome| matches!(outcome, StoreOutcome::Done { .. })),
+            "{outcomes:?}"
         );
     }
 
@@ -991,8 +992,13 @@ impl ReplicaCluster {
         self.receive_as(node, (reader, None), 10, 5_000).await.unwrap()
     }
 
-    /// Activates a set of subscriptions without filters.
-    pub async fn put_set_at(&self, node: usize, version: u64, readers: &[SubscriptionId]) {
+    /// Activates a subscription set in which no subscription has a filter.
+    pub async fn activate_subscriptions_at(
+        &self,
+        node: usize,
+        version: u64,
+        readers: &[SubscriptionId],
+    ) {
         let filters = readers.iter().map(|id| (*id, Filter::default())).collect();
         let Member { operations, stream, .. } = &self.0.members[node];
         let set = SubscriptionSet { version, filters, ..SubscriptionSet::default() };
@@ -1050,7 +1056,7 @@ impl ReplicaCluster {
         }
     }
 
-    /// Browses all messages through a node, and returns the number listed.
+    /// Browses all messages, with `node` as the coordinator. Returns the number of messages listed.
     pub async fn browse_at(&self, node: usize) -> Result<usize, ReplicaError> {
         let Member { operations, stream, .. } = &self.0.members[node];
         let browse = BrowseOptions {
@@ -1066,12 +1072,12 @@ impl ReplicaCluster {
         page.map(|page| page.items.len())
     }
 
-    /// Moves all unkeyed messages along the queue's link to itself, through a node.
+    /// Makes a node forward all unkeyed messages over the queue's link to itself.
     pub async fn forward_at(&self, node: usize) -> Result<usize, ReplicaError> {
         self.forward_some_at(node, |dot| matches!(dot, Dot::Sequenced { .. })).await
     }
 
-    /// Moves the messages selected by `filter` along the queue's link to itself, through a node.
+    /// Makes a node forward the messages that match `filter` over the queue's link to itself.
     pub async fn forward_some_at(
         &self,
         node: usize,
@@ -1083,14 +1089,15 @@ impl ReplicaCluster {
         self.complete(maintenance.forward(&link, positions)).await
     }
 
-    /// Closes the gaps in the sequence numbers of the linked copies, through a node.
+    /// Makes a node close the gaps in the sequence numbers of the forwarded messages.
     pub async fn close_gaps_at(&self, node: usize) {
         let (maintenance, link) = (&self.0.members[node].maintenance, self.self_link(node));
         maintenance.close_gaps(&link).await.expect("all replicas should respond");
     }
 
-    /// Returns the number of intervals of linked copies in each node's context.
-    pub async fn interval_counts(&self) -> Vec<usize> {
+    /// Returns the number of gaps in the sequence numbers of forwarded messages, for each node's
+    /// context.
+    pub async fn forwarded_gap_counts(&self) -> Vec<usize> {
         let mut counts = Vec::new();
         for member in &self.0.members {
             let context =
@@ -1192,8 +1199,8 @@ impl ReplicaCluster {
         responses
     }
 
-    /// Marks all messages of another node's incarnation as settled on one node, up to a sequence
-    /// number.
+    /// On `node` only, marks the messages of another node's incarnation as settled, up to sequence
+    /// number `up_to`.
     pub async fn mark_settled(&self, node: usize, (origin, incarnation): (usize, u64), up_to: u64) {
         let cell = self.0.members[node].replica.cell(STREAM).await.unwrap();
         cell.decide(|stream| {
@@ -1235,7 +1242,8 @@ impl ReplicaCluster {
         assert_eq!(sealed.response, Response::Sealed);
     }
 
-    /// Sends through a node that has `record_version` of the stream's record.
+    /// Sends a message through a node, which acts as if it had version `record_version` of the
+    /// stream's record.
     pub async fn send_as_of(&self, node: usize, record_version: u64, text: &str) -> StoreOutcome {
         let sender = Sender { id: UserId([1; 16]), name: "alice".into() };
         let Member { operations, stream, .. } = &self.0.members[node];
@@ -1250,7 +1258,7 @@ impl ReplicaCluster {
         self.store_with_header(node, header, dot).await
     }
 
-    /// Stores a keyed message on one node only.
+    /// Stores a keyed message on one node only, so that the key is taken on that node.
     pub async fn occupy_key_at(&self, node: usize, key: DedupKey) {
         let Member { replica, stream, .. } = &self.0.members[node];
         let window = DedupWindow::new(key, SystemClock.wall_ms(), 600_000);
@@ -1277,8 +1285,8 @@ impl ReplicaCluster {
         self.0.members[node].replica.handle(&store_request(op_header, dot)).await.unwrap().response
     }
 
-    /// Sends a store request from node 0 to another node as a spare replica. Returns the response
-    /// and the number of messages on that node's disk when it arrives.
+    /// Sends a store request from node 0 to `node`, treating it as a spare replica. Returns the
+    /// response and the number of messages on that node's disk when the response arrives.
     pub async fn store_at_spare(&self, node: usize, dot: Dot) -> (Response, usize) {
         let Member { replica, stream, .. } = &self.0.members[node];
         let peer = self.0.members[0].links[node].peer.lock().unwrap().clone().unwrap();
@@ -1288,7 +1296,7 @@ impl ReplicaCluster {
         (reply.response, stored.unwrap().len())
     }
 
-    /// Seals the stream against sends through a node, and counts its messages.
+    /// Makes a node seal the stream against sends and count its messages.
     pub async fn seal_and_count_at(&self, node: usize) -> Option<u64> {
         let Member { coordinator, stream, .. } = &self.0.members[node];
         let record_version = stream.header().record_version;

@@ -25,8 +25,8 @@ const FAILING_QUEUE: &str = "mortal";
 const DLQ: &str = "graves";
 /// A topic that is linked to the main queue.
 const TOPIC: &str = "news";
-/// Added to the fencing tokens from `DLQ`, because a message is received there only after its last
-/// receive from `FAILING_QUEUE`.
+/// An offset added to the fencing tokens from `DLQ`. A message reaches `DLQ` only after its last
+/// delivery from `FAILING_QUEUE`, so the checker must see these tokens as higher.
 const DLQ_FENCE_OFFSET: i64 = 1 << 40;
 
 /// A keyed send, which may be repeated after any restart.
@@ -311,22 +311,22 @@ impl Load {
 
     /// Receives and acks the ready messages, and returns their number.
     async fn ack_ready(&self, queue: &str, wait_seconds: u32) -> usize {
-        let leased = self.receive(queue, 100, wait_seconds, 30).await;
+        let leases = self.receive(queue, 100, wait_seconds, 30).await;
         let receipt = |leased: &Leased| leased.lease.rsplit('/').next().unwrap().to_owned();
-        let receipts: Vec<String> = leased.iter().map(receipt).collect();
+        let receipts: Vec<String> = leases.iter().map(receipt).collect();
         if receipts.is_empty() {
             return 0;
         }
-        for Leased { body, .. } in &leased {
+        for Leased { body, .. } in &leases {
             self.history.record(Event::Acking { body: body.clone() });
         }
         let path = format!("queues/{queue}/settlements");
         let (status, response) = self.post(&path, &json!({ "ack": receipts }), None).await.unwrap();
         assert_eq!((status, &response["failed_count"]), (200, &json!(0)), "{response}");
-        for Leased { body, .. } in &leased {
+        for Leased { body, .. } in &leases {
             self.history.record(Event::Acked { body: body.clone() });
         }
-        leased.len()
+        leases.len()
     }
 }
 

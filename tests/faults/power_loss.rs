@@ -14,8 +14,8 @@ use std::time::Duration;
 use tertulia_base::ids::Incarnation;
 use tertulia_broker::{
     Action, Body, Broker, Caller, Credential, Durability, OutgoingMessage, QueueChange,
-    ReceiveRequest, ReceivedMessage, ReleaseOutcome, SendStatus, SettleStatus as Status,
-    Settlement, Source, SubscriptionChange, TopicChange,
+    ReceiveRequest, ReceivedMessage, ReleaseOutcome, SendStatus, SettleStatus, Settlement, Source,
+    SubscriptionChange, TopicChange,
 };
 
 const SEEDS: u64 = 300;
@@ -51,7 +51,7 @@ impl Load {
             .messages
             .send(&self.caller, QUEUE, messages, Durability::Quorum, None)
             .await;
-        let results = sent.map(|r| r.into_iter().map(|r| r.status).collect());
+        let results = sent.map(|items| items.into_iter().map(|item| item.status).collect());
         let statuses: Vec<SendStatus> = results.unwrap_or_default();
         for (body, status) in bodies.into_iter().zip(statuses) {
             match status {
@@ -142,8 +142,8 @@ impl Load {
             return;
         }
         match statuses.ok().and_then(|v| v.into_iter().next()) {
-            Some(Status::Done { .. }) => self.history.record(Event::Acked { body }),
-            Some(Status::Lost) => self.history.record(Event::AckLost { body }),
+            Some(SettleStatus::Done { .. }) => self.history.record(Event::Acked { body }),
+            Some(SettleStatus::Lost) => self.history.record(Event::AckLost { body }),
             _ => {}
         }
     }
@@ -350,7 +350,7 @@ async fn r6_no_response_while_fsync_is_blocked() {
     let ack = load.settle(&leased[0], Action::Ack);
     assert_blocked("an ack", tokio::time::timeout(timeout, ack).await.is_ok());
     let create = broker.objects.put_queue(&caller, "other", QueueChange::default());
-    assert_blocked("a creation", tokio::time::timeout(timeout, create).await.is_ok());
+    assert_blocked("a queue creation", tokio::time::timeout(timeout, create).await.is_ok());
     let login = broker.access.log_in("alice", PASSWORD, 3_600, LOCALHOST);
     assert_blocked("a login", tokio::time::timeout(timeout, login).await.is_ok());
     let logout = broker.access.log_out_current(&caller);
@@ -359,8 +359,8 @@ async fn r6_no_response_while_fsync_is_blocked() {
     node.stop().await;
 }
 
-/// A restored data directory has no record of a later start. If that incarnation were reused, its
-/// receipts and message ids would match new messages.
+/// A restored data directory has no record of the starts that followed the backup. If it reused one
+/// of their incarnations, old receipts and message ids would match new messages.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r10_restored_data_dir_does_not_reuse_incarnation() {
     let (disk, clock) = (FaultDisk::new(), ManualClock::new());

@@ -11,10 +11,10 @@ use common::single_node::SeededRng;
 use std::path::Path;
 
 /// Number of generated inputs per target, in addition to its seeds.
-const INPUTS: usize = 20_000;
-const BYTES_MAX: usize = 4_096;
+const INPUTS_PER_TARGET: usize = 20_000;
+const INPUT_BYTES_MAX: usize = 4_096;
 
-/// Prints the target and the input if it is dropped during a panic.
+/// A guard that prints the target and the input when it is dropped during a panic.
 struct FailureReporter<'a>(&'a str, &'a [u8]);
 
 impl Drop for FailureReporter<'_> {
@@ -33,7 +33,7 @@ fn read_seeds(target: &str) -> Vec<Vec<u8>> {
     paths.iter().map(|path| std::fs::read(path).unwrap()).collect()
 }
 
-/// Returns a random seed with a few mutations applied.
+/// Picks one of the seed inputs at random and applies a few mutations to it.
 fn random_input(seeds: &[Vec<u8>], rng: &mut SeededRng) -> Vec<u8> {
     fn below(rng: &mut SeededRng, bound: usize) -> usize {
         usize::try_from(rng.below(bound.max(1) as u64)).unwrap()
@@ -59,14 +59,15 @@ fn random_input(seeds: &[Vec<u8>], rng: &mut SeededRng) -> Vec<u8> {
             _ => input.extend((0..below(rng, 16)).map(|_| byte(rng))),
         }
     }
-    input.truncate(BYTES_MAX);
+    input.truncate(INPUT_BYTES_MAX);
     input
 }
 
 fn replay(target: &str) {
     let seeds = read_seeds(target);
     let mut rng = SeededRng::new(7);
-    let generated = std::iter::repeat_with(|| random_input(&seeds, &mut rng)).take(INPUTS);
+    let generated =
+        std::iter::repeat_with(|| random_input(&seeds, &mut rng)).take(INPUTS_PER_TARGET);
     let mut count = 0;
     for input in seeds.iter().cloned().chain(generated) {
         let _reporter = FailureReporter(target, &input);
@@ -74,7 +75,7 @@ fn replay(target: &str) {
         count += 1;
     }
     println!("fuzz: {target}: {count} inputs");
-    assert!(count > INPUTS, "{target} has no seeds");
+    assert!(count > INPUTS_PER_TARGET, "{target} has no seeds");
 }
 
 #[test]
@@ -84,7 +85,7 @@ fn invariants_hold_for_seeds_and_mutations() {
             invariants::TARGETS.map(|(target, _)| (target, scope.spawn(move || replay(target))));
         spawned
             .into_iter()
-            .filter_map(|(target, spawned)| spawned.join().err().map(|_| target))
+            .filter_map(|(target, handle)| handle.join().err().map(|_| target))
             .collect()
     });
     assert!(failed.is_empty(), "fuzz targets failed: {failed:?}");

@@ -1,5 +1,5 @@
-//! The committed OpenAPI documents match the served ones. After a change to the API, regenerate them with
-//! `UPDATE_OPENAPI=1 cargo test --test openapi_drift` and review the diff.
+//! Checks that the committed OpenAPI documents match the served ones. After a change to the API,
+//! regenerate them with `UPDATE_OPENAPI=1 cargo test --test openapi_drift` and review the diff.
 #![allow(clippy::unwrap_used)]
 
 use std::io::Write as _;

@@ -24,7 +24,7 @@ const DETERMINISTIC_CRATES: &[&str] = &["protocol", "replication", "metadata", "
 
 const FILE_LINES_MAX: usize = 500;
 const FUNCTION_LINES_MAX: usize = 70;
-/// Files under this path are long tables, so the size limits do not apply.
+/// A directory whose files are long tables. The size limits do not apply to them.
 const TABLE_DIR: &str = "src/api/spec/";
 
 /// A use of a path in a file.
@@ -341,7 +341,8 @@ impl<'a> Source<'a> {
         }
     }
 
-    /// Clippy misses a banned unit struct that is used as a value through its full path.
+    /// Checks for direct use of system entropy. Clippy misses a banned unit struct that is used as
+    /// a value through its full path.
     fn check_entropy(&mut self, path: &PathUse) {
         if path.names.iter().any(|name| name == "OsRng" || name == "SysRng") {
             self.report("entropy", path.line, "use `tertulia_base::env::Rng`");
@@ -514,12 +515,18 @@ fn source_follows_rules() {
     assert!(!sources.is_empty() && functions > 0, "nothing was checked");
     let lines: Vec<String> = violations
         .iter()
-        .map(|b| format!("{}:{}: {}: {}", b.file, b.line, b.rule, b.message))
+        .map(|violation| {
+            format!(
+                "{}:{}: {}: {}",
+                violation.file, violation.line, violation.rule, violation.message
+            )
+        })
         .collect();
     assert!(lines.is_empty(), "{} violations\n{}", lines.len(), lines.join("\n"));
 }
 
-/// Cargo silently accepts a member that lacks any of these: it is then untested, unlinted, or version 0.0.0.
+/// Cargo silently accepts a workspace member that lacks any of these settings. The crate is then
+/// not tested, not linted, or has version 0.0.0.
 #[test]
 fn every_crate_is_tested_linted_and_documented() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
@@ -727,7 +734,12 @@ fn test_only_files_are_recognized() {
     let tests: Vec<_> = sources.iter().filter(|s| s.test_only).map(|s| s.path.as_str()).collect();
     let expected = ["src/api/x/tests.rs", "src/api/x/tests/deeper.rs", "src/api/y_tests.rs"];
     assert_eq!(tests, expected);
-    let violations =
-        sources.iter().flat_map(|s| &s.violations).filter(|b| b.rule == "module order");
-    assert_eq!(violations.map(|b| b.file.as_str()).collect::<Vec<_>>(), ["src/broker/real.rs"]);
+    let violations = sources
+        .iter()
+        .flat_map(|s| &s.violations)
+        .filter(|violation| violation.rule == "module order");
+    assert_eq!(
+        violations.map(|violation| violation.file.as_str()).collect::<Vec<_>>(),
+        ["src/broker/real.rs"]
+    );
 }

@@ -23,7 +23,7 @@ const ATTEMPTS: usize = 100;
 /// The time between attempts. It keeps them below the per-address limit on password hashing.
 const REQUEST_INTERVAL: Duration = Duration::from_millis(25);
 /// The number of standard deviations by which a count may differ from the table.
-const DEVIATIONS: f64 = 3.5;
+const TOLERANCE_STD_DEVS: f64 = 3.5;
 
 /// The percentages of sends, queue creations and logins that succeed.
 type Percentages = [usize; 3];
@@ -45,8 +45,8 @@ fn documented_row(nodes: usize) -> Vec<Percentages> {
 /// that choice add to the variance.
 fn is_within_tolerance(measured: usize, documented: usize) -> bool {
     let probability = documented as f64 / 100.0;
-    let deviation = 100.0 * (2.0 * probability * (1.0 - probability) / ATTEMPTS as f64).sqrt();
-    measured.abs_diff(documented) as f64 <= DEVIATIONS * deviation
+    let std_dev = 100.0 * (2.0 * probability * (1.0 - probability) / ATTEMPTS as f64).sqrt();
+    measured.abs_diff(documented) as f64 <= TOLERANCE_STD_DEVS * std_dev
 }
 
 /// Clients that connect to the first `alive` nodes.
@@ -56,8 +56,8 @@ struct Clients {
 }
 
 impl Clients {
-    /// Sends the request that `make_request` builds for each attempt, through any live node.
-    /// Returns the successful responses.
+    /// Sends `ATTEMPTS` requests, each built by `make_request` and sent to any live node. Returns
+    /// the successful responses.
     async fn try_all(
         &self,
         method: Method,
@@ -68,10 +68,9 @@ impl Clients {
             sleep(REQUEST_INTERVAL * n as u32).await;
             let (path, body) = make_request(n);
             let (method, wait_s) = (method.clone(), OPERATION_TIMEOUT.as_secs());
-            let make_request =
+            let request =
                 ApiRequest { method, path: &path, token, key: None, body: Some(body), wait_s };
-            match Connection::new(&self.shared, SEED, n as u64, self.alive).call(make_request).await
-            {
+            match Connection::new(&self.shared, SEED, n as u64, self.alive).call(request).await {
                 Reply::Response(200 | 201, response) => Some(response),
                 Reply::Response(503, _) => None,
                 other => panic!("{path}: {other:?}"),
@@ -95,7 +94,7 @@ impl Clients {
             .await,
         ];
         assert_eq!(
-            results.map(|results| results.len()),
+            results.map(|successes| successes.len()),
             [ATTEMPTS; 3],
             "setup must succeed while all nodes are up"
         );

@@ -64,8 +64,8 @@ impl SimClock {
         }))
     }
 
-    fn apply(&self, apply: impl FnOnce(&mut State)) {
-        apply(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner));
+    fn apply(&self, update: impl FnOnce(&mut State)) {
+        update(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner));
     }
 
     /// Steps the wall clock.

@@ -39,7 +39,8 @@ const WIPED_DOWN_MS: u64 = 10_000;
 /// The interval between backups of a running machine's disk.
 const BACKUP_INTERVAL_MS: u64 = 4_000;
 
-/// After this long without a network fault, every node knows the progress of every other node.
+/// How long after the last network fault every node can be assumed to know the progress of every
+/// other node.
 const PROGRESS_SYNC_MS: u64 = 2_000;
 
 /// Returns the cluster secret.
@@ -72,8 +73,8 @@ struct Machine {
     pending_power_loss: Cell<Option<(u64, u64)>>,
     /// Whether the store is stale or unreadable, and must be set aside before the next start.
     is_store_unusable: Cell<bool>,
-    /// The contents of the `member` file: the last node that ran here as a member of a multi-node
-    /// cluster.
+    /// The contents of the `member` file: the last node that ran on this machine as a member of a
+    /// multi-node cluster.
     member: Cell<Option<NodeId>>,
     /// The member whose store was set aside on this machine.
     replaces: Cell<Option<NodeId>>,
@@ -355,9 +356,9 @@ impl Cluster {
         *machine.process.borrow_mut() = Process::Down(now_ms + down_ms);
     }
 
-    /// Returns whether every node knows the progress of every other node. A backup that is restored
-    /// earlier may go undetected while the nodes that know better are down, which amounts to two
-    /// failures out of three.
+    /// Returns whether every node knows the progress of every other node. Backups are restored only
+    /// when this holds. Otherwise the only nodes that could detect the restore might be down, which
+    /// would amount to two failures among three nodes.
     fn is_progress_known(&self, now_ms: u64) -> bool {
         let is_old_enough = |since_ms: u64| since_ms + PROGRESS_SYNC_MS <= now_ms;
         let has_network_fault =
@@ -373,9 +374,9 @@ impl Cluster {
     /// Returns whether a machine's clock may be skewed. In runs with good clocks, only one machine
     /// qualifies, and only if accurate clocks form a majority.
     fn may_skew_clock(&self, index: usize) -> bool {
-        let is_tolerated =
+        let is_designated_machine =
             self.initial_members >= 3 && index == (self.seed / 8) as usize % self.initial_members;
-        is_tolerated || !self.shared.has_good_clocks.get()
+        is_designated_machine || !self.shared.has_good_clocks.get()
     }
 
     /// Injects a fault.
@@ -528,8 +529,11 @@ impl Cluster {
     /// step.
     pub fn tick(&self, sim: &mut Sim<'_>) {
         let now_ms = sim.elapsed().as_millis() as u64;
-        let expired: Vec<(u64, Fault)> =
-            self.active_faults.borrow_mut().extract_if(.., |(index, _)| *index <= now_ms).collect();
+        let expired: Vec<(u64, Fault)> = self
+            .active_faults
+            .borrow_mut()
+            .extract_if(.., |(until_ms, _)| *until_ms <= now_ms)
+            .collect();
         for (_, fault) in expired {
             self.clear(sim, &fault);
         }

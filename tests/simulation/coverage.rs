@@ -8,10 +8,11 @@ use std::time::Duration;
 use tertulia_api::spec::operations::{OPERATIONS, Operation};
 
 const SEED: u64 = 1;
-/// The clients need a few simulated seconds. Only a failing test runs for this long.
+/// The simulated time after which the test gives up. A passing run needs only a few seconds.
 const TIME_LIMIT: Duration = Duration::from_secs(60);
 
-/// Lists exemptions rather than requirements, so that a new operation needs a client by default.
+/// The tags of operations that need no client. Listing exemptions rather than requirements means
+/// that a new operation needs a client by default.
 const EXEMPT_TAGS: [&str; 5] = ["users", "sessions", "api_keys", "stats", "operations"];
 const EXEMPT_IDS: [&str; 5] =
     ["list_queues", "list_topics", "get_topic", "list_subscriptions", "test_filters"];

@@ -1,6 +1,6 @@
-//! Checks for queues and topics that the cluster reported as at risk after two of three replicas
-//! were lost. Their latest sends and settlements may be lost, but they must accept and deliver
-//! messages again, and drain.
+//! Weaker invariants for the queues and topics that the cluster reported as at risk after two of
+//! three replicas were lost. Their latest sends and settlements may be lost, but they must accept
+//! and deliver messages again, and they must drain.
 
 use crate::common::check::invariants::{self, Bounds};
 use crate::common::check::{Line, Op, Outcome};

@@ -11,9 +11,9 @@ use tokio::task::JoinHandle;
 
 pub const SOURCE_QUEUE: &str = "mortal";
 pub const DEAD_LETTER_QUEUE: &str = "morgue";
-const CLIENTS: u64 = 2;
-/// Added to the fencing tokens of the dead-letter queue. It exceeds any token that a message has
-/// before it is dead-lettered.
+const CLIENT_COUNT: u64 = 2;
+/// The offset that is added to the fencing tokens of the dead-letter queue. It exceeds any token
+/// that a message has before it is dead-lettered.
 const FENCE_OFFSET: i64 = 1 << 40;
 
 /// Creates both queues.
@@ -44,7 +44,7 @@ async fn fail_messages(client: &mut Client) {
 
 /// Starts the clients, which run until the faults are cleared.
 pub fn spawn_clients(shared: &Rc<Shared>, seed: u64, nodes: usize) -> Vec<JoinHandle<()>> {
-    let tasks = (0..CLIENTS).map(|index| {
+    let tasks = (0..CLIENT_COUNT).map(|index| {
         let mut client = Client::new(shared, seed, 50 + index, nodes);
         tokio::task::spawn_local(async move {
             while !client.shared.is_healed.get() {
@@ -75,8 +75,8 @@ pub fn merge_queues(history: Vec<Line>, shared: &Shared) -> Vec<Line> {
     let belongs_to = |queue: &str, line: &Line| line.queue.as_deref() == Some(queue);
     let is_drained =
         history.iter().any(|line| is_completed_drain(line) && belongs_to(DEAD_LETTER_QUEUE, line));
-    // Each moved copy gets a new id, so renumber the ids per queue. Duplicate copies still get
-    // distinct numbers.
+    // A message gets a new id when it moves to the dead-letter queue, so renumber the ids per
+    // queue. Duplicates within one queue still get distinct numbers.
     let mut ids: BTreeMap<(bool, String), Vec<String>> = BTreeMap::new();
     let mut lines = Vec::new();
     for mut line in history {

@@ -19,7 +19,7 @@ struct LatencyState {
     max_us: u64,
 }
 
-/// A healthy disk syncs within this time.
+/// The approximate maximum time that a healthy disk takes to sync.
 const SYNC_MAX_US: u64 = 3_000;
 
 impl DiskLatency {
@@ -80,7 +80,8 @@ struct Backup {
     image: Vec<u8>,
 }
 
-/// The maximum number of rows to search the files for before a corruption fault is skipped.
+/// The maximum number of rows that a corruption fault looks for in the files. If none of them is
+/// found, the fault is skipped.
 const CANDIDATE_ROWS_MAX: usize = 20;
 /// The number of backups that are retained.
 const BACKUPS_MAX: usize = 3;
@@ -140,8 +141,8 @@ impl SimDisk {
         self.backups.push_back(Backup { at_ms: now_ms, image: self.current.durable_image() });
     }
 
-    /// Corrupts every occurrence of a row in the files, because the store leaves old copies of
-    /// pages behind. If a table other than a metadata table is empty, corrupts a message instead.
+    /// Corrupts every occurrence of a row in the files, because the store leaves old versions of
+    /// pages behind. If `table` is empty and is not a metadata table, corrupts a message instead.
     /// Returns the table that was hit, or `None` if no row was found.
     pub fn corrupt_row(
         &mut self,
@@ -154,8 +155,8 @@ impl SimDisk {
         if rows.is_empty() && !METADATA_TABLES.contains(&table) {
             (table, rows) = (Table::Messages, stored_rows(&image, Table::Messages));
         }
-        // A zeroed block at the end of the journal looks like a torn write, which the guarantees
-        // exclude.
+        // Never zero a block of the journal. At the end of the journal it would look like a torn
+        // write, and the guarantees do not cover that case.
         let journal_bytes =
             if corruption == Corruption::ZeroedPage { files_of(&image)[1].len() } else { 0 };
         let image = &image[..image.len() - journal_bytes];

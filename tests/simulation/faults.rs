@@ -52,8 +52,8 @@ pub enum Fault {
     Wipe { node: usize, down_ms: u64 },
     /// The disk is restored from an older backup.
     Restore { node: usize, down_ms: u64 },
-    /// Two processes are down at the same time, for longer than other nodes trust the records that
-    /// they confirmed.
+    /// Two processes are down at the same time, for longer than the record cache TTL. The other
+    /// nodes then stop trusting cached records that only those two confirmed.
     KillTwo { nodes: [usize; 2], down_ms: u64 },
     /// Two nodes restart with empty disks.
     WipeTwo { nodes: [usize; 2], down_ms: u64 },
@@ -62,8 +62,8 @@ pub enum Fault {
 /// Faults, each with its simulated injection time in ms.
 pub type Schedule = Vec<(u64, Fault)>;
 
-/// All fault kinds. The last ones destroy durable state or hit two nodes together, so they require
-/// other nodes that keep running.
+/// All fault kinds. Those at the end of the list destroy durable state or hit two nodes at once, so
+/// they apply only to larger clusters.
 const KINDS: [&str; 20] = [
     "kill",
     "restart",
@@ -126,8 +126,9 @@ impl Fault {
 /// Faults start after the clients have created their queues.
 const FIRST_FAULT_MS: u64 = 2_000;
 
-/// Returns whether the seed tests exclusion, as one in sixteen does: one of three nodes is down
-/// long enough to be excluded, and a second node goes down as soon as the first one is back.
+/// Returns whether the seed tests exclusion, which one seed in sixteen does. In such a run, one of
+/// three nodes is down long enough to be excluded, and a second node goes down as soon as the first
+/// one is back.
 pub fn has_exclusion(seed: u64) -> bool {
     seed % 16 == 11
 }
@@ -161,12 +162,12 @@ pub fn count_successes_during_rejoin(
     let outages: Vec<_> = outages.collect();
     let is_success = |line: &&Line| matches!(line.outcome, Outcome::Stored | Outcome::Done);
     let completions = history.iter().filter(is_success).filter_map(|line| line.returned_ns);
-    let is_in_window = |at_ms: &u64| {
+    let is_during_rejoin = |at_ms: &u64| {
         let is_catching_up =
             catch_up_ms.iter().any(|seen_ms| (*seen_ms..seen_ms + 1_000).contains(at_ms));
-        is_catching_up && outages.iter().any(|outages| outages.contains(at_ms))
+        is_catching_up && outages.iter().any(|outage| outage.contains(at_ms))
     };
-    completions.map(|at_ns| at_ns / 1_000_000).filter(is_in_window).count() as u64
+    completions.map(|at_ns| at_ns / 1_000_000).filter(is_during_rejoin).count() as u64
 }
 
 /// Generates the schedule for a seed. Each fault kind is enabled with probability 1/2, and gets its
@@ -182,8 +183,8 @@ pub fn generate(seed: u64, nodes: usize, until_ms: u64) -> Schedule {
         let mut schedule = Schedule::new();
         for kind in kinds(nodes) {
             let rng = if kind == "fail_reads" { &mut read_rng } else { &mut rng };
-            // Few clusters are large enough to lose two nodes, so those clusters always get these
-            // kinds.
+            // Few clusters are large enough to lose two nodes, so these two fault kinds are always
+            // enabled for them.
             let hits_two_nodes = matches!(kind, "kill_two" | "wipe_two");
             if rng.below(2) == 0 && !hits_two_nodes {
                 continue;
@@ -218,8 +219,8 @@ fn random_fault(kind: &str, rng: &mut Xorshift, seed: u64, nodes: usize) -> Faul
     let tear_seed = rng.next();
     // One end of a link is a node. The other end may be the clients' machine.
     let to = (node + 1 + rng.below(nodes as u64) as usize) % (nodes + 1);
-    // All faults that destroy a single disk hit the same machine throughout a run. That is node 0
-    // only in a single-node cluster.
+    // All faults that destroy a single disk hit the same machine throughout a run. Node 0 is never
+    // chosen, except in a single-node cluster.
     let victim = (1 + (seed / 4) as usize % (nodes - 1).max(1)) % nodes;
     let (from, to) = if rng.below(2) == 0 { (node, to) } else { (to, node) };
     match kind {
@@ -264,12 +265,12 @@ fn random_fault(kind: &str, rng: &mut Xorshift, seed: u64, nodes: usize) -> Faul
         "wipe" => Fault::Wipe { node: victim, down_ms },
         "restore" => Fault::Restore { node: victim, down_ms },
         "kill_two" => {
-            let unknown = (node + 1 + rng.below(nodes as u64 - 1) as usize) % nodes;
-            Fault::KillTwo { nodes: [node, unknown], down_ms: 8_000 + rng.below(8_000) }
+            let other = (node + 1 + rng.below(nodes as u64 - 1) as usize) % nodes;
+            Fault::KillTwo { nodes: [node, other], down_ms: 8_000 + rng.below(8_000) }
         }
         "wipe_two" => {
-            let unknown = (victim + 1 + rng.below(nodes as u64 - 1) as usize) % nodes;
-            Fault::WipeTwo { nodes: [victim, unknown], down_ms }
+            let other = (victim + 1 + rng.below(nodes as u64 - 1) as usize) % nodes;
+            Fault::WipeTwo { nodes: [victim, other], down_ms }
         }
         unknown => panic!("unknown fault kind: {unknown}"),
     }

@@ -89,8 +89,9 @@ struct Report {
     recovered: usize,
     duplicated: usize,
     lease_intervals: usize,
-    /// The number of recorded operations on names. `permission_ops` counts those on permissions.
+    /// The number of recorded operations on names.
     name_ops: usize,
+    /// The number of recorded operations on permissions.
     permission_ops: usize,
     /// The number of names with too many operations for the linearizability check.
     undecided: usize,
@@ -115,9 +116,10 @@ fn collect_panics() -> Arc<Mutex<Vec<String>>> {
     panics
 }
 
-/// Returns the number of nodes for a seed. Most seeds use three, which replicate everything. One
-/// seed in four uses a single node, one in eight uses four, and one in eight uses five, of which
-/// any two may be lost. Seeds with [`planned_sizes`] use five. `SIM_NODES` overrides the result.
+/// Returns the number of nodes for a seed. Most seeds use three nodes, each of which replicates
+/// everything. One seed in four uses a single node, one in eight uses four, and one in eight uses
+/// five, of which any two may be lost. Seeds with [`planned_sizes`] use five. `SIM_NODES` overrides
+/// the result.
 fn node_count(seed: u64) -> usize {
     let default = match seed % 8 {
         _ if !planned_sizes(seed).is_empty() => 5,
@@ -129,8 +131,9 @@ fn node_count(seed: u64) -> usize {
     env_number("SIM_NODES").unwrap_or(default) as usize
 }
 
-/// Returns the sequence of member counts that the cluster is resized to, for one seed in sixteen or
-/// if `SIM_RESIZE=1`. An empty list means that every node is a member.
+/// Returns the sequence of member counts that the cluster is resized to. The cluster is resized for
+/// one seed in sixteen, or if `SIM_RESIZE=1`. Otherwise the list is empty, and every node is a
+/// member.
 fn planned_sizes(seed: u64) -> &'static [usize] {
     if seed % 16 == 9 || env_number("SIM_RESIZE").is_some() { &[3, 5, 3, 1] } else { &[] }
 }
@@ -220,11 +223,11 @@ fn run(seed: u64, schedule: &Schedule) -> Report {
         // A clock step may expire a deduplication window between a send and its retry.
         history.iter_mut().for_each(|line| line.key = None);
     }
-    let lost = shared.lossy_streams.borrow();
+    let lossy_streams = shared.lossy_streams.borrow();
     // The scenarios' invariants do not apply once a majority of replicas has been lost.
-    violations.extend(shared.violations.take().into_iter().filter(|_| lost.is_empty()));
+    violations.extend(shared.violations.take().into_iter().filter(|_| lossy_streams.is_empty()));
     let lossy = history
-        .extract_if(.., |line| data_loss::is_for_lossy_queue(line, &lost))
+        .extract_if(.., |line| data_loss::is_for_lossy_queue(line, &lossy_streams))
         .collect::<Vec<_>>();
     violations.extend(data_loss::violations(&lossy, bounds));
     let findings = invariants::check(&history, bounds);
@@ -424,23 +427,23 @@ fn seeds() {
     }
     let failed_seeds: Vec<u64> = failed.iter().map(|report| report.seed).collect();
     assert!(failed.is_empty(), "failed seeds: {failed_seeds:?}");
-    let trivial = |report: &Report| {
+    let is_trivial = |report: &Report| {
         report.operations < 300
             || report.faults.values().sum::<u64>() < 3
             || report.acked + report.lossy == 0
     };
-    let trivial: Vec<u64> = reports.iter().filter(|r| trivial(r)).map(|r| r.seed).collect();
+    let trivial: Vec<u64> = reports.iter().filter(|r| is_trivial(r)).map(|r| r.seed).collect();
     assert!(trivial.is_empty(), "seeds with too few operations, faults or acks: {trivial:?}");
     let totals = [sum(|r| r.lease_intervals as u64), sum(|r| r.recovered as u64), simulated];
-    assert!(count < SEEDS || totals.iter().all(|count| *count > 0), "{totals:?}");
+    assert!(count < SEEDS || totals.iter().all(|total| *total > 0), "{totals:?}");
     assert!(count < SEEDS || kinds.values().all(|hits| *hits > 0), "{kinds:?}");
     assert!(count < SEEDS || points.values().all(|hits| *hits > 0), "{points:?}");
 }
 
 /// Runs seeds outside the default range that exposed rare bugs: a purge that only one replica
-/// applied (331), a keyed publish on a node with an outdated layout (459), a restart with one
-/// wrong clock and one unknown clock (513), a layout change that waited for lost members (1415),
-/// and a data directory from before its node joined (1613).
+/// applied (331), a keyed publish on a node with an outdated layout (459), a restart with one wrong
+/// clock and one unknown clock (513), a layout change that waited for lost members (1415), and a
+/// data directory that was created before its node joined (1613).
 #[test]
 #[cfg_attr(debug_assertions, ignore = "slow")]
 fn seeds_that_once_failed() {
@@ -479,8 +482,8 @@ fn same_seed_produces_same_trace() {
     println!("determinism: {} identical trace lines", first.lines().count());
 }
 
-/// A restored older copy of a data directory is detected even if one member is slow to commit. The
-/// slow member must not delay the node's progress reports to the other members.
+/// A data directory that was restored from a backup is detected even if one member is slow to
+/// commit. The slow member must not delay the node's progress reports to the other members.
 #[test]
 #[cfg_attr(debug_assertions, ignore = "slow")]
 fn r4_stale_disk_is_detected_despite_slow_member() {

@@ -1,7 +1,7 @@
-//! Clients that contend for names, and clients that use permissions while they are being revoked.
-//! Through random nodes and during faults, they repeatedly create and delete queues under a few
-//! names, log out, revoke grants, and delete and re-register a user. The name and permission
-//! checkers in `common::check` validate the results.
+//! Clients that contend for names, and clients that use permissions while those are being revoked.
+//! They repeatedly create and delete queues under a few names, log out, revoke grants, and delete
+//! and re-register a user. Their requests go to random nodes while faults are injected. The name
+//! and permission checkers in `common::check` validate the results.
 
 use crate::common::check::names::{self, Call, NEVER, NameOp};
 use crate::common::check::permissions::{self, PermissionAction as Action, PermissionOp};
@@ -25,8 +25,8 @@ const SHARED_QUEUE: &str = "shared";
 const NAMES: [&str; 2] = ["cup", "mug"];
 const NAME_CLIENTS: u64 = 3;
 const GUEST_CLIENTS: u64 = 2;
-/// Added to the record cache TTL to allow for clocks that run 1.5 % slow.
-const SLACK: Duration = Duration::from_secs(1);
+/// The margin that is added to the record cache TTL to allow for clocks that run 1.5 % slow.
+const CLOCK_DRIFT_MARGIN: Duration = Duration::from_secs(1);
 /// The extra time that a client waits for the response to a revocation.
 const REVOKE_WAIT_S: u64 = 9;
 /// A revocation that takes longer than this must have waited for an unreachable member.
@@ -44,7 +44,7 @@ pub struct NamesLog {
 
 /// Returns the violated invariants, with the operations that violate them.
 pub fn violations(log: &NamesLog) -> Vec<String> {
-    let max_staleness = RECORD_CACHE_TTL + SLACK;
+    let max_staleness = RECORD_CACHE_TTL + CLOCK_DRIFT_MARGIN;
     let findings = names::check(&log.calls, max_staleness.as_nanos() as u64);
     let list = findings.violations().into_iter();
     let mut violations: Vec<String> =
@@ -81,16 +81,16 @@ pub fn coverage_hits(log: &NamesLog) -> Vec<(&'static str, usize)> {
 pub fn count_during_double_outage(log: &NamesLog, outages: &[(u64, u64)]) -> u64 {
     let ns = |ms: u64| ms * 1_000_000;
     let ttl_ms = RECORD_CACHE_TTL.as_millis() as u64;
-    let windows = outages.iter().map(|(from_ms, to_ms)| (ns(from_ms + ttl_ms), ns(*to_ms)));
-    let windows: Vec<(u64, u64)> = windows.collect();
+    let intervals = outages.iter().map(|(from_ms, to_ms)| (ns(from_ms + ttl_ms), ns(*to_ms)));
+    let intervals: Vec<(u64, u64)> = intervals.collect();
     let is_definite = |op: &NameOp| {
         matches!(op, NameOp::Created(_) | NameOp::Found(_) | NameOp::Deleted | NameOp::Absent)
     };
     let changes = log.calls.iter().filter(|call| is_definite(&call.op));
-    let in_window = changes.filter(|call| {
-        windows.iter().any(|(from, to)| call.invoked_ns > *from && call.returned_ns < *to)
+    let during_outage = changes.filter(|call| {
+        intervals.iter().any(|(from, to)| call.invoked_ns > *from && call.returned_ns < *to)
     });
-    in_window.count() as u64
+    during_outage.count() as u64
 }
 
 /// Counts the names that had too many operations to be checked.
@@ -235,7 +235,8 @@ impl Client {
             }
             self.pause(if is_burst { 40 } else { 150 }).await;
         }
-        // Finally, read each name once per node, each time through a random node.
+        // Finally, read each name as many times as there are nodes. Each read goes to a random
+        // node.
         for name in NAMES {
             for _ in 0..self.nodes {
                 self.connection.disconnect();
@@ -367,8 +368,8 @@ impl Client {
         self.record_permission(Self::grant_name(), started_ns, returned_ns, Action::Granted);
     }
 
-    /// Revokes the grant, in up to three attempts. A retry may return immediately, and the
-    /// permission must be gone from then on.
+    /// Revokes the grant, in up to three attempts. Even if a retry returns immediately, the
+    /// permission must be gone once it has returned.
     async fn revoke(&mut self) {
         let path = format!("/queues/{SHARED_QUEUE}/grants/{GUEST}");
         for _ in 0..3 {

@@ -19,7 +19,7 @@ const CLIENT_ID: u64 = 90;
 /// How long a restarted node may take to find out whether it is still a member.
 const MEMBERSHIP_CHECK_TIME: Duration = Duration::from_secs(6);
 
-/// Random changes apply only to clusters with at least this many members. In a smaller one, a lost
+/// The minimum number of members for a random drain or weight change. In a smaller cluster, a lost
 /// member could not be replaced after a drain.
 const MEMBERS_MIN: usize = 4;
 
@@ -65,8 +65,8 @@ fn needed_change(layout: &Value, machines: &[Option<u64>], target_size: usize) -
     }
 }
 
-/// Returns a request to remove a lost member with `accept_loss`, if the current change is waiting
-/// for that.
+/// Returns a request to remove a lost member with `accept_loss`, if the current change cannot
+/// proceed without it.
 fn forced_removal(layout: &Value, machines: &[Option<u64>]) -> Option<Value> {
     let reasons = layout["change"]["waiting_for"].as_array()?.iter().map(text);
     let awaited = reasons.filter(|reason| reason.ends_with("accept_loss"));
@@ -122,8 +122,8 @@ pub async fn run(shared: Rc<Shared>, seed: u64, nodes: usize, sizes: &[usize]) {
     let mut target_size = sizes.next().unwrap_or(nodes);
     // The kind of the last requested change, until it completes.
     let mut pending_kind: Option<String> = None;
-    // Set if a request with `accept_loss` had an unknown outcome. The layout then shows what is at
-    // risk.
+    // Set if a request with `accept_loss` had an unknown outcome. The streams at risk are then read
+    // from the layout instead of the response.
     let mut is_loss_unconfirmed = false;
     if nodes == 1 {
         return;
@@ -156,9 +156,9 @@ pub async fn run(shared: Rc<Shared>, seed: u64, nodes: usize, sizes: &[usize]) {
                 }
             }
             let needed = needed_change(layout, &shared.nodes.borrow(), target_size);
-            // Draining a node that is still joining cancels its join. If the operator always did
-            // that, a change that takes longer than one iteration of this loop would never
-            // complete.
+            // Draining a node that is still joining cancels its join. Stop doing that once the
+            // faults are cleared, or a change that takes longer than one iteration of this loop
+            // would never complete.
             let joining = layout["change"]["joining"].as_array();
             let cancels_join = |command: &Value| {
                 command["kind"] == "drain"
@@ -183,7 +183,7 @@ pub async fn run(shared: Rc<Shared>, seed: u64, nodes: usize, sizes: &[usize]) {
             });
             let is_done = is_converged && is_intact && has_correct_zones(layout, &shared);
             // A member that has just lost its disk needs no change yet, because its replacement is
-            // still starting.
+            // still starting. The operator is not done in that case.
             let is_done = is_done && all_present && sizes.peek().is_none();
             let is_done = is_done && shared.restarting.borrow().is_empty();
             if is_done && count == target_size && shared.is_healed.get() {
@@ -219,8 +219,8 @@ pub async fn run(shared: Rc<Shared>, seed: u64, nodes: usize, sizes: &[usize]) {
                 } else if matches!(reply, Reply::Response(422, _))
                     && !["exclude", "drain"].contains(&kind.as_str())
                 {
-                    // The new node's data directory is from an earlier membership, which the node
-                    // detects on restart.
+                    // The new node's data directory is from an earlier membership. Restart the node
+                    // so that it detects this.
                     let is_target = |node: &Option<u64>| {
                         node.is_some_and(|node| format_id(node) == target_node)
                     };

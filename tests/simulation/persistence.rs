@@ -1,6 +1,6 @@
 //! Clients that check that objects persist. Each registers a user, creates an API key, a queue, a
-//! topic, a subscription and a link through random nodes, and then reads them. During this, nodes
-//! go down, restart or join, and learn of the objects in any order. An object that has not been
+//! topic, a subscription and a link through random nodes, and then reads them. Meanwhile, nodes go
+//! down, restart or join, and learn of the objects in any order. An object that has not been
 //! deleted must be visible to its owner on every node [R40, R41], even on a node that has not
 //! learned of it yet.
 
@@ -15,7 +15,7 @@ use std::rc::Rc;
 use std::time::Duration;
 use tokio::task::JoinHandle;
 
-const CLIENTS: u64 = 2;
+const CLIENT_COUNT: u64 = 2;
 
 /// An object that must persist.
 #[derive(Clone)]
@@ -50,7 +50,7 @@ struct PersistenceClient {
 /// Starts the clients. They run until the faults are cleared, and then check every object once
 /// more.
 pub fn spawn_clients(shared: &Rc<Shared>, seed: u64, nodes: usize) -> Vec<JoinHandle<()>> {
-    let tasks = (0..CLIENTS).map(|index| {
+    let tasks = (0..CLIENT_COUNT).map(|index| {
         let process = 60 + index;
         let mut client = PersistenceClient {
             shared: shared.clone(),
@@ -103,7 +103,8 @@ impl PersistenceClient {
             match self.call(token, method.clone(), path, body.clone()).await {
                 Reply::Response(200..300, response) => return Some(response),
                 Reply::Response(404 | 409, _) if may_have_applied => return Some(Value::Null),
-                // A forward clock step expires sessions, but not API keys.
+                // A forward clock step expires sessions, so a 401 is not a violation for a session
+                // token. It is one for an API key.
                 Reply::Response(401, _) if token.starts_with("tts_") => return None,
                 Reply::Response(400..429, problem) => {
                     self.violation(&format!("{method} {path} was rejected: {problem}"));
@@ -137,9 +138,9 @@ impl PersistenceClient {
             }
             self.pause(400).await;
         }
-        let object = self.shared.persistence.borrow().objects.clone();
-        for (index, object) in object.iter().enumerate() {
-            if index as u64 % CLIENTS == self.process % CLIENTS {
+        let objects = self.shared.persistence.borrow().objects.clone();
+        for (index, object) in objects.iter().enumerate() {
+            if index as u64 % CLIENT_COUNT == self.process % CLIENT_COUNT {
                 self.check_after_healing(object).await;
             }
         }

@@ -14,7 +14,8 @@ const CLIENT_ID: u64 = 91;
 const QUEUE: &str = "queues/kept";
 const MESSAGES: usize = 5;
 
-/// Returns whether a run ends with a recovery. One seed in sixteen does, with three members.
+/// Returns whether a run ends with a recovery. One seed in sixteen does, and all those seeds have
+/// three members.
 pub fn is_enabled(seed: u64) -> bool {
     seed % 16 == 3
 }

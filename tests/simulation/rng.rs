@@ -33,7 +33,7 @@ pub fn seed_thread(seed: u64) {
 }
 
 /// Overrides libc's `getrandom` in this binary, which `RandomState`, `rand` and `uuid` call. Each
-/// thread has its own stream, and a run uses one thread.
+/// thread has its own random sequence, and a run uses one thread.
 ///
 /// # Safety
 /// `buffer` must be valid for writes of `len` bytes, as libc requires.

@@ -6,7 +6,7 @@ use crate::common::check::{Line, Op, Outcome};
 use std::collections::BTreeMap;
 use tertulia_store::Table;
 
-/// Recorded by the clients and the cluster during a run.
+// Points that the clients and the cluster record during a run.
 pub const SEND_DEDUPLICATED: &str = "a repeated keyed send was deduplicated";
 pub const DEAD_LETTER_RECEIVED: &str = "a dead letter was received";
 pub const REDRIVEN: &str = "dead letters were redriven";
@@ -36,9 +36,9 @@ const CORRUPT_ROWS: [(Table, &str); 11] = [
     (Table::Sizes, "a row of the table `sizes` was corrupted"),
     (Table::Grants, "a row of the table `grants` was corrupted"),
     (Table::Attempts, "a row of the table `attempts` was corrupted"),
-    (Table::Pending, "a row of the table `open` was corrupted"),
-    (Table::DeliveryMeta, "a row of the table `marks` was corrupted"),
-    (Table::DedupKeys, "a row of the table `identities` was corrupted"),
+    (Table::Pending, "a row of the pending table was corrupted"),
+    (Table::DeliveryMeta, "a row of the delivery metadata table was corrupted"),
+    (Table::DedupKeys, "a row of the deduplication key table was corrupted"),
 ];
 pub const INCARNATIONS_RETIRED: &str = "incarnations without remaining messages were retired";
 pub const REPLACED: &str = "a new node replaced a lost member";
@@ -55,7 +55,7 @@ pub const SERVED_DURING_REJOIN: &str =
     "two of three members served requests while one of them was catching up";
 pub const BATCH_SETTLED: &str = "several leases were settled in one request";
 pub const PUSHED: &str = "a message was pushed over an event stream";
-/// Recorded by `scenarios`.
+// Points that `scenarios` records.
 pub const MOVED_BY_ID: &str = "a message was moved by its id";
 pub const REDRIVEN_TO_SOURCE_BY_ID: &str =
     "a message was redriven out of a dead-letter queue by its id";
@@ -72,15 +72,15 @@ pub const REDRIVEN_TO_SOURCE: &str = "a message was redriven out of a dead-lette
 pub const RESCHEDULED: &str = "a delayed message was rescheduled";
 pub const IN_ORDER: &str = "the order of a published group was checked";
 
-/// Derived from the operations on names and permissions.
+// Points that are derived from the operations on names and permissions.
 pub const CONCURRENT_CREATE: &str = "two clients created the same name concurrently";
 pub const DELETE_DURING_CREATE: &str = "a deletion overlapped a creation";
 pub const STALE_READ: &str = "a read was stale, within the bound";
 pub const SLOW_REVOCATION: &str = "a revocation waited for an unreachable node";
 pub const REVOKED_USE_REJECTED: &str = "the use of a revoked permission was rejected";
-/// Recorded by the `persistence` clients.
+// Points that the `persistence` clients record.
 pub const OBJECTS_CREATED: &str = "a new user created one object of each kind";
-/// Derived from the history.
+// Points that are derived from the history.
 const UNKNOWN_SEND_DELIVERED: &str = "a send with an unknown outcome was delivered";
 const UNKNOWN_SEND_NOT_DELIVERED: &str = "a send with an unknown outcome was not delivered";
 const SEND_REJECTED: &str = "a send was definitely rejected";

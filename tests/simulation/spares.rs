@@ -1,5 +1,5 @@
-//! The spare replica defers its fsync. This saves commits, and clients wait neither for the
-//! deferred fsync nor for a slow disk.
+//! Tests the spare replica, which defers its fsync. Deferring must save commits, and clients must
+//! wait neither for the deferred fsync nor for a slow disk.
 
 use crate::cluster::{CLIENTS, Cluster};
 use crate::connection::{ApiRequest, Connection, Reply};
@@ -50,8 +50,8 @@ impl QueueClient {
         started.elapsed()
     }
 
-    /// Returns the total number of commits on all nodes, after waiting for the counters, which are
-    /// sampled once per second.
+    /// Returns the total number of commits on all nodes. The counters are sampled once per second,
+    /// so this first waits for the next sample.
     async fn total_commits(&self) -> u64 {
         sleep(Duration::from_millis(1_500)).await;
         self.shared.commits.borrow().values().sum()

@@ -16,11 +16,11 @@ const TOPIC: &str = "topics/news";
 /// A topic with a short deduplication window. Its link delivers into the same queue.
 const SHORT_DEDUP_TOPIC: &str = "topics/daily";
 const SHORT_DEDUP_LINK: &str = "topics/daily/subscriptions/link";
-/// That topic's deduplication window. Clients wait for `KEY_REUSE_INTERVAL_S` before they reuse a
-/// key.
+/// The deduplication window of `SHORT_DEDUP_TOPIC`. Clients wait for `KEY_REUSE_INTERVAL_S` before
+/// they reuse a key.
 const SHORT_DEDUP_WINDOW_S: u64 = 3;
 const KEY_REUSE_INTERVAL_S: u64 = 5;
-/// Represents the routing key of that topic's messages, which no filter matches.
+/// Stands for the routing key of the messages in `SHORT_DEDUP_TOPIC`, which no filter matches.
 const UNMATCHED_ROUTING_KEY: u64 = ROUTING_KEYS;
 const LINK: &str = "topics/news/subscriptions/link";
 /// The queue that the links deliver into.
@@ -239,8 +239,8 @@ pub async fn drain(shared: &Rc<Shared>, seed: u64, nodes: usize) {
             client.drain(source).await;
         })
     });
-    for tasks in tasks.collect::<Vec<_>>() {
-        tasks.await.unwrap();
+    for task in tasks.collect::<Vec<_>>() {
+        task.await.unwrap();
     }
 }
 
@@ -251,13 +251,14 @@ async fn drain_links(client: &mut Client) {
         let mut is_done = true;
         for link in [LINK, SHORT_DEDUP_LINK] {
             let reply = client.call(Method::GET, &format!("/{link}"), None, None, 0).await;
-            let is_empty = |view: &Value| is_empty(&view["stats"]);
-            is_done &= matches!(reply, Reply::Response(200, view) if is_empty(&view));
+            let is_drained = |view: &Value| is_empty(&view["stats"]);
+            is_done &= matches!(reply, Reply::Response(200, view) if is_drained(&view));
         }
         if is_done {
             return;
         }
-        // A message with a reused key waits until the previous one is settled.
+        // A message with a reused key is not forwarded until the previous one is settled, so keep
+        // consuming the inbox.
         for lease in client.receive(INBOX, 100, 5).await {
             client.settle(&lease, Op::Ack, 0, "").await;
         }

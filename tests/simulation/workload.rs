@@ -28,7 +28,7 @@ pub const PASSWORD: &str = "correct horse battery";
 const QUEUES: [&str; 3] = ["jobs", "turns", AUTO_ACK_QUEUE];
 /// The queue whose consumers receive with `auto_ack`.
 const AUTO_ACK_QUEUE: &str = "once";
-const CLIENTS: u64 = 8;
+const CLIENT_COUNT: u64 = 8;
 /// How long queues may take to drain after the last fault.
 pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -439,11 +439,11 @@ impl Client {
         let deadline = sim_now() + DRAIN_TIMEOUT;
         while sim_now() < deadline {
             self.log_in().await;
-            let lease = self.receive(queue, 100, 5).await;
-            for lease in &lease {
+            let leases = self.receive(queue, 100, 5).await;
+            for lease in &leases {
                 self.settle(lease, Op::Ack, 0, "").await;
             }
-            if !lease.is_empty() {
+            if !leases.is_empty() {
                 continue;
             }
             if is_subscription(queue) || queue == dead_letters::DEAD_LETTER_QUEUE {
@@ -455,8 +455,8 @@ impl Client {
                 self.redrive(queue).await;
             }
             let reply = self.call(Method::GET, &path_of(queue), None, None, 0).await;
-            // A replica that is ahead of its peers may have dead letters that have not been moved
-            // yet.
+            // Require exact stats for a queue with a dead-letter queue, because a replica that is
+            // ahead of its peers may have dead letters that have not been moved yet.
             let is_exact = |stats: &Value| {
                 !dead_letters::has_dead_letter_queue(queue) || stats["approximate"] == false
             };
@@ -469,7 +469,7 @@ impl Client {
             self.pause(300).await;
         }
         if line.outcome != Outcome::Done {
-            // Write the messages that each node still has to the trace.
+            // List the remaining messages a few times, so that the trace shows what is stuck.
             for _ in 0..6 {
                 let path = format!("{}/messages?limit=20", path_of(queue));
                 self.call(Method::GET, &path, None, None, 0).await;
@@ -486,15 +486,15 @@ pub async fn run_clients(shared: Rc<Shared>, seed: u64, nodes: usize, sizes: &'s
         let mut client = Client::new(&shared, seed, process, nodes);
         tokio::task::spawn_local(async move { client.run().await })
     };
-    let mut tasks: Vec<_> = (1..=CLIENTS).map(spawn_worker).collect();
+    let mut tasks: Vec<_> = (1..=CLIENT_COUNT).map(spawn_worker).collect();
     tasks.extend(names::spawn_clients(&shared, seed, nodes));
     tasks.extend(topics::spawn_clients(&shared, seed, nodes));
     tasks.extend(dead_letters::spawn_clients(&shared, seed, nodes));
     tasks.extend(persistence::spawn_clients(&shared, seed, nodes));
     let scenarios = crate::scenarios::start(&shared, seed, nodes);
     let operator = tokio::task::spawn_local(operator::run(shared.clone(), seed, nodes, sizes));
-    for client in tasks {
-        client.await.unwrap();
+    for task in tasks {
+        task.await.unwrap();
     }
     let spawn_drain = |(index, queue): (usize, &'static str)| {
         let mut client = Client::new(&shared, seed, 100 + index as u64, nodes);
@@ -502,8 +502,8 @@ pub async fn run_clients(shared: Rc<Shared>, seed: u64, nodes: usize, sizes: &'s
     };
     let tasks: Vec<_> = QUEUES.into_iter().enumerate().map(spawn_drain).collect();
     tokio::join!(topics::drain(&shared, seed, nodes), dead_letters::drain(&shared, seed, nodes));
-    for client in tasks.into_iter().chain(scenarios) {
-        client.await.unwrap();
+    for task in tasks.into_iter().chain(scenarios) {
+        task.await.unwrap();
     }
     operator.await.unwrap();
 }

@@ -318,8 +318,9 @@ pub struct QueueStats {
     pub consumers_waiting: i32,
     /// The nodes that store a replica.
     pub replicas: Vec<ReplicaView>,
-    /// Whether the counts are estimates because the replicas have not converged or one did not
-    /// respond. If so, each count is the median of the values that the replicas reported.
+    /// Whether the counts are estimates. This is the case if the replicas have not converged or one
+    /// of them did not respond. Each count is then the median of the values that the replicas
+    /// reported.
     pub approximate: bool,
 }
 

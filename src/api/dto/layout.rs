@@ -16,11 +16,11 @@ pub struct LayoutView {
     /// The layout version. It is 1 when the cluster bootstraps and increases with each step of a
     /// layout change.
     pub version: i64,
-    /// The replication factor of cluster metadata, provided that the cluster has this many members.
-    /// Queues and topics have their own `replicas` setting.
+    /// The number of members that store each item of cluster metadata. In a smaller cluster, every
+    /// member stores it. Queues and topics have their own `replicas` setting.
     pub replicas: i32,
-    /// The number of slots that data is partitioned into. Each slot has its own preference order of
-    /// members.
+    /// The number of slots that data is partitioned into. Each slot ranks the members in its own
+    /// order, which determines where its replicas are placed.
     pub slots: i32,
     /// The members of the cluster.
     pub members: Vec<LayoutMemberView>,
@@ -183,15 +183,15 @@ pub struct LayoutChange {
     /// The ids of all members that this change removes.
     pub leaving: Vec<String>,
     /// The current phase. `copy`: nodes copy their newly assigned data while the previous members
-    /// keep serving requests. `joint`: for a few seconds, the old and new members decide together.
-    /// `done`: the change is complete. New values may be added.
+    /// keep serving requests. `joint`: for a few seconds, each operation needs a majority of both
+    /// the old and the new replicas. `done`: the change is complete. New values may be added.
     pub phase: String,
     /// The number of slots that have been fully copied.
     pub slots_done: i32,
     /// The number of slots that this change reassigns.
     pub slots_total: i32,
     /// Human-readable descriptions of the nodes that the change is waiting for, including how many
-    /// queues and topics each still has to copy.
+    /// queues and topics each node still has to copy.
     pub waiting_for: Vec<String>,
     /// The number of queues and topics with a majority of their replicas on leaving or excluded
     /// members. If those members are lost, the most recent messages may be lost.

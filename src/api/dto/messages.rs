@@ -72,7 +72,7 @@ pub struct OutgoingMessage {
     #[serde(default, deserialize_with = "non_null")]
     pub delay_seconds: Option<i32>,
     /// The time at which the message becomes ready. It cannot be combined with `delay_seconds`. A
-    /// retry with the same key must specify the same time.
+    /// retry with the same `dedup_id` or `Idempotency-Key` must specify the same time.
     #[serde(default, deserialize_with = "non_null")]
     pub deliver_at: Option<Time>,
     /// The time to live, in seconds from now. It must be longer than the delay and cannot exceed
@@ -158,7 +158,7 @@ impl From<OutgoingMessage> for broker::OutgoingMessage {
 pub enum Durability {
     /// A majority of the replicas.
     Quorum,
-    /// A majority of the replicas, then a wait of up to 5 seconds for the remaining ones.
+    /// A majority of the replicas. The send then waits up to 5 seconds for the remaining ones.
     All,
 }
 
@@ -186,8 +186,8 @@ pub struct SendResult {
     /// The zero-based index of the message in the request.
     pub index: i32,
     /// The outcome. `stored`: the message is durably stored. `duplicate`: an earlier send with the
-    /// same key already stored it. `failed`: it will never be delivered. `unknown`: it may or may
-    /// not be delivered. New values may be added.
+    /// same `dedup_id` or `Idempotency-Key` already stored it. `failed`: it will never be
+    /// delivered. `unknown`: it may or may not be delivered. New values may be added.
     pub status: String,
     /// The id of the message. Present if the status is `stored` or `duplicate`.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -270,7 +270,7 @@ pub struct ReceiveRequest {
     pub from: Option<ReceiveFrom>,
 }
 
-/// The set of messages to receive from.
+/// The kind of messages to receive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Enum, Serialize, Deserialize)]
 #[oai(rename_all = "snake_case")]
 #[serde(rename_all = "snake_case")]
@@ -321,8 +321,8 @@ pub struct ReceiveResponse {
 pub struct ReceivedMessage {
     /// The unique id of the message.
     pub id: String,
-    /// The receipt to use to acknowledge the message, release it or extend its lease. Omitted only
-    /// with `auto_ack`.
+    /// The receipt that you need to acknowledge the message, release it or extend its lease.
+    /// Omitted only with `auto_ack`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub receipt: Option<String>,
     /// The message body, if it was sent as text.

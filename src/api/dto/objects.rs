@@ -31,8 +31,8 @@ impl<'de, T: Deserialize<'de>> Deserialize<'de> for Strict<T> {
     }
 }
 
-/// Deserializes a list of objects. Stores at most `MAX + 1` items, so that validation can reject an
-/// oversized list without all of it being allocated.
+/// Deserializes a list of objects. Stores at most `MAX + 1` items: enough for validation to reject
+/// an oversized list, without allocating memory for the rest.
 ///
 /// # Errors
 /// Returns an error if the value is not a list, or if a stored item is not an object or not a valid

@@ -36,7 +36,7 @@ pub struct ClusterView {
     pub version: String,
     /// The version of the current layout, which defines the cluster membership.
     pub layout_version: i64,
-    /// Whether `problems` is empty.
+    /// Whether the cluster is healthy, which means that `problems` is empty.
     pub healthy: bool,
     /// Human-readable descriptions of the current problems.
     pub problems: Vec<String>,
@@ -65,16 +65,16 @@ pub struct MemberView {
     pub version: String,
     /// The number of queues and topics that have a replica on this node.
     pub replica_count: i32,
-    /// The number of queues and topics for which this node may be missing data that the responding
-    /// node has.
+    /// The number of queues and topics whose replica on this node may lag behind the responding
+    /// node's replica.
     pub under_replicated: i32,
     /// The longest time that any of those queues and topics has been under-replicated, in seconds.
     pub under_replicated_seconds: i64,
     /// The disk space status. `ok`: there is enough free space. `low`: the disk is almost full.
     /// `full`: the node stores no new messages. New values may be added.
     pub disk: String,
-    /// The number of queues and topics that the latest layout change assigned to this node and that
-    /// it has not copied yet.
+    /// The number of queues and topics that this node still has to copy for the latest layout
+    /// change.
     pub replicas_pending: i32,
     /// The offset of the node's clock from the cluster clock, in seconds. It is positive if the
     /// node is ahead and negative if it is behind. Small offsets are reported as 0.

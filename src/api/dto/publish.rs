@@ -19,8 +19,8 @@ pub struct PublishResult {
     /// The zero-based index of the message in the request.
     pub index: i32,
     /// The outcome. `stored`: the message is durably stored. `duplicate`: an earlier publish with
-    /// the same key already stored it. `failed`: it will never be delivered. `unknown`: it may or
-    /// may not be delivered. New values may be added.
+    /// the same `dedup_id` or `Idempotency-Key` already stored it. `failed`: it will never be
+    /// delivered. `unknown`: it may or may not be delivered. New values may be added.
     pub status: String,
     /// The id of the message, if it was stored.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -44,7 +44,7 @@ impl PublishResponse {
     /// Combines the result of each message with the number of subscriptions that it matched.
     #[must_use]
     pub fn new(response: SendResponse, matches: Vec<i32>) -> Self {
-        let result = |(result, matches): (SendResult, i32)| PublishResult {
+        let to_result = |(result, match_count): (SendResult, i32)| PublishResult {
             index: result.index,
             status: result.status,
             id: result.id,
@@ -52,9 +52,9 @@ impl PublishResponse {
             code: result.code,
             detail: result.detail,
             retryable: result.retryable,
-            matched_subscriptions: matches,
+            matched_subscriptions: match_count,
         };
-        let results = response.results.into_iter().zip(matches).map(result).collect();
+        let results = response.results.into_iter().zip(matches).map(to_result).collect();
         Self { results, failed_count: response.failed_count }
     }
 }

@@ -1,4 +1,5 @@
-//! The JSON form and the OpenAPI schemas of settings, driven by the table in [`tertulia_protocol::settings`].
+//! The JSON form and the OpenAPI schemas of settings, driven by the table in
+//! [`tertulia_protocol::settings`].
 
 use super::validate::{Constraint, Violations};
 use serde::de::{Error, MapAccess, Visitor};
@@ -10,7 +11,7 @@ use tertulia_protocol::settings::{
     Change, DeliveryChange, Kind, QueueChange, Setting, TopicChange, Value,
 };
 
-/// The schemas that contain settings, by their name in the OpenAPI document.
+/// The name of each OpenAPI schema that contains settings, paired with its settings table.
 pub const SCHEMAS: [(&str, &[Setting]); 3] = [
     ("QueueConfig", QueueChange::SETTINGS),
     ("TopicConfig", TopicChange::SETTINGS),

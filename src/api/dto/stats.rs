@@ -91,9 +91,10 @@ pub struct ResourceStats {
     /// Messages settled, expired, moved or purged per second, averaged over the last 10 to 20
     /// seconds.
     pub out_per_second: f64,
-    /// The age of these statistics, in milliseconds. Omitted if no node has reported on the
-    /// resource, in which case it appears empty. A node reports on the resources used since it
-    /// started and, shortly after startup, on all resources that contain messages.
+    /// The age of these statistics, in milliseconds. Omitted if no node has reported statistics for
+    /// the resource yet; its counts are then 0. A node reports statistics for every resource that
+    /// has been used since the node started. Shortly after startup, it adds all other resources
+    /// that contain messages.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub stats_age_ms: Option<i64>,
 }

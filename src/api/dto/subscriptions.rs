@@ -41,7 +41,8 @@ pub struct SubscriptionConfig {
     pub settings: Settings<DeliveryChange>,
 }
 
-// Not derived: with `flatten`, serde cannot reject unknown fields or name the field that has the wrong type.
+// Not derived: with `flatten`, serde cannot reject unknown fields or name the field that has the
+// wrong type.
 impl<'de> Deserialize<'de> for SubscriptionConfig {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         deserializer.deserialize_map(Self::default())

@@ -20,7 +20,7 @@ const QUOTA: Constraint = Constraint::Number(0, QUOTA_MAX);
 #[oai(rename_all = "snake_case")]
 #[serde(rename_all = "snake_case")]
 pub enum Role {
-    /// Has an owner's permissions on every resource and can manage users.
+    /// An administrator, who has an owner's permissions on every resource and can manage users.
     Admin,
 }
 
@@ -175,9 +175,9 @@ impl From<UserPatch> for broker::UserPatch {
             admin: patch.roles.map(|roles| roles.contains(&Role::Admin)),
             disabled: patch.disabled,
             keep_api_keys: patch.keep_api_keys.unwrap_or(false),
-            quotas: patch
-                .quotas
-                .map(|it| QuotaChange(it.values().map(|it| it.map(i64::unsigned_abs)))),
+            quotas: patch.quotas.map(|quotas| {
+                QuotaChange(quotas.values().map(|limit| limit.map(i64::unsigned_abs)))
+            }),
         }
     }
 }
@@ -194,8 +194,8 @@ pub struct UserView {
     /// The user's quotas. Omitted if none are set.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub quotas: Option<UserQuotas>,
-    /// The user's resource usage. Returned only by `get_user`, and by `get_current_user` if the
-    /// user has quotas.
+    /// The user's resource usage. `get_user` always returns this field, and `get_current_user`
+    /// returns it if the user has quotas. Other operations omit it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub usage: Option<UserUsage>,
     /// The time at which the user was registered.

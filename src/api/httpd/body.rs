@@ -152,8 +152,7 @@ impl BodyReader {
         };
         match result {
             Ok(bytes) if !bytes.is_empty() && gzip::is_compressed(request)? => {
-                // Boxed because few bodies are compressed, and this future would enlarge that of
-                // every request.
+                // Boxed so that this rarely used future does not enlarge every request's future.
                 request.set_body(Box::pin(gzip::decompress(&bytes, limit, reservation)).await?);
             }
             Ok(bytes) => request.set_body(bytes),

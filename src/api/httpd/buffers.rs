@@ -13,7 +13,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// The granularity at which read buffers are charged. [`CONNECTION_OVERHEAD_BYTES`] covers anything
 /// smaller.
-const STEP_BYTES: usize = 8 << 10;
+const CHARGE_STEP_BYTES: usize = 8 << 10;
 
 /// A client socket whose reads and writes fail when the client's address has no memory left for the
 /// TLS and HTTP buffers.
@@ -30,6 +30,8 @@ pub(super) struct ChargedSocket<S> {
 }
 
 impl<S> ChargedSocket<S> {
+    /// Wraps `socket` and charges the connection's fixed overhead to `account`.
+    ///
     /// # Errors
     /// Fails if the account does not have enough memory for another connection.
     pub(super) fn new(
@@ -77,8 +79,8 @@ impl<S: AsyncRead + Unpin> AsyncRead for ChargedSocket<S> {
         self.burst_bytes =
             (self.burst_bytes + out.filled().len() - before).min(CONNECTION_BUFFER_BYTES_MAX);
         // A full buffer doubles in size, hence the factor of 2.
-        let needed =
-            (self.burst_bytes / STEP_BYTES * STEP_BYTES * 2).min(CONNECTION_BUFFER_BYTES_MAX);
+        let needed = (self.burst_bytes / CHARGE_STEP_BYTES * CHARGE_STEP_BYTES * 2)
+            .min(CONNECTION_BUFFER_BYTES_MAX);
         if needed > self.read_bytes {
             self.read_bytes = needed;
             // A failed read must not return any bytes.

@@ -146,8 +146,8 @@ impl ListenerState {
             .max_buf_size(self.options.header_bytes_max);
         let (state, guard) = (self.clone(), guard.clone());
         let service = service_fn(move |request: hyper::Request<Incoming>| {
-            // Shared with an upgraded connection, whose bytes must not count as a request head
-            // either.
+            // An upgraded connection shares this guard, so that its traffic is not mistaken for the
+            // head of the next request.
             let response_guard = Arc::new(tracker.start());
             let guards = Arc::new((guard.clone(), guard.0.start_request(), response_guard.clone()));
             let (upgrades, request_guard) =
@@ -173,13 +173,13 @@ impl ListenerState {
     ) -> ConnectionResult {
         stream.watch_frames();
         let state = self.clone();
-        let response = move |request| {
+        let handler = move |request| {
             let (response, request_guard) =
                 (state.clone().handle_request(request, peer, None), guard.0.start_request());
             response
                 .map(|response| response.map(|body| ResponseBody::new(body, (request_guard, None))))
         };
-        let handshake = Http2Connection::handshake(self, stream, response);
+        let handshake = Http2Connection::handshake(self, stream, handler);
         let (connection, ping_timeout) =
             tokio::time::timeout(self.options.header_timeout, handshake).await??;
         tokio::select! {

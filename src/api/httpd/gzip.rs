@@ -10,7 +10,7 @@ use std::io::Write as _;
 use tertulia_base::limits::BODY_COST_FACTOR;
 use tertulia_base::memory::{MemoryFull, Reservation};
 
-/// Input bytes decompressed between two limit checks. They expand to at most 66 KiB.
+/// The number of input bytes to decompress between two limit checks. They expand to at most 66 KiB.
 const STEP_BYTES: usize = 64;
 /// Memory for the decoder's tables, its window and the output of one step.
 const DECODER_BYTES: usize = 256 << 10;
@@ -31,21 +31,21 @@ pub(super) async fn decompress(
     limit: usize,
     reservation: &mut Reservation,
 ) -> Result<Bytes, BodyError> {
-    let mut check = |bytes: usize| match bytes > limit {
+    let mut reserve_output = |bytes: usize| match bytes > limit {
         true => Err(BodyError::TooLarge(BodyTooLarge { limit })),
         false => reservation
             .grow_to(DECODER_BYTES + BODY_COST_FACTOR * bytes)
             .map_err(|MemoryFull| BodyError::MemoryFull),
     };
-    check(0)?;
+    reserve_output(0)?;
     let mut decoder = MultiGzDecoder::new(Vec::new());
     for chunk in compressed.chunks(STEP_BYTES) {
         decoder.write_all(chunk).map_err(|_| BodyError::InvalidGzip)?;
-        check(decoder.get_ref().len())?;
+        reserve_output(decoder.get_ref().len())?;
         tokio::task::coop::consume_budget().await;
     }
     let plain = decoder.finish().map_err(|_| BodyError::InvalidGzip)?;
-    check(plain.len()).map(|()| plain.into())
+    reserve_output(plain.len()).map(|()| plain.into())
 }
 
 #[cfg(test)]

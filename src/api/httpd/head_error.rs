@@ -40,9 +40,9 @@ impl HeadError {
     }
 }
 
-/// Validates the head of a parsed request. The size of HTTP/1.1 heads is limited while they are
-/// read. For HTTP/2, the library's limit is set to twice `bytes_max` so that we can send an error
-/// response with a body.
+/// Validates the head of a parsed request. The size check applies only to HTTP/2, because HTTP/1.1
+/// heads are limited while they are read. The `h2` crate's own limit is set to twice `bytes_max`,
+/// so that an oversized head reaches this check and gets an error response with a body.
 pub(super) fn validate(request: &Request, bytes_max: usize) -> Option<HeadError> {
     // A proxy and this node must not disagree about the request's host (RFC 9112, section 3.2).
     let hosts = request.headers().get_all(HOST).iter().count();
@@ -140,7 +140,7 @@ fn encode(status: StatusCode, headers: &poem::http::HeaderMap, date: &str, body:
 pub(super) struct HeadRejection {
     out: Bytes,
     response: Option<BoxFuture<'static, Bytes>>,
-    /// Starts once the response has been written.
+    /// Limits the time spent discarding input. It starts once the response has been written.
     discard_timer: Option<Pin<Box<Sleep>>>,
     discard_bytes_left: usize,
 }

@@ -36,11 +36,12 @@ impl HeadCharge {
     }
 }
 
-/// A frame header consists of length (3 bytes), type, flags and stream id (4 bytes). See RFC 9113,
+/// The size of a frame header: length (3 bytes), type, flags and stream id (4 bytes). See RFC 9113,
 /// section 4.1.
 const FRAME_HEADER_BYTES: usize = 9;
 const HEADERS: u8 = 1;
-/// Clients must not send this frame, but it is rejected only once its header block is complete.
+/// A frame type that clients must not send. It is tracked anyway, because the `h2` crate rejects it
+/// only once its header block is complete.
 const PUSH_PROMISE: u8 = 5;
 const CONTINUATION: u8 = 9;
 const END_HEADERS: u8 = 4;

@@ -23,7 +23,7 @@ use tertulia_base::limits::HTTP2_WINDOW_BYTES;
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
-/// A client that sends nothing for one interval is pinged and must respond within another.
+/// How long a client may be silent before it is pinged, and how long it then has to respond.
 const PING_INTERVAL: Duration = Duration::from_secs(10);
 /// The flow-control window for one request body.
 const STREAM_WINDOW_BYTES: u32 = 1 << 20;

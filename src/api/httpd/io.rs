@@ -32,8 +32,9 @@ struct RequestCounters {
 }
 
 impl RequestTracker {
-    /// Marks a request as in progress until the guard is dropped. Only the latest request counts,
-    /// because a write operation can outlive its response.
+    /// Marks a request as in progress until the guard is dropped. Only the latest request
+    /// determines whether the connection is busy, because an earlier write operation can outlive
+    /// its response.
     pub(super) fn start(&self) -> ResponseGuard {
         let number = self.0.started.fetch_add(1, Ordering::Relaxed) + 1;
         ResponseGuard(self.clone(), number)
@@ -57,13 +58,13 @@ impl Drop for ResponseGuard {
     }
 }
 
-/// Enforces the header timeout from the first byte of a head. hyper's own timeout starts when the
-/// previous request finishes, so it has to allow for idle time.
+/// Enforces the header timeout from the first byte of a head. hyper's own timeout cannot do this:
+/// it starts when the previous request finishes, so it is set to the idle timeout.
 struct HeaderTimer {
     timeout: Duration,
     tracker: RequestTracker,
-    /// The number of started requests at the last read. A request can start and finish between two
-    /// reads.
+    /// The number of requests that had started at the last read. Comparing it with the current
+    /// count reveals a request that started and finished between two reads.
     requests: usize,
     /// Runs while a head is incomplete.
     timer: Option<Pin<Box<Sleep>>>,
@@ -152,8 +153,8 @@ impl<S> GuardedStream<S> {
     }
 
     /// Intercepts a write that ends with hyper's built-in error response, so that the endpoint's
-    /// response is sent instead. This cannot happen while a request is in progress, because hyper
-    /// is not reading the next head.
+    /// response is sent instead. Writes during a request are never intercepted, because hyper does
+    /// not parse the next head until the request has finished.
     fn intercept(&mut self, slices: &[&[u8]]) -> Option<usize> {
         let is_idle =
             self.headers.as_ref().is_some_and(|header_timer| !header_timer.tracker.is_busy());

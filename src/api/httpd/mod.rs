@@ -49,7 +49,8 @@ pub struct Options {
     pub memory: Memory,
     /// The maximum number of open connections, shared fairly among client addresses.
     pub connections_max: usize,
-    /// Addresses that represent many clients and may exceed the per-address share.
+    /// The addresses of proxies. A proxy represents many clients, so it may exceed the per-address
+    /// share of connections.
     pub proxies: Vec<IpNet>,
     /// The maximum size of a request head. A larger request is marked with a head error.
     pub header_bytes_max: usize,

@@ -59,18 +59,18 @@ fn serve_on(
 }
 
 fn echo_app() -> App {
-    let echo_app = make(|request: Request| async move {
+    let app = make(|request: Request| async move {
         format!("{:?} {} {}", request.version(), request.scheme(), request.remote_addr())
     });
-    Arc::from(echo_app.map_to_response().boxed())
+    Arc::from(app.map_to_response().boxed())
 }
 
 fn short_timeouts() -> Options {
-    let time = Duration::from_millis(250);
+    let timeout = Duration::from_millis(250);
     Options {
-        header_timeout: time,
-        handshake_timeout: time,
-        idle_timeout: time,
+        header_timeout: timeout,
+        handshake_timeout: timeout,
+        idle_timeout: timeout,
         ..Options::default()
     }
 }
@@ -423,7 +423,7 @@ async fn failed_accepts_are_retried() {
 }
 
 fn app_with_body_limit(body_bytes_max: usize) -> App {
-    let length = make(move |mut request: Request| async move {
+    let endpoint = make(move |mut request: Request| async move {
         let options = BodyOptions { body_bytes_max, ..BodyOptions::default() };
         let account = Memory::default().anonymous_account([127, 0, 0, 1].into());
         BodyReader::new(options, Arc::new(SystemSpawn))
@@ -431,14 +431,14 @@ fn app_with_body_limit(body_bytes_max: usize) -> App {
             .await?;
         Ok::<_, poem::Error>(request.into_body().into_bytes().await?.len().to_string())
     });
-    Arc::from(length.map_to_response().boxed())
+    Arc::from(endpoint.map_to_response().boxed())
 }
 
 #[tokio::test]
 async fn client_still_sending_gets_413_and_can_reuse_connection() {
     const SIZE: usize = 32 << 20;
-    // There is no memory for large heads, so the test fails if the rest of the body is mistaken for
-    // one.
+    // The memory budget is zero, so the test fails if the rest of the body is mistaken for a large
+    // request head.
     let options = Options { memory: Memory::new(0, 0), ..Options::default() };
     let server = serve(app_with_body_limit(1 << 20), options, GRACE).await;
     let (mut read, mut write) = TcpStream::connect(server.addr).await.unwrap().into_split();

@@ -8,8 +8,8 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 /// The response to a client that sends plain HTTP.
 const HTTPS_REQUIRED_RESPONSE: &str = "HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\r\ncontent-length: 47\r\n\
     connection: close\r\n\r\nThis port requires HTTPS. Use an https:// URL.\n";
-/// The maximum number of bytes to read from a plain HTTP request, so that closing the socket does
-/// not discard the response.
+/// The maximum number of bytes to read and discard from a plain HTTP request. Closing the socket
+/// with unread data would make the client lose the response.
 const PLAIN_BYTES_MAX: u64 = 64 << 10;
 
 /// Performs the TLS handshake. A client that sends plain HTTP gets a plain-text error response.

@@ -19,7 +19,7 @@ pub fn exchange_name(topic: &str) -> Option<&str> {
     topic.strip_prefix(EXCHANGE_PREFIX)
 }
 
-/// Returns whether a put created the resource, or false if the name was already in use.
+/// Returns true if a `put_*` call created the resource, and false if the name was already in use.
 fn was_created<T>(result: Result<(bool, T), BrokerError>) -> Result<bool, MomError> {
     match result {
         Ok((created, _)) => Ok(created),
@@ -28,8 +28,8 @@ fn was_created<T>(result: Result<(bool, T), BrokerError>) -> Result<bool, MomErr
     }
 }
 
-/// Checks that a put created the resource. Unlike in `/v1`, creation is not idempotent on the
-/// legacy routes.
+/// Checks that a `put_*` call created the resource. Unlike in `/v1`, creation is not idempotent on
+/// the legacy routes.
 ///
 /// # Errors
 /// Returns the result of `conflict` if the name is already in use.

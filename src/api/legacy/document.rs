@@ -163,7 +163,8 @@ fn responses(row: &MomOperation) -> Value {
         statuses.push((403, "API keys with scopes cannot be used on this route."));
     }
     if matches!(row.name, "createTopic" | "vinculateQueue" | "sendMessage" | "publishMessage") {
-        // Another resource may already use a name that starts with `exchange.`.
+        // These routes can conflict with an existing resource, such as one whose name starts with
+        // `exchange.`.
         statuses.push((409, "The current state of the resource does not allow this operation."));
     }
     statuses.push((429, "A rate limit or quota was exceeded."));

@@ -66,8 +66,8 @@ impl Login {
 }
 
 async fn register(request: &Request, params: &Parameters, context: &RequestContext) -> RouteResult {
-    // If registration is closed, the caller must be an administrator. Otherwise, stale credentials
-    // are not a reason to reject the request.
+    // The caller matters only if registration is closed, when it must be an administrator. Invalid
+    // credentials are ignored, so that a stale cookie does not prevent open registration.
     let caller = session::identify_caller(request, context).await.ok().flatten();
     let (broker, name) = (&context.app.broker, params.text("username"));
     let password = params.text("password");
@@ -228,7 +228,7 @@ impl UserCall<'_> {
     ) -> Result<RouteResult, BrokerError> {
         let message = OutgoingMessage::from_body(Body::Text(message));
         let (caller, durability) = (self.caller, Durability::Quorum);
-        let published = self.broker.messages.publish(
+        let publish = self.broker.messages.publish(
             caller,
             topic,
             vec![message],
@@ -236,8 +236,8 @@ impl UserCall<'_> {
             require_route,
             None,
         );
-        let mut published = Box::pin(published).await?;
-        let Some(published) = published.pop() else {
+        let mut results = Box::pin(publish).await?;
+        let Some(published) = results.pop() else {
             return Ok(Err(MomError::new(500, "Algo falló en el servidor.")));
         };
         let delivered_to = published.matched;
@@ -343,11 +343,10 @@ impl UserCall<'_> {
             key: None,
         };
         let source = Source::Queue(self.queue());
-        let received =
+        let result =
             Box::pin(self.broker.messages.receive(self.caller, source, request, || {})).await;
-        let received =
-            received.map_err(|error| map_access_error("la cola", self.queue(), error))?;
-        let Some(message) = received.into_iter().next() else {
+        let messages = result.map_err(|error| map_access_error("la cola", self.queue(), error))?;
+        let Some(message) = messages.into_iter().next() else {
             return Ok(MomResponse::new("No hay mensajes en la cola.").with("empty", true));
         };
         let text = match message.content.body {

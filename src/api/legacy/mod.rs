@@ -38,7 +38,7 @@ pub struct MomCall {
 }
 
 impl MomCall {
-    /// Returns `None` if the request is not for a legacy route.
+    /// Matches a request against the legacy routes. Returns `None` if its path is not one of them.
     #[must_use]
     pub fn from_request(request: &Request) -> Option<Self> {
         let path = request.uri().path();
@@ -64,7 +64,7 @@ impl MomCall {
 pub(super) fn routes(route: Route) -> Route {
     ROWS.iter().fold(route, |route, row| match row.method {
         "GET" if row.is_safe() => route.at(row.path, get(MomEndpoint(row))),
-        // Otherwise a HEAD request would consume a message that no client ever sees.
+        // Reject HEAD, which would consume a message without returning it to the client.
         "GET" => route.at(row.path, get(MomEndpoint(row)).head(make(reject_head))),
         "DELETE" => route.at(row.path, delete(MomEndpoint(row))),
         _ => route.at(row.path, post(MomEndpoint(row))),

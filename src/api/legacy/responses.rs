@@ -160,7 +160,8 @@ fn problem_message(code: &str) -> &'static str {
     }
 }
 
-/// Renders a problem that occurred before the handler ran in the legacy response format.
+/// Converts a problem to the legacy response format. It is used for errors that occur before the
+/// handler runs.
 pub fn problem_response(problem: Problem, call: MomCall, mut original: Response) -> Response {
     let mut response = MomError::from(problem).into_http(call.is_plain).into_response();
     // Preserve headers such as `Allow`.

@@ -58,8 +58,8 @@ pub async fn authenticate_cookie(
 /// Authenticates the caller. Returns `None` if the request has no credentials.
 ///
 /// # Errors
-/// Returns 401 for invalid credentials. Returns 403 for an API key with scopes, because these
-/// routes do more than scopes can allow.
+/// Returns 401 for invalid credentials. Returns 403 for a scoped API key, because these routes
+/// perform operations that no scope covers.
 pub async fn identify_caller(
     request: &Request,
     context: &RequestContext,

@@ -1,6 +1,6 @@
 #![allow(clippy::unwrap_used)]
 use super::*;
-use crate::{ApiDeps, Readiness, endpoint as whole};
+use crate::{ApiDeps, Readiness, endpoint};
 use poem::endpoint::BoxEndpoint;
 use poem::http::{Method, Uri};
 use serde_json::Value;
@@ -34,7 +34,7 @@ impl Client {
             trusted_proxies: Vec::new(),
             spawn: Arc::new(tertulia_base::env::SystemSpawn),
         };
-        Self { api: Arc::new(whole(api)), credentials: None }
+        Self { api: Arc::new(endpoint(api)), credentials: None }
     }
 
     /// Registers a user on the same node and returns a client that is logged in as that user.

@@ -96,8 +96,8 @@ enum FeedState {
     Closing,
 }
 
-/// Returns the response body as a stream of events. If it is dropped with the connection, unsettled
-/// messages count as failed.
+/// Returns the response body as a stream of events. If the connection closes and the stream is
+/// dropped, its unsettled messages count as failed.
 fn events(feed: EventFeed) -> impl Stream<Item = io::Result<Bytes>> + Send {
     futures_util::stream::unfold(feed, |mut feed| async move {
         let mut memory = None;

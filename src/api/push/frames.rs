@@ -1,5 +1,5 @@
-//! WebSocket frames. They contain JSON, are validated like REST request bodies, and get the same
-//! response bodies and problems.
+//! WebSocket frames. Request frames contain JSON and are validated like REST request bodies.
+//! Response frames carry the same bodies and problems as REST responses.
 
 use crate::body::decode;
 use crate::codes;
@@ -29,8 +29,8 @@ pub(super) enum Reference {
     Text(String),
 }
 
-/// Implemented manually because a derived untagged enum first buffers any value as a tree many
-/// times the size of its text.
+/// Implemented manually because a derived untagged enum first buffers the whole value as a tree,
+/// which can be many times the size of its text.
 impl<'de> Deserialize<'de> for Reference {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         deserializer.deserialize_any(ReferenceVisitor)

@@ -1,5 +1,7 @@
-//! Messages in a group are ordered by when they are stored. So if two sends on one connection share
-//! a group, the second starts only after the first has finished. All other sends run concurrently.
+//! Preserves the order of sends to the same message group on one WebSocket.
+//!
+//! Messages in a group are ordered by when they are stored. If two sends share a group, the second
+//! therefore starts only after the first has finished. All other sends run concurrently.
 
 use super::frames::Op;
 use std::collections::{BTreeMap, BTreeSet};

@@ -48,8 +48,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> MeteredStream<S> {
 
     /// Creates the socket that receives the `hello` of an unauthenticated client. It accepts only
     /// small messages. A socket's size limit cannot be raised, so a new socket replaces this one
-    /// after the `hello`. This socket therefore never reads past the end of a message, since its
-    /// buffer is dropped with it.
+    /// after the `hello`. Any buffered bytes would be lost at that point, so this socket never
+    /// reads past the end of a message.
     pub(super) async fn anonymous(self) -> WebSocketStream<Self> {
         Self { can_read_ahead: false, ..self }.into_socket(limits::PUBLIC_BODY_BYTES_MAX, 128).await
     }
@@ -176,11 +176,11 @@ mod tests {
     use tertulia_base::memory::Memory;
     use tokio::io::{DuplexStream, duplex};
 
-    const MAX: usize = 1 << 20;
+    const MESSAGE_BYTES_MAX: usize = 1 << 20;
 
     /// Returns a client, the server side of its connection, and the server's memory budget.
     async fn connect() -> (WebSocketStream<DuplexStream>, MeteredStream<DuplexStream>, Memory) {
-        let ((client_io, server_io), memory) = (duplex(MAX), Memory::default());
+        let ((client_io, server_io), memory) = (duplex(MESSAGE_BYTES_MAX), Memory::default());
         let client = WebSocketStream::from_raw_socket(client_io, Role::Client, None).await;
         let account = memory.anonymous_account([192, 0, 2, 1].into());
         let reservation = reserve(&account).unwrap();
@@ -207,24 +207,32 @@ mod tests {
         drop(client);
         let mut socket = stream.anonymous().await;
         assert_eq!(next(&mut socket).await.unwrap().unwrap().0, Message::text("hello"));
-        let mut socket = socket.into_inner().authenticated(MAX).await;
+        let mut socket = socket.into_inner().authenticated(MESSAGE_BYTES_MAX).await;
         assert_eq!(next(&mut socket).await.unwrap().unwrap().0, large_message());
     }
 
     #[tokio::test]
     async fn ping_between_fragments_does_not_affect_accounting() {
         let (mut client, stream, memory) = connect().await;
-        let mut socket = stream.authenticated(MAX).await;
+        let mut socket = stream.authenticated(MESSAGE_BYTES_MAX).await;
         for (opcode, is_final) in [(Data::Text, false), (Data::Continue, true)] {
-            let fragment = Frame::message(vec![b'x'; MAX / 4], OpCode::Data(opcode), is_final);
+            let fragment =
+                Frame::message(vec![b'x'; MESSAGE_BYTES_MAX / 4], OpCode::Data(opcode), is_final);
             client.send(Message::Frame(fragment)).await.unwrap();
             if is_final {
-                assert_eq!(next(&mut socket).await.unwrap().unwrap().0.len(), MAX / 2);
+                assert_eq!(
+                    next(&mut socket).await.unwrap().unwrap().0.len(),
+                    MESSAGE_BYTES_MAX / 2
+                );
             }
             client.send(Message::Ping("ping".into())).await.unwrap();
             assert!(next(&mut socket).await.unwrap().unwrap().0.is_ping());
             let quarters = if is_final { 2 } else { 1 };
-            assert_eq!(memory.used_bytes() / (MAX / 4), quarters, "the buffer stays charged");
+            assert_eq!(
+                memory.used_bytes() / (MESSAGE_BYTES_MAX / 4),
+                quarters,
+                "the buffer stays charged"
+            );
             assert_eq!(socket.get_ref().is_mid_message(), !is_final);
         }
         drop(socket);
@@ -236,7 +244,7 @@ mod tests {
         let (mut client, stream, _) = connect().await;
         // Fragment boundaries fall inside these multi-byte characters.
         let text = Message::text("€".repeat(limits::RESPONSE_CHUNK_BYTES));
-        write(&mut stream.authenticated(MAX).await, text.clone()).await.unwrap();
+        write(&mut stream.authenticated(MESSAGE_BYTES_MAX).await, text.clone()).await.unwrap();
         assert!(client.next().await.unwrap().unwrap() == text);
     }
 }

@@ -11,8 +11,8 @@ use std::sync::Arc;
 use tertulia_broker::error::BrokerError;
 use tertulia_broker::{Action, Broker, Caller, Durability, Settlement};
 
-/// Converts a broker error, reporting errors in the `Idempotency-Key` header against the
-/// corresponding frame field.
+/// Converts a broker error to a problem. An error that names the `Idempotency-Key` header is
+/// changed to name the frame's `idempotency_key` field.
 fn to_frame_problem(error: BrokerError) -> Problem {
     match error {
         BrokerError::Invalid(mut violations) => {

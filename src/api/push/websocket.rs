@@ -1,4 +1,4 @@
-//! The persistent connection: a WebSocket with the subprotocol `tertulia.v1`.
+//! The WebSocket API at `/v1/connect`, which uses the subprotocol `tertulia.v1`.
 
 use super::PushSlot;
 use super::frames::{self, ConsumerName, FrameResult, Op, Reference};
@@ -220,7 +220,8 @@ impl WebSocketSession {
             CloseReason::Closed { is_clean: true } => CloseMode::Requeue,
             _ => CloseMode::Failed,
         };
-        // Consumers that are waiting for a message can only be reached through their handles.
+        // A consumer that is waiting for a message is owned by its future in `pulls`. Cancel it
+        // through its handle, so that the future completes and returns it.
         let mut consumers = std::mem::take(&mut self.retired);
         for handle in self.consumers.values() {
             handle.cancel();
@@ -324,7 +325,8 @@ impl WebSocketSession {
     async fn handle_incoming(&mut self, read: Incoming) -> Result<(), CloseReason> {
         let read = read.ok_or(CloseReason::Closed { is_clean: false })?;
         let (message, reservation) = read.map_err(|error| close_reason(&error))?;
-        // Pings must not let an incomplete message occupy memory indefinitely.
+        // A ping in the middle of a message does not reset the idle timeout. Otherwise an
+        // incomplete message could occupy memory indefinitely.
         if !self.socket.get_ref().is_mid_message() {
             self.last_received = Instant::now();
         }
@@ -388,8 +390,8 @@ impl WebSocketSession {
         let ticket = self.groups.enqueue(&op);
         self.tasks.spawn(async move {
             let _guard = ticket.wait().await;
-            // The client has already received a timeout for this operation, so it must not start
-            // now [R54].
+            // A closed channel means that the client has already received a timeout for this
+            // operation, so it must not start now [R54].
             if result_tx.is_closed() {
                 return;
             }

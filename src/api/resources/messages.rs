@@ -33,8 +33,8 @@ impl MessageRoutes {
         /// `quorum`.
         durability: Query<Durability>,
         /// Identifies this request. If it is retried with the same key within the queue's
-        /// `dedup_window_seconds`, each message is stored only once. 1 to 128 visible ASCII
-        /// characters.
+        /// `dedup_window_seconds`, each message is stored only once. The key must have 1 to 128
+        /// visible ASCII characters.
         #[oai(name = "Idempotency-Key")]
         key: IdempotencyKey,
         body: JsonBody<SendRequest>,
@@ -98,8 +98,9 @@ impl MessageRoutes {
         auth: Auth,
         /// The queue name.
         queue: Path<QueueSegment>,
-        /// Identifies this request. A retry with the same key returns the messages that are still
-        /// leased under it. 1 to 128 visible ASCII characters. Cannot be combined with `auto_ack`.
+        /// Identifies this request. A retry with the same key returns the messages from the
+        /// original request that are still leased. The key must have 1 to 128 visible ASCII
+        /// characters and cannot be combined with `auto_ack`.
         #[oai(name = "Idempotency-Key")]
         key: IdempotencyKey,
         body: JsonBody<ReceiveRequest>,
@@ -144,8 +145,8 @@ pub(crate) fn send_response(results: Vec<broker::SendResult>) -> Result<SendResp
     Err(batch_problem(problems, |index| format!("messages[{index}]")))
 }
 
-/// Returns the problem for a batch in which no item succeeded. It is the first item's problem,
-/// unless an item has an unknown outcome, which then applies to the whole batch.
+/// Returns the problem for a batch in which no item succeeded. If any item has an unknown outcome,
+/// its problem is used for the whole batch. Otherwise the first item's problem is used.
 pub(super) fn batch_problem(problems: Vec<Problem>, field: impl Fn(usize) -> String) -> Problem {
     let errors = problems.iter().enumerate().map(|(index, problem)| FieldError {
         field: field(index),

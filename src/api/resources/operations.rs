@@ -32,9 +32,9 @@ impl OperationRoutes {
         auth: Auth,
         body: JsonBody<LayoutChangeRequest>,
     ) -> Result<JsonResponse<LayoutChange>, Problem> {
-        let command = body.0.to_change_request();
-        let change = auth.app.broker.cluster.change_layout(&auth.caller, command).await?.into();
-        Ok(if command.is_dry_run {
+        let request = body.0.to_change_request();
+        let change = auth.app.broker.cluster.change_layout(&auth.caller, request).await?.into();
+        Ok(if request.is_dry_run {
             JsonResponse::ok(change)
         } else {
             JsonResponse::accepted(change)

@@ -120,13 +120,13 @@ impl QueueRoutes {
         #[oai(name = "If-Match")]
         if_match: IfMatch,
     ) -> Result<Empty, Problem> {
-        let messages = match messages.0.unwrap_or(DeletionMode::Discard) {
+        let policy = match messages.0.unwrap_or(DeletionMode::Discard) {
             DeletionMode::Discard => MessagePolicy::Discard,
             DeletionMode::Drain => MessagePolicy::Drain,
             DeletionMode::IfEmpty => MessagePolicy::IfEmpty,
         };
         let (broker, name) = (&auth.app.broker, &queue.0.0);
-        match broker.objects.delete_queue(&auth.caller, name, messages, if_match.etag()).await? {
+        match broker.objects.delete_queue(&auth.caller, name, policy, if_match.etag()).await? {
             DeletionOutcome::Deleted => Ok(Empty::no_content()),
             DeletionOutcome::Draining => Ok(Empty::accepted()),
         }

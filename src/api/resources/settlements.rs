@@ -93,13 +93,13 @@ impl SettlementRoutes {
 /// body.
 fn map_field_paths(
     mut violations: Vec<FieldViolation>,
-    names: &[(&str, usize)],
+    locations: &[(&str, usize)],
 ) -> Vec<FieldViolation> {
     for violation in &mut violations {
         let rest =
             violation.field.strip_prefix("settlements[").and_then(|rest| rest.split_once("]."));
         if let Some((index, field)) = rest
-            && let Some((list, index)) = index.parse().ok().and_then(|i: usize| names.get(i))
+            && let Some((list, index)) = index.parse().ok().and_then(|i: usize| locations.get(i))
         {
             violation.field = format!("{list}[{index}].{field}");
         }
@@ -114,11 +114,11 @@ pub(super) async fn settle_all(
     body: SettlementRequest,
 ) -> Result<JsonResponse<SettlementResponse>, Problem> {
     let (positions, settlements) = body.into_parts();
-    let names: Vec<_> = positions.iter().map(|p| (p.action.as_str(), p.index)).collect();
+    let locations: Vec<_> = positions.iter().map(|p| (p.action.as_str(), p.index)).collect();
     let future = auth.app.broker.messages.settle(&auth.caller, source, settlements);
     let decisions = future.await.map_err(|error| match error {
         BrokerError::Invalid(violations) => {
-            Problem::from_violations(map_field_paths(violations, &names))
+            Problem::from_violations(map_field_paths(violations, &locations))
         }
         other => other.into(),
     })?;
@@ -129,7 +129,7 @@ pub(super) async fn settle_all(
         |result: &SettlementResult| matches!(result.status.as_str(), "unknown" | "rejected");
     if outcomes.iter().all(|(result, _)| is_unresolved(result)) {
         let problems = outcomes.into_iter().filter_map(|(_, problem)| problem).collect();
-        return Err(batch_problem(problems, |i| format!("{}[{}]", names[i].0, names[i].1)));
+        return Err(batch_problem(problems, |i| format!("{}[{}]", locations[i].0, locations[i].1)));
     }
     let failed = outcomes.iter().filter(|(_, problem)| problem.is_some()).count();
     let results = outcomes.into_iter().map(|(result, _)| result).collect();

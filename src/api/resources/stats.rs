@@ -101,8 +101,8 @@ impl StatsRoutes {
 
 async fn history(
     auth: &Auth,
-    subject: StatsScope<'_>,
+    scope: StatsScope<'_>,
 ) -> Result<JsonResponse<StatsHistory>, Problem> {
-    let samples = Box::pin(auth.app.broker.stats.history(&auth.caller, subject)).await?;
+    let samples = Box::pin(auth.app.broker.stats.history(&auth.caller, scope)).await?;
     Ok(JsonResponse::ok(samples.into()))
 }

@@ -28,9 +28,9 @@ use tertulia_broker::{Action, PublishResult, Settlement, Source};
 pub struct TopicMessageRoutes;
 
 /// Builds the response to a publish, by the same rules as for a batch send.
-pub(crate) fn publish_response(published: Vec<PublishResult>) -> Result<PublishResponse, Problem> {
-    let matched = published.iter().map(|published| published.matched).collect();
-    let results = published.into_iter().map(|published| published.result).collect();
+pub(crate) fn publish_response(outcomes: Vec<PublishResult>) -> Result<PublishResponse, Problem> {
+    let matched = outcomes.iter().map(|outcome| outcome.matched).collect();
+    let results = outcomes.into_iter().map(|outcome| outcome.result).collect();
     Ok(PublishResponse::new(send_response(results)?, matched))
 }
 
@@ -53,8 +53,8 @@ impl TopicMessageRoutes {
         /// Whether to reject a message that matches no subscription. Default: `false`.
         require_route: Query<RequireRoute>,
         /// Identifies this request. If it is retried with the same key within the topic's
-        /// `dedup_window_seconds`, each message is stored only once. 1 to 128 visible ASCII
-        /// characters.
+        /// `dedup_window_seconds`, each message is stored only once. The key must have 1 to 128
+        /// visible ASCII characters.
         #[oai(name = "Idempotency-Key")]
         key: IdempotencyKey,
         body: JsonBody<SendRequest>,
@@ -62,10 +62,16 @@ impl TopicMessageRoutes {
         let durability = durability.0.unwrap_or(Durability::Quorum).into();
         let messages = with_traceparent(body.0.messages, auth.traceparent.as_ref());
         let (broker, caller) = (&auth.app.broker, &auth.caller);
-        let (route, key) = (require_route.get(), key.0.as_deref());
-        let results =
-            Box::pin(broker.messages.publish(caller, &topic.0.0, messages, durability, route, key))
-                .await?;
+        let (require_route, key) = (require_route.get(), key.0.as_deref());
+        let results = Box::pin(broker.messages.publish(
+            caller,
+            &topic.0.0,
+            messages,
+            durability,
+            require_route,
+            key,
+        ))
+        .await?;
         publish_response(results).map(JsonResponse::created)
     }
 
@@ -193,8 +199,9 @@ impl TopicMessageRoutes {
         topic: Path<TopicSegment>,
         /// The subscription name.
         subscription: Path<SubscriptionSegment>,
-        /// Identifies this request. A retry with the same key returns the messages that are still
-        /// leased under it. 1 to 128 visible ASCII characters. Cannot be combined with `auto_ack`.
+        /// Identifies this request. A retry with the same key returns the messages from the
+        /// original request that are still leased. The key must have 1 to 128 visible ASCII
+        /// characters and cannot be combined with `auto_ack`.
         #[oai(name = "Idempotency-Key")]
         key: IdempotencyKey,
         body: JsonBody<ReceiveRequest>,

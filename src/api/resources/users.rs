@@ -103,7 +103,7 @@ impl UserRoutes {
         username: Path<UserSegment>,
         /// What to do with the user's queues and topics. Default: `fail`.
         owned: Query<OwnedResources>,
-        /// The user who receives the resources with `owned=transfer`. Only administrators can
+        /// The user who receives the resources if `owned` is `transfer`. Only administrators can
         /// transfer ownership.
         new_owner: Query<NewOwner>,
         /// Perform the operation only if the current etag matches this value.

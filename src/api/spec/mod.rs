@@ -63,7 +63,7 @@ pub(super) fn to_yaml(document: &Value) -> String {
 /// Returns whether `text` starts with an RFC 3339 date followed by a time.
 fn is_timestamp(text: &str) -> bool {
     let pattern = b"dddd-dd-ddT";
-    let char_matches = |(byte, pattern): (u8, &u8)| match pattern {
+    let char_matches = |(byte, expected): (u8, &u8)| match expected {
         b'd' => byte.is_ascii_digit(),
         other => byte == *other,
     };

@@ -175,8 +175,8 @@ impl Operation {
     }
 
     /// Returns whether a scoped API key can call the operation. Messaging operations accept scoped
-    /// keys, while identity and node administration operations do not. New tags are denied until
-    /// they are listed here.
+    /// keys, while account and cluster administration operations do not. An operation with a new
+    /// tag rejects them until the tag is listed here.
     #[must_use]
     pub fn accepts_scoped_keys(&self) -> bool {
         matches!(self.tag, "queues" | "messages" | "topics" | "subscriptions" | "stats")

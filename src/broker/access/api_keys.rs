@@ -11,7 +11,7 @@ use tertulia_base::limits::API_KEYS_PER_USER_MAX;
 use tertulia_protocol::record::{ApiKey, Kind, Permission, Record, RecordKey, Value};
 use tertulia_security::{Token, TokenKind};
 
-/// The maximum length of an API key's name.
+/// The maximum length of an API key's name, in characters.
 const NAME_CHARS_MAX: usize = 128;
 
 impl Access {
@@ -54,7 +54,7 @@ impl Access {
         };
         let (active, expired): (Vec<_>, Vec<_>) =
             self.catalog.api_keys_of(caller.user).into_iter().partition(is_active);
-        // Expired keys are retained for a day, unless there are too many.
+        // Expired keys are normally kept for a day. Delete them early if there are too many.
         if expired.len() >= API_KEYS_PER_USER_MAX {
             self.records.free_all(expired.into_iter().map(|(key, _)| key).collect()).await?;
         }

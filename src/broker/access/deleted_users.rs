@@ -14,8 +14,8 @@ pub(crate) const MISSING_GRACE_MS: u64 = 10_000;
 /// How long a node remembers that a user's record is missing.
 const MISSING_TTL_MS: u64 = 600_000;
 
-/// Users that other records refer to but that have no local record, each with the time it was first
-/// found missing, in ms on the boot-time clock.
+/// Tracks users that are referenced by other records but have no local record. Maps each one to the
+/// time it was first found missing, in ms on the boot-time clock.
 #[derive(Default)]
 pub(crate) struct MissingUsers(Mutex<BTreeMap<UserId, u64>>);
 

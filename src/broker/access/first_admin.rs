@@ -39,8 +39,8 @@ impl Access {
         if self.needs_first_admin() { Ok(()) } else { Err(BrokerError::SetupTokenRejected) }
     }
 
-    /// Removes a user who registered with the setup token concurrently with the first
-    /// administrator. The token is valid for only one user.
+    /// Removes the newly registered user if another user won the race to become the first
+    /// administrator. The setup token is valid for only one user.
     pub(super) async fn remove_unless_first(&self, name: &UserName) -> BrokerResult<()> {
         let id = self.catalog.user(name).and_then(|record| Some(record.user()?.id));
         let first = self.catalog.get(&RecordKey::new(Kind::FirstAdmin, Vec::new()));
@@ -150,8 +150,8 @@ impl Access {
         self.needs_first_admin() && self.catalog.count_users() > 0
     }
 
-    /// Records whether an administrator is currently missing, and returns for how many ms that has
-    /// been the case.
+    /// Records whether the cluster currently lacks an administrator, and returns how long it has
+    /// lacked one, in ms.
     fn track_missing_admin(&self, lacks_admin: bool) -> u64 {
         let now_ms = self.clock.boottime_ms();
         let mut since = self.no_admin_since_ms.lock().unwrap_or_else(PoisonError::into_inner);
@@ -159,7 +159,7 @@ impl Access {
         since.map_or(0, |since| now_ms.saturating_sub(since))
     }
 
-    /// Returns the existing trusted user that registered first.
+    /// Returns the trusted user with the earliest registration time.
     fn oldest_trusted_user(&self) -> Option<UserId> {
         let accept_all = |_: &RecordKey, _: &Record| true;
         let users = self.catalog.page(Kind::User, b"", None, usize::MAX, &accept_all);

@@ -24,9 +24,9 @@ impl Access {
     }
 
     /// Verifies that an administrator remains after a change to a user's record has been decided.
-    /// Two administrators who remove each other concurrently through different nodes both pass the
-    /// check that precedes the change. At least one of the two requests then sees the other's
-    /// change here, rolls back its own, and fails.
+    /// If two administrators remove each other concurrently on different nodes, both pass the check
+    /// that precedes the change. At least one of the two requests then sees the other's change in
+    /// this second check, rolls back its own, and fails.
     ///
     /// # Errors
     /// Returns `LastAdmin` if no administrator remained and the change was rolled back, or
@@ -87,7 +87,7 @@ impl Access {
                 };
                 Ok(Step::Write(user_draft(generation, user)))
             }
-            // Another request has changed the user since, so keep its version.
+            // Another request has changed the user in the meantime. Keep that change.
             Some(latest) => Ok(Step::Keep(Arc::clone(latest))),
             None => Err(BrokerError::UserNotFound),
         };

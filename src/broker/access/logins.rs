@@ -1,5 +1,5 @@
 //! Limits password guessing. Nodes broadcast each attempt, so a cluster allows no more guesses than
-//! a single node. The counts are held in memory only.
+//! a single node would. The counts are held in memory only.
 
 use super::rate_limits::RateLimiter;
 use super::users::HASHERS_BUSY;
@@ -23,13 +23,14 @@ struct LoginAttempt {
     is_success: bool,
 }
 
-/// Cluster-wide login counts, as far as this node has received them. A name is counted whether or
-/// not the user exists.
+/// Cluster-wide login counts, based on the attempts that this node has seen or been told about.
+/// Attempts are counted per username, whether or not the user exists.
 struct LoginCounts {
     clock: Arc<dyn Clock>,
     failed_by_network: RateLimiter<(UserName, IpAddr)>,
     failed_by_name: RateLimiter<UserName>,
-    /// Has a limit of 1, so a key is exhausted exactly if the user has logged in from that network.
+    /// Tracks successful logins. The limit is 1, so a key has reached its limit if and only if the
+    /// user has logged in from that network.
     succeeded: RateLimiter<(UserName, IpAddr)>,
 }
 
@@ -74,9 +75,9 @@ impl LoginLimiter {
         Self { counts, registers: registers.clone() }
     }
 
-    /// Rejects a name that has reached its failure limit, either for this address or across all
-    /// addresses. The second limit does not apply to an address from which the user has logged in
-    /// before, so an attacker cannot lock the user out.
+    /// Rejects a login if the username has reached its failure limit, either for this address or
+    /// across all addresses. The second limit does not apply to an address from which the user has
+    /// logged in before, so an attacker cannot lock the user out.
     ///
     /// # Errors
     /// `RateLimited`.

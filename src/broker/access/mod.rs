@@ -51,7 +51,8 @@ pub struct Access {
     /// administrators cannot both succeed in removing each other concurrently.
     pub(super) admin_lock: tokio::sync::Mutex<()>,
     missing_users: deleted_users::MissingUsers,
-    /// The time since which this node has seen no administrator, in ms on the boot-time clock.
+    /// When this node first noticed that the cluster has no administrator, in ms on the boot-time
+    /// clock.
     no_admin_since_ms: Mutex<Option<u64>>,
 }
 

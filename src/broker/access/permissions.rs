@@ -44,7 +44,8 @@ fn granted_permissions<T: Object>(
 impl Access {
     /// Returns the caller's permissions on a queue or topic. The owner and administrators have all
     /// permissions, and other users have those granted to them. An API key's scopes restrict the
-    /// result. The user's current record is used, so a long poll can check again [R45].
+    /// result. This reads the user's current record, so a long poll can call it again to detect
+    /// changes [R45].
     #[must_use]
     pub fn permissions_on<T: Object>(&self, caller: &Caller, object: &T) -> BTreeSet<Permission> {
         let mut permissions = self.permissions_of(caller.user, object);
@@ -220,8 +221,8 @@ impl Access {
         caller.scopes().is_none() && self.with_caller(caller, |user| user.admin).unwrap_or(false)
     }
 
-    /// Fails if the caller is not an administrator, after confirming its record with the
-    /// acceptors [R41].
+    /// Fails if the caller is not an administrator. Before failing, it checks with the acceptors
+    /// that the local user record is current [R41].
     pub(crate) async fn confirm_admin(&self, caller: &Caller) -> BrokerResult<()> {
         self.records.look_up(&[user_key(&caller.name)], || self.require_admin(caller)).await
     }
@@ -250,7 +251,7 @@ mod tests {
     use crate::{Broker, QueueChange, UserPatch};
     use tertulia_protocol::record::Queue;
 
-    fn set(permissions: &[Permission]) -> BTreeSet<Permission> {
+    fn permission_set(permissions: &[Permission]) -> BTreeSet<Permission> {
         permissions.iter().copied().collect()
     }
 
@@ -263,17 +264,28 @@ mod tests {
         let third_user = user(&broker, "leo").await;
         broker.objects.put_queue(&owner, "q", QueueChange::default()).await.unwrap();
         let queue = || queue_record(&broker, "q").queue().unwrap().clone();
-        let all_permissions = set(Queue::PERMISSIONS);
+        let all_permissions = permission_set(Queue::PERMISSIONS);
         assert_eq!(broker.access.permissions_on(&owner, &queue()), all_permissions);
         assert_eq!(broker.access.permissions_on(&admin, &queue()), all_permissions);
         assert!(broker.access.permissions_on(&grantee, &queue()).is_empty());
-        broker.objects.put_grant(&owner, "q", "*", set(&[Permission::Send])).await.unwrap();
-        broker.objects.put_grant(&owner, "q", "eva", set(&[Permission::Receive])).await.unwrap();
+        broker
+            .objects
+            .put_grant(&owner, "q", "*", permission_set(&[Permission::Send]))
+            .await
+            .unwrap();
+        broker
+            .objects
+            .put_grant(&owner, "q", "eva", permission_set(&[Permission::Receive]))
+            .await
+            .unwrap();
         assert_eq!(
             broker.access.permissions_on(&grantee, &queue()),
-            set(&[Permission::Send, Permission::Receive])
+            permission_set(&[Permission::Send, Permission::Receive])
         );
-        assert_eq!(broker.access.permissions_on(&third_user, &queue()), set(&[Permission::Send]));
+        assert_eq!(
+            broker.access.permissions_on(&third_user, &queue()),
+            permission_set(&[Permission::Send])
+        );
         let required = |required| Some(BrokerError::Forbidden { required });
         assert!(broker.access.require(&grantee, &queue(), Permission::Receive).is_ok());
         assert_eq!(
@@ -327,8 +339,11 @@ mod tests {
 
     /// Returns a caller authenticated by a new API key with these scopes.
     async fn scoped_caller(broker: &Broker, caller: &Caller, scopes: &[Permission]) -> Caller {
-        let created =
-            broker.access.create_api_key(caller, "scoped", None, Some(set(scopes))).await.unwrap();
+        let created = broker
+            .access
+            .create_api_key(caller, "scoped", None, Some(permission_set(scopes)))
+            .await
+            .unwrap();
         broker.access.authenticate_bearer(created.0.as_str(), CLIENT_IP).await.unwrap()
     }
 
@@ -342,7 +357,10 @@ mod tests {
         for caller in [&owner, &admin] {
             let key =
                 scoped_caller(&broker, caller, &[Permission::Receive, Permission::Publish]).await;
-            assert_eq!(broker.access.permissions_on(&key, &queue()), set(&[Permission::Receive]));
+            assert_eq!(
+                broker.access.permissions_on(&key, &queue()),
+                permission_set(&[Permission::Receive])
+            );
             assert!(broker.access.require(&key, &queue(), Permission::Receive).is_ok());
             let error = broker.access.require(&key, &queue(), Permission::Send).err();
             assert_eq!(error, Some(BrokerError::OutOfScope { required: "send" }));
@@ -364,7 +382,7 @@ mod tests {
         let key = scoped_caller(&broker, &owner, &Permission::ALL).await;
         broker.objects.put_queue(&key, "q", QueueChange::default()).await.unwrap();
         let queue = queue_record(&broker, "q").queue().unwrap().clone();
-        assert_eq!(broker.access.permissions_on(&key, &queue), set(Queue::PERMISSIONS));
+        assert_eq!(broker.access.permissions_on(&key, &queue), permission_set(Queue::PERMISSIONS));
         let admin_key = scoped_caller(&broker, &admin, &Permission::ALL).await;
         assert_eq!(broker.access.require_owner(&admin_key, &queue), Ok(()));
         assert!(broker.access.require_admin(&admin_key).is_err());

@@ -49,7 +49,7 @@ impl<K: Ord + Clone> RateLimiter<K> {
         self.acquire_with_limit(key, self.limit, now_ms)
     }
 
-    /// Works like [`Self::acquire`], for a key that has its own limit.
+    /// Like [`Self::acquire`], but uses `limit` instead of the limiter's default.
     pub(crate) fn acquire_with_limit(&self, key: &K, limit: u32, now_ms: u64) -> BrokerResult<()> {
         let mut windows = self.lock();
         windows.check(key, now_ms, limit)?;

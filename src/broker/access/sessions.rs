@@ -139,7 +139,7 @@ impl Access {
             if let Some(caller) = self.cached_caller(&name, password, &origin) {
                 return Ok(caller);
             }
-            // In an initial burst of requests, only the first few need to hash the password.
+            // Wait for earlier hashes, then recheck the cache, so a burst costs only a few hashes.
             drop(self.hash_limiter.acquire(address).await?);
             if let Some(caller) = self.cached_caller(&name, password, &origin) {
                 return Ok(caller);
@@ -161,14 +161,14 @@ impl Access {
         origin: &RequestOrigin,
     ) -> Option<Caller> {
         let record = self.catalog.user(name)?;
-        // Use the user's current record [F21]. A disabled user takes as long as an unknown one.
+        // Use the current record [F21]. Disabled users miss the cache, so timing reveals nothing.
         let user = record.user().filter(|user| !user.disabled)?;
         let entry =
             self.password_cache.entry(user.id, user.password_version, password, origin.address);
         self.password_cache.contains(&entry).then(|| password_caller(name.clone(), user, origin))
     }
 
-    /// Starts a session. If the user then has more than 100, the oldest is soon revoked.
+    /// Starts a session. If the user then has more than 100, a background task revokes the oldest.
     ///
     /// # Errors
     /// `Invalid` (for a lifetime outside 60 s to 30 days), `BadCredentials`, `RateLimited`,
@@ -274,7 +274,7 @@ impl Access {
         self.appoint_first_admin().await?;
         let now_ms = self.clock.wall_ms();
         self.registers.collect_expired_credentials(now_ms).await;
-        // Expired credentials are rejected anyway, so free them late in case this clock is wrong.
+        // Delay deletion in case this clock is wrong. Expired credentials are rejected anyway.
         let cutoff_ms = now_ms.saturating_sub(limits::CREDENTIAL_GC_DELAY_MS);
         let mut keys = self.catalog.expired_credentials(cutoff_ms);
         keys.retain(|key| self.registers.is_cleanup_owner(key) && self.is_obsolete(key, cutoff_ms));
@@ -331,7 +331,7 @@ impl Access {
             // Count before awaiting, so parallel guesses get no more attempts than serial ones.
             self.login_limiter.check(&name, address)?;
             self.login_limiter.record(&name, address, false);
-            // The user or password may be new [R41]. Unknown names cost this same query.
+            // The local record may be stale [R41]. Unknown names are queried too, for equal timing.
             self.records.confirm_all(key.as_slice()).await?;
             if latest() != record {
                 record = latest();
@@ -363,7 +363,7 @@ impl Access {
         Ok(verified.map_err(|_| HASHERS_BUSY)? && user.is_some_and(|user| !user.disabled))
     }
 
-    /// Returns whether the name has the same user and password, and has not been disabled since.
+    /// Returns whether the user still has the id, password and epoch of `checked`, and is enabled.
     fn is_user_unchanged(&self, name: &UserName, checked: &User) -> bool {
         self.catalog.user(name).is_some_and(|record| {
             record.user().is_some_and(|current| {
@@ -389,8 +389,8 @@ impl Access {
         let (mut excess, now_ms) = (Vec::new(), self.clock.wall_ms());
         for user in self.over_limit.take() {
             let mut sessions = self.catalog.sessions_of(user);
-            // Invalid sessions go first, along with future-dated ones. Those come from a clock that
-            // was ahead, and would outlive every new session.
+            // Revoke invalid and future-dated sessions first. A future-dated session comes from a
+            // clock that was ahead, and would otherwise outlive every new session.
             let owner = self.catalog.user_by_id(user);
             let is_valid = |session: &Session| {
                 owner

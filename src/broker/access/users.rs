@@ -21,7 +21,7 @@ use tertulia_metadata::Draft;
 use tertulia_protocol::record::{Kind, Quotas, Record, RecordKey, RecordState, User, Value};
 use tokio::time::timeout;
 
-/// The minimum and maximum length of a password.
+/// The minimum and maximum length of a password, in characters.
 const PASSWORD_CHARS: (usize, usize) = (8, 128);
 /// How long a request waits for the records of revoked credentials to be freed.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -76,8 +76,8 @@ impl Access {
         self.register_with(None, caller, origin.into(), name, password).await
     }
 
-    /// Works like [`Self::register`]. With the setup token, the first administrator can register
-    /// from any address.
+    /// Like [`Self::register`], but accepts a setup token, which lets the first administrator
+    /// register from any address.
     ///
     /// # Errors
     /// The errors of [`Self::register`], and `SetupTokenRejected`.
@@ -174,8 +174,8 @@ impl Access {
 
     /// Updates a user. Users may change their own password if they supply the current one, and
     /// administrators may change anything. Changing the password or disabling the user revokes the
-    /// user's sessions, except the one from which users change their own password. A password
-    /// change also revokes API keys, unless `keep_api_keys` is set.
+    /// user's sessions, but users who change their own password keep their current session. A
+    /// password change also revokes API keys, unless `keep_api_keys` is set.
     ///
     /// # Errors
     /// `Forbidden`, `LastAdmin` (for demoting or disabling the last administrator), `UserNotFound`,
@@ -243,7 +243,7 @@ impl Access {
         user_entry(&name, record)
     }
 
-    /// Frees the records of the sessions and API keys that an update of their user has revoked.
+    /// Frees the records of the sessions and API keys that were revoked by an update to `user`.
     async fn free_revoked_credentials(&self, user: &User) {
         let is_revoked = |record: &Record| {
             record.session().is_some_and(|session| !user.is_session_valid(session))
@@ -265,8 +265,8 @@ impl Access {
     }
 
     /// Frees the records of credentials that are no longer accepted. This is slow while a node is
-    /// offline [R42], so records left after the timeout are swept later, or freed when the user has
-    /// too many sessions.
+    /// offline [R42], so it gives up after a timeout. The remaining records are swept later, or
+    /// freed when the user has too many sessions.
     async fn free_best_effort(&self, keys: Vec<RecordKey>) {
         if !matches!(timeout(CLEANUP_TIMEOUT, self.records.free_all(keys)).await, Ok(Ok(_))) {
             tracing::debug!("deferred the cleanup of revoked credentials to the sweep");
@@ -393,7 +393,8 @@ impl Access {
         Ok(next)
     }
 
-    /// Returns the session from which users change their own password, if it is still valid.
+    /// Returns the session that survives a password change: the caller's, if it is a valid session
+    /// of `user`.
     fn session_to_keep(&self, caller: &Caller, user: &User) -> Option<SessionId> {
         let Credential::Session { key, .. } = &caller.credential else { return None };
         let record = self.catalog.live(key)?;

@@ -66,7 +66,7 @@ impl ClusterControl {
         }
     }
 
-    /// Returns whether neither RPC nor gossip reaches a member.
+    /// Returns whether a member is unreachable by both RPC and gossip.
     pub(crate) fn is_offline(&self, node: NodeId) -> bool {
         let is_gossip_up = self.cluster.members.borrow().get(&node).is_some_and(|it| it.is_alive);
         !is_gossip_up && !self.coordinator.is_up(node)
@@ -85,11 +85,11 @@ impl ClusterControl {
     /// Updates this node's zone in the layout if it differs from the configured zone.
     pub(crate) async fn update_zone(&self, active: &ActiveLayout) -> Result<(), String> {
         let (node, zone) = (self.cluster.node, self.cluster.zone);
-        let is_moved = active.layout.member(node).is_some_and(|member| member.zone != zone);
-        if !is_moved {
+        let zone_changed = active.layout.member(node).is_some_and(|member| member.zone != zone);
+        if !zone_changed {
             return Ok(());
         }
-        // This change also moves other nodes' replicas, so it would block on an offline member.
+        // This change also moves other nodes' replicas, so wait until all members are online.
         if !active.layout.member_ids().all(|node| self.coordinator.is_up(node)) {
             return Ok(());
         }

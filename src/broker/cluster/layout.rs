@@ -33,7 +33,7 @@ pub(crate) const LAYOUT_GENERATION: Generation = Generation([0; 16]);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ChangeRequest {
     pub command: LayoutCommand,
-    /// Whether data that only the leaving node has may be lost.
+    /// Whether to accept the loss of data that exists only on the leaving node.
     pub accept_loss: bool,
     /// Whether to report the effect without applying the change.
     pub is_dry_run: bool,
@@ -164,9 +164,9 @@ impl ClusterControl {
         let version = self.catalog.get(&key).map_or(0, |record| record.version);
         let active = self.coordinator.layouts().current();
         let command = self.with_zone(command);
-        // `accept_loss` also gives up data that the node shared only with other unreachable leaving
-        // members. Data that only one of those members had requires a separate command for that
-        // member.
+        // `accept_loss` covers the named node, and also data that it shared only with other
+        // unreachable leaving members. If one of those members is the sole holder of some data,
+        // accepting that loss requires a separate command for that member.
         let is_redundant = |node| self.at_risk(&active.placement, &[node].into()).is_empty();
         let is_expendable = |node| !self.coordinator.is_up(node) && is_redundant(node);
         let is_lost = |node| accept_loss && (node == command.node() || is_expendable(node));
@@ -247,8 +247,8 @@ impl ClusterControl {
         Ok(())
     }
 
-    /// Returns the queues and topics that have a majority entirely within `lost_nodes`. Only those
-    /// nodes may have the latest data.
+    /// Returns the queues and topics for which `lost_nodes` contains a majority of the replicas.
+    /// Their latest data may exist only on those nodes.
     fn at_risk(&self, placement: &Placement, lost_nodes: &BTreeSet<NodeId>) -> BTreeSet<String> {
         if lost_nodes.is_empty() {
             return BTreeSet::new();
@@ -333,8 +333,8 @@ impl ClusterControl {
     }
 
     /// Returns the leaving members that block a change: they are unreachable, other replicas may
-    /// lack their data, and that loss has not been accepted. They may have appeared alive when
-    /// their removal was requested.
+    /// lack their data, and that loss has not been accepted. This can happen if a member still
+    /// appeared to be alive when its removal was requested.
     fn blocking_leavers(&self, layout: &Layout, placement: &Placement) -> Vec<NodeId> {
         let Some(change) = &layout.change else { return Vec::new() };
         let offline: BTreeSet<NodeId> =

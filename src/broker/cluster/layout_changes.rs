@@ -67,8 +67,9 @@ impl ClusterControl {
             self.drop_unassigned(active).await?;
             let marked = self.registers.mark_rejoin_cleanup_done(layouts, rejoin_version).await;
             marked.map_err(|error| error.to_string())?;
-            // From now on this node votes on the replicas it regains, so its current data must be
-            // retained.
+            // From now on, this node votes on the replicas that it regains, so it must not drop any
+            // more data. Continue with the updated layout state, which records that the cleanup is
+            // done.
             let active = layouts.current();
             return match active.layout.version == version {
                 true => Box::pin(self.reconcile(&active)).await,
@@ -98,8 +99,8 @@ impl ClusterControl {
 
     /// Drops data that is assigned to other nodes, once no in-flight operation needs it.
     async fn drop_unassigned(&self, active: &ActiveLayout) -> Result<(), String> {
-        // A queue whose local record is corrupt may also have to be dropped, so fetch the record
-        // first.
+        // A queue whose local record is corrupt may also have to be dropped, so first fetch such
+        // records from the acceptors.
         let is_single_node = self.coordinator.layouts().is_single_node();
         let is_missing = |key: &&RecordKey| !is_single_node && self.catalog.get(key).is_none();
         for key in self.catalog.corrupt_keys().iter().filter(is_missing) {
@@ -120,7 +121,8 @@ impl ClusterControl {
         Ok(())
     }
 
-    /// Copies everything assigned to this node, from enough members that no decided data is missed.
+    /// Copies everything assigned to this node. It reads from enough members to be sure that no
+    /// decided data is missed.
     async fn copy_replicas(&self, active: &ActiveLayout, phase: ChangePhase) -> Result<(), String> {
         let local = self.cluster.node;
         let mut responding = BTreeSet::new();
@@ -131,9 +133,10 @@ impl ClusterControl {
             }
         }
         let started_at = Instant::now();
-        // A queue whose record is unknown to this node would be skipped. A member may have accepted
-        // a record without learning that it was decided, so the replicas must respond too: any
-        // replica that has a queue's messages knows its record.
+        // This node must know every queue's record, or it would skip that queue. Responses from the
+        // acceptors are not enough, because a member may have accepted a record without learning
+        // that it was decided. The replicas must therefore respond too: any replica that has a
+        // queue's messages knows its record.
         let is_joining = active.layout.is_joining(local);
         let queues =
             active.placement.views(ACCEPTORS).filter(|view| !is_joining && view.must_copy(local));
@@ -148,7 +151,7 @@ impl ClusterControl {
                     .to_owned(),
             );
         }
-        // Reading a stream back does not verify pages that are in the cache [R2].
+        // Verify cached pages separately, because reading a stream back skips them [R2].
         if !is_joining && !self.repairer.verify_cached(None).await {
             return Err("this node's tables are corrupt; check its log and its disk".to_owned());
         }
@@ -160,16 +163,16 @@ impl ClusterControl {
             );
         }
         if phase == ChangePhase::Joint {
-            // The new replicas may soon decide without the old ones. Wait until any node that still
-            // uses an older layout has been out of contact for so long that it no longer trusts its
-            // records.
+            // The new replicas may soon decide without the old ones. A node that still uses an
+            // older layout stops trusting its records after `REVOCATION_TIMEOUT` without contact,
+            // so wait that long.
             tokio::time::sleep_until(started_at + REVOCATION_TIMEOUT).await;
         }
         Ok(())
     }
 
-    /// Copies all streams assigned to this node, and reports the remaining count. Returns whether
-    /// the copy is complete.
+    /// Copies all streams assigned to this node, and reports how many remain as it goes. Returns
+    /// whether all were copied.
     async fn copy_all(&self, responding: &BTreeSet<NodeId>) -> bool {
         let has_to_copy = |stream: &Generation| {
             let stream = self.coordinator.find_stream(*stream);
@@ -195,7 +198,7 @@ impl ClusterControl {
         let local = self.cluster.node;
         let streams = streams.iter().filter_map(|stream| self.coordinator.find_stream(*stream));
         let streams: Vec<StreamRef> = streams.filter(|it| it.view.must_copy(local)).collect();
-        let mut copies: BTreeMap<Generation, BTreeMap<NodeId, PeerCopy>> = BTreeMap::new();
+        let mut peer_copies: BTreeMap<Generation, BTreeMap<NodeId, PeerCopy>> = BTreeMap::new();
         for node in responding.iter().copied() {
             let shared = streams.iter().filter(|stream| stream.view.old_set_only().contains(node));
             let shared: Vec<Generation> = shared.map(|stream| stream.generation).collect();
@@ -206,32 +209,32 @@ impl ClusterControl {
                 false => self.repairer.take_over_idle(shared, node).await.unwrap_or_default(),
             };
             for stream in copied {
-                copies.entry(stream).or_default().insert(node, PeerCopy::Complete);
+                peer_copies.entry(stream).or_default().insert(node, PeerCopy::Complete);
             }
         }
         let copied = stream::iter(streams)
             .map(|stream| {
-                let copies = copies.remove(&stream.generation).unwrap_or_default();
-                self.copy_stream(stream, responding, copies)
+                let peer_copies = peer_copies.remove(&stream.generation).unwrap_or_default();
+                self.copy_stream(stream, responding, peer_copies)
             })
             .buffer_unordered(HANDOFF_CONCURRENCY);
         copied.all(std::future::ready).await
     }
 
     /// Copies a stream from each replica that is in `responding` but not yet in `copies`. Returns
-    /// whether the copy is complete.
+    /// whether this node now has all of the stream's data.
     async fn copy_stream(
         &self,
         stream: StreamRef,
         responding: &BTreeSet<NodeId>,
         mut copies: BTreeMap<NodeId, PeerCopy>,
     ) -> bool {
-        let pending = |node: &NodeId| responding.contains(node) && !copies.contains_key(node);
+        let is_pending = |node: &NodeId| responding.contains(node) && !copies.contains_key(node);
         let pending: Vec<NodeId> =
-            stream.view.old_set_only().replicas().into_iter().filter(pending).collect();
+            stream.view.old_set_only().replicas().into_iter().filter(is_pending).collect();
         let is_idle = pending.is_empty();
-        // A replica that stays while others leave verifies its data first. The copy below repairs
-        // any corrupt messages that this finds [R2].
+        // If this node keeps its replica while others leave, it verifies its data first. Copying
+        // from the peers then repairs any corrupt messages that were found [R2].
         if !is_idle
             && stream.view.old_set_only().contains(self.cluster.node)
             && let Err(error) = self.repairer.verify_stream(stream.generation).await
@@ -264,8 +267,8 @@ impl ClusterControl {
             && self.coordinator.replica().corruption().contains(stream.generation)
     }
 
-    /// Has the remaining replicas verify their data before a new replica takes over from one that
-    /// still responds [R2]. Returns whether all that respond are intact.
+    /// Asks the remaining replicas to verify their data before a new replica takes over from one
+    /// that still responds [R2]. Returns whether all responding replicas are intact.
     async fn are_peers_intact(&self, stream: &StreamRef, responding: &BTreeSet<NodeId>) -> bool {
         let view = &stream.view;
         let [old, new] = view.sets() else { return true };
@@ -273,7 +276,8 @@ impl ClusterControl {
             .iter()
             .filter(|node| responding.contains(node))
             .partition(|node| new.contains(node));
-        // The second phase only adds what was written during the first.
+        // Verify only in the first phase, because the second just adds what was written during the
+        // first.
         let is_first_phase = view.deciding_sets().len() == 1;
         if !is_first_phase || !view.is_new(self.cluster.node) || leaving.is_empty() {
             return true;

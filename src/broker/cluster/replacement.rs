@@ -58,8 +58,8 @@ impl ClusterControl {
                 placement_id.and_then(|placement_id| layout.target_members().get(placement_id));
             !layout.is_participant(*new)
                 && !layout.former_members.contains(new)
-                // If the member is still running, the new node was started from a copy of its data
-                // directory.
+                // If the old member is still running, it must not be replaced: the new node was
+                // merely started from a copy of its data directory.
                 && self.is_offline(*old)
                 && successor.is_some_and(|member| self.is_offline(member.node))
         };

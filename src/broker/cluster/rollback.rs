@@ -1,6 +1,7 @@
-//! Rolls back a layout change that blocks requests. In the joint phase, the old and new replicas
-//! decide together, so one node going offline can cost a stream or record its quorum. After the
-//! rollback, the old replicas decide alone until that node has returned and copied its data.
+//! Rolls back a layout change that blocks requests. In the joint phase, a request needs a quorum of
+//! both the old and the new replicas, so a single offline node can cost a stream or record its
+//! quorum. After the rollback, a quorum of the old replicas is enough until that node has returned
+//! and copied its data.
 
 use super::ClusterControl;
 use std::collections::BTreeSet;

@@ -68,13 +68,13 @@ impl Messaging {
         let state_name: &[u8] = state.map_or(b"", |state| status_name(state).as_bytes());
         let parts: [&[u8]; 4] =
             [b"messages", &info.stream.generation.0, &info.reader.0, state_name];
-        let list = Paginator::new(&parts);
+        let paginator = Paginator::new(&parts);
         // A cursor that does not decode to a position comes from another version and is ignored.
-        let position = |encode: Vec<u8>| postcard::from_bytes::<Position>(&encode).ok();
+        let decode = |bytes: Vec<u8>| postcard::from_bytes::<Position>(&bytes).ok();
         let options = BrowseOptions {
             state: state.map(to_message_state),
             only_dead_letters: false,
-            after: list.decode_cursor(&self.keys, cursor)?.and_then(position),
+            after: paginator.decode_cursor(&self.keys, cursor)?.and_then(decode),
             limit,
             bytes_max: self.memory.page_bytes_max(),
         };
@@ -89,7 +89,7 @@ impl Messaging {
         let encode = |position: Position| {
             postcard::to_stdvec(&position).expect("a position is always serializable")
         };
-        let next = page.next.map(|position| list.encode_cursor(&self.keys, &encode(position)));
+        let next = page.next.map(|position| paginator.encode_cursor(&self.keys, &encode(position)));
         Ok(Page { items: items.collect(), next })
     }
 
@@ -113,9 +113,9 @@ impl Messaging {
             .ok_or(BrokerError::MessageNotFound)
     }
 
-    /// Resolves a source and parses a message id. An id from another stream may belong to a newer
-    /// generation of the source, so the current generation is then confirmed with the
-    /// acceptors [R41].
+    /// Resolves a source and parses a message id. If the id belongs to another stream, the source
+    /// may have been recreated without this node knowing. In that case, the current generation is
+    /// confirmed with the acceptors first [R41].
     pub(super) async fn resolve_message(
         &self,
         caller: &Caller,
@@ -165,14 +165,14 @@ impl Messaging {
         Ok(())
     }
 
-    /// Deletes every message whose send was confirmed before this call, and none that is sent after
-    /// it. Returns the number of deleted messages.
+    /// Deletes every message whose send was confirmed before this call. Messages sent after the
+    /// call are not affected. Returns the number of deleted messages.
     ///
     /// # Errors
     /// `QueueNotFound`, `Forbidden`, `Overloaded`, `NotEnoughReplicas`.
     pub async fn purge(&self, caller: &Caller, source: Source<'_>) -> BrokerResult<i64> {
-        // Count the purge first, so that no message survives it under a discarded deduplication
-        // key [R34].
+        // Increment the purge counter first, because that frees the deduplication keys. Otherwise a
+        // message could survive the purge while its key is freed [R34].
         if let Source::Queue(name) = source {
             self.objects.record_purge(caller, name).await?;
         }
@@ -209,11 +209,11 @@ impl Messaging {
         };
         let explanation = explain(&snapshot, info.is_paused);
         let wall_ms = self.clock.wall_ms();
-        let local_info = snapshot
+        let local_dead_letter = snapshot
             .dead_letter
             .map(|record| info.dead_letter_info(record, snapshot.failure_reason));
         let content = Content {
-            dead_letter: local_info.or(snapshot.content.dead_letter),
+            dead_letter: local_dead_letter.or(snapshot.content.dead_letter),
             ..snapshot.content
         };
         Some(BrowsedMessage {

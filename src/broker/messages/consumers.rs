@@ -1,18 +1,18 @@
 //! Push consumers, which deliver messages to a client as they arrive.
 //!
 //! A consumer prefetches messages from its source while it has capacity, and delivers them one at a
-//! time. When it closes, its unsettled messages are released immediately, as failures or not
-//! depending on the [`CloseMode`]. Prefetched messages that were never delivered are withdrawn as
-//! if they had never been leased. The caller's permissions and connection are checked on every
-//! delivery [R45].
+//! time. When it closes, its unsettled messages are released immediately. The [`CloseMode`]
+//! determines whether they count as failures. Prefetched messages that were never delivered are
+//! withdrawn as if they had never been leased. The caller's permissions and connection are checked
+//! on every delivery [R45].
 //!
 //! The leases of unsettled messages are renewed while the consumer is open; see `renewal`.
 //!
-//! A settlement through this node frees capacity immediately. Settlements through other nodes are
-//! read from the local replica, while the consumer is at capacity and before a lease is treated as
-//! expired. A node without a replica frees the capacity at the lease's last known expiry time.
-//! Releasing such a message later has no effect, because the replicas know that the lease is no
-//! longer active.
+//! A settlement through this node frees capacity immediately. To detect settlements through other
+//! nodes, the consumer checks the local replica whenever it is at capacity, and before it treats a
+//! lease as expired. A node without a replica cannot check, so it frees the capacity at the lease's
+//! last known expiry time. If it releases an already settled message, the replicas ignore the
+//! release.
 
 use super::Messaging;
 use super::receipts::Receipt;
@@ -26,7 +26,7 @@ use tertulia_base::limits;
 use tertulia_base::memory::Reservation;
 use tertulia_protocol::crdt::dot::Dot;
 use tertulia_protocol::op::{self, SettleAction, SettleItem};
-use tertulia_protocol::record::RecordState as Stage;
+use tertulia_protocol::record::RecordState;
 use tertulia_replication::operations::settle::SettleOutcome;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
@@ -47,8 +47,8 @@ const POLL_INTERVAL_MIN: Duration = Duration::from_millis(10);
 /// [`BACKOFF_MAX`].
 const RELEASE_ATTEMPTS: u32 = 8;
 
-/// Identifies a lease. Leases in one batch share the requester, and leases on one message share the
-/// dot.
+/// Identifies a lease. Both parts are needed: the leases in one batch have the same requester, and
+/// successive leases on one message have the same dot.
 type LeaseKey = (RequesterId, Dot);
 
 fn lease_key(receipt: &Receipt) -> LeaseKey {
@@ -201,23 +201,23 @@ impl Messaging {
         let (generation, reader) = target;
         let mut backoff = BACKOFF_MIN;
         for _ in 0..RELEASE_ATTEMPTS {
-            // Permissions are not checked: leases are released even if the caller lost access. A
-            // deleted stream has no leases.
+            // Permissions are not checked, so that leases are released even if the caller lost
+            // access. If the stream was deleted, there is nothing to release.
             let Some((_, record)) = self.catalog.stream_by_generation(generation) else { return };
-            if record.state != Stage::Live {
+            if record.state != RecordState::Live {
                 return;
             }
             if let Some(stream) = self.objects.live_stream(&record) {
                 let outcomes = self.operations.settle(&stream, reader, items.clone(), false).await;
                 self.objects.notify_if_drained(generation);
-                let should_retry = |outcomes: &SettleOutcome| match outcomes {
+                let should_retry = |outcome: &SettleOutcome| match outcome {
                     // A deleted reader has no leases either.
                     SettleOutcome::Rejected(error) => *error != op::ReplicaError::NoReader,
                     SettleOutcome::Unknown => true,
                     SettleOutcome::Done | SettleOutcome::Lost => false,
                 };
-                let mut should_retry = outcomes.iter().map(should_retry);
-                items.retain(|_| should_retry.next().unwrap_or(false));
+                let mut retry_flags = outcomes.iter().map(should_retry);
+                items.retain(|_| retry_flags.next().unwrap_or(false));
             }
             if items.is_empty() {
                 return;
@@ -451,9 +451,9 @@ impl Handle {
     pub fn cancel(&self) {
         self.0.stop(StopReason::Cancelled);
         let prefetched = std::mem::take(&mut self.0.lock().prefetched);
-        let prefetched =
-            prefetched.into_iter().map(|prefetched| (prefetched.receipt, SettleAction::Withdraw));
-        drop(self.0.release(prefetched.collect()));
+        let withdrawals =
+            prefetched.into_iter().map(|entry| (entry.receipt, SettleAction::Withdraw));
+        drop(self.0.release(withdrawals.collect()));
     }
 
     /// Returns the number of unsettled messages known to this node.

@@ -99,7 +99,7 @@ async fn settlement_or_lease_expiry_frees_capacity() {
     let mut consumer = fixture.consume(&fixture.ana, FlowControl::Unsettled(2)).await;
     let first = next(&mut consumer).await.unwrap();
     let second = next(&mut consumer).await.unwrap();
-    assert!(is_blocked(&mut consumer).await, "two unsettled messages should fill the window");
+    assert!(is_blocked(&mut consumer).await, "two unsettled messages should use up the capacity");
     fixture.settle(&second, Action::Extend { lease_seconds: 600 }).await;
     assert!(is_blocked(&mut consumer).await, "an extension should not free capacity");
     fixture.settle(&first, Action::Ack).await;

@@ -1,7 +1,8 @@
 //! Queue and subscription depths for metrics.
 //!
 //! Depths are read from this node's in-memory replicas. A scrape therefore needs no disk or network
-//! access, and works while the cluster is unhealthy. `expiry` loads the streams that have messages.
+//! access, and works while the cluster is unhealthy. The maintenance task (see `expiry`) loads the
+//! streams that have messages into memory.
 
 use super::Messaging;
 use crate::Caller;
@@ -29,24 +30,25 @@ pub struct Depth {
 }
 
 impl Messaging {
-    /// Updates the aggregate gauges, which have no queue label. Only a stream's dispatcher counts
-    /// it, so a sum over all nodes counts each message once.
+    /// Updates the aggregate gauges, which have no queue label. Each stream is counted only by its
+    /// dispatcher, so a sum over all nodes counts each message once.
     pub fn update_total_metrics(&self) {
         let readers = self.operations.count_loaded();
-        let dispatched_here = || readers.iter().filter(|stats| stats.is_dispatcher);
+        let locally_dispatched = || readers.iter().filter(|stats| stats.is_dispatcher);
         for (index, state) in STATES.into_iter().enumerate() {
-            let count: u64 = dispatched_here().map(|stats| stats.messages[index]).sum();
+            let count: u64 = locally_dispatched().map(|stats| stats.messages[index]).sum();
             metrics::gauge!("tertulia_messages", "state" => state).set(count as f64);
         }
         let oldest =
-            self.age_seconds(dispatched_here().filter_map(|stats| stats.oldest_sent_ms).min());
+            self.age_seconds(locally_dispatched().filter_map(|stats| stats.oldest_sent_ms).min());
         metrics::gauge!("tertulia_oldest_message_age_seconds").set(oldest as f64);
-        let under_replicated = dispatched_here().filter(|stats| stats.replicas_behind > 0).count();
+        let under_replicated =
+            locally_dispatched().filter(|stats| stats.replicas_behind > 0).count();
         metrics::gauge!("tertulia_queues_under_replicated").set(under_replicated as f64);
     }
 
-    /// Returns the [`METRICS_QUEUES_MAX`] deepest queues and subscriptions visible to the caller,
-    /// and the number omitted.
+    /// Returns up to [`METRICS_QUEUES_MAX`] of the deepest queues and subscriptions that the caller
+    /// can see. Also returns how many were omitted because of that limit.
     #[must_use]
     pub fn visible_depths(&self, caller: &Caller) -> (Vec<Depth>, usize) {
         let is_visible = |record: &Record| match &record.value {

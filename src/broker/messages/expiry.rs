@@ -13,10 +13,10 @@ use tertulia_replication::quorum::coordinator::StreamRef;
 use tertulia_replication::replica::settings;
 
 /// The interval at which the task runs when it is not notified.
-const PERIOD: Duration = Duration::from_secs(5);
-/// The backoff after the task failed to lease messages that it must process, plus random jitter of
-/// up to the same length. Without it the task would spin, because releasing its leases notifies it
-/// again.
+const RUN_INTERVAL: Duration = Duration::from_secs(5);
+/// The backoff after the task fails to lease messages that it must process. Random jitter of up to
+/// the same length is added. Without a backoff the task would spin, because releasing its leases
+/// notifies it again.
 const BACKOFF_MS: u64 = 100;
 /// The maximum number of streams whose first message is checked in one run.
 const STREAMS_PER_SCAN: usize = 1_000;
@@ -34,16 +34,16 @@ impl Messaging {
         let queue = self.coordinator.replica().maintenance_queue().clone();
         // Start with messages whose move between two streams was interrupted by a crash.
         self.schedule_linked_topics();
-        let mut after = None;
+        let mut cursor = None;
         let retries = RetrySet::default();
-        let mut scan_timer = tokio::time::interval(PERIOD);
+        let mut scan_timer = tokio::time::interval(RUN_INTERVAL);
         scan_timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             tokio::select! {
                 () = queue.signal.notified() => task.start_run(),
                 _ = scan_timer.tick() => {
                     task.start_run();
-                    after = self.scan_heads(after).await;
+                    cursor = self.scan_heads(cursor).await;
                 }
                 () = self.stopping.cancelled() => return,
             }
@@ -77,7 +77,7 @@ impl Messaging {
         let replica = self.coordinator.replica();
         let (queue, retries) = (replica.maintenance_queue().clone(), retries.clone());
         replica.spawn().task(Box::pin(async move {
-            tokio::time::sleep(PERIOD).await;
+            tokio::time::sleep(RUN_INTERVAL).await;
             lock_retries(&retries).remove(&generation);
             queue.push(generation);
         }));
@@ -121,8 +121,9 @@ impl Messaging {
         Ok(has_remaining)
     }
 
-    /// Drops expired messages at the head of one page of streams, starting after the cursor
-    /// `after`. Scans queues first, then topics. Returns the next cursor, or `None` at the end.
+    /// Scans the next page of streams after the cursor `after`, and drops the expired messages at
+    /// the head of each stream. Scans queues first, then topics. Returns the next cursor, or `None`
+    /// at the end.
     pub(crate) async fn scan_heads(
         &self,
         after: Option<(Kind, Vec<u8>)>,

@@ -1,5 +1,5 @@
-//! Force release: a user with the manage permission revokes a lease, such as a 12-hour lease whose
-//! consumer crashed.
+//! Force release lets a user with the manage permission revoke a lease, such as a 12-hour lease
+//! held by a consumer that crashed.
 //!
 //! The broker reconstructs the consumer's receipt and releases the message with it, so the replicas
 //! validate and record this like any other release [R57].

@@ -21,8 +21,8 @@ use tertulia_replication::replica::settings;
 
 /// The maximum number of messages moved in one batch.
 const BATCH_SIZE: usize = 100;
-/// After this many consecutive batches without progress, the remaining messages wait for a later
-/// run.
+/// The maximum number of consecutive batches without progress. When it is reached, the remaining
+/// messages wait for a later run.
 const STALLED_BATCHES_MAX: usize = 10;
 
 impl Messaging {
@@ -36,10 +36,10 @@ impl Messaging {
     ) -> Option<Link> {
         let subscription = record.subscription()?;
         let target = subscription.deliver_to.as_ref()?;
-        let is_idle = subscription.phase != Phase::Active
+        let is_inactive = subscription.phase != Phase::Active
             || subscription.config.paused
             || self.objects.suspension_reason(topic.1, subscription).is_some();
-        if is_idle {
+        if is_inactive {
             return None;
         }
         let (_, queue_record) = self.catalog.stream_by_generation(target.generation)?;
@@ -75,8 +75,8 @@ impl Messaging {
         let links = self.topic_links(record, topic);
         let Some(source) = links.first().map(|link| &link.source) else { return };
         let (mut ids, mut has_remaining): (Vec<MessageId>, _) = (Vec::new(), false);
-        for outcomes in outcomes {
-            match outcomes {
+        for outcome in outcomes {
+            match outcome {
                 StoreOutcome::Done { id, is_local: true, .. } => ids.push(*id),
                 StoreOutcome::Done { .. } => has_remaining = true,
                 _ => {}
@@ -88,7 +88,8 @@ impl Messaging {
             (link, self.move_within_quotas(&link.target, future))
         });
         has_remaining |= self.run_moves(forwards.collect()).await.is_err();
-        // On an ordered link, a message waits while an older message in its group is pending.
+        // On an ordered link, a message may be blocked by an older message in its group, so always
+        // schedule a follow-up run.
         has_remaining |= links.iter().any(|link| {
             settings::reader_rules(&self.catalog, record.generation, link.reader).is_grouped
         });
@@ -129,10 +130,10 @@ impl Messaging {
     }
 
     /// Moves all messages that a link can move now. A stuck message does not block later ones.
-    /// Returns whether no messages remain.
+    /// Returns `true` if no messages remain.
     async fn move_all(&self, link: &Link) -> Result<bool, op::ReplicaError> {
-        // Only the dispatcher moves messages. Other replicas would keep trying to move the messages
-        // that it is still working on.
+        // Only the dispatcher moves messages. If the other replicas did too, they would keep
+        // competing for messages that the dispatcher is already moving.
         if !self.coordinator.is_dispatcher(&link.source) {
             return Ok(true);
         }
@@ -197,7 +198,7 @@ impl Messaging {
                 link.into_iter().collect()
             }
             Value::Topic(_) => {
-                let link = |(key, sub): &(RecordKey, Arc<Record>)| {
+                let to_link = |(key, sub): &(RecordKey, Arc<Record>)| {
                     let subscription = sub.subscription()?;
                     let target = subscription.config.dead_letter_queue.as_ref()?;
                     let origin = (crate::objects::record_name(key), subscription.owner);
@@ -208,15 +209,19 @@ impl Messaging {
                         target,
                     )
                 };
-                self.catalog.subscriptions_of(record.generation).iter().filter_map(link).collect()
+                self.catalog
+                    .subscriptions_of(record.generation)
+                    .iter()
+                    .filter_map(to_link)
+                    .collect()
             }
             _ => Vec::new(),
         }
     }
 
     /// Moves dead letters to their dead-letter queues. Those that cannot be moved stay in
-    /// place [R33]. Returns whether any remain, in which case the task backs off, because the
-    /// attempt itself notifies it again.
+    /// place [R33]. Returns whether any remain. If so, the maintenance task must back off, because
+    /// each attempt notifies it again.
     pub(crate) async fn move_dead_letters(
         &self,
         key: &RecordKey,

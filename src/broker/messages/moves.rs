@@ -27,8 +27,8 @@ struct Route {
 }
 
 impl Route {
-    /// Builds the copy for the target queue, with the remaining delay and time to live. Returns
-    /// `None` if the target would reject it.
+    /// Builds the message to store in the target queue, with the remaining delay and time to live.
+    /// Returns `None` if the target would reject it.
     fn prepare_copy(&self, snapshot: &MessageSnapshot) -> Option<NewMessage> {
         let delay_ms = snapshot.due_in_ms.unwrap_or(0);
         if snapshot.content.size() > self.message_bytes_max || delay_ms > self.to.retention_ms {
@@ -76,8 +76,8 @@ impl Messaging {
             )
         };
         self.resolve_source(caller, Source::Queue(from), Permission::Manage).await?;
-        // The move requires the receive permission, because the caller may be able to read the
-        // target queue.
+        // Also require the receive permission. Otherwise the caller could read the messages by
+        // moving them to a queue that it can receive from.
         let from = self.resolve_source(caller, Source::Queue(from), Permission::Receive).await?;
         let to = match self.resolve_source(caller, Source::Queue(to), Permission::Send).await {
             Err(BrokerError::QueueNotFound) => return Err(invalid_target()),
@@ -126,8 +126,10 @@ impl Messaging {
         }
         if report.moved == 0 {
             return Err(BrokerError::Overloaded {
-                reason: "too many of the oldest messages in the source queue cannot be moved; \
-                      select other messages with message_ids",
+                reason: "the move timed out while skipping the oldest messages, which are leased, \
+                         exceed the target queue's max_message_bytes or retention_seconds, or \
+                         follow a skipped message in their group; retry later, raise the \
+                         target's limits, or select other messages with message_ids",
             });
         }
         let stats_query = self.operations.stats(&from.stream, from.reader);
@@ -170,8 +172,8 @@ impl Messaging {
         let _memory =
             self.reserve_memory(caller, snapshots.iter().map(|snapshot| &snapshot.content))?;
         let to = &route.to;
-        let snapshots =
+        let items =
             snapshots.iter().map(|snapshot| (snapshot, to, route.prepare_copy(snapshot))).collect();
-        self.move_batch(&route.from, snapshots, &mut route.blocked_groups, report).await
+        self.move_batch(&route.from, items, &mut route.blocked_groups, report).await
     }
 }

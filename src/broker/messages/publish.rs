@@ -39,7 +39,7 @@ impl Messaging {
         let target = SendTarget {
             address: Address::Topic(topic_name),
             generation: record.generation,
-            retention: value.config.clone(),
+            config: value.config.clone(),
             delay_seconds: 0,
             purges: 0,
         };

@@ -79,8 +79,8 @@ impl Messaging {
         if let Ok(source) = self.find_source_locally(&receipt) {
             return Ok(source);
         }
-        // A receipt contains no name to query the acceptors with, so wait for the changes from all
-        // members [R41].
+        // The acceptors are queried by name, and a receipt contains no name. Sync with all members
+        // instead, and then look again [R41].
         if !self.registers.wait_for_sync(PROPOSAL_TIMEOUT).await {
             return Err(BrokerError::NotEnoughReplicas { outcome: Outcome::NotStored });
         }
@@ -94,8 +94,8 @@ impl Messaging {
             return Ok(SourceName::Queue(record_name(&key)));
         }
         let entry = self.catalog.subscription_by_generation(Generation(receipt.reader.0));
-        let entry = entry.map(|(key, _)| record_name(&key));
-        let names = entry.as_deref().and_then(|name| name.split_once('/'));
+        let full_name = entry.map(|(key, _)| record_name(&key));
+        let names = full_name.as_deref().and_then(|name| name.split_once('/'));
         let (topic, name) = names.ok_or(BrokerError::SubscriptionNotFound)?;
         Ok(SourceName::Subscription { topic: topic.to_owned(), name: name.to_owned() })
     }

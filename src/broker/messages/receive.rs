@@ -32,15 +32,15 @@ const TOO_MANY_WAITERS: BrokerError = BrokerError::Overloaded {
           run fewer concurrent long polls, or retry later",
 };
 
-/// The maximum number of receives that delay their first attempt concurrently; further receives try
-/// immediately. A delayed receive keeps its request permit.
+/// The maximum number of receives that may delay their first attempt at the same time. The limit
+/// exists because a delayed receive keeps its request permit. Further receives try immediately.
 pub(super) const DELAYED_RECEIVES_MAX: usize = 64;
 
 #[derive(Clone, Debug, Default)]
 pub struct ReceiveRequest {
     /// The maximum number of messages to return, 1–100.
     pub max_messages: i32,
-    /// How long to wait for a message, 0–30.
+    /// How long to wait for a message, 0–30 seconds.
     pub wait_seconds: i32,
     /// The lease duration. `None` uses the source's setting.
     pub lease_seconds: Option<i32>,
@@ -97,8 +97,8 @@ impl Messaging {
             .await
     }
 
-    /// Like [`Self::receive`], with a custom limit on the total body size. One message is always
-    /// allowed.
+    /// Like [`Self::receive`], with a custom limit on the total body size. The first message is
+    /// returned even if it exceeds the limit.
     pub(crate) async fn receive_with_limit(
         &self,
         caller: &Caller,
@@ -147,8 +147,8 @@ impl Messaging {
                 continue;
             }
             let batch = match self.try_lease(caller, &info, &request, bytes_max).await {
-                // Existing messages trigger no notification. The attempt itself served as a
-                // backoff.
+                // Retry without waiting, because messages that are already stored trigger no
+                // notification. The failed attempt took long enough to serve as a backoff.
                 Err(error) if error == CONTENDED && Instant::now() < until => continue,
                 result => result?,
             };
@@ -170,9 +170,9 @@ impl Messaging {
         }
     }
 
-    /// Waits briefly for a message if this node has none, and returns whether it waited. An attempt
-    /// would only query the other replicas to confirm that the queue is empty [R26], which is
-    /// wasted if a message arrives soon.
+    /// Waits briefly for a message if this node has none, and returns whether it waited. An
+    /// immediate attempt would query the other replicas only to confirm that the queue is
+    /// empty [R26]. That round trip is wasted if a message arrives soon.
     async fn delay_first_attempt(
         &self,
         request: &ReceiveRequest,
@@ -305,8 +305,8 @@ impl Messaging {
         let remaining_ms = lease.duration_ms.saturating_sub(elapsed_ms);
         let expires_ms = self.clock.wall_ms() + remaining_ms;
         let receipt = (!auto_ack).then(|| self.issue_receipt(info, &lease, expires_ms));
-        let local_info = record.map(|record| info.dead_letter_info(record, detail));
-        let content = Content { dead_letter: local_info.or(content.dead_letter), ..content };
+        let local_dead_letter = record.map(|record| info.dead_letter_info(record, detail));
+        let content = Content { dead_letter: local_dead_letter.or(content.dead_letter), ..content };
         ReceivedMessage {
             id: MessageId::from_position(lease.position).to_text(info.stream.generation),
             lease_expires_ms: receipt.is_some().then_some(expires_ms),

@@ -1,5 +1,5 @@
-//! Redrive returns dead letters to their original queue or subscription. Dead letters that are
-//! still there become ready again, and those in a dead-letter queue are moved back.
+//! Redrive returns dead letters to their original queue or subscription. Dead letters that never
+//! left it become ready again, and those in a dead-letter queue are moved back.
 
 use super::Messaging;
 use super::browse::saturating_i64;
@@ -35,8 +35,9 @@ pub struct RedriveReport {
     pub moved: i64,
     /// The number of messages that another call may redrive or move.
     pub remaining: i64,
-    /// The number of messages examined but left in place: those selected by id that are not dead
-    /// letters, leased ones, and those that their target does not accept.
+    /// The number of messages that were examined but left in place. A message is skipped if it is
+    /// leased, if its target does not accept it, or if a redrive selects it by id and it is not a
+    /// dead letter.
     pub skipped: i64,
 }
 
@@ -45,7 +46,7 @@ impl RedriveReport {
     pub(super) fn finalize(&mut self, result: BrokerResult<()>) -> BrokerResult<()> {
         match result {
             Err(error) if self.moved == 0 => return Err(error),
-            // Report partial success. The next call hits the error first and returns it.
+            // Report partial success. If the error persists, the next call returns it.
             Err(_) => self.remaining = self.remaining.max(1),
             // No move was confirmed by a majority. Return an error to stop clients that loop until
             // `remaining` is 0.
@@ -92,8 +93,8 @@ impl Messaging {
         max: usize,
         report: &mut RedriveReport,
     ) -> BrokerResult<()> {
-        // Handle dead letters from other sources first, so that one that was dead-lettered again
-        // here is redriven only once.
+        // Move the dead letters from other sources first. A message that was dead-lettered again in
+        // this queue then goes straight back to its origin, and is not redriven twice.
         let scan_result = self.move_oldest_to_origin(caller, from, max, report).await;
         let capacity = max.saturating_sub(report.moved as usize);
         if capacity > 0 && scan_result.is_ok() {
@@ -165,8 +166,8 @@ impl Messaging {
             let (from, id) = self.resolve_message(caller, source, Permission::Manage, text).await?;
             let position = match id {
                 MessageId::At(position) => Some(position),
-                // Keyed ids do not contain the position. The payloads are dropped, because together
-                // they may not fit in memory.
+                // A keyed id does not contain the position, so look it up. Keep only the position,
+                // because all payloads together may not fit in memory.
                 MessageId::Keyed(_) => {
                     let lookup =
                         self.operations.find(&from.stream, from.reader, id, from.retention_ms);
@@ -253,8 +254,8 @@ impl Messaging {
         let origin_for = |snapshot: &MessageSnapshot| {
             origins[snapshot.content.dead_letter.as_ref()?.source.as_str()].as_ref()
         };
-        // Loop, because a skipped message (such as one leased by another redrive) frees capacity
-        // for the next one.
+        // A skipped message (such as one leased by another redrive) does not count toward `max`, so
+        // more than one batch may be needed.
         loop {
             let is_movable = |index: &usize| {
                 messages[*index].state != MessageState::Leased
@@ -269,8 +270,8 @@ impl Messaging {
             let (batch, rest) = messages.split_at(end);
             let mut moves = Vec::new();
             for snapshot in batch {
-                // A dead letter without a usable origin does not block its group, because it would
-                // do so forever.
+                // A dead letter without a usable origin can never be moved, so it must not block
+                // its group.
                 let Some(to) = origin_for(snapshot) else {
                     report.skipped += 1;
                     continue;
@@ -288,7 +289,7 @@ impl Messaging {
     }
 
     /// Resolves the origin of a message in the dead-letter queue `from`. Returns `None` if the
-    /// origin was deleted, is draining or suspended, has a different owner, or the caller may not
+    /// origin is deleted, draining, suspended or owned by another user, or if the caller may not
     /// send to it.
     async fn resolve_origin(
         &self,

@@ -80,8 +80,9 @@ impl Messaging {
     }
 
     /// Moves messages from `from` to their targets and counts them in `report`. A message is
-    /// skipped if it has no copy, is leased, or belongs to one of `blocked_groups`. The groups of
-    /// skipped messages are added to that set, so that later messages do not overtake them.
+    /// skipped if its `NewMessage` is `None`, if it is leased, or if its group is in
+    /// `blocked_groups`. The groups of skipped messages are added to `blocked_groups`, so that
+    /// later messages do not overtake them.
     pub(super) async fn move_batch(
         &self,
         from: &SourceInfo,
@@ -161,8 +162,8 @@ fn new_delay_ms(
     Ok(delay_ms)
 }
 
-/// Builds the copy of `snapshot` for `to`, without a delay or time to live. Its id is derived from
-/// the original's, so retrying a failed move stores no duplicate.
+/// Builds the message that a move stores in `to`, without a delay or time to live. Its id is
+/// derived from the original's, so retrying a failed move stores no duplicate.
 pub(super) fn copy_for_move(
     from: &SourceInfo,
     snapshot: &MessageSnapshot,
@@ -172,7 +173,8 @@ pub(super) fn copy_for_move(
     let original = Arc::new(Original { stream, reader: from.reader, dot, is_dead_letter: false });
     let dedup = Some(Dedup::Copy(dot.moved_id(stream, to.purges), original));
     let mut copy = NewMessage { dedup, ..NewMessage::new(snapshot.content.clone()) };
-    // Otherwise a redrive of the target queue would treat the copy as a dead letter and move it.
+    // Clear the dead-letter details, or a redrive of the target queue would treat the moved message
+    // as a dead letter and move it again.
     copy.content.dead_letter = None;
     copy
 }

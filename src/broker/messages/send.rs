@@ -13,7 +13,7 @@ use tertulia_protocol::record::{DeletionState, Permission, Queue, Record};
 use tertulia_protocol::settings::TopicConfig;
 use tertulia_replication::operations::send::{Dedup, NewMessage, Sender, StoreOutcome};
 
-const UNKNOWN_OUTCOME: &str = "a majority of replicas did not confirm the message in time, \
+const UNKNOWN_OUTCOME_MESSAGE: &str = "a majority of replicas did not confirm the message in time, \
     so it may or may not be delivered; send it again, which may create a duplicate unless both \
     sends use the same Idempotency-Key or dedup_id";
 
@@ -85,7 +85,7 @@ pub enum SendStatus {
 pub(crate) struct SendTarget {
     pub(crate) address: Address,
     pub(crate) generation: Generation,
-    pub(crate) retention: TopicConfig,
+    pub(crate) config: TopicConfig,
     pub(crate) delay_seconds: i32,
     pub(crate) purges: u64,
 }
@@ -99,7 +99,7 @@ impl SendTarget {
         Self {
             address: Address::Queue(name),
             generation,
-            retention: queue.config.retention(),
+            config: queue.config.retention(),
             delay_seconds: queue.config.delay_seconds,
             purges: queue.purges,
         }
@@ -107,8 +107,9 @@ impl SendTarget {
 }
 
 impl Messaging {
-    /// Sends messages to a queue and returns one result per message, in order. With a `key`, the
-    /// caller's message `i` is deduplicated by (key, `i`) during the queue's deduplication window.
+    /// Sends messages to a queue and returns one result per message, in order. With an idempotency
+    /// `key`, each message is deduplicated by caller, key and batch index for the duration of the
+    /// queue's deduplication window.
     ///
     /// # Errors
     /// Returns a [`BrokerError`] if the whole request is rejected, in which case nothing is stored.
@@ -154,12 +155,12 @@ impl Messaging {
         key: Option<&str>,
     ) -> BrokerResult<(Vec<NewMessage>, Vec<Option<BrokerError>>)> {
         check_batch(messages.len())?;
-        if target.retention.dedup_window_seconds == 0 {
+        if target.config.dedup_window_seconds == 0 {
             check_no_keys(&messages, key)?;
         }
         check_times(&messages, target, self.clock.wall_ms())?;
         check_unique_dedup_ids(&messages)?;
-        let limit = target.retention.max_message_bytes;
+        let limit = target.config.max_message_bytes;
         let max = usize::try_from(limit).unwrap_or(0);
         let (mut accepted, mut errors) = (Vec::new(), Vec::new());
         for (index, message) in (0u32..).zip(messages) {
@@ -234,20 +235,17 @@ impl Messaging {
                 },
                 Some(StoreOutcome::NotStored(error)) => SendStatus::Failed(translate(error)),
                 Some(StoreOutcome::Unknown) | None => {
-                    SendStatus::Unknown(UNKNOWN_OUTCOME.to_owned())
+                    SendStatus::Unknown(UNKNOWN_OUTCOME_MESSAGE.to_owned())
                 }
             },
         };
-        let results: Vec<SendResult> = errors
-            .into_iter()
-            .map(to_status)
-            .map(|to_status| SendResult { status: to_status })
-            .collect();
+        let results: Vec<SendResult> =
+            errors.into_iter().map(to_status).map(|status| SendResult { status }).collect();
         let has_status =
             |predicate: fn(&SendStatus) -> bool| results.iter().any(|r| predicate(&r.status));
-        let outcome = if has_status(|to_status| matches!(to_status, SendStatus::Stored { .. })) {
+        let outcome = if has_status(|status| matches!(status, SendStatus::Stored { .. })) {
             "stored"
-        } else if has_status(|to_status| matches!(to_status, SendStatus::Unknown(_))) {
+        } else if has_status(|status| matches!(status, SendStatus::Unknown(_))) {
             "unknown"
         } else {
             "failed"
@@ -272,8 +270,8 @@ fn check_batch(count: usize) -> BrokerResult<()> {
     }]))
 }
 
-/// Rejects keys if the stream has no deduplication window, so that clients do not assume that
-/// retries are safe.
+/// Rejects idempotency keys and deduplication ids. Called when the stream has no deduplication
+/// window, so that clients do not assume that retries are safe.
 fn check_no_keys(messages: &[OutgoingMessage], key: Option<&str>) -> BrokerResult<()> {
     let field = match (key, messages.iter().position(|m| m.dedup_id.is_some())) {
         (Some(_), _) => "header.Idempotency-Key".to_owned(),
@@ -288,7 +286,7 @@ fn check_no_keys(messages: &[OutgoingMessage], key: Option<&str>) -> BrokerResul
 
 /// Rejects times beyond the stream's retention, and messages that would expire before they are due.
 fn check_times(messages: &[OutgoingMessage], target: &SendTarget, now_ms: u64) -> BrokerResult<()> {
-    let retention_seconds = target.retention.retention_seconds;
+    let retention_seconds = target.config.retention_seconds;
     let ms = |seconds: i32| u64::try_from(seconds).unwrap_or(0) * 1_000;
     let latest_ms = now_ms + ms(retention_seconds);
     let mut violations = Vec::new();

@@ -105,7 +105,8 @@ impl Messaging {
                     info = self.resolve_source(caller, source, permission).await?;
                     receipts = self.check_receipts(&info, &settlements);
                 }
-                // Without the acceptors, stale receipts are unknown. The rest are still settled.
+                // The acceptors are unreachable, so the outcome for stale receipts is unknown. The
+                // other receipts are still settled.
                 Err(_) => receipts.iter_mut().filter(|it| is_stale(it)).for_each(|it| {
                     *it = Err(SettleStatus::Unknown);
                 }),
@@ -118,28 +119,28 @@ impl Messaging {
         for (i, receipt) in receipts.iter().enumerate() {
             if let Ok(receipt) = receipt {
                 let item = to_settle_item(receipt, settlements[i].action);
-                let group = if receipt.expires_ms > now_ms { &mut on_time } else { &mut late };
-                group.push((i, item));
+                let batch = if receipt.expires_ms > now_ms { &mut on_time } else { &mut late };
+                batch.push((i, item));
             }
         }
         let mut results = vec![None; settlements.len()];
-        for (group, is_late) in [(on_time, false), (late, true)] {
-            let items = group.iter().map(|(_, item)| *item).collect();
-            let reasons = self.encrypt_reasons(&info, &settlements, &group);
+        for (batch, is_late) in [(on_time, false), (late, true)] {
+            let items = batch.iter().map(|(_, item)| *item).collect();
+            let reasons = self.encrypt_reasons(&info, &settlements, &batch);
             let (stream, reader) = (&info.stream, info.reader);
             let request =
                 self.operations.settle_with_reasons(stream, reader, items, is_late, reasons);
             let outcomes = request.await;
-            for ((i, _), outcome) in group.into_iter().zip(outcomes) {
+            for ((i, _), outcome) in batch.into_iter().zip(outcomes) {
                 results[i] = Some(outcome);
             }
         }
         self.objects.notify_if_drained(info.stream.generation);
-        let is_sealed = results.contains(&Some(SettleOutcome::Rejected(op::ReplicaError::Sealed)));
-        let translate = self.error_translator(&info.address, is_sealed).await;
+        let has_sealed = results.contains(&Some(SettleOutcome::Rejected(op::ReplicaError::Sealed)));
+        let translate = self.error_translator(&info.address, has_sealed).await;
         let elapsed_ms = self.clock.boottime_ms().saturating_sub(started_ms);
-        let to_status = |(i, receipts): (usize, Result<Receipt, SettleStatus>)| match receipts {
-            Err(to_status) => to_status,
+        let to_status = |(i, receipt): (usize, Result<Receipt, SettleStatus>)| match receipt {
+            Err(status) => status,
             Ok(receipt) => {
                 let action = settlements[i].action;
                 let outcome = results[i].unwrap_or(SettleOutcome::Unknown);
@@ -188,8 +189,8 @@ impl Messaging {
         if receipt.generation == info.stream.generation && receipt.reader == info.reader {
             return Ok(receipt);
         }
-        // A receipt for an earlier source with the same name is lost, along with that source's
-        // messages. Any other receipt is invalid.
+        // If the receipt is for a deleted source with the same name, its lease is lost, because the
+        // messages were deleted too. Any other receipt is invalid.
         let is_same_name = receipt.address == fingerprint(&info.address);
         Err(if is_same_name { SettleStatus::Lost } else { SettleStatus::Invalid })
     }
@@ -249,8 +250,9 @@ fn check_batch(settlements: &[Settlement]) -> BrokerResult<()> {
         "receipts",
         "size",
         format!(
-            "the request has too few or too many receipts; \
-             send between 1 and {max} across all lists"
+            "the request has {} receipts; \
+             send between 1 and {max} across all lists",
+            settlements.len()
         ),
     ))
 }

@@ -76,7 +76,8 @@ pub struct SourceInfo {
     pub retention_ms: u64,
     /// Whether delivery is paused, so that receives return no ready messages.
     pub is_paused: bool,
-    /// Whether the subscription's creator lost the subscribe permission. This also blocks browsing.
+    /// Whether the subscription is suspended because its creator lost the subscribe permission. A
+    /// suspension blocks both delivery and browsing.
     pub is_suspended: bool,
     /// The number of times the queue was purged [R34]. Always 0 for a subscription.
     pub purges: u64,

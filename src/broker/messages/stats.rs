@@ -32,7 +32,8 @@ pub struct QueueStats {
     pub consumers_waiting: i32,
     /// The node id and observed sync state of each replica.
     pub replicas: Vec<(String, SyncState)>,
-    /// Whether the replicas do not agree yet, or one did not respond.
+    /// Whether the counts are approximate, because the replicas do not agree yet or one did not
+    /// respond.
     pub approximate: bool,
 }
 
@@ -43,7 +44,8 @@ pub struct TopicStats {
     pub messages: i64,
     /// The stored size of these messages.
     pub bytes: i64,
-    /// Whether a purge is in progress, so that the counts include deleted messages.
+    /// Whether the counts are approximate, because they include messages that a running purge has
+    /// not removed yet.
     pub approximate: bool,
 }
 

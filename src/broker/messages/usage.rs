@@ -91,7 +91,7 @@ fn sum(a: Amount, b: Amount) -> Amount {
 }
 
 impl Messaging {
-    /// Returns a user's usage. The count may be a second old.
+    /// Returns a user's usage. The count is cached, so it may be slightly stale.
     pub async fn user_usage(&self, user: UserId) -> Usage {
         let (messages, bytes) = self.current_meter(user).await.borrow().total;
         Usage { messages, bytes, queues: self.access.count_owned(user) }
@@ -110,7 +110,7 @@ impl Messaging {
         let amount =
             (messages.len() as u64, messages.iter().map(|it| it.content.size() as u64).sum());
         let mut result = Ok(());
-        // Boxed because few sends get here, but all would pay for the size of this future.
+        // Boxed because few sends reach this point, but all would pay for the size of this future.
         update_silently(&*Box::pin(self.meter_for_amount(&owner, amount)).await, |meter| {
             result = check_quotas(&owner, sum(meter.total, amount)).map(|()| meter.add(amount));
         });
@@ -155,8 +155,8 @@ impl Messaging {
         Ok(moved_count)
     }
 
-    /// Returns a user's meter, recounting first if `amount` would exceed a quota. Only a recount
-    /// reflects acks.
+    /// Returns a user's meter. Recounts first if `amount` would exceed a quota, because the meter
+    /// does not reflect messages that were acked since the last count.
     async fn meter_for_amount(
         &self,
         owner: &UserQuotas,
@@ -212,8 +212,8 @@ impl Messaging {
             let mut counts =
                 stream::iter(streams).map(count_stream).buffer_unordered(COUNT_CONCURRENCY);
             let mut total = (0, 0);
-            while let Some(count_stream) = counts.next().await {
-                total = sum(total, count_stream.unwrap_or_default());
+            while let Some(count) = counts.next().await {
+                total = sum(total, count.unwrap_or_default());
             }
             meter.send_modify(|meter| {
                 meter.total = sum(total, meter.added_since_count);

@@ -145,8 +145,9 @@ impl Objects {
         Err(CONTENDED)
     }
 
-    /// Completes or cancels the pending `IfEmpty` deletions of a user's objects. Canceling one
-    /// makes the object live again, so it must still have an owner.
+    /// Completes or cancels the pending `IfEmpty` deletions of a user's objects. Call this before
+    /// deleting the user, because a canceled deletion makes the object live again, and it then
+    /// needs an owner.
     pub(super) async fn resolve_pending_deletions(&self, user: UserId) -> BrokerResult<()> {
         for (key, record) in self.catalog.sealed_records() {
             let (owner, deletion) = match &record.value {
@@ -164,8 +165,8 @@ impl Objects {
     /// Completes the deletion of a sealed record, or cancels an `IfEmpty` deletion if the object
     /// has messages.
     async fn finish_deletion(&self, key: &RecordKey) -> BrokerResult<()> {
-        // While this node was offline, another node may have found a message and lifted the seal.
-        // In that case no subscription may be deleted.
+        // Confirm the record first. While this node was offline, another node may have found a
+        // message and lifted the seal. In that case no subscription may be deleted.
         self.records.confirm(key).await?;
         let record = self.catalog.get(key).filter(|record| record.state == RecordState::Sealed);
         let Some(record) = record else { return Ok(()) };
@@ -333,8 +334,8 @@ impl Objects {
     }
 
     /// Writes the next step of a deletion that other nodes may also be completing. If the proposal
-    /// is superseded, it is unknown which node's step was committed, so the caller must reread the
-    /// record as after a version conflict.
+    /// is superseded, it is unknown which node's step was committed. That case is reported as a
+    /// version conflict, so that the caller rereads the record.
     async fn advance(
         &self,
         key: &RecordKey,

@@ -123,11 +123,11 @@ impl Objects {
         let after = paginator.decode_cursor(&self.keys, cursor)?;
         let active = object.grants().iter().filter(|(grantee, _)| self.grantee_exists(**grantee));
         let mut grants: Vec<_> = active.map(|(_, grant)| grant.clone()).collect();
-        let name = |grant: &Grant| grant.grantee_name.clone().into_bytes();
-        grants.retain(|grant| after.as_ref().is_none_or(|after| name(grant) > *after));
-        grants.sort_by_key(name);
+        let sort_key = |grant: &Grant| grant.grantee_name.clone().into_bytes();
+        grants.retain(|grant| after.as_ref().is_none_or(|after| sort_key(grant) > *after));
+        grants.sort_by_key(sort_key);
         grants.truncate(limit + 1);
-        Ok(paginator.page(&self.keys, grants, limit, name))
+        Ok(paginator.page(&self.keys, grants, limit, sort_key))
     }
 
     async fn put_grant_on<T: Object>(
@@ -197,7 +197,7 @@ impl Objects {
         };
         self.records.update_with(&key, grantee_key(&username).as_slice(), rule).await?;
         if !had_grant {
-            // Another request may have just deleted the grant, and other nodes may still honor
+            // Another request may have just deleted the grant. Wait until no node still honors
             // it [R42].
             return self.records.wait_until_propagated(&key).await;
         }
@@ -240,7 +240,7 @@ fn validate_permissions(
     allowed: &[Permission],
     kind: &'static str,
 ) -> BrokerResult<BTreeSet<Permission>> {
-    let mut set = BTreeSet::new();
+    let mut validated = BTreeSet::new();
     for (index, permission) in permissions.into_iter().enumerate() {
         if !allowed.contains(&permission) {
             let message = format!(
@@ -249,13 +249,13 @@ fn validate_permissions(
             );
             return Err(BrokerError::invalid(&format!("permissions[{index}]"), "kind", message));
         }
-        set.insert(permission);
+        validated.insert(permission);
     }
-    if set.is_empty() {
+    if validated.is_empty() {
         let message = "the grant has no permissions; add at least one, or delete the grant";
         return Err(BrokerError::invalid("permissions", "length", message));
     }
-    Ok(set)
+    Ok(validated)
 }
 
 /// Returns the key of the grantee's user record, or `None` for `*`.

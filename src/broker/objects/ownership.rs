@@ -12,7 +12,7 @@ use tertulia_base::limits::{PROPOSAL_TIMEOUT, QUEUES_PER_USER_MAX, TOPICS_PER_US
 use tertulia_base::names::UserName;
 use tertulia_protocol::record::{Queue, Record, RecordKey, Topic, User};
 
-/// Counting is aborted after this many objects could not be confirmed with their acceptors.
+/// The maximum number of failed acceptor queries before counting a user's objects is aborted.
 const CONFIRM_FAILURES_MAX: usize = 3;
 
 /// How deleting a user treats the user's queues and topics. The user's subscriptions are always
@@ -58,8 +58,8 @@ impl Objects {
         self.access.require_another_admin(user)?;
         self.resolve_pending_deletions(user.id).await?;
         if let OwnershipPolicy::Transfer(to) = &policy {
-            // The queues will count against the new owner's quotas and dead-letter into that user's
-            // queues.
+            // Only an administrator may transfer, because the queues will count against the new
+            // owner's quotas and can dead-letter into that user's queues.
             self.access.require_admin(caller)?;
             self.resolve_new_owner(user.id, to).await?;
         }
@@ -68,7 +68,7 @@ impl Objects {
         if has_objects && is_enabled_admin(user) {
             // Demote first: if the user turns out to be the last administrator, its objects must
             // remain intact.
-            let demotion = |latest: &Record, current: &User| {
+            let demote = |latest: &Record, current: &User| {
                 check_request(latest)?;
                 let updated_ms = self.clock.wall_ms();
                 Ok(user_draft(
@@ -76,22 +76,22 @@ impl Objects {
                     User { admin: false, updated_ms, ..current.clone() },
                 ))
             };
-            let (previous, demotion) = self.access.retire_user(&key, user.id, demotion).await?;
-            self.dispose_or_restore(&key, &previous, &demotion, &policy).await?;
+            let (previous, demoted) = self.access.retire_user(&key, user.id, demote).await?;
+            self.dispose_or_restore(&key, &previous, &demoted, &policy).await?;
         } else {
             self.dispose_of_objects(user.id, &policy).await.map_err(map_error)?;
         }
         // Once its objects are deleted or transferred, the user is deleted regardless of later
         // changes.
-        let removal = |latest: &Record, _: &User| match has_objects {
+        let remove = |latest: &Record, _: &User| match has_objects {
             true => Ok(free_draft(latest)),
             false => check_request(latest).map(|()| free_draft(latest)),
         };
-        let (previous, removal) =
-            self.access.retire_user(&key, user.id, removal).await.map_err(map_error)?;
+        let (previous, removed) =
+            self.access.retire_user(&key, user.id, remove).await.map_err(map_error)?;
         // The user may have acquired objects in the meantime. Now that it is deleted, it cannot
         // acquire more.
-        self.dispose_or_restore(&key, &previous, &removal, &policy).await?;
+        self.dispose_or_restore(&key, &previous, &removed, &policy).await?;
         caller.audit("delete_user", ("user", name.as_str()), "");
         let result = self.delete_subscriptions_by(user.id).await;
         self.access.free_credentials(user.id).await;
@@ -112,16 +112,16 @@ impl Objects {
         }
         let Err(error) = self.dispose_of_objects(user.id, policy).await else { return Ok(()) };
         let result = self.access.restore_user(key, user, updated).await;
-        // The restore fails if another user has taken the name. The objects are then left to the
-        // administrators.
+        // The restore fails if another user has taken the name. The objects then have no owner, and
+        // only administrators can manage them.
         match result.is_ok() && self.catalog.user_by_id(user.id).is_some() {
             true => Err(to_unknown_outcome(error)),
             false => Err(BrokerError::NotEnoughReplicas { outcome: Outcome::Unknown }),
         }
     }
 
-    /// Deletes or transfers a user's objects one by one, or fails if there are any, according to
-    /// `policy`.
+    /// Applies `policy` to a user's objects: deletes them, transfers them, or fails if there are
+    /// any.
     async fn dispose_of_objects(&self, user: UserId, policy: &OwnershipPolicy) -> BrokerResult<()> {
         match policy {
             OwnershipPolicy::Fail => {
@@ -145,9 +145,9 @@ impl Objects {
         self.catalog.count_queues_of(user) + self.catalog.count_topics_of(user)
     }
 
-    /// Returns the number of queues and topics that a user owns. Other nodes may have deleted or
-    /// transferred the locally known ones, so this queries the acceptors of each in turn until one
-    /// is confirmed to exist [R41].
+    /// Returns the number of queues and topics that a user owns. The local catalog may list objects
+    /// that other nodes have already deleted or transferred. This therefore confirms the objects
+    /// with their acceptors one by one, until it finds one that still exists [R41].
     async fn count_owned(&self, user: UserId) -> BrokerResult<usize> {
         let (queues, topics) =
             (Queue::owned_by(&self.catalog, user), Topic::owned_by(&self.catalog, user));

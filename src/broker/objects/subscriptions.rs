@@ -1,9 +1,9 @@
 //! Subscriptions, the named readers of a topic.
 //!
 //! Creation has three steps: the record is written as `Starting`; the subscription joins the
-//! topic's reader set, which is activated on the topic's replicas; and the record becomes `Active`.
-//! Deletion also has three: the record is sealed, the subscription leaves the set, and the record
-//! is freed. Any node that finds an unfinished step completes it.
+//! topic's subscription set, which is activated on the topic's replicas; and the record becomes
+//! `Active`. Deletion also has three: the record is sealed, the subscription leaves the
+//! subscription set, and the record is freed. Any node that finds an unfinished step completes it.
 
 use super::Objects;
 use super::{Object, optional_queue_key, record_name, require_live};
@@ -61,8 +61,9 @@ impl Objects {
         let mut related = vec![topic_key.clone()];
         related.extend(optional_queue_key(change.deliver_to.as_deref()));
         related.extend(optional_queue_key(change.delivery.dead_letter_queue.as_deref()));
-        // A subscription of another topic generation may be replaced only if that generation is
-        // older, so confirm the topic after reading the subscription.
+        // The name may be held by a subscription of another generation of the topic. It may be
+        // replaced only if that generation is older, so confirm the topic after reading the
+        // subscription.
         let used_generation =
             |it: &Arc<Record>| (it.state != RecordState::Free).then_some(it.generation);
         let observed = self.catalog.get(&key).as_ref().and_then(used_generation);
@@ -93,8 +94,8 @@ impl Objects {
             self.require_dependencies(&key, &record).await?;
         }
         let record = self.ensure_active(&key, record).await.map_err(|error| match error {
-            // The subscription was deleted before it became active, with its topic or by another
-            // request.
+            // The subscription was deleted before it became active, either along with its topic or
+            // by another request.
             BrokerError::SubscriptionNotFound if self.catalog.live(&topic_key).is_none() => {
                 BrokerError::TopicNotFound
             }
@@ -150,8 +151,8 @@ impl Objects {
                 break;
             }
         }
-        let name = |entry: &Entry<Subscription>| entry.name.clone().into_bytes();
-        Ok(paginator.page(&self.keys, entries, limit, name))
+        let sort_key = |entry: &Entry<Subscription>| entry.name.clone().into_bytes();
+        Ok(paginator.page(&self.keys, entries, limit, sort_key))
     }
 
     /// Returns the live or sealed record of the queue or subscription with this generation.

@@ -31,7 +31,7 @@ impl Objects {
         self.put_public_topic(caller, name, change, &[]).await
     }
 
-    /// Works like [`Self::put_topic`], but creates the topic with `public_permissions` granted to
+    /// Like [`Self::put_topic`], but creates the topic with `public_permissions` granted to
     /// every user.
     ///
     /// # Errors

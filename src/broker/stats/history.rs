@@ -10,10 +10,10 @@ use std::ops::RangeInclusive;
 use tertulia_base::ids::{Generation, NodeId};
 use tertulia_replication::operations::cluster_stats::ReaderStats;
 
-/// The number of steps retained.
+/// The number of steps retained, which amounts to one hour.
 pub(super) const STEPS: u64 = 360;
 /// The maximum number of points (80 bytes each) across all series, not counting the first point of
-/// each. A series can always keep five points.
+/// each. Downsampling may leave a series with up to five points, even if that exceeds the limit.
 const POINTS_MAX: usize = 60_000;
 /// Reported counts are clamped to this value, so that no report can make a sum overflow.
 const COUNT_MAX: u64 = 1 << 42;
@@ -120,8 +120,8 @@ impl Series {
         sum
     }
 
-    /// Adds this series, from its first point to its last, to the per-step sums that start at step
-    /// `first`.
+    /// Adds this series to `sums`, which has one entry per step, starting at step `first`. Only the
+    /// steps between the series' first and last points are covered.
     fn add_to(&self, first: u64, sums: &mut [Sum]) {
         let (Some(oldest), Some(newest)) = (self.points.first(), self.points.last()) else {
             return;
@@ -176,8 +176,8 @@ pub(super) fn sums<'a>(
         }
     }
     let mut carried_level = Sum::default();
-    for (sum, final_levels) in sums.iter_mut().zip(&final_levels) {
-        carried_level.add(final_levels);
+    for (sum, final_level) in sums.iter_mut().zip(&final_levels) {
+        carried_level.add(final_level);
         sum.add(&carried_level);
     }
     sums
@@ -192,8 +192,8 @@ pub(super) struct StatsHistory {
 }
 
 impl StatsHistory {
-    /// Records a node's response. The first response from a node adds no arrivals, because their
-    /// time is unknown.
+    /// Records a node's response. The first response from a node adds no arrivals, because it is
+    /// unknown when the messages in its counters arrived.
     pub(super) fn record(
         &mut self,
         node: NodeId,
@@ -226,9 +226,9 @@ impl StatsHistory {
         self.arrivals.retain(|node, _| is_member(*node));
     }
 
-    /// Drops expired points and downsamples the rest to stay within the limit. A deleted queue
-    /// falls to zero, and remains in the totals until its points expire or there are too many
-    /// series.
+    /// Drops expired points and downsamples the rest to stay within `POINTS_MAX`. A deleted queue's
+    /// level is set to zero. Its earlier points still count toward the totals until they expire or
+    /// there are too many series.
     pub(super) fn trim(&mut self, step: u64, exists: impl Fn(Generation) -> bool) {
         let is_full = self.series.len() > POINTS_MAX / 4;
         self.series.retain(|generation, series| {

@@ -69,14 +69,14 @@ pub struct ResourceStats {
     pub consumers_waiting: u64,
     /// The number of replicas that are offline or lagging.
     pub replicas_behind: u64,
-    /// The age of the stats in ms, or `None` if no node has reported any because the resource is
-    /// unused.
+    /// The age of the stats in ms, or `None` if the resource is unused and no node has reported
+    /// stats for it.
     pub stats_age_ms: Option<u64>,
 }
 
 impl ResourceStats {
-    /// Returns the key by which rows sort in ascending order. The key is also the cursor for the
-    /// rows after this one.
+    /// Returns the row's sort key. Rows are sorted by ascending key, and the last key on a page
+    /// serves as the cursor for the next page.
     fn sort_key(&self, sort: StatsSort) -> (u64, &[u8]) {
         let level = &self.sample.level;
         let number = match sort {

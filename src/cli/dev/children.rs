@@ -93,7 +93,8 @@ fn spawn_node(binary: &Path, node: &NodeDir) -> anyhow::Result<Child> {
     let log = File::options().create(true).append(true).open(node.log_path())?;
     let mut command = Command::new(binary);
     command.arg("serve").arg(serve::UNTIL_STDIN_CLOSES);
-    // An inherited setting would apply to every node, but not to a node that is restarted by hand.
+    // Do not pass settings on from the environment. They would apply to every node started here,
+    // but not to a node that is later restarted by hand.
     for (name, _) in std::env::vars_os() {
         let text = name.to_string_lossy();
         if text.starts_with("TERTULIA_") && !text.starts_with("TERTULIA_LOG__") {

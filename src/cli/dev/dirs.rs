@@ -32,7 +32,8 @@ impl NodeDir {
 }
 
 /// Creates the missing data directories. Existing ones are preserved, including edited settings,
-/// unless `reset` is set. Recreating a deleted directory results in a new node.
+/// unless `reset` is set. A directory that was deleted is recreated empty, so its node gets a new
+/// id.
 pub(super) fn prepare(
     dir: &Path,
     count: u16,
@@ -52,8 +53,12 @@ pub(super) fn prepare(
             dir.display()
         );
     }
-    let last_port = port.checked_add(PORT_STEP * (count - 1) + 1);
-    ensure!(port > 0 && last_port.is_some(), "--port {port} is out of range for {count} nodes");
+    let port_max = u16::MAX - (PORT_STEP * (count - 1) + 1);
+    ensure!(
+        (1..=port_max).contains(&port),
+        "--port must be between 1 and {port_max} for {count} nodes (got {port}), because the nodes \
+         listen on ports {PORT_STEP} apart and the highest port is 65535"
+    );
     let nodes: Vec<NodeDir> = (1..=count)
         .map(|number| {
             let name = format!("node-{number}");

@@ -90,7 +90,7 @@ impl AccessFlags {
         })
     }
 
-    /// Resolves the connection options, with the explicit token or else the saved session.
+    /// Resolves the connection options. An explicit token takes precedence over the saved session.
     pub(super) fn resolve(&self) -> anyhow::Result<RemoteAccess> {
         let explicit = self.explicit_options()?;
         // A script that sets every option must not fail because of a broken profile.
@@ -108,8 +108,8 @@ impl AccessFlags {
         } else {
             None
         };
-        // A broker that was recreated in this directory has a new CA. That CA replaces the saved
-        // one only for loopback endpoints.
+        // A broker that was recreated in the current directory has a new CA. Use that CA instead of
+        // the saved one, but only if all saved endpoints are loopback addresses.
         let is_local = |it: &Profile| it.endpoints.iter().all(Endpoint::is_loopback);
         let local = local_ca()?;
         let is_outdated = |it: &&Profile| is_local(it) && local.is_some() && local != it.ca;

@@ -28,7 +28,8 @@ pub(super) enum ApiKeyCommand {
     Create {
         /// Name of the key
         name: String,
-        /// Restrict the key to these of your permissions; can be repeated [default: unrestricted]
+        /// Restrict the key to a subset of your permissions; can be repeated [default:
+        /// unrestricted]
         #[arg(long = "scope", value_name = "PERMISSION", value_delimiter = ',')]
         scopes: Vec<Permission>,
         /// Time until the key expires [default: never]

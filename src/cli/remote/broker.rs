@@ -73,8 +73,8 @@ impl RequestError {
         }
     }
 
-    /// Returns whether one of the messages was invalid or too large, so that a retry would fail
-    /// too.
+    /// Returns whether one of the messages was invalid or too large. A retry would fail the same
+    /// way.
     pub fn is_invalid_message(&self) -> bool {
         matches!(&self.cause, Cause::Rejected(response) if matches!(response.status, 413 | 422))
     }
@@ -241,7 +241,8 @@ impl RemoteBroker {
                     Ok(response) if response.status == 404 && may_be_deleted => {
                         return Ok(Response { status: 204, body: Bytes::new(), ..response });
                     }
-                    // A 429 applies to the caller, so every other node would return it too.
+                    // Only a 503 is worth trying on another node. A 429, for example, applies to
+                    // the caller, so every node would return it.
                     Ok(response) if response.status != 503 || delay.is_none() => {
                         return Err(RequestError {
                             cause: Cause::Rejected(response),
@@ -298,8 +299,8 @@ impl RemoteBroker {
         }
     }
 
-    /// Converts a request error to a CLI error, with a hint for a missing or expired login or a
-    /// misspelled name.
+    /// Converts a request error to a CLI error. Adds a hint if the user is not logged in, the
+    /// session has expired, or a name is misspelled.
     pub(super) async fn explain(&mut self, error: RequestError) -> CliError {
         let path = self.last_path.clone();
         if let Some(hint) = not_found_hint(self, &error.code(), &path).await {
@@ -340,8 +341,8 @@ async fn not_found_hint(broker: &mut RemoteBroker, code: &str, path: &str) -> Op
     let kind = code.strip_suffix("-not-found").filter(|kind| matches!(*kind, "queue" | "topic"))?;
     let name = path.strip_prefix(&format!("/v1/{kind}s/"))?.split(['/', '?']).next()?;
     let names = list_names(broker, &format!("{kind}s"), "").await;
-    let distance = names.iter().map(|other| (strsim::osa_distance(name, other), other));
-    Some(match distance.min().filter(|(distance, _)| *distance <= TYPO_DISTANCE_MAX) {
+    let distances = names.iter().map(|other| (strsim::osa_distance(name, other), other));
+    Some(match distances.min().filter(|(distance, _)| *distance <= TYPO_DISTANCE_MAX) {
         Some((_, suggestion)) => format!("{kind} {name} not found; did you mean {suggestion}?"),
         None => format!("{kind} {name} not found; create it with `tertulia {kind} create {name}`"),
     })

@@ -81,7 +81,7 @@ impl BrowseFlags {
     }
 }
 
-/// Returns a copy of the message with its body shortened to fit a table row.
+/// Returns the message with its body shortened to fit a table row.
 fn truncate_body(message: &Value) -> Value {
     let mut message = message.clone();
     message["body"] = match (message["body_base64"].as_str(), message["body"].as_str()) {

@@ -57,8 +57,8 @@ pub(super) enum ChangeCommand {
 /// Options for changes that remove a member.
 #[derive(Debug, Args)]
 struct LeaveOptions {
-    /// Accept the loss of messages that are stored only on the leaving node, or on it and other
-    /// lost members that are leaving
+    /// Accept the loss of messages whose only replicas are on this node, or on other lost members
+    /// that are also being removed
     #[arg(long)]
     accept_loss: bool,
     /// Show the changes without applying them

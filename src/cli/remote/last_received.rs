@@ -11,7 +11,8 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use tertulia_node::data_dir;
 
-/// The receipts file, next to the profile. `None` if the profile has no path.
+/// The path of the receipts file, which is next to the profile. `None` if the profile's path is
+/// unknown.
 pub(super) struct LastReceived(Option<PathBuf>);
 
 #[derive(Serialize, Deserialize)]
@@ -53,7 +54,8 @@ impl LastReceived {
     }
 
     /// Returns the receipts last printed in this terminal session, if they belong to `source`.
-    /// Standard input must be a terminal, because `xargs` with empty input also passes no receipt.
+    /// Returns `None` unless standard input is a terminal. Otherwise `xargs tertulia ack` with
+    /// empty input would acknowledge the saved receipts by accident.
     pub(super) fn receipts(&self, source: &Source) -> Option<Vec<String>> {
         std::io::stdin().is_terminal().then_some(())?;
         let saved: SavedReceipts =

@@ -14,10 +14,10 @@ use tertulia_base::env::{Spawn as _, SystemSpawn};
 use tertulia_base::limits::{BODY_BYTES_MAX, SEND_BATCH_MAX};
 use tokio::sync::mpsc;
 
-/// A batch is closed once its lines reach this size.
+/// The size in bytes at which a batch is sent without adding more lines.
 const BATCH_BYTES: usize = 512 << 10;
 /// The maximum number of failed lines that are reported individually. The rest are only counted.
-const REPORTED_MAX: u64 = 20;
+const REPORTED_FAILURES_MAX: u64 = 20;
 
 /// Describes how lines are converted to messages.
 pub(super) struct LineFormat {
@@ -29,7 +29,7 @@ pub(super) struct LineFormat {
     pub key: Option<String>,
 }
 
-/// A line number and the message of that line.
+/// A message and the number of the line that it came from.
 type NumberedMessage = (u64, Value);
 
 /// Sends batches and counts the results.
@@ -100,9 +100,9 @@ fn spawn_reader(file: Option<File>) -> mpsc::Receiver<io::Result<Vec<u8>>> {
             let read = match input.by_ref().take(BODY_BYTES_MAX as u64).read_until(b'\n', &mut line)
             {
                 Ok(0) => return,
-                Ok(BODY_BYTES_MAX) => {
-                    Err(io::Error::other("a line exceeds the request size limit"))
-                }
+                Ok(BODY_BYTES_MAX) => Err(io::Error::other(format!(
+                    "a line exceeds the request size limit of {BODY_BYTES_MAX} bytes"
+                ))),
                 read => read.map(|_| line),
             };
             if sender.send(read).await.is_err() {
@@ -142,7 +142,7 @@ impl LineFormat {
 impl LineSender<'_> {
     fn fail(&mut self, number: u64, reason: &str) {
         self.failed += 1;
-        if self.failed <= REPORTED_MAX {
+        if self.failed <= REPORTED_FAILURES_MAX {
             self.bar.suspend(|| eprintln!("line {number}: {reason}"));
         }
     }

@@ -19,7 +19,8 @@ use std::time::Duration;
 use tertulia_client::{Call, Endpoint};
 use zeroize::Zeroizing;
 
-/// Discovery stops adding endpoints to a profile at this count, which is enough for failover.
+/// The number of endpoints at which discovery stops adding more to the profile. This many are
+/// enough for failover.
 const ENDPOINTS_MAX: usize = 5;
 
 #[derive(Debug, Args)]

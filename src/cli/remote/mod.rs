@@ -128,7 +128,7 @@ pub(super) fn run(command: RemoteCommand) -> Result<(), CliError> {
 
 async fn dispatch(command: RemoteCommand) -> Result<(), CliError> {
     let broker = |access: &AccessFlags| RemoteBroker::new(access.resolve()?, access.output);
-    let last = |access: &AccessFlags| {
+    let last_received = |access: &AccessFlags| {
         last_received::LastReceived::for_profile(access.profile_path().ok().as_deref())
     };
     let (request, access) = match command {
@@ -141,19 +141,36 @@ async fn dispatch(command: RemoteCommand) -> Result<(), CliError> {
             return send::publish(&mut broker(&args.access)?, args.flags).await;
         }
         RemoteCommand::Receive(args) => {
-            return receive::receive(&mut broker(&args.access)?, args.flags, &last(&args.access))
-                .await;
+            return receive::receive(
+                &mut broker(&args.access)?,
+                args.flags,
+                &last_received(&args.access),
+            )
+            .await;
         }
         RemoteCommand::Ack(args) => {
-            return settle::ack(&mut broker(&args.access)?, args.flags, &last(&args.access)).await;
+            return settle::ack(
+                &mut broker(&args.access)?,
+                args.flags,
+                &last_received(&args.access),
+            )
+            .await;
         }
         RemoteCommand::Release(args) => {
-            return settle::release(&mut broker(&args.access)?, args.flags, &last(&args.access))
-                .await;
+            return settle::release(
+                &mut broker(&args.access)?,
+                args.flags,
+                &last_received(&args.access),
+            )
+            .await;
         }
         RemoteCommand::Extend(args) => {
-            return settle::extend(&mut broker(&args.access)?, args.flags, &last(&args.access))
-                .await;
+            return settle::extend(
+                &mut broker(&args.access)?,
+                args.flags,
+                &last_received(&args.access),
+            )
+            .await;
         }
         RemoteCommand::Cluster(args) => match args.command {
             ClusterCommand::Change(command) => (command.into_request(), args.access),

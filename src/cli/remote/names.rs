@@ -6,8 +6,9 @@ use crate::cli::process::print;
 use clap::Args;
 use clap_complete::Shell;
 
-/// Wraps the generated bash function, which completes subcommands and flags.
-const BASH: &str = r#"
+/// The bash hook for names. It falls back to the generated function, which completes subcommands
+/// and flags.
+const BASH_SCRIPT: &str = r#"
 _tertulia_names() {
     local word=${COMP_WORDS[COMP_CWORD]} names
     [[ $word == -* ]] || names=$("$1" names --word "$word" -- "${COMP_WORDS[@]:1:COMP_CWORD-1}" 2>/dev/null)
@@ -15,14 +16,14 @@ _tertulia_names() {
 }
 complete -F _tertulia_names -o bashdefault -o default tertulia
 "#;
-const ZSH: &str = r#"
+const ZSH_SCRIPT: &str = r#"
 _tertulia_names() {
     local -a names=(${(f)"$($words[1] names --word=$PREFIX -- ${words[2,CURRENT-1]} 2>/dev/null)"})
     if (( $#names )); then compadd -a names; else _tertulia "$@"; fi
 }
 compdef _tertulia_names tertulia
 "#;
-const FISH: &str = r#"
+const FISH_SCRIPT: &str = r#"
 complete -c tertulia -a '(tertulia names --word=(commandline -ct) -- (commandline -opc)[2..] 2>/dev/null)'
 "#;
 
@@ -30,9 +31,9 @@ complete -c tertulia -a '(tertulia names --word=(commandline -ct) -- (commandlin
 /// supported.
 pub(in crate::cli) fn completion_script(shell: Shell) -> &'static str {
     match shell {
-        Shell::Bash => BASH,
-        Shell::Zsh => ZSH,
-        Shell::Fish => FISH,
+        Shell::Bash => BASH_SCRIPT,
+        Shell::Zsh => ZSH_SCRIPT,
+        Shell::Fish => FISH_SCRIPT,
         _ => "",
     }
 }

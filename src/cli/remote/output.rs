@@ -1,8 +1,8 @@
 //! Writes to standard output and detects when the reader has consumed the output.
 //!
-//! A pipe buffers data even if it is never read. A message therefore counts as printed only once
-//! the pipe is empty again, and only then is the next one written, so that `head -3` consumes
-//! exactly three messages.
+//! A pipe accepts data even if nobody ever reads it. A message therefore counts as printed only
+//! once the pipe is empty again, and only then is the next one written. This way, `head -3`
+//! consumes exactly three messages.
 
 use crate::cli::exit::{CliError, FAILURE};
 use crate::cli::process::print;

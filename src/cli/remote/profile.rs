@@ -76,7 +76,7 @@ impl Profile {
         let mut text = Zeroizing::new(String::new());
         file.read_to_string(&mut text).with_context(|| display_path.to_string())?;
         let profile: Self = serde_json::from_str(&text).map_err(|error| {
-            // The parser's message could quote the token.
+            // Report only the line number, because the parser's message could quote the token.
             anyhow!("line {} of profile {display_path} is invalid; log in again", error.line())
         })?;
         if profile.endpoints.is_empty() {

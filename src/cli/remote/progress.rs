@@ -2,8 +2,8 @@
 
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 
-/// Returns a bar on standard error that is cleared when dropped, and hidden if that is not a
-/// terminal. Without a `length`, the bar shows only its message.
+/// Returns a progress bar on standard error. The bar is cleared when dropped, and is hidden if
+/// standard error is not a terminal. Without a `length`, it shows only its message.
 pub(super) fn progress_bar(length: Option<u64>) -> ProgressBar {
     let template = if length.is_some() { "[{bar:30}] {msg}" } else { "{msg}" };
     let style = ProgressStyle::with_template(template).expect("the template is valid");

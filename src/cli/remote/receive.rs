@@ -30,7 +30,7 @@ const FOLLOW_WAIT_SECONDS: i32 = 20;
 /// The default lease of `--follow`. Leases are extended for as long as the command runs.
 const FOLLOW_LEASE_SECONDS: i32 = 60;
 /// The default number of messages per request of `--follow`.
-const FOLLOW_BATCH: i32 = 10;
+const FOLLOW_BATCH_SIZE: i32 = 10;
 /// How long `--follow` waits before retrying while the broker is unavailable.
 const RECONNECT_DELAY: Duration = Duration::from_secs(2);
 /// How long the reader has to consume pending output after `--follow` is interrupted.
@@ -72,8 +72,8 @@ pub(super) struct ReceiveFlags {
     /// Lease duration [default: the queue's setting]
     #[arg(long, value_name = "DURATION", value_parser = seconds)]
     lease: Option<i32>,
-    /// Keep receiving until Ctrl-C. Printed messages stay leased until then, and are released
-    /// unless acknowledged. With `-o json`, prints one message per line
+    /// Keep receiving until Ctrl-C. Printed messages stay leased while the command runs; on exit,
+    /// unacknowledged ones are released. With `-o json`, prints one message per line
     #[arg(long, short)]
     follow: bool,
     /// Acknowledge each message once it is printed or, with a pipe, once it has been read
@@ -91,9 +91,9 @@ pub(super) struct ReceiveFlags {
 pub(super) async fn receive(
     broker: &mut RemoteBroker,
     flags: ReceiveFlags,
-    last: &LastReceived,
+    last_received: &LastReceived,
 ) -> Result<(), CliError> {
-    last.clear();
+    last_received.clear();
     if flags.follow {
         return follow(broker, &flags).await;
     }
@@ -121,7 +121,7 @@ pub(super) async fn receive(
         ));
     }
     if !flags.ack {
-        last.save(&flags.source, receipts(messages));
+        last_received.save(&flags.source, receipts(messages));
     }
     Ok(())
 }
@@ -141,7 +141,8 @@ async fn request_leases(
     let key = random_key();
     let call = Call::new(Method::POST, &path, Bytes::from(body.to_string()));
     let call = Call { idempotency_key: Some(&key), ..call };
-    // The broker rejects a longer wait immediately.
+    // The broker rejects a wait above its limit immediately, so the timeout need not allow for more
+    // than that.
     let wait = Duration::from_secs(wait.min(limits::WAIT_SECONDS_MAX.unsigned_abs().into()));
     let response = broker.call(&call, true, wait).await?;
     Ok(serde_json::from_slice(&response.body).unwrap_or_default())
@@ -152,8 +153,8 @@ fn receipts(messages: &[Value]) -> Vec<String> {
     messages.iter().filter_map(receipt).collect()
 }
 
-/// Prints `chunks`, each a text and the number of messages in it. With `--ack`, acknowledges the
-/// printed messages. Messages that were not read are requeued.
+/// Prints `chunks`, which are pairs of a text and the number of messages in it. With `--ack`,
+/// acknowledges the printed messages. Messages that were not read are requeued.
 async fn print_and_settle(
     broker: &mut RemoteBroker,
     flags: &ReceiveFlags,
@@ -241,13 +242,14 @@ async fn follow(broker: &mut RemoteBroker, flags: &ReceiveFlags) -> Result<(), C
 }
 
 /// The leases of messages that `--follow` has printed and that are still unsettled. They are
-/// extended so that each message is printed only once. Their number is limited to what one request
-/// can extend.
+/// extended so that each message is printed only once. There are never more of them than one
+/// request can extend.
 struct ActiveLeases {
     receipts: Vec<String>,
     printed_count: usize,
     lease_seconds: i32,
-    /// When the leases are next extended, which is after a third of their duration.
+    /// When the leases are next extended. This happens each time a third of the lease duration has
+    /// passed.
     extend_at: Instant,
 }
 
@@ -283,7 +285,7 @@ impl ActiveLeases {
             let capacity = limits::SETTLEMENT_BATCH_MAX - self.receipts.len();
             let capacity = i32::try_from(capacity).unwrap_or(i32::MAX);
             let body = json!({
-                "max_messages": flags.max.unwrap_or(FOLLOW_BATCH).min(capacity),
+                "max_messages": flags.max.unwrap_or(FOLLOW_BATCH_SIZE).min(capacity),
                 "wait_seconds": wait,
                 "lease_seconds": self.lease_seconds,
             });
@@ -294,8 +296,8 @@ impl ActiveLeases {
                 tokio::time::sleep_until(self.extend_at).await;
                 Ok(Value::Null)
             };
-            // Prefer a response that has already arrived. A pending long poll is canceled and
-            // leases nothing.
+            // On stop, still take a response that has already arrived. A long poll that is still
+            // pending is canceled and leases nothing.
             let response = tokio::select! {
                 biased;
                 response = poll => response,

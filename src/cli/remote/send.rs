@@ -15,8 +15,8 @@ use std::io::{IsTerminal as _, Read};
 use std::path::PathBuf;
 use tertulia_base::limits;
 
-/// A body with at least this many lines triggers a hint about `--lines`.
-const MANY_LINES: usize = 100;
+/// The number of lines in a body at which the command suggests `--lines`.
+const LINES_HINT_THRESHOLD: usize = 100;
 
 #[derive(Debug, Args)]
 pub(super) struct MessageFlags {
@@ -135,9 +135,9 @@ async fn store(
         return super::lines::send(broker, path, file.as_deref(), format).await;
     }
     let mut message = message_from_bytes(read_body(body, file)?);
-    let lines = message["body"].as_str().map_or(0, |text| text.lines().count());
-    if lines >= MANY_LINES && std::io::stderr().is_terminal() {
-        eprintln!("sending {lines} lines as one message; use --lines to send each separately");
+    let line_count = message["body"].as_str().map_or(0, |text| text.lines().count());
+    if line_count >= LINES_HINT_THRESHOLD && std::io::stderr().is_terminal() {
+        eprintln!("sending {line_count} lines as one message; use --lines to send each separately");
     }
     fields
         .as_object()

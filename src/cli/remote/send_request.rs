@@ -10,8 +10,8 @@ use std::time::Duration;
 use tertulia_base::rng::{Rng, SystemRng};
 use tertulia_client::Call;
 
-/// Sends messages with an idempotency key. If the queue has deduplication off and the key was
-/// generated rather than explicit, sends them again without it.
+/// Sends messages with an idempotency key. If the queue has deduplication turned off and the user
+/// did not supply the key, sends the messages again without it.
 pub(super) async fn post(
     broker: &mut RemoteBroker,
     path: &str,
@@ -22,7 +22,7 @@ pub(super) async fn post(
     let keyed = Call { idempotency_key: Some(key), ..Call::new(Method::POST, path, body) };
     let mut result = broker.call(&keyed, true, Duration::ZERO).await;
     if !is_explicit && result.as_ref().is_err_and(RequestError::is_dedup_disabled) {
-        // Without a key, a retry could store the messages twice.
+        // This call is not retried: without a key, a retry could store the messages twice.
         let unkeyed = Call { idempotency_key: None, ..keyed };
         result = broker.call(&unkeyed, false, Duration::ZERO).await;
     }

@@ -31,7 +31,8 @@ impl ListFlags {
     }
 }
 
-/// One flag for each setting of `C`. Only `create` commands (`CREATE`) have flags for immutable settings.
+/// One flag for each setting of `C`. Immutable settings get a flag only if `CREATE` is true, as it
+/// is for the `create` commands.
 #[derive(Debug)]
 pub(super) struct SettingFlags<C, const CREATE: bool> {
     values: Map<String, Value>,
@@ -73,7 +74,8 @@ impl<C: Change, const CREATE: bool> FromArgMatches for SettingFlags<C, CREATE> {
 }
 
 /// Builds the flag for a setting, such as `--backoff-min DURATION` for `backoff_min_seconds`. The
-/// flag parses to the JSON value. Ranges are left to the broker, which may be a newer version.
+/// flag's argument is parsed into a JSON value. Range checks are left to the broker, because a
+/// newer version may have different limits.
 fn setting_arg(setting: &Setting) -> Arg {
     let default = match (setting.kind, setting.default_value()) {
         (Kind::Integer { unit: Unit::Seconds, .. }, Some(settings::Value::Integer(n))) => {

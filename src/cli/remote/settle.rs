@@ -75,9 +75,9 @@ pub(super) struct ExtendFlags {
 pub(super) async fn ack(
     broker: &mut RemoteBroker,
     flags: AckFlags,
-    last: &LastReceived,
+    last_received: &LastReceived,
 ) -> Result<(), CliError> {
-    let (source, receipts) = flags.receipts.read(last)?;
+    let (source, receipts) = flags.receipts.read(last_received)?;
     settle(broker, &source, json!({ "ack": receipts }), "acknowledged").await
 }
 
@@ -85,7 +85,7 @@ pub(super) async fn ack(
 pub(super) async fn release(
     broker: &mut RemoteBroker,
     flags: ReleaseFlags,
-    last: &LastReceived,
+    last_received: &LastReceived,
 ) -> Result<(), CliError> {
     let outcome = match (flags.poison, flags.failed) {
         (true, _) => "poison",
@@ -105,7 +105,7 @@ pub(super) async fn release(
         broker.call_json(Method::POST, &path, Some(&release), false).await?;
         return broker.print(&json!({ "id": id }), |_| "1 message released\n".to_owned());
     }
-    let (source, receipts) = flags.receipts.read(last)?;
+    let (source, receipts) = flags.receipts.read(last_received)?;
     settle(broker, &source, json!({ "release": per_receipt(&receipts, &release) }), "released")
         .await
 }
@@ -114,9 +114,9 @@ pub(super) async fn release(
 pub(super) async fn extend(
     broker: &mut RemoteBroker,
     flags: ExtendFlags,
-    last: &LastReceived,
+    last_received: &LastReceived,
 ) -> Result<(), CliError> {
-    let (source, receipts) = flags.receipts.read(last)?;
+    let (source, receipts) = flags.receipts.read(last_received)?;
     let lease = json!({ "lease_seconds": flags.lease });
     settle(broker, &source, json!({ "extend": per_receipt(&receipts, &lease) }), "extended").await
 }
@@ -132,7 +132,7 @@ pub(super) fn per_receipt(receipts: &[String], template: &Value) -> Vec<Value> {
 }
 
 impl Receipts {
-    fn read(self, last: &LastReceived) -> Result<(Source, Vec<String>), CliError> {
+    fn read(self, last_received: &LastReceived) -> Result<(Source, Vec<String>), CliError> {
         if self.receipts.is_empty() {
             let source = self.source;
             let missing = || {
@@ -140,7 +140,8 @@ impl Receipts {
                     "a receipt is required: the last `receive` on this terminal printed no message from {source}"
                 )
             };
-            let receipts = last.receipts(&source).ok_or_else(|| CliError::new(USAGE, missing()))?;
+            let receipts =
+                last_received.receipts(&source).ok_or_else(|| CliError::new(USAGE, missing()))?;
             return Ok((source, receipts));
         }
         if self.receipts != ["-"] {

@@ -1,4 +1,4 @@
-//! Benchmark message bodies, which consist of a name, the scheduled send time and padding.
+//! Benchmark message bodies, which consist of a message id, the scheduled send time and padding.
 
 use super::ledger::MessageNumber;
 use std::ops::Range;
@@ -8,12 +8,12 @@ const RUN_CHARS: usize = 8;
 const PRODUCER_CHARS: usize = 5;
 const SEQ_CHARS: usize = 12;
 const TIME_CHARS: usize = 16;
-const PRODUCER: Range<usize> = RUN_CHARS + 1..RUN_CHARS + 1 + PRODUCER_CHARS;
-const SEQ: Range<usize> = PRODUCER.end + 1..PRODUCER.end + 1 + SEQ_CHARS;
-const TIME: Range<usize> = SEQ.end + 1..SEQ.end + 1 + TIME_CHARS;
+const PRODUCER_RANGE: Range<usize> = RUN_CHARS + 1..RUN_CHARS + 1 + PRODUCER_CHARS;
+const SEQ_RANGE: Range<usize> = PRODUCER_RANGE.end + 1..PRODUCER_RANGE.end + 1 + SEQ_CHARS;
+const TIME_RANGE: Range<usize> = SEQ_RANGE.end + 1..SEQ_RANGE.end + 1 + TIME_CHARS;
 
 /// The size of the smallest body: `run.producer.number time`.
-pub const SIZE_BYTES_MIN: usize = TIME.end;
+pub const SIZE_BYTES_MIN: usize = TIME_RANGE.end;
 /// The maximum number of producers.
 pub const PRODUCERS_MAX: usize = 10_000;
 
@@ -54,8 +54,11 @@ impl BodyTemplate {
     pub fn fill(&mut self, first_seq: u64, due_ns: u64) -> &[u8] {
         for (i, seq) in (0..self.batch).zip(first_seq..) {
             let offset = self.first_offset + i * self.stride;
-            write_digits(&mut self.json[offset + SEQ.start..offset + SEQ.end], seq);
-            write_digits(&mut self.json[offset + TIME.start..offset + TIME.end], due_ns);
+            write_digits(&mut self.json[offset + SEQ_RANGE.start..offset + SEQ_RANGE.end], seq);
+            write_digits(
+                &mut self.json[offset + TIME_RANGE.start..offset + TIME_RANGE.end],
+                due_ns,
+            );
         }
         &self.json
     }
@@ -70,7 +73,7 @@ fn write_digits(out: &mut [u8], mut number: u64) {
     }
 }
 
-/// Returns the name of a message in the history: `run.producer.number`.
+/// Returns the label that identifies a message in the history: `run.producer.number`.
 #[must_use]
 pub fn message_name(run: &str, number: MessageNumber) -> String {
     format!("{run}.{:05}.{:012}", number.producer, number.seq)
@@ -81,11 +84,12 @@ pub fn message_name(run: &str, number: MessageNumber) -> String {
 #[must_use]
 pub fn parse(run: &str, body: &str) -> Option<(MessageNumber, u64)> {
     let is_well_formed = body.get(..RUN_CHARS) == Some(run)
-        && body.get(RUN_CHARS..PRODUCER.start) == Some(".")
-        && body.get(PRODUCER.end..SEQ.start) == Some(".")
-        && body.get(SEQ.end..TIME.start) == Some(" ");
+        && body.get(RUN_CHARS..PRODUCER_RANGE.start) == Some(".")
+        && body.get(PRODUCER_RANGE.end..SEQ_RANGE.start) == Some(".")
+        && body.get(SEQ_RANGE.end..TIME_RANGE.start) == Some(" ");
     let number = |range| body.get(range).and_then(|digits: &str| digits.parse::<u64>().ok());
-    let (producer, seq, due_ns) = (number(PRODUCER)?, number(SEQ)?, number(TIME)?);
+    let (producer, seq, due_ns) =
+        (number(PRODUCER_RANGE)?, number(SEQ_RANGE)?, number(TIME_RANGE)?);
     let producer = usize::try_from(producer).ok()?;
     is_well_formed.then_some((MessageNumber { producer, seq }, due_ns))
 }

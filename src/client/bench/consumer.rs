@@ -15,7 +15,8 @@ use tokio::sync::watch;
 
 /// The long-poll time of a receive.
 const WAIT_SECONDS: u64 = 5;
-/// In the history, a foreign message is named by at most this many characters of its body.
+/// The maximum length of the label that identifies a foreign message in the history. The label is
+/// the start of the message's body.
 const NAME_CHARS_MAX: usize = 64;
 
 #[derive(Deserialize)]

@@ -9,7 +9,7 @@
 //! | `op` | `send`, `receive` or `ack` |
 //! | `process` | the client, which runs one operation at a time |
 //! | `invoked_ns`, `returned_ns` | start and completion time on a shared clock; no `returned_ns` means it never completed |
-//! | `message` | the message's name, unique in the history |
+//! | `message` | a label for the message, unique in the history |
 //! | `outcome` | send: `stored`, `not_stored`, `unknown`; receive: `delivered`; ack: `done`, `lost`, `unknown` |
 //! | `fence` | receive only: the fencing token of the lease |
 //!

@@ -275,14 +275,14 @@ mod tests {
                         next[producer] += count;
                     }
                     MessageEvent::Respond { producer, seq, outcome } => {
-                        let name = (producer, seq);
-                        if !attempted.contains(&name) || !responded.insert(name) {
+                        let id = (producer, seq);
+                        if !attempted.contains(&id) || !responded.insert(id) {
                             continue;
                         }
                         ledger.record_send(MessageNumber { producer, seq }, outcome);
                         match outcome {
-                            SendOutcome::Stored => stored.insert(name),
-                            SendOutcome::NotStored => rejected.insert(name),
+                            SendOutcome::Stored => stored.insert(id),
+                            SendOutcome::NotStored => rejected.insert(id),
                             SendOutcome::Unknown => false,
                         };
                     }

@@ -9,10 +9,12 @@ use tokio::time::Instant;
 const SLEEP_MIN: Duration = Duration::from_micros(50);
 /// The pacer's longest sleep, which bounds how quickly it notices an interrupt.
 const SLEEP_MAX: Duration = Duration::from_millis(50);
-/// The maximum lead time. Threads wake up late on an idle machine, which would count as broker
-/// latency. A request is therefore released early, and its producer spins until it is due.
+/// The maximum time by which a request is released early. Threads wake up late on an idle machine,
+/// and that delay would count as broker latency. A request is therefore released early, and its
+/// producer spins until it is due.
 const LEAD_NS_MAX: u64 = 400_000;
-/// Limits the lead time to a fraction of the request interval, because the broker needs the CPU.
+/// Limits the lead time to this fraction of the request interval, because spinning takes CPU time
+/// away from the broker.
 const LEAD_DIVISOR: u64 = 25;
 
 /// The scheduled times of requests, in nanoseconds since the start of the run.
@@ -22,7 +24,7 @@ pub struct Schedule {
     pub rate: u64,
     /// Messages per request.
     pub batch: u64,
-    /// The duration of the send phase.
+    /// The duration of the send phase, in seconds.
     pub seconds: u64,
 }
 

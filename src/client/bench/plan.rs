@@ -28,8 +28,8 @@ pub struct Plan {
     pub ca_pem: Vec<u8>,
     /// The credentials of all producers and consumers.
     pub credentials: BenchLogin,
-    /// The queue. If it does not exist, it is created and deleted afterwards. `None` picks a random
-    /// name.
+    /// The queue to use. If it does not exist, it is created for the run and deleted afterwards.
+    /// `None` picks a random name.
     pub queue: Option<QueueName>,
     /// The number of producers, each with its own message sequence.
     pub producers: usize,
@@ -42,7 +42,7 @@ pub struct Plan {
     pub batch: usize,
     /// The maximum number of messages per receive request.
     pub receive_batch: usize,
-    /// The size of a message body.
+    /// The size of a message body, in bytes.
     pub size_bytes: usize,
     /// Messages per second across all producers, regardless of response times. With 0, each send
     /// starts as soon as the previous one completes.

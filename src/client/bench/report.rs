@@ -69,7 +69,8 @@ pub struct Report {
     pub sends_per_second: f64,
     /// Successful send requests per second of `sending_seconds`.
     pub send_requests_per_second: f64,
-    /// Send latencies are measured from the scheduled time to the response.
+    /// The median send latency. Like the other send latencies, it is measured from the scheduled
+    /// time to the response.
     pub send_p50_ms: f64,
     pub send_p99_ms: f64,
     pub send_p999_ms: f64,
@@ -94,11 +95,12 @@ pub struct Report {
 pub struct ConsumerReport {
     /// Distinct messages received.
     pub received: u64,
-    /// The time from the start to the latest first delivery.
+    /// The time from the start until the last distinct message was received.
     pub receiving_seconds: f64,
     /// The end-to-end throughput: `received` per second of `receiving_seconds`.
     pub received_per_second: f64,
-    /// End-to-end latencies are measured from the scheduled send time to the first delivery.
+    /// The median end-to-end latency. Like the other end-to-end latencies, it is measured from the
+    /// scheduled send time to the first delivery.
     pub end_to_end_p50_ms: f64,
     pub end_to_end_p99_ms: f64,
     pub end_to_end_p999_ms: f64,

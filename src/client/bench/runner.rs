@@ -147,7 +147,8 @@ async fn generate_load(
         drain(run, &mut ticker, interrupts).await;
     }
     stop.send_replace(true);
-    // Each consumer completes its last acknowledgment, which has a timeout.
+    // Wait for each consumer to finish its last acknowledgment. The request timeout bounds this
+    // wait.
     let _ = consumers.into_completion().recv().await;
     pacer.map_or(0, |pacer| pacer.unsent())
 }

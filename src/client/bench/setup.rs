@@ -98,7 +98,7 @@ fn expect_status(
 }
 
 impl Fixture {
-    /// Logs in, after registering a user if required, and makes sure that the queue exists. If a
+    /// Logs in, registering a user first if necessary, and makes sure that the queue exists. If a
     /// step fails, the resources created so far are deleted.
     ///
     /// # Errors

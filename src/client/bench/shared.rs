@@ -15,8 +15,8 @@ use std::time::Duration;
 const ATTEMPTS_MAX: u32 = 10;
 /// The delay before the next request after one has failed permanently.
 pub(super) const ERROR_BACKOFF: Duration = Duration::from_millis(100);
-/// How long a rejected send is still retried after the send phase is over.
-const GRACE_NS: u64 = 5_000_000_000;
+/// How long after the end of the send phase a rejected send is still retried.
+const RETRY_GRACE_NS: u64 = 5_000_000_000;
 
 /// Counters and latencies that all tasks update.
 #[derive(Default)]
@@ -43,7 +43,7 @@ pub(super) struct Measurements {
     pub retries: BTreeMap<String, u64>,
     /// When the last successful send completed.
     pub last_stored_ns: u64,
-    /// When the latest first delivery arrived.
+    /// When the last distinct message was received.
     pub last_received_ns: u64,
 }
 
@@ -133,7 +133,7 @@ pub(super) async fn call_with_retries(
             return result;
         };
         let is_late =
-            request_kind == RequestKind::Send && run.clock.now_ns() > run.end_ns() + GRACE_NS;
+            request_kind == RequestKind::Send && run.clock.now_ns() > run.end_ns() + RETRY_GRACE_NS;
         if attempts == ATTEMPTS_MAX || is_late {
             return result;
         }

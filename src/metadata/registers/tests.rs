@@ -346,22 +346,22 @@ async fn page_lists_live_records_by_kind_and_prefix_in_order() {
 #[tokio::test]
 async fn credentials_of_deleted_user_are_swept() {
     let (_store, registers, catalog) = open();
-    let (ana, session_key, api_key_name) =
+    let (ana, session_key, api_record_key) =
         (key(Kind::User, "ana"), key(Kind::Session, "s"), key(Kind::ApiKey, "k"));
     put(&registers, &ana, user(1, false)).await;
     put(&registers, &session_key, session(1, 1, 5, 1_000)).await;
-    put(&registers, &api_key_name, api_key(1, None)).await;
+    put(&registers, &api_record_key, api_key(1, None)).await;
     put(&registers, &ana, user(1, true)).await;
     assert!(catalog.expired_credentials(10).is_empty());
     free(&registers, &ana).await;
-    assert_eq!(catalog.expired_credentials(10), [session_key.clone(), api_key_name]);
+    assert_eq!(catalog.expired_credentials(10), [session_key.clone(), api_record_key]);
     // This session was created after its user was deleted.
     put(&registers, &key(Kind::Session, "t"), session(2, 1, 5, 1_000)).await;
     assert_eq!(catalog.expired_credentials(10).len(), 3);
     free(&registers, &session_key).await;
     assert_eq!(catalog.expired_credentials(10).len(), 2);
-    // Records arrive in any order. If the user's record comes last, the session gets its own expiry
-    // time back.
+    // Records arrive in any order. If the user's record arrives last, the session's original expiry
+    // time is restored.
     put(&registers, &ana, user(1, false)).await;
     assert!(catalog.expired_credentials(10).is_empty());
     assert_eq!(catalog.expired_credentials(1_000), [key(Kind::Session, "t")]);

@@ -1,5 +1,5 @@
-//! Message fragmentation. chitchat messages can be up to 64 KiB, and a datagram that IP has to
-//! fragment is lost if any of its fragments is lost.
+//! Splits gossip messages into datagrams that fit in one IP packet. chitchat messages can be up to
+//! 64 KiB, and a datagram that IP has to fragment is lost if any of its fragments is lost.
 
 use std::collections::{BTreeMap, VecDeque};
 use tertulia_base::limits;

@@ -4,11 +4,11 @@
 //! node publishes a few key-value entries about itself. A restarted node is recognized as the same
 //! node.
 //!
-//! It must not know which nodes belong to the layout (`layout`) or how calls are made (`rpc`). Its
-//! output is a hint about which node to call first, never an input to a decision.
+//! Gossip is independent of the layout and of RPC. Its output is only a hint about which node to
+//! call first, and never affects the outcome of an operation.
 //!
-//! `node` starts it. It publishes complete snapshots through a `watch` channel and sends datagrams
-//! through `base::env::Net`.
+//! The node crate starts gossip. This module then publishes complete snapshots of the member list
+//! through a `watch` channel.
 
 mod fragments;
 mod transport;
@@ -52,8 +52,7 @@ pub struct Health {
     /// Number of corrupt messages found on disk. It is not gossiped, so only the node itself knows
     /// it.
     pub corrupt_messages: u64,
-    /// Number of replicas that the last layout change assigned to this node and that it has not
-    /// copied yet.
+    /// Number of replicas that this node has yet to copy after the last layout change.
     pub replicas_pending: u64,
     /// Number of queues and topics that the current scrub pass has not read yet, or 0 between
     /// passes.
@@ -85,7 +84,8 @@ pub struct Member {
     pub layout: Option<ViewId>,
     /// A recent digest of all the node's records, or `None` if the entry is missing or malformed.
     pub records: Option<u64>,
-    /// The member that this node wants to replace, after moving that member's corrupt store aside.
+    /// The member that this node wants to replace. A node sets this after it has moved that
+    /// member's corrupt store aside.
     pub replaces: Option<NodeId>,
     pub health: Health,
     /// Whether the failure detector considers the node alive.
@@ -232,9 +232,9 @@ impl GossipMonitor {
     /// Updates the local entries and publishes the member list every round. Returns if gossip
     /// becomes unresponsive.
     async fn publish_loop(&self) {
-        let mut period = tokio::time::interval(limits::GOSSIP_INTERVAL);
+        let mut ticker = tokio::time::interval(limits::GOSSIP_INTERVAL);
         loop {
-            period.tick().await;
+            ticker.tick().await;
             let (records, health) = (self.status)();
             let entries = [(RECORDS, to_hex(records)), (HEALTH, format_health(health))];
             let update = self.handle.with_chitchat(|chitchat| {

@@ -43,7 +43,7 @@ struct EncryptedSocket {
     socket: Box<dyn DatagramSocket>,
     cipher: DatagramCipher,
     fragmenter: Fragmenter,
-    /// Not a local of `recv`, because `recv` is cancelled whenever another event completes first.
+    /// Kept in a field so that partial messages survive when the `recv` future is cancelled.
     reassembler: Reassembler,
     /// One byte longer than the largest valid datagram, so that an oversized one is not mistaken
     /// for its prefix.

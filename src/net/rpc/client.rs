@@ -27,7 +27,7 @@ type ReplySender = oneshot::Sender<Result<Bytes, RpcError>>;
 #[derive(Default)]
 struct InFlightCalls {
     calls: BTreeMap<u64, ReplySender>,
-    /// Since when calls have been waiting without any frame being received.
+    /// When calls started waiting without any frame being received.
     silent_since: Option<Instant>,
 }
 
@@ -37,7 +37,8 @@ impl InFlightCalls {
     }
 }
 
-/// Holds `None` once the connection is closed, which fails all pending calls.
+/// The shared table of in-flight calls. It is set to `None` when the connection closes, which fails
+/// all of them.
 #[derive(Clone)]
 struct PendingCalls(Arc<Mutex<Option<InFlightCalls>>>);
 
@@ -120,8 +121,8 @@ impl PeerClient {
         self.closed.cancelled().await;
     }
 
-    /// Returns whether calls have been waiting for [`limits::PEER_UNRESPONSIVE_AFTER`] without any
-    /// frame being received, or the connection is closed.
+    /// Returns whether the connection is closed, or calls have been waiting for
+    /// [`limits::PEER_UNRESPONSIVE_AFTER`] without any frame being received.
     #[must_use]
     pub fn is_silent(&self) -> bool {
         self.pending.with(|state| state.as_ref().is_none_or(InFlightCalls::is_silent))
@@ -150,13 +151,13 @@ impl PeerClient {
             Class::Control | Class::Data => None,
         };
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
-        let (result, reply_rx) = oneshot::channel();
+        let (reply_tx, reply_rx) = oneshot::channel();
         self.pending.with(|state| {
             let state = state.as_mut().ok_or(RpcError::NotSent)?;
             if state.calls.len() >= self.class.calls_max() {
                 return Err(RpcError::NotSent);
             }
-            state.calls.insert(id, result);
+            state.calls.insert(id, reply_tx);
             state.silent_since.get_or_insert_with(Instant::now);
             Ok(())
         })?;

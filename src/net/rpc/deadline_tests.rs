@@ -98,16 +98,16 @@ async fn r54_call_delayed_past_its_deadline_never_starts() {
     sleep(Duration::from_secs(3_600)).await;
     assert!(call(&client, Duration::from_secs(1)).await.is_ok());
     freezer.freeze();
-    let second = Duration::from_secs(1);
+    let one_second = Duration::from_secs(1);
     assert_eq!(
-        call(&client, second).await,
+        call(&client, one_second).await,
         Err(RpcError::Lost),
         "the frozen server should not respond"
     );
-    sleep(second).await;
+    sleep(one_second).await;
     freezer.thaw();
     // Once this call returns, the server has read all earlier frames.
-    assert!(call(&client, second).await.is_ok());
+    assert!(call(&client, one_second).await.is_ok());
     assert_eq!(calls_started.load(Ordering::SeqCst), 2, "the delayed call should not have started");
 }
 

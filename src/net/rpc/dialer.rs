@@ -67,8 +67,8 @@ impl Dialer {
         let stream = connector.connect(PeerTls::host(), stream).await?;
         let cert = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
         let no_node_id = || io::Error::other("the peer certificate contains no node id");
-        let cert = cert.and_then(node_id_of).ok_or_else(no_node_id)?;
-        Ok((Box::new(stream), Some(cert)))
+        let cert_node = cert.and_then(node_id_of).ok_or_else(no_node_id)?;
+        Ok((Box::new(stream), Some(cert_node)))
     }
 
     /// Connects and performs the handshake. If `expected` is set, the peer must be that node.

@@ -49,9 +49,7 @@ impl Frame {
     /// Appends the encoded frame to `out`, without a length prefix.
     pub fn encode(&self, out: &mut BytesMut) {
         let body_len = match self {
-            Self::Call { body: body_len, .. } | Self::Response { body: Ok(body_len), .. } => {
-                body_len.len()
-            }
+            Self::Call { body, .. } | Self::Response { body: Ok(body), .. } => body.len(),
             Self::Response { body: Err(_), .. } | Self::Cancel { .. } | Self::Heartbeat { .. } => 0,
         };
         out.reserve(body_len + HEADER_BYTES_MAX);

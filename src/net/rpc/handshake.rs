@@ -31,8 +31,8 @@ pub struct Handshake {
     pub incarnation: Incarnation,
     /// The class of the connection, chosen by the client.
     pub class: Class,
-    /// The node that the client wants to reach, if any. It lets the server reject a misdirected
-    /// connection before that replaces a valid one.
+    /// The node that the client wants to reach, if any. The server uses it to reject a misdirected
+    /// connection, which would otherwise replace a valid one.
     pub target: Option<NodeId>,
 }
 

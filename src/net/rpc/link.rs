@@ -71,8 +71,8 @@ enum LinkState {
     Dialing { is_retry: bool },
     /// The connection is established.
     Up(Arc<PeerClient>),
-    /// The last attempt, to this address, failed. The next attempt waits until this instant, unless
-    /// the peer changes its address or restarts.
+    /// The last attempt failed. Holds the time of the next attempt and the address that was tried.
+    /// The next attempt starts early if the peer changes its address or restarts.
     Down(Instant, Option<PeerAddress>),
     /// This node is shutting down.
     Stopped,
@@ -188,7 +188,7 @@ impl ClassConnection {
     /// the peer's address is removed. If the peer comes back, the next call restarts the loop.
     async fn reconnect_loop(&self) {
         let node = self.deps.node;
-        let mut back_off = limits::PEER_BACKOFF_MIN;
+        let mut backoff = limits::PEER_BACKOFF_MIN;
         // The last logged error, so that it is not repeated on every attempt.
         let mut last_error = None;
         let mut last_address = None;
@@ -209,7 +209,7 @@ impl ClassConnection {
                     metrics::counter!("tertulia_peer_disconnects_total").increment(1);
                     tracing::info!(%node, class = ?self.class, "peer connection closed");
                     if connected_at.elapsed() >= limits::PEER_BACKOFF_MAX {
-                        back_off = limits::PEER_BACKOFF_MIN;
+                        backoff = limits::PEER_BACKOFF_MIN;
                         self.state.send_replace(LinkState::Dialing { is_retry: false });
                         continue;
                     }
@@ -227,10 +227,10 @@ impl ClassConnection {
                     }
                 }
             }
-            self.back_off(back_off, last_address).await;
+            self.back_off(backoff, last_address).await;
             // A peer that just restarted may not be listening yet, so reset the backoff.
-            back_off = match self.address() == last_address {
-                true => (back_off * 2).min(limits::PEER_BACKOFF_MAX),
+            backoff = match self.address() == last_address {
+                true => (backoff * 2).min(limits::PEER_BACKOFF_MAX),
                 false => limits::PEER_BACKOFF_MIN,
             };
         }
@@ -242,8 +242,8 @@ impl ClassConnection {
     }
 
     /// Waits until the backoff has elapsed, or the peer changes its address or restarts.
-    async fn back_off(&self, back_off: Duration, last_address: Option<PeerAddress>) {
-        let half = back_off / 2;
+    async fn back_off(&self, backoff: Duration, last_address: Option<PeerAddress>) {
+        let half = backoff / 2;
         let jitter_ms =
             (*self.deps.rng).u64() % u64::try_from(half.as_millis()).unwrap_or(1).max(1);
         let retry_at = Instant::now() + half + Duration::from_millis(jitter_ms);

@@ -134,7 +134,8 @@ async fn restarted_peer_is_redialed_immediately() {
     assert_immediate_reconnect(address(7, 2)).await;
 }
 
-/// Has the peer refuse connections until calls fail fast, then changes its address or incarnation.
+/// Makes the peer refuse connections until calls fail fast. Then announces `new_address` and
+/// asserts that the link reconnects immediately.
 async fn assert_immediate_reconnect(new_address: PeerAddress) {
     let dialer = FakeDialer::new(PeerBehavior::Refusing);
     dialer.addresses.send_replace(BTreeMap::from([(NodeId(2), address(7, 1))]));

@@ -27,7 +27,7 @@ pub struct PeerServer {
     pub handlers: Arc<BTreeMap<u16, Handler>>,
     /// The handlers for calls from nodes that have not joined a cluster yet.
     pub non_member_handlers: Arc<BTreeMap<u16, Handler>>,
-    /// The known node addresses. Connections from these do not compete with others for handshake
+    /// The known node addresses. Connections from these addresses have their own pool of handshake
     /// slots.
     pub addresses: watch::Receiver<BTreeMap<NodeId, PeerAddress>>,
     /// Runs the connection and call tasks until the node stops.
@@ -74,8 +74,8 @@ struct ServerState {
     closed: CancellationToken,
 }
 
-/// Rate-limits log lines about rejected connections. Peers can retry indefinitely, for example at
-/// the address of a member that lost its disk.
+/// Rate-limits log lines about rejected connections. Peers can retry indefinitely, for example when
+/// a new node has taken over the address of a member that lost its disk.
 #[derive(Default)]
 struct LogLimiter(Mutex<BTreeMap<(IpAddr, String), Instant>>);
 
@@ -184,14 +184,14 @@ impl ServerState {
                 let acceptor = tokio_rustls::TlsAcceptor::from(tls.server_config());
                 let tls_handshake = acceptor.accept(stream);
                 let elapsed = |elapsed: tokio::time::error::Elapsed| io::Error::from(elapsed);
-                let tls = tokio::time::timeout(limits::PEER_CONNECT_TIMEOUT, tls_handshake)
+                let tls_stream = tokio::time::timeout(limits::PEER_CONNECT_TIMEOUT, tls_handshake)
                     .await
                     .map_err(elapsed)??;
-                let chain = tls.get_ref().1.peer_certificates();
+                let chain = tls_stream.get_ref().1.peer_certificates();
                 let cert_node = chain.and_then(|chain| chain.first()).and_then(node_id_of);
                 let no_node_id = || io::Error::other("the peer certificate contains no node id");
                 let cert_node = cert_node.ok_or_else(no_node_id)?;
-                (Box::new(tls), Some(cert_node))
+                (Box::new(tls_stream), Some(cert_node))
             }
         };
         let peer = self.server.local.accept_handshake(&mut stream, cert_node).await?;

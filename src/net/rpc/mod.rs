@@ -1,13 +1,12 @@
 //! RPC between nodes, as length-delimited postcard frames over mTLS or any other byte stream.
 //!
 //! This module handles framing, deadlines, cancellation, limits on in-flight calls, peer identity
-//! and reconnection. It must not know what a call means: a call is a kind and opaque bytes. Wire
-//! types belong to the crate that sends them, and `node` registers the handlers. Calls come from
-//! `replication::peers` and go out over a byte stream from `base::env::Net`.
+//! and reconnection. It does not interpret calls, which consist of a kind and opaque bytes. Wire
+//! types belong to the crate that sends them, and the node crate registers the handlers.
 //!
 //! Each [`Class`] of calls has its own connection. On a shared byte stream, 30 MiB of repair data
-//! would delay a vote queued behind it, however the two were prioritized. With separate connections
-//! the kernel shares the bandwidth, and each class has its own limit.
+//! would delay a vote queued behind it, regardless of priority. With separate connections the
+//! kernel shares the bandwidth, and each class has its own limit.
 //!
 //! # Late calls never start [R54]
 //! A frame can sit in a buffer for an hour if a process freezes or the network stalls. Clock skew
@@ -19,8 +18,8 @@
 //!
 //! A call older than its deadline (the remaining time of its operation) plus
 //! [`limits::CALL_DEADLINE_SLACK`] is rejected without being processed, and an accepted call gets
-//! only the remaining time. So no call starts later than the operation timeout plus the slack (10.5
-//! s) after its operation started. The caller echoes each heartbeat, and either side closes a
+//! only the remaining time. A call therefore starts within 10.5 seconds of its operation, which is
+//! the operation timeout plus the slack. The caller echoes each heartbeat, and either side closes a
 //! connection on which it reads nothing for [`limits::PEER_IDLE_TIMEOUT`].
 
 mod client;
@@ -99,8 +98,8 @@ pub trait RpcClient: Send + Sync {
         body: Bytes,
         deadline: Duration,
     ) -> BoxFuture<'_, Result<Bytes, RpcError>>;
-    /// Returns whether the peer is expected to respond: false once it was found unreachable or
-    /// unresponsive.
+    /// Returns whether the peer is expected to respond. Returns `false` while the peer is known to
+    /// be unreachable or unresponsive.
     fn is_up(&self) -> bool;
 }
 

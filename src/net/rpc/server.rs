@@ -43,13 +43,14 @@ pub async fn serve(
         let frame = tokio::select! {
             biased;
             _ = heartbeats.tick() => {
-                // Skipped if the outbox is full, which only makes calls look older.
+                // Skip the heartbeat if the outbox is full. This is safe, since calls only look
+                // older.
                 let _ = outbox.try_send(Frame::Heartbeat { at_ms: millis(started.elapsed()) });
                 continue;
             }
             read = tokio::time::timeout_at(idle_deadline, frames.next()) => match read {
                 Ok(Some(Ok(frame))) => frame,
-                // Closed, malformed, or idle so long that frames may be any age [R54].
+                // The connection is closed, sent a malformed frame, or timed out [R54].
                 _ => break,
             },
         };

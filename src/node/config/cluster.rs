@@ -12,7 +12,8 @@ use tertulia_base::names::{QueueName, Zone};
 /// The `cluster.*` settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterSettings {
-    /// `cluster.name`: follows the usual naming rules. All key derivation depends on it.
+    /// `cluster.name`: follows the same rules as a queue name. All keys are derived from it and the
+    /// secret.
     pub name: String,
     /// `cluster.listen`: see [`Settings::cluster_listen`].
     pub listen: Option<SocketAddr>,
@@ -119,7 +120,7 @@ pub(super) fn check(
     raw: &RawCluster,
     http: &HttpSettings,
 ) -> Result<ClusterSettings, InvalidSetting> {
-    // All kinds of names follow the same rules.
+    // Cluster names follow the same rules as queue names.
     if let Err(e) = QueueName::parse(&raw.name) {
         return invalid("cluster.name", e.to_string(), "choose another name");
     }

@@ -275,7 +275,8 @@ pub(super) fn layers(
         let base = file.into_iter().fold(base, |figment, layer| figment.merge(&layer));
         upper_layers.iter().fold(base, |figment, layer| figment.merge(layer))
     };
-    // The other sources determine the data directory, and so the location of its config file.
+    // The default config file is in the data directory, so resolve `data_dir` from the other
+    // sources first.
     let data_dir = merge_with(None).extract_inner::<PathBuf>("data_dir");
     let file = match (config_file, data_dir) {
         (Some(path), _) => file_layer(path, true)?,

@@ -1,7 +1,5 @@
-//! Logging. A dedicated thread writes the lines, so a slow or absent reader never blocks the node.
-//!
-//! `tracing-appender` works the same way, but prints an error when its final flush fails, and would
-//! hang doing so.
+//! `tracing-appender` works the same way, but is not used because it prints an error when its final
+//! flush fails. That would hang if standard error is blocked.
 
 use super::repeats::{RepeatFilter, Repeats};
 use std::io::{self, Write};
@@ -51,8 +49,8 @@ pub enum LogError {
 /// Returns [`LogError`] if the directives are invalid or the logger cannot be installed.
 pub fn init_log(format: LineFormat, directives: &str) -> Result<(), LogError> {
     let invalid = |source| LogError::Directives { directives: directives.to_owned(), source };
-    // The last directive wins. Cap `tungstenite`, which traces every WebSocket frame, including
-    // tokens.
+    // `tungstenite` logs every WebSocket frame at trace level, including tokens. Cap its level in
+    // the last directive, which takes precedence.
     let hide_tokens = "tungstenite=info";
     let filter = EnvFilter::try_new(format!("{directives},{hide_tokens}")).map_err(invalid)?;
     let registry = tracing_subscriber::registry().with(filter).with(RepeatFilter(&REPEATS));

@@ -35,7 +35,7 @@ impl Metrics {
     }
 }
 
-/// The recorder cannot be installed, because another one already is or a bucket list is empty.
+/// The recorder cannot be installed: another one is already installed, or a bucket list is empty.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot install the metrics recorder: {0}")]
 pub struct MetricsError(#[from] BuildError);
@@ -57,6 +57,9 @@ pub fn install() -> Result<Metrics, MetricsError> {
     let counters =
         METRICS.iter().filter(|it| it.kind == MetricKind::Counter && it.labels.is_empty());
     counters.for_each(|it| metrics::counter!(it.name).increment(0));
+    for kind in ["unallocated_sequence", "subscription_set_conflict", "record_conflict"] {
+        metrics::counter!("tertulia_invariant_violations_total", "kind" => kind).increment(0);
+    }
     metrics::gauge!("tertulia_corrupt_messages").set(0.0);
     metrics::gauge!("tertulia_build_info", "version" => env!("CARGO_PKG_VERSION")).set(1.0);
     *installed = Some(metrics.clone());

@@ -43,8 +43,8 @@ impl Repeats {
         let is_known = variants.contains_key(&text);
         let should_log = !is_known && variants.len() < LOG_VARIANTS_MAX;
         if !is_known && !should_log {
-            // A client that uses a different name on each attempt must not be able to hide its
-            // address.
+            // Too many distinct lines: count them together, but per address. Otherwise a client
+            // could hide its address by using a different name on each attempt.
             text = format!("(various lines from {}) {failure} {address}", metadata.target());
             if !variants.contains_key(&text) && variants.len() >= 2 * LOG_VARIANTS_MAX {
                 text = format!("(various lines from {}) {failure}", metadata.target());
@@ -62,12 +62,12 @@ impl Repeats {
         let mut by_kind = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         for variants in by_kind.values_mut() {
             variants.retain(|text, repeat| {
-                let (seconds, count) = (repeat.logged_at.elapsed(), repeat.count);
-                if seconds >= age && count > 0 {
-                    due.push((repeat.metadata, text.clone(), count, seconds.as_secs()));
+                let (elapsed, count) = (repeat.logged_at.elapsed(), repeat.count);
+                if elapsed >= age && count > 0 {
+                    due.push((repeat.metadata, text.clone(), count, elapsed.as_secs()));
                     (repeat.logged_at, repeat.count) = (Instant::now(), 0);
                 }
-                seconds < age || count > 0
+                elapsed < age || count > 0
             });
         }
         drop(by_kind);

@@ -3,7 +3,7 @@
 //! message, which repair restores) [R12, R13].
 //!
 //! Each incarnation of a node is a new origin. An origin can be *retired*, together with all
-//! earlier incarnations of its node (for copies, those with the same link and hop). All their
+//! earlier incarnations of its node that have the same `route` (link and hop). All their
 //! sequence numbers then count as seen, whether or not they were allocated, and a single entry
 //! represents them all [F16].
 
@@ -17,8 +17,9 @@ use tertulia_base::ids::{Incarnation, NodeId};
 /// A set of dots, grouped by origin. Merging two sets takes their union.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DotSet {
-    /// The sequence numbers of sequenced and derived dots. No set is empty. A retired origin maps
-    /// to [`IntervalSet::all`], which also covers the earlier incarnations, so those have no entry.
+    /// The sequence numbers of sequenced and derived dots. No interval set is empty. A retired
+    /// origin maps to [`IntervalSet::all`], which also covers the earlier incarnations, so those
+    /// have no entry.
     #[serde(deserialize_with = "deserialize_canonical")]
     numbered: BTreeMap<Origin, IntervalSet>,
     keyed: BTreeSet<KeyedId>,
@@ -236,7 +237,7 @@ impl DotSet {
         let mut result = Self::new();
         for (origin, set) in &self.numbered {
             let common = match other.last_retired(*origin) {
-                // The incarnations up to the earlier of the two are retired in both sets.
+                // The intersection retires only the incarnations that both sets have retired.
                 Some(retired) if set.is_all() && retired < *origin => {
                     result.numbered.insert(retired, IntervalSet::all());
                     continue;

@@ -150,8 +150,8 @@ pub struct Origin {
 }
 
 impl Dot {
-    /// Returns the dot of this message's copy. The result is deterministic, so copying twice stores
-    /// only one copy [F17].
+    /// Returns the dot of the copy that `link` makes of this message. The result is deterministic,
+    /// so copying twice stores only one message [F17].
     #[must_use]
     pub fn derive_copy(self, link: LinkId, hop: u8) -> Self {
         if let Self::Sequenced { node, incarnation, seq } = self {
@@ -161,9 +161,9 @@ impl Dot {
         Self::Keyed(KeyedId(truncate_hash(hash.chain_update([hop]).chain_update(self.to_bytes()))))
     }
 
-    /// Returns the id of this message's copy after a move from `source` to a queue that has been
-    /// purged `purges` times. A repeated move stores only one copy, unless a purge has removed the
-    /// first [R34].
+    /// Returns the id that this message gets when it is moved from `source` to a queue that has
+    /// been purged `purges` times. The id is deterministic, so a repeated move creates no
+    /// duplicate. A purge changes the id, so that the message can be moved again [R34].
     #[must_use]
     pub fn moved_id(self, source: Generation, purges: u64) -> KeyedId {
         let hash = Sha256::new().chain_update(b"tertulia/1 moved").chain_update(source.0);

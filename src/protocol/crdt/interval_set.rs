@@ -20,7 +20,8 @@ impl IntervalSet {
         Self { intervals: BTreeMap::new() }
     }
 
-    /// Returns the set of all valid sequence numbers plus 0, which no message uses.
+    /// Returns the set of all valid sequence numbers plus 0. No message uses 0, so it distinguishes
+    /// this set from any set of allocated numbers.
     #[must_use]
     pub fn all() -> Self {
         Self { intervals: BTreeMap::from([(0, SEQ_MAX)]) }

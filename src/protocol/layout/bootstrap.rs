@@ -26,7 +26,7 @@ pub enum BootstrapState {
     /// The node has seen this layout become active.
     Active {
         layout: InitialLayout,
-        /// Whether the node is a member of the layout and has retained all its promises.
+        /// Whether the node is a member of the layout and still has its record of voting for it.
         is_member: bool,
     },
 }
@@ -52,16 +52,16 @@ pub struct BootstrapReport {
     pub has_data: bool,
 }
 
-/// The result of a single-node cluster's check of its seeds.
+/// What a single-node cluster concludes from the responses of its seeds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DiscoveredPeers {
     /// No peer affects this node.
     None,
-    /// Peers know a newer layout of this node's cluster. As the only member, this node would have
-    /// decided that layout itself, so its data directory must be an older copy.
+    /// Peers know a newer layout of this node's cluster. As the only member, this node must have
+    /// decided that layout itself, so its data directory was restored from an older backup.
     NewerLayout,
-    /// Peers have their own cluster and this one is empty, so the node abandons its cluster and may
-    /// join theirs.
+    /// Peers belong to another cluster and this node's cluster is empty. The node abandons its
+    /// cluster and may join theirs.
     PreferredCluster,
 }
 
@@ -241,12 +241,12 @@ impl Bootstrap {
         }
     }
 
-    /// Evaluates a round for a single-node cluster. Among several empty single-node clusters, the
-    /// one with the lowest node id survives, as does any that other nodes have joined.
+    /// Evaluates a round for a single-node cluster. An empty cluster that no other node has joined
+    /// yields to any cluster that has data, more nodes or a member with a lower node id.
     #[must_use]
     pub fn classify_peers(&self, round: &BootstrapRound) -> DiscoveredPeers {
         let own_layout = InitialLayout::single_node(self.node);
-        let report: Vec<(&BootstrapReport, &InitialLayout, bool)> = round
+        let reports: Vec<(&BootstrapReport, &InitialLayout, bool)> = round
             .values()
             .filter_map(|response| match response {
                 Ok(report) => match &report.state {
@@ -259,7 +259,7 @@ impl Bootstrap {
             })
             .collect();
         let (same_cluster, other_clusters): (Vec<_>, Vec<_>) =
-            report.into_iter().partition(|(_, layout, _)| **layout == own_layout);
+            reports.into_iter().partition(|(_, layout, _)| **layout == own_layout);
         if same_cluster.iter().any(|(report, ..)| report.version > self.version) {
             return DiscoveredPeers::NewerLayout;
         }
@@ -300,8 +300,9 @@ impl Bootstrap {
     fn decide_vote(&self, round: &BootstrapRound) -> BootstrapStep {
         let mut active = active_layouts(round);
         if let Some((seed, layout)) = active.next() {
-            // The node does not join as a member. If the layout includes this node, the node has
-            // voted, so a data directory without that vote is an older copy [R4].
+            // The node joins as a non-member, even if the layout includes it. In that case the node
+            // must have voted, so its data directory was restored from a backup older than the
+            // vote [R4].
             return match active.find(|(_, other)| *other != layout) {
                 None => BootstrapStep::Activate { layout: layout.clone(), is_member: false },
                 Some((other, _)) => {
@@ -310,7 +311,8 @@ impl Bootstrap {
                 }
             };
         }
-        // If all stores were corrupt, the cluster must not start over empty [R59].
+        // A replacement node never votes. Otherwise, if all stores were corrupt, the nodes would
+        // bootstrap a new, empty cluster [R59].
         if let Some(replaces) = self.replaces.filter(|_| rule_on(Rule::ReplacementsDoNotBootstrap))
         {
             return BootstrapStep::Wait(vec![Blocker::NoMembers { replaces }]);

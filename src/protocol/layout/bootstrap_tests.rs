@@ -296,7 +296,7 @@ fn f13_node_without_a_vote_joins_as_non_member() {
     let active = response_from(2, Active { layout: layout_of([1, 2, 3]), is_member: true });
     let lost = || Err("lost".to_owned());
     // The node does not become a member even though the layout includes it, because its data
-    // directory is an older copy [R4].
+    // directory was restored from a backup that lacks its vote [R4].
     let step = step_after(Waiting, active.clone(), lost());
     assert_eq!(step, BootstrapStep::Activate { layout: layout_of([1, 2, 3]), is_member: false });
     let step = step_after(Voted(layout_of([1, 2, 3])), active, lost());
@@ -376,10 +376,10 @@ fn f13_one_of_several_empty_single_node_clusters_survives() {
     );
 }
 
-/// [R4] The data directory predates the joining of other nodes, so the node would decide alone as
-/// the only member.
+/// [R4] The data directory was restored from a backup taken before other nodes joined. The node
+/// must detect this, or it would make decisions as if it were still the only member.
 #[test]
-fn r4_single_node_with_outdated_layout_is_an_older_copy() {
+fn r4_single_node_with_outdated_layout_detects_its_stale_store() {
     let state =
         BootstrapState::Active { layout: InitialLayout::single_node(NodeId(5)), is_member: true };
     let joined = |version| BootstrapReport { version, ..report(NodeId(1), seeds(), state.clone()) };

@@ -6,9 +6,9 @@
 //! same nodes copy the few decisions made since their first pass. After that the new membership is
 //! active.
 //!
-//! A command that arrives during a change is merged into it, because a change has a single target:
-//! the members at its end. Until then the old replicas have all the data, so the target may change
-//! at any time, and members that are lost together leave in one change.
+//! A change has a single target membership, and a command that arrives during the change updates
+//! that target. This is safe because the old replicas have all the data until the change completes.
+//! It also lets members that are lost together leave in one change.
 
 use super::placement::Placement;
 use super::versions::{Layout, LayoutMember};
@@ -52,8 +52,8 @@ pub struct LayoutTransition {
     pub members: BTreeMap<NodeId, LayoutMember>,
     /// Leaving members whose disks are lost. Data that only they stored may be abandoned.
     pub lost: BTreeSet<NodeId>,
-    /// The version from which copied data counts toward this change. Before a node starts copying,
-    /// it removes any data left over from earlier versions [R15].
+    /// The first layout version whose copied data counts toward this change. Before a node starts
+    /// copying, it removes any data left over from earlier versions [R15].
     pub start_version: u64,
     /// Whether a node's share has shrunk since `start_version`. The node may still have rows of
     /// streams that it no longer replicates.
@@ -251,9 +251,9 @@ impl Layout {
         (current.start_version, current.has_narrowed || !is_within(&before, &after))
     }
 
-    /// Returns whether `command` may shrink a node's target share. The node may have copied that
-    /// data from a member that has since been lost, and so have the only copy. Other nodes copy
-    /// only from the old replicas.
+    /// Returns whether `command` may shrink a node's target share. A join or weight change may not
+    /// while lost members are leaving: the node may have the only copy of data that it got from one
+    /// of them, and other nodes copy only from the old replicas.
     fn may_narrow(&self, command: LayoutCommand) -> bool {
         let has_lost = self.change.as_ref().is_some_and(|change| !change.lost.is_empty());
         let is_growth = match command {
@@ -270,7 +270,8 @@ impl Layout {
         command: LayoutCommand,
     ) -> Result<BTreeMap<NodeId, LayoutMember>, InvalidChange> {
         let is_set_zone = |command| matches!(command, LayoutCommand::SetZone { .. });
-        // A zone change must not delay a more urgent command. The members will request it again.
+        // Any other command discards a zone change in progress, so that it is not delayed. The
+        // member will request its zone change again.
         let preempts =
             !is_set_zone(command) && self.change.as_ref().is_some_and(|it| is_set_zone(it.command));
         let base = if preempts { &self.members } else { self.target_members() };
@@ -371,8 +372,8 @@ impl Layout {
     }
 
     /// Returns whether `command` may be merged into the change in progress. An operator's command
-    /// always may. A member's automatic command waits for changes of other kinds, since otherwise
-    /// the target would keep changing and copying would never finish.
+    /// is always merged. A member's automatic command waits for changes of other kinds, since
+    /// otherwise the target would keep changing and copying would never finish.
     fn may_merge(&self, command: LayoutCommand) -> bool {
         let Some(change) = &self.change else { return true };
         match command {
@@ -616,8 +617,8 @@ mod tests {
         assert_eq!(after.former_members, [1, 2, 5].map(NodeId).into());
     }
 
-    /// [R15]: the node may still have old data from its former share, and has missed the updates
-    /// since.
+    /// [R15] The node may still have old data from its former share, and it has missed the updates
+    /// made in the meantime.
     #[test]
     fn r15_regained_share_is_copied_from_scratch() {
         let first = layout(1..5).apply(join(8), INTACT).unwrap();
@@ -692,7 +693,7 @@ mod tests {
         assert_eq!((change.phase, change.start_version), (ChangePhase::Copy, 2));
         assert_eq!(second.apply(join(8), INTACT).unwrap(), second, "the node is already joining");
         assert!(complete(&second).member_ids().eq([1, 8, 9].map(NodeId)));
-        // One joining node is lost. The other continues and starts over with the share of both.
+        // One joining node is lost. The other inherits its share and restarts copying.
         let one_left = second.apply(remove(8), INTACT).unwrap();
         assert_eq!(one_left.change.as_ref().unwrap().start_version, one_left.version);
         assert_eq!(one_left.apply(remove(8), INTACT).unwrap(), one_left);
@@ -714,8 +715,8 @@ mod tests {
         let after = complete(&joint);
         assert!(after.former_members.contains(&NodeId(3)) && after.len() == 6);
         assert!(Placement::new(&after).views(3).all(|view| !view.contains(NodeId(3))));
-        // When three replicas become two, each copies the data that only the other and the leaving
-        // member had.
+        // When three replicas shrink to two, each remaining replica copies the data that it missed
+        // and that the other two stored.
         let joint = layout(1..4).apply(remove(3), INTACT).unwrap();
         assert_eq!(Placement::new(&joint).copiers(), [1, 2].map(NodeId).into());
     }
@@ -753,7 +754,8 @@ mod tests {
         assert!(complete(&excluded.apply(replace(3, 9), INTACT).unwrap()).excluded().is_empty());
     }
 
-    /// With two replicas a quorum needs both, and one of them may be lost during the rejoin.
+    /// Two replicas are both needed for a quorum, so losing one during the rejoin would make the
+    /// stream unavailable.
     #[test]
     fn g19_rejoining_member_is_immediately_the_third_replica() {
         let [a, b, c] = [1, 2, 3].map(NodeId);
@@ -785,8 +787,8 @@ mod tests {
         );
     }
 
-    /// If the member still counted as rejoining, the replicas would differ from those in the
-    /// change.
+    /// Canceling a rejoin must clear `rejoining_since`. Otherwise the final replicas would differ
+    /// from the target of the change.
     #[test]
     fn canceled_rejoin_excludes_the_member_again() {
         let excluded = complete(&layout(1..4).apply(exclude(3), INTACT).unwrap());
@@ -898,8 +900,8 @@ mod tests {
         }
     }
 
-    /// Otherwise a leaving member that fails with the only copy of some data would block the change
-    /// forever.
+    /// Without this, a leaving member that fails while it has the only copy of some data would
+    /// block the change forever.
     #[test]
     fn leaving_member_can_be_declared_lost_later() {
         let joint = layout(1..4).apply(replace(1, 8), INTACT).unwrap();

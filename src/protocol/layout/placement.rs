@@ -15,8 +15,8 @@ use tertulia_base::names::Zone;
 /// Nodes in preference order.
 type ReplicaOrder = Vec<NodeId>;
 
-/// The members in a slot's preference order: the current members and, during a change, the next
-/// ones.
+/// A slot's preference order over the current members and, during a change, over the target
+/// members.
 type SlotOrders = (ReplicaOrder, Option<ReplicaOrder>);
 
 /// The replica assignment under one layout version. It is precomputed because every request needs
@@ -38,7 +38,8 @@ pub struct Placement {
     members: View,
     /// The nodes that are about to become members.
     joining_nodes: BTreeSet<NodeId>,
-    /// A member that is rejoining after exclusion, and whether it will stay.
+    /// The member that is rejoining after exclusion, if any, and whether it is still a replica in
+    /// the target layout.
     rejoining: Option<(NodeId, bool)>,
 }
 
@@ -47,23 +48,23 @@ impl Placement {
     #[must_use]
     pub fn new(layout: &Layout) -> Self {
         let next = layout.change.as_ref().map(|change| &change.members);
-        let orders = |slot, excluded: bool| {
-            let rank = |layout| rank_members(layout, slot, excluded);
+        let orders = |slot, with_excluded: bool| {
+            let rank = |members| rank_members(members, slot, with_excluded);
             (rank(&layout.members), next.map(rank))
         };
         let record_orders: Vec<SlotOrders> =
             (0..layout.slots).map(|slot| orders(slot, true)).collect();
-        let excluded = |layout: &BTreeMap<NodeId, LayoutMember>| {
-            layout.values().any(|member| member.is_excluded)
+        let has_excluded = |members: &BTreeMap<NodeId, LayoutMember>| {
+            members.values().any(|member| member.is_excluded)
         };
-        let stream_orders = match excluded(&layout.members) || next.is_some_and(excluded) {
+        let stream_orders = match has_excluded(&layout.members) || next.is_some_and(has_excluded) {
             true => (0..layout.slots).map(|slot| orders(slot, false)).collect(),
             false => record_orders.clone(),
         };
         let old_set_decides = layout.change.as_ref().is_none_or(|it| it.phase == ChangePhase::Copy);
         let id = layout.id();
         let nodes =
-            |layout: &BTreeMap<NodeId, LayoutMember>| layout.values().map(|it| it.node).collect();
+            |members: &BTreeMap<NodeId, LayoutMember>| members.values().map(|it| it.node).collect();
         let mut sets: Vec<ReplicaOrder> = vec![nodes(&layout.members)];
         let next: Option<ReplicaOrder> = next.map(nodes).filter(|next| differs(next, &sets[0]));
         sets.extend(next);
@@ -118,7 +119,7 @@ impl Placement {
         self.build_view((&self.stream_orders, self.rejoining), slot, |_| replica_count)
     }
 
-    /// Returns the acceptors of the record with this name.
+    /// Returns the acceptors of the record whose name hashes to `name`.
     #[must_use]
     pub fn acceptors_of(&self, name: Generation) -> View {
         self.acceptors_in(self.slot_of(name))
@@ -130,9 +131,9 @@ impl Placement {
         self.build_view((&self.record_orders, None), slot, replica_count)
     }
 
-    /// Returns the current members and, during a change, the next ones. A majority of them accepts
-    /// each layout. When both sets decide, a node must query both, because only one of them may
-    /// know the next layout.
+    /// Returns the view that decides the next layout: the current members and, during a change, the
+    /// target members. In the joint phase a node must query both sets, because the next layout may
+    /// be known in only one of them.
     #[must_use]
     pub fn members(&self) -> &View {
         &self.members
@@ -180,8 +181,9 @@ impl Placement {
         0..u16::try_from(self.record_orders.len()).expect("the slot count fits in 16 bits")
     }
 
-    /// Returns the nodes that become replicas or acceptors only through the change in progress.
-    /// There is one set per slot for each replication factor and for records.
+    /// Returns the nodes that the change in progress adds as replicas or acceptors. The result has
+    /// one set for each combination of replication factor and slot, followed by one set for each
+    /// slot's acceptors.
     pub(super) fn new_replicas(&self) -> Vec<BTreeSet<NodeId>> {
         let max_replicas = usize::try_from(REPLICAS_MAX).expect("the replica limit is small");
         let streams = (1..=max_replicas).flat_map(|replica_count| self.views(replica_count));
@@ -225,12 +227,12 @@ fn rank_members(
     slot: u16,
     with_excluded: bool,
 ) -> ReplicaOrder {
-    let best =
+    let best_score =
         |id: &NodeId, weight: u8| (0..weight.max(1)).map(|round| score(slot, *id, round)).max();
     let candidates = members.iter().filter(|(_, member)| with_excluded || !member.is_excluded);
     let mut ranked: Vec<(Option<u64>, NodeId, &LayoutMember)> =
-        candidates.map(|(id, member)| (best(id, member.weight), *id, member)).collect();
-    ranked.sort_unstable_by_key(|(best, id, _)| Reverse((*best, *id)));
+        candidates.map(|(id, member)| (best_score(id, member.weight), *id, member)).collect();
+    ranked.sort_unstable_by_key(|(score, id, _)| Reverse((*score, *id)));
     let mut zone_counts: BTreeMap<Zone, usize> = BTreeMap::new();
     let mut zone_rank = |member: &LayoutMember| {
         let Some(zone) = member.zone else { return 0 };
@@ -329,9 +331,9 @@ mod tests {
                 .flat_map(|offline| later_nodes(offline).map(move |node| offline | 1 << node))
                 .collect()
         };
-        let offline = (0..offline_count).fold(vec![0], |offline, _| add_offline_node(offline));
+        let combinations = (0..offline_count).fold(vec![0], |offline, _| add_offline_node(offline));
         let (mut sums, slots) = ([0; 3], groups[0].len());
-        for offline in &offline {
+        for offline in &combinations {
             let is_available =
                 |slot: &&u64| (*slot & !offline).count_ones() * 2 > slot.count_ones();
             let [queues, acceptors] =
@@ -339,7 +341,7 @@ mod tests {
             let availability = [queues * acceptors, slots * acceptors, acceptors * acceptors];
             sums.iter_mut().zip(availability).for_each(|(sum, share)| *sum += share);
         }
-        Some(sums.map(|sum| 100 * sum / (offline.len() * slots * slots)))
+        Some(sums.map(|sum| 100 * sum / (combinations.len() * slots * slots)))
     }
 
     #[test]

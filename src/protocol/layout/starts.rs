@@ -1,6 +1,6 @@
-//! Detection of a data directory that was restored from an older copy [R4, F14].
+//! Detection of a data directory that was restored from an older backup [R4, F14].
 //!
-//! A restored directory has lost everything that the node confirmed after the copy was made:
+//! A restored directory has lost everything that the node confirmed since the backup was taken:
 //! acknowledgements, leases, promises and allocated sequence numbers. To detect this, each start
 //! generates a random `nonce`, and the other members record the node's latest start and its commit
 //! count. Before a node votes, it queries a majority for their records, compares them with its own
@@ -22,7 +22,8 @@ pub struct NodeStart {
     /// A random value. Two copies of a data directory start with the same incarnation, but never
     /// with the same nonce.
     pub nonce: u64,
-    /// The latest commit that is known to be durable and that other nodes may rely on.
+    /// The number of the latest commit that is known to be durable and that other nodes may rely
+    /// on.
     pub commit: u64,
 }
 
@@ -64,8 +65,9 @@ impl StartHistory {
         }
     }
 
-    /// Returns the history to persist when the node starts. It records the last commit of the
-    /// previous start or, if there was none, the node's first start.
+    /// Returns the history to persist when the node starts. `last` holds the incarnation and final
+    /// commit of the previous start, which are recorded. If the node has never started before,
+    /// `start` is appended instead.
     #[must_use]
     pub fn after_restart(mut self, last: Option<(Incarnation, u64)>, start: NodeStart) -> Self {
         match last {
@@ -90,7 +92,7 @@ impl StartHistory {
     }
 
     /// Returns whether another member has observed a start or commit of this node that is missing
-    /// from the history. If so, the data directory is an older copy and the node must not vote.
+    /// from the history. If so, the data directory is outdated and the node must not vote.
     #[must_use]
     pub fn is_behind(&self, observed: &NodeStart) -> bool {
         match self.0.iter().find(|start| start.incarnation == observed.incarnation) {

@@ -38,7 +38,7 @@ struct World {
 
 impl World {
     /// Starts the node and returns whether it votes, or `Err` if it detects that its data directory
-    /// is an older copy.
+    /// was restored from a backup.
     fn start(&mut self, reached: [bool; 2], notified: [bool; 2], commits: u64) -> Result<bool, ()> {
         self.running = None;
         self.start_count += 1;
@@ -122,8 +122,8 @@ proptest! {
         }
         if let Some(backup) = world.backup.clone() {
             world.dir = backup;
-            // Starts during which no peer is reachable do not hide that the directory is an older
-            // copy.
+            // Starts during which no peer is reachable must not prevent the restore from being
+            // detected later.
             for _ in 0..isolated_starts {
                 prop_assert_eq!(world.start([false; 2], [false; 2], 0), Ok(false));
             }

@@ -71,8 +71,8 @@ pub struct Layout {
     pub last_loss_version: u64,
 }
 
-/// An upper bound on the lease counters allocated between two layout versions. A million times this
-/// number still fits in a JSON integer.
+/// An upper bound on the number of lease counters allocated between two layout versions. Even after
+/// a million versions, counters still fit in a JSON integer.
 const COUNTERS_PER_VERSION: u64 = 1 << 32;
 
 impl Layout {
@@ -114,9 +114,9 @@ impl Layout {
         ViewId { version: self.version, hash }
     }
 
-    /// Returns the lowest counter (fencing token) that a lease may get. Lost members may have
-    /// granted higher counters that no other replica knows of, and fencing tokens must only
-    /// increase [R24].
+    /// Returns the lowest counter (fencing token) that a new lease may get. It jumps after members
+    /// are lost, because they may have granted counters that no other replica knows of, and fencing
+    /// tokens must only increase [R24].
     #[must_use]
     pub fn min_counter(&self) -> u64 {
         self.last_loss_version.saturating_mul(COUNTERS_PER_VERSION).max(1)
@@ -212,8 +212,8 @@ impl Layout {
         self.is_member(node) || self.is_target_member(node)
     }
 
-    /// Returns whether a member is excluded or about to be, and may request to rejoin once it is
-    /// back online. A member that is already excluded must wait for any other change to complete.
+    /// Returns whether `node` may request to rejoin, because it is excluded or about to be. A
+    /// member that is already excluded must wait for any other change to complete.
     #[must_use]
     pub fn may_rejoin(&self, node: NodeId) -> bool {
         let is_excluded_in = |members: &BTreeMap<NodeId, LayoutMember>| {

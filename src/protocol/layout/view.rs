@@ -25,13 +25,13 @@ impl ViewId {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct View {
     id: ViewId,
-    /// The replica sets, each non-empty and in preference order. They are shared because every
-    /// operation holds the view.
+    /// The replica sets, each non-empty and in preference order. They are in an `Arc` because every
+    /// operation clones the view.
     sets: Arc<[Vec<NodeId>]>,
     /// The number of leading sets that decide. It is at least one.
     deciding_count: usize,
-    /// A replica that is rejoining after exclusion, and whether it will stay. If so, it still has
-    /// to copy data from the other replicas.
+    /// The replica that is rejoining after exclusion, if any, and whether it is still a replica in
+    /// the target layout. If so, it has to copy data from the other replicas.
     rejoining: Option<(NodeId, bool)>,
 }
 
@@ -81,7 +81,7 @@ impl View {
         &self.sets
     }
 
-    /// Returns the sets in each of which a quorum needs a majority.
+    /// Returns the replica sets that decide. A quorum needs a majority of each one.
     #[must_use]
     pub fn deciding_sets(&self) -> &[Vec<NodeId>] {
         &self.sets[..self.deciding_count]
@@ -125,8 +125,8 @@ impl View {
     }
 
     /// Returns whether `node` must copy data before the change in progress can complete. That is
-    /// the case if the node is new or rejoining, or if the replica set shrinks. Shrinking could
-    /// otherwise leave a message on a single replica, because its other replicas are leaving.
+    /// the case if the node is new or rejoining, or if it remains in a replica set that shrinks.
+    /// Without that copy, a message could be left on a single replica once the others have left.
     #[must_use]
     pub fn must_copy(&self, node: NodeId) -> bool {
         let next = self.sets.last().filter(|_| self.sets.len() > 1);

@@ -74,10 +74,10 @@ pub struct Content {
     pub group: Option<String>,
     /// The topic that the message was published to, if it arrived through a link.
     pub topic: Option<String>,
-    /// Where and why the message was dead-lettered, if it was moved here as a dead letter.
+    /// Where and why the message was dead-lettered, if it was moved to this queue as a dead letter.
     pub dead_letter: Option<DeadLetterInfo>,
-    /// The W3C trace context of the send request. It must remain the last field. See
-    /// [`Self::dedup_bytes`].
+    /// The W3C trace context of the send request. It must remain the last field, because
+    /// [`Self::dedup_bytes`] cuts it off the end of the encoding.
     pub traceparent: Option<String>,
 }
 
@@ -94,7 +94,7 @@ pub struct DeadLetterInfo {
     /// The queue, or the topic and subscription, in which the message was dead-lettered.
     pub source: String,
     pub reason: DeadLetterReason,
-    /// The wall time, in ms.
+    /// When the message was dead-lettered, in wall-clock ms.
     pub dead_lettered_ms: u64,
     /// The last failure reason that a consumer reported.
     pub detail: Option<Reason>,
@@ -187,16 +187,17 @@ pub struct Header {
     pub hlc: Hlc,
     /// When the message was sent, in ms on the cluster clock.
     pub sent_ms: u64,
-    /// For a link's copy, the time between the original send and entering this stream, in ms.
+    /// For a message forwarded by a link, the time from the original send until it entered this
+    /// stream, in ms.
     pub waited_ms: u64,
     /// The deduplication window, if the message was sent with a deduplication key.
     pub dedup: Option<DedupWindow>,
     /// A keyed hash of the plaintext content and the sender, which identifies the content [F2].
     pub content_mac: [u8; 32],
-    /// The message is due this long after [`Self::entered_ms`], in ms.
+    /// The time from [`Self::entered_ms`] until the message is due, in ms.
     pub delay_ms: u64,
-    /// The message is dropped this long after [`Self::entered_ms`], in ms. With 0, only retention
-    /// applies.
+    /// The time from [`Self::entered_ms`] until the message is dropped, in ms. If it is 0, only
+    /// retention applies.
     pub ttl_ms: u64,
     /// The keyed hash of the message's group id.
     pub group: Option<GroupHash>,
@@ -278,8 +279,8 @@ pub struct Envelope {
     pub nonce: [u8; 12],
     /// The encrypted [`Content`].
     pub ciphertext: Bytes,
-    /// The message that a link copied, if the copy's dot is only a hash. It is `None` if the
-    /// message is not a copy or if its dot identifies the original.
+    /// The source of a message that a link or a move has copied. It is set only if the copy's dot
+    /// is a hash, because a derived dot already identifies the source.
     pub original: Option<Arc<Original>>,
 }
 
@@ -288,7 +289,7 @@ pub struct Envelope {
 pub struct Original {
     /// The stream that contains the original.
     pub stream: Generation,
-    /// The reader on whose behalf the link took the original.
+    /// The reader from which the link consumed the original.
     pub reader: SubscriptionId,
     /// The original's id in its stream.
     pub dot: Dot,

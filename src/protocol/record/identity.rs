@@ -18,18 +18,16 @@ pub struct User {
     pub admin: bool,
     /// Whether all the user's credentials are rejected.
     pub disabled: bool,
-    /// Wall time of the creation, in ms.
+    /// The creation time, in wall-clock ms.
     pub created_ms: u64,
-    /// Wall time of the last change, in ms.
+    /// The time of the last change, in wall-clock ms.
     pub updated_ms: u64,
-    /// Increases with each change that revokes the user's sessions, in the same record version.
-    /// Earlier sessions are then invalid even if their own records still exist.
+    /// Incremented by each change that revokes the user's sessions. Sessions from earlier epochs
+    /// are then invalid even if their own records still exist.
     pub sessions_epoch: u64,
-    /// A session from an earlier epoch that remains valid because the user changed the password in
-    /// it.
+    /// The session that changed the password. It remains valid although its epoch is outdated.
     pub exempt_session: Option<SessionId>,
-    /// Increases with each change that revokes the user's API keys, as `sessions_epoch` does for
-    /// sessions.
+    /// Incremented by each change that revokes the user's API keys. It works like `sessions_epoch`.
     pub keys_epoch: u64,
     /// Whether the user registered with the setup token or from a node's own machine. Only such a
     /// user can become the first administrator.
@@ -52,8 +50,8 @@ pub struct Quotas {
 
 impl User {
     /// Returns whether the session belongs to this user and was not revoked by a change to the
-    /// user. A session from a later epoch is valid, because it means that this copy of the user
-    /// record is outdated.
+    /// user. A session from a later epoch is valid: it only means that the local user record is
+    /// outdated.
     #[must_use]
     pub fn is_session_valid(&self, session: &Session) -> bool {
         let is_current =
@@ -84,9 +82,9 @@ pub struct Session {
     pub user: UserId,
     /// The user's name at login, used to look up the user record.
     pub user_name: String,
-    /// Wall time of the login, in ms.
+    /// The login time, in wall-clock ms.
     pub created_ms: u64,
-    /// Wall time of the expiry, in ms.
+    /// The expiry time, in wall-clock ms.
     pub expires_ms: u64,
     /// The client address at login.
     pub address: String,
@@ -112,9 +110,9 @@ pub struct ApiKey {
     pub user_name: String,
     /// A label chosen by the owner.
     pub name: String,
-    /// Wall time of the creation, in ms.
+    /// The creation time, in wall-clock ms.
     pub created_ms: u64,
-    /// Wall time of the expiry in ms, or `None` if the key never expires.
+    /// The expiry time in wall-clock ms, or `None` if the key never expires.
     pub expires_ms: Option<u64>,
     /// If set, the key is limited to these permissions and cannot manage identities. `None` gives
     /// it all of its user's permissions.

@@ -22,7 +22,7 @@ fn ballot(counter: u64, proposer: u64) -> Ballot {
 #[derive(Clone, Debug)]
 enum Stage {
     Idle,
-    /// The proposer is collecting promises, which are stored by acceptor.
+    /// The proposer is collecting promises, keyed by acceptor index.
     Preparing(BTreeMap<usize, Option<Accepted>>),
     /// The proposer is in the accept phase for this record, and the listed acceptors have accepted
     /// it.
@@ -189,7 +189,7 @@ fn steps(acceptors: usize) -> impl Strategy<Value = Vec<Step>> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(2_000))]
 
-    /// [G9] [F8] With any proposers and any message loss, one record is decided per version and no
+    /// [G9, F8] With any proposers and any message loss, one record is decided per version and no
     /// decided record is lost.
     #[test]
     fn g9_one_record_is_decided_per_version(

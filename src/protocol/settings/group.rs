@@ -7,10 +7,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The complete settings of a queue, a topic or a subscription.
 ///
-/// It is stored and sent as a list of (tag, [`Value`]) pairs, ordered by tag. Every version writes back exactly the
-/// tags that it read (see [`Tags`]), so adding a setting does not change the format.
+/// They are stored and sent as a list of (tag, [`Value`]) pairs, ordered by tag. Every release
+/// writes back exactly the tags that it read (see [`Tags`]), so adding a setting does not change
+/// the format.
 pub trait Config: Clone + Default {
-    /// The tags of the settings that this version knows.
+    /// The tags of the settings that this release knows.
     const TAGS: &'static [u16];
 
     /// Returns how the stored tags differ from [`Self::TAGS`].
@@ -27,20 +28,21 @@ pub trait Config: Clone + Default {
     fn get(&self, tag: u16) -> Option<Value>;
 }
 
-/// How the tags of a stored record differ from the settings that this version knows.
+/// How the tags of a stored record differ from the settings that this release knows.
 ///
-/// A node must neither drop nor add a tag when it passes on a record. A proposer that needs a second round reads its
-/// own proposal back from the acceptors and recognizes it by equality. If an acceptor of another version had altered
-/// it, the proposer would apply its change twice.
+/// A node must neither drop nor add a tag when it passes on a record. A proposer that needs a
+/// second round reads its own proposal back from the acceptors and recognizes it by equality. If an
+/// acceptor running another release had altered the proposal, the proposer would apply its change
+/// twice.
 #[derive(Clone, Debug, Default, Eq)]
 pub struct Tags {
-    /// Settings written by a newer version.
+    /// Settings written by a newer release.
     pub(super) unknown: BTreeMap<u16, Value>,
-    /// Settings that an older version did not write. They have their default value.
+    /// Settings that an older release did not write. They have their default value.
     pub(super) missing: BTreeSet<u16>,
 }
 
-/// A missing setting equals its default.
+/// Ignores `missing`, because a missing setting is equivalent to its default.
 impl PartialEq for Tags {
     fn eq(&self, other: &Self) -> bool {
         self.unknown == other.unknown
@@ -224,7 +226,7 @@ macro_rules! settings {
         #[derive(Clone, Debug, PartialEq, Eq)]
         pub struct $config {
             $($(#[doc = $doc])+ pub $name: $type,)+
-            /// How the stored tags differ from the settings that this version knows.
+            /// How the stored tags differ from the settings that this release knows.
             pub tags: Tags,
         }
 

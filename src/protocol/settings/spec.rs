@@ -91,7 +91,7 @@ impl fmt::Display for Value {
 pub struct Violation {
     /// The setting's name.
     pub field: &'static str,
-    /// `range`, `name` or `immutable`.
+    /// The error code: `range`, `name` or `immutable`.
     pub code: &'static str,
     /// The error message.
     pub message: String,

@@ -9,7 +9,8 @@ fn decode(pairs: &[(u16, Value)]) -> postcard::Result<QueueConfig> {
     postcard::from_bytes(&encode(&pairs))
 }
 
-/// Tags and variant strings are stored on disk. Settings added later need no line here to be readable.
+/// Tags and variant strings are stored on disk. This test need not be extended when a setting is
+/// added.
 #[test]
 fn the_stored_format_is_stable() {
     let bytes = b"\x04\x01\x00\x5a\x0c\x02\x05group\x0d\x02\x04dead\x0e\x01\x01";
@@ -25,7 +26,7 @@ fn the_stored_format_is_stable() {
     assert_eq!(encode(&stored), bytes);
 }
 
-/// Otherwise a release that changes a default would change existing queues.
+/// If defaults were not stored, a release that changes a default would change existing queues.
 #[test]
 fn defaults_are_stored_too() {
     let stored: Vec<(u16, Value)> = postcard::from_bytes(&encode(&QueueConfig::default())).unwrap();

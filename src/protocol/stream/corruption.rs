@@ -35,8 +35,9 @@ impl Stream {
     }
 
     /// Settles the messages in `lost` that are still corrupt, for all readers, and returns their
-    /// number. They are not pending on any other replica, so each was either settled already or
-    /// stored only on this replica and never acknowledged to its sender.
+    /// number. `lost` must contain only messages that no other replica has pending. Each one was
+    /// therefore either settled already, or stored only on this replica and never acknowledged to
+    /// its sender.
     pub fn discard_corrupt(&mut self, lost: &DotSet, now_ms: u64) -> (usize, Vec<Change>) {
         let mut changes = Vec::new();
         let lost: Vec<_> =

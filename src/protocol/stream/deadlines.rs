@@ -47,19 +47,21 @@ impl Stream {
         retention_ms: u64,
     ) -> u64 {
         let header = &message.envelope.header;
-        let from_send =
+        let default_expiry =
             || message.entered_at().elapsed_at_ms(retention_ms.saturating_add(header.delay_ms));
-        let retained_ms =
-            self.retained_until_ms(id, header.dot, retention_ms).unwrap_or_else(from_send);
+        let retention_expiry_ms =
+            self.retained_until_ms(id, header.dot, retention_ms).unwrap_or_else(default_expiry);
         let was_dead_lettered =
             self.attempt(id, header.dot).is_some_and(Attempt::was_dead_lettered);
         match header.ttl_ms {
-            ttl_ms if ttl_ms == 0 || was_dead_lettered => retained_ms,
-            ttl_ms => retained_ms.min(message.entered_at().deadline_ms(ttl_ms, self.timers_offset)),
+            ttl_ms if ttl_ms == 0 || was_dead_lettered => retention_expiry_ms,
+            ttl_ms => retention_expiry_ms
+                .min(message.entered_at().deadline_ms(ttl_ms, self.timers_offset)),
         }
     }
 
-    /// See [`Moment::retained_from_ms`].
+    /// Returns when the message's retention started, for sending to another replica. See
+    /// [`Moment::retained_from_ms`].
     #[must_use]
     pub fn retained_from_ms(&self, message: &StoredMessage) -> u64 {
         message.entered_at().retained_from_ms(self.offset)

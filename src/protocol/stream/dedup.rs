@@ -2,7 +2,7 @@
 //! deduplication window has expired and it is not pending on any replica [F1]. Its key is free as
 //! soon as the window expires.
 
-use super::known_keys::Identity;
+use super::known_keys::DedupEntry;
 use super::{Position, SetFingerprint, Stream};
 use crate::crdt::context::DotSet;
 use crate::crdt::dot::{DedupWindow, Dot, KeyedId};
@@ -17,7 +17,7 @@ use tertulia_base::rules::{Rule, rule_on};
 pub struct KeyedSummary {
     pub id: KeyedId,
     /// The message's content hash, timestamp and deduplication window.
-    pub identity: Identity,
+    pub entry: DedupEntry,
     /// The readers for which the message is pending. Empty if it is settled.
     pub pending: Vec<SubscriptionId>,
     /// Whether the replica has leased the message to a consumer, or a reader has settled it.
@@ -31,20 +31,20 @@ impl Stream {
         &self,
         window: DedupWindow,
         content_mac: &[u8; 32],
-    ) -> Option<(KeyedId, &Identity)> {
-        self.identities.overlapping(window).find(|(_, it)| it.content_mac == *content_mac)
+    ) -> Option<(KeyedId, &DedupEntry)> {
+        self.dedup_keys.overlapping(window).find(|(_, it)| it.content_mac == *content_mac)
     }
 
     /// Returns whether a deduplication key is in use during a window.
     #[must_use]
     pub fn is_key_taken(&self, window: DedupWindow) -> bool {
-        self.identities.overlapping(window).next().is_some()
+        self.dedup_keys.overlapping(window).next().is_some()
     }
 
     /// Returns whether a keyed message's window has expired and no reader has it pending. A purged
     /// message may still be stored until it is swept.
-    pub(super) fn is_finished(&self, id: KeyedId, identity: &Identity, now_ms: u64) -> bool {
-        identity.window.is_expired(self.offset.wall_ms(now_ms)) && !self.is_pending_keyed(id)
+    pub(super) fn is_finished(&self, id: KeyedId, entry: &DedupEntry, now_ms: u64) -> bool {
+        entry.window.is_expired(self.offset.wall_ms(now_ms)) && !self.is_pending_keyed(id)
     }
 
     /// Returns whether a keyed message is pending for any reader.
@@ -58,18 +58,18 @@ impl Stream {
     #[must_use]
     pub fn keyed_digests(&self, now_ms: u64) -> BTreeMap<u8, u64> {
         let mut buckets: BTreeMap<u8, u64> = BTreeMap::new();
-        for (id, identity) in self.identities.iter() {
-            if !self.is_finished(id, identity, now_ms) {
+        for (id, entry) in self.dedup_keys.iter() {
+            if !self.is_finished(id, entry, now_ms) {
                 let bucket = buckets.entry(id.0[0]).or_default();
-                *bucket = bucket.wrapping_add(self.keyed_digest(id, identity));
+                *bucket = bucket.wrapping_add(self.keyed_digest(id, entry));
             }
         }
         buckets
     }
 
-    /// Hashes one keyed message. Runs for up to a million keys, so it does not allocate. Clients
-    /// cannot choose the input.
-    fn keyed_digest(&self, id: KeyedId, identity: &Identity) -> u64 {
+    /// Hashes one keyed message. It runs for up to a million keys, so it does not allocate. A
+    /// non-cryptographic hash is enough, because clients cannot choose the input.
+    fn keyed_digest(&self, id: KeyedId, entry: &DedupEntry) -> u64 {
         let mut digest = 0xcbf2_9ce4_8422_2325;
         let mut mix = |bytes: &[u8]| {
             for word in bytes.chunks_exact(8) {
@@ -80,7 +80,7 @@ impl Stream {
             }
         };
         mix(&id.0);
-        mix(&identity.window.until_ms.to_le_bytes());
+        mix(&entry.window.until_ms.to_le_bytes());
         let readers = self.readers.iter();
         readers
             .filter(|(_, it)| it.pending.contains(Dot::Keyed(id)))
@@ -92,7 +92,7 @@ impl Stream {
     /// unknown.
     #[must_use]
     pub fn matched_count(&self, dot: Dot) -> Option<usize> {
-        self.identities.get(dot.key()?).map(|identity| identity.matched_count)
+        self.dedup_keys.get(dot.key()?).map(|entry| entry.matched_count)
     }
 
     /// Returns up to `max` keyed messages of a bucket after the given id, in ascending order. A
@@ -105,13 +105,13 @@ impl Stream {
         after: Option<KeyedId>,
         max: usize,
     ) -> Vec<KeyedSummary> {
-        let summarize = |(id, identity): (KeyedId, &Identity)| KeyedSummary {
+        let summarize = |(id, entry): (KeyedId, &DedupEntry)| KeyedSummary {
             id,
-            identity: identity.clone(),
+            entry: entry.clone(),
             pending: self.pending_readers(Dot::Keyed(id)),
             is_delivered: self.is_delivered(id),
         };
-        self.identities.bucket(bucket, after).map(summarize).take(max).collect()
+        self.dedup_keys.bucket(bucket, after).map(summarize).take(max).collect()
     }
 
     /// Returns the keyed messages in `summaries` that this replica is missing and may store.
@@ -119,8 +119,8 @@ impl Stream {
     pub fn missing_keyed(&self, summaries: &[KeyedSummary]) -> Vec<KeyedId> {
         let is_missing = |summary: &&KeyedSummary| {
             !summary.pending.is_empty()
-                && !self.identities.contains(summary.id)
-                && self.may_admit(summary.id, summary.identity.window)
+                && !self.dedup_keys.contains(summary.id)
+                && self.may_admit(summary.id, summary.entry.window)
         };
         summaries.iter().filter(is_missing).map(|summary| summary.id).collect()
     }
@@ -128,14 +128,14 @@ impl Stream {
     /// Returns the positions of the known messages among `ids`, in the given order.
     #[must_use]
     pub fn keyed_positions(&self, ids: &[KeyedId]) -> Vec<Position> {
-        let position = |id: &KeyedId| Some((self.identities.get(*id)?.hlc, Dot::Keyed(*id)));
+        let position = |id: &KeyedId| Some((self.dedup_keys.get(*id)?.hlc, Dot::Keyed(*id)));
         ids.iter().filter_map(position).collect()
     }
 
     /// Returns the deduplication windows of the known messages among `ids`, in the given order.
     #[must_use]
     pub fn dedup_windows(&self, ids: &[KeyedId]) -> Vec<(KeyedId, DedupWindow)> {
-        ids.iter().filter_map(|id| Some((*id, self.identities.get(*id)?.window))).collect()
+        ids.iter().filter_map(|id| Some((*id, self.dedup_keys.get(*id)?.window))).collect()
     }
 
     /// Merges another replica's settlements of keyed messages, per reader. Does nothing if the
@@ -151,23 +151,24 @@ impl Stream {
             return changes;
         }
         let readers = self.backfilled_readers();
-        for KeyedSummary { id, identity: remote, pending, .. } in summaries {
-            let Some(local) = self.identities.get(*id) else {
-                // A pending message arrives with its payload. An expired one may already have been
-                // forgotten here.
+        for KeyedSummary { id, entry: remote, pending, .. } in summaries {
+            let Some(local) = self.dedup_keys.get(*id) else {
+                // A pending message is fetched later with its payload. An expired one is skipped,
+                // because this replica may already have forgotten it.
                 let is_expired = remote.window.is_expired(self.offset.wall_ms(now_ms));
                 if pending.is_empty()
                     && !is_expired
                     && self.admit(*id, remote.window, now_ms, &mut changes)
                 {
-                    self.put_identity(*id, remote.clone(), &mut changes);
+                    self.put_dedup_entry(*id, remote.clone(), &mut changes);
                 }
                 continue;
             };
-            // Two coordinators timestamped the send. The window counts from the first attempt.
+            // Two coordinators timestamped the same send. Use the window of the first attempt,
+            // which ends earlier.
             if remote.window.until_ms < local.window.until_ms {
-                let identity = Identity { window: remote.window, ..local.clone() };
-                self.put_identity(*id, identity, &mut changes);
+                let entry = DedupEntry { window: remote.window, ..local.clone() };
+                self.put_dedup_entry(*id, entry, &mut changes);
             }
             for reader in readers.iter().filter(|reader| !pending.contains(reader)) {
                 let dots = DotSet::from_iter([Dot::Keyed(*id)]);
@@ -177,27 +178,27 @@ impl Stream {
         changes
     }
 
-    pub(super) fn put_identity(
+    pub(super) fn put_dedup_entry(
         &mut self,
         id: KeyedId,
-        identity: Identity,
+        entry: DedupEntry,
         changes: &mut Vec<Change>,
     ) {
-        self.identities.insert(id, identity.clone());
-        changes.push(Change::PutIdentity(id, identity));
+        self.dedup_keys.insert(id, entry.clone());
+        changes.push(Change::PutDedupEntry(id, entry));
     }
 
     /// Returns the number of keyed messages that this replica remembers.
     #[must_use]
     pub fn dedup_key_count(&self) -> usize {
-        self.identities.len()
+        self.dedup_keys.len()
     }
 
     /// Returns up to `max` keyed messages that can be forgotten unless another replica has them
     /// pending [F1]. Their windows expired at least `grace_ms` ago.
     #[must_use]
     pub fn retirable_keys(&self, now_ms: u64, grace_ms: u64, max: usize) -> Vec<KeyedId> {
-        let expired = self.identities.expired_at(self.offset.wall_ms(now_ms), grace_ms);
+        let expired = self.dedup_keys.expired_at(self.offset.wall_ms(now_ms), grace_ms);
         expired.filter(|id| !self.sizes.contains(Dot::Keyed(*id))).take(max).collect()
     }
 
@@ -210,13 +211,13 @@ impl Stream {
     ) -> Vec<bool> {
         let wall_ms = self.offset.wall_ms(now_ms);
         let may_forget = |(id, window): &(KeyedId, DedupWindow)| {
-            let is_needed = if self.identities.contains(*id) {
+            let is_needed = if self.dedup_keys.contains(*id) {
                 self.sizes.contains(Dot::Keyed(*id))
             } else {
                 self.deny_list.insert(*id, now_ms);
-                // A send that lost its key to this message is dropped only while the winner is
-                // still known.
-                self.identities.overlapping(*window).any(|(other, _)| self.is_pending_keyed(other))
+                // Repair can drop a send that lost its key to this message only while the winner is
+                // still known, so the winner is needed while such a send is pending.
+                self.dedup_keys.overlapping(*window).any(|(other, _)| self.is_pending_keyed(other))
             };
             window.is_expired(wall_ms) && !(is_needed && rule_on(Rule::KeyGcRequiresAllReplicas))
         };
@@ -235,14 +236,14 @@ impl Stream {
         let mut changes = Vec::new();
         for id in ids {
             // The sweep finds the rows of purged messages by timestamp, so it still needs their
-            // identities.
+            // deduplication entries.
             let dot = Dot::Keyed(*id);
             let has_rows = self.sizes.contains(dot)
                 || self.readers.values().any(|reader| reader.purged.contains(dot));
             let is_retirable =
-                |identity: &Identity| !has_rows && self.is_finished(*id, identity, now_ms);
-            if self.identities.get(*id).is_some_and(is_retirable) && self.identities.remove(*id) {
-                changes.push(Change::DeleteIdentity(*id));
+                |entry: &DedupEntry| !has_rows && self.is_finished(*id, entry, now_ms);
+            if self.dedup_keys.get(*id).is_some_and(is_retirable) && self.dedup_keys.remove(*id) {
+                changes.push(Change::DeleteDedupEntry(*id));
             }
         }
         changes

@@ -1,11 +1,12 @@
-//! Closes gaps in the sequence numbers of copies [F16].
+//! Closes gaps in the sequence numbers of forwarded messages [F16].
 //!
-//! A copy has the sequence number of its original. A link that copies only some of a topic's
-//! messages, or only dead letters, therefore leaves gaps, and the context would grow with each
-//! copy. A gap is closed (counted as seen) once no copy has arrived for it and none can. No copy
-//! can arrive below the number up to which *every* source replica has settled, and none has arrived
-//! if *no* target replica has seen it. A majority is not enough, because a replica that missed a
-//! copy would count it as settled.
+//! A forwarded message keeps the sequence number of its original. A link that forwards only some of
+//! a topic's messages, or only dead letters, therefore leaves gaps, and the target's context would
+//! grow with each message. A gap is closed (counted as seen) when two conditions hold:
+//!
+//! - *Every* source replica has settled all messages up to it, so nothing more can be forwarded.
+//! - *No* target replica has seen a message in it. A majority is not enough, because a replica that
+//!   missed a forwarded message would count it as settled.
 
 use super::Stream;
 use crate::crdt::context::DotSet;
@@ -26,9 +27,10 @@ pub struct LinkProgress {
 /// A reader's progress for each incarnation of each node.
 pub type ReaderProgress = BTreeMap<(NodeId, Incarnation), LinkProgress>;
 
-/// Returns the sequence number up to which the reader has settled everything, given the reports of
-/// all replicas. A number counts only after the node that allocated it has reported it, because a
-/// later message may reach the other replicas and be settled before they learn of an earlier one.
+/// Returns, for each origin, the sequence number up to which the reader has settled everything,
+/// given the reports of all replicas. A number counts only after the node that allocated it has
+/// reported it, because a later message may reach the other replicas and be settled before they
+/// learn of an earlier one.
 #[must_use]
 pub fn settled_watermarks(
     reports: &[(NodeId, ReaderProgress)],
@@ -69,8 +71,8 @@ impl Stream {
         Some(sequenced.map(progress).collect())
     }
 
-    /// Returns the first `max` intervals of sequence numbers that this replica has not seen, up to
-    /// a limit for each origin.
+    /// Returns the first `max` intervals of sequence numbers that this replica has not seen.
+    /// `limits` gives the highest sequence number to consider for each origin.
     #[must_use]
     pub fn gaps(&self, limits: &[(Origin, u64)], max: usize) -> DotSet {
         let origin_gaps = |(origin, up_to): &(Origin, u64)| {

@@ -5,8 +5,9 @@ use std::collections::BTreeSet;
 use tertulia_base::ids::SubscriptionId;
 
 impl Stream {
-    /// Rebuilds a reader's groups. The `ordering` setting never changes, but a replica may create
-    /// the reader before it has the record of the subscription or of its target queue.
+    /// Rebuilds a reader's groups after its rules have changed. The `ordering` setting is
+    /// immutable, but a replica may create the reader before it has the record of the subscription
+    /// or of its target queue.
     pub(super) fn rebuild_groups(&mut self, id: SubscriptionId, now_ms: u64) {
         let Some(reader) = self.readers.get_mut(&id) else { return };
         reader.groups.clear();

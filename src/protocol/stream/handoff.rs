@@ -52,7 +52,7 @@ impl Stream {
     fn is_idle(&self) -> bool {
         let is_drained = |reader: &Reader| reader.pending.is_empty() && reader.attempts.is_empty();
         let is_empty =
-            self.sizes.len() == 0 && self.identities.len() == 0 && self.corrupt.is_empty();
+            self.sizes.len() == 0 && self.dedup_keys.len() == 0 && self.corrupt.is_empty();
         is_empty && self.readers.values().all(is_drained)
     }
 
@@ -189,9 +189,9 @@ impl Stream {
     }
 
     /// Defers messages that are leased or in backoff on another replica until they are due, but no
-    /// later than `until_ms`. Requests for them would fail and never reach the messages behind
-    /// them. No leases are recorded, because a grant on a single replica would then appear on two
-    /// and would not be dropped [F10].
+    /// later than `until_ms`. Otherwise lease requests would keep failing on them and never reach
+    /// the messages behind them. The remote leases are not stored: a grant that only one replica
+    /// made would then appear on two, and would not be dropped as an orphan [F10].
     pub fn defer_remote_leases(
         &mut self,
         id: SubscriptionId,
@@ -228,12 +228,12 @@ impl LeaseSnapshot {
             Some(remaining_ms) => now_ms.saturating_add(remaining_ms),
             None => now_ms.saturating_sub(self.now_ms - at_ms),
         };
-        let hold = match remote.state {
+        let state = match remote.state {
             LeaseState::Leased { until_ms } => LeaseState::Leased { until_ms: shift(until_ms) },
             LeaseState::Released { ready_ms } => LeaseState::Released { ready_ms: shift(ready_ms) },
             LeaseState::Dead => LeaseState::Dead,
         };
-        Attempt { state: hold, ..*remote }
+        Attempt { state, ..*remote }
     }
 }
 
@@ -244,7 +244,7 @@ mod tests {
     use tertulia_base::hlc::Hlc;
     use tertulia_base::ids::{Incarnation, NodeId, RequesterId};
 
-    fn attempt(requester: u8, counter: u64, hold: LeaseState) -> Attempt {
+    fn attempt(requester: u8, counter: u64, state: LeaseState) -> Attempt {
         let dot = Dot::Sequenced { node: NodeId(1), incarnation: Incarnation(1), seq: 1 };
         Attempt {
             position: (Hlc { wall_ms: 1, logical: 0, node: NodeId(1) }, dot),
@@ -252,7 +252,7 @@ mod tests {
             requester: RequesterId([requester; 16]),
             receive_count: 1,
             failure_count: 0,
-            state: hold,
+            state,
             dead_letter: None,
             redrives: 0,
             redriven_ms: 0,

@@ -3,9 +3,10 @@
 //! Each incarnation of a node that sends to a stream starts its own sequence, so a long-lived
 //! stream would accumulate every incarnation. An incarnation can be retired once none of its
 //! messages remains or can still arrive: *every* replica has seen a later incarnation and therefore
-//! rejects messages from this one [R17], and *no* replica has one pending. If a replica receives
-//! such a message through repair after it reported, the sender had the message pending and settled
-//! it before making its own report.
+//! rejects messages from this one [R17], and *no* replica has one pending.
+//!
+//! Repair may still bring such a message to a replica that has already reported. This is harmless:
+//! the replica that sent it reported nothing pending either, so it has since settled the message.
 
 use super::Stream;
 use crate::crdt::context::DotSet;
@@ -14,8 +15,8 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use tertulia_base::ids::{Incarnation, LinkId, NodeId};
 
-/// The link and hop through which copies arrived, or `None` for sequenced messages, which are not
-/// copies.
+/// The link and hop through which forwarded messages arrived, or `None` for messages that were sent
+/// directly to the stream.
 pub type CopyPath = Option<(LinkId, u8)>;
 
 /// The incarnations of one node that a replica tracks.
@@ -49,9 +50,9 @@ pub fn retirable_incarnations(reports: &[IncarnationRanges]) -> BTreeMap<NodeId,
     nodes.into_iter().filter_map(last_retirable).collect()
 }
 
-/// Returns each node's latest incarnation whose copies the target of a link can retire. `retired`
-/// contains the incarnations retired in the link's source, which sends no more copies of their
-/// messages.
+/// Returns, for each node, the latest incarnation that the target of a link can retire. `retired`
+/// contains the incarnations retired in the link's source, from which no more messages are
+/// forwarded.
 #[must_use]
 pub fn retirable_copy_incarnations(
     retired: &BTreeMap<NodeId, Incarnation>,

@@ -100,25 +100,25 @@ impl Conflict {
 impl Stream {
     /// Returns a message other than `id` that occupies the key during a window.
     pub(super) fn conflicting_message(&self, id: KeyedId, window: DedupWindow) -> Option<KeyedId> {
-        let mut candidates = self.identities.overlapping(window).map(|(other, _)| other);
+        let mut candidates = self.dedup_keys.overlapping(window).map(|(other, _)| other);
         candidates.find(|other| *other != id).filter(|_| rule_on(Rule::RejectKeyConflicts))
     }
 
     /// Returns whether this replica has leased a keyed message to a consumer, or a reader has
     /// settled it.
     pub(super) fn is_delivered(&self, id: KeyedId) -> bool {
-        let (dot, matched) =
-            (Dot::Keyed(id), self.identities.get(id).map_or(0, |it| it.matched_count));
+        let (dot, matched_count) =
+            (Dot::Keyed(id), self.dedup_keys.get(id).map_or(0, |it| it.matched_count));
         let mut attempts = self.readers.values().filter_map(|reader| reader.attempts.get(&dot));
-        self.pending_readers(dot).len() < matched.max(1)
+        self.pending_readers(dot).len() < matched_count.max(1)
             || attempts.any(|it| it.attempt.receive_count > 0 || it.attempt.may_be_moved())
     }
 
-    /// Returns which message this replica stores under the key of a conflict that any replica
-    /// reported.
+    /// Returns which message this replica stores under the key of `conflict`. The conflict may have
+    /// been found by another replica.
     #[must_use]
     pub fn key_occupant(&self, conflict: &Conflict) -> KeyOccupant {
-        match (self.identities.contains(conflict.local), self.identities.contains(conflict.remote))
+        match (self.dedup_keys.contains(conflict.local), self.dedup_keys.contains(conflict.remote))
         {
             (true, true) => KeyOccupant::Both,
             (true, false) => KeyOccupant::Local,
@@ -132,10 +132,11 @@ impl Stream {
     #[must_use]
     pub fn find_conflicts(&self, summaries: &[KeyedSummary]) -> Vec<Conflict> {
         let find_conflict = |summary: &KeyedSummary| {
-            let local = self.conflicting_message(summary.id, summary.identity.window)?;
-            let (identity, remote) = (self.identities.get(local)?, &summary.identity);
-            let is_earlier = (remote.window.from_ms, summary.id) < (identity.window.from_ms, local);
-            let fallback = match identity.content_mac == remote.content_mac {
+            let local = self.conflicting_message(summary.id, summary.entry.window)?;
+            let (local_entry, remote) = (self.dedup_keys.get(local)?, &summary.entry);
+            let is_earlier =
+                (remote.window.from_ms, summary.id) < (local_entry.window.from_ms, local);
+            let fallback = match local_entry.content_mac == remote.content_mac {
                 false => Resolution::KeepBoth,
                 true if !self.is_delivered(local) && (summary.is_delivered || is_earlier) => {
                     Resolution::Replace
@@ -146,7 +147,7 @@ impl Stream {
         };
         summaries
             .iter()
-            .filter(|summary| !self.identities.contains(summary.id))
+            .filter(|summary| !self.dedup_keys.contains(summary.id))
             .filter_map(find_conflict)
             .collect()
     }
@@ -197,10 +198,10 @@ impl Stream {
     /// that found it would be reported as a duplicate.
     pub fn discard(&mut self, id: KeyedId, now_ms: u64) -> Vec<Change> {
         let mut changes = Vec::new();
-        let Some(identity) = self.identities.get(id) else { return changes };
-        let position = (identity.hlc, Dot::Keyed(id));
-        // The sweep after a purge needs the identity. The next repair round handles the conflict
-        // again.
+        let Some(entry) = self.dedup_keys.get(id) else { return changes };
+        let position = (entry.hlc, Dot::Keyed(id));
+        // The sweep after a purge still needs the deduplication entry, so leave the conflict to the
+        // next repair round.
         if self.readers.values().any(|reader| reader.purged.contains(position.1)) {
             return changes;
         }
@@ -210,8 +211,8 @@ impl Stream {
                 &mut SettleContext::for_repair(reader, now_ms, &mut changes),
             );
         }
-        self.identities.remove(id);
-        changes.push(Change::DeleteIdentity(id));
+        self.dedup_keys.remove(id);
+        changes.push(Change::DeleteDedupEntry(id));
         changes
     }
 

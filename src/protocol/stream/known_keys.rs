@@ -8,27 +8,27 @@ use std::ops::Bound;
 use std::sync::Arc;
 use tertulia_base::hlc::Hlc;
 
-/// The minimum time for which a copy is remembered, in ms. Repair compares only younger copies,
-/// because replicas forget older ones at different times.
+/// The minimum time for which a forwarded or moved message is remembered, in ms. Repair ignores
+/// older ones, because replicas forget them at different times.
 const COPY_WINDOW_MS: u64 = 60_000;
 
 /// The deduplication state of a keyed message.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Identity {
+pub struct DedupEntry {
     /// The keyed hash of the content [F2].
     pub content_mac: [u8; 32],
     /// The timestamp under which this replica stores the message.
     pub hlc: Hlc,
-    /// The deduplication window. A copy uses its own id as the key.
+    /// The deduplication window. A forwarded or moved message uses its own id as the key.
     pub window: DedupWindow,
-    /// The original, if the message is a copy. See [`super::link_copies`].
+    /// The original, if the message was forwarded or moved. See [`super::link_copies`].
     pub original: Option<Arc<Original>>,
     /// The number of subscriptions that the message matched. Always 0 in queues.
     pub matched_count: usize,
 }
 
-impl Identity {
-    /// Builds the identity of the message with this id.
+impl DedupEntry {
+    /// Builds the entry for the message with this id.
     #[must_use]
     pub fn from_envelope(id: KeyedId, envelope: &Envelope) -> Self {
         let header = &envelope.header;
@@ -49,34 +49,34 @@ impl Identity {
     }
 }
 
-/// The table of identities. A row is dropped only when its window has expired *and* its message is
-/// settled. A full table rejects new keys and never evicts old ones [F1].
+/// The table of deduplication entries. An entry is dropped only when its window has expired *and*
+/// its message is settled. A full table rejects new keys and never evicts old ones [F1].
 #[derive(Debug, Default)]
-pub(super) struct Identities {
-    by_id: BTreeMap<KeyedId, Identity>,
-    /// All entries except copies, ordered by window expiry.
+pub(super) struct DedupTable {
+    by_id: BTreeMap<KeyedId, DedupEntry>,
+    /// The entries that are not in `copies`, ordered by window expiry.
     by_expiry: BTreeSet<(u64, KeyedId)>,
-    /// All entries except copies, ordered by key and window expiry.
+    /// The entries that are not in `copies`, ordered by key and window expiry.
     by_key: BTreeSet<(DedupKey, u64, KeyedId)>,
-    /// The copies, each with the time in ms at which its original was found to be settled, or 0 if
-    /// it has not been.
+    /// The forwarded and moved messages. Each maps to the time in ms at which its original was
+    /// found to be settled, or to 0 if that has not happened yet.
     pub(super) copies: BTreeMap<KeyedId, u64>,
 }
 
-impl Identities {
-    pub(super) fn insert(&mut self, id: KeyedId, identity: Identity) {
+impl DedupTable {
+    pub(super) fn insert(&mut self, id: KeyedId, entry: DedupEntry) {
         self.remove(id);
-        if identity.original.is_some() {
+        if entry.original.is_some() {
             self.copies.insert(id, 0);
         } else {
-            let DedupWindow { key, until_ms, .. } = identity.window;
+            let DedupWindow { key, until_ms, .. } = entry.window;
             self.by_expiry.insert((until_ms, id));
             self.by_key.insert((key, until_ms, id));
         }
-        self.by_id.insert(id, identity);
+        self.by_id.insert(id, entry);
     }
 
-    pub(super) fn get(&self, id: KeyedId) -> Option<&Identity> {
+    pub(super) fn get(&self, id: KeyedId) -> Option<&DedupEntry> {
         self.by_id.get(&id)
     }
 
@@ -88,40 +88,40 @@ impl Identities {
         self.by_id.len()
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = (KeyedId, &Identity)> + '_ {
-        self.by_id.iter().map(|(id, identity)| (*id, identity))
+    pub(super) fn iter(&self) -> impl Iterator<Item = (KeyedId, &DedupEntry)> + '_ {
+        self.by_id.iter().map(|(id, entry)| (*id, entry))
     }
 
     /// Returns the messages with the same key whose windows overlap `window`.
     pub(super) fn overlapping(
         &self,
         window: DedupWindow,
-    ) -> impl Iterator<Item = (KeyedId, &Identity)> + '_ {
+    ) -> impl Iterator<Item = (KeyedId, &DedupEntry)> + '_ {
         let first = (window.key, window.from_ms, KeyedId([0; 16]));
         let same_key = self.by_key.range(first..).take_while(move |(key, ..)| *key == window.key);
-        let identities = same_key.filter_map(|(.., id)| Some((*id, self.get(*id)?)));
-        identities.filter(move |(_, identity)| identity.window.overlaps(&window))
+        let entries = same_key.filter_map(|(.., id)| Some((*id, self.get(*id)?)));
+        entries.filter(move |(_, entry)| entry.window.overlaps(&window))
     }
 
-    /// Returns the identities whose ids start with the byte `prefix`, after the given id.
+    /// Returns the entries whose ids start with the byte `prefix`, after the given id.
     pub(super) fn bucket(
         &self,
         prefix: u8,
         after: Option<KeyedId>,
-    ) -> impl Iterator<Item = (KeyedId, &Identity)> + '_ {
+    ) -> impl Iterator<Item = (KeyedId, &DedupEntry)> + '_ {
         let mut low = [0; 16];
         low[0] = prefix;
         let from = after.map_or(Bound::Included(KeyedId(low)), Bound::Excluded);
         let range = self.by_id.range((from, Bound::Unbounded));
-        range.take_while(move |(id, _)| id.0[0] == prefix).map(|(id, identity)| (*id, identity))
+        range.take_while(move |(id, _)| id.0[0] == prefix).map(|(id, entry)| (*id, entry))
     }
 
     pub(super) fn ids(&self) -> impl Iterator<Item = KeyedId> + '_ {
         self.by_id.keys().copied()
     }
 
-    /// Returns the messages, except copies, whose windows expired at least `grace_ms` before the
-    /// cluster time `wall_ms`.
+    /// Returns the messages whose windows expired at least `grace_ms` before the cluster time
+    /// `wall_ms`. Forwarded and moved messages are not included.
     pub(super) fn expired_at(
         &self,
         wall_ms: u64,
@@ -137,7 +137,7 @@ impl Identities {
     }
 
     pub(super) fn remove(&mut self, id: KeyedId) -> bool {
-        let Some(Identity { window, .. }) = self.by_id.remove(&id) else { return false };
+        let Some(DedupEntry { window, .. }) = self.by_id.remove(&id) else { return false };
         self.by_expiry.remove(&(window.until_ms, id));
         self.by_key.remove(&(window.key, window.until_ms, id));
         self.copies.remove(&id);
@@ -148,9 +148,9 @@ impl Identities {
 /// An upper bound on how long a response can be in flight, in ms.
 const MAX_IN_FLIGHT_MS: u64 = 12_000;
 
-/// Keyed messages that this replica has reported as absent. Each is listed for at least
-/// [`MAX_IN_FLIGHT_MS`]. A message that was in flight at the time of the report is obsolete, and
-/// the other replicas may already have forgotten it [F1].
+/// Keyed messages that this replica has reported as absent, and that repair must therefore not
+/// store. The other replicas may forget such a message after the report, so a transfer that was
+/// still in flight is obsolete [F1]. Each id stays listed for at least [`MAX_IN_FLIGHT_MS`].
 #[derive(Clone, Debug, Default)]
 pub(super) struct DenyList {
     since_ms: u64,

@@ -26,9 +26,9 @@ impl Stream {
         }
     }
 
-    /// Adopts a higher failure count from another replica. That replica would reject the message
-    /// forever, and only a replica with the same count requests dead-lettering. Failures from
-    /// before the last redrive are ignored.
+    /// Adopts a higher failure count from another replica, unless the redrive counts differ. The
+    /// other replica rejects every delivery of the message, and this replica requests
+    /// dead-lettering only once its own count has reached the limit.
     pub fn raise_failures(&mut self, id: SubscriptionId, dot: Dot, (redrives, count): Failures) {
         let reader = self.readers.get_mut(&id);
         if let Some(entry) = reader.and_then(|reader| reader.attempts.get_mut(&dot))
@@ -44,9 +44,9 @@ impl Stream {
         self.readers.get(&id).map_or(1, |reader| reader.max_counter.max(reader.floor) + 1)
     }
 
-    /// Allocates a counter of `at_least` or more for a ballot of this node. Otherwise a request
-    /// whose ballot this replica rejected would reuse the counter, and the withdrawal of the old
-    /// ballot would revoke its new lease [R23].
+    /// Allocates a counter of `at_least` or more for a ballot of this node, and never allocates it
+    /// again. If a retry reused the counter of a rejected ballot, the withdrawal of the old ballot
+    /// would revoke the new lease [R23].
     pub fn allocate_counter(&mut self, id: SubscriptionId, at_least: u64) -> u64 {
         let counter = self.next_counter(id).max(at_least);
         if rule_on(Rule::FencingTokensAreUnique) {
@@ -115,7 +115,7 @@ impl Stream {
     ) -> Attempt {
         let last = self.attempt(op.reader, position.1);
         let dead_letter = |reason| Some(DeadLetterRecord { reason, dead_lettered_ms: wall_ms });
-        let (record, hold) = match op.purpose {
+        let (record, state) = match op.purpose {
             Purpose::DeadLetter => (dead_letter(DeadLetterReason::MaxFailures), LeaseState::Dead),
             Purpose::DeadLetterExpired => {
                 (dead_letter(DeadLetterReason::Expired), LeaseState::Dead)
@@ -130,7 +130,7 @@ impl Stream {
             failure_count,
             dead_letter: record,
             is_move: op.purpose == Purpose::Move,
-            ..Attempt::new(position, op.requester, op.counter, hold).with_history(last)
+            ..Attempt::new(position, op.requester, op.counter, state).with_history(last)
         };
         self.readers.get(&op.reader).map_or(next, |reader| reader.with_change_time(next, now_ms))
     }
@@ -149,7 +149,7 @@ impl Stream {
             return LeaseVote::NeedsPayload;
         }
         let last = self.attempt(op.reader, dot);
-        let reported =
+        let reported_failures =
             if reported.0 < last.map_or(0, |last| last.redrives) { 0 } else { reported.1 };
         let floor = self.readers.get(&op.reader).map_or(0, |reader| reader.floor);
         if self.is_withdrawn(op.reader, op.requester) {
@@ -176,7 +176,7 @@ impl Stream {
             }
             _ => {}
         }
-        if !self.is_eligible_for_lease(op, state, is_retry, reported) {
+        if !self.is_eligible_for_lease(op, state, is_retry, reported_failures) {
             let reader = self.readers.get(&op.reader).filter(|_| state == MessageState::Delayed);
             let due_ms =
                 reader.map_or(0, |reader| reader.due_ms(dot, self.delivery_meta.get(&dot)));
@@ -188,7 +188,7 @@ impl Stream {
             LeaseVote::Granted { receive_count, failure_count }
                 if !is_retry && !matches!(op.purpose, Purpose::Deliver | Purpose::DeliverDead) =>
             {
-                let failure_count = failure_count.max(reported);
+                let failure_count = failure_count.max(reported_failures);
                 LeaseVote::Granted { receive_count: receive_count - 1, failure_count }
             }
             vote => vote,
@@ -205,8 +205,8 @@ impl Stream {
         reported: u32,
     ) -> bool {
         match (op.purpose, state) {
-            // The requester has read the message. The delivery metadata does not show whether
-            // retention has expired.
+            // Any state is eligible: the delivery metadata does not show whether retention has
+            // expired, so the expiry is checked by reading the message itself.
             (Purpose::Expire, _) => true,
             (Purpose::Move, state) => is_retry || state != MessageState::Expired,
             (Purpose::DeadLetterExpired, state) => is_retry || state != MessageState::Dead,
@@ -258,7 +258,7 @@ impl Stream {
             unchecked_since_ms: Some(now_ms),
         };
         let grant = reader.grants.entry(op.requester).or_insert_with(new_grant);
-        // A keyed receive retries with higher counters.
+        // A receive with an idempotency key may be retried with a higher counter.
         grant.counter = grant.counter.max(counter);
         grant.message_count += count;
         let row = reader.grant_row(op.requester, attempts);
@@ -320,8 +320,8 @@ impl Stream {
         }
     }
 
-    /// Returns the attempts that are still leased to a request. A retried keyed receive returns
-    /// these messages [F26].
+    /// Returns the attempts that are still leased to a request. A receive that is retried with the
+    /// same idempotency key returns these messages [F26].
     #[must_use]
     pub fn leased_to(
         &self,

@@ -1,10 +1,10 @@
-//! Copies whose ids are hashes: those created by moves, and those that links create from keyed
-//! messages or from other copies.
+//! Garbage collection of message copies whose ids are hashes. A move creates such a copy, and so
+//! does a link that forwards a keyed or already forwarded message.
 //!
 //! A copy is remembered until its original can no longer be copied [F17]. A timeout is not enough,
 //! because an original that is blocked, or is on an offline node, may be copied again long after
-//! the first copy. All replicas of the original are therefore queried twice, the second time after
-//! every request in flight during the first query has finished [R54].
+//! the first copy. All replicas of the original are therefore queried twice. The second query waits
+//! until every request that was in flight during the first has finished [R54].
 
 use super::Stream;
 use super::reader::Reader;
@@ -19,7 +19,7 @@ use tertulia_base::ids::SubscriptionId;
 const RECHECK_DELAY_MS: u64 = 15_000;
 
 /// The maximum number of copies examined per call.
-const SCAN_BATCH: usize = 4_096;
+const SCAN_BATCH_SIZE: usize = 4_096;
 
 impl Stream {
     /// Returns the locally settled copies after `after` whose originals are due for a check, and
@@ -33,19 +33,19 @@ impl Stream {
         let from = after.map_or(Bound::Unbounded, Bound::Excluded);
         let (mut due, mut last, mut scanned) = (Vec::new(), None, 0);
         for (id, settled_at_ms) in
-            self.identities.copies.range((from, Bound::Unbounded)).take(SCAN_BATCH)
+            self.dedup_keys.copies.range((from, Bound::Unbounded)).take(SCAN_BATCH_SIZE)
         {
             (last, scanned) = (Some(*id), scanned + 1);
-            let Some(identity) = self.identities.get(*id) else { continue };
+            let Some(entry) = self.dedup_keys.get(*id) else { continue };
             let is_due =
                 *settled_at_ms == 0 || settled_at_ms.saturating_add(RECHECK_DELAY_MS) <= now_ms;
-            if let Some(original) = identity.original.as_ref().filter(|_| is_due)
-                && self.is_finished(*id, identity, now_ms)
+            if let Some(original) = entry.original.as_ref().filter(|_| is_due)
+                && self.is_finished(*id, entry, now_ms)
             {
                 due.push((*id, original.clone()));
             }
         }
-        (due, last.filter(|_| scanned == SCAN_BATCH))
+        (due, last.filter(|_| scanned == SCAN_BATCH_SIZE))
     }
 
     /// Records which originals are settled on all their replicas. Returns the copies that can be
@@ -53,7 +53,7 @@ impl Stream {
     pub fn record_originals(&mut self, reports: &[(KeyedId, bool)], now_ms: u64) -> Vec<KeyedId> {
         let mut retirable = Vec::new();
         for (id, is_settled) in reports {
-            let Some(settled_at_ms) = self.identities.copies.get_mut(id) else { continue };
+            let Some(settled_at_ms) = self.dedup_keys.copies.get_mut(id) else { continue };
             match (*is_settled, *settled_at_ms) {
                 (false, _) => *settled_at_ms = 0,
                 (true, 0) => *settled_at_ms = now_ms.max(1),
@@ -74,7 +74,7 @@ impl Stream {
             Dot::Sequenced { .. } => false,
             Dot::Derived { link, .. } => link.may_carry_dead_letters(),
             Dot::Keyed(id) => {
-                let original = self.identities.get(id).and_then(|it| it.original.as_ref());
+                let original = self.dedup_keys.get(id).and_then(|it| it.original.as_ref());
                 original.is_some_and(|it| it.is_dead_letter)
             }
         }
@@ -85,7 +85,7 @@ impl Stream {
     pub fn may_have_dead_letters(&self, id: SubscriptionId) -> bool {
         let Some(Reader { pending, .. }) = self.readers.get(&id) else { return false };
         let mut links = pending.origins().filter_map(|origin| origin.route);
-        let mut copies = self.identities.copies.keys().map(|id| Dot::Keyed(*id));
+        let mut copies = self.dedup_keys.copies.keys().map(|id| Dot::Keyed(*id));
         links.any(|(link, _)| link.may_carry_dead_letters())
             || copies.any(|dot| pending.contains(dot) && self.may_be_dead_letter(dot))
     }

@@ -1,6 +1,6 @@
 //! Rebuilds the state of a stream from its stored rows.
 
-use super::known_keys::{DenyList, Identities, Identity};
+use super::known_keys::{DedupEntry, DedupTable, DenyList};
 use super::reader::{AttemptEntry, DeliveryMeta, GrantEntry, Reader};
 use super::sizes::Sizes;
 use super::{Position, ReaderMeta, Stream, StreamKind, StreamMeta, SubscriptionSet};
@@ -24,7 +24,7 @@ pub struct LoadedStream {
     pub sizes: Sizes,
     pub delivery_meta: Vec<(Dot, DeliveryMeta)>,
     /// The keyed messages that the stream remembers.
-    pub identities: Vec<(KeyedId, Identity)>,
+    pub dedup_keys: Vec<(KeyedId, DedupEntry)>,
     /// The readers, including removed ones whose rows have not been swept yet.
     pub readers: BTreeMap<SubscriptionId, LoadedReader>,
 }
@@ -33,11 +33,11 @@ pub struct LoadedStream {
 #[derive(Debug, Default)]
 pub struct LoadedReader {
     pub meta: ReaderMeta,
-    /// The pending messages. Unused for a queue, where they follow from the stored messages.
+    /// The pending messages. Unused for a queue, in which every stored message is pending.
     pub pending: DotSet,
-    /// The first positions on disk, in ascending order.
+    /// The positions of the reader's oldest messages on disk, in ascending order.
     pub head: Vec<Position>,
-    /// The position up to which the disk was read for `head`. `None` means to the end.
+    /// The position at which the scan for `head` stopped, or `None` if it reached the end.
     pub read_to: Option<Position>,
     pub grants: Vec<(RequesterId, GrantRow)>,
     /// Attempts that have their own rows.
@@ -65,7 +65,7 @@ impl Stream {
             subscriptions,
             sizes,
             delivery_meta,
-            identities,
+            dedup_keys,
             mut readers,
         } = loaded;
         let mut stream = Self {
@@ -73,7 +73,7 @@ impl Stream {
             incarnation,
             kind,
             context: meta.context,
-            identities: Identities::default(),
+            dedup_keys: DedupTable::default(),
             deny_list: DenyList::default(),
             seal: meta.seal,
             subscriptions: Arc::new(subscriptions),
@@ -86,8 +86,8 @@ impl Stream {
             max_allocated: 0,
             sizes,
         };
-        for (id, identity) in identities {
-            stream.identities.insert(id, identity);
+        for (id, entry) in dedup_keys {
+            stream.dedup_keys.insert(id, entry);
         }
 
         let present = stream.sizes.dots();
@@ -130,7 +130,8 @@ impl Stream {
             reader.join_group((delivery.hlc, *dot), delivery);
             reader.start_ttl_timer(*dot, delivery);
         }
-        // An id can recur after the clock was set back. Ignore the rows of the earlier message.
+        // A keyed id can be reused after the clock was set back. Ignore the rows of the earlier
+        // message.
         let is_current =
             |attempt: &Attempt| self.local_position(attempt.position) == attempt.position;
         for (requester, mut row) in grants {

@@ -40,9 +40,9 @@ impl MessageId {
     }
 
     /// Encodes the id for clients. The string ends with a checksum over the id and the stream's
-    /// generation, which clients do not know. Sequence numbers restart in each stream, so an id
-    /// from one queue must not match a message in another. An id with an altered timestamp must not
-    /// match either, because the payload would appear to be lost.
+    /// generation, which clients do not know. The checksum rejects an id from another queue, which
+    /// could otherwise match because every stream starts at the same sequence numbers. It also
+    /// rejects an altered timestamp, which would make the payload appear to be lost.
     #[must_use]
     pub fn to_text(self, stream: Generation) -> String {
         let mut bytes = self.to_bytes();
@@ -58,13 +58,13 @@ impl MessageId {
         }
     }
 
-    /// Parses a string that [`MessageId::text`] produced for the same stream.
+    /// Parses a string that [`MessageId::to_text`] produced for the same stream.
     #[must_use]
     pub fn parse(text: &str, stream: Generation) -> Option<Self> {
         Self::decode_unchecked(text).filter(|id| id.to_text(stream) == text)
     }
 
-    /// Returns whether a string could be the output of [`MessageId::text`] for another stream.
+    /// Returns whether a string could be the output of [`MessageId::to_text`] for another stream.
     #[must_use]
     pub fn is_foreign(text: &str, stream: Generation) -> bool {
         Self::decode_unchecked(text).is_some_and(|id| id.to_text(stream) != text)
@@ -84,5 +84,5 @@ impl MessageId {
 }
 
 const CHECKSUM_BYTES: usize = 4;
-/// The maximum size of an encoded position.
+/// The maximum size of an encoded position, in bytes.
 const POSITION_BYTES: usize = 80;

@@ -43,7 +43,7 @@ pub use incarnations::{
     retirable_incarnations,
 };
 pub use key_conflicts::{Conflict, KeyOccupant, KeyOccupants, Resolution};
-pub use known_keys::Identity;
+pub use known_keys::DedupEntry;
 pub use lease::replica_lease_ms;
 pub use load::{LoadedReader, LoadedStream};
 pub use message_id::MessageId;
@@ -59,7 +59,7 @@ use super::record::Filter;
 use crate::crdt::context::DotSet;
 use crate::crdt::dot::{Dot, KeyedId};
 use crate::time::ClockOffset;
-use known_keys::{DenyList, Identities};
+use known_keys::{DedupTable, DenyList};
 use reader::Reader;
 use repair::fnv;
 use serde::{Deserialize, Serialize};
@@ -99,8 +99,8 @@ pub struct SubscriptionSet {
 pub type SetFingerprint = (u64, u64);
 
 impl SubscriptionSet {
-    /// Returns the version and hash of the set. Equal versions with different hashes mean that two
-    /// sets were decided under one version, which violates [R36].
+    /// Returns the version and hash of the subscription set. Equal versions with different hashes
+    /// mean that two sets were decided under one version, which violates [R36].
     #[must_use]
     pub fn fingerprint(&self) -> SetFingerprint {
         (
@@ -140,7 +140,7 @@ pub struct Stream {
     /// settles its message [R12].
     context: DotSet,
     /// The keyed messages that this replica remembers.
-    identities: Identities,
+    dedup_keys: DedupTable,
     /// Keyed dots that repair and lease requests are temporarily not allowed to store.
     deny_list: DenyList,
     /// Messages that repair may store despite a key conflict, each mapped to the local message that
@@ -308,7 +308,7 @@ impl Stream {
     #[must_use]
     pub fn is_known(&self, dot: Dot) -> bool {
         match dot {
-            Dot::Keyed(id) => self.identities.contains(id),
+            Dot::Keyed(id) => self.dedup_keys.contains(id),
             Dot::Sequenced { .. } | Dot::Derived { .. } => self.context.contains(dot),
         }
     }
@@ -318,7 +318,7 @@ impl Stream {
     #[must_use]
     pub fn seen_dots(&self) -> DotSet {
         let mut seen_dots = self.context.clone();
-        for id in self.identities.ids().filter(|id| self.sizes.contains(Dot::Keyed(*id))) {
+        for id in self.dedup_keys.ids().filter(|id| self.sizes.contains(Dot::Keyed(*id))) {
             seen_dots.insert(Dot::Keyed(id));
         }
         seen_dots
@@ -330,7 +330,7 @@ impl Stream {
         match id {
             MessageId::At(position) => Some(position),
             MessageId::Keyed(dot @ Dot::Keyed(key)) => {
-                self.identities.get(key).map(|identity| (identity.hlc, dot))
+                self.dedup_keys.get(key).map(|entry| (entry.hlc, dot))
             }
             MessageId::Keyed(_) => None,
         }
@@ -341,7 +341,7 @@ impl Stream {
     #[must_use]
     pub fn local_position(&self, position: Position) -> Position {
         match position.1 {
-            Dot::Keyed(key) => self.identities.get(key).map_or(position, |it| (it.hlc, position.1)),
+            Dot::Keyed(key) => self.dedup_keys.get(key).map_or(position, |it| (it.hlc, position.1)),
             Dot::Sequenced { .. } | Dot::Derived { .. } => position,
         }
     }
@@ -474,12 +474,12 @@ impl Stream {
         vec![Change::PutMeta]
     }
 
-    /// Checks that the seal permits an operation of the kind `closes` under this record version.
-    fn check_seal(&self, closes: SealScope, record_version: u64) -> Result<(), ReplicaError> {
+    /// Checks that the seal permits an operation in `scope` under this record version.
+    fn check_seal(&self, scope: SealScope, record_version: u64) -> Result<(), ReplicaError> {
         match &self.seal {
             Some(seal)
                 if rule_on(Rule::SealedQueuesRejectSends)
-                    && seal.scope >= closes
+                    && seal.scope >= scope
                     && record_version <= seal.record_version =>
             {
                 Err(ReplicaError::Sealed)

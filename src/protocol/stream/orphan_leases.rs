@@ -17,7 +17,7 @@ use tertulia_base::ids::{Incarnation, NodeId, RequesterId, SubscriptionId};
 use tertulia_base::limits::{OPERATION_TIMEOUT, WITHDRAWN_REQUESTS_MAX};
 use tertulia_base::rules::{Rule, rule_on};
 
-/// How long a withdrawn request is remembered. This exceeds the time that any part of the request
+/// How long a withdrawn request is remembered, in ms. This exceeds the time that any part of the request
 /// can be in flight [R54].
 const WITHDRAWN_TTL_MS: u64 = 2 * OPERATION_TIMEOUT.as_secs() * 1_000;
 
@@ -71,8 +71,8 @@ impl Stream {
         (true, vec![Change::PutReader(id)])
     }
 
-    /// Records that a grant was checked. If some replica did not respond, pass
-    /// `unchecked_since_ms`, and the grant counts as unchecked from that time.
+    /// Records that a grant was checked. If some replica did not respond, pass the current time as
+    /// `unchecked_since_ms` so that the grant is checked again later.
     pub fn mark_grant_checked(
         &mut self,
         id: SubscriptionId,
@@ -132,7 +132,7 @@ impl Stream {
             }
             // The message may be in backoff on other replicas. Their votes on the next lease report
             // the remaining time [F11].
-            let hold = match remote.state {
+            let state = match remote.state {
                 LeaseState::Leased { .. } => continue,
                 LeaseState::Released { .. } => LeaseState::Released { ready_ms: now_ms },
                 LeaseState::Dead => LeaseState::Dead,
@@ -143,7 +143,7 @@ impl Stream {
                 SettleItem { position, requester, counter, receive_count, failure_count, action };
             let counts = (receive_count, failure_count);
             let mut ctx = SettleContext::for_repair(id, now_ms, &mut changes);
-            self.update_attempt(&item, hold, counts, remote.dead_letter, &mut ctx);
+            self.update_attempt(&item, state, counts, remote.dead_letter, &mut ctx);
         }
         changes
     }
@@ -190,8 +190,8 @@ impl Stream {
     }
 
     /// Rolls back a grant under which the message never reached a consumer. Its ballot is rejected
-    /// from now on, and the displaced attempt is restored. The holder of a lease that was extended
-    /// elsewhere, or that this replica missed, can still settle the message here [F4].
+    /// from now on, and the displaced attempt is restored. A consumer can then still settle the
+    /// message on this replica, even if the replica missed its lease or an extension of it [F4].
     pub(super) fn undo_grant(
         &mut self,
         id: SubscriptionId,
@@ -221,8 +221,11 @@ fn restore_attempt(undone: Attempt, displaced: Option<Box<Attempt>>, now_ms: u64
         Some(previous) => {
             // The lease expiry was counted as a failure when the undone grant started.
             // `Attempt::failures` now counts it again, so subtract it [F19].
-            let lapse = u32::from(previous.is_lease_expired(now_ms));
-            Attempt { failure_count: undone.failure_count.saturating_sub(lapse), ..*previous }
+            let expired_count = u32::from(previous.is_lease_expired(now_ms));
+            Attempt {
+                failure_count: undone.failure_count.saturating_sub(expired_count),
+                ..*previous
+            }
         }
         None => Attempt {
             counter: 0,

@@ -1,5 +1,5 @@
-//! Picks messages for delivery or maintenance, and keeps a reader's head up to date as leases and
-//! delays expire.
+//! Picks messages for delivery or maintenance, and keeps a reader's in-memory window of ready
+//! messages up to date as leases and delays expire.
 
 use super::reader::{MessageState, Reader};
 use super::{Position, Stream};
@@ -9,7 +9,7 @@ use crate::message::envelope::StoredMessage;
 use crate::op::{Failures, Purpose};
 use tertulia_base::ids::SubscriptionId;
 
-/// A message taken from the head, with its payload if that is cached.
+/// A message taken from the reader's window, with its payload if that is cached.
 pub type PickedMessage = (Position, Option<StoredMessage>);
 
 impl Stream {
@@ -37,14 +37,13 @@ impl Stream {
         for dot in due {
             let meta = self.delivery_meta.get(&dot);
             let from_attempt = reader.attempts.get(&dot).map(|entry| entry.attempt.position);
-            let from_identity = match dot {
-                Dot::Keyed(key) => self.identities.get(key).map(|identity| (identity.hlc, dot)),
+            let from_dedup = match dot {
+                Dot::Keyed(key) => self.dedup_keys.get(key).map(|entry| (entry.hlc, dot)),
                 Dot::Sequenced { .. } | Dot::Derived { .. } => None,
             };
             let from_meta = meta.map(|meta| (meta.hlc, dot));
             let from_deferral = reader.deferred.get(&dot).map(|(_, position)| *position);
-            let Some(position) = from_attempt.or(from_meta).or(from_identity).or(from_deferral)
-            else {
+            let Some(position) = from_attempt.or(from_meta).or(from_dedup).or(from_deferral) else {
                 continue;
             };
             let state = reader.message_state(position, meta, now_ms);
@@ -53,8 +52,8 @@ impl Stream {
             }
             let payload = reader.unindex(position);
             ready += usize::from(reader.index(position, payload, meta, now_ms));
-            // A new replica may have learned of a dead-lettering while a lease was still
-            // active [R49].
+            // A message can be dead and still be in its group, if a new replica learned of the
+            // dead-lettering while a lease was active [R49]. Remove it from the group now.
             let head = match state {
                 MessageState::Dead => reader.leave_group(position, meta),
                 _ => reader.unlock_group(position, meta),
@@ -67,8 +66,8 @@ impl Stream {
         ready
     }
 
-    /// Takes up to `max` ready messages from the head. Other requests cannot get them until the
-    /// caller grants or unpicks them, so it must do one or the other.
+    /// Takes up to `max` ready messages from the reader's window. The caller must grant or unpick
+    /// each one, because no other request can get them until then.
     pub fn pick(&mut self, id: SubscriptionId, max: usize, now_ms: u64) -> Vec<PickedMessage> {
         let Some(reader) = self.readers.get_mut(&id) else { return Vec::new() };
         let mut picked = Vec::new();

@@ -29,8 +29,9 @@ impl Stream {
         if !self.readers.contains_key(&id) {
             return Err(ReplicaError::NoReader);
         }
-        // An unknown keyed message cannot be recorded as settled, because its identity requires its
-        // content [F1, F23]. A replica that still has it pending would resurrect it.
+        // An unknown keyed message cannot be recorded as settled, because its deduplication entry
+        // requires its content [F1, F23]. Reject the purge, or a replica that still has the message
+        // pending would resurrect it.
         if rule_on(Rule::PurgeCoversMissingMessages)
             && dots.keyed().any(|id| !self.is_known(Dot::Keyed(id)))
         {

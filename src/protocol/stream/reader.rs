@@ -24,10 +24,9 @@ pub struct DeliveryMeta {
     pub hlc: Hlc,
     /// When the message entered the stream [F11].
     pub enqueued_at: Moment,
-    /// The message is due this many ms after it entered the stream.
+    /// The time from `enqueued_at` until the message is due, in ms.
     pub delay_ms: u64,
-    /// The message expires this many ms after it entered the stream. With 0, only retention
-    /// applies.
+    /// The time from `enqueued_at` until the message expires, in ms. If 0, only retention applies.
     pub ttl_ms: u64,
     pub group: Option<GroupHash>,
 }
@@ -97,8 +96,8 @@ pub(super) struct GrantEntry {
     pub(super) counter: u64,
     pub(super) message_count: usize,
     pub(super) holder: Arc<str>,
-    /// Since when the grant has been waiting to be checked against the other replicas, in ms on the
-    /// service clock. `None` means that they have confirmed it [F10].
+    /// When the grant started waiting for a check against the other replicas, in ms on the service
+    /// clock. `None` means that the check is complete [F10].
     pub(super) unchecked_since_ms: Option<u64>,
 }
 
@@ -330,8 +329,8 @@ impl Reader {
         }
     }
 
-    /// Releases the group lock if this message holds it. Returns the head of the group if that was
-    /// waiting for the lock. The caller must then index it.
+    /// Releases the group lock if this message holds it. Returns the group's oldest message if it
+    /// was waiting for the lock, in which case the caller must index it.
     pub(super) fn unlock_group(
         &mut self,
         position: Position,
@@ -346,8 +345,8 @@ impl Reader {
         head.filter(|head| *head != position)
     }
 
-    /// Inserts a message into the collection for its current state. Returns whether that is the
-    /// window.
+    /// Inserts a message into the collection for its current state. Returns `true` if the message
+    /// is ready and went into the window.
     pub(super) fn index(
         &mut self,
         position: Position,

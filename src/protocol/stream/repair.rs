@@ -55,7 +55,7 @@ pub struct RepairMessage {
     pub envelope: Arc<Envelope>,
     /// The readers for which the message is pending on the sending replica.
     pub pending: Vec<SubscriptionId>,
-    /// See [`Moment::retained_from_ms`].
+    /// When the message's retention started. See [`Moment::retained_from_ms`].
     pub retained_from_ms: u64,
 }
 
@@ -200,8 +200,8 @@ impl Stream {
         self.purge_pending(id, &pending, now_ms, changes);
     }
 
-    /// Returns the position of a message if an attempt, its delivery metadata or its identity has
-    /// it in memory.
+    /// Returns the position of a message if it is known without reading the disk: from its attempt,
+    /// its delivery metadata or its deduplication entry.
     fn cached_position(&self, id: SubscriptionId, dot: Dot) -> Option<Position> {
         let reader = self.readers.get(&id)?;
         if let Some(entry) = reader.attempts.get(&dot) {
@@ -211,7 +211,7 @@ impl Stream {
             return Some((meta.hlc, dot));
         }
         match dot {
-            Dot::Keyed(key) => self.identities.get(key).map(|identity| (identity.hlc, dot)),
+            Dot::Keyed(key) => self.dedup_keys.get(key).map(|entry| (entry.hlc, dot)),
             _ => None,
         }
     }
@@ -226,7 +226,7 @@ impl Stream {
             {
                 continue;
             }
-            // If a reader has settled the message on the sending replica, settle it here too.
+            // If a reader has settled the message on the sending replica, settle it locally too.
             let settled_readers: Vec<SubscriptionId> = self
                 .pending_readers(header.dot)
                 .into_iter()
@@ -397,21 +397,21 @@ impl Stream {
 /// Builds the local attempt that records the dead-lettering or redrive in a remote attempt. A lease
 /// is neither copied nor recorded as released, because it may still be active [R29].
 fn copy_dead_letter_state(remote: Attempt, local_counter: u64, now_ms: u64) -> Attempt {
-    let hold = if remote.dead_letter.is_some() {
+    let state = if remote.dead_letter.is_some() {
         LeaseState::Dead
     } else {
         LeaseState::Released { ready_ms: now_ms }
     };
-    let mut copy = Attempt { state: hold, is_move: false, ..remote };
+    let mut attempt = Attempt { state, is_move: false, ..remote };
     if matches!(remote.state, LeaseState::Leased { .. }) && rule_on(Rule::OnlyHoldersRelease) {
-        // Keep the counter below the lease's, so that the lease holder can settle here as on any
-        // replica that missed the grant.
-        copy = Attempt { counter: remote.counter.saturating_sub(1), ..copy.without_holder() };
+        // Keep the counter below the lease's, so that the lease holder can still settle the
+        // message, as it could on any replica that missed the grant.
+        attempt = Attempt { counter: remote.counter.saturating_sub(1), ..attempt.without_holder() };
     }
-    if local_counter > copy.counter {
-        copy = Attempt { counter: local_counter, ..copy.without_holder() };
+    if local_counter > attempt.counter {
+        attempt = Attempt { counter: local_counter, ..attempt.without_holder() };
     }
-    copy
+    attempt
 }
 
 impl Reader {

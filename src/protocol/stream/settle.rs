@@ -73,8 +73,8 @@ impl Stream {
         let dot = item.position.1;
         // A queue can record the ack of an unknown message in its context. A topic cannot, because
         // all readers share its context. An unknown keyed message cannot be recorded either,
-        // because its identity requires its content [F1, F23]. A withdrawal refers to a ballot, not
-        // to a message.
+        // because its deduplication entry requires its content [F1, F23]. A withdrawal is exempt,
+        // because it refers to a ballot rather than a message.
         if !self.is_known(dot)
             && (self.is_topic()
                 || (matches!(dot, Dot::Keyed(_)) && rule_on(Rule::KeyedAckRequiresMessage)))
@@ -110,7 +110,8 @@ impl Stream {
     fn apply_settlement(&mut self, item: &SettleItem, ctx: &mut SettleContext<'_>) {
         match item.action {
             SettleAction::Ack => {
-                // A message that was never delivered has no earlier lease holder.
+                // A tombstone guards against late acks under earlier leases, so a moved message
+                // that was never delivered needs none.
                 let needs_tombstone = |it: &&Attempt| {
                     it.dead_letter.is_some() || (it.is_move && item.receive_count > 0)
                 };
@@ -228,12 +229,12 @@ impl Stream {
             (ReleaseOutcome::Failed, Some(last)) => rules.backoff_ms(failures, &last),
             _ => 0,
         });
-        let hold = if dead_letter.is_some() {
+        let state = if dead_letter.is_some() {
             LeaseState::Dead
         } else {
             LeaseState::Released { ready_ms: ctx.now_ms.saturating_add(backoff_ms) }
         };
-        self.update_attempt(item, hold, (item.receive_count, failures), dead_letter, ctx);
+        self.update_attempt(item, state, (item.receive_count, failures), dead_letter, ctx);
         // A dead message that is leased and fails again keeps its original reason.
         if outcome != ReleaseOutcome::Requeue && old_record.is_none() {
             self.store_reason(item, ctx);
@@ -253,8 +254,8 @@ impl Stream {
     }
 
     /// Rolls back a grant. If the grant has not arrived yet, it is rejected when it does. An
-    /// extended lease is kept, because a retry of its keyed request has delivered the
-    /// message [F26, G3].
+    /// extended lease is kept, because a retry of the receive with the same idempotency key has
+    /// delivered the message [F26, G3].
     fn withdraw(&mut self, item: &SettleItem, ctx: &mut SettleContext<'_>) {
         let current = self.matching_attempt(ctx.id, item);
         if current.is_some_and(|last| matches!(last.state, LeaseState::Leased { .. })) {
@@ -277,7 +278,8 @@ impl Stream {
         }
         reader.unindex(position);
         if let Some(entry) = reader.attempts.get_mut(&dot) {
-            // The lease has expired on this replica, but other replicas may have extended it [R29].
+            // The lease has expired on this replica, but other replicas may have extended it. Clear
+            // the holder, so that they do not take this for a release [R29].
             if matches!(entry.attempt.state, LeaseState::Leased { .. }) {
                 entry.attempt = entry.attempt.without_holder();
             }
@@ -312,7 +314,7 @@ impl Stream {
     pub(super) fn update_attempt(
         &mut self,
         item: &SettleItem,
-        hold: LeaseState,
+        state: LeaseState,
         (receive_count, failure_count): (u32, u32),
         dead_letter: Option<DeadLetterRecord>,
         ctx: &mut SettleContext<'_>,
@@ -321,13 +323,13 @@ impl Stream {
         let (id, dot) = (ctx.id, position.1);
         let last = self.attempt(id, dot).copied();
         let retained = last
-            .filter(|_| matches!(hold, LeaseState::Leased { .. }))
+            .filter(|_| matches!(state, LeaseState::Leased { .. }))
             .and_then(|it| it.dead_letter);
         let mut attempt = Attempt {
             receive_count,
             failure_count,
             dead_letter: dead_letter.or(retained),
-            ..Attempt::new(position, requester, counter, hold).with_history(last.as_ref())
+            ..Attempt::new(position, requester, counter, state).with_history(last.as_ref())
         };
         if let SettleAction::Reschedule { from_ms, delay_ms } = item.action {
             attempt.schedule = Some(Schedule { fence: counter, from_ms, delay_ms });
@@ -348,7 +350,7 @@ impl Stream {
         entry.attempt = attempt;
         (entry.has_row, entry.is_extended) = (true, true);
         ctx.changes.push(Change::PutAttempt(id, dot, attempt));
-        if !matches!(hold, LeaseState::Leased { .. }) {
+        if !matches!(state, LeaseState::Leased { .. }) {
             entry.displaced = None;
             let grant = entry.grant.take();
             reader.leave_grant(grant, ctx.changes);

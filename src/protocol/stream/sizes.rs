@@ -1,5 +1,6 @@
-//! The size of each stored message, using four bytes of memory per message instead of a map entry.
-//! The same blocks are stored as rows, so a long queue loads without reading its messages.
+//! The size of each stored message. Sizes are kept in blocks, which take four bytes per message
+//! instead of a map entry. The blocks are also stored as rows, so a long queue loads without
+//! reading its messages.
 
 use crate::crdt::context::DotSet;
 use crate::crdt::dot::{Dot, KeyedId, Origin};
@@ -236,9 +237,9 @@ mod tests {
             let keys: std::collections::BTreeSet<Dot> =
                 map.keys().map(|dot| Sizes::row_key(*dot)).collect();
             for key in keys {
-                let encode_row = sizes.encode_row(key).expect("the row contains a stored message");
-                prop_assert!(decoded.decode_row(key, &encode_row));
-                prop_assert!(!Sizes::default().decode_row(key, &encode_row[..encode_row.len() - 1]));
+                let row = sizes.encode_row(key).expect("the row contains a stored message");
+                prop_assert!(decoded.decode_row(key, &row));
+                prop_assert!(!Sizes::default().decode_row(key, &row[..row.len() - 1]));
             }
             prop_assert_eq!(decoded.dots(), dots);
             prop_assert_eq!((decoded.len(), decoded.total()), (sizes.len(), sizes.total()));

@@ -1,6 +1,6 @@
 //! Storing messages. A message enters the context in the same batch as its payload [R12].
 
-use super::known_keys::Identity;
+use super::known_keys::DedupEntry;
 use super::reader::DeliveryMeta;
 use super::{Position, Stream, StreamKind, push_unique};
 use crate::crdt::dot::{Dot, Origin};
@@ -102,13 +102,13 @@ impl Stream {
         let (mut keyed_count, mut bytes) = (0, 0);
         for envelope in &op.envelopes {
             let header = &envelope.header;
-            // The message was evaluated against an older set, so a subscription may have been
-            // missed [R36].
+            // The message was matched against an older subscription set, so it may have missed a
+            // subscription [R36].
             if self.kind == StreamKind::Topic && header.set_version < self.subscriptions.version {
                 return Err(ReplicaError::StaleSet);
             }
-            // The message was evaluated against a newer set. A reader that is still unknown here
-            // would appear to have settled it.
+            // The message was matched against a newer subscription set. If it were stored now, a
+            // reader that this replica does not know yet would appear to have settled it.
             if self.is_ahead(envelope) {
                 return Err(ReplicaError::Behind);
             }
@@ -121,7 +121,7 @@ impl Stream {
         if limits.bytes_max > 0 && bytes > 0 && self.sizes.total() + bytes > limits.bytes_max {
             return Err(ReplicaError::Full);
         }
-        if keyed_count > 0 && self.identities.len() + keyed_count > limits.keys_max {
+        if keyed_count > 0 && self.dedup_keys.len() + keyed_count > limits.keys_max {
             return Err(ReplicaError::TooManyKeys);
         }
         Ok(())
@@ -150,7 +150,7 @@ impl Stream {
     /// no conflict [F2].
     pub(super) fn key_conflict_vote(&self, header: &Header) -> Option<StoreVote> {
         let occupant = self.conflicting_message(header.dot.key()?, header.dedup?)?;
-        let is_same_content = self.identities.get(occupant)?.content_mac == header.content_mac;
+        let is_same_content = self.dedup_keys.get(occupant)?.content_mac == header.content_mac;
         Some(StoreVote::KeyInUse { by: occupant, is_same_content })
     }
 
@@ -218,7 +218,7 @@ impl Stream {
         changes: &mut Vec<Change>,
     ) {
         if let Dot::Keyed(id) = envelope.header.dot {
-            self.put_identity(id, Identity::from_envelope(id, envelope), changes);
+            self.put_dedup_entry(id, DedupEntry::from_envelope(id, envelope), changes);
         } else {
             self.context.insert(envelope.header.dot);
             push_unique(changes, Change::PutMeta);
@@ -233,8 +233,8 @@ impl Stream {
     }
 
     /// Returns the readers that receive a message: those whose filters it matched and, if it comes
-    /// from another replica, those that were backfilled with it. Otherwise the latter would appear
-    /// to have settled it.
+    /// from another replica, those that were backfilled with it. A backfilled reader that was left
+    /// out would appear to have settled the message.
     fn target_readers(
         &self,
         envelope: &Envelope,
@@ -264,8 +264,8 @@ impl Stream {
         let position: Position = (header.hlc, header.dot);
         let row = message.to_bytes();
         let bytes = row.len();
-        // A message that arrives late through repair was already counted by the dispatcher at the
-        // time.
+        // A message that arrives late through repair does not count as an arrival, because the
+        // dispatcher already counted it when it was sent.
         let is_fresh = message.age_ms(now_ms) == 0;
         let meta = DeliveryMeta::from_message(&message);
         self.sizes.insert(position.1, bytes);

@@ -353,8 +353,8 @@ proptest! {
                         _ => REQUEUE,
                     };
                     let vote = replica.settle(item, action, now);
-                    let is_running = is_active && until > now && !acked.contains(&item.position.1);
-                    prop_assert!(!is_running || vote == SettleVote::Accepted, "the current lease holder was rejected");
+                    let is_unexpired = is_active && until > now && !acked.contains(&item.position.1);
+                    prop_assert!(!is_unexpired || vote == SettleVote::Accepted, "the current lease holder was rejected");
                     if vote == SettleVote::Accepted {
                         match action {
                             SettleAction::Ack => {
@@ -434,7 +434,8 @@ fn f16_single_node_forgets_incarnations_without_messages() {
             .store(&store_op(vec![envelope(dot, incarnation)]), LIMITS, 0, true)
             .unwrap();
         replica.commit(changes);
-        // The message sent by incarnation 10 stays pending.
+        // `dot` belongs to the previous incarnation, so this leaves the message of incarnation 10
+        // pending.
         if incarnation != 11 {
             let (_, changes) = replica.stream.purge(1, Q, &DotSet::from_iter([dot]), 0).unwrap();
             replica.commit(changes);

@@ -47,8 +47,8 @@ impl SettledLeases {
 }
 
 /// Tombstones of settled messages that may have been moved to another queue. An ack under an
-/// earlier lease is rejected, because a 204 would promise that the message is gone [R58]. A
-/// tombstone is stored as the row of the last attempt.
+/// earlier lease is rejected, because accepting it would tell the consumer that the message is gone
+/// for good [R58]. A tombstone is stored as the row of the last attempt.
 #[derive(Debug, Default)]
 pub(super) struct MoveTombstones {
     /// The counter of the lease under which each message was moved.

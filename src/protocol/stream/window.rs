@@ -31,8 +31,8 @@ pub struct Window {
     requeue_count: u64,
 }
 
-/// The value of `taken_count` at which a requeued message is next, and its `requeue_count` as a
-/// tiebreaker.
+/// The sort key of a requeued message: the value of `taken_count` at which its turn comes, then
+/// `requeue_count` as a tiebreaker.
 type RequeuePosition = (u64, u64);
 
 impl Window {
@@ -230,7 +230,7 @@ mod tests {
         assert_eq!(drain(&mut window), [2, 1]);
     }
 
-    /// A lost message would count as ready but would not be delivered until a restart.
+    /// If the message were dropped, it would count as ready but not be delivered until a restart.
     #[test]
     fn message_evicted_during_scan_is_not_lost() {
         let position = |seq: usize| position(seq as u64);

@@ -1,5 +1,5 @@
-//! Keeps contexts small [F16]. Closes the gaps between the sequence numbers of link copies, and
-//! forgets past incarnations of a node once all their messages are settled.
+//! Keeps contexts small [F16]. Closes the gaps between the sequence numbers of messages forwarded
+//! over a link, and forgets past incarnations of a node once all their messages are settled.
 
 use super::Maintenance;
 use super::links::Link;
@@ -18,8 +18,8 @@ use tertulia_protocol::stream::{
 };
 
 impl Maintenance {
-    /// Counts the copies forwarded over a link, and closes their gaps in the background once enough
-    /// have accumulated.
+    /// Counts the messages forwarded over a link. Once enough have accumulated, closes the gaps
+    /// between their sequence numbers in the background.
     pub(crate) fn record_copies(self: &Arc<Self>, cell: &StreamCell, link: &Link, copies: usize) {
         let (should_close, should_prune) = cell.compaction.record_copies(link.id, copies);
         if should_close {
@@ -65,7 +65,7 @@ impl Maintenance {
         Some(())
     }
 
-    /// Forgets past incarnations among the copies that a link has stored in its target.
+    /// Forgets past incarnations among the messages that a link has forwarded to its target.
     pub async fn prune_copy_incarnations(&self, link: &Link) -> Option<()> {
         let source = retirable_incarnations(&self.query_incarnations(&link.source, None).await?);
         // Query the target after the source, so that all earlier copies have arrived.
@@ -120,10 +120,10 @@ impl Maintenance {
         }
         // Query the target after the source, so that all earlier copies have arrived.
         let route = Some((link.id, 1));
-        let origin = |((node, boot), below)| (Origin { route, node, incarnation: boot }, below);
-        let below: Vec<(Origin, u64)> =
+        let origin = |((node, incarnation), below)| (Origin { route, node, incarnation }, below);
+        let watermarks: Vec<(Origin, u64)> =
             settled_watermarks(&reports).into_iter().map(origin).collect();
-        let request = RepairRequest::Gaps(link.target.generation, below.clone());
+        let request = RepairRequest::Gaps(link.target.generation, watermarks.clone());
         let responses = self.repairer.query_all_strict(&link.target, request).await?;
         let required =
             if rule_on(Rule::ClosingGapsRequiresAllReplicas) { responses.len() } else { 1 };
@@ -134,7 +134,7 @@ impl Maintenance {
         }
         let mut closed = closed?;
         // An incarnation that sent nothing over this link needs no entry.
-        for (origin, below) in below {
+        for (origin, below) in watermarks {
             if closed.has_range(origin, 1, below) {
                 closed.remove_origin(origin);
             }

@@ -4,7 +4,7 @@
 //! The broker follows the same steps as a consumer: lease on a majority, act, settle [F18].
 
 use super::Maintenance;
-use crate::operations::internal_leases::{CHUNK, with_purpose};
+use crate::operations::internal_leases::{BATCH_MESSAGES, with_purpose};
 use crate::operations::payloads::Payload;
 use crate::operations::settle::SettleOutcome;
 use crate::quorum::coordinator::StreamRef;
@@ -28,8 +28,8 @@ pub struct MaintenanceReport {
     pub expired: u64,
     /// Number of dead-lettered messages.
     pub dead_lettered: u64,
-    /// Whether some due messages could not be leased, because there was no majority or they are
-    /// already leased.
+    /// Whether some due messages could not be leased, either because there was no majority or
+    /// because they were already leased.
     pub has_remaining: bool,
 }
 
@@ -53,8 +53,9 @@ impl Maintenance {
             let stream = &stream.with_new_deadline();
             let dead_lettered =
                 self.operations.dead_letter_exhausted(&cell, stream, reader).await?;
-            let due =
-                replica.decide(&cell, reader, |state, _| state.due_for_maintenance(reader, CHUNK));
+            let due = replica.decide(&cell, reader, |state, _| {
+                state.due_for_maintenance(reader, BATCH_MESSAGES)
+            });
             let expired =
                 self.expire(&cell, stream, reader, with_purpose(&due, Purpose::Expire)).await?;
             report.dead_lettered += dead_lettered;
@@ -94,8 +95,8 @@ impl Maintenance {
             let stream = &stream.with_new_deadline();
             let (mut positions, next) =
                 self.operations.scan_positions(stream, reader, after, limit).await?;
-            // Skip leased messages, which cannot be taken now, and old dead letters, whose age
-            // implies nothing about the messages behind them.
+            // Skip leased messages, which cannot be expired now. Also skip dead letters that are
+            // still retained, because their age says nothing about the messages behind them.
 
             replica.decide(&cell, reader, |state, now_ms| {
                 positions.retain(|at| {
@@ -107,9 +108,9 @@ impl Maintenance {
             });
             let (expired_now, read_count) =
                 self.find_expired((stream, &cell), &positions, (reader, retention_ms)).await;
-            // A single message may expire late because it was delayed. If a whole chunk is
-            // unexpired, so is the rest.
-            if expired_now.is_empty() && !positions.is_empty() && limit == CHUNK {
+            // One unexpired message does not end the scan, because a delayed message expires later
+            // than those around it. If a whole chunk is unexpired, so is the rest.
+            if expired_now.is_empty() && !positions.is_empty() && limit == BATCH_MESSAGES {
                 return Ok(expired);
             }
             if !expired_now.is_empty() {
@@ -125,7 +126,7 @@ impl Maintenance {
             if after.is_none() {
                 return Ok(expired);
             }
-            limit = CHUNK;
+            limit = BATCH_MESSAGES;
         }
     }
 
@@ -136,9 +137,9 @@ impl Maintenance {
         positions: &[Position],
         retention: (SubscriptionId, u64),
     ) -> (Vec<Position>, usize) {
-        let read_result =
+        let payloads =
             self.operations.read_payloads(stream, positions.to_vec(), RECEIVE_BYTES_MAX).await;
-        let if_expired = |(position, read_result): (&Position, Payload)| match read_result {
+        let if_expired = |(position, payload): (&Position, Payload)| match payload {
             Payload::Found(message) => {
                 self.replica.has_expired(cell, retention, &message).then_some(*position)
             }
@@ -148,12 +149,12 @@ impl Maintenance {
             }
             Payload::Skipped => None,
         };
-        let read_count = read_result.len();
-        (positions.iter().zip(read_result).filter_map(if_expired).collect(), read_count)
+        let read_count = payloads.len();
+        (positions.iter().zip(payloads).filter_map(if_expired).collect(), read_count)
     }
 
-    /// Drops expired messages, or dead-letters them if the queue is configured to. Returns their
-    /// number.
+    /// Drops expired messages, or dead-letters them if the queue is configured to. Returns how many
+    /// were dropped or dead-lettered.
     async fn expire(
         self: &Arc<Self>,
         cell: &StreamCell,
@@ -178,9 +179,9 @@ impl Maintenance {
         }
         let leases =
             self.operations.lease_internal(stream, reader, positions, Purpose::Expire).await?;
-        let settled = self.operations.settle(stream, reader, leases, false).await;
+        let outcomes = self.operations.settle(stream, reader, leases, false).await;
         let count =
-            settled.iter().filter(|settled| **settled == SettleOutcome::Done).count() as u64;
+            outcomes.iter().filter(|outcome| **outcome == SettleOutcome::Done).count() as u64;
         metrics::counter!("tertulia_messages_expired_total").increment(count);
         Ok(dead_lettered + count)
     }
@@ -197,9 +198,10 @@ impl Maintenance {
             let mut after = None;
             loop {
                 let (positions, next) =
-                    self.operations.scan_positions(stream, reader, after, CHUNK).await?;
+                    self.operations.scan_positions(stream, reader, after, BATCH_MESSAGES).await?;
                 after = next;
-                let admission = replica.admit(WriteClass::Reserve, 4 * CHUNK * ROW_BYTES)?;
+                let admission =
+                    replica.admit(WriteClass::Reserve, 4 * BATCH_MESSAGES * ROW_BYTES)?;
                 let ticket = cell.decide(|state| {
                     let mut changes = state.sweep(reader, &positions);
                     if next.is_none() {
@@ -216,8 +218,9 @@ impl Maintenance {
         Ok(())
     }
 
-    /// Returns whether a reader's first message on disk has outlived its retention or TTL, so that
-    /// messages may have expired. Loads the stream only if memory allows, or to record corruption.
+    /// Returns whether a reader's first message on disk has outlived its retention or TTL, which
+    /// means that an expiry pass is worthwhile. Loads the stream only if memory allows, or to
+    /// record corruption.
     ///
     /// # Errors
     /// Returns [`ReplicaError`] if the disk cannot be read.
@@ -240,8 +243,8 @@ impl Maintenance {
             Some(MessageRow::Corrupt) => return Ok(true),
             Some(MessageRow::Absent) | None => return Ok(false),
         };
-        // Loading a long queue now saves a client the wait later. Also, metrics only cover loaded
-        // streams.
+        // Load the stream if memory allows, so that a client does not have to wait for it later.
+        // Metrics also cover only loaded streams.
         if self.replica.loaded.has_capacity() {
             self.coordinator.preload(stream).await;
         }

@@ -1,7 +1,7 @@
-//! Garbage collection of deduplication keys. A keyed message is forgotten once its window has
-//! expired and *every* replica has settled it. Otherwise a replica that missed the ack would
-//! restore the message on the replicas that forgot it [F1]. A link copy is forgotten once its
-//! original is settled too [F17].
+//! Garbage collection of deduplication keys. A keyed message is forgotten once its deduplication
+//! window has expired and *every* replica has settled it. Otherwise a replica that missed the ack
+//! would restore the message on the replicas that forgot it [F1]. A message forwarded over a link
+//! is forgotten only once its original is settled too [F17].
 
 use super::Maintenance;
 use crate::quorum::coordinator::StreamRef;
@@ -17,12 +17,12 @@ use tertulia_protocol::crdt::dot::{Dot, KeyedId};
 use tertulia_store::WriteClass;
 
 /// Number of keyed messages checked per request.
-const CHUNK: usize = 2_048;
+const KEYS_PER_REQUEST: usize = 2_048;
 /// Maximum number of keyed messages checked in one stream before moving on to the next stream.
-const PER_STREAM_MAX: usize = 100 * CHUNK;
-/// How long a message is remembered after its window expires. A retry sent at the very end of the
-/// window can be in flight for this long, and would store the message again on a replica that had
-/// forgotten it.
+const KEYS_PER_STREAM_MAX: usize = 100 * KEYS_PER_REQUEST;
+/// How long a message is remembered after its deduplication window expires. A retry sent at the
+/// very end of the window can be in flight for this long, and would store the message again on a
+/// replica that had forgotten it.
 const GRACE_MS: u64 = (OPERATION_TIMEOUT.as_secs() + 1) * 1_000;
 
 impl Maintenance {
@@ -51,18 +51,19 @@ impl Maintenance {
     }
 
     async fn collect_stream_keys(&self, stream: &StreamRef, cell: &Arc<StreamCell>) {
-        // Scan only once, because many of the messages may still be unsettled.
+        // Scan only once per round. Many of the messages may still be unsettled, so a second scan
+        // would return them again.
         let ids = self.replica.with_state(cell, |state, now_ms| {
-            state.retirable_keys(now_ms, GRACE_MS, PER_STREAM_MAX)
+            state.retirable_keys(now_ms, GRACE_MS, KEYS_PER_STREAM_MAX)
         });
-        for chunk in ids.chunks(CHUNK) {
+        for chunk in ids.chunks(KEYS_PER_REQUEST) {
             if self.collect_chunk(stream, cell, chunk).await.is_none() {
                 return;
             }
         }
     }
 
-    /// Forgets link copies whose originals are settled on every replica of the source [F17].
+    /// Forgets forwarded messages whose originals are settled on every replica of the source [F17].
     async fn collect_copy_keys(&self, stream: &StreamRef, cell: &Arc<StreamCell>) {
         let replica = &self.replica;
         // Skip an unresponsive source until the next round, so that it does not delay the other
@@ -79,7 +80,7 @@ impl Maintenance {
                     .push((id, original.dot));
             }
             for (source, copies) in sources {
-                for chunk in copies.chunks(CHUNK) {
+                for chunk in copies.chunks(KEYS_PER_REQUEST) {
                     if unresponsive.contains(&source.0) {
                         break;
                     }
@@ -103,8 +104,8 @@ impl Maintenance {
         }
     }
 
-    /// Returns, for each copy, whether every replica of the source has settled its original for the
-    /// link's reader. Returns `None` if a replica did not respond.
+    /// Returns, for each forwarded message, whether every replica of the source has settled its
+    /// original for the link's reader. Returns `None` if a replica did not respond.
     async fn query_source(
         &self,
         (stream, reader): (Generation, SubscriptionId),
@@ -134,8 +135,8 @@ impl Maintenance {
         let mut confirmed = vec![true; count];
         for (_, response) in self.repairer.query_all_strict(stream, request).await? {
             let RepairResponse::Settled(flags) = response else { return None };
-            for (i, confirmed) in confirmed.iter_mut().enumerate() {
-                *confirmed &= flags.get(i) == Some(&true);
+            for (i, is_confirmed) in confirmed.iter_mut().enumerate() {
+                *is_confirmed &= flags.get(i) == Some(&true);
             }
         }
         Some(confirmed)

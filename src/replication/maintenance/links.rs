@@ -38,7 +38,7 @@ pub struct Link {
     /// The reader whose messages are forwarded.
     pub reader: SubscriptionId,
     pub target: StreamRef,
-    /// The origin that is recorded in each copy.
+    /// The source that is recorded in each copy.
     pub provenance: Provenance,
 }
 
@@ -54,7 +54,7 @@ impl Link {
     }
 }
 
-/// The origin that is recorded in a copy.
+/// Where a forwarded message came from.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Provenance {
     /// The topic that the message was published to.
@@ -70,8 +70,9 @@ struct LinkCopy {
 }
 
 impl Maintenance {
-    /// Forwards leftover messages, like [`Maintenance::forward`]. Skips a keyed message until a
-    /// majority stores it, because it may still lose its key to another message.
+    /// Forwards messages that were left behind in the source, like [`Maintenance::forward`]. Skips
+    /// a keyed message until a majority stores it, because it may still lose its key to another
+    /// message.
     ///
     /// # Errors
     /// See [`Maintenance::forward`].
@@ -82,7 +83,7 @@ impl Maintenance {
     ) -> Result<usize, ReplicaError> {
         let keyed: Vec<KeyedId> = positions.iter().filter_map(|(_, dot)| dot.key()).collect();
         if !keyed.is_empty() {
-            let winners = self.repairer.held_by_majority(&link.source, &keyed).await;
+            let winners = self.repairer.stored_on_majority(&link.source, &keyed).await;
             positions.retain(|(_, dot)| dot.key().is_none_or(|key| winners.contains(&key)));
         }
         if positions.is_empty() { Ok(0) } else { self.forward(link, positions).await }
@@ -168,7 +169,8 @@ impl Maintenance {
                     .collect()
             }));
         }
-        // This replica may have missed an older message of a group [F25].
+        // Sync before forwarding ordered messages, because this replica may have missed an older
+        // message of the same group [F25].
         let is_ordered =
             replica.decide(cell, reader, |state, _| state.is_any_ordered(reader, positions));
         if is_ordered && !self.repairer.sync_with_quorum(&link.source, Instant::now()).await {
@@ -264,24 +266,24 @@ impl Maintenance {
         let is_rejected = |it: &StoreOutcome| {
             matches!(it, StoreOutcome::NotStored(ReplicaError::Full | ReplicaError::TooManyKeys))
         };
-        let (mut stored, mut batch_size) = (Vec::with_capacity(copies.len()), copies.len());
-        while stored.len() < copies.len() {
-            let rest = &copies[stored.len()..];
+        let (mut results, mut batch_size) = (Vec::with_capacity(copies.len()), copies.len());
+        while results.len() < copies.len() {
+            let rest = &copies[results.len()..];
             let batch = &rest[..batch_size.min(rest.len())];
             let outcomes = self.store_copy_batch(link, batch).await;
             if outcomes.iter().all(|it| matches!(it, StoreOutcome::Done { .. })) {
-                stored.extend(outcomes);
+                results.extend(outcomes);
             } else if !outcomes.iter().all(is_rejected) {
                 // Later copies must not overtake this batch.
-                stored.extend(outcomes);
-                stored.resize(copies.len(), StoreOutcome::NotStored(ReplicaError::Overloaded));
+                results.extend(outcomes);
+                results.resize(copies.len(), StoreOutcome::NotStored(ReplicaError::Overloaded));
             } else if batch.len() > 1 && !link.target.deadline.remaining().is_zero() {
                 batch_size = batch.len() / 2;
             } else {
-                stored.extend(rest.iter().map(|_| outcomes[0].clone()));
+                results.extend(rest.iter().map(|_| outcomes[0].clone()));
             }
         }
-        stored
+        results
     }
 
     async fn store_copy_batch(
@@ -306,11 +308,11 @@ impl Maintenance {
         if copies.is_empty() {
             return Ok(0);
         }
-        let stored = self.store_copies(link, &copies).await;
+        let store_outcomes = self.store_copies(link, &copies).await;
         let mut first_error = None;
         let mut items = Vec::new();
-        for (copy, stored) in copies.iter().zip(stored) {
-            match stored {
+        for (copy, outcome) in copies.iter().zip(store_outcomes) {
+            match outcome {
                 StoreOutcome::Done { .. } => items.extend(leases.remove(&copy.position.1)),
                 StoreOutcome::NotStored(error) => first_error = first_error.or(Some(error)),
                 StoreOutcome::Unknown => {
@@ -321,11 +323,11 @@ impl Maintenance {
         if matches!(link.provenance, Provenance::DeadLetter(_)) {
             // Messages that could not be moved remain dead.
             let withdraw = |ack: SettleItem| SettleItem { action: SettleAction::Withdraw, ..ack };
-            let withdraw = leases.into_values().map(withdraw).collect();
-            self.operations.withdraw_items(&link.source, link.reader, withdraw);
+            let withdrawals = leases.into_values().map(withdraw).collect();
+            self.operations.withdraw_items(&link.source, link.reader, withdrawals);
         }
-        let settled = self.operations.settle(&link.source, link.reader, items, false).await;
-        let moved = settled.iter().filter(|settled| **settled == SettleOutcome::Done).count();
+        let outcomes = self.operations.settle(&link.source, link.reader, items, false).await;
+        let moved = outcomes.iter().filter(|outcome| **outcome == SettleOutcome::Done).count();
         metrics::counter!("tertulia_messages_forwarded_total").increment(moved as u64);
         match first_error {
             Some(error) if moved == 0 => Err(error),

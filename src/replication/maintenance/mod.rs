@@ -15,7 +15,7 @@ use std::sync::Arc;
 use tertulia_base::tasks::TaskRegistry;
 
 /// Maximum number of streams whose past incarnations are pruned in one round.
-const PRUNE_MAX: usize = 16;
+const PRUNED_STREAMS_MAX: usize = 16;
 
 /// Runs the background work on messages.
 pub struct Maintenance {
@@ -70,7 +70,7 @@ impl Maintenance {
                 if let Some(at_ms) = replica.with_state(&cell, |stream, _| stream.next_wake_ms()) {
                     replica.timers().set(&cell, at_ms);
                 }
-                if pruned < PRUNE_MAX && self.prune_if_due(&cell).await {
+                if pruned < PRUNED_STREAMS_MAX && self.prune_if_due(&cell).await {
                     pruned += 1;
                 }
             }

@@ -21,13 +21,13 @@ use tertulia_protocol::stream::Stream;
 use tertulia_store::{Ticket, WriteClass};
 
 /// Number of grants checked per batch.
-const CHUNK: usize = 256;
+const GRANTS_PER_BATCH: usize = 256;
 /// How long the other replicas have to respond.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Replica {
     /// Durably promises to reject these ballots, except those with an active lease on this replica.
-    pub(crate) async fn disown(
+    pub(crate) async fn reject_ballots(
         &self,
         header: &OpHeader,
         reader: SubscriptionId,
@@ -35,16 +35,16 @@ impl Replica {
     ) -> Result<(Ticket, Response), ReplicaError> {
         let cell = self.cell_for(header).await?;
         let admission = self.admit(WriteClass::Reserve, ballots.len() * ROW_BYTES)?;
-        let (ticket, disowned) = self.decide(&cell, reader, |stream, now_ms| {
-            let (mut disowned, mut changes) = (Vec::with_capacity(ballots.len()), Vec::new());
+        let (ticket, rejected) = self.decide(&cell, reader, |stream, now_ms| {
+            let (mut rejected, mut changes) = (Vec::with_capacity(ballots.len()), Vec::new());
             for ballot in ballots {
                 let (is_rejected, change) = stream.reject_ballot(reader, *ballot, now_ms);
-                disowned.push(is_rejected);
+                rejected.push(is_rejected);
                 changes.extend(change);
             }
-            (self.submit(admission, cell.generation, stream, changes), disowned)
+            (self.submit(admission, cell.generation, stream, changes), rejected)
         });
-        Ok((ticket, Response::BallotsRejected(disowned)))
+        Ok((ticket, Response::BallotsRejected(rejected)))
     }
 
     /// Revokes a request's grants on this replica, and rejects any further grants to it [R25].
@@ -55,7 +55,7 @@ impl Replica {
         requester: RequesterId,
     ) -> Result<(Ticket, Response), ReplicaError> {
         let cell = self.cell_for(header).await?;
-        let admission = self.admit(WriteClass::Reserve, CHUNK * ROW_BYTES)?;
+        let admission = self.admit(WriteClass::Reserve, GRANTS_PER_BATCH * ROW_BYTES)?;
         let ticket = self.decide(&cell, reader, |stream, now_ms| {
             let changes = stream.withdraw_request(reader, requester, now_ms)?;
             Ok(self.submit(admission, cell.generation, stream, changes))
@@ -93,7 +93,8 @@ impl Maintenance {
         let now_ms = replica.service_clock().now_ms();
         let age_ms = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
         let before_ms = now_ms.saturating_sub(age_ms);
-        let old_grants = cell.decide(|state| state.unchecked_grants(before_ms, now_ms, CHUNK));
+        let old_grants =
+            cell.decide(|state| state.unchecked_grants(before_ms, now_ms, GRANTS_PER_BATCH));
         let readers: BTreeSet<SubscriptionId> =
             old_grants.iter().map(|(reader, ..)| *reader).collect();
         for reader in readers {
@@ -172,11 +173,11 @@ impl Maintenance {
             .filter_map(parse)
             .collect();
         for (i, ballot) in ballots.iter().enumerate() {
-            let if_disowned = |(node, flags): &(NodeId, Vec<bool>)| {
+            let if_rejected = |(node, flags): &(NodeId, Vec<bool>)| {
                 (flags.get(i) == Some(&true)).then_some(*node)
             };
-            let disowned_by: BTreeSet<NodeId> = responses.iter().filter_map(if_disowned).collect();
-            if is_read_quorum(&stream.view, &disowned_by) {
+            let rejected_by: BTreeSet<NodeId> = responses.iter().filter_map(if_rejected).collect();
+            if is_read_quorum(&stream.view, &rejected_by) {
                 self.drop_orphan(cell, reader, *ballot);
             } else {
                 // The grant stays, because another replica may have the lease too. If a replica did
@@ -195,7 +196,9 @@ impl Maintenance {
         ballot: (RequesterId, u64),
     ) {
         let replica = &self.replica;
-        let Ok(admission) = replica.admit(WriteClass::Reserve, CHUNK * ROW_BYTES) else { return };
+        let Ok(admission) = replica.admit(WriteClass::Reserve, GRANTS_PER_BATCH * ROW_BYTES) else {
+            return;
+        };
         metrics::counter!("tertulia_orphan_leases_total").increment(1);
         tracing::info!(stream = %cell.generation, "dropped orphan lease [F10]");
         // No need to await the ticket, because any dependent change is committed after this one.

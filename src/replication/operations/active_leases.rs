@@ -28,7 +28,7 @@ impl Replica {
     ) -> Result<(Ticket, Response), ReplicaError> {
         let cell = self.cell_for(header).await?;
         let active = self.decide(&cell, reader, |state, now_ms| {
-            // The broker's internal leases, which it takes to move or drop a message, have an empty
+            // The broker takes internal leases to move or drop a message. These have an empty
             // holder name.
             let is_consumer_lease = state.lease_holder(reader, dot) != Some("");
             state
@@ -41,9 +41,9 @@ impl Replica {
 }
 
 impl Operations {
-    /// Returns the leases on a message that a majority may have, newest first. There can be more
-    /// than one only if a replica does not respond. A lease on only a minority is omitted, because
-    /// it either never reached a consumer or is no longer active.
+    /// Returns the leases on a message that a majority may have granted, newest first. There can be
+    /// more than one only if a replica does not respond. A lease that only a minority knows of is
+    /// omitted, because it either never reached a consumer or is no longer active.
     ///
     /// # Errors
     /// Fails if no majority responds. The error contains a replica's rejection, if there was one.
@@ -55,8 +55,8 @@ impl Operations {
     ) -> Result<Vec<Attempt>, Option<ReplicaError>> {
         let stream = &*self.coordinator.with_current_view(stream);
         if !rule_on(Rule::ForceReleaseRequiresMajority) {
-            let (_, leases) = self.replica.active_lease(&stream.header(), reader, dot).await?;
-            return Ok(if let Response::Leases(leases) = leases { leases } else { Vec::new() });
+            let (_, response) = self.replica.active_lease(&stream.header(), reader, dot).await?;
+            return Ok(if let Response::Leases(leases) = response { leases } else { Vec::new() });
         }
         let (view, request) =
             (&stream.view, Arc::new(Request::FindLease(stream.header(), reader, dot)));
@@ -81,7 +81,7 @@ impl Operations {
                 reports
                     .candidates(view)
                     .iter()
-                    .all(|lease| reports.has_majority(view, |it| is_same(it, lease)))
+                    .all(|lease| reports.has_majority(view, |it| is_same_lease(it, lease)))
             },
         );
         // An unresponsive replica must not block a force release.
@@ -102,7 +102,7 @@ impl Operations {
 #[derive(Default)]
 struct LeaseReports(BTreeMap<NodeId, Option<Attempt>>);
 
-fn is_same(report: &Option<Attempt>, lease: &Attempt) -> bool {
+fn is_same_lease(report: &Option<Attempt>, lease: &Attempt) -> bool {
     report.is_some_and(|it| (it.counter, it.requester) == (lease.counter, lease.requester))
 }
 
@@ -120,7 +120,7 @@ impl LeaseReports {
     fn candidates(&self, view: &View) -> Vec<Attempt> {
         let is_candidate = |lease: &Attempt| {
             let may_have =
-                |node: &NodeId| self.0.get(node).is_none_or(|report| is_same(report, lease));
+                |node: &NodeId| self.0.get(node).is_none_or(|report| is_same_lease(report, lease));
             is_quorum(view, &view.replicas().into_iter().filter(may_have).collect())
         };
         let mut leases: Vec<Attempt> =

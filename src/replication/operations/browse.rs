@@ -17,7 +17,7 @@ use tertulia_protocol::op::{ReplicaError, SettleItem};
 use tertulia_protocol::stream::{MessageId, MessageState, Position};
 
 /// Number of positions per disk scan.
-const SCAN_SIZE: usize = 512;
+const POSITIONS_PER_SCAN: usize = 512;
 /// Maximum number of scans per request. A search for rare messages in a long queue stops at this
 /// limit and returns a cursor.
 const SCANS_MAX: usize = 64;
@@ -74,7 +74,7 @@ pub struct BrowsePage {
     pub next: Option<Position>,
 }
 
-/// The state of a message that is available without reading its payload.
+/// The part of a message's state that is available without reading its payload.
 struct MessageStatus {
     position: Position,
     state: MessageState,
@@ -156,8 +156,9 @@ impl MessageStatus {
 }
 
 impl Operations {
-    /// Returns the remaining time of each lease in ms, according to the local replica only. The
-    /// value is 0 for a settled or released lease, and `None` if the replica does not know.
+    /// Returns the remaining time of each lease in milliseconds, according to the local replica
+    /// only. The value is 0 for a settled or released lease, and `None` if the replica does not
+    /// know.
     #[must_use]
     pub fn remaining_lease_ms(
         &self,
@@ -198,8 +199,8 @@ impl Operations {
         // Wait for queued writes, so that the scan sees them.
         store.barrier().await.map_err(|_| ReplicaError::Stopping)?;
         let read = move || scan::positions(&store, generation, reader, after, limit);
-        let read = blocking(&**self.replica.spawn(), read).await;
-        read.map_err(|error| self.replica.handle_read_error(generation, &error))
+        let page = blocking(&**self.replica.spawn(), read).await;
+        page.map_err(|error| self.replica.handle_read_error(generation, &error))
     }
 
     /// Returns the positions of the given messages, omitting those unknown to this replica.
@@ -215,8 +216,8 @@ impl Operations {
         Ok(cell.decide(|state| ids.iter().filter_map(|id| state.position_of(*id)).collect()))
     }
 
-    /// Returns a page of a reader's messages in dispatch order, without changing them. The page
-    /// omits no message whose send was acknowledged before the call [F27].
+    /// Returns a page of a reader's messages in dispatch order, without changing them. Every
+    /// message whose send was acknowledged before the call is taken into account [F27].
     ///
     /// # Errors
     /// Returns [`ReplicaError`] if the stream is deleted or unreadable, or too few replicas
@@ -271,7 +272,8 @@ impl Operations {
         let mut found: Vec<MessageStatus> = Vec::new();
         let mut is_end = false;
         for _ in 0..SCANS_MAX {
-            let (positions, next) = self.scan_positions(stream, reader, after, SCAN_SIZE).await?;
+            let (positions, next) =
+                self.scan_positions(stream, reader, after, POSITIONS_PER_SCAN).await?;
             let now_ms = replica.service_clock().now_ms();
             let mut statuses = read_statuses(cell, reader, &positions, now_ms);
             cell.decide(|state| {
@@ -343,8 +345,9 @@ impl Operations {
             }
             last = Some(position);
         }
-        // A sole replica lists the intact messages, and reports the corrupt ones in its health
-        // status.
+        // With other replicas, fail so that the caller fetches the corrupt messages from them. A
+        // sole replica lists the intact messages instead, and reports the corrupt ones in its
+        // health status.
         if has_corrupt && stream.view.replicas().len() > 1 {
             Err(ReplicaError::Behind)
         } else {
@@ -395,9 +398,9 @@ impl Operations {
             return if is_unsettled { Err(ReplicaError::Behind) } else { Ok(None) };
         };
         let expires_at_ms = cell.decide(|state| state.expires_at_ms(reader, &stored, retention_ms));
-        let mut message = vec![status.into_message(&stored, content, now_ms, expires_at_ms)];
-        self.add_reasons(&cell, stream, reader, &mut message).await;
-        Ok(message.pop())
+        let mut messages = vec![status.into_message(&stored, content, now_ms, expires_at_ms)];
+        self.add_reasons(&cell, stream, reader, &mut messages).await;
+        Ok(messages.pop())
     }
 
     /// Adds the last failure reason to dead messages.
@@ -412,13 +415,13 @@ impl Operations {
             messages.iter_mut().filter(|it| it.dead_letter.is_some()).collect();
         let dots = dead.iter().map(|it| it.position.1).collect();
         let reasons = self.read_reasons(cell, stream, reader, dots).await;
-        for (messages, reason) in dead.iter_mut().zip(reasons) {
-            messages.failure_reason = reason;
+        for (message, reason) in dead.iter_mut().zip(reasons) {
+            message.failure_reason = reason;
         }
     }
 
-    /// Returns the position of an unsettled message. Returns `None` only after querying enough
-    /// replicas that a message stored on a majority cannot be missed [F27].
+    /// Returns the position of an unsettled message. Before returning `None`, syncs with a quorum,
+    /// so that a message stored on a majority cannot be missed [F27].
     pub(crate) async fn locate(
         &self,
         cell: &Arc<StreamCell>,

@@ -97,12 +97,12 @@ impl Operations {
                 });
             }
         }
-        readers.sort_by_key(|counts| Reverse(counts.messages.iter().sum::<u64>()));
+        readers.sort_by_key(|stats| Reverse(stats.messages.iter().sum::<u64>()));
         readers
     }
 
-    /// Returns the stats that this node reports to its peers: those of the [`STATS_READERS_MAX`]
-    /// readers with the largest backlogs among the readers that it dispatches.
+    /// Returns the stats that this node reports to its peers. They cover the readers that it
+    /// dispatches, limited to the [`STATS_READERS_MAX`] with the largest backlogs.
     pub(crate) async fn count_dispatched(self: &Arc<Self>) -> Vec<ReaderStats> {
         let operations = self.clone();
         let count = move || {

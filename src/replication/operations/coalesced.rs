@@ -92,8 +92,8 @@ impl CoalescedSend {
 }
 
 impl Coalesce for CoalescedSend {
-    /// The stream, and whether the send has keys. A replica with too many keys rejects an entire
-    /// request.
+    /// The stream, and whether the send has keys. Sends with keys get their own lane, because a
+    /// replica with too many keys rejects an entire request.
     type Lane = (Generation, bool);
     type Outcome = Vec<StoreOutcome>;
 
@@ -113,8 +113,8 @@ impl Coalesce for CoalescedSend {
         vec![StoreOutcome::NotStored(ReplicaError::Overloaded); self.messages.len()]
     }
 
-    /// Responds to each send as soon as it is stored, because a send with a disputed key has to
-    /// wait for all replicas.
+    /// Responds to each send as soon as it is stored. Otherwise a send with a disputed key, which
+    /// has to wait for all replicas, would delay the whole batch.
     fn run(batch: Vec<QueuedRequest<Self>>) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let (sends, replies): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
@@ -164,8 +164,8 @@ impl Coalesce for CoalescedSettlement {
         vec![SettleOutcome::Rejected(ReplicaError::Overloaded); self.items.len()]
     }
 
-    /// Responds to each settlement as soon as its outcome is final, because a lost lease has to
-    /// wait for all replicas.
+    /// Responds to each settlement as soon as its outcome is final. Otherwise a lost lease, which
+    /// has to wait for all replicas, would delay the whole batch.
     fn run(batch: Vec<QueuedRequest<Self>>) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let Some((first, _)) = batch.first() else { return };

@@ -107,9 +107,9 @@ impl<R: Coalesce> Coalescer<R> {
     }
 }
 
-/// Returns whether a request can join a batch. Both must have the same record and view [F20, R3],
-/// and each must have at least half of the other's remaining time. If the request joins, the batch
-/// takes the earlier deadline [R54].
+/// Returns whether a request can join a batch. Both must have the same catalog record and
+/// view [F20, R3], and their remaining times must be within a factor of two. If the request joins,
+/// the batch takes the earlier deadline [R54].
 fn try_join(batch: &mut StreamRef, next: &StreamRef) -> bool {
     let (batch_left, next_left) = (batch.deadline.remaining(), next.deadline.remaining());
     let fits = batch.header() == next.header()

@@ -62,7 +62,7 @@ impl Operations {
             };
             requested.into_iter().zip(has_reason).map(read_one).collect::<Result<Vec<_>, _>>()
         };
-        let ciphertext = blocking(&**self.replica.spawn(), read).await.unwrap_or_else(|error| {
+        let ciphertexts = blocking(&**self.replica.spawn(), read).await.unwrap_or_else(|error| {
             self.replica.handle_read_error(generation, &error.into());
             vec![None; dots.len()]
         });
@@ -74,7 +74,7 @@ impl Operations {
             }
             String::from_utf8(plaintext?).ok().map(Reason)
         };
-        dots.iter().zip(ciphertext).map(decrypt).collect()
+        dots.iter().zip(ciphertexts).map(decrypt).collect()
     }
 
     /// Adds the last failure reason to the dead messages in a batch of deliveries.

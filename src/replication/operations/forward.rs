@@ -63,35 +63,35 @@ impl Operations {
         nodes: Vec<NodeId>,
         stream: &StreamRef,
         (sender, messages): (&Sender, &[NewMessage]),
-        all_copies: bool,
+        all_replicas: bool,
         may_be_stored: &mut bool,
     ) -> Result<Vec<StoreOutcome>, ReplicaError> {
-        let same_for_all = |stored: StoreOutcome| Ok(vec![stored; messages.len()]);
+        let same_for_all = |outcome: StoreOutcome| Ok(vec![outcome; messages.len()]);
         let window_ms = self.replica.bounds(stream.generation).map_or(0, |(_, it)| it.dedup_ms);
         let is_repeatable = messages.iter().all(NewMessage::has_key)
             && Duration::from_millis(window_ms) >= 2 * OPERATION_TIMEOUT;
-        let timeout = if is_repeatable && !all_copies { DISPATCH_TIMEOUT } else { Duration::MAX };
+        let timeout = if is_repeatable && !all_replicas { DISPATCH_TIMEOUT } else { Duration::MAX };
         let mut error = ReplicaError::Overloaded;
         for node in nodes {
             let operation = ForwardRequest::Store(
                 stream.version(),
                 sender.clone(),
                 messages.to_vec(),
-                all_copies,
+                all_replicas,
             );
             match self.forward(node, operation, stream.deadline.remaining().min(timeout)).await {
-                Ok(ForwardResult::Stored(mut stored)) if stored.len() == messages.len() => {
-                    // The node that ran the send has a copy. This node has one only if the `Store`
-                    // request reaches it.
-                    for stored in &mut stored {
-                        if let StoreOutcome::Done { is_local: is_here, .. } = stored {
-                            *is_here = false;
+                Ok(ForwardResult::Stored(mut outcomes)) if outcomes.len() == messages.len() => {
+                    // `is_local` was set by the node that ran the send. This node stores the
+                    // message only if the `Store` request reaches it, so clear the flag.
+                    for outcome in &mut outcomes {
+                        if let StoreOutcome::Done { is_local, .. } = outcome {
+                            *is_local = false;
                         }
                     }
                     let is_full =
                         |it: &StoreOutcome| *it == StoreOutcome::NotStored(ReplicaError::DiskFull);
-                    if !stored.iter().all(is_full) {
-                        return Ok(stored);
+                    if !outcomes.iter().all(is_full) {
+                        return Ok(outcomes);
                     }
                     error = ReplicaError::DiskFull;
                 }

@@ -50,8 +50,8 @@ impl Operations {
             return Err(ReceiveError::Contended);
         }
         let mut records = dead_letter_records(&cell, options, &op).into_iter();
-        // Messages that this replica does not grant return to their positions regardless of the
-        // other votes. They have no local lease whose expiry would requeue them.
+        // Return the messages that this replica does not grant to the queue, regardless of the
+        // other votes. They have no local lease, so no lease expiry would requeue them.
         let mut is_granted = votes.iter().map(|vote| matches!(vote, LeaseVote::Granted { .. }));
         decrypted.picked.messages.retain(|_| is_granted.next() != Some(true));
         let lease = |m: &DecryptedMessage| Lease {
@@ -105,7 +105,7 @@ impl Operations {
                         voters.record_yes(node);
                         for (i, vote) in votes.iter().enumerate().take(tallies.len()) {
                             if let LeaseVote::Granted { receive_count, failure_count } = vote {
-                                // The maximum over the granting majority [F9].
+                                // Take the maximum over the replicas that granted the lease [F9].
                                 counts[i].0 = counts[i].0.max(*receive_count);
                                 counts[i].1 = counts[i].1.max(*failure_count);
                                 tallies[i].record_yes(node);

@@ -17,7 +17,7 @@ use tertulia_protocol::quorum::Tally;
 use tertulia_protocol::stream::Position;
 
 /// Number of messages processed per batch.
-pub(crate) const CHUNK: usize = 500;
+pub(crate) const BATCH_MESSAGES: usize = 500;
 /// Duration of an internal lease.
 const LEASE_MS: u64 = 30_000;
 
@@ -34,7 +34,7 @@ struct LeaseRound {
 }
 
 impl Operations {
-    /// Dead-letters messages that have failed too often, and returns their number.
+    /// Dead-letters messages that have failed too often, and returns how many.
     pub(crate) async fn dead_letter_exhausted(
         self: &Arc<Self>,
         cell: &Arc<StreamCell>,
@@ -43,7 +43,8 @@ impl Operations {
     ) -> Result<u64, ReplicaError> {
         let _lock = cell.dead_letter_lock.lock().await;
         let replica = &self.replica;
-        let due = replica.decide(cell, reader, |state, _| state.due_for_maintenance(reader, CHUNK));
+        let due = replica
+            .decide(cell, reader, |state, _| state.due_for_maintenance(reader, BATCH_MESSAGES));
         let leases = self
             .lease_internal(
                 stream,
@@ -69,7 +70,8 @@ impl Operations {
         }
         let LeaseRound { won, lost, error, .. } =
             self.lease_round(stream, reader, &positions, purpose).await?;
-        // A minority grant would hide its messages until it expires [R25].
+        // Withdraw the grants that missed a majority, or they would hide their messages until they
+        // expire [R25].
         self.withdraw_items(stream, reader, lost);
         match error {
             Some(error) if won.is_empty() => Err(error),
@@ -100,7 +102,7 @@ impl Operations {
         }
         let mut round = self.lease_round(stream, reader, &positions, Purpose::Move).await?;
         if round.is_outbid && round.won.is_empty() {
-            // This replica had missed some leases, and has now learned their counters.
+            // This replica had missed some leases. It has now learned their counters, so try again.
             self.settle(stream, reader, round.lost, false).await;
             round = self.lease_round(stream, reader, &positions, Purpose::Move).await?;
         }

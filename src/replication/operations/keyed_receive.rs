@@ -55,7 +55,8 @@ impl Operations {
         };
         let leased = self.query_leases(stream, reader, requester).await?;
         self.fetch_missing(cell, stream, &leased).await;
-        // Each replica may store a keyed message under a different timestamp.
+        // Each replica may store a keyed message under a different timestamp, so use the local
+        // position.
         let localize = |attempt: Attempt| {
             let position = cell.decide(|state| state.local_position(attempt.position));
             Attempt { position, ..attempt }
@@ -68,8 +69,8 @@ impl Operations {
             leased.truncate(options.max);
         }
         let positions = leased.iter().map(|attempt| attempt.position).collect();
-        let read_result = self.read_payloads(stream, positions, options.bytes_max).await;
-        leased.truncate(read_result.len());
+        let payloads = self.read_payloads(stream, positions, options.bytes_max).await;
+        leased.truncate(payloads.len());
         let lease = |attempt: &Attempt| Lease {
             position: attempt.position,
             requester: attempt.requester,
@@ -82,13 +83,13 @@ impl Operations {
         let leases: Vec<Lease> = leased.iter().map(lease).collect();
         let extend = |lease: &Lease| lease.to_settle_item(SettleAction::Extend { duration_ms });
         let items = leases.iter().map(extend).collect();
-        let settled = self.settle(stream, reader, items, false).await;
+        let outcomes = self.settle(stream, reader, items, false).await;
         let mut deliveries = Vec::new();
-        for (((lease, attempt), settled), read_result) in
-            leases.iter().zip(&leased).zip(settled).zip(read_result)
+        for (((lease, attempt), outcome), payload) in
+            leases.iter().zip(&leased).zip(outcomes).zip(payloads)
         {
-            if settled == SettleOutcome::Done
-                && let Payload::Found(stored) = read_result
+            if outcome == SettleOutcome::Done
+                && let Payload::Found(stored) = payload
                 && let Some(content) = stream.decrypt(&stored.envelope)
             {
                 let (header, dead_letter) = (stored.envelope.header.clone(), attempt.dead_letter);

@@ -17,7 +17,7 @@ use tertulia_protocol::op::{ReplicaError, SettleAction, SettleItem};
 use tertulia_protocol::stream::Position;
 use tokio::sync::oneshot;
 
-/// A message to move, and its copy.
+/// A message to move, and the copy to store in the target.
 pub struct Move {
     /// Position in the source queue.
     pub position: Position,
@@ -141,7 +141,7 @@ impl Operations {
             Some(StoreOutcome::NotStored(error)) => return MoveOutcome::Rejected(error),
             Some(StoreOutcome::Unknown) | None => return MoveOutcome::Unknown,
         }
-        // Use a fresh deadline, because the copy may have used up the request's.
+        // Use a fresh deadline, because storing the copy may have used up the original one.
         match self
             .settle(&source.with_new_deadline(), SubscriptionId::QUEUE, vec![lease], false)
             .await

@@ -100,7 +100,7 @@ impl Operations {
         if store.barrier().await.is_err() {
             return (Vec::new(), None);
         }
-        let copy = (generation, self.replica.is_only_copy(generation));
+        let source = (generation, self.replica.is_only_replica(generation));
         let read = move || {
             let mut bytes = 0;
             let mut payloads = Vec::with_capacity(positions.len());
@@ -108,7 +108,7 @@ impl Operations {
                 if bytes >= bytes_max {
                     break;
                 }
-                payloads.push(match scan::payload(&store, copy, position) {
+                payloads.push(match scan::payload(&store, source, position) {
                     Ok(Some(stored)) => {
                         bytes += stored.envelope.ciphertext.len();
                         Payload::Found(stored)

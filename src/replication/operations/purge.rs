@@ -88,7 +88,8 @@ impl Operations {
         reader: SubscriptionId,
     ) -> Result<Option<u64>, ReplicaError> {
         let mut seen = self.quorum_context(stream).await.ok_or(ReplicaError::Overloaded)?;
-        // If even one replica has purged, repair settles the messages everywhere [R30].
+        // If even one replica has purged, repair settles the messages everywhere. From then on, the
+        // purge must not be reported as rejected [R30].
         let (mut count, mut may_have_purged) = (0, false);
         loop {
             let op = SubscriptionOp::Purge(reader, seen.clone());
@@ -98,7 +99,7 @@ impl Operations {
             may_have_purged |= tally.outcome() != Some(QuorumOutcome::NotStored);
             match error {
                 _ if tally.has_quorum() => return Ok(Some(count)),
-                // Repair catches the replica up within about a second.
+                // Repair brings the replica up to date within about a second, so wait and retry.
                 Some(ReplicaError::Behind) if stream.deadline.remaining() > CATCH_UP_DELAY => {
                     tokio::time::sleep(CATCH_UP_DELAY).await;
                     let Some(current) = self.quorum_context(stream).await else { return Ok(None) };
@@ -192,7 +193,8 @@ impl Operations {
             let operation = ForwardRequest::Redrive(stream.version(), reader, max);
             match self.forward_repeatable(nodes, stream.deadline, operation).await {
                 Ok(ForwardResult::Redriven(result)) => return Ok(result),
-                // The dispatcher is down but not yet detected as such, so this replica takes over.
+                // The dispatcher is down, but the failure has not been detected yet. This replica
+                // takes over.
                 Ok(_) | Err(ReplicaError::Overloaded) if self.coordinator.is_replica(stream) => {}
                 Ok(_) => return Err(ReplicaError::Overloaded),
                 Err(error) => return Err(error),
@@ -226,13 +228,13 @@ impl Operations {
                 .iter()
                 .map(|position| unleased_item(*position, SettleAction::Redrive))
                 .collect();
-            let settled = self.settle(stream, reader, items, false).await;
-            let moved =
-                settled.iter().filter(|settled| **settled == SettleOutcome::Done).count() as u64;
+            let outcomes = self.settle(stream, reader, items, false).await;
+            let moved = outcomes.iter().filter(|it| **it == SettleOutcome::Done).count() as u64;
             let (next, remaining) = oldest();
-            // If a concurrent request redrove all of them first, try the next ones, because moving
-            // none would be an error.
-            let has_lost_race = next != dead && settled.iter().all(|it| *it == SettleOutcome::Lost);
+            // If a concurrent request redrove all of these messages first, try the next ones.
+            // Otherwise this request would redrive nothing although dead messages remain.
+            let has_lost_race =
+                next != dead && outcomes.iter().all(|it| *it == SettleOutcome::Lost);
             if !has_lost_race || stream.deadline.remaining().is_zero() {
                 return Ok(RedriveResult { moved, remaining });
             }

@@ -19,9 +19,9 @@ use tertulia_protocol::message::envelope::{Content, Header, Reason};
 use tertulia_protocol::op::{ReplicaError, SettleAction, SettleItem};
 use tertulia_protocol::stream::{PickedMessage, Position};
 
-/// Maximum number of attempts for a receive that keeps losing its candidates to other requests, and
-/// the initial and maximum backoff between attempts. The backoff is jittered and doubles each time.
+/// Maximum number of attempts for a receive that keeps losing its candidates to other requests.
 const CONTENDED_ATTEMPTS_MAX: u32 = 12;
+/// Initial and maximum backoff between those attempts. It is jittered and doubles each time.
 const BACKOFF_MS: u64 = 4;
 const BACKOFF_MAX_MS: u64 = 128;
 
@@ -113,7 +113,7 @@ pub enum ReceiveError {
     Contended,
 }
 
-/// Messages picked for delivery. On drop, those that were not granted return to their positions.
+/// Messages picked for delivery. On drop, those that were not granted return to the queue.
 pub(crate) struct PickedBatch {
     pub(crate) cell: Arc<StreamCell>,
     pub(crate) operations: Arc<Operations>,
@@ -202,7 +202,7 @@ impl Operations {
             }
         }
         let received = self.receive_local(stream, options, self.requester_id(options)).await;
-        // If the receive found the local replica corrupt, another replica serves it.
+        // If the receive found that the local replica is corrupt, forward it to another replica.
         if received.is_err()
             && !self.replica.is_healthy(stream.generation)
             && let Route::Remote(nodes) = self.coordinator.route_to_dispatcher(stream)
@@ -258,8 +258,8 @@ impl Operations {
                     self.add_delivery_reasons(&cell, &mut batch).await;
                     return Ok(batch);
                 }
-                // Other replicas have newer state for these messages, or other receives compete for
-                // them [R25, F27].
+                // Back off, because other replicas have newer state for these messages or other
+                // receives are competing for them [R25, F27].
                 losses += 1;
                 if losses == CONTENDED_ATTEMPTS_MAX {
                     return Err(ReceiveError::Contended);
@@ -269,8 +269,8 @@ impl Operations {
                 tokio::time::sleep(Duration::from_millis(jitter)).await;
                 (is_confirmed, checked_at) = (false, tokio::time::Instant::now());
             } else if !has_picked {
-                // Return an empty result only after querying enough replicas that a message stored
-                // on a majority cannot be missed [R26].
+                // Sync with a quorum before returning an empty result, so that a message stored on
+                // a majority cannot be missed [R26].
                 if is_confirmed || !rule_on(Rule::EmptyRequiresMajority) {
                     return Ok(self.empty_batch(stream, options));
                 }

@@ -1,4 +1,4 @@
-//! Refills a reader's in-memory window from disk.
+//! Refills a reader's window, the part of its backlog that is held in memory, from disk.
 
 use super::Operations;
 use crate::quorum::coordinator::StreamRef;
@@ -11,7 +11,7 @@ use tertulia_base::limits;
 use tertulia_protocol::op::ReplicaError;
 
 /// Number of positions read per refill.
-const REFILL_SIZE: usize = limits::WINDOW_MESSAGES_MAX / 2;
+const POSITIONS_PER_REFILL: usize = limits::WINDOW_MESSAGES_MAX / 2;
 
 impl Operations {
     /// Reads the positions that follow the end of the window from disk.
@@ -23,25 +23,27 @@ impl Operations {
     ) -> Result<(), ReplicaError> {
         let notifier = cell.notifier(reader, Side::Ready);
         let _lock = notifier.refill_lock.lock().await;
-        let (after, ready) = cell.decide(|s| (s.unread_after(reader), s.has_ready(reader)));
-        let (Some(after), false) = (after, ready) else { return Ok(()) };
+        let (after, has_ready) = cell.decide(|s| (s.unread_after(reader), s.has_ready(reader)));
+        let (Some(after), false) = (after, has_ready) else { return Ok(()) };
         let _guard = DiskReadGuard::new(cell, reader);
         let store = self.replica.store().clone();
         // Wait for queued writes, so that the scan sees them.
         store.barrier().await.map_err(|_| ReplicaError::Stopping)?;
         let generation = stream.generation;
-        let read = move || scan::positions(&store, generation, reader, Some(after), REFILL_SIZE);
-        let read = blocking(&**self.replica.spawn(), read).await;
+        let read =
+            move || scan::positions(&store, generation, reader, Some(after), POSITIONS_PER_REFILL);
+        let page = blocking(&**self.replica.spawn(), read).await;
         let (positions, next) =
-            read.map_err(|error| self.replica.handle_read_error(generation, &error))?;
+            page.map_err(|error| self.replica.handle_read_error(generation, &error))?;
         let now_ms = self.replica.service_clock().now_ms();
-        let ready = cell.decide(|state| state.refill(reader, &positions, next, now_ms));
-        cell.notify(reader, Side::Ready, ready);
+        let ready_count = cell.decide(|state| state.refill(reader, &positions, next, now_ms));
+        cell.notify(reader, Side::Ready, ready_count);
         Ok(())
     }
 }
 
-/// While this guard exists, the window tracks the messages that arrive during the read.
+/// While this guard exists, the reader's window tracks the messages that arrive during the disk
+/// read.
 struct DiskReadGuard<'a> {
     cell: &'a StreamCell,
     reader: SubscriptionId,

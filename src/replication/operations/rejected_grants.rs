@@ -16,13 +16,13 @@ use tokio::time::Instant;
 /// How long to skip a message that is leased, delayed or has different content on other replicas.
 /// Repair has usually reconciled the replicas by then.
 const SKIP_MS: u64 = 2_000;
-/// A remaining delay up to this long on another replica may only mean that the message arrived
-/// there later.
+/// The longest remaining delay on another replica that is ignored, because the message may simply
+/// have arrived there later.
 const ARRIVAL_SKEW_MS: u64 = 500;
 /// Minimum interval between two queries for another replica's leases on a stream.
 const LEASE_QUERY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The information in lease votes beyond yes or no.
+/// What lease votes reveal about other replicas, beyond yes or no.
 #[derive(Default)]
 pub(crate) struct VoteHints {
     /// The highest counter that other replicas have seen.
@@ -65,8 +65,8 @@ impl VoteHints {
 impl Operations {
     /// Applies the hints from rejected votes. The next ballot will exceed the highest that other
     /// replicas have seen. Messages that they report as exhausted will be dead-lettered. Messages
-    /// with different content elsewhere are scheduled for repair, and skipped until then unless
-    /// they were leased.
+    /// whose content differs on another replica are scheduled for repair. Unless they were leased,
+    /// they are skipped until then.
     ///
     /// If nothing was leased, this replica first catches up with its peers. After being offline, it
     /// would otherwise pick the same messages repeatedly and never reach those behind them.
@@ -99,7 +99,8 @@ impl Operations {
         if !batch.deliveries.is_empty() {
             return;
         }
-        // A message that was stored here slightly earlier is also due here slightly earlier.
+        // Ignore short delays. They only mean that the other replica stored the message slightly
+        // later than this one.
         let long_delay = delayed.into_values().find(|(due_in_ms, _)| *due_in_ms > ARRIVAL_SKEW_MS);
         if let Some(peer) = leased.into_values().next().or(long_delay.map(|(_, node)| node)) {
             self.skip_peer_leases(&cell, peer, reader).await;
@@ -112,11 +113,11 @@ impl Operations {
 
     /// Queries another replica for its leased and delayed messages, and skips them for a while.
     async fn skip_peer_leases(&self, cell: &StreamCell, peer: NodeId, reader: SubscriptionId) {
-        let mut last = cell.leases_fetched_at.lock().await;
-        if last.is_some_and(|at| at.elapsed() < LEASE_QUERY_INTERVAL) {
+        let mut last_query = cell.leases_fetched_at.lock().await;
+        if last_query.is_some_and(|at| at.elapsed() < LEASE_QUERY_INTERVAL) {
             return;
         }
-        *last = Some(Instant::now());
+        *last_query = Some(Instant::now());
         let (replica, mut after) = (&self.replica, None);
         loop {
             let request = RepairRequest::Leases(cell.generation, reader, after);

@@ -38,7 +38,8 @@ pub struct Sender {
 pub enum Dedup {
     /// The sender's key, valid for the stream's deduplication window [F1].
     Key(DedupKey),
-    /// The id of a copy, valid as long as its original may be copied again [F17].
+    /// The id of a message copied from another stream, valid as long as its original may be copied
+    /// again [F17].
     Copy(KeyedId, Arc<Original>),
 }
 
@@ -53,8 +54,8 @@ pub struct NewMessage {
     pub delay_ms: u64,
     /// Time from the send until the message expires. If 0, only retention applies.
     pub ttl_ms: u64,
-    /// The timing options as specified in the request. They are part of the message's identity for
-    /// deduplication [F2].
+    /// The timing options as specified in the request. Deduplication compares them along with the
+    /// content [F2].
     pub requested_times: Vec<u8>,
     /// Restricts delivery to one subscription, so that a dead letter returns only to the
     /// subscription it came from.
@@ -90,7 +91,7 @@ pub enum StoreOutcome {
     /// The message is durable on a majority.
     Done {
         id: MessageId,
-        /// Number of durable copies at the time of the response.
+        /// Number of replicas that had durably stored the message at the time of the response.
         copies: usize,
         /// Whether the message already existed, so that this send added nothing.
         is_duplicate: bool,
@@ -118,14 +119,14 @@ impl StoreOutcome {
 
 impl Operations {
     /// Stores messages and returns one outcome per message, in order. A message is
-    /// [`StoreOutcome::Done`] once it is durable on a majority. With `all_copies`, also waits up to
+    /// [`StoreOutcome::Done`] once it is durable on a majority. With `all_replicas`, also waits up to
     /// 5 s for the remaining replicas, but never fails once a majority has the message.
     pub async fn store(
         self: &Arc<Self>,
         stream: &StreamRef,
         sender: &Sender,
         messages: Vec<NewMessage>,
-        all_copies: bool,
+        all_replicas: bool,
     ) -> Vec<StoreOutcome> {
         self.coordinator.preload(stream).await;
         if !self.coordinator.has_space_for(stream) {
@@ -142,25 +143,30 @@ impl Operations {
             false => self.coordinator.route_to_replica(stream),
         };
         let Route::Remote(nodes) = route else {
-            return self.store_local(stream, sender, messages, all_copies).await;
+            return self.store_local(stream, sender, messages, all_replicas).await;
         };
         let mut may_be_stored = false;
-        let forwarding =
-            self.forward_store(nodes, stream, (sender, &messages), all_copies, &mut may_be_stored);
-        let stored = match Box::pin(forwarding).await {
-            Ok(stored) => stored,
+        let forwarding = self.forward_store(
+            nodes,
+            stream,
+            (sender, &messages),
+            all_replicas,
+            &mut may_be_stored,
+        );
+        let outcomes = match Box::pin(forwarding).await {
+            Ok(outcomes) => outcomes,
             // The other nodes may have corrupt replicas or full disks, so this replica takes over.
             Err(_)
                 if self.coordinator.is_replica(stream)
                     && !stream.deadline.remaining().is_zero() =>
             {
-                Box::pin(self.store_local(stream, sender, messages, all_copies)).await
+                Box::pin(self.store_local(stream, sender, messages, all_replicas)).await
             }
             Err(error) => vec![StoreOutcome::NotStored(error); messages.len()],
         };
         match may_be_stored {
-            true => stored.into_iter().map(|it| StoreOutcome::Unknown.followed_by(it)).collect(),
-            false => stored,
+            true => outcomes.into_iter().map(|it| StoreOutcome::Unknown.followed_by(it)).collect(),
+            false => outcomes,
         }
     }
 
@@ -169,14 +175,14 @@ impl Operations {
         stream: &StreamRef,
         sender: &Sender,
         messages: Vec<NewMessage>,
-        all_copies: bool,
+        all_replicas: bool,
     ) -> Vec<StoreOutcome> {
         let (operations, count) = (self.clone(), messages.len());
         let send =
             CoalescedSend { operations, stream: stream.clone(), sender: sender.clone(), messages };
-        if all_copies || self.is_near_size_limit(stream) || !is_small(&send) {
+        if all_replicas || self.is_near_size_limit(stream) || !is_small(&send) {
             // Boxed so that this large future does not increase the size of every send's future.
-            return Box::pin(self.store_unbatched(stream, sender, &send.messages, all_copies))
+            return Box::pin(self.store_unbatched(stream, sender, &send.messages, all_replicas))
                 .await;
         }
         self.sends.submit(send).await.unwrap_or_else(|| vec![StoreOutcome::Unknown; count])
@@ -188,11 +194,11 @@ impl Operations {
         stream: &StreamRef,
         sender: &Sender,
         messages: &[NewMessage],
-        all_copies: bool,
+        all_replicas: bool,
     ) -> Vec<StoreOutcome> {
         let messages: Vec<_> = messages.iter().map(|message| (sender, message)).collect();
-        match self.store_batch(stream, &messages, all_copies, &mut |_| {}).await {
-            Ok(stored) => stored,
+        match self.store_batch(stream, &messages, all_replicas, &mut |_| {}).await {
+            Ok(outcomes) => outcomes,
             // Retry one by one, so that a duplicate or a message that still fits is not rejected
             // with the rest.
             Err(ReplicaError::Full | ReplicaError::TooManyKeys) if messages.len() > 1 => {
@@ -200,7 +206,7 @@ impl Operations {
                 for message in messages.chunks(1) {
                     let result = match stream.deadline.remaining().is_zero() {
                         true => Err(ReplicaError::Overloaded),
-                        false => self.store_batch(stream, message, all_copies, &mut |_| {}).await,
+                        false => self.store_batch(stream, message, all_replicas, &mut |_| {}).await,
                     };
                     outcomes.extend(
                         result.unwrap_or_else(|error| vec![StoreOutcome::NotStored(error)]),
@@ -212,13 +218,15 @@ impl Operations {
         }
     }
 
+    /// Stores messages on the local replica, then replicates them.
+    ///
     /// # Errors
-    /// Fails if this replica accepts none of the messages.
+    /// Fails if the local replica accepts none of the messages.
     pub(super) async fn store_batch(
         &self,
         stream: &StreamRef,
         messages: &[(&Sender, &NewMessage)],
-        all_copies: bool,
+        all_replicas: bool,
         on_early: &mut EarlyOutcomes<'_>,
     ) -> Result<Vec<StoreOutcome>, ReplicaError> {
         for _ in 0..FILTER_ATTEMPTS_MAX {
@@ -227,20 +235,21 @@ impl Operations {
                 Err(ReplicaError::StaleSet) => {}
                 Err(error) => return Err(error),
                 Ok(local_vote) => {
-                    let mut stored = self.replicate(stream, local_vote, all_copies, on_early).await;
-                    self.recount_duplicates(stream, &mut stored);
-                    return Ok(stored);
+                    let mut outcomes =
+                        self.replicate(stream, local_vote, all_replicas, on_early).await;
+                    self.recount_duplicates(stream, &mut outcomes);
+                    return Ok(outcomes);
                 }
             }
         }
         Err(ReplicaError::StaleSet)
     }
 
-    /// Sets `matched` of each duplicate to the number of subscriptions that received the first
+    /// Sets each duplicate's `matched` to the number of subscriptions that received the first
     /// publish. The duplicate itself is not delivered.
-    fn recount_duplicates(&self, stream: &StreamRef, stored: &mut [StoreOutcome]) {
-        for stored in stored {
-            if let StoreOutcome::Done { id, is_duplicate: true, matched, .. } = stored
+    fn recount_duplicates(&self, stream: &StreamRef, outcomes: &mut [StoreOutcome]) {
+        for outcome in outcomes {
+            if let StoreOutcome::Done { id, is_duplicate: true, matched, .. } = outcome
                 && let Some(cell) = self.replica.loaded_cell(stream.generation)
             {
                 *matched = cell.decide(|state| state.matched_count(id.dot())).unwrap_or(*matched);
@@ -264,15 +273,15 @@ impl Operations {
         let is_topic =
             replica.bounds(stream.generation).is_some_and(|(kind, _)| kind == StreamKind::Topic);
         let is_keyed = messages.iter().any(|message| message.dedup.is_some());
-        if is_topic && is_keyed && !self.confirm_set(stream, &cell).await {
+        if is_topic && is_keyed && !self.confirm_subscriptions(stream, &cell).await {
             return Err(ReplicaError::Overloaded);
         }
         let (set_version, matched) = match is_topic.then(|| cell.routes()) {
             Some(routes) => (routes.set().version, match_readers(&routes, &messages).await),
             None => (0, vec![Vec::new(); messages.len()]),
         };
-        let plaintext: Vec<Vec<u8>> = messages.iter().map(|m| m.content.to_bytes()).collect();
-        let bytes = plaintext.iter().map(|p| p.len() + ROW_BYTES).sum();
+        let plaintexts: Vec<Vec<u8>> = messages.iter().map(|m| m.content.to_bytes()).collect();
+        let bytes = plaintexts.iter().map(|p| p.len() + ROW_BYTES).sum();
         let mac = |((sender, message), plaintext): (&(&Sender, &NewMessage), &Vec<u8>)| {
             content_mac(
                 &stream.key,
@@ -280,28 +289,28 @@ impl Operations {
             )
         };
         let macs: Vec<[u8; 32]> =
-            run_cpu_bound(bytes, || entries.iter().zip(&plaintext).map(mac).collect());
-        let naming = |i: usize| {
+            run_cpu_bound(bytes, || entries.iter().zip(&plaintexts).map(mac).collect());
+        let id_source = |i: usize| {
             let is_routed = !is_topic || !matched[i].is_empty();
             (
-                self.choose_naming(&cell, messages[i], macs[i], is_routed),
+                self.choose_id_source(&cell, messages[i], macs[i], is_routed),
                 messages[i].content.group.is_some(),
             )
         };
-        let namings: Vec<_> = (0..messages.len()).map(naming).collect();
+        let id_sources: Vec<_> = (0..messages.len()).map(id_source).collect();
         let admission = replica.admit(WriteClass::Growth, bytes)?;
         run_cpu_bound(bytes, || {
-            replica.originate(&cell, stream.header(), admission, &namings, |i, assigned| {
+            replica.originate(&cell, stream.header(), admission, &id_sources, |i, assigned| {
                 let (header, original) = self.build_header(stream, entries[i], macs[i], assigned);
                 let header = Header { matched: matched[i].clone(), set_version, ..header };
-                self.encrypt_message(stream, (header, original), &plaintext[i])
+                self.encrypt_message(stream, (header, original), &plaintexts[i])
             })
         })
     }
 
     /// Chooses how a message gets its id. A publish that matches no subscription does not occupy
     /// its key, because a retry may match one.
-    fn choose_naming(
+    fn choose_id_source(
         &self,
         cell: &StreamCell,
         message: &NewMessage,
@@ -351,7 +360,8 @@ impl Operations {
         Some(GroupHash(hash[..16].try_into().expect("the slice is 16 bytes long")))
     }
 
-    /// Returns the content hash of a link copy, which covers its content, sender and TTL.
+    /// Returns the content hash of a message forwarded over a link. It covers the content, sender
+    /// and TTL.
     pub(crate) fn copy_mac(
         &self,
         stream: &StreamRef,

@@ -73,13 +73,13 @@ impl Operations {
         let remaining: Vec<SettleItem> = items
             .iter()
             .zip(&checked)
-            .filter(|(_, checked)| **checked != SettleOutcome::Lost)
+            .filter(|(_, outcome)| **outcome != SettleOutcome::Lost)
             .map(|(item, _)| *item)
             .collect();
         let settled =
             self.settle_round(stream, reader, remaining, Some(reasons), &mut |_| {}).await;
         let mut settled = settled.into_iter();
-        let merge = |checked| match checked {
+        let merge = |outcome| match outcome {
             SettleOutcome::Lost => SettleOutcome::Lost,
             _ => settled.next().unwrap_or(SettleOutcome::Unknown),
         };
@@ -104,7 +104,7 @@ impl Operations {
             items.iter().map(|_| Tally::new(stream.view.clone())).collect();
         // Counts the replicas that report the lease as lost, because another lease was granted or
         // the message is settled.
-        let mut against = tallies.clone();
+        let mut loss_reports = tallies.clone();
         let mut error = None;
         let (header, reasons) = (stream.header(), reasons.unwrap_or_default());
         let op = SettleOp { header, reader, check_only, items, reasons };
@@ -118,7 +118,7 @@ impl Operations {
                             Some(SettleVote::Accepted) => tally.record_yes(node),
                             Some(SettleVote::LeaseLost) => {
                                 tally.record_no(node);
-                                against[i].record_yes(node);
+                                loss_reports[i].record_yes(node);
                             }
                             // The replica abstains because it is missing the message. It may have
                             // the message by the time of a retry.
@@ -141,18 +141,18 @@ impl Operations {
                 let is_done = tallies.iter().all(is_final);
                 if !is_done {
                     on_early(&|i| {
-                        let settled =
-                            || classify(&tallies[i], against[i].has_quorum(), error, check_only);
+                        let settled = || {
+                            classify(&tallies[i], loss_reports[i].has_quorum(), error, check_only)
+                        };
                         is_final(&tallies[i]).then(settled)
                     });
                 }
                 is_done
             })
             .await;
-        let outcome = |(tally, against): (&Tally, &Tally)| {
-            classify(tally, against.has_quorum(), error, check_only)
-        };
-        tallies.iter().zip(&against).map(outcome).collect()
+        let outcome =
+            |(tally, lost): (&Tally, &Tally)| classify(tally, lost.has_quorum(), error, check_only);
+        tallies.iter().zip(&loss_reports).map(outcome).collect()
     }
 }
 
@@ -183,7 +183,7 @@ mod tests {
     use tertulia_base::ids::NodeId;
     use tertulia_protocol::layout::view::{View, ViewId};
 
-    /// G3: otherwise the consumer would abandon its work while the lease is still active.
+    /// G3: a lease that is wrongly reported as lost would make the consumer abandon its work.
     #[test]
     fn r30_lease_is_lost_only_if_a_majority_reports_it() {
         let mut tally = Tally::new(View::new(ViewId::NONE, vec![vec![NodeId(1)]]));

@@ -204,7 +204,7 @@ impl Operations {
             }
             counts
         };
-        // There may be a very large number of streams.
+        // Count on a blocking thread, because there may be a very large number of streams.
         blocking(&*spawn, count).await
     }
 

@@ -20,8 +20,8 @@ use tertulia_protocol::stream::MessageId;
 use tertulia_store::{Ticket, WriteClass};
 use tokio::sync::Notify;
 
-/// How long `durability=all` waits for the copies beyond the majority.
-const ALL_COPIES_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long `durability=all` waits for the replicas beyond the majority.
+const ALL_REPLICAS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Backoff schedule for a send that waits for a conflicting message to reach a majority. Repair
 /// takes at most two seconds.
@@ -37,7 +37,7 @@ impl Operations {
         &self,
         stream: &StreamRef,
         (op, votes, ticket): LocalVote,
-        all_copies: bool,
+        all_replicas: bool,
         on_early: &mut EarlyOutcomes<'_>,
     ) -> Vec<StoreOutcome> {
         if op.envelopes.iter().any(|it| it.header.dedup.is_some()) {
@@ -45,7 +45,7 @@ impl Operations {
             return Box::pin(self.replicate_keyed(
                 stream,
                 (op, votes, ticket),
-                all_copies,
+                all_replicas,
                 on_early,
             ))
             .await;
@@ -53,7 +53,7 @@ impl Operations {
         let (replica, local) = (self.replica.clone(), votes.clone());
         let local = async move { replica.reply_stored(ticket, local).await };
         let request = Arc::new(Request::Store(op));
-        self.run_store(stream, request, votes, local, (all_copies, on_early)).await
+        self.run_store(stream, request, votes, local, (all_replicas, on_early)).await
     }
 
     /// Replicates keyed messages. A message whose key is taken locally is not sent to any replica,
@@ -62,7 +62,7 @@ impl Operations {
         &self,
         stream: &StreamRef,
         (mut op, votes, ticket): LocalVote,
-        all_copies: bool,
+        all_replicas: bool,
         on_early: &mut EarlyOutcomes<'_>,
     ) -> Vec<StoreOutcome> {
         let is_accepted = |i: &usize| !matches!(votes[*i], StoreVote::KeyInUse { .. });
@@ -70,8 +70,8 @@ impl Operations {
         op.envelopes = accepted.iter().map(|i| op.envelopes[*i].clone()).collect();
         let keyed = |it: &Arc<Envelope>| it.header.dedup.and(it.header.dot.key());
         let ids: Vec<Option<KeyedId>> = op.envelopes.iter().map(keyed).collect();
-        let own_votes: Vec<StoreVote> = accepted.iter().map(|i| votes[*i]).collect();
-        let (replica, local) = (self.replica.clone(), own_votes.clone());
+        let local_votes: Vec<StoreVote> = accepted.iter().map(|i| votes[*i]).collect();
+        let (replica, local) = (self.replica.clone(), local_votes.clone());
         let local = async move { replica.reply_stored(ticket, local).await };
         let mut on_accepted = |outcome_at: &dyn Fn(usize) -> Option<StoreOutcome>| {
             on_early(&|i| outcome_at(accepted.binary_search(&i).ok()?));
@@ -80,7 +80,7 @@ impl Operations {
         if !accepted.is_empty() {
             let request = Arc::new(Request::Store(op));
             stored = self
-                .run_store(stream, request, own_votes, local, (all_copies, &mut on_accepted))
+                .run_store(stream, request, local_votes, local, (all_replicas, &mut on_accepted))
                 .await;
             self.discard_losers(stream, &ids, &mut stored).await;
         }
@@ -105,8 +105,8 @@ impl Operations {
         votes.iter().map(outcome).collect()
     }
 
-    /// Drops the local copies of messages that lost their keys. If such a copy remained and a node
-    /// failed, repair could no longer determine that it lost, and it would be delivered [G7].
+    /// Drops messages that lost their keys from the local replica. If such a message remained and a
+    /// node failed, repair could no longer determine that it lost, and it would be delivered [G7].
     async fn discard_losers(
         &self,
         stream: &StreamRef,
@@ -128,8 +128,8 @@ impl Operations {
         }
     }
 
-    /// Returns the conflicting messages in the local votes that a majority stores. Retries for a
-    /// while, because they may still be in flight.
+    /// Returns those conflicting messages in the local votes that are stored on a majority. Retries
+    /// for a while, because they may still be in flight.
     async fn await_conflicts(&self, stream: &StreamRef, votes: &[StoreVote]) -> BTreeSet<KeyedId> {
         let conflict = |vote: &StoreVote| match vote {
             StoreVote::KeyInUse { by, .. } => Some(*by),
@@ -142,7 +142,7 @@ impl Operations {
                 if backoff_ms > 0 {
                     tokio::time::sleep(Duration::from_millis(backoff_ms)).await;
                 }
-                winners.extend(self.repairer.held_by_majority(stream, &conflicts).await);
+                winners.extend(self.repairer.stored_on_majority(stream, &conflicts).await);
                 conflicts.retain(|id| !winners.contains(id));
                 if conflicts.is_empty() {
                     break;
@@ -162,7 +162,7 @@ impl Operations {
         request: Arc<Request>,
         votes: Vec<StoreVote>,
         local: impl Future<Output = Result<VoterResponse, StoreFailed>> + Send + 'static,
-        (all_copies, on_early): (bool, &mut EarlyOutcomes<'_>),
+        (all_replicas, on_early): (bool, &mut EarlyOutcomes<'_>),
     ) -> Vec<StoreOutcome> {
         let Request::Store(op) = &*request else { return Vec::new() };
         let first_request = request.clone();
@@ -172,7 +172,7 @@ impl Operations {
                 first_request,
                 (votes.clone(), true),
                 local,
-                (all_copies, &mut *on_early),
+                (all_replicas, &mut *on_early),
             )
             .await;
         let mut stream = Cow::Borrowed(stream);
@@ -189,7 +189,7 @@ impl Operations {
                 request,
                 (votes.clone(), false),
                 local,
-                (all_copies, &mut *on_early),
+                (all_replicas, &mut *on_early),
             );
             let (next, is_changed) = round.await;
             is_stale = is_changed;
@@ -207,59 +207,59 @@ impl Operations {
         request: Arc<Request>,
         (votes, is_first_round): (Vec<StoreVote>, bool),
         local: impl Future<Output = Result<VoterResponse, StoreFailed>> + Send + 'static,
-        (all_copies, on_early): (bool, &mut EarlyOutcomes<'_>),
+        (all_replicas, on_early): (bool, &mut EarlyOutcomes<'_>),
     ) -> (Vec<StoreOutcome>, bool) {
         let Request::Store(op) = &*request else { return (Vec::new(), false) };
         let mut is_stale = false;
-        let mut pending = new_tallies(stream, op, votes, is_first_round);
-        // A replica that knows sequence numbers never allocated here would mistake the next
-        // messages for duplicates [R14].
-        let mut max_unknown = 0;
-        let is_unknown = |number| {
+        let mut tallies = new_tallies(stream, op, votes, is_first_round);
+        // If a replica has seen sequence numbers that this node never allocated, it would mistake
+        // the next messages for duplicates. Such numbers are skipped [R14].
+        let mut max_unallocated = 0;
+        let is_unallocated = |number| {
             rule_on(Rule::IgnoreUnallocatedSequences)
                 && number > self.replica.last_sequence(stream.generation)
         };
         let decided = Notify::new();
-        let call = QuorumRequest { needs_all: all_copies, ..QuorumRequest::new(request.clone()) };
+        let call = QuorumRequest { needs_all: all_replicas, ..QuorumRequest::new(request.clone()) };
         let counting = self.coordinator.broadcast(stream, call, local, |node, response| {
-            for (i, pending) in pending.iter_mut().enumerate() {
+            for (i, tally) in tallies.iter_mut().enumerate() {
                 match &response {
                     Ok(Response::Stored(votes)) => match votes.get(i) {
-                        Some(StoreVote::KnownUpTo(number)) if is_unknown(*number) => {
-                            max_unknown = max_unknown.max(*number);
-                            pending.no_response(node);
+                        Some(StoreVote::KnownUpTo(number)) if is_unallocated(*number) => {
+                            max_unallocated = max_unallocated.max(*number);
+                            tally.no_response(node);
                         }
-                        vote => pending.count(node, vote),
+                        vote => tally.count(node, vote),
                     },
                     Ok(Response::Rejected(error)) => {
                         is_stale |= *error == ReplicaError::ViewChanged;
-                        pending.reject(node, *error);
+                        tally.reject(node, *error);
                     }
                     Err(CallError::NotSent) => {
-                        pending.reject(node, ReplicaError::Overloaded);
+                        tally.reject(node, ReplicaError::Overloaded);
                     }
-                    Ok(_) | Err(CallError::Lost) => pending.no_response(node),
+                    Ok(_) | Err(CallError::Lost) => tally.no_response(node),
                 }
             }
-            let is_final = pending.iter().all(StoreTally::is_final);
+            let is_final = tallies.iter().all(StoreTally::is_final);
             if !is_final {
-                on_early(&|i| pending[i].early_outcome());
-            } else if all_copies {
+                on_early(&|i| tallies[i].early_outcome());
+            } else if all_replicas {
                 decided.notify_one();
             }
-            is_final && (!all_copies || pending.iter().all(|pending| pending.tally.is_complete()))
+            is_final && (!all_replicas || tallies.iter().all(|it| it.tally.is_complete()))
         });
         tokio::select! {
             biased;
             () = counting => {}
-            () = all_copies_timeout(&decided), if all_copies => {}
+            () = all_replicas_timeout(&decided), if all_replicas => {}
         }
-        if max_unknown > 0 {
-            self.skip_sequences(stream, max_unknown).await;
+        if max_unallocated > 0 {
+            self.skip_sequences(stream, max_unallocated).await;
         }
-        let stored: Vec<StoreOutcome> = pending.iter().map(StoreTally::outcome).collect();
-        let is_done = stored.iter().all(|stored| matches!(stored, StoreOutcome::Done { .. }));
-        (stored, is_stale && !is_done)
+        let outcomes: Vec<StoreOutcome> = tallies.iter().map(StoreTally::outcome).collect();
+        let is_done = outcomes.iter().all(|it| matches!(it, StoreOutcome::Done { .. }));
+        (outcomes, is_stale && !is_done)
     }
 
     async fn skip_sequences(&self, stream: &StreamRef, number: u64) {
@@ -275,10 +275,10 @@ impl Operations {
     }
 }
 
-/// Completes when the wait for all copies times out, but not before `decided` is notified. As in
-/// any send, the majority has until the deadline.
-async fn all_copies_timeout(decided: &Notify) {
-    tokio::time::sleep(ALL_COPIES_TIMEOUT).await;
+/// Completes when the wait for all replicas times out, but not before `decided` is notified. As in
+/// any send, the majority may take until the operation's deadline.
+async fn all_replicas_timeout(decided: &Notify) {
+    tokio::time::sleep(ALL_REPLICAS_TIMEOUT).await;
     decided.notified().await;
 }
 

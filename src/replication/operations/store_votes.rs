@@ -18,8 +18,8 @@ pub(super) struct StoreTally<'a> {
     pub(super) id: MessageId,
     pub(super) matched: usize,
     pub(super) is_duplicate: bool,
-    /// In the first round, a replica that already has the message must have it from an earlier
-    /// send.
+    /// Whether this is the first round. If so, a replica that already has the message must have it
+    /// from an earlier send.
     pub(super) is_first_round: bool,
     pub(super) tally: Tally,
     /// The conflicting messages that hold this message's key. Each entry records whether the
@@ -60,7 +60,7 @@ impl StoreTally<'_> {
     }
 
     /// Returns the conflicting message that a majority stores, whether its content is the same, and
-    /// its number of copies.
+    /// how many replicas have it.
     fn winner(&self) -> Option<(KeyedId, bool, usize)> {
         let mut conflicts = self.conflicts.iter();
         let (id, (is_same, nodes)) =

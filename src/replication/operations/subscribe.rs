@@ -1,5 +1,5 @@
-//! Manages the readers of a topic. The set of readers is a register that the broker decides on its
-//! acceptors. This module activates the decided set on the topic's replicas [R36].
+//! Manages the readers of a topic. Its subscription set is a register that the broker decides on
+//! its acceptors. This module activates the decided set on the topic's replicas [R36].
 
 use super::Operations;
 use super::payloads::Payload;
@@ -19,11 +19,11 @@ use tertulia_protocol::record::Filter;
 use tertulia_protocol::stream::{Position, SubscriptionSet};
 use tokio::time::Instant;
 
-/// Number of messages that a new reader adopts per batch.
-const CHUNK: usize = 200;
+/// Number of messages scanned per batch when backfilling a new reader.
+const BACKFILL_BATCH_MESSAGES: usize = 200;
 
 impl Operations {
-    /// Activates a decided set of readers on a majority of a topic's replicas. Any publish that
+    /// Activates a decided subscription set on a majority of a topic's replicas. Any publish that
     /// starts afterward is evaluated against this set or a later one. The call is safe to repeat,
     /// even after a later set is active.
     ///
@@ -42,8 +42,9 @@ impl Operations {
         }
     }
 
-    /// Activates a decided set of readers on every replica. A replica that still considered a
-    /// reader new would give it messages that it has already settled.
+    /// Activates a decided subscription set on every replica. A majority is not enough, because a
+    /// replica that still considered a reader new would give it messages that it has already
+    /// settled.
     ///
     /// # Errors
     /// Returns [`ReplicaError::Overloaded`] if a replica does not respond, or another
@@ -60,16 +61,17 @@ impl Operations {
         }
     }
 
-    /// Gives a new reader the messages that are still stored for other readers and match its
-    /// filter. Returns whether there were any. A non-replica forwards the operation to a replica.
+    /// Backfills a new reader with the messages that are still stored for other readers and match
+    /// its filter. Returns whether there were any. A non-replica forwards the operation to a
+    /// replica.
     ///
-    /// Every replica must take part. One that missed the adoption would report all older messages
+    /// Every replica must take part. One that missed the backfill would report all older messages
     /// as settled for the reader, and the other replicas would accept that.
     ///
     /// # Errors
     /// Returns [`ReplicaError`] on failure. A retry resumes where this call stopped, because a long
     /// backlog may need more than one operation.
-    pub async fn adopt_backlog(
+    pub async fn backfill_reader(
         &self,
         stream: &StreamRef,
         id: SubscriptionId,
@@ -77,9 +79,9 @@ impl Operations {
     ) -> Result<bool, ReplicaError> {
         self.coordinator.preload(stream).await;
         if let Route::Remote(nodes) = self.coordinator.route_to_replica(stream) {
-            let operation = ForwardRequest::Adopt(stream.version(), id, filter.clone());
+            let operation = ForwardRequest::Backfill(stream.version(), id, filter.clone());
             return match self.forward_repeatable(nodes, stream.deadline, operation).await? {
-                ForwardResult::Adopted(has_any) => Ok(has_any),
+                ForwardResult::Backfilled(has_any) => Ok(has_any),
                 _ => Err(ReplicaError::Overloaded),
             };
         }
@@ -93,15 +95,16 @@ impl Operations {
         let mut after: Option<Position> = cell.backfill_cursors().get(&id).copied();
         let mut has_any = after.is_some();
         loop {
-            // Messages are stored once per stream, under this id, for all readers.
-            let (positions, next) =
-                self.scan_positions(stream, SubscriptionId::QUEUE, after, CHUNK).await?;
+            // A topic stores each message once for all readers, under `SubscriptionId::QUEUE`.
+            let (positions, next) = self
+                .scan_positions(stream, SubscriptionId::QUEUE, after, BACKFILL_BATCH_MESSAGES)
+                .await?;
             let payloads = self.read_payloads(stream, positions.clone(), RECEIVE_BYTES_MAX).await;
             let (matching, read_count) =
                 self.select_matching(stream, &cell, (id, filter), &positions, payloads)?;
             if !matching.is_empty() {
                 has_any = true;
-                self.adopt_on_all(stream, id, matching).await?;
+                self.backfill_on_all(stream, id, matching).await?;
             }
             if read_count == 0 && !positions.is_empty() {
                 return Err(ReplicaError::Overloaded);
@@ -123,7 +126,7 @@ impl Operations {
         cell: &StreamCell,
         (id, filter): (SubscriptionId, &Filter),
         positions: &[Position],
-        read_result: Vec<Payload>,
+        payloads: Vec<Payload>,
     ) -> Result<(Vec<Position>, usize), ReplicaError> {
         let matcher = Matcher::new([filter]);
         let is_match = |Content { routing_key, attributes, .. }: &Content| {
@@ -136,8 +139,8 @@ impl Operations {
             !is_single && cell.decide(|s| s.is_present(position.1) && !s.is_corrupt(*position))
         };
         let (mut matching, mut read_count, mut has_corrupt) = (Vec::new(), 0, false);
-        for (position, read_result) in positions.iter().zip(read_result) {
-            let decrypted = match read_result {
+        for (position, payload) in positions.iter().zip(payloads) {
+            let decrypted = match payload {
                 Payload::Skipped => break,
                 Payload::Found(stored) => {
                     stream.decrypt(&stored.envelope).map(|content| (stored, content))
@@ -165,7 +168,7 @@ impl Operations {
         Ok((matching, read_count))
     }
 
-    async fn adopt_on_all(
+    async fn backfill_on_all(
         &self,
         stream: &StreamRef,
         id: SubscriptionId,
@@ -177,7 +180,7 @@ impl Operations {
             match self.apply_on_all(stream, request).await {
                 Ok(true) => return Ok(()),
                 Ok(false) => return Err(ReplicaError::Overloaded),
-                // Repair catches the replica up within about a second.
+                // Repair brings the replica up to date within about a second, so wait and retry.
                 Err(ReplicaError::Behind) if stream.deadline.remaining() > CATCH_UP_DELAY => {
                     tokio::time::sleep(CATCH_UP_DELAY).await;
                     // Drop the messages that have since been settled, because repair will not
@@ -190,7 +193,7 @@ impl Operations {
         }
     }
 
-    /// Ensures that this replica has every set of readers that was active when the call started.
+    /// Ensures that this replica has every subscription set that was active when the call started.
     /// This costs one round trip to the other replicas, which is shared by all callers that were
     /// already waiting.
     ///
@@ -198,29 +201,36 @@ impl Operations {
     /// by a majority, but stays on this replica and spreads through repair. The retry is then
     /// reported as a duplicate, and a reader that joined before the first attempt never gets the
     /// message [R36]. The retry of an unkeyed message is a new message.
-    pub(crate) async fn confirm_set(&self, stream: &StreamRef, cell: &Arc<StreamCell>) -> bool {
+    pub(crate) async fn confirm_subscriptions(
+        &self,
+        stream: &StreamRef,
+        cell: &Arc<StreamCell>,
+    ) -> bool {
         if stream.view.replicas() == [self.replica.node()]
             || !rule_on(Rule::KeyedPublishSeesAllReaders)
         {
             return true;
         }
-        let query = |peer| async move { self.fetch_newer_set(cell, peer).await.map(|()| true) };
-        self.repairer.query_quorum(stream, &cell.set_confirmed_at, Instant::now(), query).await
+        let query =
+            |peer| async move { self.fetch_newer_subscriptions(cell, peer).await.map(|()| true) };
+        self.repairer
+            .query_quorum(stream, &cell.subscriptions_confirmed_at, Instant::now(), query)
+            .await
     }
 
-    async fn fetch_newer_set(
+    async fn fetch_newer_subscriptions(
         &self,
         cell: &Arc<StreamCell>,
         peer: NodeId,
     ) -> Result<(), RepairError> {
-        let request = RepairRequest::SetVersion(cell.generation);
-        let RepairResponse::SetVersion(peer_version, _) =
+        let request = RepairRequest::SubscriptionsVersion(cell.generation);
+        let RepairResponse::SubscriptionsVersion(peer_version, _) =
             self.repairer.call_peer(peer, request).await?
         else {
             return Err(RepairError::NoResponse);
         };
         match peer_version > cell.decide(|state| state.subscriptions().version) {
-            true => self.repairer.fetch_set(cell, peer).await,
+            true => self.repairer.fetch_subscriptions(cell, peer).await,
             false => Ok(()),
         }
     }

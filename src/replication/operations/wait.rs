@@ -60,7 +60,8 @@ impl MessageListener {
 impl Drop for MessageListener {
     fn drop(&mut self) {
         self.notifier.waiters.fetch_sub(1, Ordering::Relaxed);
-        // This consumer may have consumed a notification, so wake another waiting consumer instead.
+        // This consumer may have taken a notification without acting on it, so pass it on to
+        // another waiting consumer.
         if let Some(cell) = &self.cell {
             cell.notify(self.reader, self.side, 1);
         }
@@ -94,7 +95,8 @@ impl Operations {
             }
         };
         notifier.waiters.fetch_add(1, Ordering::Relaxed);
-        // An empty decision flags the stream for maintenance, which then sees the waiting consumer.
+        // Run an empty decision to flag the stream for maintenance, which then sees the waiting
+        // consumer.
         cell.iter().for_each(|cell| cell.decide(|_| ()));
         metrics::gauge!("tertulia_consumers_waiting").increment(1.0);
         let operations = self.clone();

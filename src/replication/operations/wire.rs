@@ -47,7 +47,7 @@ pub enum ForwardRequest {
     /// Count messages.
     Stats(StreamVersion, SubscriptionId),
     /// Give a new reader the stored messages that match its filter.
-    Adopt(StreamVersion, SubscriptionId, Filter),
+    Backfill(StreamVersion, SubscriptionId, Filter),
     /// Return the stream's totals across all readers.
     Totals(StreamVersion),
     /// Count the messages of all streams that the node dispatches.
@@ -60,8 +60,8 @@ impl ForwardRequest {
     /// Returns how long to wait for one node before trying the next, for a repeatable operation.
     pub(super) fn timeout(&self) -> Duration {
         match self {
-            // Adoption scans all stored messages.
-            Self::Adopt(..) => OPERATION_TIMEOUT,
+            // A backfill scans all stored messages.
+            Self::Backfill(..) => OPERATION_TIMEOUT,
             _ => DISPATCH_TIMEOUT,
         }
     }
@@ -82,8 +82,8 @@ pub enum ForwardResult {
     Found(Option<Box<MessageSnapshot>>),
     Redriven(RedriveResult),
     Stats(Stats),
-    /// The adoption is complete. Contains whether any messages were adopted.
-    Adopted(bool),
+    /// The backfill is complete. Contains whether any messages matched.
+    Backfilled(bool),
     Totals(Totals),
     /// The stats of the streams that the node dispatches.
     ClusterStats(Vec<super::cluster_stats::ReaderStats>),

@@ -71,9 +71,9 @@ impl LeasedBatch {
     /// Keeps the settled messages, and withdraws those that were definitely not settled. They would
     /// otherwise stay hidden until the lease expires, and count as failures. A message with an
     /// unknown outcome is neither kept nor withdrawn [F12].
-    pub fn retain_settled(&mut self, settled: &[SettleOutcome]) {
+    pub fn retain_settled(&mut self, outcomes: &[SettleOutcome]) {
         let mut unsettled = Vec::new();
-        let mut outcomes = settled.iter();
+        let mut outcomes = outcomes.iter();
         self.deliveries.retain(|delivery| match outcomes.next() {
             Some(SettleOutcome::Done) => true,
             Some(SettleOutcome::Lost | SettleOutcome::Rejected(_)) => {
@@ -118,9 +118,9 @@ impl Operations {
         mut items: Vec<SettleItem>,
     ) {
         for attempt in 0..WITHDRAW_ATTEMPTS {
-            let settled =
+            let outcomes =
                 self.settle(&stream.with_new_deadline(), reader, items.clone(), false).await;
-            let mut needs_retry = settled
+            let mut needs_retry = outcomes
                 .iter()
                 .map(|s| matches!(s, SettleOutcome::Rejected(_) | SettleOutcome::Unknown));
             items.retain(|_| needs_retry.next().unwrap_or(false));

@@ -76,9 +76,9 @@ impl PeerCall {
         }
     }
 
-    /// Returns whether two requests can share a call. Two Stores need equal headers, so that only
-    /// their messages can make a replica treat them differently. The call uses the earlier
-    /// deadline, so each request must have at least half of the other's remaining time.
+    /// Returns whether two requests can share a call. Two Stores need equal headers, so that a
+    /// replica's decisions can differ only because of their messages. The call uses the earlier
+    /// deadline, so the remaining times must be within a factor of two.
     fn can_share_call(&self, other: &Self) -> bool {
         let (own_left, other_left) = (self.deadline.remaining(), other.deadline.remaining());
         let is_compatible = match (self.store(), other.store()) {
@@ -209,15 +209,15 @@ impl Batcher {
         let mut batch: Vec<PeerCall> = Vec::new();
         let (mut messages, mut bytes) = (0, 0);
         while let Some(next) = queue.waiting.front() {
-            let (count, weight) = next.size();
-            (messages, bytes) = (messages + count, bytes + weight);
+            let (count, call_bytes) = next.size();
+            (messages, bytes) = (messages + count, bytes + call_bytes);
             let is_full = messages > PEER_BATCH_MESSAGES_MAX || bytes > PEER_BATCH_BYTES_MAX;
             if !batch.first().is_none_or(|first| !is_full && first.can_share_call(next)) {
                 break;
             }
             batch.extend(queue.waiting.pop_front());
             if let Some(waiting) = waiting_bytes.get_mut(&key.0) {
-                *waiting -= weight;
+                *waiting -= call_bytes;
             }
         }
         if batch.is_empty() {
@@ -404,9 +404,9 @@ mod tests {
         }
         let mut responses = Vec::new();
         for mut receiver in receivers {
-            let receivers = receiver.next().await;
-            assert_eq!(receivers.len(), 1);
-            for (node, response) in receivers {
+            let batch = receiver.next().await;
+            assert_eq!(batch.len(), 1);
+            for (node, response) in batch {
                 assert_eq!(node, PEER);
                 responses.push(response.expect("the peer should respond"));
             }

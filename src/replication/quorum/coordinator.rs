@@ -36,8 +36,8 @@ use tokio::time::Instant;
 
 /// The typical time for a layout change to reach another node.
 const LAYOUT_PROPAGATION_TIME: Duration = Duration::from_millis(100);
-/// Maximum attempts, [`CATCH_UP_DELAY`] apart, to count messages while replicas disagree on whether
-/// a stream is empty.
+/// Maximum number of attempts to count messages when replicas disagree on whether a stream is
+/// empty. The attempts are [`CATCH_UP_DELAY`] apart.
 const COUNT_ATTEMPTS_MAX: usize = 10;
 
 /// The delay before retrying a replica that lacks messages, which gives repair time to fetch them.
@@ -288,8 +288,8 @@ impl Coordinator {
                 let reply = tokio::time::timeout(deadline.remaining(), local).await;
                 own_sender.send((local_node, reply.map_or(Err(CallError::Lost), to_response)));
             });
-            // The first poll makes the decision. In a spawned task, it could run after the other
-            // replicas have reached a majority.
+            // Poll once before spawning, because the first poll makes the decision. In a spawned
+            // task, it could run after the other replicas have reached a majority.
             if vote.as_mut().now_or_never().is_none() {
                 spawn.task(vote);
             }

@@ -41,24 +41,24 @@ impl CallError {
 
 /// A replica on another node.
 pub trait Peer: Send + Sync {
-    /// Sends a request and waits for the reply until the deadline.
+    /// Sends a request and waits up to `timeout` for the reply.
     fn call(
         &self,
         request: Arc<Request>,
-        deadline: Duration,
+        timeout: Duration,
     ) -> BoxFuture<'static, Result<VoterResponse, CallError>>;
 
     /// Like [`Self::call`], but the replica may defer its fsync, and therefore its reply.
     fn call_as_spare(
         &self,
         request: Arc<Request>,
-        deadline: Duration,
+        timeout: Duration,
     ) -> BoxFuture<'static, Result<VoterResponse, CallError>> {
-        self.call(request, deadline)
+        self.call(request, timeout)
     }
 
-    /// Makes the replica sync all deferred commits, and waits for that until the deadline.
-    fn flush(&self, _deadline: Duration) -> BoxFuture<'static, ()> {
+    /// Makes the replica sync all deferred commits, and waits for that until the timeout.
+    fn flush(&self, _timeout: Duration) -> BoxFuture<'static, ()> {
         Box::pin(async {})
     }
 
@@ -74,7 +74,7 @@ pub trait Peer: Send + Sync {
         &self,
         _kind: u16,
         _body: Bytes,
-        _deadline: Duration,
+        _timeout: Duration,
     ) -> BoxFuture<'static, Result<Bytes, CallError>> {
         Box::pin(async { Err(CallError::NotSent) })
     }
@@ -149,12 +149,12 @@ impl RemotePeer {
         &self,
         kind: u16,
         request: Arc<Request>,
-        deadline: Duration,
+        timeout: Duration,
     ) -> BoxFuture<'static, Result<VoterResponse, CallError>> {
         let caller = self.caller.clone();
         Box::pin(async move {
             let body = encode(&*request, request.size_hint());
-            match caller.call(Class::Data, kind, body.into(), deadline).await {
+            match caller.call(Class::Data, kind, body.into(), timeout).await {
                 Ok(bytes) => postcard::from_bytes(&bytes).map_err(|_| CallError::Lost),
                 Err(error) => Err(CallError::from_rpc(error)),
             }
@@ -166,35 +166,35 @@ impl Peer for RemotePeer {
     fn call(
         &self,
         request: Arc<Request>,
-        deadline: Duration,
+        timeout: Duration,
     ) -> BoxFuture<'static, Result<VoterResponse, CallError>> {
-        self.vote(REPLICA_CALL, request, deadline)
+        self.vote(REPLICA_CALL, request, timeout)
     }
 
     fn call_as_spare(
         &self,
         request: Arc<Request>,
-        deadline: Duration,
+        timeout: Duration,
     ) -> BoxFuture<'static, Result<VoterResponse, CallError>> {
-        self.vote(SPARE_CALL, request, deadline)
+        self.vote(SPARE_CALL, request, timeout)
     }
 
-    fn flush(&self, deadline: Duration) -> BoxFuture<'static, ()> {
-        // The reply to a bundle, even an empty one, waits until all earlier commits are durable.
-        Box::pin(self.call(Arc::new(Request::Batch(Vec::new())), deadline).map(drop))
+    fn flush(&self, timeout: Duration) -> BoxFuture<'static, ()> {
+        // The reply to a batch, even an empty one, waits until all earlier commits are durable.
+        Box::pin(self.call(Arc::new(Request::Batch(Vec::new())), timeout).map(drop))
     }
 
     fn call_raw(
         &self,
         kind: u16,
         body: Bytes,
-        deadline: Duration,
+        timeout: Duration,
     ) -> BoxFuture<'static, Result<Bytes, CallError>> {
         let caller = self.caller.clone();
         // Repair must not delay client requests.
         let class = if kind == REPAIR_CALL { Class::Repair } else { Class::Data };
         Box::pin(async move {
-            caller.call(class, kind, body, deadline).await.map_err(CallError::from_rpc)
+            caller.call(class, kind, body, timeout).await.map_err(CallError::from_rpc)
         })
     }
 

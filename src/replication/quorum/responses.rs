@@ -1,5 +1,5 @@
-//! A channel for the responses to one request. It wakes the coordinator only when there are enough
-//! to decide.
+//! A channel for the responses to one request. It wakes the coordinator only once enough have
+//! arrived to decide the outcome.
 
 use super::peers::CallError;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

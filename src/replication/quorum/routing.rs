@@ -18,7 +18,7 @@ pub(crate) enum Route {
 }
 
 impl Coordinator {
-    /// Returns whether this node replicates a stream and its copy is neither stale nor corrupt.
+    /// Returns whether this node has a replica of the stream that is neither stale nor corrupt.
     #[must_use]
     pub fn is_replica(&self, stream: &StreamRef) -> bool {
         let replica = &self.deps.replica;
@@ -71,7 +71,7 @@ impl Coordinator {
     }
 
     /// Returns the replicas sorted by whether they are up, then by whether they have disk space,
-    /// then by preference order. Includes this node only if its copy is healthy.
+    /// then by preference order. Includes this node only if its replica is healthy.
     fn replicas_by_preference(&self, stream: &StreamRef) -> Vec<NodeId> {
         let (local_node, mut nodes) = (self.deps.replica.node(), stream.view.replicas());
         nodes.retain(|node| *node != local_node || self.is_replica(stream));
@@ -80,25 +80,25 @@ impl Coordinator {
         nodes
     }
 
-    /// Returns the nodes that have reported a disk that is full up to the reserve.
+    /// Returns the nodes that have reported a full disk, with only the reserve left.
     fn full_disks(&self) -> BTreeSet<NodeId> {
         let (local_node, is_full) = (self.deps.replica.node(), self.deps.replica.store().is_full());
         full_disks(&self.deps.members.borrow(), local_node, is_full)
     }
 
     /// Returns whether a majority of a stream's replicas has disk space for a message. Without this
-    /// check, the minority with space would store copies of a rejected message.
+    /// check, the replicas that have space would store a message that the majority rejects.
     pub(crate) fn has_space_for(&self, stream: &StreamRef) -> bool {
         let full = self.full_disks();
         let with_space = || stream.view.replicas().into_iter().filter(|node| !full.contains(node));
         full.is_empty() || is_quorum(&stream.view, &with_space().collect())
     }
 
-    /// Loads this node's copy of a stream, if it has one. If loading detects corruption, later
+    /// Loads the local replica of a stream, if there is one. If loading detects corruption, later
     /// routing avoids this node.
     pub(crate) async fn preload(&self, stream: &StreamRef) {
         if self.is_replica(stream) {
-            // The operation that needs the copy will get the same error.
+            // Ignore the error, because the operation that needs the replica will get it too.
             let _ = self.deps.replica.cell(stream.generation).await;
         }
     }
@@ -108,9 +108,9 @@ impl Coordinator {
     pub fn health(&self) -> Health {
         let replica = &self.deps.replica;
         let corrupt_messages = replica.budget.corrupt_messages() as u64;
-        let seconds_ahead = self.deps.clock.offset_seconds();
+        let clock_offset_seconds = self.deps.clock.offset_seconds();
         let disk_health = replica.corruption().health(replica.store());
-        Health { corrupt_messages, clock_offset_seconds: seconds_ahead, ..disk_health }
+        Health { corrupt_messages, clock_offset_seconds, ..disk_health }
     }
 
     /// Returns the layouts, which determine the replicas of each stream.

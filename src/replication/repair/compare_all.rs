@@ -4,8 +4,8 @@
 //! A stream is compared right after it changes ([`super::schedule`]). If a peer could not take part
 //! then, because it did not know the queue yet or was not a member, it would not be queried again
 //! until the next change. All slots are therefore compared periodically, using each stream's digest
-//! from its last comparison. Such a digest may be stale and is not evidence: streams that appear to
-//! differ are compared as if they had changed.
+//! from its last comparison. Such a digest may be stale, so it is only a hint: streams that appear
+//! to differ are compared as if they had changed.
 
 use super::Repairer;
 use super::{RepairRequest, RepairResponse};

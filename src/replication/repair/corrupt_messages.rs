@@ -15,7 +15,7 @@ use tertulia_store::WriteClass;
 const IDS_MAX: usize = 1_000;
 
 impl Repairer {
-    /// Checks with the other replicas on corrupt messages that repair has failed to restore for a
+    /// Queries the other replicas about corrupt messages that repair has failed to restore for a
     /// while.
     pub(crate) async fn check_corrupt_messages(&self) {
         for cell in self.replica.cells_needing_maintenance() {
@@ -28,7 +28,7 @@ impl Repairer {
         }
     }
 
-    /// Discards corrupt messages that are not unsettled on any other replica, because they would
+    /// Discards corrupt messages that no other replica still has unsettled, because they would
     /// block their groups forever. Repair pulls the remaining ones from a replica that has them.
     async fn discard_unrecoverable(
         &self,
@@ -40,7 +40,8 @@ impl Repairer {
         let mut peers = stream.view.replicas();
         peers.retain(|node| *node != replica.node());
         if peers.is_empty() {
-            // This is the only copy, so an operator must decide what to do about the lost messages.
+            // This is the only replica, so an operator must decide what to do about the lost
+            // messages.
             return self.reread_corrupt(stream, cell).await;
         }
         for node in peers {
@@ -92,9 +93,9 @@ impl Repairer {
         let mut unsettled = peer_summary.all_pending().intersection(dots);
         let keyed: Vec<KeyedId> = dots.keyed().collect();
         for ids in keyed.chunks(IDS_MAX) {
-            let settled = self.call_peer(node, RepairRequest::Settled(generation, ids.to_vec()));
-            let RepairResponse::Settled(settled) = settled.await.ok()? else { return None };
-            for (id, is_settled) in ids.iter().zip(settled) {
+            let call = self.call_peer(node, RepairRequest::Settled(generation, ids.to_vec()));
+            let RepairResponse::Settled(flags) = call.await.ok()? else { return None };
+            for (id, is_settled) in ids.iter().zip(flags) {
                 if !is_settled {
                     unsettled.insert(Dot::Keyed(*id));
                 }

@@ -7,8 +7,9 @@ use crate::replica::scan::has_stream_rows;
 use tertulia_base::env::blocking;
 use tertulia_store::{RowOp, WriteClass};
 
-/// The disk may recover, so such pages are discarded only when an operator restarts the node.
-const ONLY_COPY_ERROR: &str = "cannot read disk pages that have no other copy; fix the disk first, because a restart discards their rows";
+/// The error for unreadable pages that no other replica can restore. The disk may recover, so such
+/// pages are discarded only when an operator restarts the node.
+const ONLY_REPLICA_ERROR: &str = "cannot read disk pages that have no other copy; fix the disk first, because a restart discards their rows";
 
 impl Repairer {
     /// Rebuilds the tables if a corrupt page was found. `last_attempt` holds the counts of corrupt
@@ -41,7 +42,7 @@ impl Repairer {
     async fn try_rebuild(&self, is_disk_failing: bool) -> Result<bool, String> {
         let (replica, catalog) = (&self.replica, self.replica.catalog());
         if is_disk_failing && self.coordinator.layouts().is_single_node() {
-            return Err(ONLY_COPY_ERROR.to_owned());
+            return Err(ONLY_REPLICA_ERROR.to_owned());
         }
         // Only a complete catalog lists every stream that may have rows in a range.
         if catalog.is_partial()
@@ -50,15 +51,15 @@ impl Repairer {
             return Ok(false);
         }
         let store = replica.store().clone();
-        // The survey fails if the table directory is corrupt.
-        let survey = blocking(&**replica.spawn(), move || store.assess_loss()).await.ok();
-        let Some(survey) = survey.filter(|it| it.ranges.iter().all(has_stream_rows)) else {
+        // The assessment fails if the table directory is corrupt.
+        let assessment = blocking(&**replica.spawn(), move || store.assess_loss()).await.ok();
+        let Some(assessment) = assessment.filter(|it| it.ranges.iter().all(has_stream_rows)) else {
             return Ok(false);
         };
         let mut streams = catalog.streams();
-        streams.retain(|stream| survey.ranges.iter().any(|range| range.overlaps(&stream.0)));
-        if is_disk_failing && streams.iter().any(|stream| replica.is_only_copy(*stream)) {
-            return Err(ONLY_COPY_ERROR.to_owned());
+        streams.retain(|stream| assessment.ranges.iter().any(|range| range.overlaps(&stream.0)));
+        if is_disk_failing && streams.iter().any(|stream| replica.is_only_replica(*stream)) {
+            return Err(ONLY_REPLICA_ERROR.to_owned());
         }
         for stream in &streams {
             replica.mark_corrupt(*stream, &"the stream may have rows in a corrupt page");
@@ -69,6 +70,6 @@ impl Repairer {
         let ticket = store.submit(admission.map_err(|error| error.to_string())?, markers);
         ticket.await.map_err(|error| error.to_string())?;
         // If more corrupt pages have appeared, the next attempt covers them.
-        store.rebuild(survey).await.map(|_| true).map_err(|error| error.to_string())
+        store.rebuild(assessment).await.map(|_| true).map_err(|error| error.to_string())
     }
 }

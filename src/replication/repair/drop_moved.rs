@@ -126,8 +126,8 @@ impl Repairer {
     ) -> Result<(), &'static str> {
         let replica = &self.replica;
         let (store, mut is_swept) = (replica.store().clone(), false);
-        // A stream that still exists is without this replica until the old rows are deleted, so do
-        // not pause.
+        // Do not pause for a stream that still exists, because it is short of one replica until the
+        // old rows are deleted.
         let pause = if needs_marker { Duration::ZERO } else { SWEEP_PAUSE };
         loop {
             store.barrier().await.map_err(|_| "the store has failed")?;

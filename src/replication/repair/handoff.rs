@@ -51,7 +51,7 @@ impl Repairer {
     }
 
     /// Returns whether this node, having copied from `sources`, holds everything that the stream's
-    /// replicas before a layout change have decided. A corrupt copy may lack data that it voted
+    /// replicas before a layout change have decided. A corrupt replica may lack data that it voted
     /// for, so it counts only if no other replica is left to query [R13].
     #[must_use]
     pub fn is_fully_copied(
@@ -80,7 +80,7 @@ impl Repairer {
         view.old_set_only().replicas().iter().all(|node| was_queried(node) || is_lost(node))
     }
 
-    /// Returns whether this node's copy of a stream has no known corruption.
+    /// Returns whether the local replica of a stream has no known corruption.
     fn is_locally_intact(&self, stream: Generation) -> bool {
         let is_complete = |state: &mut Stream| state.corrupt_count() == 0;
         !self.replica.corruption().contains(stream)
@@ -100,16 +100,16 @@ impl Repairer {
         from: NodeId,
     ) -> Result<PeerCopy, RepairError> {
         let cell = self.replica.cell(stream.generation).await?;
-        let (copy, is_same_set) = self.sync_from(stream, from, false).await?;
+        let (completeness, is_same_set) = self.sync_from(stream, from, false).await?;
         if !is_same_set {
-            // Settlements cannot be compared across different sets [R36]. Repair will soon bring
-            // the newer set to the peer.
+            // Settlements cannot be compared across different subscription sets [R36]. Repair will
+            // soon bring the newer set to the peer.
             return Err(RepairError::NoResponse);
         }
         for reader in cell.decide(|state| state.readers()) {
             self.take_over_leases(&cell, from, reader).await?;
         }
-        Ok(copy)
+        Ok(completeness)
     }
 
     /// Takes over, in one call, those `streams` that have no unsettled messages on the other

@@ -36,9 +36,9 @@ impl Repairer {
         stream.view.replicas().into_iter().map(query).collect()
     }
 
-    /// Returns the keyed messages among `ids` that a majority holds. These messages have won their
+    /// Returns the keyed messages among `ids` that a majority stores. These messages have won their
     /// keys.
-    pub(crate) async fn held_by_majority(
+    pub(crate) async fn stored_on_majority(
         &self,
         stream: &StreamRef,
         ids: &[KeyedId],
@@ -94,7 +94,7 @@ impl Repairer {
         Ok(self.replica.apply_repair(cell, size, resolve).await?)
     }
 
-    /// Durably drops this replica's copies of messages whose keys a majority has assigned to other
+    /// Durably drops messages from this replica after a majority has assigned their keys to other
     /// messages. Returns whether it succeeded.
     pub(crate) async fn discard(&self, stream: &StreamRef, ids: &[KeyedId]) -> bool {
         let Ok(cell) = self.replica.cell(stream.generation).await else { return false };

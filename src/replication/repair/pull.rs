@@ -45,7 +45,7 @@ struct PullPlan {
     is_same_set: bool,
 }
 
-/// The state of the peer's copy after a catch-up.
+/// Whether a peer could provide all of its messages during a catch-up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PeerCopy {
     /// The peer has no corrupt message that this replica lacks.
@@ -56,7 +56,7 @@ pub enum PeerCopy {
 }
 
 impl Repairer {
-    /// Pulls from a peer everything that this replica lacks of a stream.
+    /// Pulls from a peer all of a stream's data that this replica lacks.
     ///
     /// # Errors
     /// Returns [`RepairError`] if the pull is interrupted. Data pulled so far is retained.
@@ -78,8 +78,9 @@ impl Repairer {
         self.sync_from(stream, peer, true).await.map(drop)
     }
 
-    /// Merges a peer's state into this replica. Returns the state of the peer's copy, and whether
-    /// the peer has the same subscription set. If it does not, its settlements were not merged.
+    /// Merges a peer's state into this replica. Returns whether the peer could provide all of its
+    /// messages, and whether it has the same subscription set. If the sets differ, its settlements
+    /// were not merged.
     pub(super) async fn sync_from(
         &self,
         stream: &StreamRef,
@@ -90,17 +91,17 @@ impl Repairer {
         let generation = stream.generation;
         let cell = replica.cell(generation).await?;
         let mut summary = self.summary_from(peer, generation).await?;
-        self.compare_sets(&cell, peer, summary.subscriptions).await?;
+        self.compare_subscriptions(&cell, peer, summary.subscriptions).await?;
         let size = (WriteClass::Reserve, 16 * ROW_BYTES);
         let plan = replica
             .apply_repair(&cell, size, |state, now_ms| {
                 let changes = state.merge_settled(&summary, now_ms);
-                let own = state.keyed_digests(now_ms);
+                let local_digests = state.keyed_digests(now_ms);
                 // Also request buckets that only this replica has, because a message that is
-                // settled on the peer may be unsettled here.
+                // settled on the peer may still be unsettled locally.
                 let all_buckets: BTreeSet<u8> =
-                    own.keys().chain(summary.keyed.keys()).copied().collect();
-                let differs = |bucket: &u8| own.get(bucket) != summary.keyed.get(bucket);
+                    local_digests.keys().chain(summary.keyed.keys()).copied().collect();
+                let differs = |bucket: &u8| local_digests.get(bucket) != summary.keyed.get(bucket);
                 let buckets = all_buckets.into_iter().filter(differs).collect();
                 let is_same_set = summary.subscriptions == state.subscriptions().fingerprint();
                 (
@@ -151,17 +152,18 @@ impl Repairer {
     }
 
     /// Adopts a peer's subscription set if it is newer.
-    async fn compare_sets(
+    async fn compare_subscriptions(
         &self,
         cell: &Arc<StreamCell>,
         peer: NodeId,
-        peer_set: SetFingerprint,
+        peer_fingerprint: SetFingerprint,
     ) -> Result<(), RepairError> {
-        let own = cell.decide(|state| state.subscriptions().fingerprint());
-        if peer_set.0 > own.0 {
-            self.fetch_set(cell, peer).await?;
-        } else if peer_set.0 == own.0 && peer_set != own {
-            let version = own.0;
+        let local_fingerprint = cell.decide(|state| state.subscriptions().fingerprint());
+        if peer_fingerprint.0 > local_fingerprint.0 {
+            self.fetch_subscriptions(cell, peer).await?;
+        } else if peer_fingerprint.0 == local_fingerprint.0 && peer_fingerprint != local_fingerprint
+        {
+            let version = local_fingerprint.0;
             tracing::error!(%peer, stream = %cell.generation, version, "found two different subscription sets with the same version");
             metrics::counter!("tertulia_invariant_violations_total", "kind" => "subscription_set_conflict").increment(1);
         }

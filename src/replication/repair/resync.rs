@@ -54,8 +54,8 @@ impl Repairer {
         replica
             .check_replica(generation)
             .map_err(|_| "rows from an earlier layout have not been deleted yet")?;
-        if replica.is_only_copy(generation) {
-            return self.salvage_only_copy(stream).await;
+        if replica.is_only_replica(generation) {
+            return self.salvage_only_replica(stream).await;
         }
         let mut peers = stream.view.old_set_only().replicas();
         peers.retain(|node| *node != replica.node());
@@ -72,10 +72,10 @@ impl Repairer {
         if Duration::from_millis(now_ms.saturating_sub(since_ms)) < OPERATION_DRAIN_TIME {
             return Ok(());
         }
-        // This node's own copy may lack data that it voted for.
+        // The local replica may lack data that it voted for.
         let mut sources = BTreeMap::from([(replica.node(), PeerCopy::Partial)]);
-        // Two passes are needed: after its window has expired, a settlement applies only to a
-        // message that was already pulled.
+        // Pull from each node twice. Once a message's deduplication window has expired, its
+        // settlement is merged only if the message was already pulled.
         for node in sets.keys().chain(sets.keys()).copied() {
             match self.take_over(&stream.with_new_deadline(), node).await {
                 Ok(copy) => sources.insert(node, copy),
@@ -93,11 +93,11 @@ impl Repairer {
         Ok(())
     }
 
-    /// Salvages the only copy of a stream and resumes serving its intact data.
-    async fn salvage_only_copy(&self, stream: &StreamRef) -> Result<(), &'static str> {
+    /// Salvages the only replica of a stream and resumes serving its intact data.
+    async fn salvage_only_replica(&self, stream: &StreamRef) -> Result<(), &'static str> {
         let generation = stream.generation;
-        // During a layout change, new replicas may have messages that are missing here, and must
-        // not treat them as settled.
+        // During a layout change, new replicas may have messages that this one lacks. They must not
+        // conclude that those messages are settled.
         let redundancy = if stream.view.replicas().len() > 1 {
             Redundancy::Replicated
         } else {
@@ -111,8 +111,8 @@ impl Repairer {
         self.finish_resync(generation).await
     }
 
-    /// Prepares a corrupt stream for merging another store's copy, if that copy is intact. Used by
-    /// `recover`.
+    /// Prepares a corrupt stream for merging the replica in another store, if that replica is
+    /// intact. Used by `recover`.
     ///
     /// # Errors
     /// Returns a message for operators.
@@ -156,8 +156,8 @@ impl Repairer {
     ) -> BTreeMap<NodeId, SubscriptionSet> {
         let mut sets = BTreeMap::new();
         for node in nodes {
-            if let Ok(RepairResponse::Set(set)) =
-                self.call_peer(node, RepairRequest::Set(stream)).await
+            if let Ok(RepairResponse::Subscriptions(set)) =
+                self.call_peer(node, RepairRequest::Subscriptions(stream)).await
             {
                 sets.insert(node, set);
             }

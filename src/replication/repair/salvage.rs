@@ -11,8 +11,9 @@ use crate::quorum::coordinator::StreamRef;
 use crate::replica::Replica;
 use crate::replica::corruption::marker_op;
 use crate::replica::rows::{
-    self, TAG, delete, identity_key, message_key, meta_key, parse_message_key, parse_meta_key,
-    parse_reason_key, parse_sizes_key, parse_unsettled_key, put, set_key, sizes_key, unsettled_key,
+    self, TAG, dedup_entry_key, delete, message_key, meta_key, parse_message_key, parse_meta_key,
+    parse_reason_key, parse_sizes_key, parse_unsettled_key, put, sizes_key, subscriptions_key,
+    unsettled_key,
 };
 use serde::de::DeserializeOwned;
 use std::collections::BTreeSet;
@@ -25,7 +26,7 @@ use tertulia_protocol::filter::{KeyCache, Matcher};
 use tertulia_protocol::lease::{Attempt, GrantRow};
 use tertulia_protocol::message::envelope::{Envelope, StoredMessage};
 use tertulia_protocol::stream::{
-    DeliveryMeta, Identity, Position, ReaderMeta, Sizes, StreamKind, StreamMeta, SubscriptionSet,
+    DedupEntry, DeliveryMeta, Position, ReaderMeta, Sizes, StreamKind, StreamMeta, SubscriptionSet,
 };
 use tertulia_store::{ReadError, Row, RowOp, Store, Table, WriteClass};
 
@@ -42,7 +43,8 @@ type SalvageResult<T = ()> = Result<T, &'static str>;
 pub(super) enum Redundancy {
     /// Other replicas exist. Missing data must not count as evidence of a settlement.
     Replicated,
-    /// This is the only copy. The intact rows determine which keys and subscriptions are settled.
+    /// This is the only replica. The intact rows determine which keys and subscriptions are
+    /// settled.
     Single,
 }
 
@@ -67,7 +69,7 @@ impl Repairer {
         rows.commit().await?;
         let set = match kind {
             StreamKind::Queue => None,
-            StreamKind::Topic => Some(rows.restore_set(set).await?),
+            StreamKind::Topic => Some(rows.restore_subscriptions(set).await?),
         };
         let mut inventory = Inventory { stream, redundancy, set, ..Inventory::new(stream) };
         inventory.read_indexes(&mut rows).await?;
@@ -145,8 +147,11 @@ impl Rewriter<'_> {
     }
 
     /// Returns the topic's stored subscription set. If that is lost, stores and returns `fallback`.
-    async fn restore_set(&mut self, fallback: SubscriptionSet) -> SalvageResult<SubscriptionSet> {
-        let (target_key, mut stored) = (set_key(self.stream), None);
+    async fn restore_subscriptions(
+        &mut self,
+        fallback: SubscriptionSet,
+    ) -> SalvageResult<SubscriptionSet> {
+        let (target_key, mut stored) = (subscriptions_key(self.stream), None);
         self.for_each(Table::Streams, |key, row, _| {
             if key == target_key {
                 stored = row.and_then(decode);
@@ -182,7 +187,7 @@ fn decode<T: DeserializeOwned>(row: &Row) -> Option<T> {
     postcard::from_bytes(&row.bytes).ok()
 }
 
-fn parse_identity_key(key: &[u8]) -> Option<Dot> {
+fn parse_dedup_entry_key(key: &[u8]) -> Option<Dot> {
     Some(Dot::Keyed(KeyedId(key.get(16..)?.try_into().ok()?)))
 }
 
@@ -192,7 +197,7 @@ struct Inventory<'a> {
     redundancy: Redundancy,
     /// The subscriptions of a topic, or `None` for a queue.
     set: Option<SubscriptionSet>,
-    /// Keyed messages whose identity is intact.
+    /// Keyed messages whose deduplication entry is intact.
     identified: DotSet,
     /// Messages that are unsettled for at least one subscription.
     unsettled: DotSet,
@@ -216,7 +221,7 @@ impl<'a> Inventory<'a> {
     async fn read_indexes(&mut self, rows: &mut Rewriter<'_>) -> SalvageResult {
         rows.retain(Table::DedupKeys, |key, row| {
             let dot =
-                parse_identity_key(key).filter(|_| Identity::from_bytes(&row.bytes).is_some());
+                parse_dedup_entry_key(key).filter(|_| DedupEntry::from_bytes(&row.bytes).is_some());
             dot.map(|dot| self.identified.insert(dot)).is_some()
         })
         .await?;
@@ -227,7 +232,8 @@ impl<'a> Inventory<'a> {
                 return ops.push(delete(Table::Pending, key.to_vec()));
             };
             self.unsettled.insert(position.1);
-            // Such a row has no value, and its key is verified along with its page.
+            // Rewrite a corrupt row. It has no value to lose, and its key is verified along with
+            // its page.
             ops.extend(row.is_none().then(|| put(Table::Pending, key.to_vec(), &())));
         })
         .await
@@ -264,8 +270,8 @@ impl<'a> Inventory<'a> {
             ));
         }
         if let Some(id) = unidentified {
-            let identity = Identity { hlc, ..Identity::from_envelope(id, &message.envelope) };
-            ops.push(put(Table::DedupKeys, identity_key(stream, id), &identity));
+            let entry = DedupEntry { hlc, ..DedupEntry::from_envelope(id, &message.envelope) };
+            ops.push(put(Table::DedupKeys, dedup_entry_key(stream, id), &entry));
         }
     }
 
@@ -325,8 +331,8 @@ impl<'a> Inventory<'a> {
         })
         .await?;
         if self.redundancy == Redundancy::Replicated {
-            // An identity without its message would mean that the message is settled.
-            rows.retain(Table::DedupKeys, |key, _| is_present(parse_identity_key(key))).await?;
+            // A deduplication entry without its message would mean that the message is settled.
+            rows.retain(Table::DedupKeys, |key, _| is_present(parse_dedup_entry_key(key))).await?;
         }
         rows.retain(Table::Grants, |_, row| decode::<GrantRow>(row).is_some()).await?;
         rows.retain(Table::Attempts, |key, row| {
@@ -341,7 +347,7 @@ impl<'a> Inventory<'a> {
         rows.for_each(Table::Streams, |key, row, ops| {
             if key == stream.0 {
                 meta = row.and_then(decode).unwrap_or_default();
-            } else if key != set_key(stream) {
+            } else if key != subscriptions_key(stream) {
                 ops.push(match row.and_then(decode::<ReaderMeta>) {
                     Some(reader) => {
                         let purged = reader.purged.intersection(&self.present);

@@ -22,7 +22,8 @@ use tokio::time::Instant;
 
 /// How long a read waits for this node to learn a layout that a peer already has.
 const LAYOUT_TIMEOUT: Duration = Duration::from_secs(1);
-/// The number of layout versions that one read tries. A layout change takes three.
+/// Maximum number of layout versions that one read tries. A layout change goes through three
+/// versions.
 const LAYOUT_ATTEMPTS_MAX: usize = 4;
 /// The timeout for a digest comparison.
 const COMPARE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -145,7 +146,8 @@ impl Repairer {
             queue.requeue(peer, due);
             return Some("the node did not respond".to_owned());
         };
-        // A peer with the same digest may have an intact copy of a message that is corrupt here.
+        // A peer with the same digest may have an intact copy of a message that is corrupt on this
+        // node.
         with_corrupt.retain(|generation| !differing.contains(generation));
         differing.extend(with_corrupt);
         let mut last_error = None;
@@ -173,8 +175,8 @@ impl Repairer {
         }
         let Ok(cell) = self.replica.cell(stream.generation).await else { return false };
         let query = |peer| async move {
-            let (copy, _) = self.sync_from(stream, peer, false).await?;
-            Ok(copy == PeerCopy::Complete)
+            let (completeness, _) = self.sync_from(stream, peer, false).await?;
+            Ok(completeness == PeerCopy::Complete)
         };
         self.query_quorum(stream, &cell.confirmed_at, started_at, query).await
     }
@@ -206,8 +208,8 @@ impl Repairer {
     ///
     /// The stream's view may be outdated, and a majority of an outdated view can miss writes. A
     /// layout change completes only after a member of every old majority knows of it, so the round
-    /// is repeated if a peer reports a newer layout [F27]. A smaller read quorum would not find
-    /// out: with two replicas, it is this node alone.
+    /// is repeated if a peer reports a newer layout [F27]. A read quorum smaller than a majority
+    /// would not detect the change: with two replicas, this node alone would be such a quorum.
     pub(crate) async fn query_quorum<F: Future<Output = Result<bool, RepairError>> + Send>(
         &self,
         stream: &StreamRef,
@@ -241,8 +243,8 @@ impl Repairer {
         false
     }
 
-    /// Queries the other replicas until this node and those that count form a majority, or until
-    /// all of them have responded.
+    /// Queries the other replicas until this node and the peers for which `query` returns `true`
+    /// form a majority, or until all of them have responded.
     async fn query_view<F: Future<Output = Result<bool, RepairError>> + Send>(
         &self,
         view: &View,

@@ -10,9 +10,9 @@ use tertulia_protocol::op::ReplicaError;
 use tertulia_protocol::stream::Position;
 
 /// The number of messages verified at a time.
-const BATCH_SIZE: usize = 256;
+const BATCH_MESSAGES: usize = 256;
 
-/// The result of verifying up to [`BATCH_SIZE`] messages.
+/// The result of verifying up to [`BATCH_MESSAGES`] messages.
 pub(super) struct ScrubBatch {
     /// The messages that could not be read and are now marked as corrupt.
     corrupt: DotSet,
@@ -34,7 +34,7 @@ impl Replica {
         store.barrier().await.map_err(|_| ReplicaError::Stopping)?;
         let read = move || {
             let (positions, next) =
-                scan::positions(&store, stream, SubscriptionId::QUEUE, after, BATCH_SIZE)?;
+                scan::positions(&store, stream, SubscriptionId::QUEUE, after, BATCH_MESSAGES)?;
             let (mut unreadable, mut bytes) = (Vec::new(), 0);
             for position in positions {
                 match scan::message(&store, stream, position) {
@@ -44,9 +44,9 @@ impl Replica {
             }
             Ok::<_, scan::LoadError>((unreadable, bytes, next))
         };
-        let read = blocking(&**self.spawn(), read).await;
+        let result = blocking(&**self.spawn(), read).await;
         let (unreadable, bytes, next) =
-            read.map_err(|error| self.handle_read_error(stream, &error))?;
+            result.map_err(|error| self.handle_read_error(stream, &error))?;
         let mut corrupt = DotSet::new();
         for position in unreadable {
             let cell = self.cell(stream).await?;
@@ -117,7 +117,7 @@ impl Repairer {
     }
 
     /// Reads all rows and messages of a stream from disk, so that corruption is detected before
-    /// other copies are deleted. Unreadable messages are marked as corrupt.
+    /// other replicas are deleted. Unreadable messages are marked as corrupt.
     ///
     /// # Errors
     /// Returns [`ReplicaError`] if the stream was deleted or cannot be read.
@@ -129,7 +129,7 @@ impl Repairer {
         self.scrub(stream).await.map(drop)
     }
 
-    /// Returns how many of a peer's unsettled messages are still missing here after a full pull.
+    /// Returns how many of a peer's unsettled messages this replica still lacks after a full pull.
     /// These messages are corrupt on the peer.
     ///
     /// # Errors
@@ -145,13 +145,15 @@ impl Repairer {
         let RepairResponse::Summary(summary, _) = self.call_peer(peer, request).await? else {
             return Err(RepairError::NoResponse);
         };
-        let (missing, own) = replica.with_state(&cell, |state, now_ms| {
+        let (missing, local_digests) = replica.with_state(&cell, |state, now_ms| {
             let corrupt = summary.corrupt.iter().filter(|dot| !state.is_known(*dot)).count();
             (state.missing_messages(&summary).iter().count() + corrupt, state.keyed_digests(now_ms))
         });
         let mut count = missing;
-        for bucket in
-            summary.keyed.iter().filter(|(bucket_id, digest)| own.get(bucket_id) != Some(digest))
+        for bucket in summary
+            .keyed
+            .iter()
+            .filter(|(bucket_id, digest)| local_digests.get(bucket_id) != Some(digest))
         {
             let request = RepairRequest::Keyed(stream, *bucket.0, None);
             if let RepairResponse::Keyed(_, facts) = self.call_peer(peer, request).await? {

@@ -1,5 +1,5 @@
 //! The background scrubber. It slowly reads all data on this node, so that corruption is repaired
-//! while the other copies are still intact. It loads a stream into memory only if one of its
+//! while the other replicas are still intact. It loads a stream into memory only if one of its
 //! messages is corrupt.
 
 use super::Repairer;
@@ -12,10 +12,10 @@ use tertulia_base::tasks::Task;
 use tertulia_protocol::op::ReplicaError;
 use tertulia_store::{CacheCheck, RowOp, Table, WriteClass};
 
-/// The minimum delay before the first pass, because startup already reads heavily. A shorter
-/// interval overrides it.
+/// The minimum delay before the first pass, because startup already reads heavily. If the scrub
+/// interval is shorter, it is used instead.
 const START_DELAY: Duration = Duration::from_secs(60);
-/// Added to the pause after each read, so that small messages and empty queues are throttled too.
+/// The minimum pause after each read, so that small messages and empty queues are throttled too.
 const MIN_PAUSE: Duration = Duration::from_millis(20);
 /// The number of metadata rows read at a time.
 const ROWS_PER_READ: usize = 256;
@@ -108,7 +108,8 @@ impl Repairer {
             let store = self.replica.store().clone();
             match blocking(&**self.replica.spawn(), move || store.verify_cached(from)).await {
                 CacheCheck::Done => return true,
-                // The cache may hold the only intact copy of the page, and a restart would drop it.
+                // Do not restart a single node. Its cache may hold the only intact copy of the
+                // page.
                 CacheCheck::Corrupt if self.coordinator.layouts().is_single_node() => {
                     self.replica.corruption().report_loss();
                 }

@@ -14,7 +14,7 @@ use tertulia_protocol::stream::{Position, RepairMessage, Stream};
 
 /// The number of positions scanned at a time for a pull. Finding a position costs as much as
 /// reading its message.
-const SCAN_PAGE_SIZE: usize = 64;
+const POSITIONS_PER_PAGE: usize = 64;
 /// Maximum pages scanned for one response, which matters when the requested messages are sparse.
 const SCAN_PAGES_MAX: usize = 64;
 /// Maximum intervals of sequence numbers per response.
@@ -31,8 +31,8 @@ fn query_state(
         RepairRequest::Summary(_) => {
             RepairResponse::Summary(Box::new(state.summary(now_ms)), layout_version)
         }
-        RepairRequest::SetVersion(_) => {
-            RepairResponse::SetVersion(state.subscriptions().version, layout_version)
+        RepairRequest::SubscriptionsVersion(_) => {
+            RepairResponse::SubscriptionsVersion(state.subscriptions().version, layout_version)
         }
         RepairRequest::Settled(_, ids) => RepairResponse::Settled(state.are_settled(&ids)),
         RepairRequest::CanForget(_, messages) => {
@@ -41,7 +41,9 @@ fn query_state(
         RepairRequest::NotPending(_, reader, dots) => {
             RepairResponse::Settled(state.are_not_pending(reader, &dots))
         }
-        RepairRequest::Set(_) => RepairResponse::Set((**state.subscriptions()).clone()),
+        RepairRequest::Subscriptions(_) => {
+            RepairResponse::Subscriptions((**state.subscriptions()).clone())
+        }
         RepairRequest::Keyed(_, bucket, after) => {
             let summaries = state.keyed_summaries(bucket, after, FACTS_MAX);
             RepairResponse::Keyed(state.subscriptions().fingerprint(), summaries)
@@ -84,12 +86,12 @@ impl Replica {
             | RepairRequest::Settled(stream, _)
             | RepairRequest::CanForget(stream, _)
             | RepairRequest::NotPending(stream, ..)
-            | RepairRequest::Set(stream)
+            | RepairRequest::Subscriptions(stream)
             | RepairRequest::Keyed(stream, ..)
             | RepairRequest::Attempts(stream, ..)
             | RepairRequest::Holds(stream, _)
             | RepairRequest::Conflicts(stream, _)
-            | RepairRequest::SetVersion(stream)
+            | RepairRequest::SubscriptionsVersion(stream)
             | RepairRequest::Leases(stream, ..)
             | RepairRequest::Progress(stream, _)
             | RepairRequest::Gaps(stream, _)
@@ -104,7 +106,7 @@ impl Replica {
         result.unwrap_or(RepairResponse::Rejected)
     }
 
-    /// Returns the cell of a stream, provided that this node replicates it and its copy is not
+    /// Returns the cell of a stream, provided that this node has a replica of it that is not
     /// corrupt [R1].
     pub(super) async fn cell_for_repair(
         &self,
@@ -133,7 +135,8 @@ impl Replica {
         let mut differing = Vec::new();
         self.check_member()?;
         for (stream, peer_digest) in digests {
-            // Rows of a stream that this node does not replicate are not evidence [R1].
+            // Skip a stream that this node does not replicate, because its leftover rows say
+            // nothing about the stream's current state [R1].
             if self.check_healthy(stream).is_err() {
                 continue;
             }
@@ -163,7 +166,7 @@ impl Replica {
         let store = self.store().clone();
         let next_page = move || {
             let (positions, next) =
-                scan::positions(&store, stream, SubscriptionId::QUEUE, after, SCAN_PAGE_SIZE)?;
+                scan::positions(&store, stream, SubscriptionId::QUEUE, after, POSITIONS_PER_PAGE)?;
             after = next;
             let requested =
                 positions.into_iter().filter(|position| dots.contains(position.1)).collect();
@@ -195,7 +198,7 @@ impl Replica {
     ) -> Result<RepairResponse, ReplicaError> {
         let (store, stream) = (self.store().clone(), cell.generation);
         store.barrier().await.map_err(|_| ReplicaError::Stopping)?;
-        let source = (stream, self.is_only_copy(stream));
+        let source = (stream, self.is_only_replica(stream));
         let read = move || {
             let (mut stored, mut corrupt, mut bytes, mut next) = (Vec::new(), Vec::new(), 0, None);
             for _ in 0..SCAN_PAGES_MAX {
@@ -219,14 +222,14 @@ impl Replica {
             }
             Ok::<_, scan::LoadError>((stored, corrupt, next))
         };
-        let read = blocking(&**self.spawn(), read).await;
+        let result = blocking(&**self.spawn(), read).await;
         let (stored, corrupt, next) =
-            read.map_err(|error| self.handle_read_error(stream, &error))?;
+            result.map_err(|error| self.handle_read_error(stream, &error))?;
         // The next summary lists these messages as corrupt, so the peer knows to pull them from
         // other replicas.
         corrupt.into_iter().for_each(|position| self.mark_message_corrupt(cell, position));
         let messages = cell.decide(|state| {
-            let repaired =
+            let to_repair_message =
                 |stored: tertulia_protocol::message::envelope::StoredMessage| RepairMessage {
                     pending: state.pending_readers(stored.envelope.header.dot),
                     retained_from_ms: state.retained_from_ms(&stored),
@@ -235,8 +238,8 @@ impl Replica {
             // Skip messages that were settled during the read.
             stored
                 .into_iter()
-                .map(repaired)
-                .filter(|repaired| !repaired.pending.is_empty())
+                .map(to_repair_message)
+                .filter(|message| !message.pending.is_empty())
                 .collect()
         });
         Ok(RepairResponse::Messages(messages, next))

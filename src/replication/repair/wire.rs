@@ -29,7 +29,7 @@ pub enum RepairRequest {
     /// Requests the given messages, starting after the given position.
     Pull(Generation, DotSet, Option<Position>),
     /// Requests a topic's subscription set.
-    Set(Generation),
+    Subscriptions(Generation),
     /// Checks which of these keyed messages are settled for all readers.
     Settled(Generation, Vec<KeyedId>),
     /// Requests a reader's attempts for the given messages.
@@ -38,10 +38,10 @@ pub enum RepairRequest {
     PullKeyed(Generation, Vec<KeyedId>),
     /// Checks which of these keyed messages the receiver holds, whether settled or not.
     Holds(Generation, Vec<KeyedId>),
-    /// Requests what the receiver holds for each of these conflicts.
+    /// Requests the message that occupies the key on the receiver, for each of these conflicts.
     Conflicts(Generation, Vec<Conflict>),
     /// Requests the version of a topic's subscription set.
-    SetVersion(Generation),
+    SubscriptionsVersion(Generation),
     /// Requests a reader's leases, starting after the given message.
     Leases(Generation, SubscriptionId, Option<Dot>),
     /// Requests a reader's progress through the messages of each origin node.
@@ -79,7 +79,7 @@ pub enum RepairResponse {
     /// Messages, and the cursor for the next page, which is `None` on the last page.
     Messages(Vec<RepairMessage>, Option<Position>),
     /// The topic's subscription set.
-    Set(SubscriptionSet),
+    Subscriptions(SubscriptionSet),
     /// One flag per requested message.
     Settled(Vec<bool>),
     /// The requested attempts.
@@ -87,7 +87,7 @@ pub enum RepairResponse {
     /// One entry per requested conflict.
     Holdings(Vec<KeyOccupant>),
     /// The version of the subscription set, and the version of the replica's layout.
-    SetVersion(u64, u64),
+    SubscriptionsVersion(u64, u64),
     /// A page of the reader's leases.
     Leases(LeaseSnapshot),
     /// The reader's progress.
@@ -106,13 +106,13 @@ pub enum RepairResponse {
     Verify(DotSet, Option<Position>),
 }
 
-/// Sends a repair request to another replica and waits for the response until the deadline.
+/// Sends a repair request to another replica and waits up to `timeout` for the response.
 pub(super) async fn call(
     peer: &dyn Peer,
     request: &RepairRequest,
-    deadline: Duration,
+    timeout: Duration,
 ) -> Result<RepairResponse, CallError> {
     let body = postcard::to_stdvec(request).map_err(|_| CallError::NotSent)?;
-    let response = peer.call_raw(REPAIR_CALL, body.into(), deadline).await?;
+    let response = peer.call_raw(REPAIR_CALL, body.into(), timeout).await?;
     postcard::from_bytes(&response).map_err(|_| CallError::Lost)
 }

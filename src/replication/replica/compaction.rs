@@ -10,16 +10,16 @@ use tertulia_base::limits::{
 };
 use tokio::time::Instant;
 
-/// Tracks when the context was last compacted, for the stream itself and for the copies on each of
-/// its links.
+/// Tracks when the context was last compacted, both for the stream itself and for the messages
+/// forwarded over each of its links.
 #[derive(Debug, Default)]
 pub(crate) struct CompactionSchedule {
     links: Mutex<BTreeMap<LinkId, LinkSchedule>>,
     incarnations_pruned_at: Mutex<Option<Instant>>,
 }
 
-/// The compaction state of one link. `count` is the number of copies since its gaps were last
-/// closed.
+/// The compaction state of one link. `count` is the number of messages forwarded since its gaps
+/// were last closed.
 #[derive(Debug, Default)]
 struct LinkSchedule {
     count: usize,
@@ -37,8 +37,8 @@ fn start_period_if_due(last: &mut Option<Instant>, period: Duration) -> bool {
 }
 
 impl CompactionSchedule {
-    /// Counts copies made over a link. Returns whether to close the gaps they left, and whether to
-    /// prune old incarnations as well.
+    /// Counts messages forwarded over a link. Returns whether to close the gaps they left, and
+    /// whether to prune old incarnations as well.
     pub(crate) fn record_copies(&self, link: LinkId, copies: usize) -> (bool, bool) {
         let mut links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
         let schedule = links.entry(link).or_default();

@@ -32,7 +32,8 @@ const STREAMS_MAX: usize = 1 << 20;
 pub(crate) enum Stage {
     /// The rows have not been salvaged yet.
     Unreadable,
-    /// The intact rows have been consistent again since this boottime, in ms.
+    /// The rows have been salvaged and are consistent again. Contains the `CLOCK_BOOTTIME` of the
+    /// salvage, in ms.
     Salvaged(u64),
 }
 
@@ -47,7 +48,7 @@ pub struct CorruptionTracker {
     /// The number of other streams that this node must copy after a layout change. Reported to
     /// operators.
     replicas_pending: AtomicU64,
-    /// Whether the only copy of a stream has lost rows since the node started.
+    /// Whether a stream with no other replica has lost rows since the node started.
     has_lost_data: AtomicBool,
     /// The number of streams that the current scrub pass has not read yet.
     scrub_remaining: AtomicU64,

@@ -22,8 +22,8 @@ impl Replica {
         if self.deps.layouts.is_voter() { Ok(()) } else { Err(ReplicaError::NotMember) }
     }
 
-    /// Fails if this node is not a replica of the stream, and so can provide neither votes nor
-    /// evidence.
+    /// Fails if this node is not a replica of the stream. Such a node must not vote on the stream
+    /// or report its state to repair.
     pub(crate) fn check_replica(&self, stream: Generation) -> Result<(), ReplicaError> {
         self.check_member()?;
         let (layout, local_node) = (self.deps.layouts.current(), self.deps.node);
@@ -38,7 +38,7 @@ impl Replica {
         }
     }
 
-    /// Fails if this node is not a replica of the stream, or if its copy is corrupt [R8].
+    /// Fails if this node is not a replica of the stream, or if its replica is corrupt [R8].
     pub(crate) fn check_healthy(&self, stream: Generation) -> Result<(), ReplicaError> {
         self.check_replica(stream)?;
         if self.is_healthy(stream) { Ok(()) } else { Err(ReplicaError::Corrupt) }
@@ -46,8 +46,8 @@ impl Replica {
 
     pub(crate) fn check_view(&self, header: &OpHeader) -> Result<(), ReplicaError> {
         self.check_healthy(header.stream)?;
-        let votes_in = self.deps.layouts.current().voting_view;
-        if header.view == votes_in { Ok(()) } else { Err(ReplicaError::ViewChanged) }
+        let voting_view = self.deps.layouts.current().voting_view;
+        if header.view == voting_view { Ok(()) } else { Err(ReplicaError::ViewChanged) }
     }
 
     /// Checks that this node may vote on a request, and returns the cell of its stream.
@@ -78,8 +78,8 @@ impl Replica {
         if are_replicas { Ok(()) } else { Err(ReplicaError::NotMember) }
     }
 
-    /// Returns `true` if no other node has a complete copy of a stream.
-    pub(crate) fn is_only_copy(&self, stream: Generation) -> bool {
+    /// Returns `true` if no other node has a complete replica of a stream.
+    pub(crate) fn is_only_replica(&self, stream: Generation) -> bool {
         let layout = self.deps.layouts.current();
         let view = self.view_in(&layout, stream);
         view.map_or(layout.layout.len() == 1, |view| {

@@ -31,7 +31,8 @@ impl Replica {
     ) -> Result<Vec<bool>, ReplicaError> {
         let rules = settings::reader_rules(&self.deps.catalog, cell.generation, op.reader);
         self.deps.store.barrier().await.map_err(|_| ReplicaError::Stopping)?;
-        // When sends with the same key race, each replica stores the timestamp that it saw first.
+        // Use the local positions. When sends with the same key race, each replica stores the
+        // timestamp that it saw first.
         let local_positions =
             |state: &Stream| op.dots.iter().map(|dot| state.local_position(dot.position)).collect();
         let positions: Vec<Position> = cell.decide(|state| local_positions(state));

@@ -1,4 +1,4 @@
-//! Lease votes, on this node's own requests as the dispatcher and on those of other nodes.
+//! Votes on lease requests, both this node's own as the dispatcher and those of other nodes.
 
 use super::rows::ROW_BYTES;
 use super::stream_cell::StreamCell;

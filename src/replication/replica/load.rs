@@ -17,7 +17,7 @@ impl Replica {
     ///
     /// # Errors
     /// Returns [`ReplicaError::Sealed`] if the generation has no record, because data is created
-    /// only for an existing record [F20]. Returns [`ReplicaError::Damaged`] if the stream cannot be
+    /// only for an existing record [F20]. Returns [`ReplicaError::Corrupt`] if the stream cannot be
     /// read.
     pub async fn cell(&self, generation: Generation) -> Result<Arc<StreamCell>, ReplicaError> {
         if self.corruption().is_unreadable(generation) {
@@ -129,7 +129,7 @@ impl Replica {
         let (stream, _) = self.read(generation).await?;
         cell.decide(|state| *state = stream);
         *cell.confirmed_at.lock().await = None;
-        *cell.set_confirmed_at.lock().await = None;
+        *cell.subscriptions_confirmed_at.lock().await = None;
         cell.notify_all();
         Ok(())
     }

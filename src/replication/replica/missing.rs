@@ -7,8 +7,8 @@ use tertulia_base::ids::NodeId;
 use tertulia_protocol::crdt::context::DotSet;
 use tokio::time::Instant;
 
-/// A message that has been missing for less than this is probably still in flight from its
-/// coordinator.
+/// How long a message may be missing before it is pulled. Until then, it is probably still in
+/// flight from its coordinator.
 const IN_FLIGHT_TIME: Duration = Duration::from_secs(1);
 
 /// Messages that peers had and this replica lacked.

@@ -12,8 +12,8 @@ use tertulia_store::Table;
 /// The result of reading the message at a position.
 pub(crate) enum MessageRow {
     Intact(StoredMessage),
-    /// The message is settled or was never stored here, or the caller has the wrong position for
-    /// it.
+    /// The message is settled or was never stored on this replica, or the caller has the wrong
+    /// position for it.
     Absent,
     /// The message is unreadable and has been marked as corrupt.
     Corrupt,
@@ -30,7 +30,7 @@ impl Replica {
         positions: Vec<Position>,
     ) -> Result<Vec<MessageRow>, ReplicaError> {
         let (store, source) =
-            (self.deps.store.clone(), (generation, self.is_only_copy(generation)));
+            (self.deps.store.clone(), (generation, self.is_only_replica(generation)));
         let to_read = positions.clone();
         let read = move || {
             let is_absent = |position| {

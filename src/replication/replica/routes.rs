@@ -6,7 +6,8 @@ use tertulia_protocol::filter::{KeyCache, Matcher};
 use tertulia_protocol::message::envelope::Content;
 use tertulia_protocol::stream::SubscriptionSet;
 
-/// With more filters than this, matching yields to other tasks after each message.
+/// Maximum number of filters that are matched without yielding. With more filters, matching yields
+/// to other tasks after each message.
 const FILTERS_WITHOUT_YIELD_MAX: usize = 100;
 
 /// A subscription set with its filters compiled.
@@ -18,14 +19,14 @@ pub struct Routes {
 }
 
 impl Routes {
-    /// Compiles the filters of a set.
+    /// Compiles the filters of a subscription set.
     #[must_use]
     pub fn compile(set: Arc<SubscriptionSet>) -> Self {
         let (readers, matcher) = (set.filters.keys().copied(), Matcher::new(set.filters.values()));
         Self { readers: readers.collect(), matcher, set }
     }
 
-    /// Returns the set from which the filters were compiled.
+    /// Returns the subscription set from which the filters were compiled.
     #[must_use]
     pub fn set(&self) -> &Arc<SubscriptionSet> {
         &self.set

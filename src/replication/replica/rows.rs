@@ -16,7 +16,7 @@ pub const TAG: u8 = 1;
 /// The overhead per row in bytes, counted against the limit on pending writes.
 pub const ROW_BYTES: usize = 160;
 /// The maximum key length in bytes.
-const KEY_BYTES: usize = 112;
+const KEY_BYTES_MAX: usize = 112;
 /// The buffer size for the small rows that accompany a message, such as its delivery metadata and
 /// lease.
 const SMALL_ROW_BYTES: usize = 96;
@@ -98,7 +98,7 @@ fn push_position(key: &mut Vec<u8>, (hlc, dot): Position) {
 
 /// Returns the key of a message.
 pub fn message_key(stream: Generation, position: Position) -> Vec<u8> {
-    let mut key = Vec::with_capacity(KEY_BYTES);
+    let mut key = Vec::with_capacity(KEY_BYTES_MAX);
     key.extend(stream.0);
     push_position(&mut key, position);
     key
@@ -106,7 +106,7 @@ pub fn message_key(stream: Generation, position: Position) -> Vec<u8> {
 
 /// Returns the key that marks a message as unsettled for one reader of a topic.
 pub fn unsettled_key(stream: Generation, reader: SubscriptionId, position: Position) -> Vec<u8> {
-    let mut key = Vec::with_capacity(KEY_BYTES);
+    let mut key = Vec::with_capacity(KEY_BYTES_MAX);
     key.extend(stream.0);
     key.extend(reader.0);
     push_position(&mut key, position);
@@ -150,7 +150,7 @@ pub fn parse_sizes_key(key: &[u8]) -> Option<Dot> {
 
 /// Returns the key of a message's delivery metadata (its times and group).
 pub fn meta_key(stream: Generation, dot: Dot) -> Vec<u8> {
-    let mut key = Vec::with_capacity(KEY_BYTES);
+    let mut key = Vec::with_capacity(KEY_BYTES_MAX);
     key.extend(stream.0);
     push_dot(&mut key, dot);
     key
@@ -161,8 +161,8 @@ pub fn sizes_key(stream: Generation, dot: Dot) -> Vec<u8> {
     meta_key(stream, dot)
 }
 
-/// Returns the key of a keyed message's identity.
-pub fn identity_key(stream: Generation, id: KeyedId) -> Vec<u8> {
+/// Returns the key of a keyed message's deduplication entry.
+pub fn dedup_entry_key(stream: Generation, id: KeyedId) -> Vec<u8> {
     [stream.0, id.0].concat()
 }
 
@@ -173,7 +173,7 @@ pub fn grant_key(stream: Generation, reader: SubscriptionId, requester: Requeste
 
 /// Returns the key of an attempt.
 pub fn attempt_key(stream: Generation, reader: SubscriptionId, dot: Dot) -> Vec<u8> {
-    let mut key = Vec::with_capacity(KEY_BYTES);
+    let mut key = Vec::with_capacity(KEY_BYTES_MAX);
     key.extend(stream.0);
     key.extend(reader.0);
     push_dot(&mut key, dot);
@@ -181,12 +181,12 @@ pub fn attempt_key(stream: Generation, reader: SubscriptionId, dot: Dot) -> Vec<
 }
 
 /// The suffix of a failure reason's key, which sorts it directly after its attempt.
-const REASON: u8 = 0xff;
+const REASON_SUFFIX: u8 = 0xff;
 
 /// Returns the key of a message's last failure reason.
 pub fn reason_key(stream: Generation, reader: SubscriptionId, dot: Dot) -> Vec<u8> {
     let mut key = attempt_key(stream, reader, dot);
-    key.push(REASON);
+    key.push(REASON_SUFFIX);
     key
 }
 
@@ -194,7 +194,7 @@ pub fn reason_key(stream: Generation, reader: SubscriptionId, dot: Dot) -> Vec<u
 pub fn parse_reason_key(key: &[u8]) -> Option<(SubscriptionId, Dot)> {
     let mut parser = KeyParser(key.get(32..)?);
     let dot = parser.dot()?;
-    (parser.0 == [REASON]).then_some((parse_reader(key)?, dot))
+    (parser.0 == [REASON_SUFFIX]).then_some((parse_reader(key)?, dot))
 }
 
 /// Returns the key of a reader's stored state.
@@ -203,7 +203,7 @@ pub fn reader_key(stream: Generation, reader: SubscriptionId) -> Vec<u8> {
 }
 
 /// Returns the key of a stream's subscription set.
-pub fn set_key(stream: Generation) -> Vec<u8> {
+pub fn subscriptions_key(stream: Generation) -> Vec<u8> {
     [&stream.0[..], b"set"].concat()
 }
 
@@ -284,10 +284,10 @@ pub fn row_ops(generation: Generation, stream: &Stream, changes: Vec<Change>) ->
             put(Table::DeliveryMeta, meta_key(generation, dot), &meta)
         }
         Change::DeleteDeliveryMeta(dot) => delete(Table::DeliveryMeta, meta_key(generation, dot)),
-        Change::PutIdentity(id, identity) => {
-            put(Table::DedupKeys, identity_key(generation, id), &identity)
+        Change::PutDedupEntry(id, entry) => {
+            put(Table::DedupKeys, dedup_entry_key(generation, id), &entry)
         }
-        Change::DeleteIdentity(id) => delete(Table::DedupKeys, identity_key(generation, id)),
+        Change::DeleteDedupEntry(id) => delete(Table::DedupKeys, dedup_entry_key(generation, id)),
         Change::PutGrant(reader, requester, row) => {
             put(Table::Grants, grant_key(generation, reader, requester), &row)
         }
@@ -312,7 +312,9 @@ pub fn row_ops(generation: Generation, stream: &Stream, changes: Vec<Change>) ->
             put(Table::Streams, reader_key(generation, reader), &stream.reader_meta(reader))
         }
         Change::DeleteReader(reader) => delete(Table::Streams, reader_key(generation, reader)),
-        Change::PutSet => put(Table::Streams, set_key(generation), &**stream.subscriptions()),
+        Change::PutSet => {
+            put(Table::Streams, subscriptions_key(generation), &**stream.subscriptions())
+        }
     };
     changes.into_iter().map(op).chain(sizes.into_iter().map(size_op)).collect()
 }
@@ -324,16 +326,19 @@ mod tests {
 
     fn any_position() -> impl Strategy<Value = Position> {
         let hlc = (any::<u64>(), any::<u32>(), any::<u64>());
-        (hlc, any::<(u64, u64, u64)>()).prop_map(|((wall_ms, logical, node), (n, b, seq))| {
-            let hlc = Hlc { wall_ms, logical, node: NodeId(node) };
-            let sequenced = Dot::Sequenced { node: NodeId(n), incarnation: Incarnation(b), seq };
-            let dot = match seq % 3 {
-                0 => sequenced,
-                1 => sequenced.derive_copy(LinkId([u8::try_from(n % 256).unwrap_or(0); 16]), 1),
-                _ => Dot::Keyed(KeyedId([u8::try_from(n % 256).unwrap_or(0); 16])),
-            };
-            (hlc, dot)
-        })
+        (hlc, any::<(u64, u64, u64)>()).prop_map(
+            |((wall_ms, logical, node), (n, incarnation, seq))| {
+                let hlc = Hlc { wall_ms, logical, node: NodeId(node) };
+                let sequenced =
+                    Dot::Sequenced { node: NodeId(n), incarnation: Incarnation(incarnation), seq };
+                let dot = match seq % 3 {
+                    0 => sequenced,
+                    1 => sequenced.derive_copy(LinkId([u8::try_from(n % 256).unwrap_or(0); 16]), 1),
+                    _ => Dot::Keyed(KeyedId([u8::try_from(n % 256).unwrap_or(0); 16])),
+                };
+                (hlc, dot)
+            },
+        )
     }
 
     proptest! {

@@ -2,8 +2,8 @@
 
 use super::rows::{
     is_short_lived, message_key, parse_message_key, parse_meta_key, parse_reader, parse_reason_key,
-    parse_sizes_key, parse_unsettled_key, reader_range, reason_key, set_key, stream_range,
-    unsettled_key,
+    parse_sizes_key, parse_unsettled_key, reader_range, reason_key, stream_range,
+    subscriptions_key, unsettled_key,
 };
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
@@ -15,7 +15,7 @@ use tertulia_protocol::crdt::dot::{Dot, KeyedId};
 use tertulia_protocol::lease::{Attempt, GrantRow};
 use tertulia_protocol::message::envelope::StoredMessage;
 use tertulia_protocol::stream::{
-    DeliveryMeta, Identity, LoadedStream, Position, ReaderMeta, StreamKind, StreamMeta,
+    DedupEntry, DeliveryMeta, LoadedStream, Position, ReaderMeta, StreamKind, StreamMeta,
 };
 use tertulia_store::{LostRange, ReadError, Row, RowOp, Store, StoreClosed, Table};
 
@@ -95,7 +95,7 @@ pub(super) fn read_rows(
     for_each_row(store, Table::Streams, stream, |key, row| {
         if key.len() == 16 {
             loaded.meta = decode::<StreamMeta>(Table::Streams, row)?;
-        } else if key == set_key(stream) {
+        } else if key == subscriptions_key(stream) {
             loaded.subscriptions = decode(Table::Streams, row)?;
         } else {
             let reader = parse_reader(key).ok_or(LoadError::Corrupt(Table::Streams))?;
@@ -106,9 +106,9 @@ pub(super) fn read_rows(
     })?;
     for_each_row(store, Table::DedupKeys, stream, |key, row| {
         let id = key[16..].try_into().map_err(|_| LoadError::Corrupt(Table::DedupKeys))?;
-        let identity = Identity::from_bytes(&row.bytes);
-        let identity = identity.ok_or(LoadError::Corrupt(Table::DedupKeys))?;
-        loaded.identities.push((KeyedId(id), identity));
+        let entry = DedupEntry::from_bytes(&row.bytes);
+        let entry = entry.ok_or(LoadError::Corrupt(Table::DedupKeys))?;
+        loaded.dedup_keys.push((KeyedId(id), entry));
         Ok(())
     })?;
     for_each_row(store, Table::DeliveryMeta, stream, |key, row| {
@@ -131,7 +131,7 @@ fn check_context(loaded: &LoadedStream) -> Result<(), LoadError> {
     let mut unknown = loaded.sizes.dots();
     unknown.subtract(&loaded.meta.context);
     let is_known =
-        |id: &KeyedId| loaded.identities.binary_search_by_key(id, |(known, _)| *known).is_ok();
+        |id: &KeyedId| loaded.dedup_keys.binary_search_by_key(id, |(known, _)| *known).is_ok();
     match unknown.numbered().is_empty() && unknown.keyed().all(|id| is_known(&id)) {
         true => Ok(()),
         false => Err(LoadError::Corrupt(Table::Streams)),
@@ -267,15 +267,15 @@ pub fn message(
     }
 }
 
-/// Like [`message`], but if this is the stream's only copy, a failed read affects only the message
-/// and not the whole stream. No other replica could serve the remaining messages.
+/// Like [`message`], but if this is the stream's only replica, a failed read affects only the
+/// message and not the whole stream. No other replica could serve the remaining messages.
 pub(crate) fn payload(
     store: &Store,
-    (stream, is_only_copy): (Generation, bool),
+    (stream, is_only_replica): (Generation, bool),
     position: Position,
 ) -> Result<Option<StoredMessage>, LoadError> {
     match message(store, stream, position).map_err(LoadError::from) {
-        Err(error) if is_only_copy && error.is_corruption() => Ok(None),
+        Err(error) if is_only_replica && error.is_corruption() => Ok(None),
         read => read,
     }
 }
@@ -365,7 +365,7 @@ pub fn short_lived_deletions(
 ) -> Result<(Vec<RowOp>, Option<ScanCursor>), LoadError> {
     if (table_index, &after) == (0, &None) {
         for_each_row(store, Table::Streams, stream, |key, row| {
-            let is_reader = key.len() > 16 && key != set_key(stream);
+            let is_reader = key.len() > 16 && key != subscriptions_key(stream);
             match is_reader && decode::<ReaderMeta>(Table::Streams, row)?.purged.keyed().count() > 0
             {
                 true => Err(LoadError::Corrupt(Table::Streams)),
@@ -524,7 +524,7 @@ mod tests {
     /// Corrupt rows do not count against the limit, so a scan can return more rows than requested.
     #[tokio::test]
     async fn r13_stream_with_corrupt_rows_can_be_read_and_deleted() {
-        let (_file, store) = corrupt_store(BODY, 0).await;
+        let (_dir, store) = corrupt_store(BODY, 0).await;
         write(&store, [6, 7, 8].map(put_message).to_vec()).await;
         let page = |after| positions(&store, STREAM, SubscriptionId::QUEUE, after, 2).unwrap();
         let (first, next) = page(None);
@@ -542,7 +542,7 @@ mod tests {
     #[tokio::test]
     async fn r13_row_with_corrupt_key_is_not_treated_as_absent() {
         let RowOp::Put { key, .. } = put_message(2) else { unreachable!() };
-        let (_file, store) = corrupt_store(&key, 7).await;
+        let (_dir, store) = corrupt_store(&key, 7).await;
         let result = for_each_row(&store, Table::Messages, STREAM, |_, _| Ok(()));
         assert!(result.is_err_and(|error| error.is_corruption()));
     }

@@ -86,9 +86,9 @@ impl SlotDigests {
         peer_digests: &Digests,
     ) -> BTreeSet<Generation> {
         static EMPTY: Digests = Digests::new();
-        let own = self.slots.get(&key).map_or(&EMPTY, |slot| &slot.streams);
-        let streams = own.keys().chain(peer_digests.keys());
-        streams.filter(|stream| own.get(stream) != peer_digests.get(stream)).copied().collect()
+        let local = self.slots.get(&key).map_or(&EMPTY, |slot| &slot.streams);
+        let streams = local.keys().chain(peer_digests.keys());
+        streams.filter(|stream| local.get(stream) != peer_digests.get(stream)).copied().collect()
     }
 }
 

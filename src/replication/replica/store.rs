@@ -20,7 +20,7 @@ use tertulia_store::{Admission, Flush, Ticket, WriteClass};
 pub enum IdSource {
     /// The message gets this replica's next sequence number.
     Sequenced,
-    /// The message is a copy and already has this id.
+    /// The message was copied from another stream and already has this id.
     Explicit(KeyedId),
     /// The id is derived from the deduplication key and the content hash.
     Keyed(DedupKey, [u8; 32]),
@@ -137,8 +137,8 @@ impl Replica {
         self.check_view(&op.header)?;
         self.check_origins(op)?;
         for envelope in &op.envelopes {
-            // A timestamp far in the future is rejected instead of merged [F24]. A copy made by a
-            // link has the timestamp of its original.
+            // A timestamp far in the future is rejected instead of merged [F24]. A message
+            // forwarded over a link is exempt, because it has the timestamp of its original.
             if envelope.header.hop == 0 {
                 self.deps.hlc.observe(envelope.header.hlc).map_err(|_| ReplicaError::ClockAhead)?;
             }
@@ -177,7 +177,7 @@ impl Replica {
         if known.is_empty() {
             return Ok(());
         }
-        // The row may not have reached the disk yet.
+        // Wait for queued writes, because the row may not have reached the disk yet.
         self.deps.store.barrier().await.map_err(|_| ReplicaError::Stopping)?;
         let positions = known.iter().map(|e| (e.header.hlc, e.header.dot)).collect();
         let rows = self.read_messages(cell.generation, positions).await?;

@@ -213,7 +213,7 @@ pub struct StreamCell {
     /// runs.
     pub(crate) confirmed_at: tokio::sync::Mutex<Option<tokio::time::Instant>>,
     /// When subscription sets were last fetched from a read quorum. Locked during the fetch.
-    pub(crate) set_confirmed_at: tokio::sync::Mutex<Option<tokio::time::Instant>>,
+    pub(crate) subscriptions_confirmed_at: tokio::sync::Mutex<Option<tokio::time::Instant>>,
     /// When leases were last fetched from another replica. Locked during the fetch.
     pub(crate) leases_fetched_at: tokio::sync::Mutex<Option<tokio::time::Instant>>,
     /// Held while messages are dead-lettered. Two concurrent rounds would block each other's
@@ -264,7 +264,7 @@ impl StreamCell {
             maintenance_queue,
             notifiers,
             confirmed_at: tokio::sync::Mutex::default(),
-            set_confirmed_at: tokio::sync::Mutex::default(),
+            subscriptions_confirmed_at: tokio::sync::Mutex::default(),
             leases_fetched_at: tokio::sync::Mutex::default(),
             dead_letter_lock: tokio::sync::Mutex::default(),
             backfill_cursors: Mutex::default(),
@@ -275,9 +275,9 @@ impl StreamCell {
         }
     }
 
-    /// Returns the messages that have been corrupt for longer than any operation can take. Any
-    /// copies that were in flight to other replicas when the corruption was found have arrived by
-    /// now.
+    /// Returns the messages that have been corrupt for longer than any operation can take. If such
+    /// a message was still in flight to other replicas when the corruption was found, it has
+    /// arrived by now.
     pub(crate) fn persistently_corrupt(&self) -> DotSet {
         let corrupt = self.decide(|stream| stream.corrupt_dots());
         let mut last = self.last_corrupt.lock().unwrap_or_else(PoisonError::into_inner);
@@ -292,7 +292,7 @@ impl StreamCell {
         persistent
     }
 
-    /// Returns the topic's subscription filters, which are compiled once per set.
+    /// Returns the topic's subscription filters, which are compiled once per subscription set.
     pub fn routes(&self) -> Arc<Routes> {
         let set = self.decide(|stream| stream.subscriptions().clone());
         let mut routes = self.routes.lock().unwrap_or_else(PoisonError::into_inner);

@@ -38,24 +38,24 @@ impl Timers {
         Arc::new(Self { service_clock, schedule: Mutex::default(), wakeup: Notify::new() })
     }
 
-    /// Schedules a wakeup of the stream at `until_ms`, unless an earlier one is already scheduled.
-    pub fn set(&self, cell: &Arc<StreamCell>, until_ms: u64) {
+    /// Schedules a wakeup of the stream at `due_ms`, unless an earlier one is already scheduled.
+    pub fn set(&self, cell: &Arc<StreamCell>, due_ms: u64) {
         let mut schedule = self.schedule.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(entry) = schedule.streams.get(&cell.generation) {
             // The entry may belong to an evicted cell. It can be replaced, because the new cell has
             // all the state of the old one.
             let is_same_cell = std::ptr::eq(entry.cell.as_ptr(), Arc::as_ptr(cell));
             let at_ms = entry.at_ms;
-            if is_same_cell && at_ms <= until_ms {
+            if is_same_cell && at_ms <= due_ms {
                 return;
             }
             schedule.order.remove(&(at_ms, cell.generation));
         }
         let maintenance_queue = cell.maintenance_queue().clone();
-        let entry = Timer { at_ms: until_ms, cell: Arc::downgrade(cell), maintenance_queue };
+        let entry = Timer { at_ms: due_ms, cell: Arc::downgrade(cell), maintenance_queue };
         schedule.streams.insert(cell.generation, entry);
-        schedule.order.insert((until_ms, cell.generation));
-        if schedule.order.first() == Some(&(until_ms, cell.generation)) {
+        schedule.order.insert((due_ms, cell.generation));
+        if schedule.order.first() == Some(&(due_ms, cell.generation)) {
             self.wakeup.notify_one();
         }
     }

@@ -126,7 +126,7 @@ fn client_config(
         .with_root_certificates(roots)
         .with_client_auth_cert(vec![leaf], key)?;
     config.alpn_protocols = vec![ALPN_PROTOCOL.to_vec()];
-    // Every connection must present its certificates.
+    // Disable resumption, so that certificates are verified on every connection.
     config.resumption = Resumption::disabled();
     Ok(config)
 }

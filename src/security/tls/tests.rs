@@ -34,14 +34,14 @@ fn handshake(
     let mut roots = RootCertStore::empty();
     roots.add(der(ca_pem)).unwrap();
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-    let mut parse_error = ClientConfig::builder_with_provider(provider)
+    let mut client_config = ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(versions)
         .unwrap()
         .with_root_certificates(roots)
         .with_no_client_auth();
-    parse_error.alpn_protocols = vec![b"http/1.1".to_vec(), b"h2".to_vec()];
+    client_config.alpn_protocols = vec![b"http/1.1".to_vec(), b"h2".to_vec()];
     let name = ServerName::try_from(host.to_owned()).unwrap();
-    let mut client = ClientConnection::new(Arc::new(parse_error), name)?;
+    let mut client = ClientConnection::new(Arc::new(client_config), name)?;
     let certificate =
         Certificate::parse(issued.chain_pem.as_bytes(), issued.key_pem.as_bytes()).unwrap();
     let server = server_config(ServingCert::new(&certificate)).unwrap();
@@ -77,7 +77,7 @@ fn ca_is_identical_on_every_node() {
     assert_ne!(derive_ca("a").issuer.key().public, ca().issuer.key().public);
 }
 
-/// Changing the derivation makes clients distrust their cluster.
+/// Changing the derivation would invalidate the CA that existing clients trust.
 #[test]
 fn ca_key_matches_golden_value() {
     assert_eq!(hex(&ca().issuer.key().public), GOLDEN_CA_PUBLIC);

@@ -1,6 +1,6 @@
-//! Checks the message invariants on a history: each client operation, its start and end on a shared
-//! clock, and its outcome. Two operations are ordered only if one ended before the other started.
-//! Overlapping operations violate no invariant.
+//! Checks the message invariants on a history. A history lists each client operation with its
+//! outcome and its start and end times on a shared clock. Two operations are ordered only if one
+//! ended before the other started. Overlapping operations violate no invariant.
 
 use super::{Line, Op, Outcome};
 use std::collections::{BTreeMap, BTreeSet};
@@ -191,7 +191,8 @@ fn check_message(
     let key_resets = purges.iter().filter(|purge| is_between_sends(ops, purge)).count();
     let accepted = ops.sends.iter().filter(|send| send.outcome != Outcome::NotStored);
     let sent_at = accepted.map(|send| end_ns(send)).max().filter(|_| is_stored).unwrap_or(u64::MAX);
-    let purged_at = purges.iter().filter(|p| p.outcome == Outcome::Done && sent_at < p.invoked_ns);
+    let purged_at =
+        purges.iter().filter(|purge| purge.outcome == Outcome::Done && sent_at < purge.invoked_ns);
     let purged_at = purged_at.map(|purge| end_ns(purge)).min().unwrap_or(u64::MAX);
     let has_receive_after =
         |time_ns: u64| ops.receives.iter().any(|receive| receive.invoked_ns > time_ns);
@@ -202,7 +203,8 @@ fn check_message(
     // Settlements carry no message id, so they are ambiguous when several messages have the same
     // body.
     let is_single = (key_resets == 0 && expects_one) || ids.len() <= 1;
-    let acked_at = ops.acks.iter().filter(|ack| ack.outcome == Outcome::Done).map(|a| end_ns(a));
+    let acked_at =
+        ops.acks.iter().filter(|ack| ack.outcome == Outcome::Done).map(|ack| end_ns(ack));
     let acked_at = acked_at.chain(ops.takes.iter().map(|take| end_ns(take))).min();
     flag(&mut findings.delivered_after_ack, is_single && acked_at.is_some_and(has_receive_after));
 
@@ -220,14 +222,13 @@ fn check_message(
     counts.lease_intervals += intervals.len();
 }
 
-/// Returns whether one send of a message may have preceded a purge, and another may have followed
-/// its start.
+/// Returns whether a purge may have happened between two sends of a message.
 fn is_between_sends(ops: &MessageOps<'_>, purge: &Line) -> bool {
-    let is_after = |(index, first): (usize, &&Line)| {
+    let is_followed_by_resend = |(index, first): (usize, &&Line)| {
         let mut others = ops.sends.iter().enumerate().filter(|(other, _)| *other != index);
         first.invoked_ns < end_ns(purge) && others.any(|(_, send)| end_ns(send) > purge.invoked_ns)
     };
-    ops.sends.iter().enumerate().any(is_after)
+    ops.sends.iter().enumerate().any(is_followed_by_resend)
 }
 
 /// Returns whether a purge may have removed a message permanently. That is ruled out if the message
@@ -252,10 +253,10 @@ fn has_fence_regression(receives: &[&Line]) -> bool {
         .any(|(a, b)| a.fence == b.fence || (end_ns(a) < b.invoked_ns && a.fence > b.fence))
 }
 
-/// An interval during which a lease was definitely valid, and the lease's message id and fencing
-/// token. It starts at the response that granted or extended the lease. It ends at the first
-/// settlement that could have released the lease, or at the expiry as measured from the start of
-/// the request.
+/// The start and end of an interval during which a lease was definitely valid, followed by the
+/// lease's message id and fencing token. The interval starts at the response that granted or
+/// extended the lease. It ends at the first settlement that could have released the lease, or at
+/// the expiry as measured from the start of the request.
 type LeaseInterval<'a> = (u64, u64, (Option<&'a str>, Option<i64>));
 
 fn lease_intervals<'a>(ops: &MessageOps<'a>, bounds: Bounds) -> Vec<LeaseInterval<'a>> {
@@ -264,10 +265,10 @@ fn lease_intervals<'a>(ops: &MessageOps<'a>, bounds: Bounds) -> Vec<LeaseInterva
         let Some(lease_ms) = receive.lease_ms else { continue };
         let lease = (receive.id.as_deref(), receive.fence);
         let duration_ns = |ms: u64| ms * 1_000 * (1_000 - bounds.early_per_mille);
-        let settlements = ops.settles.iter().filter(|s| s.fence == receive.fence);
+        let settlements = ops.settles.iter().filter(|settle| settle.fence == receive.fence);
         let (extends, releases): (Vec<&Line>, Vec<&Line>) =
             settlements.copied().partition(|settle| settle.op == Op::Extend);
-        let released_at = releases.iter().map(|end| end.invoked_ns).min().unwrap_or(u64::MAX);
+        let released_at = releases.iter().map(|line| line.invoked_ns).min().unwrap_or(u64::MAX);
         // An extension may also shorten the lease.
         let shortened_to = |from: u64| {
             let later = extends.iter().filter(|extend| end_ns(extend) > from);

@@ -1,6 +1,7 @@
-//! Checks client-observed operations on names: C-NAME (creating and deleting a name is
-//! linearizable), C-GEN (a recreated name starts empty) and G12 (no send is acknowledged after a
-//! deletion). Etags distinguish the creations of a name, because its versions never repeat.
+//! Checks the operations that clients observed on named resources: C-NAME (creates and deletes of
+//! one name are linearizable), C-GEN (a recreated resource starts empty) and G12 (no send is
+//! acknowledged after a deletion). Versions never repeat within a name, so the etag identifies the
+//! generation.
 
 pub mod linearizability;
 
@@ -15,15 +16,15 @@ pub const NEVER: u64 = u64::MAX;
 /// reveal nothing about the name and are omitted, except for sends.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub enum NameOp {
-    /// A creation returned 201 with this etag.
+    /// A create request returned 201 with this etag.
     Created(String),
-    /// A creation returned 200 because the name already exists with this etag.
+    /// A create request returned 200 because the resource already exists with this etag.
     Found(String),
-    /// A creation with an unknown outcome.
+    /// A create request with an unknown outcome.
     Creating,
-    /// A deletion returned 204.
+    /// A delete request returned 204.
     Deleted,
-    /// A deletion with an unknown outcome.
+    /// A delete request with an unknown outcome.
     Deleting,
     /// Any operation returned 404.
     Absent,
@@ -55,19 +56,20 @@ pub struct Call {
 pub struct Findings {
     /// C-NAME: no order of these operations is consistent with their responses.
     pub not_linearizable: Vec<String>,
-    /// A read returned a creation that had been deleted for longer than a cached record may lag.
+    /// A read returned a generation that had been deleted for longer than a cached record may lag.
     pub stale_reads: Vec<String>,
-    /// C-GEN: a message from an earlier creation, or a rejected message, was delivered.
+    /// C-GEN: a message from an earlier generation, or a rejected message, was delivered.
     pub resurrected: Vec<String>,
     /// G12: a send was acknowledged although it started after a deletion had returned.
     pub sent_after_delete: Vec<String>,
-    /// Reads that were stale, but within the bound.
+    /// Number of reads that were stale, but within the bound.
     pub lagging_reads: usize,
-    /// Overlapping creations of one name, where one created it and the other found it.
+    /// Number of successful creates that overlapped another create, which found the same
+    /// generation.
     pub concurrent_creates: usize,
-    /// Deletions that overlapped a creation.
+    /// Number of deletes that overlapped a successful create.
     pub deletes_during_create: usize,
-    /// Names for which the linearizability search was abandoned.
+    /// Number of names for which the linearizability search was abandoned.
     pub undecided: usize,
 }
 
@@ -111,8 +113,8 @@ fn etag(op: &NameOp) -> Option<&str> {
     }
 }
 
-/// Finds reads that return a deleted creation. A creation that appeared in a response counts as
-/// deleted once a later deletion, or a later creation with another etag, has returned.
+/// Finds reads that return a deleted generation. A generation that appeared in a response counts as
+/// deleted once a later delete, or a later create with another etag, has returned.
 fn check_reads(findings: &mut Findings, calls: &[&Call], max_lag_ns: u64) {
     let mut first_seen: BTreeMap<&str, u64> = BTreeMap::new();
     for call in calls {
@@ -123,27 +125,26 @@ fn check_reads(findings: &mut Findings, calls: &[&Call], max_lag_ns: u64) {
     }
     for call in calls {
         let NameOp::Read(seen_etag) = &call.op else { continue };
-        let removals = |removal: &&&Call| {
+        let is_removal = |removal: &&&Call| {
             matches!(&removal.op, NameOp::Deleted)
                 || matches!(&removal.op, NameOp::Created(other) if other != seen_etag)
         };
         let removals = calls
             .iter()
-            .filter(removals)
+            .filter(is_removal)
             .filter(|removal| removal.invoked_ns > first_seen[seen_etag.as_str()]);
         let Some(removed_at) = removals.map(|removal| removal.returned_ns).min() else { continue };
         if call.invoked_ns > removed_at.saturating_add(max_lag_ns) {
             findings
                 .stale_reads
-                .push(format!("{call:?} returned a creation that was deleted at {removed_at}"));
+                .push(format!("{call:?} returned a generation that was deleted at {removed_at}"));
         } else if call.invoked_ns > removed_at {
             findings.lagging_reads += 1;
         }
     }
 }
 
-/// Finds delivered messages that were never sent, were rejected, or belong to a deleted creation of
-/// the name.
+/// Finds delivered messages that were never sent, were rejected, or belong to a deleted generation.
 fn check_deliveries(findings: &mut Findings, calls: &[&Call]) {
     let mut sends: BTreeMap<&str, &Call> = BTreeMap::new();
     for call in calls {
@@ -180,10 +181,10 @@ fn check_deliveries(findings: &mut Findings, calls: &[&Call]) {
 fn count_overlaps(findings: &mut Findings, calls: &[&Call]) {
     let overlaps =
         |a: &Call, b: &Call| a.invoked_ns < b.returned_ns && b.invoked_ns < a.returned_ns;
-    for creation in calls {
-        let NameOp::Created(etag) = &creation.op else { continue };
+    for create in calls {
+        let NameOp::Created(etag) = &create.op else { continue };
         let is_found = |other: &&&Call| matches!(&other.op, NameOp::Found(it) if it == etag);
-        let is_concurrent = |other: &&&Call| overlaps(creation, other);
+        let is_concurrent = |other: &&&Call| overlaps(create, other);
         findings.concurrent_creates +=
             usize::from(calls.iter().filter(is_found).any(|it| is_concurrent(&it)));
         let deletes = calls.iter().filter(|other| other.op == NameOp::Deleted);
@@ -191,8 +192,8 @@ fn count_overlaps(findings: &mut Findings, calls: &[&Call]) {
     }
 }
 
-/// Models a name as the permission to send to it, for [`permissions::check`]: a creation grants it
-/// and a deletion revokes it.
+/// Converts the calls for [`permissions::check`], by modeling a resource as the permission to send
+/// to it. A create grants the permission and a delete revokes it.
 fn to_permission_ops(calls: &[Call]) -> Vec<PermissionOp> {
     let created_etags: BTreeSet<(&str, &str)> = calls
         .iter()

@@ -56,13 +56,14 @@ const FAULTS: [Fault; 11] = [
     Fault::Freeze,
 ];
 
-const SECONDS: u64 = 20;
+const DEFAULT_SECONDS: u64 = 20;
 /// The size of a node's disk, which is a few times the maximum size of a commit.
 const DISK_MIB: u64 = 512;
-/// Disables file system commits for ten minutes. `netns.sh` also disables kernel writeback, so a
-/// power loss discards everything that the node has not synced.
+/// Mount options that delay file system commits for ten minutes. `netns.sh` also disables kernel
+/// writeback, so a power loss discards everything that the node has not synced.
 const MOUNT_OPTIONS: &str = "loop,commit=600";
-/// A node rejects messages when its free space falls below this reserve plus one commit.
+/// The disk reserve. A node rejects messages when its free space falls below this plus the size of
+/// one commit.
 const RESERVE_BYTES: &str = "33554432";
 
 fn env_number(name: &str, default: u64) -> u64 {
@@ -122,9 +123,9 @@ fn fill(path: &Path) {
     while file.write_all(&zeros).is_ok() {}
 }
 
-/// Starts three hosts with adjustable clocks and small disks, which are image files in power loss
-/// tests. With `is_grown`, the first node starts as a single-node cluster and the other two as
-/// non-members.
+/// Starts three hosts with adjustable clocks and small disks. In power loss tests, the disks are
+/// image files. If `is_grown` is set, the first node starts as a single-node cluster and the other
+/// two start as non-members.
 async fn start_hosts(fault: Fault, is_grown: bool) -> Cluster {
     let endpoint = |node: usize| Endpoint {
         namespace: Some(format!("tertulia-{}-{node}", env_number("CHAOS_LANE", 0))),
@@ -279,7 +280,7 @@ fn is_result_of(line: &str, mix: Mix, fault: Fault, is_grown: bool) -> bool {
 async fn cells() {
     let Some(results) = std::env::var_os("CHAOS_RESULTS") else { return };
     let _guard = CLUSTER_LOCK.lock().await;
-    let duration = Duration::from_secs(env_number("CHAOS_SECONDS", SECONDS));
+    let duration = Duration::from_secs(env_number("CHAOS_SECONDS", DEFAULT_SECONDS));
     // Several processes run this test concurrently and divide the cells among them.
     let (lane, lanes) = (env_number("CHAOS_LANE", 0), env_number("CHAOS_LANES", 1));
     run("nft", &["add", "table", "bridge", "fault"]);
@@ -302,7 +303,7 @@ async fn cells() {
         println!("chaos: {line}");
         let mut file = File::options().create(true).append(true).open(&results).unwrap();
         file.write_all(format!("{line}\n").as_bytes()).unwrap();
-        // In a ring no node has a majority.
+        // In a ring, no node can reach a majority, so no send is expected to succeed.
         let is_served = line["least_acknowledged_in_a_fault"] != 0 || fault == Fault::Ring;
         if line["wrong"] != json!([]) || !is_served {
             failed.push(line);

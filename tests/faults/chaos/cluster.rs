@@ -67,7 +67,7 @@ impl Cluster {
 
     fn on_loopback(nodes: usize) -> Self {
         let ports = Ports::reserve();
-        // Each node gets four ports: two for itself and two for a copy of it.
+        // Each node gets four ports: two for itself and two for its clone (see `spawn_clone`).
         let endpoint = |index| Endpoint { namespace: None, address: ports.address(4 * index) };
         let endpoints = (0..nodes).map(endpoint).collect();
         let mut cluster = Self::new(endpoints, Vec::new());
@@ -89,7 +89,7 @@ impl Cluster {
         dir
     }
 
-    /// Starts a node from its directory, or as a new node if that is empty.
+    /// Starts a node from its directory. If the directory is empty, it starts as a new node.
     async fn launch(&self, index: usize) -> Process {
         self.launch_with_seeds(index, &self.endpoints).await
     }
@@ -158,9 +158,9 @@ impl Cluster {
         self.nodes[index] = Some(Process::spawn(&self.node_dir(index), &settings));
     }
 
-    /// Starts a process on the copy of a node's directory, with that node's settings but different
-    /// ports.
-    pub fn spawn_copy(&self, index: usize) -> Process {
+    /// Starts a clone of a node, with the same settings but different ports. The caller must have
+    /// copied the node's store to the directory of node `index + NODES`.
+    pub fn spawn_clone(&self, index: usize) -> Process {
         let mut settings = self.settings_for(index, &self.endpoints);
         let ip = self.endpoints[index].address.ip();
         let port = self.endpoints[index].address.port() + 2;
@@ -198,7 +198,7 @@ impl Cluster {
         }
     }
 
-    /// Starts all nodes concurrently, because each needs its peers to become ready.
+    /// Starts all nodes concurrently, because no node can become ready without its peers.
     pub async fn start_all(&mut self) {
         let processes = join_all((0..self.endpoints.len()).map(|index| self.launch(index))).await;
         self.nodes = processes.into_iter().map(Some).collect();
@@ -225,8 +225,8 @@ impl Cluster {
 
     /// Returns a client that trusts all nodes.
     pub fn client(&self) -> reqwest::Client {
-        let has_disk = |node: &&Process| node.ca().exists();
-        self.nodes.iter().flatten().find(has_disk).unwrap().client(None)
+        let has_ca_file = |node: &&Process| node.ca().exists();
+        self.nodes.iter().flatten().find(has_ca_file).unwrap().client(None)
     }
 
     /// Waits until a node's `/readyz` returns this status, and returns the response body.

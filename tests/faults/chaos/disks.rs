@@ -16,7 +16,7 @@ use tertulia_store::Table;
 const FAULTY: usize = 1;
 /// Number of sends and settlements that must be acknowledged during a fault.
 const ACKS_PER_FAULT: usize = 200;
-/// Number of messages in the queue `still`, which only the test itself reads.
+/// Number of messages in the queue `still`, which the load clients do not use.
 const IDLE_MESSAGES: usize = 300;
 const GIB: u64 = 1 << 30;
 
@@ -137,8 +137,8 @@ async fn r8_g18_g19_corrupt_rows_in_every_table_are_repaired_without_outage() {
     drain_and_check(&load, clients, &windows).await;
 }
 
-/// The node's reserve covers nearly all free space, so a file of one or two GiB makes the disk full
-/// for that node only.
+/// The node's reserve is set to cover all but 1 GiB of the free space. A 2 GiB file then makes the
+/// disk appear full to that node only.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r9_g19_full_disk_causes_no_outage_and_node_catches_up() {
     let _guard = CLUSTER_LOCK.lock().await;
@@ -158,7 +158,7 @@ async fn r9_g19_full_disk_causes_no_outage_and_node_catches_up() {
     for node in 0..NODES {
         let request = json!({ "messages": [{ "body": "still" }] });
         let (_, sent) = load.call_ok(node, Method::POST, "queues/still/messages", request).await;
-        assert_eq!(sent["results"][0]["replicas"], 2, "through node {node}: {sent}");
+        assert_eq!(sent["results"][0]["replicas"], 2, "send to node {node}: {sent}");
     }
     std::fs::remove_file(filler).unwrap();
     eventually("the disk has free space again", TIMEOUT, async || {

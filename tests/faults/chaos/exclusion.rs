@@ -1,5 +1,5 @@
-//! A member that stays offline for long is excluded, so that the other members need not track what
-//! it has missed.
+//! Tests the exclusion of a member that stays offline for a long time. Once it is excluded, the
+//! other members no longer need to track what it has missed.
 
 use crate::CLUSTER_LOCK;
 use crate::cluster::{Cluster, NODES};
@@ -11,7 +11,8 @@ use serde_json::json;
 use std::time::Duration;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// Long enough for a complete layout change or a run of the key garbage collector.
+/// A timeout that is long enough for a complete layout change or a run of the key garbage
+/// collector.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns whether no layout change is in progress and exactly these members are excluded.

@@ -19,7 +19,7 @@ const PAIRS: [[usize; 2]; 10] =
 /// Number of pairs to kill, unless `CHAOS_PAIRS` is set.
 const PAIRS_IN_CI: usize = 2;
 /// Number of queues with three replicas. It is large enough that, for any pair of nodes, some
-/// queues are on both and some are not.
+/// queues have a replica on both nodes and some do not.
 const QUEUES: usize = 40;
 
 /// A queue and the nodes that store its replicas.
@@ -55,8 +55,8 @@ impl PlacedQueue {
     }
 }
 
-/// Returns the credentials for repeated logins. The clients use a different user, because a user's
-/// oldest session is revoked beyond 100 sessions.
+/// Returns the credentials for repeated logins. They belong to a separate user, because a user's
+/// oldest session is revoked once it has more than 100, which would log the clients out.
 fn login_user() -> Value {
     json!({ "username": "visitor", "password": PASSWORD })
 }
@@ -76,9 +76,10 @@ async fn kill(cluster: &mut Cluster, load: &Load, dead: [usize; 2]) -> Vec<usize
     survivors
 }
 
-/// Asserts that metadata changes, logins and all queues with a majority work without a single
-/// error, for longer than a node trusts cached records without contacting their acceptors.
-async fn assert_rest_available(
+/// Asserts that metadata changes, logins and all queues that still have a majority work without a
+/// single error. The check runs for longer than `RECORD_CACHE_TTL`, so cached records alone cannot
+/// make it pass.
+async fn assert_survivors_available(
     cluster: &Cluster,
     load: &Load,
     queues: &[PlacedQueue],
@@ -119,7 +120,7 @@ async fn g19_losing_two_of_five_nodes_affects_only_queues_on_both() {
     let pairs = std::env::var("CHAOS_PAIRS").map_or(PAIRS_IN_CI, |text| text.parse().unwrap());
     for dead in PAIRS.into_iter().take(pairs) {
         let survivors = kill(&mut cluster, &load, dead).await;
-        assert_rest_available(&cluster, &load, &queues, &survivors, dead).await;
+        assert_survivors_available(&cluster, &load, &queues, &survivors, dead).await;
         let available = queues.iter().filter(|queue| queue.survives(dead)).count();
         println!(
             "chaos: {available} of {QUEUES} queues are available while nodes {dead:?} of five are down"
@@ -135,7 +136,7 @@ async fn g19_losing_two_of_five_nodes_affects_only_queues_on_both() {
     // Permanently lose two nodes that form a queue's majority, and remove both.
     let dead = [queues[0].replicas[0], queues[0].replicas[1]];
     let survivors = kill(&mut cluster, &load, dead).await;
-    let request = async |node: usize, accept_loss: bool| {
+    let request_removal = async |node: usize, accept_loss: bool| {
         let request = json!({ "kind": "remove", "node": ids[node], "accept_loss": accept_loss });
         load.call(
             survivors[0],
@@ -147,11 +148,11 @@ async fn g19_losing_two_of_five_nodes_affects_only_queues_on_both() {
         .await
     };
     for node in dead {
-        let mut reply = request(node, false).await;
+        let mut reply = request_removal(node, false).await;
         if node == dead[1] || !matches!(reply, Reply::Response(202, _)) {
             let is_rejected = matches!(&reply, Reply::Response(409, problem) if problem["code"] == "would-lose-data");
             assert!(is_rejected, "{reply:?}");
-            reply = request(node, true).await;
+            reply = request_removal(node, true).await;
         }
         assert!(matches!(reply, Reply::Response(202, _)), "{reply:?}");
     }

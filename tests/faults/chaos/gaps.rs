@@ -12,9 +12,10 @@ use serde_json::json;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Queues differ in replica order, so every node is the dispatcher of some of them.
+/// Number of queues. Queues differ in replica order, so every node is the dispatcher of some of
+/// them.
 const QUEUES: usize = 8;
-/// A longer interruption is a failure on any machine.
+/// The longest acceptable interruption, even on a slow machine.
 const GAP_MAX: Duration = Duration::from_secs(10);
 /// The maximum response time, excluding the requested long poll time and allowing for a loaded
 /// machine.
@@ -107,11 +108,11 @@ async fn g19_long_poll_survives_failure_of_any_other_node() {
         cluster.start(victim).await;
         cluster.wait_for_readyz(victim, 200).await;
     }
-    let ((send, send_99), (receive, receive_99)) =
+    let ((send_p50, send_p99), (receive_p50, receive_p99)) =
         (percentiles(sends), percentiles(receives.clone()));
     println!(
-        "chaos: after a kill the next send is stored in p50 {send} ms, p99 {send_99} ms, and received \
-         in p50 {receive} ms, p99 {receive_99} ms, with {} samples each",
+        "chaos: after a kill the next send is stored in p50 {send_p50} ms, p99 {send_p99} ms, and received \
+         in p50 {receive_p50} ms, p99 {receive_p99} ms, with {} samples each",
         receives.len()
     );
     assert!(receives.iter().all(|gap| *gap < GAP_MAX), "{receives:?}");
@@ -145,11 +146,11 @@ async fn minority_rejects_promptly_and_recovers_with_quorum() {
         send(&load, node, "jobs", &format!("healed-{node}")).await;
         gaps.push(healed_at.elapsed());
     }
-    let ((latency, latency_99), (gap, gap_99)) =
+    let ((latency_p50, latency_p99), (gap_p50, gap_p99)) =
         (percentiles(latencies), percentiles(gaps.clone()));
     println!(
-        "chaos: a minority rejects in p50 {latency} ms, p99 {latency_99} ms, and stores again in p50 \
-         {gap} ms, p99 {gap_99} ms after quorum is restored"
+        "chaos: a minority rejects in p50 {latency_p50} ms, p99 {latency_p99} ms, and stores again in p50 \
+         {gap_p50} ms, p99 {gap_p99} ms after quorum is restored"
     );
     assert!(gaps.iter().all(|gap| *gap < GAP_MAX), "{gaps:?}");
 }

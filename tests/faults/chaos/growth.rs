@@ -6,7 +6,7 @@ use crate::cluster::{Cluster, NODES};
 use crate::common::eventually::eventually;
 use crate::common::reply::Reply;
 use crate::load::{Load, MIXED};
-use crate::{CLUSTER_LOCK, KILL_TIME, Window, check_history};
+use crate::{CLUSTER_LOCK, KILL_DURATION, Window, check_history};
 use reqwest::Method;
 use serde_json::json;
 use std::time::Duration;
@@ -80,9 +80,9 @@ async fn run_scenario(scenario: Scenario) {
         let current =
             || Window { description: String::new(), from_ns: killed_ns, to_ns: load.now_ns() };
         let has_progress = async || current().acknowledged(&load.history()) > 0;
-        eventually("the surviving nodes make progress", 3 * KILL_TIME, has_progress).await;
+        eventually("the surviving nodes make progress", 3 * KILL_DURATION, has_progress).await;
     }
-    let window = Window::for_duration(&load, format!("{scenario:?}"), KILL_TIME).await;
+    let window = Window::for_duration(&load, format!("{scenario:?}"), KILL_DURATION).await;
     cluster.start(scenario.victim).await;
     for index in 1..=first_batch.len() {
         cluster.wait_for_readyz(index, 200).await;

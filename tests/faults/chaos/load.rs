@@ -65,7 +65,7 @@ pub const MIXES: [Mix; 8] = [
     Mix { name: "lapsing", expirations: 12, ..MIXED },
     Mix { name: "groups", keyed: 0, ordered: 3, ..MIXED },
     Mix { name: "topics", published: 4, keyed: 0, ..MIXED },
-    // More clients wait than there are messages.
+    // Most clients spend their time in long polls, because few messages are sent.
     Mix { name: "waiting", senders: 3, sends: 0, keyed: 0, batch: 1, wait_s: 5, ..MIXED },
 ];
 
@@ -493,11 +493,11 @@ impl Client {
         let until_ns = healed_ns + u64::try_from(DRAIN_TIMEOUT.as_nanos()).unwrap();
         let mut outcome = Outcome::Unknown;
         while self.load.now_ns() < until_ns {
-            let leased = self.receive(queue, 100, (5, 1)).await;
-            for leased in &leased {
+            let leases = self.receive(queue, 100, (5, 1)).await;
+            for leased in &leases {
                 self.settle(leased, Op::Ack, 0).await;
             }
-            if !leased.is_empty() {
+            if !leases.is_empty() {
                 continue;
             }
             // Check the subscription first, because it may still deliver messages to the queue.

@@ -1,7 +1,7 @@
 //! Chaos tests with three real processes, real TLS and real disks. While clients use all nodes, the
-//! nodes are killed one at a time and all together, frozen, and one loses its disk.
-//! `common::check::invariants` checks the clients' history, and some requests must succeed whenever
-//! a majority is up.
+//! tests kill the nodes (one at a time and all together), freeze them, and wipe one node's disk.
+//! `common::check::invariants` checks the clients' history. In addition, some requests must succeed
+//! whenever a majority is up.
 #![allow(clippy::unwrap_used)]
 
 mod cells;
@@ -28,13 +28,13 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinSet;
 
-/// Runs one cluster at a time, so that each has the whole machine.
+/// A lock that lets only one cluster run at a time, so that each has the whole machine.
 static CLUSTER_LOCK: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 
-const KILL_TIME: Duration = Duration::from_secs(2);
-/// Long enough for a complete layout change.
+const KILL_DURATION: Duration = Duration::from_secs(2);
+/// A timeout that is long enough for a complete layout change.
 const TIMEOUT: Duration = Duration::from_secs(60);
-const FREEZE_TIME: Duration = Duration::from_secs(5);
+const FREEZE_DURATION: Duration = Duration::from_secs(5);
 
 /// A period during which a fault was active and a majority was up.
 struct Window {
@@ -51,8 +51,8 @@ impl Window {
         Self { description, from_ns, to_ns: load.now_ns() }
     }
 
-    /// Returns a window that lasts until `count` sends and settlements have been acknowledged in
-    /// it.
+    /// Waits until `count` more sends and settlements have been acknowledged, and returns that
+    /// period as a window.
     async fn until_acknowledged(load: &Load, description: String, count: usize) -> Self {
         let from_ns = load.now_ns();
         let current = || Self { description: description.clone(), from_ns, to_ns: load.now_ns() };
@@ -75,8 +75,8 @@ impl Window {
     }
 }
 
-/// Stops the clients, drains the queues, and asserts that no invariant was violated and that every
-/// window made progress.
+/// Stops the clients and drains the queues. Asserts that no invariant was violated and that some
+/// requests succeeded during each fault window.
 async fn drain_and_check(
     load: &Arc<Load>,
     clients: JoinSet<()>,
@@ -149,18 +149,19 @@ async fn run_faults(mut cluster: Cluster, load: Arc<Load>, clients: JoinSet<()>)
     let mut windows = Vec::new();
     for node in 0..NODES {
         cluster.node(node).kill();
-        windows.push(Window::for_duration(&load, format!("{node} killed"), KILL_TIME).await);
+        windows.push(Window::for_duration(&load, format!("{node} killed"), KILL_DURATION).await);
         cluster.start(node).await;
     }
     for node in 0..NODES {
         cluster.node(node).freeze();
-        windows.push(Window::for_duration(&load, format!("{node} frozen"), FREEZE_TIME).await);
+        windows.push(Window::for_duration(&load, format!("{node} frozen"), FREEZE_DURATION).await);
         cluster.node(node).thaw();
     }
     cluster.kill_all();
     cluster.start_all().await;
-    windows
-        .push(Window::for_duration(&load, "after killing all nodes".to_owned(), KILL_TIME).await);
+    windows.push(
+        Window::for_duration(&load, "after killing all nodes".to_owned(), KILL_DURATION).await,
+    );
     // A node with a wiped disk is harmless: it does not vote, reports that it is not a member, and
     // forwards client requests.
     let old_id = load.node_id(NODES - 1).await;
@@ -168,12 +169,13 @@ async fn run_faults(mut cluster: Cluster, load: Arc<Load>, clients: JoinSet<()>)
     cluster.start(NODES - 1).await;
     let problem = cluster.wait_for_readyz(NODES - 1, 503).await;
     assert_eq!(problem["code"], "not-a-member");
-    windows.push(Window::for_duration(&load, "one node wiped".to_owned(), KILL_TIME).await);
+    windows.push(Window::for_duration(&load, "one node wiped".to_owned(), KILL_DURATION).await);
     // Once the new node has replaced the lost one, the cluster tolerates another failure [G16].
     load.replace(&old_id, problem["node"].as_str().unwrap()).await;
     cluster.wait_for_readyz(NODES - 1, 200).await;
     cluster.node(0).kill();
-    windows.push(Window::for_duration(&load, "another node killed".to_owned(), KILL_TIME).await);
+    windows
+        .push(Window::for_duration(&load, "another node killed".to_owned(), KILL_DURATION).await);
     cluster.start(0).await;
     let counts = drain_and_check(&load, clients, &windows).await;
     assert!(
@@ -191,7 +193,7 @@ async fn r4_f14_g17_node_restored_from_stale_backup_waits_for_replacement() {
     let node = NODES - 1;
     cluster.wait_for_readyz(node, 200).await;
     let load = Load::new(&cluster).await;
-    let name = load.node_id(node).await;
+    let node_id = load.node_id(node).await;
     cluster.node(node).kill();
     let data = cluster.node_dir(node).join("data");
     let store = cluster.store_dir(node);
@@ -207,14 +209,14 @@ async fn r4_f14_g17_node_restored_from_stale_backup_waits_for_replacement() {
     let count_obsolete = || {
         let names = std::fs::read_dir(&data).unwrap().map(|entry| entry.unwrap().file_name());
         let is_obsolete =
-            |name: &std::ffi::OsString| name.to_string_lossy().starts_with("store.older-");
+            |node_id: &std::ffi::OsString| node_id.to_string_lossy().starts_with("store.older-");
         names.filter(is_obsolete).count()
     };
     assert!(
         store.exists() && count_obsolete() == 0,
         "the store must stay in place until the node is removed"
     );
-    let change = json!({ "kind": "remove", "node": name });
+    let change = json!({ "kind": "remove", "node": node_id });
     load.call_ok(0, Method::POST, "cluster/layout/changes", change).await;
     eventually("the node is removed from the layout", TIMEOUT, async || {
         let options = (None, TIMEOUT);

@@ -164,8 +164,8 @@ async fn g17_recovery_merges_data_from_other_stores() {
 }
 
 /// Three disks are restored from backups taken at different times. In any start order, the two
-/// older nodes detect this, and no node serves less data than it had acknowledged. The most recent
-/// one resumes only when the operator recovers it.
+/// nodes with the older backups detect this, and no node serves less data than it had acknowledged.
+/// The node with the newest backup resumes only when the operator recovers it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r4_g17_three_stale_backups_need_manual_recovery_in_any_start_order() {
     let _guard = CLUSTER_LOCK.lock().await;
@@ -226,8 +226,12 @@ async fn r4_g17_clone_of_running_node_fails_to_start() {
     write_store(&cluster.store_dir(node + NODES), &read_store(&cluster.store_dir(node)));
     cluster.start(node).await;
     cluster.wait_for_readyz(node, 200).await;
-    let mut copy = cluster.spawn_copy(node);
-    eventually("the clone exits", TIMEOUT, async || !copy.is_running()).await;
-    assert!(!copy.wait_for_exit() && cluster.node(node).is_running(), "{}", copy.log());
+    let mut cloned_node = cluster.spawn_clone(node);
+    eventually("the clone exits", TIMEOUT, async || !cloned_node.is_running()).await;
+    assert!(
+        !cloned_node.wait_for_exit() && cluster.node(node).is_running(),
+        "{}",
+        cloned_node.log()
+    );
     cluster.wait_for_readyz(node, 200).await;
 }

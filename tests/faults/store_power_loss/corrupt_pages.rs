@@ -9,7 +9,7 @@ use tertulia_store::{
     OpenError, OpenStore, ReadError, RowOp, Store, Table, WriteClass, clear_data_loss,
 };
 
-const PAGE: usize = 4_096;
+const PAGE_BYTES: usize = 4_096;
 const ROWS: u32 = 600;
 
 fn key(n: u32) -> Vec<u8> {
@@ -44,9 +44,9 @@ async fn closed_store() -> (Vec<u8>, Model) {
 
 /// Returns the offsets of the pages in the tables file that contain `bytes`.
 fn pages_with(image: &[u8], bytes: &[u8]) -> Vec<usize> {
-    let pages = files_of(image)[0].chunks(PAGE).enumerate();
+    let pages = files_of(image)[0].chunks(PAGE_BYTES).enumerate();
     let matching = pages.filter(|(_, page)| page.windows(bytes.len()).any(|it| it == bytes));
-    matching.map(|(number, _)| number * PAGE).collect()
+    matching.map(|(number, _)| number * PAGE_BYTES).collect()
 }
 
 fn with_changed_tables(image: &[u8], change: impl FnOnce(&mut Vec<u8>)) -> FaultDisk {
@@ -63,7 +63,7 @@ fn without_middle_leaves(image: &[u8]) -> FaultDisk {
         for offset in pages {
             // The first byte of a leaf is 1.
             if file[offset] == 1 {
-                file[offset..offset + PAGE].fill(0);
+                file[offset..offset + PAGE_BYTES].fill(0);
             }
         }
     })
@@ -105,7 +105,8 @@ async fn r8_corruption_never_causes_silently_missing_or_stale_rows() {
     let (image, model) = closed_store().await;
     let file = files_of(&image)[0];
     let nonzero: Vec<usize> = (0..file.len()).filter(|offset| file[*offset] != 0).collect();
-    let mut used_pages: Vec<usize> = nonzero.iter().map(|offset| offset / PAGE * PAGE).collect();
+    let mut used_pages: Vec<usize> =
+        nonzero.iter().map(|offset| offset / PAGE_BYTES * PAGE_BYTES).collect();
     used_pages.dedup();
     let (mut rng, mut outcomes) = (Xorshift::new(1), BTreeMap::<_, u32>::new());
     for round in 0..400 {
@@ -114,8 +115,10 @@ async fn r8_corruption_never_causes_silently_missing_or_stale_rows() {
         let kind = ["flip", "zero", "swap", "unreadable", "truncate"][round % 5];
         let disk = with_changed_tables(&image, |tables| match kind {
             "flip" => tables[page + rng.below(400) as usize] ^= 1 << rng.below(8),
-            "zero" => tables[page..page + PAGE].fill(0),
-            "swap" => (0..PAGE).for_each(|offset| tables.swap(page + offset, other_page + offset)),
+            "zero" => tables[page..page + PAGE_BYTES].fill(0),
+            "swap" => {
+                (0..PAGE_BYTES).for_each(|offset| tables.swap(page + offset, other_page + offset))
+            }
             "truncate" => tables.truncate(page + 600),
             _ => {}
         });
@@ -153,13 +156,14 @@ async fn exercise(disk: &FaultDisk, mut model: Model, case: &str) -> &'static st
     }
 }
 
-/// A single bit, which no redb checksum covers, selects the commit that redb opens.
+/// A single bit in the header selects the commit that redb opens, and no redb checksum covers it.
+/// Flipping it must not bring back an older commit.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r8_corrupt_header_or_checksum_block_loses_nothing() {
     let (image, model) = closed_store().await;
     let flipped = (0..8).map(|bit| with_changed_tables(&image, |file| file[9] ^= 1 << bit));
-    let zeroed =
-        (0..4).map(|n| with_changed_tables(&image, |file| file[n * PAGE..][..PAGE].fill(0)));
+    let zeroed = (0..4)
+        .map(|n| with_changed_tables(&image, |file| file[n * PAGE_BYTES..][..PAGE_BYTES].fill(0)));
     for disk in flipped.chain(zeroed) {
         let store = open(&disk).unwrap();
         assert!(contents(&store) == model && !store.has_data_loss().unwrap());
@@ -181,7 +185,7 @@ async fn r8_corrupt_page_affects_only_its_own_rows() {
         disk.cut_power_after(cut);
         let is_done = open(&disk).is_ok();
         let lost = check(&open(&disk.power_loss(cut)).unwrap(), &model, "rebuilt").unwrap();
-        assert!((3..=3 * PAGE / 70).contains(&lost), "{lost}");
+        assert!((3..=3 * PAGE_BYTES / 70).contains(&lost), "{lost}");
         if is_done {
             break;
         }

@@ -31,8 +31,8 @@ async fn survives_failed_fsync(
     let store = start(open(&disk).unwrap(), 0, 0);
     commit_some(&store, &mut model, &mut rng, seed % 40).await;
     disk.fail_sync(true);
-    // Fail the fsync of either a commit or the final checkpoint. This many payloads are enough to
-    // stay in the journal.
+    // Fail the fsync of either a commit or the final checkpoint. The commit has enough payloads for
+    // them to stay in the journal instead of moving to the tables.
     if !seed.is_multiple_of(4) {
         let ops = (100..190_u8).map(|key| put(Table::Messages, &[key], &[key; 1_000])).collect();
         assert!(submit(&store, WriteClass::Growth, ops).unwrap().await.is_err());
@@ -62,7 +62,7 @@ async fn r56_startup_ignores_page_cache_after_failed_fsync() {
         caught += u64::from(!survives_failed_fsync(seed, open_with_cache).await);
     }
     println!(
-        "{SEEDS} seeds of a failed fsync: a start that trusts the cache loses data in {caught}"
+        "{SEEDS} seeds of a failed fsync: a start that trusts the cache loses data in {caught} of them"
     );
     assert!(caught > SEEDS / 4);
 }

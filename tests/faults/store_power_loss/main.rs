@@ -24,7 +24,7 @@ use tertulia_store::{
 
 const TABLES: [Table; 3] = [Table::Streams, Table::Messages, Table::Grants];
 const STAMP: &[u8] = b"stamp";
-/// Each submission writes its position in the submission order to this row.
+/// The key of a row to which each submission writes its position in the submission order.
 const POSITION_KEY: &[u8] = b"hot";
 
 fn put(table: Table, key: &[u8], bytes: &[u8]) -> RowOp {
@@ -138,7 +138,7 @@ async fn run_submitter(store: Store, history: Arc<Mutex<History>>, seed: u64) {
 async fn run_until_power_cut(disk: &FaultDisk, seed: u64) -> (FaultDisk, History) {
     let mut rng = Xorshift::new(seed ^ 0xabcd);
     let history = Arc::new(Mutex::new(History::default()));
-    // Segment sizes: too small for some commits, quick to fill, and large.
+    // The three segment sizes are: too small for some commits, quick to fill, and large.
     let segment_bytes = [24 << 10, 64 << 10, 1 << 20][(seed / 3 % 3) as usize];
     let store = start(open_with(disk, segment_bytes).unwrap(), 0, 0);
     let mode = seed % 3;

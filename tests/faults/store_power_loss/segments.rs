@@ -9,7 +9,7 @@ use std::ops::Bound;
 use std::time::Duration;
 use tertulia_store::{RowOp, Store, Table, WriteClass};
 
-const SEGMENT: u64 = SMALL_STORE.segment_bytes;
+const SEGMENT_BYTES: u64 = SMALL_STORE.segment_bytes;
 
 /// Returns whether a file contains `bytes`.
 fn contains(file: &[u8], bytes: &[u8]) -> bool {
@@ -63,7 +63,7 @@ async fn short_lived_messages_use_two_segments_and_skip_the_tables() {
     commit(&store, [message(0)]).await;
     for n in 1..1_000 {
         commit(&store, [message(n), removal(n - 1)]).await;
-        assert!(disk.journal_bytes() <= 2 * SEGMENT + 4_096);
+        assert!(disk.journal_bytes() <= 2 * SEGMENT_BYTES + 4_096);
     }
     store.close().await;
     let image = disk.image();
@@ -80,14 +80,14 @@ async fn few_long_lived_messages_do_not_pin_segments() {
     for first in (0..COUNT).step_by(50) {
         commit(&store, (first..first + 50).map(message)).await;
     }
-    assert!(disk.journal_bytes() > 18 * SEGMENT);
+    assert!(disk.journal_bytes() > 18 * SEGMENT_BYTES);
     commit(&store, (0..COUNT).filter(|n| n % 100 != 0).map(removal)).await;
     // Unrelated writes trigger checkpoints.
     for _ in 0..100 {
         commit(&store, [put(Table::Grants, b"other", &[0; 60_000])]).await;
     }
     store.close().await;
-    assert!(disk.journal_bytes() <= 7 * SEGMENT, "{}", disk.journal_bytes());
+    assert!(disk.journal_bytes() <= 7 * SEGMENT_BYTES, "{}", disk.journal_bytes());
     let remaining = contents(&open(&disk).unwrap());
     for n in (0..COUNT).step_by(100) {
         assert!(remaining[&(Table::Messages, n.to_be_bytes().to_vec())] == body(n), "message {n}");
@@ -124,11 +124,12 @@ async fn r9_free_segments_are_released_despite_power_loss() {
     for seed in 0..20 {
         let restarted = disk.power_loss(seed);
         drop(open(&restarted).unwrap());
-        assert!(restarted.journal_bytes() <= 2 * SEGMENT + 4_096, "seed {seed}");
+        assert!(restarted.journal_bytes() <= 2 * SEGMENT_BYTES + 4_096, "seed {seed}");
     }
 }
 
-/// The tables file cannot shrink while any data remains near its end.
+/// The tables file cannot shrink while any data remains near its end, so the store must count the
+/// free space inside the file as available.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r9_full_disk_reuses_space_freed_in_the_tables() {
     let disk = FaultDisk::new();
@@ -155,7 +156,8 @@ async fn r9_full_disk_reuses_space_freed_in_the_tables() {
     }
 }
 
-/// A record's index lists its rows. The seal proves that the last record was durable.
+/// A record's index lists its rows, so a corrupt index loses the whole commit. This is detected
+/// even for the last record, because the seal after it proves that it was durable.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r8_corrupt_index_loses_its_commit_and_is_detected() {
     let disk = FaultDisk::new();
@@ -260,7 +262,7 @@ async fn zeros_are_written_ahead_only_after_consecutive_small_commits() {
     assert!(zeros() > 100_000);
 }
 
-/// The file system blocks commits while it frees blocks.
+/// The file system blocks commits while it frees blocks, so the store frees them in small steps.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn free_segments_are_released_one_mebibyte_at_a_time() {
     let disk = FaultDisk::new();

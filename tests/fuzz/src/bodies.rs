@@ -11,20 +11,20 @@ use tertulia_api::dto::users::UserPatch;
 use tertulia_api::legacy::{find_row, read_form, read_json};
 use tertulia_base::limits::PARAMETERS_MAX;
 
-/// Number of times the middle of an input is repeated if the input's length is a multiple of
-/// [`LONG_EVERY`].
+/// How many times the middle of an input is repeated to build a long body. Only inputs whose length
+/// is a multiple of [`LONG_BODY_INTERVAL`] are expanded this way.
 const REPEATS: usize = 5_000;
-const LONG_EVERY: usize = 32;
+const LONG_BODY_INTERVAL: usize = 32;
 /// Allowance in bytes for the longest lists that a request may contain, and for its validation
 /// errors.
-const LISTS_BYTES: usize = 256 << 10;
+const LIST_ALLOWANCE_BYTES: usize = 256 << 10;
 
 /// Interprets the input as a body in three lines: a prefix, a repeated middle and a suffix. In the
 /// middle, `$` is replaced by the repetition number.
 pub fn check(input: &[u8]) {
     let mut lines = input.splitn(3, |byte| *byte == b'\n');
-    let [mut body, middle, end] = [(); 3].map(|()| lines.next().unwrap_or_default().to_vec());
-    for number in 0..if input.len().is_multiple_of(LONG_EVERY) { REPEATS } else { 1 } {
+    let [mut body, middle, suffix] = [(); 3].map(|()| lines.next().unwrap_or_default().to_vec());
+    for number in 0..if input.len().is_multiple_of(LONG_BODY_INTERVAL) { REPEATS } else { 1 } {
         for byte in &middle {
             match byte {
                 b'$' => write!(body, "{number}").unwrap(),
@@ -32,8 +32,8 @@ pub fn check(input: &[u8]) {
             }
         }
     }
-    body.extend(end);
-    let bytes_max = 3 * body.len() + LISTS_BYTES;
+    body.extend(suffix);
+    let bytes_max = 3 * body.len() + LIST_ALLOWANCE_BYTES;
     with_alloc_limit(bytes_max, || drop(decode::<SendRequest>(&body)));
     with_alloc_limit(bytes_max, || drop(decode::<SettlementRequest>(&body)));
     with_alloc_limit(bytes_max, || drop(decode::<SubscriptionConfig>(&body)));

@@ -17,16 +17,16 @@ pub fn check(input: &[u8]) {
         );
     }
     let mut parts: Vec<&[u8]> = input.split(|byte| *byte == 0).collect();
-    let (Some(mutations), Some(last)) = (parts.pop(), parts.pop()) else { return };
-    if last.len() > NAME_BYTES_MAX {
+    let (Some(mutations), Some(last_name)) = (parts.pop(), parts.pop()) else { return };
+    if last_name.len() > NAME_BYTES_MAX {
         return;
     }
     let paginator = Paginator::new(&parts);
-    let cursor = paginator.encode_cursor(&CLUSTER_KEYS, last);
+    let cursor = paginator.encode_cursor(&CLUSTER_KEYS, last_name);
     assert!(cursor.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_' || b == b'-'));
     assert_eq!(
         paginator.decode_cursor(&CLUSTER_KEYS, Some(&cursor)).unwrap().as_deref(),
-        Some(last)
+        Some(last_name)
     );
     assert!(
         paginator.decode_cursor(&FOREIGN_KEYS, Some(&cursor)).is_err(),

@@ -10,7 +10,7 @@ use tertulia_base::env::SystemSpawn;
 use tertulia_net::rpc::{Class, Frame, Handler, serve};
 use tokio::io::AsyncWriteExt as _;
 
-/// The class with the lowest limit on concurrent calls.
+/// The traffic class under test, chosen because it has the lowest limit on concurrent calls.
 const CLASS: Class = Class::Repair;
 
 /// Interprets the input both as a single frame and as the entire byte stream of a connection.

@@ -55,7 +55,7 @@ fn check_against_model(input: &[u8]) {
             }
         }
         assert!(is_canonical(set), "{set:?}");
-        let numbers: BTreeSet<u64> = set.intervals().flat_map(|(f, l)| f..=l).collect();
+        let numbers: BTreeSet<u64> = set.intervals().flat_map(|(start, end)| start..=end).collect();
         assert_eq!(numbers, *model);
         assert_eq!((set.len(), set.max()), (model.len() as u64, model.last().copied()));
         assert_eq!((set.contains(last), set.is_empty()), (model.contains(&last), model.is_empty()));

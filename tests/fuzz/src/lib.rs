@@ -50,7 +50,7 @@ fn derive_keys(secret: char) -> Keys {
     Keys::derive(&secret, "fuzz")
 }
 
-/// An RNG without entropy, so that failures are reproducible.
+/// An RNG that always returns the same bytes, so that failures are reproducible.
 struct ConstantRng;
 
 impl Rng for ConstantRng {

@@ -8,11 +8,11 @@ use serde_json::{Value, json};
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
-const ROOT: &str = "root's own password";
-const BOB: &str = "bob's first password";
-const BOB_NEW: &str = "bob's second password";
-const WRONG: &str = "an incorrect password";
-/// The fields of an audit line, in the order of the table's columns.
+const ROOT_PASSWORD: &str = "root's own password";
+const BOB_PASSWORD: &str = "bob's first password";
+const BOB_NEW_PASSWORD: &str = "bob's second password";
+const WRONG_PASSWORD: &str = "an incorrect password";
+/// The fields of an audit line, in the order of the columns in `audit.tsv`.
 const FIELDS: [&str; 7] =
     ["request_id", "address", "event", "actor", "object", "outcome", "detail"];
 
@@ -54,14 +54,23 @@ fn bearer(response: &Value, field: &str) -> Auth {
 /// Runs Bob's requests. Returns all secrets that were issued to him.
 async fn run_bob_requests(scenario: &Scenario) -> Vec<String> {
     let (login, anonymous) = (("POST", "/v1/sessions"), Auth::Anonymous);
-    scenario.expect_status("login-wrong", login, &anonymous, credentials("bob", WRONG), 401).await;
     scenario
-        .expect_status("login-no-name", login, &anonymous, credentials(WRONG, WRONG), 401)
+        .expect_status("login-wrong", login, &anonymous, credentials("bob", WRONG_PASSWORD), 401)
         .await;
-    let session =
-        scenario.expect_status("login", login, &anonymous, credentials("bob", BOB), 201).await;
+    scenario
+        .expect_status(
+            "login-no-name",
+            login,
+            &anonymous,
+            credentials(WRONG_PASSWORD, WRONG_PASSWORD),
+            401,
+        )
+        .await;
+    let session = scenario
+        .expect_status("login", login, &anonymous, credentials("bob", BOB_PASSWORD), 201)
+        .await;
     let bob = bearer(&session, "token");
-    let bound = json!({ "username": "bob", "password": BOB, "bind_ip": true });
+    let bound = json!({ "username": "bob", "password": BOB_PASSWORD, "bind_ip": true });
     let bound = scenario.expect_status("login-bound", login, &anonymous, bound, 201).await;
     let other_client = scenario.server.client_from(Some(IpAddr::V4(Ipv4Addr::new(127, 0, 0, 2))));
     let auth = bearer(&bound, "token");
@@ -93,9 +102,9 @@ async fn run_bob_requests(scenario: &Scenario) -> Vec<String> {
     let path = format!("/v1/api-keys/{id}");
     scenario.expect_status("key-delete", ("DELETE", &path), &bob, Value::Null, 204).await;
     let me = ("PATCH", "/v1/users/bob");
-    let patch = |current| json!({ "password": BOB_NEW, "current_password": current });
-    scenario.expect_status("password-wrong", me, &bob, patch(WRONG), 422).await;
-    scenario.expect_status("password", me, &bob, patch(BOB), 200).await;
+    let patch = |current| json!({ "password": BOB_NEW_PASSWORD, "current_password": current });
+    scenario.expect_status("password-wrong", me, &bob, patch(WRONG_PASSWORD), 422).await;
+    scenario.expect_status("password", me, &bob, patch(BOB_PASSWORD), 200).await;
     scenario
         .expect_status("logout", ("DELETE", "/v1/sessions/current"), &bob, Value::Null, 204)
         .await;
@@ -168,7 +177,7 @@ async fn run_manual_operations(scenario: &Scenario, bob: &Auth, queue: &str) {
 }
 
 async fn run_root_requests(scenario: &Scenario) {
-    let root = Auth::Basic("root".to_owned(), ROOT.to_owned());
+    let root = Auth::Basic("root".to_owned(), ROOT_PASSWORD.to_owned());
     let patch_bob = ("PATCH", "/v1/users/bob");
     scenario.expect_status("disable", patch_bob, &root, json!({ "disabled": true }), 200).await;
     scenario
@@ -180,7 +189,7 @@ async fn run_root_requests(scenario: &Scenario) {
             200,
         )
         .await;
-    let login = credentials("bob", BOB_NEW);
+    let login = credentials("bob", BOB_NEW_PASSWORD);
     let session = scenario
         .expect_status("login-new", ("POST", "/v1/sessions"), &Auth::Anonymous, login, 201)
         .await;
@@ -196,7 +205,7 @@ async fn run_root_requests(scenario: &Scenario) {
 
 /// Sends requests until they are rate-limited.
 async fn hit_rate_limits(scenario: &Scenario) {
-    let auth = Auth::Basic("unknown".to_owned(), WRONG.to_owned());
+    let auth = Auth::Basic("unknown".to_owned(), WRONG_PASSWORD.to_owned());
     let mut status = 401;
     while status == 401 {
         let response = scenario.send("guess", ("GET", "/v1/queues"), &auth, Value::Null).await;
@@ -211,8 +220,8 @@ async fn hit_rate_limits(scenario: &Scenario) {
     assert_eq!(status, 429);
 }
 
-/// Converts the audit log to the table's format. Ids become `*`, and consecutive duplicate lines
-/// are collapsed.
+/// Converts the audit log to the format of `audit.tsv`. Ids become `*`, and consecutive duplicate
+/// lines are collapsed.
 fn audit_lines(log: &str) -> Vec<String> {
     let mut lines = Vec::new();
     for line in log.lines() {
@@ -240,7 +249,7 @@ async fn audit_log_matches_expected_lines() {
     let server = TestServer::start("off,audit=info").await;
     let client = server.client_from(None);
     let scenario = Scenario { server, client };
-    for (name, password) in [("root", ROOT), ("bob", BOB)] {
+    for (name, password) in [("root", ROOT_PASSWORD), ("bob", BOB_PASSWORD)] {
         let id = format!("register-{name}");
         scenario
             .expect_status(
@@ -265,7 +274,12 @@ async fn audit_log_matches_expected_lines() {
     };
     eventually("the last line is written", Duration::from_secs(30), is_written).await;
     let log = scenario.server.log();
-    for secret in secrets.iter().map(String::as_str).chain([ROOT, BOB, BOB_NEW, WRONG]) {
+    for secret in secrets.iter().map(String::as_str).chain([
+        ROOT_PASSWORD,
+        BOB_PASSWORD,
+        BOB_NEW_PASSWORD,
+        WRONG_PASSWORD,
+    ]) {
         assert!(!log.contains(secret), "{secret}");
     }
     assert_eq!(expected[0], FIELDS.join("\t"));

@@ -114,12 +114,12 @@ impl Shell {
         }
     }
 
-    /// Asserts that no command printed a password or a token, except the secrets of `allowed` new
-    /// API keys.
-    fn assert_no_secrets(&self, allowed: usize) {
+    /// Asserts that no command printed a password or a token. The output must contain exactly
+    /// `new_key_count` API key secrets, one for each key that was created.
+    fn assert_no_secrets(&self, new_key_count: usize) {
         let transcript = self.transcript.borrow();
         assert!(!transcript.contains(PASSWORD) && !transcript.contains("tts_"), "{transcript}");
-        assert_eq!(transcript.matches("ttk_").count(), allowed, "{transcript}");
+        assert_eq!(transcript.matches("ttk_").count(), new_key_count, "{transcript}");
     }
 }
 
@@ -205,8 +205,8 @@ async fn bodies_round_trip_byte_for_byte() {
     assert_eq!(alice.run_args(&wait).stdout, bytes);
     alice.run_failing(1, "send orders --file nowhere");
 
-    // This queue has deduplication disabled. The command omits its generated key, but fails if the
-    // user provides one.
+    // This queue has deduplication disabled. `send` then omits the idempotency key that it normally
+    // generates, but fails if the user provides one.
     alice.run_ok("queue create forgetful --dedup-window 0s");
     alice.run_ok("send forgetful hello");
     let stderr = alice.run_failing(1, "send forgetful hello --idempotency-key mine");

@@ -15,7 +15,8 @@ use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
 const PASSWORD: &str = "correct horse battery";
-/// Users with no permission, or with exactly one permission, on the owner's queues and topics.
+/// Users with at most one permission on the owner's queues and topics. Each is named after its
+/// permission.
 const OTHER_USERS: [&str; 7] =
     ["unrelated", "send", "receive", "browse", "publish", "subscribe", "manage"];
 const QUEUE_PERMISSIONS: [&str; 4] = ["send", "receive", "browse", "manage"];
@@ -50,8 +51,8 @@ fn operations() -> Vec<Operation> {
     operations
 }
 
-/// Parses the table. Returns the kinds of callers and, for each operation, the expected status per
-/// caller.
+/// Parses `permissions.tsv`. Returns the kinds of callers and, for each operation, the expected
+/// status per caller.
 fn parse_table() -> (Vec<String>, BTreeMap<String, Vec<String>>) {
     let text = include_str!("permissions.tsv");
     let mut lines = text.lines().filter(|line| !line.starts_with('#'));
@@ -169,8 +170,8 @@ impl Fixture {
         queue
     }
 
-    /// Creates a topic that belongs to the owner, with the owner's subscription `existing`. Each
-    /// other user gets the permission that they are named after.
+    /// Creates a topic that belongs to the owner, who also subscribes to it under the name
+    /// `existing`. Each other user gets the permission that they are named after.
     async fn create_topic(&mut self) -> String {
         let (topic, owner) = (self.unique_name("topic"), self.callers["owner"].clone());
         let path = format!("/v1/topics/{topic}");
@@ -341,7 +342,8 @@ async fn every_operation_matches_permission_table() {
 }
 
 /// Returns forged variants of `genuine`: every single-bit flip of the data after its prefix,
-/// single-character changes to the prefix, every truncation, and one extension.
+/// single-character changes to the prefix, every truncation, and a variant with one extra
+/// character.
 fn forgeries(genuine: &str, prefix_len: usize) -> Vec<String> {
     let (prefix_text, text) = genuine.split_at(prefix_len);
     let bytes = URL_SAFE_NO_PAD.decode(text).unwrap();

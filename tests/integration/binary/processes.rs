@@ -9,7 +9,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 use tokio::sync::mpsc;
 
-/// Generous enough for a loaded machine. A passing test never waits this long.
+/// A timeout that is generous enough for a loaded machine. A passing test never waits this long.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// A running `tertulia dev` process, killed when dropped.
@@ -192,7 +192,8 @@ fn is_zombie(pid: rustix::process::Pid) -> bool {
     std::fs::read_to_string(path).is_ok_and(|stat| stat.contains(") Z "))
 }
 
-/// A cluster often starts as a single node that other nodes join later.
+/// A cluster often starts as a single node that other nodes join later, so even a single node
+/// listens for peers.
 #[tokio::test]
 async fn single_node_listens_for_peers_on_next_port() {
     let dir = tempfile::tempdir().unwrap();
@@ -203,7 +204,8 @@ async fn single_node_listens_for_peers_on_next_port() {
     drop(process);
 }
 
-/// A store that was not closed cleanly is repaired at the next start, which requires a full scan.
+/// A store that was not closed cleanly needs a full scan at the next start, so the node must close
+/// it even if it is stopped during startup.
 #[tokio::test]
 async fn sigterm_during_startup_closes_store() {
     let dir = tempfile::tempdir().unwrap();

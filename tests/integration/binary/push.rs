@@ -544,7 +544,8 @@ async fn ack_sent_just_before_close_is_applied() {
     assert_eq!(body["messages"], json!([]));
 }
 
-/// Otherwise the client would see a broken connection instead of the 401 response.
+/// The server must read the request body before it responds. Otherwise the client would see a
+/// broken connection instead of the 401 response.
 #[tokio::test]
 async fn unauthenticated_client_gets_401_despite_large_body() {
     let node = Node::start().await;

@@ -18,7 +18,7 @@ use tertulia_security::ClusterSecret;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::task::JoinHandle;
 
-/// Generous enough for a loaded machine. A passing test never waits this long.
+/// A timeout that is generous enough for a loaded machine. A passing test never waits this long.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The addresses and disks of three nodes.
@@ -65,11 +65,11 @@ impl Hosts {
     /// later, and there is no process exit to wait for.
     fn start_with(
         &self,
-        addr: usize,
+        index: usize,
         secret: &str,
         settings: Settings,
     ) -> JoinHandle<Result<Node, StartError>> {
-        let (deps, http, peer) = (self.deps(addr, secret), self.http[addr], self.peers[addr]);
+        let (deps, http, peer) = (self.deps(index, secret), self.http[index], self.peers[index]);
         let are_ports_free = move || {
             [http, peer].iter().all(|addr| TcpListener::bind(addr).is_ok())
                 && UdpSocket::bind(peer).is_ok()
@@ -144,8 +144,8 @@ async fn f13_three_nodes_bootstrap_and_keep_ids_across_restarts() {
     for node in nodes {
         node.stop().await;
     }
-    // Each node keeps its identity, but its peers must first confirm that its data directory is not
-    // an outdated copy [R4].
+    // Each node keeps its id, but its peers must first confirm that its data directory was not
+    // restored from an older backup [R4].
     let two = hosts.start(1);
     hosts.wait_for_readyz(1, "verifying this node's last start").await;
     let (one, three) = (hosts.start(0), hosts.start(2));
@@ -281,7 +281,7 @@ async fn f13_single_node_joins_as_new_only_if_unused() {
     unused.stop().await;
     let error = join_start(hosts.start(1)).await.err().unwrap();
     assert!(matches!(error, StartError::Unused { .. }), "{error}");
-    // The used node keeps its identity regardless of its seeds.
+    // The node that has data keeps its id regardless of its seeds.
     let id = used.id();
     used.stop().await;
     let other = join_start(start_single(1)).await.unwrap();

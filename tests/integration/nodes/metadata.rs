@@ -1,5 +1,5 @@
 //! Tests metadata, permissions and credentials on three full nodes. A resource created through one
-//! node is visible through every other, only one of several concurrent creations succeeds, and a
+//! node is visible through every other, only one of several concurrent creates succeeds, and a
 //! revoked permission is rejected everywhere.
 #![allow(clippy::unwrap_used)]
 
@@ -189,7 +189,7 @@ async fn g9_only_one_concurrent_creation_succeeds() {
     }
     for round in 0..8 {
         let name = format!("q{round}");
-        let results = (0..9).map(|n| {
+        let creates = (0..9).map(|n| {
             let (cluster, name, token) = (&cluster, &name, &tokens[n % 3]);
             async move {
                 let caller = cluster.authenticate(n % 3, token).await.unwrap();
@@ -204,8 +204,8 @@ async fn g9_only_one_concurrent_creation_succeeds() {
             }
         });
         let (mut owners, mut created) = (BTreeSet::new(), 0);
-        for (owner, results) in join_all(results).await {
-            match results {
+        for (owner, result) in join_all(creates).await {
+            match result {
                 Ok((is_new, _)) => {
                     owners.insert(owner);
                     created += u32::from(is_new);
@@ -262,13 +262,13 @@ async fn g11_revoked_session_or_grant_is_rejected_on_every_node() {
         );
     }
     // Disabling a user immediately revokes their sessions on every node.
-    let second = cluster.log_in(1, "eva").await;
+    let second_token = cluster.log_in(1, "eva").await;
     let admin = cluster.authenticate(0, &ana).await.unwrap();
     let patch = UserPatch { disabled: Some(true), ..UserPatch::default() };
     cluster.broker(0).access.update_user(&admin, "eva", patch, None).await.unwrap();
     for node in 0..3 {
         assert_eq!(
-            cluster.authenticate(node, &second).await.err(),
+            cluster.authenticate(node, &second_token).await.err(),
             Some(BrokerError::Unauthenticated)
         );
     }
@@ -326,7 +326,7 @@ async fn f3_repeated_revocation_waits_as_long_as_the_first() {
     assert!(
         [durations.0, durations.1, durations.2, repeat_duration]
             .iter()
-            .all(|durations| *durations >= min_wait),
+            .all(|duration| *duration >= min_wait),
         "{durations:?} {repeat_duration:?}"
     );
 }
@@ -334,13 +334,13 @@ async fn f3_repeated_revocation_waits_as_long_as_the_first() {
 /// [G11] A password change waits for an offline member only once, not once per revoked session.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn g11_password_change_completes_in_time_with_offline_member() {
-    const CHANGED: &str = "another horse battery";
+    const NEW_PASSWORD: &str = "another horse battery";
     let mut cluster = Cluster::start().await;
     cluster.register(0, "ana").await;
     let (token, other_token) = (cluster.log_in(0, "ana").await, cluster.log_in(1, "ana").await);
     let caller = cluster.authenticate(0, &token).await.unwrap();
     cluster.stop_node(2).await;
-    let (password, current_password) = (Some(CHANGED.to_owned()), Some(PASSWORD.to_owned()));
+    let (password, current_password) = (Some(NEW_PASSWORD.to_owned()), Some(PASSWORD.to_owned()));
     let patch = UserPatch { password, current_password, ..UserPatch::default() };
     let started = std::time::Instant::now();
     cluster.broker(0).access.update_user(&caller, "ana", patch, None).await.unwrap();
@@ -362,7 +362,7 @@ async fn g11_password_change_completes_in_time_with_offline_member() {
                 .map(|_| ())
         };
         assert_eq!(log_in(PASSWORD).await, Err(BrokerError::BadCredentials));
-        assert_eq!(log_in(CHANGED).await, Ok(()));
+        assert_eq!(log_in(NEW_PASSWORD).await, Ok(()));
     }
 }
 
@@ -436,8 +436,8 @@ async fn r41_returning_node_queries_acceptors_before_rejecting() {
         .expect("the node should sync the remaining records");
 }
 
-/// [R41] A node that was offline does not report an API key or a session as not found. A user who
-/// revokes one through that node would wrongly assume that it is no longer valid.
+/// [R41] A node that was offline does not report an API key or a session as not found. Otherwise a
+/// user who revokes one through that node would wrongly assume that it is no longer valid.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r41_revocation_by_id_queries_other_nodes() {
     let mut cluster = Cluster::start().await;
@@ -512,8 +512,8 @@ async fn r41_returning_node_accepts_receipts_issued_elsewhere() {
     assert_eq!(message.unwrap().id, deliveries[1].id);
 }
 
-/// [R41] A node that was offline does not reject a request based on stale records, such as a name
-/// that has been freed, a superseded version, or a queue that a user no longer owns.
+/// [R41] A node that was offline does not reject a request because of stale records. In this test,
+/// it has missed a user's deletion, a queue update, and the deletion of another user's only queue.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r41_returning_node_does_not_reject_based_on_stale_records() {
     // Records sync in the order of their name hashes, and these names come last.
@@ -637,7 +637,7 @@ async fn f5_returning_node_does_not_complete_aborted_deletion() {
 }
 
 /// [R41] A node that was offline does not know of any administrator at first. A user who registers
-/// there must not be treated as the cluster's first user.
+/// through that node must not be treated as the cluster's first user.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r41_registering_at_returning_node_does_not_grant_admin() {
     // Records sync in the order of their name hashes, and this name comes last.
@@ -697,8 +697,9 @@ async fn g12_recreated_queue_is_empty_on_every_node() {
     }
 }
 
-/// [R36] [H42] Each version has a single set of readers, whichever node a client subscribes
-/// through. A publish that starts after a subscribe has returned sees the subscription.
+/// [R36] [H42] Each version of a topic has exactly one subscription set, regardless of the node
+/// through which a client subscribes. A publish that starts after a subscribe has returned sees the
+/// subscription.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r36_publish_sees_subscriptions_created_through_any_node() {
     let cluster = Cluster::start().await;
@@ -733,8 +734,8 @@ async fn r36_publish_sees_subscriptions_created_through_any_node() {
     for node in 0..3 {
         assert_eq!(publish(node, &format!("m{node}")).await, 9);
     }
-    // A later subscription is backfilled with the stored messages, even when it is read through
-    // another node than the one that created it.
+    // A later subscription is backfilled with the stored messages, even when it is created through
+    // one node and read through another.
     let earliest = SubscriptionChange { start: Some(Start::Earliest), ..Default::default() };
     subscribe(9, earliest.clone()).await;
     subscribe(10, earliest.clone()).await;
@@ -756,9 +757,9 @@ async fn r36_publish_sees_subscriptions_created_through_any_node() {
     for n in 1..11 {
         let (name, broker) = (format!("s{n}"), cluster.broker((n + 1) % 3));
         let source = Source::Subscription { topic: "news", name: &name };
-        let (mut texts, mut batch) = (Vec::new(), 1);
+        let (mut texts, mut batch_len) = (Vec::new(), 1);
         // A receive may return fewer messages, because the dispatcher can lag behind the majority.
-        while texts.len() < 4 && batch > 0 {
+        while texts.len() < 4 && batch_len > 0 {
             let request = ReceiveRequest {
                 max_messages: 10,
                 wait_seconds: 10,
@@ -768,7 +769,7 @@ async fn r36_publish_sees_subscriptions_created_through_any_node() {
             let deliveries =
                 broker.messages.receive(&caller, source, request, || {}).await.unwrap();
             texts.extend(deliveries.iter().map(|it| text(&it.content.body)));
-            batch = deliveries.len();
+            batch_len = deliveries.len();
         }
         texts.sort();
         assert_eq!(texts, ["last", "m0", "m1", "m2"], "{name}");
@@ -810,7 +811,8 @@ async fn g9_metadata_survives_power_loss_on_all_nodes() {
     assert!(!result.0, "the queue should already exist");
 }
 
-/// A node's stats include the messages that it missed, and report which member is down.
+/// A node's stats include the messages that it missed, and the cluster state shows which member is
+/// down.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn g19_every_node_reports_majority_stats_and_offline_members() {
     let mut cluster = Cluster::start().await;
@@ -905,7 +907,7 @@ async fn f28_tombstones_are_collected_and_versions_keep_increasing() {
         let catalog = cluster.node(node).registers().catalog();
         catalog.get(&queue_key(name)).map(|record| record.version)
     };
-    let last = version(1, "a").unwrap();
+    let old_version = version(1, "a").unwrap();
     for node in 0..2 {
         let collected = cluster
             .node(node)
@@ -917,9 +919,8 @@ async fn f28_tombstones_are_collected_and_versions_keep_increasing() {
     cluster.start_node(2).await;
     for node in 0..3 {
         let is_collected = async |_: &Broker| {
-            let streams = cluster.node(node).replication().coordinator.replica().store();
-            let rows =
-                streams.keys(Table::Messages, Bound::Unbounded, Bound::Unbounded, 1).unwrap();
+            let store = cluster.node(node).replication().coordinator.replica().store();
+            let rows = store.keys(Table::Messages, Bound::Unbounded, Bound::Unbounded, 1).unwrap();
             let catalog = cluster.node(node).registers().catalog();
             rows.is_empty() && names.iter().all(|name| catalog.get(&queue_key(name)).is_none())
         };
@@ -940,7 +941,10 @@ async fn f28_tombstones_are_collected_and_versions_keep_increasing() {
             cluster.send(other, &token, name).await.unwrap();
             let new_version =
                 cluster.node(other).registers().catalog().get(&queue_key(name)).unwrap().version;
-            assert!(new_version > last, "version {new_version} is not greater than {last}");
+            assert!(
+                new_version > old_version,
+                "version {new_version} is not greater than {old_version}"
+            );
         }
     }
 }
@@ -949,14 +953,14 @@ async fn f28_tombstones_are_collected_and_versions_keep_increasing() {
 /// nodes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn g19_five_nodes_tolerate_two_failures() {
-    const NAMES: usize = 24;
+    const RESOURCE_COUNT: usize = 24;
     let mut cluster = Cluster::with_nodes(5).await;
-    for n in 0..NAMES {
+    for n in 0..RESOURCE_COUNT {
         cluster.register(n % 5, &format!("user{n}")).await;
     }
     let token = cluster.log_in(0, "user0").await;
     let caller = cluster.authenticate(0, &token).await.unwrap();
-    for n in 0..NAMES {
+    for n in 0..RESOURCE_COUNT {
         let change = QueueChange::default();
         cluster.broker(0).objects.put_queue(&caller, &format!("q{n}"), change).await.unwrap();
     }
@@ -971,7 +975,7 @@ async fn g19_five_nodes_tolerate_two_failures() {
     for node in live_nodes {
         let is_ready = async || cluster.node(node).registers().knows_layout();
         eventually("the node is ready", Duration::from_secs(10), is_ready).await;
-        for n in 0..NAMES {
+        for n in 0..RESOURCE_COUNT {
             let token = cluster.log_in(node, &format!("user{n}")).await;
             cluster.authenticate(node, &token).await.unwrap();
         }
@@ -986,7 +990,7 @@ async fn g19_five_nodes_tolerate_two_failures() {
     }
     // A queue is available as long as two of its three replicas are up.
     let stopped_ids = [1, 3].map(|node| cluster.ids[node]);
-    for n in 0..NAMES {
+    for n in 0..RESOURCE_COUNT {
         let queue = format!("q{n}");
         let key = queue_key(&queue);
         let record = cluster.node(0).registers().catalog().get(&key).unwrap();

@@ -51,8 +51,8 @@ async fn r6_spare_replica_responds_only_after_fsync() {
     assert_eq!((response, on_disk), (Response::Stored(vec![StoreVote::Stored]), 1));
 }
 
-/// The second replica confirms only after the five seconds that `durability=all` waits for the
-/// third.
+/// `durability=all` waits five seconds for all replicas. Here even the second replica confirms only
+/// after that, and the send must still succeed.
 #[tokio::test]
 async fn g1_send_with_durability_all_waits_for_slow_majority() {
     let cluster = ReplicaCluster::start().await;
@@ -353,9 +353,9 @@ fn position_of(outcome: &StoreOutcome) -> Position {
     }
 }
 
-/// Only the dispatcher grants the lease. The client disconnects while the dispatcher queries the
-/// rejecting replica for its leases. On a single thread, that query cannot complete before the
-/// client has disconnected.
+/// Only the dispatcher grants the lease. The client disconnects while the dispatcher is fetching
+/// the leases of the replica that rejected the request. The test runs on a single thread, so the
+/// fetch cannot complete before the client has disconnected.
 #[tokio::test]
 async fn r25_minority_grant_is_withdrawn_when_client_disconnects() {
     let cluster = ReplicaCluster::start().await;
@@ -387,7 +387,8 @@ async fn f5_replica_that_counted_zero_rejects_late_send() {
     assert!(!matches!(late, StoreOutcome::Done { .. }), "{late:?}");
 }
 
-/// Otherwise deleting a queue that was just emptied would be rejected.
+/// A replica that missed an ack must sync before it counts. Otherwise the deletion of a queue that
+/// was just emptied would be rejected.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f5_replica_syncs_settlements_before_counting() {
     let cluster = ReplicaCluster::start().await;
@@ -484,14 +485,15 @@ async fn r1_node_responding_in_place_of_member_has_no_vote() {
     );
 }
 
-/// Otherwise a queue that receives many keyed messages would soon start rejecting them.
+/// One garbage collection run removes all expired keys. Otherwise a queue that receives many keyed
+/// messages would soon start rejecting them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f1_all_expired_keys_are_collected() {
     let cluster = ReplicaCluster::with_dedup_window(3, 0).await;
-    let names: Vec<String> = (0..3_000).map(|n| format!("k{n}")).collect();
+    let keys: Vec<String> = (0..3_000).map(|n| format!("k{n}")).collect();
     let mut dots = Vec::new();
-    for chunk in names.chunks(100) {
-        cluster.send_all_at(0, chunk.iter().map(|name| keyed(name, "x")).collect()).await;
+    for chunk in keys.chunks(100) {
+        cluster.send_all_at(0, chunk.iter().map(|key| keyed(key, "x")).collect()).await;
         for delivery in cluster.receive_at(0, 100, LEASE_MS).await.unwrap() {
             dots.push(delivery.header.dot);
             let ack = delivery.lease.to_settle_item(SettleAction::Ack);
@@ -504,7 +506,7 @@ async fn f1_all_expired_keys_are_collected() {
     assert!(cluster.is_known(0, dots[dots.len() - 1]).await, "a retry may still be in flight");
     cluster.advance_time(Duration::from_secs(12));
     cluster.collect_keys(0).await;
-    assert_eq!(dots.len(), names.len());
+    assert_eq!(dots.len(), keys.len());
     for dot in dots {
         assert!(!cluster.is_known(0, dot).await, "{dot}");
     }
@@ -534,7 +536,8 @@ async fn f1_key_is_collected_only_once_settled_on_all_replicas() {
     }
 }
 
-/// Otherwise the message would count as ready, but would not be delivered until the node restarts.
+/// A message that was selected for a canceled receive must become available again. Otherwise it
+/// would count as ready, but would not be delivered until the node restarts.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r25_message_selected_for_canceled_receive_stays_available() {
     let cluster = ReplicaCluster::start().await;

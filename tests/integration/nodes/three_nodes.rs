@@ -146,17 +146,17 @@ async fn g19_cluster_tolerates_stopped_node_and_reconnects() {
     assert!(matches!(outcome, StoreOutcome::Done { copies: 3, .. }), "{outcome:?}");
 }
 
-/// H4, H12: an older copy of the data directory lacks the node's later votes and would reuse its
-/// sequence numbers.
+/// H4, H12: a data directory that is restored from an older backup lacks the node's later votes,
+/// and the node would reuse its sequence numbers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r4_f14_node_restored_from_old_copy_does_not_vote() {
     let mut cluster = Cluster::start().await;
     cluster.stop_node(2).await;
-    let copy = cluster.disks[2].durable_image();
+    let backup = cluster.disks[2].durable_image();
     cluster.start_node(2).await;
     cluster.stop_node(2).await;
     let clock = cluster.clocks[2].clone();
-    let result = cluster.try_start_node(Some(2), &FaultDisk::with_image(copy), clock).await;
+    let result = cluster.try_start_node(Some(2), &FaultDisk::with_image(backup), clock).await;
     assert!(matches!(result, Err(StartError::StaleData { node }) if node == cluster.ids[2]));
     // The up-to-date data directory still works.
     cluster.start_node(2).await;
@@ -165,21 +165,21 @@ async fn r4_f14_node_restored_from_old_copy_does_not_vote() {
     assert!(matches!(outcome, StoreOutcome::Done { copies: 3, .. }), "{outcome:?}");
 }
 
-/// Otherwise the node would wait forever, because it cannot persist what its peers report and is
-/// never restarted.
+/// A node with a failed store cannot persist what its peers report. If its start did not fail, it
+/// would wait forever and never be restarted.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r7_start_fails_if_store_fails_while_waiting_for_peers() {
     let mut cluster = Cluster::start().await;
-    let target = cluster.node(2).peers_addr().unwrap();
-    for target in 0..NODE_COUNT {
-        cluster.stop_node(target).await;
+    let peer_addr = cluster.node(2).peers_addr().unwrap();
+    for index in 0..NODE_COUNT {
+        cluster.stop_node(index).await;
     }
-    let start = |target: usize| {
-        let clock = cluster.clocks[target].clone();
-        cluster.try_start_node(Some(target), &cluster.disks[target], clock)
+    let start = |index: usize| {
+        let clock = cluster.clocks[index].clone();
+        cluster.try_start_node(Some(index), &cluster.disks[index], clock)
     };
     let break_disk = async {
-        while TcpStream::connect(target).await.is_err() {
+        while TcpStream::connect(peer_addr).await.is_err() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         cluster.disks[2].fail_writes(true);
@@ -272,9 +272,9 @@ async fn measure_cost(
     [calls, bytes, syncs]
 }
 
-/// Runs on one thread, so that a local recorder sees only these nodes. A lagging replica gets
-/// several requests in one call and persists them with one fsync, so an operation can cost less on
-/// a busy machine but never more. Sends wait for all replicas to keep them from being batched too.
+/// The test runs on one thread, so that a local metrics recorder sees only these nodes. The limits
+/// are upper bounds: on a busy machine, a lagging replica gets several requests in one call and
+/// persists them with one fsync. Sends wait for all replicas, so they are not batched in this way.
 #[tokio::test]
 async fn send_lease_and_ack_cost_one_call_and_fsync_per_replica() {
     const TIMES: u32 = 100;
@@ -301,7 +301,8 @@ async fn send_lease_and_ack_cost_one_call_and_fsync_per_replica() {
     assert!((1.0..=3.2).contains(&calls) && (1.0..=3.3).contains(&syncs));
     assert_eq!(leases.len(), TIMES as usize);
     // A call is counted when it returns, and lease calls from any node to its spare replica may
-    // still be in flight. A send that waits for all replicas flushes those of its coordinator.
+    // still be in flight. A send that waits for all replicas flushes its coordinator's pending
+    // calls, so send through every node.
     for node in 0..NODE_COUNT {
         cluster.send(node, "synced by all", true).await;
     }

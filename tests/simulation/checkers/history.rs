@@ -76,7 +76,8 @@ proptest! {
                 *invoked = index.saturating_sub(*invoked);
             }
         }
-        // Drop responses that have no invocation, because only the file format would add one.
+        // Drop responses that have no invocation. Writing the file would add the missing
+        // invocation, so the two results would differ.
         let mut started = BTreeSet::new();
         let events: Vec<Event> = events
             .into_iter()

@@ -4,7 +4,7 @@ use crate::common::check::invariants::*;
 use crate::common::check::{Line, Op, Outcome};
 
 const BOUNDS: Bounds = Bounds { early_per_mille: 0, drain_ns: 60_000_000_000 };
-const SECOND: u64 = 1_000_000_000;
+const SECOND_NS: u64 = 1_000_000_000;
 
 fn line(op: Op, from: u64, to: u64, outcome: Outcome) -> Line {
     let mut line = Line::pending(op, 0, from, "a");
@@ -34,7 +34,7 @@ fn acked(from: u64, to: u64, fence: i64) -> Line {
 }
 
 fn drained() -> Line {
-    line(Op::Drain, 100 * SECOND, 101 * SECOND, Outcome::Done)
+    line(Op::Drain, 100 * SECOND_NS, 101 * SECOND_NS, Outcome::Done)
 }
 
 fn violations(lines: &[Line]) -> Vec<&'static str> {
@@ -46,8 +46,8 @@ fn valid_history_has_no_violations() {
     let lines = [
         sent(),
         received(3, 4, 1),
-        received(SECOND + 5, SECOND + 6, 2),
-        acked(SECOND + 7, SECOND + 8, 2),
+        received(SECOND_NS + 5, SECOND_NS + 6, 2),
+        acked(SECOND_NS + 7, SECOND_NS + 8, 2),
     ];
     let mut lines = lines.to_vec();
     lines.push(drained());
@@ -66,8 +66,8 @@ fn each_violation_is_detected() {
     assert_eq!(violations(&redelivered), ["delivered_after_ack"]);
     let racing = [sent(), received(3, 4, 1), acked(5, 8, 1), received(7, 9, 2), drained()];
     assert_eq!(violations(&racing), [""; 0], "the receive started before the ack returned");
-    let second = received(2 * SECOND, 2 * SECOND + 1, 1);
-    let ack = acked(2 * SECOND + 2, 2 * SECOND + 3, 1);
+    let second = received(2 * SECOND_NS, 2 * SECOND_NS + 1, 1);
+    let ack = acked(2 * SECOND_NS + 2, 2 * SECOND_NS + 3, 1);
     assert_eq!(
         violations(&[sent(), received(3, 4, 2), second, ack, drained()]),
         ["fence_regressed"]
@@ -76,7 +76,7 @@ fn each_violation_is_detected() {
     assert_eq!(violations(&[sent(), received(3, 4, 1), lost, drained()]), ["unaccounted"]);
     let ack = acked(5, 6, 1);
     assert_eq!(violations(&[sent(), received(3, 4, 1), ack.clone()]), ["not_drained"]);
-    let late = line(Op::Drain, SECOND, 62 * SECOND, Outcome::Done);
+    let late = line(Op::Drain, SECOND_NS, 62 * SECOND_NS, Outcome::Done);
     assert_eq!(violations(&[sent(), received(3, 4, 1), ack, late]), ["not_drained"]);
 }
 
@@ -102,21 +102,24 @@ fn c_lease_overlapping_leases_are_detected() {
         let ack = acked(second.returned_ns.unwrap() + 1, second.returned_ns.unwrap() + 2, 2);
         violations(&[sent(), received(3, 4, 1), second, ack, drained()])
     };
-    assert_eq!(check_second_lease(received(SECOND / 2, SECOND / 2 + 1, 2)), ["overlapping_leases"]);
     assert_eq!(
-        check_second_lease(received(SECOND / 2, SECOND + 4, 2)),
+        check_second_lease(received(SECOND_NS / 2, SECOND_NS / 2 + 1, 2)),
+        ["overlapping_leases"]
+    );
+    assert_eq!(
+        check_second_lease(received(SECOND_NS / 2, SECOND_NS + 4, 2)),
         [""; 0],
         "the first lease may have expired by then"
     );
     let released = with_fence(line(Op::Release, 5, 0, Outcome::Unknown), 1);
-    let second = received(SECOND / 2, SECOND / 2 + 1, 2);
-    let ack = acked(SECOND, SECOND + 1, 2);
+    let second = received(SECOND_NS / 2, SECOND_NS / 2 + 1, 2);
+    let ack = acked(SECOND_NS, SECOND_NS + 1, 2);
     let after_release = [sent(), received(3, 4, 1), released, second, ack.clone(), drained()];
     assert_eq!(violations(&after_release), [""; 0]);
     let mut extended = with_fence(line(Op::Extend, 5, 6, Outcome::Done), 1);
     extended.lease_ms = Some(10_000);
-    let second = received(2 * SECOND, 2 * SECOND + 1, 2);
-    let ack = acked(3 * SECOND, 3 * SECOND + 1, 2);
+    let second = received(2 * SECOND_NS, 2 * SECOND_NS + 1, 2);
+    let ack = acked(3 * SECOND_NS, 3 * SECOND_NS + 1, 2);
     let lines = [sent(), received(3, 4, 1), extended.clone(), second, ack, drained()];
     assert_eq!(violations(&lines), ["overlapping_leases"]);
     extended.outcome = Outcome::Unknown;

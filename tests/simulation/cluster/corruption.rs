@@ -1,5 +1,5 @@
-//! Row corruption and read failures. Within a run they all hit the same machine, so two replicas of
-//! everything stay intact.
+//! Row corruption and read failures. Within a run they all hit the same machine, so the other two
+//! replicas always stay intact.
 
 use super::Cluster;
 use crate::common::fault_disk::READ_ERROR;
@@ -23,8 +23,8 @@ impl Cluster {
         }
     }
 
-    /// Fails the next `count` reads of a node that is up. Read errors during startup come only from
-    /// bad sectors.
+    /// Fails the next `count` reads of a node that is up. A node that is still starting is skipped,
+    /// so that only bad sectors cause read errors during startup.
     pub(super) fn fail_reads(&self, index: usize, count: u64) {
         if self.machines[index].up_since_ms.get().is_some() {
             self.machines[index].disk.borrow().current().fail_next_reads(count);
@@ -44,9 +44,9 @@ impl Cluster {
     }
 
     /// Handles a node that cannot start because of a bad sector in an open journal segment. The
-    /// operator replaces the node or, if the run cannot afford to lose it, the sector becomes
-    /// readable again. A single node needs neither, because only rows that it stores twice are
-    /// corrupted.
+    /// operator replaces the node. If the run cannot afford to lose it, the sector becomes readable
+    /// again instead. A single-node cluster needs neither, because the simulation only corrupts
+    /// rows that the node stores twice.
     pub(super) fn handle_unreadable_store(&self, index: usize, reason: &str) {
         let has_failed_to_start = self.machines[index].up_since_ms.get().is_none();
         if !has_failed_to_start || !reason.contains(READ_ERROR) || self.machines.len() == 1 {

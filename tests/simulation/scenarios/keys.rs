@@ -15,7 +15,7 @@ const TOPIC: &str = "topics/cron";
 const LINK: &str = "topics/cron/subscriptions/link";
 const RACE_QUEUE: &str = "queues/race";
 /// The longest deduplication window, in seconds.
-const WINDOW_S: u64 = 3;
+const DEDUP_WINDOW_MAX_S: u64 = 3;
 const JOBS: u64 = 4;
 
 /// Simulates periodic jobs that send the same body under the same key, directly or through a link,
@@ -30,11 +30,13 @@ pub(super) async fn reuse([mut sender, mut consumer]: [Session; 2]) {
     sender.0.put(LINK, &json!({ "deliver_to": "cron" })).await;
     let (runs, mut deliveries) = tokio::join!(send_runs(&mut sender), consume(&mut consumer));
     deliveries.extend(consumer.drain(&[LINK], &[QUEUE, DEAD_LETTER_QUEUE]).await);
-    for (body, runs) in runs {
+    for (body, run_count) in runs {
         let job_deliveries = deliveries.iter().filter(|delivery| delivery.body == body);
         let messages: BTreeSet<_> = job_deliveries.map(|it| (it.source, &it.id)).collect();
-        if messages.len() < runs && consumer.has_good_clocks() {
-            consumer.violation(format!("run_lost: {runs} runs of {body}, delivered: {messages:?}"));
+        if messages.len() < run_count && consumer.has_good_clocks() {
+            consumer.violation(format!(
+                "run_lost: {run_count} runs of {body}, delivered: {messages:?}"
+            ));
         }
     }
 }
@@ -48,7 +50,8 @@ async fn send_runs(session: &mut Session) -> BTreeMap<String, usize> {
         let (target, body) = ([QUEUE, TOPIC][job % 2], format!("job{job}"));
         if now_ms() < next_ms[job] {
             if session.random_below(8) == 0 {
-                let change = json!({ "dedup_window_seconds": 1 + session.random_below(WINDOW_S) });
+                let change =
+                    json!({ "dedup_window_seconds": 1 + session.random_below(DEDUP_WINDOW_MAX_S) });
                 session.call(Method::PATCH, target, Some(change)).await;
             }
             continue;
@@ -62,7 +65,7 @@ async fn send_runs(session: &mut Session) -> BTreeMap<String, usize> {
                 break;
             }
         }
-        next_ms[job] = now_ms() + WINDOW_S * 1_000 + TOLERANCE_MS;
+        next_ms[job] = now_ms() + DEDUP_WINDOW_MAX_S * 1_000 + TOLERANCE_MS;
     }
     runs
 }

@@ -35,7 +35,7 @@ enum State {
 struct Message {
     body: String,
     state: State,
-    /// Whether an acknowledgement or purge may have removed it.
+    /// Whether an acknowledgment or purge may have removed it.
     may_be_removed: bool,
 }
 
@@ -46,7 +46,7 @@ struct Manager {
     messages: BTreeMap<String, Message>,
     /// The time until which a purge with an unknown outcome may take effect.
     purging_until_ms: u64,
-    /// The time until which a redrive of all dead letters with an unknown outcome may take effect.
+    /// The time until which a redrive-all request with an unknown outcome may take effect.
     redriving_until_ms: u64,
 }
 
@@ -214,7 +214,8 @@ impl Manager {
         let Some(id) = self.choose(&ids) else { return };
         let is_by_id = self.session.random_below(3) > 0;
         let request = if is_by_id { json!({ "message_ids": [id] }) } else { json!({}) };
-        // The count in the response identifies the messages only if no other message can be dead.
+        // The response gives only a count. It shows which messages were redriven only if no other
+        // message can be dead.
         let mut is_exact = true;
         if is_by_id {
             ids = vec![id];
@@ -291,7 +292,7 @@ pub(super) async fn delete_topics(mut session: Session) {
             let reply = session.call(Method::PUT, path, Some(json!({}))).await;
             is_new &= matches!(reply, Reply::Response(201, _));
         }
-        // Only a confirmed creation is known to every node (G10).
+        // Check only after a 201, because only then must every node know the new generation (G10).
         if is_new && !deleted.is_empty() {
             session.0.shared.hit(sometimes::TOPIC_RECREATED, 1);
             let deliveries = session.receive(TEMP_SUBSCRIPTION, 10, 1).await;

@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 use std::rc::Rc;
 use tokio::task::{JoinHandle, spawn_local};
 
-/// The maximum difference between the nodes' and a client's view of a deadline.
+/// The maximum difference between a deadline as the nodes see it and as a client sees it.
 const TOLERANCE_MS: u64 = 2_000;
 /// How long a request may still take effect after its client has timed out.
 const IN_FLIGHT_MS: u64 = 15_000;

@@ -1,5 +1,5 @@
 //! Moves and redrives that run concurrently with a consumer. No message may be lost, and a
-//! successful acknowledgement is final unless a move was interrupted.
+//! successful acknowledgment is final unless a move was interrupted.
 
 use super::{Delivery, IN_FLIGHT_MS, Session, now_ms, send_result, text};
 use crate::common::reply::Reply;
@@ -15,11 +15,11 @@ const LEFT: &str = "queues/left";
 const RIGHT: &str = "queues/right";
 const QUEUES: [&str; 3] = [SOURCE, LEFT, RIGHT];
 
-/// The consumer's deliveries and acknowledgements.
+/// The consumer's deliveries and acknowledgments.
 #[derive(Default)]
 struct ConsumerLog {
     deliveries: Vec<Delivery>,
-    /// The time of the first successful acknowledgement of each body. `None` means that the outcome
+    /// The time of the first successful acknowledgment of each body. `None` means that the outcome
     /// is unknown.
     acked_ms: BTreeMap<String, Option<u64>>,
 }

@@ -11,7 +11,7 @@ const TOPIC: &str = "topics/feed";
 const LINK: &str = "topics/feed/subscriptions/link";
 const SUBSCRIPTION: &str = "topics/feed/subscriptions/direct";
 const QUEUE: &str = "queues/ordered";
-const GROUPS: u64 = 3;
+const GROUP_COUNT: u64 = 3;
 
 pub(super) async fn run([mut publisher, mut consumer]: [Session; 2]) {
     let ordered = json!({ "ordering": "group", "max_failures": 0, "backoff_max_seconds": 0 });
@@ -36,7 +36,7 @@ pub(super) async fn run([mut publisher, mut consumer]: [Session; 2]) {
 
 /// Returns the acknowledged bodies of each group, in order.
 async fn publish(session: &mut Session) -> Vec<Vec<String>> {
-    let mut published = vec![Vec::new(); GROUPS as usize];
+    let mut published = vec![Vec::new(); GROUP_COUNT as usize];
     for number in 0.. {
         if !session.is_running() {
             break;
@@ -45,14 +45,15 @@ async fn publish(session: &mut Session) -> Vec<Vec<String>> {
             let change = json!({ "paused": session.random_below(2) == 0 });
             session.call(Method::PATCH, LINK, Some(change)).await;
         }
-        let (group, body) = (session.random_below(GROUPS), format!("o{number}"));
+        let (group, body) = (session.random_below(GROUP_COUNT), format!("o{number}"));
         let message = json!({ "body": body, "group_id": format!("g{group}") });
         if send_result(&session.send(TOPIC, message).await).is_some() {
             published[group as usize].push(body);
         }
         session.0.pause(800).await;
     }
-    // A pause request with an unknown outcome may still be in flight.
+    // A pause request with an unknown outcome may still be in flight, so wait before resuming the
+    // link.
     tokio::time::sleep(std::time::Duration::from_secs(5)).await;
     let resume = json!({ "paused": false });
     while session.call(Method::PATCH, LINK, Some(resume.clone())).await.settle_outcome()

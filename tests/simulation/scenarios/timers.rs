@@ -62,7 +62,8 @@ fn violated_invariants(
     let is_missing = |(started_ms, returned_ms, states): &Listing| {
         sent_ms < started_ms && *returned_ms < removed_ms && !states.contains_key(id)
     };
-    // A message that failed once may be delayed again, but this queue has no backoff.
+    // A message must not be listed as delayed after it is due. A failure cannot delay it again,
+    // because this queue has no backoff.
     let is_overdue = |(started_ms, _, states): &Listing| {
         *started_ms > due_ms.1 + TOLERANCE_MS && states.get(id).is_some_and(|it| it == "delayed")
     };
@@ -132,7 +133,8 @@ async fn reschedule(session: &mut Session, timer: &mut Timer) {
             timer.due_ms = (earliest_ms, now_ms() + seconds * 1_000);
         }
         Reply::Response(400..500, _) | Reply::NotSent => {}
-        // This attempt, or an earlier one, may take effect at any time.
+        // This attempt, or an earlier one, may take effect at any time, so the due time has no
+        // upper bound.
         _ => timer.due_ms = (timer.due_ms.0.min(earliest_ms), NEVER),
     }
 }

@@ -13,16 +13,16 @@ use std::time::Duration;
 
 /// How long a consumer waits for the next pushed message before it closes its stream.
 const STREAM_IDLE: Duration = Duration::from_secs(1);
-/// The checker dates a pushed message from when its stream opened, so short streams keep the checks
-/// strict.
+/// The maximum number of messages to consume from one event stream. The checker treats a pushed
+/// message as requested when its stream opened, so short streams keep the checks strict.
 const STREAM_MESSAGES_MAX: u64 = 6;
 
 impl Client {
     /// Consumes a few messages of a queue or subscription.
     pub async fn consume(&mut self, queue: &'static str) {
         let (max, lease_s) = (1 + self.rng.below(4), 1 + self.rng.below(6));
-        // Closing a stream fails its unsettled messages, but the `dead_letters` clients must
-        // control failures themselves.
+        // Do not stream from the `dead_letters` queues. Closing a stream fails its unsettled
+        // messages, and those clients must control failures themselves.
         if self.rng.below(16) == 0
             && ![dead_letters::SOURCE_QUEUE, dead_letters::DEAD_LETTER_QUEUE].contains(&queue)
         {
@@ -78,7 +78,7 @@ impl Client {
     /// Acknowledges, extends and releases leases in one request.
     async fn settle_batch(&mut self, queue: &'static str, deliveries: &[Lease]) {
         let mut items: Vec<_> = deliveries.iter().map(|lease| (self.rng.below(8), lease)).collect();
-        // The response lists results in this order: acknowledgements, extensions, releases.
+        // The response lists results in this order: acknowledgments, extensions, releases.
         items.sort_by_key(|(choice, _)| *choice);
         let (mut request, mut lines) = (json!({ "ack": [], "extend": [], "release": [] }), vec![]);
         for (choice, Lease { body, receipt, fence, .. }) in &items {
@@ -113,9 +113,11 @@ impl Client {
 
     /// Consumes server-sent events. Some messages are processed for longer than the lease duration,
     /// and some are still unsettled when the stream closes.
-    async fn consume_stream(&mut self, queue: &'static str, window: u64, lease_s: u64) {
-        let path =
-            format!("{}/stream?max_in_flight={window}&lease_seconds={lease_s}", path_of(queue));
+    async fn consume_stream(&mut self, queue: &'static str, max_in_flight: u64, lease_s: u64) {
+        let path = format!(
+            "{}/stream?max_in_flight={max_in_flight}&lease_seconds={lease_s}",
+            path_of(queue)
+        );
         let (started_ns, token) = (now_ns(), self.shared.token.borrow().clone());
         let Some(mut stream) = self.connection.open_stream(&path, &token).await else { return };
         let node = self.connection.node;

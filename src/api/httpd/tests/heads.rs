@@ -3,7 +3,7 @@ use super::*;
 
 /// Returns an endpoint that, like the API, responds to head errors with a body and a custom header.
 fn head_error_app() -> App {
-    let head_error_app = make(|request: Request| async move {
+    let app = make(|request: Request| async move {
         let error = request.data::<HeadError>().copied();
         let status = match error {
             None => StatusCode::OK,
@@ -13,18 +13,18 @@ fn head_error_app() -> App {
         let version = format!("{:?}", request.version());
         Response::builder().status(status).header("x-version", version).body(format!("{error:?}"))
     });
-    Arc::from(head_error_app.map_to_response().boxed())
+    Arc::from(app.map_to_response().boxed())
 }
 
 /// Sends raw HTTP/1.1 over TLS and reads until the server closes the connection.
 async fn send_raw_tls(
     server: &TestServer,
-    roots: &Arc<rustls::ClientConfig>,
+    tls_config: &Arc<rustls::ClientConfig>,
     bytes: &[u8],
 ) -> String {
     let tcp = TcpStream::connect(server.addr).await.unwrap();
     let name = "localhost".try_into().unwrap();
-    let connector = tokio_rustls::TlsConnector::from(roots.clone());
+    let connector = tokio_rustls::TlsConnector::from(tls_config.clone());
     let mut tls = connector.connect(name, tcp).await.unwrap();
     // Write the whole request before reading any of the response.
     tls.write_all(bytes).await.unwrap();
@@ -43,7 +43,7 @@ fn request_with_fields(count: usize, value_bytes: usize) -> Vec<u8> {
 
 #[tokio::test]
 async fn endpoint_responds_to_rejected_http1_heads() {
-    let (server, roots, _) = serve_tls_with(head_error_app(), Options::default()).await;
+    let (server, tls_config, _) = serve_tls_with(head_error_app(), Options::default()).await;
     let (large, malformed) = ("HTTP/1.1 431 Request Header", "HTTP/1.1 400 Bad Request\r\n");
     let mut unterminated = b"GET / HTTP/1.1\r\nHost: x\r\nX-Long: ".to_vec();
     unterminated.resize(limits::HEADER_BYTES_MAX, b'a');
@@ -65,7 +65,7 @@ async fn endpoint_responds_to_rejected_http1_heads() {
         ),
     ] {
         let prefix = String::from_utf8_lossy(&request[..request.len().min(40)]).into_owned();
-        let response = send_raw_tls(&server, &roots, &request).await;
+        let response = send_raw_tls(&server, &tls_config, &request).await;
         assert!(response.starts_with(expected), "{prefix}: {response}");
         assert!(response.ends_with(&format!("\r\n\r\n{expected_body}")), "{prefix}: {response}");
         for field in ["connection: close", "x-version: HTTP/1.1", "date: "] {
@@ -84,10 +84,10 @@ async fn endpoint_responds_to_rejected_http1_heads() {
 
 #[tokio::test]
 async fn rejected_head_preserves_earlier_pipelined_responses() {
-    let (server, roots, _) = serve_tls_with(head_error_app(), Options::default()).await;
+    let (server, tls_config, _) = serve_tls_with(head_error_app(), Options::default()).await;
     let valid = "GET / HTTP/1.1\r\nHost: x\r\n\r\n";
     let requests = format!("{valid}{valid}nonsense\r\n\r\n");
-    let responses = send_raw_tls(&server, &roots, requests.as_bytes()).await;
+    let responses = send_raw_tls(&server, &tls_config, requests.as_bytes()).await;
     assert_eq!(responses.matches("HTTP/1.1 200 OK\r\n").count(), 2, "{responses}");
     assert_eq!(responses.matches("\r\n\r\nNone").count(), 2, "{responses}");
     assert_eq!(responses.matches("HTTP/1.1 400 ").count(), 1, "{responses}");
@@ -116,7 +116,7 @@ async fn endpoint_responds_to_oversized_http2_heads() {
         );
         assert_eq!(response.text().await.unwrap(), expected_body);
     }
-    // Far above the limit, memory takes priority: the library rejects the request itself, and the
+    // A head far above the limit is rejected by the `h2` crate itself, to bound memory use. The
     // connection stays usable.
     let result = client.get(&url).header("x-long", "a".repeat(150 << 10)).send().await;
     assert!(result.is_err() || result.unwrap().status() == 431);

@@ -125,9 +125,9 @@ operations! {
         sender, its content, and its remaining delay and time to live. A dead letter becomes an \
         ordinary message. A message is skipped, and counted in `skipped_count`, if it is leased, \
         if its size or delay exceeds the destination's limits, or if an earlier message in its \
-        group was skipped. Each message is leased, copied and acknowledged, so it is either moved \
-        or consumed. It ends up in both queues only if a failure interrupts the move after the \
-        copy. Repeat the request until `remaining_count` is 0.";
+        group was skipped. Each message is leased, copied and acknowledged, so a consumer cannot \
+        receive it during the move. It ends up in both queues only if a failure interrupts the \
+        move after the copy. Repeat the request until `remaining_count` is 0.";
     list_queue_grants GET "/v1/queues/{queue}/grants" queues QueueOwner;
         [200 "A page of grants."] [NOT_OWNER, QUEUE_NOT_FOUND] "";
     put_queue_grant PUT "/v1/queues/{queue}/grants/{username}" queues QueueOwner;
@@ -158,10 +158,10 @@ operations! {
         "Returns the message without leasing or modifying it. The `explanation` field describes \
         why it can or cannot be delivered.";
     delete_message DELETE "/v1/queues/{queue}/messages/{message_id}" messages QueuePermission("manage");
-        [204 "The message was deleted, by this request or earlier."]
+        [204 "The message was deleted, or had already been deleted."]
         [FORBIDDEN, QUEUE_NOT_FOUND, MESSAGE_NOT_FOUND]
-        "Deletes the message, even if it is delayed or leased. Only a malformed id returns \
-        `message-not-found`.";
+        "Deletes the message, even if it is delayed or leased. An unknown id is not an error; only \
+        a malformed id returns `message-not-found`.";
     reschedule_message PATCH "/v1/queues/{queue}/messages/{message_id}" messages QueuePermission("manage");
         body [200 "The new delivery time."]
         [FORBIDDEN, QUEUE_NOT_FOUND, MESSAGE_NOT_FOUND, NOT_DELAYED]
@@ -192,7 +192,7 @@ operations! {
         release the messages before you disconnect. Unknown query parameters are ignored. Swagger \
         UI cannot display streams, so use `curl -N`.";
     ack_message DELETE "/v1/queues/{queue}/leases/{receipt}" messages QueuePermission("receive");
-        [204 "The message was acknowledged, by this request or earlier."]
+        [204 "The message was acknowledged, or had already been acknowledged."]
         [FORBIDDEN, QUEUE_NOT_FOUND, LEASE_LOST, INVALID_RECEIPT]
         "A late acknowledgment succeeds unless the message has been leased again.";
     extend_lease PATCH "/v1/queues/{queue}/leases/{receipt}" messages QueuePermission("receive");
@@ -200,7 +200,7 @@ operations! {
         [FORBIDDEN, QUEUE_NOT_FOUND, LEASE_LOST, INVALID_RECEIPT]
         "The receipt does not change.";
     release_message POST "/v1/queues/{queue}/leases/{receipt}/releases" messages QueuePermission("receive");
-        body [204 "The message was released, by this request or earlier."]
+        body [204 "The message was released, or had already been released."]
         [FORBIDDEN, QUEUE_NOT_FOUND, LEASE_LOST, INVALID_RECEIPT] "";
     settle_messages POST "/v1/queues/{queue}/settlements" messages QueuePermission("receive");
         body [200 "The result for each receipt, in request order."] [FORBIDDEN, QUEUE_NOT_FOUND]
@@ -268,7 +268,7 @@ operations! {
         "Omitted fields are left unchanged. `filter`, `start` and `deliver_to` cannot be changed.";
     delete_subscription DELETE "/v1/topics/{topic}/subscriptions/{subscription}" subscriptions
         CreatorOrTopicOwner;
-        [204 "The subscription was deleted. Other subscriptions keep their unsettled messages."]
+        [204 "The subscription was deleted. Other subscriptions are not affected."]
         [NOT_OWNER, TOPIC_NOT_FOUND, SUBSCRIPTION_NOT_FOUND, PRECONDITION_FAILED] "";
 
     browse_subscription_messages
@@ -314,10 +314,11 @@ operations! {
     ack_subscription_message
         DELETE "/v1/topics/{topic}/subscriptions/{subscription}/leases/{receipt}"
         subscriptions SubscriptionCreator;
-        [204 "The message was acknowledged for this subscription, by this request or earlier."]
+        [204 "The message was acknowledged, or had already been acknowledged."]
         [NOT_OWNER, TOPIC_NOT_FOUND, SUBSCRIPTION_NOT_FOUND, DELIVERS_TO_QUEUE, LEASE_LOST,
         INVALID_RECEIPT]
-        "A late acknowledgment succeeds unless the message has been leased again.";
+        "A late acknowledgment succeeds unless the message has been leased again. Other \
+        subscriptions are not affected.";
     extend_subscription_lease
         PATCH "/v1/topics/{topic}/subscriptions/{subscription}/leases/{receipt}"
         subscriptions SubscriptionCreator;
@@ -328,7 +329,7 @@ operations! {
     release_subscription_message
         POST "/v1/topics/{topic}/subscriptions/{subscription}/leases/{receipt}/releases"
         subscriptions SubscriptionCreator;
-        body [204 "The message was released, by this request or earlier."]
+        body [204 "The message was released, or had already been released."]
         [NOT_OWNER, TOPIC_NOT_FOUND, SUBSCRIPTION_NOT_FOUND, DELIVERS_TO_QUEUE, LEASE_LOST,
         INVALID_RECEIPT]
         "";
@@ -341,9 +342,10 @@ operations! {
 
     list_stats GET "/v1/stats" stats AnyUser;
         [200 "A page of statistics for the resources that you can access."] []
-        "Served from statistics that the nodes exchange every 10 seconds, or every 2 seconds while \
-        a client is reading them. For up-to-date counts, request the individual queue. An item \
-        whose statistics change between two page requests may appear on both pages or on neither.";
+        "Returns cached statistics. The nodes exchange them every 10 seconds, or every 2 seconds \
+        while a client is reading them. For up-to-date counts, request the individual queue. An \
+        item whose statistics change between two page requests may appear on both pages or on \
+        neither.";
     get_stats_history GET "/v1/stats/history" stats AnyUser;
         [200 "The totals of all queues and subscriptions that you can access."] []
         "Each node keeps one hour of history in memory and loses it on restart. With more than \
@@ -379,8 +381,8 @@ operations! {
         background while the cluster keeps serving requests, and `GET /v1/cluster/layout` reports \
         the progress. A majority of the members must be online. A request made during a change is \
         merged into that change, so members that were lost together can be removed together. A \
-        request that cannot be merged is rejected. Repeating a request has no effect, and the \
-        opposite request cancels it.";
+        request that cannot be merged is rejected. Repeating a request has no effect. To cancel a \
+        pending request, send the opposite one, such as `drain` for a `join`.";
     list_tasks GET "/v1/cluster/tasks" operations Admin; [200 "The node's background tasks."] [FORBIDDEN]
         "Lists only the tasks of the responding node, so query each node separately. The repair \
         task for an offline node is `failing` as long as there is data to compare with that node.";

@@ -202,9 +202,13 @@ async fn password_change_revokes_concurrent_login() {
             Some(result) => result,
             None => login.await,
         };
-        if let Ok(new) = result {
+        if let Ok(new_session) = result {
             assert!(
-                broker.access.authenticate_bearer(new.token.as_str(), CLIENT_IP).await.is_err(),
+                broker
+                    .access
+                    .authenticate_bearer(new_session.token.as_str(), CLIENT_IP)
+                    .await
+                    .is_err(),
                 "round {round}"
             );
         }
@@ -289,7 +293,7 @@ async fn revoking_session_requires_owner_or_admin() {
     assert!(!broker.access.is_credential_valid(&second));
     broker.access.log_out_current(&eva).await.unwrap();
     assert!(!broker.access.is_credential_valid(&eva));
-    // Logging out twice succeeds, because two concurrent requests may do so.
+    // A second logout succeeds, because two logout requests may race.
     broker.access.log_out_current(&eva).await.unwrap();
     assert_eq!(broker.access.log_out_current(&root).await, not_found);
 }
@@ -306,7 +310,7 @@ async fn expired_sessions_are_swept_in_batches() {
     assert_eq!(
         broker.access.sweep().await,
         Ok(0),
-        "the sweep is delayed in case this clock is wrong"
+        "deletion is delayed in case this node's clock is wrong"
     );
     clock.advance_ms(limits::CREDENTIAL_GC_DELAY_MS);
     assert_eq!(broker.access.sweep().await, Ok(3));

@@ -326,12 +326,12 @@ async fn last_admin_cannot_be_removed() {
 
 #[tokio::test]
 async fn concurrent_mutual_removal_of_administrators_leaves_one() {
-    for method in 0..3 {
+    for removal_kind in 0..3 {
         let broker = broker();
         let root = user(&broker, "root").await;
         let ana = user(&broker, "ana").await;
         update(&broker, &root, "ana", set_admin(true)).await.unwrap();
-        let remove = async |caller: &Caller, name: &str| match method {
+        let remove = async |caller: &Caller, name: &str| match removal_kind {
             0 => update(&broker, caller, name, set_admin(false)).await.is_ok(),
             1 => update(&broker, caller, name, set_disabled(true)).await.is_ok(),
             _ => {
@@ -361,8 +361,8 @@ async fn user_changes_honor_if_match() {
     let failed =
         broker.objects.delete_user(&root, "ana", OwnershipPolicy::Fail, Some(&old_etag)).await;
     assert_eq!(failed, Err(BrokerError::PreconditionFailed));
-    let updated = etag(&updated.record);
-    broker.objects.delete_user(&root, "ana", OwnershipPolicy::Fail, Some(&updated)).await.unwrap();
+    let new_etag = etag(&updated.record);
+    broker.objects.delete_user(&root, "ana", OwnershipPolicy::Fail, Some(&new_etag)).await.unwrap();
 }
 
 #[tokio::test]

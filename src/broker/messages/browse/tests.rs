@@ -384,9 +384,9 @@ async fn move_skips_leased_and_oversized_messages() {
     let (ready, delayed) = ((MessageStatus::Ready, "ana"), (MessageStatus::Delayed, "ana"));
     assert_eq!(["dead", "ready", "later"].map(state_and_sender), [ready, ready, delayed]);
     let selection = Selection::Ids(vec![target_messages[0].id.clone()]);
-    for (move_to, skipped) in [(1, 0), (0, 1)] {
+    for (moved, skipped) in [(1, 0), (0, 1)] {
         let result = broker.messages.move_messages(&ana, ("to", "q"), selection.clone()).await;
-        assert_eq!(result, Ok(RedriveReport { moved: move_to, remaining: 0, skipped }));
+        assert_eq!(result, Ok(RedriveReport { moved, remaining: 0, skipped }));
     }
 }
 
@@ -432,7 +432,7 @@ async fn r34_move_retried_after_target_purge_stores_message_again() {
     let broker = broker();
     let (ana, messages) = (create_two_queues(&broker).await, &broker.messages);
     send(&broker, &ana, "x", Due::Default).await;
-    // Simulate a move that fails after its first step.
+    // Simulate a move that fails after storing the message in the target queue.
     let resolve = async |name| {
         messages.resolve_source(&ana, Source::Queue(name), Permission::Manage).await.unwrap()
     };

@@ -18,15 +18,16 @@ impl ConsumerState {
         }
     }
 
-    /// Reads changes made through other nodes from the local replica: drops leases that are no
-    /// longer active and updates extended ones. Returns the time of the check (boottime, ms).
+    /// Refreshes the tracked leases from the local replica, because other nodes may have changed
+    /// them. Drops leases that are no longer active and updates extended ones. Returns the time of
+    /// the check (boottime, ms).
     pub(super) fn refresh_leases(&self) -> u64 {
-        let lease: Vec<(LeaseKey, PushedLease)> =
+        let leases: Vec<(LeaseKey, PushedLease)> =
             self.lock().unsettled.iter().map(|(key, lease)| (*key, *lease)).collect();
         let source =
             |(_, lease): &(LeaseKey, PushedLease)| (lease.receipt.generation, lease.receipt.reader);
         let (now_ms, mut inactive) = (self.now_ms(), Vec::new());
-        for batch in lease.chunk_by(|a, b| source(a) == source(b)) {
+        for batch in leases.chunk_by(|a, b| source(a) == source(b)) {
             let items: Vec<SettleItem> = batch
                 .iter()
                 .map(|(_, lease)| lease.receipt.to_settle_item(SettleAction::Ack))
@@ -113,15 +114,16 @@ impl ConsumerState {
     pub(super) fn close(&self, mode: CloseMode) -> oneshot::Receiver<()> {
         self.stop(StopReason::Cancelled);
         let now_ms = self.refresh_leases();
-        let (entry, unsettled) = {
+        let (prefetched, unsettled) = {
             let mut state = self.lock();
             (std::mem::take(&mut state.prefetched), std::mem::take(&mut state.unsettled))
         };
         self.forget(unsettled.keys().copied());
         let release = SettleAction::Release { outcome: mode.outcome(), delay_ms: None };
         let active = unsettled.into_values().filter(|lease| lease.expires_at_ms > now_ms);
-        let lease = active.map(|lease| (lease.receipt, release));
-        let entry = entry.into_iter().map(|entry| (entry.receipt, SettleAction::Withdraw));
-        self.release(lease.chain(entry).collect())
+        let releases = active.map(|lease| (lease.receipt, release));
+        let withdrawals =
+            prefetched.into_iter().map(|entry| (entry.receipt, SettleAction::Withdraw));
+        self.release(releases.chain(withdrawals).collect())
     }
 }

@@ -1,5 +1,5 @@
-//! Renews the leases of pushed messages, which wait in the socket while the client processes
-//! earlier ones.
+//! Renews the leases of pushed messages. Without renewal, a lease could expire while its message
+//! waits in the socket buffer for the client to process earlier ones.
 //!
 //! Renewal stops when the connection closes. It also stops after the source's
 //! `max_renewal_seconds`, so that a hung client with a live connection cannot keep a message
@@ -41,8 +41,8 @@ impl PushedLease {
         now_ms < self.expires_at_ms && self.expires_at_ms - now_ms <= self.lease_ms * quarters / 4
     }
 
-    /// Returns the duration to renew the lease for, or `None` if no renewal is due or it would not
-    /// extend the lease.
+    /// Returns the duration to renew the lease for. Returns `None` if no renewal is due, or if
+    /// `max_renewal_seconds` allows no further extension.
     fn renewal_ms(&self, info: &SourceInfo, now_ms: u64) -> Option<u64> {
         let max_renewal_ms = u64::try_from(info.delivery.max_renewal_seconds).unwrap_or(0) * 1_000;
         let expires_at_ms = (now_ms + self.lease_ms).min(self.pushed_at_ms + max_renewal_ms);
@@ -69,7 +69,7 @@ impl ConsumerState {
         let result = self.messaging.authorize_consumer(&self.caller, self.source.as_source()).await;
         let Some(info) = result.ok().filter(|info| !info.is_suspended) else { return };
         let started_ms = self.refresh_leases();
-        let renewals = |(key, lease): (&LeaseKey, &PushedLease)| {
+        let to_renewal = |(key, lease): (&LeaseKey, &PushedLease)| {
             let duration_ms = lease.renewal_ms(&info, started_ms)?;
             Some((
                 *key,
@@ -77,7 +77,7 @@ impl ConsumerState {
                 lease.receipt.to_settle_item(SettleAction::Renew { duration_ms }),
             ))
         };
-        let renewals: Vec<_> = self.lock().unsettled.iter().filter_map(renewals).collect();
+        let renewals: Vec<_> = self.lock().unsettled.iter().filter_map(to_renewal).collect();
         for batch in renewals.chunks(SETTLEMENT_BATCH_MAX) {
             let items = batch.iter().map(|(_, _, item)| *item).collect();
             let request = self.messaging.operations.settle(&info.stream, info.reader, items, false);

@@ -13,7 +13,7 @@ use tertulia_protocol::record::{DeletionState, Kind, Record, RecordKey, RecordSt
 use tertulia_replication::replica::scan;
 
 /// How often the deletion task runs when it is not notified.
-const PERIOD: Duration = Duration::from_secs(10);
+const RUN_INTERVAL: Duration = Duration::from_secs(10);
 
 impl Objects {
     /// Wakes the deletion task if a draining queue appears to be empty. Called after messages are
@@ -39,7 +39,7 @@ impl Objects {
             tokio::select! {
                 () = self.deletion_signal.notified() => {}
                 () = self.catalog.wait_for_deleted_stream() => {}
-                () = tokio::time::sleep(PERIOD) => {}
+                () = tokio::time::sleep(RUN_INTERVAL) => {}
                 () = self.stopping.cancelled() => return,
             }
         }
@@ -68,24 +68,24 @@ impl Objects {
         // Other nodes may have freed names whose data is still stored on this node.
         let deleted_streams = self.catalog.take_deleted_streams();
         self.pending_drops.lock().unwrap_or_else(PoisonError::into_inner).extend(deleted_streams);
-        let drops =
+        let to_drop =
             std::mem::take(&mut *self.pending_drops.lock().unwrap_or_else(PoisonError::into_inner));
-        for generation in drops {
+        for generation in to_drop {
             match self.catalog.stream_by_generation(generation) {
-                // The name is not free yet. The record, not this list, determines when the data is
-                // dropped.
+                // The name is not free yet, and data may be dropped only once it is. Try again in a
+                // later run.
                 Some((_, record)) if record.state == RecordState::Sealed => {
-                    let mut drops =
+                    let mut pending =
                         self.pending_drops.lock().unwrap_or_else(PoisonError::into_inner);
-                    drops.insert(generation);
+                    pending.insert(generation);
                     continue;
                 }
                 // The deletion was canceled, so the object is live again.
                 Some(_) => continue,
                 None => {}
             }
-            let drops = self.repairer.drop_rows(generation).await;
-            if let Err(reason) = drops.map(|()| self.coordinator.forget(generation)) {
+            let result = self.repairer.drop_rows(generation).await;
+            if let Err(reason) = result.map(|()| self.coordinator.forget(generation)) {
                 tracing::warn!(stream = %generation, reason, "failed to drop deleted stream");
                 self.pending_drops
                     .lock()
@@ -103,16 +103,16 @@ impl Objects {
     }
 
     async fn delete_if_drained(&self, key: &RecordKey, record: &Arc<Record>) -> BrokerResult<()> {
-        let Value::Queue(value) = &record.value else { return Ok(()) };
+        let Value::Queue(queue) = &record.value else { return Ok(()) };
         // Seal again, because a node may have crashed between writing the record and sealing the
         // data.
         let seal = build_seal(key, record, SealScope::Sends);
-        match self.require_empty(record, value, Some(seal)).await {
+        match self.require_empty(record, queue, Some(seal)).await {
             Err(BrokerError::NotEmpty) => return Ok(()),
             result => result?,
         }
         tracing::info!(queue = record_name(key), "started deleting drained queue");
-        self.seal_and_delete(key, record, value.clone(), DeletionState::Discard).await
+        self.seal_and_delete(key, record, queue.clone(), DeletionState::Discard).await
     }
 
     /// Finds deleted streams that still have rows on this node, because it crashed between freeing

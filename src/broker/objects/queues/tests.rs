@@ -280,14 +280,14 @@ async fn user_has_at_most_10000_queues() {
     let (broker, root, ana, eva) = setup().await;
     let change = QueueChange::default();
     let (_, original) = broker.objects.put_queue(&ana, "q", change.clone()).await.unwrap();
-    let queues = (1..QUEUES_PER_USER_MAX).map(|n| {
+    let proposals = (1..QUEUES_PER_USER_MAX).map(|n| {
         let generation = Generation::random(&*broker.objects.rng);
         let value = Value::Queue(original.value.clone());
         let next = Draft { generation, state: RecordState::Live, value };
         broker.records.registers.change(RecordKey::new(Kind::Queue, format!("x{n}")), 0, next)
     });
-    for change in queues {
-        change.await.unwrap();
+    for proposal in proposals {
+        proposal.await.unwrap();
     }
     let limit = QUEUES_PER_USER_MAX;
     let result = broker.objects.put_queue(&ana, "more", change.clone()).await;

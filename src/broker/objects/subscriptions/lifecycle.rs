@@ -3,7 +3,7 @@
 use super::*;
 use futures_util::future::join_all;
 
-/// The number of subscriptions deleted concurrently, so that they share commits.
+/// The number of subscriptions that are deleted concurrently. Concurrent deletions share commits.
 const DELETE_BATCH_SIZE: usize = 100;
 
 impl Objects {
@@ -22,8 +22,8 @@ impl Objects {
         }
     }
 
-    /// Deletes the subscriptions that read a sealed topic or deliver into a sealed queue, before
-    /// its name is freed.
+    /// Deletes the subscriptions that read a sealed topic or deliver into a sealed queue. Runs
+    /// before the name of that topic or queue is freed.
     pub(crate) async fn delete_dependents(&self, stream: Generation) -> BrokerResult<()> {
         let mut subscriptions = self.catalog.subscriptions_of(stream);
         subscriptions.extend(self.catalog.links_into(stream));
@@ -139,8 +139,8 @@ impl Objects {
             Err(error) => Err(error),
         };
         if result.is_err() {
-            // A concurrent deletion may have tried to remove the subscription from the reader set
-            // before it was added.
+            // A concurrent deletion may have tried to remove the subscription from the subscription
+            // set before it was added. If the subscription is gone, remove it from the set now.
             self.records.confirm(key).await?;
             let is_same_generation = |it: &Arc<Record>| it.generation == starting.generation;
             if !self.catalog.live(key).as_ref().is_some_and(is_same_generation) {
@@ -165,8 +165,9 @@ impl Objects {
         self.records.update(key, rule).await.map(|_| ())
     }
 
-    /// Deletes a new subscription and fails if its creator, topic or target queue was deleted
-    /// concurrently, because that deletion missed the subscription.
+    /// Checks that a new subscription's creator, topic and target queue still exist. A concurrent
+    /// deletion of any of them may have missed the subscription, so in that case this deletes it
+    /// and fails.
     pub(super) async fn require_dependencies(
         &self,
         key: &RecordKey,

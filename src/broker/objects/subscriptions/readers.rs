@@ -1,6 +1,7 @@
-//! A topic's reader set. The set has its own register, so each version identifies exactly one set,
-//! whichever node proposes it [R36]. A set is first committed and then activated on the topic's
-//! replicas. Both steps are repeated if the creation or deletion of a subscription was interrupted.
+//! Maintains a topic's subscription set, which lists its readers. The set has its own register, so
+//! each version identifies exactly one set, whichever node proposes it [R36]. A set is first
+//! committed and then activated on the topic's replicas. Both steps are repeated if the creation or
+//! deletion of a subscription was interrupted.
 
 use super::*;
 use crate::Outcome;
@@ -8,7 +9,7 @@ use tertulia_base::limits::SUBSCRIPTIONS_PER_TOPIC_MAX;
 use tertulia_protocol::op;
 use tertulia_protocol::stream::SubscriptionSet;
 
-/// Returns the record key of a topic's reader set.
+/// Returns the record key of a topic's subscription set.
 pub(crate) fn readers_key(topic: Generation) -> RecordKey {
     RecordKey::new(Kind::Readers, topic.0)
 }
@@ -34,10 +35,12 @@ impl Objects {
         let id = SubscriptionId::from_generation(starting.generation);
         let needs_backfill = self.join_readers(&stream, id, value).await?;
         if value.start == Start::Earliest {
-            // Another node may have finished the backfill without then reaching all replicas.
+            // Another node may have finished the backfill but failed to activate the new
+            // subscription set on all replicas. Assume that there is a backlog unless this call
+            // finds otherwise.
             let mut has_backlog = true;
             if needs_backfill {
-                let result = self.operations.adopt_backlog(&stream, id, &value.filter).await;
+                let result = self.operations.backfill_reader(&stream, id, &value.filter).await;
                 has_backlog = self.map_topic_error(value.topic, result).await?;
             }
             self.finish_backfill(value.topic, &stream, id, has_backlog).await?;
@@ -45,8 +48,8 @@ impl Objects {
         Ok(())
     }
 
-    /// Removes a subscription that is being deleted from its topic's reader set. A deleted topic
-    /// has no set to update.
+    /// Removes a subscription that is being deleted from its topic's subscription set. Does nothing
+    /// if the topic has been deleted.
     pub(super) async fn detach_reader(&self, key: &RecordKey, sealed: &Record) -> BrokerResult<()> {
         let Value::Subscription(value) = &sealed.value else { return Ok(()) };
         let name = record_name(key);
@@ -72,7 +75,7 @@ impl Objects {
         }
     }
 
-    /// Adds a subscription to its topic's reader set and activates the set on a majority of
+    /// Adds a subscription to its topic's subscription set and activates the set on a majority of
     /// replicas. Returns whether the subscription still needs a backfill of older messages.
     async fn join_readers(
         &self,
@@ -94,9 +97,9 @@ impl Objects {
         Ok(set.backfilling.contains(&id))
     }
 
-    /// Marks a subscription's backfill as complete, after which replicas exchange which of the
-    /// older messages it has settled. If there were any such messages, the set must be activated on
-    /// every replica.
+    /// Marks a subscription's backfill as complete. From then on, the replicas synchronize which
+    /// backfilled messages it has settled. If any messages were backfilled (`has_backlog`), the new
+    /// subscription set must be activated on every replica, not just on a majority.
     async fn finish_backfill(
         &self,
         topic: Generation,
@@ -112,7 +115,8 @@ impl Objects {
         self.map_topic_error(topic, result).await
     }
 
-    /// Removes a subscription from its topic's reader set, which drops its unsettled messages.
+    /// Removes a subscription from its topic's subscription set, which drops its unsettled
+    /// messages.
     async fn leave_readers(
         &self,
         topic: Generation,
@@ -128,8 +132,8 @@ impl Objects {
         self.map_topic_error(topic, result).await
     }
 
-    /// Commits the next version of the set, unless `change` leaves it unchanged. Returns the
-    /// committed set.
+    /// Commits the next version of the subscription set, unless `change` leaves it unchanged.
+    /// Returns the committed set.
     async fn update_readers(
         &self,
         topic: Generation,
@@ -167,7 +171,7 @@ impl Objects {
         Ok(set.clone())
     }
 
-    /// Frees the reader set register of a deleted topic.
+    /// Frees the register that holds a deleted topic's subscription set.
     pub(crate) async fn free_readers(&self, topic: Generation) -> BrokerResult<()> {
         self.records.free(&readers_key(topic)).await.map(|_| ())
     }

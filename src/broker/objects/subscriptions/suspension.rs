@@ -41,7 +41,7 @@ impl Objects {
         )
     }
 
-    /// Works like [`Self::suspension_reason`], but looks up the topic by name.
+    /// Like [`Self::suspension_reason`], but looks up the topic by name.
     #[must_use]
     pub fn suspension_reason_by_name(
         &self,

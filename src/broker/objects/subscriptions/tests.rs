@@ -189,11 +189,11 @@ async fn link_requires_subscribe_on_topic_and_send_on_queue() {
     let put = async |caller: &Caller, change| {
         broker.objects.put_subscription(caller, "news", "a", &change).await
     };
-    let needs = |needs| Err(BrokerError::Forbidden { required: needs });
-    assert_eq!(put(&eva, with_target("anas")).await, needs("send"));
+    let requires = |required| Err(BrokerError::Forbidden { required });
+    assert_eq!(put(&eva, with_target("anas")).await, requires("send"));
     assert_eq!(put(&eva, with_target("x")).await, Err(BrokerError::QueueNotFound));
     broker.objects.delete_topic_grant(&ana, "news", "*").await.unwrap();
-    assert_eq!(put(&eva, with_target("evas")).await, needs("subscribe"));
+    assert_eq!(put(&eva, with_target("evas")).await, requires("subscribe"));
     broker.objects.put_topic_grant(&ana, "news", "eva", [Permission::Subscribe]).await.unwrap();
     broker.objects.delete_queue(&eva, "evas", MessagePolicy::IfEmpty, None).await.unwrap();
     assert_eq!(put(&eva, with_target("evas")).await, Err(BrokerError::QueueNotFound));
@@ -210,7 +210,7 @@ async fn link_requires_subscribe_on_topic_and_send_on_queue() {
     );
     assert!(!put(&root, defaults()).await.unwrap().0);
     let leo = user(&broker, "leo").await;
-    assert_eq!(put(&leo, defaults()).await, needs("subscribe"));
+    assert_eq!(put(&leo, defaults()).await, requires("subscribe"));
 }
 
 #[tokio::test]
@@ -463,7 +463,7 @@ async fn deleting_user_deletes_its_subscriptions() {
     assert!(result.is_err());
 }
 
-/// All of the deletions contend for the topic's single reader set record.
+/// All of the deletions contend for the topic's single subscription set record.
 #[tokio::test]
 async fn deleting_user_deletes_many_subscriptions_of_one_topic() {
     let (broker, root, _, eva) = setup().await;

@@ -99,8 +99,8 @@ async fn subscription_is_orphaned_when_a_dependency_is_missing() {
     assert_eq!(orphan_count(), 1);
     write_version(&registers, &queue_key, 3, live, queue(1, 1)).await;
     assert_eq!(orphan_count(), 0);
-    // A sealed topic or queue does not orphan the subscription, because its own deletion removes
-    // it.
+    // A sealed topic or queue does not orphan the subscription, because the deletion in progress
+    // will remove the subscription too.
     for (key, n, value) in [(&topic_key, 2, topic(1)), (&queue_key, 3, queue(1, 1))] {
         write_version(&registers, key, n, RecordState::Sealed, value.clone()).await;
         assert_eq!(orphan_count(), 0);

@@ -1,4 +1,4 @@
-//! Tests for backfilling new subscriptions with messages that were stored before they were created.
+//! Tests for backfilling a new subscription with messages that predate it.
 use super::harness::*;
 use super::repairs::{SUB, replica_pair};
 use crate::crdt::dot::KeyedId;
@@ -8,9 +8,9 @@ use crate::record::Filter;
 use crate::stream::*;
 use tertulia_base::ids::RequesterId;
 
-/// Subscription `S` backfilled messages that were stored for another reader. A replica that
-/// receives such a message later must mark it pending for `S`, or it would appear to report that
-/// `S` has settled it.
+/// Subscription `SUB` is backfilled with a message that was stored for another reader. A replica
+/// that receives the message later must mark it as pending for `SUB`. Otherwise, its summary would
+/// imply that `SUB` has settled the message.
 #[test]
 fn r36_backfilled_message_is_pending_on_late_replica() {
     const OLD: SubscriptionId = SubscriptionId([9; 16]);
@@ -72,8 +72,8 @@ fn put_subscriptions(set: &SubscriptionSet, replicas: [&mut TestReplica; 2]) {
     }
 }
 
-/// B has not backfilled `S` yet. Its messages are pending only for `OLD`, which could be mistaken
-/// for `S` having settled them.
+/// Replica B has not backfilled `SUB` yet, so its messages are pending only for `OLD`. Replica A
+/// must not conclude from this that `SUB` has settled them.
 #[test]
 fn r36_backfilling_reader_reports_nothing_as_settled() {
     const OLD: SubscriptionId = SubscriptionId([9; 16]);
@@ -112,8 +112,9 @@ fn r36_backfilling_reader_reports_nothing_as_settled() {
     assert!(a.stream.is_pending(SUB, keyed), "settled by the keyed summaries");
 }
 
-/// Two nodes may have assigned different timestamps to one message. A row under the remote
-/// timestamp would leak when the message is deleted.
+/// Two nodes may assign different timestamps to the same keyed message. The backfill must use the
+/// local one, because a row stored under the remote timestamp would leak when the message is
+/// deleted.
 #[test]
 fn f1_backfill_uses_local_timestamp_of_keyed_message() {
     const OLD: SubscriptionId = SubscriptionId([9; 16]);

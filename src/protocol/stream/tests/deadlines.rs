@@ -75,8 +75,9 @@ fn f11_clock_step_does_not_shorten_retention_on_new_replica() {
     let retained_from_ms = old.stream.retained_from_ms(&stored);
     let mut new = TestReplica::new();
     new.state_at(0, hours(900));
-    let copy = RepairMessage { envelope: stored.envelope, pending: vec![Q], retained_from_ms };
-    let changes = new.stream.merge_messages(&[copy], 0);
+    let repair_message =
+        RepairMessage { envelope: stored.envelope, pending: vec![Q], retained_from_ms };
+    let changes = new.stream.merge_messages(&[repair_message], 0);
     new.commit(changes);
     assert_eq!(new.retained_until_ms(HOUR_MS), old.retained_until_ms(HOUR_MS) - HOUR_MS);
 }

@@ -62,11 +62,11 @@ struct Scenario {
 impl Scenario {
     fn group_siblings(&self, position: Position) -> Vec<Position> {
         let group = |position: &Position| {
-            self.replica.delivery_meta.get(&position.1).and_then(|mark| mark.group)
+            self.replica.delivery_meta.get(&position.1).and_then(|meta| meta.group)
         };
         let Some(own_group) = group(&position) else { return Vec::new() };
-        let sibling = |other: &&Position| **other != position && group(other) == Some(own_group);
-        self.replica.messages.keys().filter(sibling).copied().collect()
+        let is_sibling = |other: &&Position| **other != position && group(other) == Some(own_group);
+        self.replica.messages.keys().filter(is_sibling).copied().collect()
     }
 
     /// Asserts that each delivered message is the oldest of its group and the only one leased.
@@ -76,7 +76,8 @@ impl Scenario {
                 let state = self.replica.stream.message_state(Q, sibling, self.now);
                 let attempt = self.replica.stream.attempt(Q, sibling.1);
                 // Ordering does not apply to settled messages, whose rows remain for a while after
-                // a purge, or to dead letters, which may have expired since.
+                // a purge. Nor does it apply to dead letters. They are recognized by their attempt,
+                // because their state may have changed to expired.
                 let is_dead = attempt.is_some_and(|attempt| attempt.dead_letter.is_some());
                 let is_exempt = state == MessageState::Settled || is_dead;
                 assert!(is_exempt || sibling > item.position, "delivered out of order: {state:?}");

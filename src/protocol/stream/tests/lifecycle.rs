@@ -92,7 +92,7 @@ fn leased_dead_letter_stays_dead_until_acked_or_redriven() {
     let item = replica.receive(1, 1_000, 0)[0];
     let poison = SettleAction::Release { outcome: ReleaseOutcome::Poison, delay_ms: None };
     assert_eq!(replica.settle(item, poison, 1), SettleVote::Accepted);
-    assert_eq!(replica.settle(item, poison, 1), SettleVote::Accepted, "repeated");
+    assert_eq!(replica.settle(item, poison, 1), SettleVote::Accepted, "a retry should be accepted");
     assert_eq!(replica.settle(item, SettleAction::Ack, 1), SettleVote::LeaseLost);
     let dead = replica.stream.dead_positions(Q, None, 9);
     for (action, now) in [(REQUEUE, 10), (FAILED, 20), (SettleAction::Withdraw, 30)] {
@@ -243,15 +243,15 @@ fn g8_same_key_deduplicates_retry_and_rejects_other_content() {
     assert_eq!(
         last,
         StoreVote::KeyInUse { by: occupant, is_same_content: true },
-        "in the next period"
+        "a retry in the next period gets a new id, so the key is still in use"
     );
     assert_eq!(
         replica.store(keyed_envelope(7, 0, 1_001), 1_001),
         StoreVote::Stored,
-        "the window has expired"
+        "the deduplication window has expired"
     );
     retire_keys(&mut replica, 1_001);
-    assert_eq!(replica.identities.len(), 1);
+    assert_eq!(replica.dedup_keys.len(), 1);
 }
 
 #[test]
@@ -359,7 +359,11 @@ fn topic_stores_message_until_all_matched_readers_settle_it() {
     put(&mut replica, set(1, &[x, y])).unwrap();
     let stale = store_op(vec![envelope(replica.stream.next_dot(0), 2)]);
     let result = replica.stream.store(&stale, LIMITS, 0, true);
-    assert_eq!(result, Err(ReplicaError::StaleSet), "filters were evaluated on an older set [R36]");
+    assert_eq!(
+        result,
+        Err(ReplicaError::StaleSet),
+        "the message was matched against an older subscription set [R36]"
+    );
     let matching = |ids: &'static [SubscriptionId]| {
         move |h: &mut Header| {
             h.set_version = 1;
@@ -383,10 +387,10 @@ fn topic_stores_message_until_all_matched_readers_settle_it() {
     assert_eq!(
         put(&mut replica, set(1, &[x])),
         Err(ReplicaError::StaleSet),
-        "a different set with the same version should be rejected"
+        "a different subscription set with the same version should be rejected"
     );
     put(&mut replica, set(3, &[x])).unwrap();
-    // An older set that arrives late is superseded by the current one.
+    // An older subscription set that arrives late is ignored.
     put(&mut replica, set(2, &[x, y])).unwrap();
     assert_eq!(replica.stream.subscriptions().version, 3);
     replica.run_maintenance(y, 5);
@@ -453,7 +457,7 @@ fn message_id_round_trips_through_text() {
             None,
             "the id belongs to another queue"
         );
-        assert!(text.bytes().all(|in_group_b| in_group_b.is_ascii_alphanumeric() || b"-_".contains(&in_group_b)));
+        assert!(text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte)));
         for index in 0..text.len() {
             let mut altered = text.clone();
             altered
@@ -468,8 +472,8 @@ fn message_id_round_trips_through_text() {
 fn f1_full_key_table_rejects_sends_until_windows_expire() {
     let mut replica = TestReplica::new();
     let limits = StoreLimits { keys_max: 2, ..LIMITS };
-    let send = |replica: &mut TestReplica, id: &str, now_ms| {
-        let op = store_op(vec![keyed_envelope(id.as_bytes()[0], 0, now_ms)]);
+    let send = |replica: &mut TestReplica, key: &str, now_ms| {
+        let op = store_op(vec![keyed_envelope(key.as_bytes()[0], 0, now_ms)]);
         let (_, changes) = replica.stream.store(&op, limits, now_ms, true)?;
         replica.commit(changes);
         Ok(())
@@ -483,11 +487,11 @@ fn f1_full_key_table_rejects_sends_until_windows_expire() {
     assert_eq!(
         send(&mut replica, "c", 999),
         Err(ReplicaError::TooManyKeys),
-        "both windows are still open"
+        "neither deduplication window has expired"
     );
     retire_keys(&mut replica, 1_000);
     send(&mut replica, "c", 1_000).unwrap();
-    assert_eq!(replica.identities.len(), 2);
+    assert_eq!(replica.dedup_keys.len(), 2);
 }
 
 #[test]

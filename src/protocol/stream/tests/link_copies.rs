@@ -1,4 +1,5 @@
-//! Tests for deduplicating and forgetting copies whose ids are hashes [F17].
+//! Tests for messages copied from another stream, whose ids are hashes: how they are deduplicated
+//! and when their ids are forgotten [F17].
 
 use super::*;
 use crate::crdt::dot::KeyedId;
@@ -87,7 +88,7 @@ fn f17_copy_is_forgotten_after_original_is_seen_settled_twice() {
     assert_eq!(record(true, 95_000), (1, 1));
     let changes = replica.stream.retire_keys(&[ID], 95_000);
     replica.commit(changes);
-    assert!(replica.identities.is_empty());
+    assert!(replica.dedup_keys.is_empty());
     assert_eq!(replica.stream.copies_to_check(None, 500_000), (vec![], None));
 }
 

@@ -76,8 +76,9 @@ impl LastLease {
         u32::from(matches!(self.state, LeaseState::Until(until) if until <= now))
     }
 
-    /// Returns the state left after two consecutive grants are withdrawn, given that a replica
-    /// remembers only one previous grant. Failures still count, and a dead letter stays dead.
+    /// Returns the state that remains after two consecutive grants are withdrawn. A replica
+    /// remembers only one previous grant, so it has no lease to restore. Failures still count, and
+    /// a dead letter stays dead.
     fn reset(self) -> Self {
         let lease = SettleItem { counter: 0, ..self.lease };
         Self { lease, receive_count: 0, state: LeaseState::FreeFrom(0), is_extended: false, ..self }
@@ -291,8 +292,9 @@ impl ModelTest {
         self.model.iter().filter(is_in_state).map(|m| m.position).collect()
     }
 
-    /// Asserts that a receive picked as many ready messages as allowed, with never-leased messages
-    /// in order. The window tests cover the order of redelivered messages.
+    /// Asserts that a receive picked as many ready messages as allowed, and that it picked those
+    /// that were never leased in order. The tests of `Window` cover the order of redelivered
+    /// messages.
     fn check_picked(&mut self, mut picked: Vec<Position>, max: usize) {
         let mut ready = self.positions_in(MessageState::Ready);
         assert_eq!(picked.len(), ready.len().min(max));
@@ -358,8 +360,9 @@ impl ModelTest {
                 let vote = self.replica.settle(item, action, now);
                 assert_eq!(vote == SettleVote::Accepted, is_accepted, "{action:?}");
                 if action == SettleAction::Withdraw {
-                    // A withdrawn lease has no holder that could send further requests. Neither
-                    // does a forgotten lease, which is two leases old.
+                    // Later steps must not use a withdrawn lease, because it has no holder that
+                    // could send requests. The same goes for a lease that the replica forgot
+                    // because two later grants replaced it.
                     let last = self.message_mut(item.position).last;
                     let is_forgotten = last.is_some_and(|last| last.lease.counter == 0);
                     let is_obsolete = |it: &SettleItem| is_forgotten || it.counter == item.counter;
@@ -467,7 +470,7 @@ proptest! {
         }
     }
 
-    /// The backoff doubles with each failure up to its maximum, and jitter only adds up to 10%. No
+    /// The backoff doubles with each failure up to its maximum, and jitter adds at most 10%. No
     /// request can lease the message during the backoff, and a requeue does not count as a failure.
     #[test]
     fn backoff_grows_to_maximum_and_delays_delivery(

@@ -15,8 +15,8 @@ pub(super) fn replica_pair(kind: StreamKind, rules: Rules) -> (TestReplica, Test
     (TestReplica::on_node(NodeId(1), kind, rules), TestReplica::on_node(NodeId(2), kind, rules))
 }
 
-/// Returns two replicas that stored the same message, which only the first has settled, and the
-/// message's dot.
+/// Returns two replicas and the dot of a message that both stored. Only the first replica has
+/// settled it.
 fn settled_on_first() -> (TestReplica, TestReplica, Dot) {
     let (mut a, mut b) = replica_pair(StreamKind::Queue, rules());
     let dot = a.send(1);
@@ -72,15 +72,16 @@ fn r36_summary_for_other_subscription_set_settles_nothing() {
     let mut summary = a.stream.summary(3);
     summary.subscriptions.0 = 9;
     assert!(b.stream.merge_settled(&summary, 3).is_empty());
-    // A set with the same version but different content also counts as a different set.
+    // Subscription sets with the same version but different content also count as different.
     let mut summary = a.stream.summary(3);
     summary.subscriptions.1 ^= 1;
     assert!(b.stream.merge_settled(&summary, 3).is_empty());
     assert!(b.stream.is_pending(Q, dot));
 }
 
-/// If two different sets ever share a version, a replica can know messages that were never pending
-/// under its own set. That does not prove that they are settled, whether they are keyed or not.
+/// If two different subscription sets ever share a version, a replica can know messages that were
+/// never pending for any of its readers. This must not be taken as proof that they are settled, for
+/// keyed and sequenced messages alike.
 #[test]
 fn r36_conflicting_sets_with_same_version_settle_nothing() {
     const OTHER: SubscriptionId = SubscriptionId([77; 16]);
@@ -130,7 +131,8 @@ fn f23_replica_rejects_message_matched_on_newer_set() {
     assert_eq!(b.stream.store(&op, LIMITS, 0, true).unwrap_err(), ReplicaError::Behind);
     let repaired = [RepairMessage { envelope, pending: vec![SUB], retained_from_ms: 0 }];
     assert!(b.stream.merge_messages(&repaired, 0).is_empty() && !b.stream.is_known(dot));
-    // Once the replica has the set, it accepts the message and delivers it to the reader.
+    // Once the replica has the subscription set, it accepts the message and delivers it to the
+    // reader.
     let changes = b.stream.merge_subscriptions(&set, &|_| rules(), 0);
     b.commit(changes);
     let changes = b.stream.merge_messages(&repaired, 0);
@@ -201,7 +203,7 @@ fn r13_corrupt_dead_letter_is_deliverable_after_repair() {
     assert_eq!(a.stream.pick_dead(Q, 1), [(position, None)]);
 }
 
-/// The first message of a group reached only this replica and is corrupt there [R13].
+/// The first message of a group reached only one replica, where it became corrupt [R13].
 #[test]
 fn r13_discarding_corrupt_message_unblocks_group() {
     let (mut a, _) = replica_pair(StreamKind::Queue, Rules { is_grouped: true, ..rules() });
@@ -316,7 +318,7 @@ fn f1_late_repair_does_not_resurrect_forgotten_message() {
     c.commit(changes);
     let summaries = c.stream.keyed_summaries(7, None, 9);
     assert!(a.stream.missing_keyed(&summaries).is_empty(), "{summaries:?}");
-    // Much later, no stale copy can still be in flight, so the replica accepts the message.
+    // A minute later, no stale repair can still be in flight, so the replica accepts the message.
     assert!(!c.stream.merge_messages(&[late], now_ms + 60_000).is_empty());
 }
 

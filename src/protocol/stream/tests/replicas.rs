@@ -122,7 +122,8 @@ impl Cluster {
         }
     }
 
-    /// Forgets the keyed messages whose windows have expired and that all replicas have settled.
+    /// Forgets the keyed messages that all replicas have settled and whose deduplication windows
+    /// have expired.
     fn retire_keys(&mut self, node: usize) {
         let now_ms = self.now_ms;
         let mut ids = self.replicas[node].stream.retirable_keys(now_ms, 0, 100);
@@ -149,8 +150,8 @@ impl Cluster {
         for n in select_nodes(Some(node), mask) {
             let op = store_op(vec![message.clone()]);
             let result = self.replicas[n].stream.store(&op, LIMITS, self.now_ms, true);
-            if let Ok((vote, changes)) = result {
-                votes += usize::from(!matches!(vote[0], StoreVote::KeyInUse { .. }));
+            if let Ok((store_votes, changes)) = result {
+                votes += usize::from(!matches!(store_votes[0], StoreVote::KeyInUse { .. }));
                 self.replicas[n].commit(changes);
             }
         }
@@ -369,9 +370,9 @@ impl Cluster {
         }
     }
 
-    fn purge(&mut self, queried: u8, mask: u8) {
+    fn purge(&mut self, read_mask: u8, mask: u8) {
         let mut seen = DotSet::new();
-        let queried: Vec<usize> = select_nodes(None, queried).collect();
+        let queried: Vec<usize> = select_nodes(None, read_mask).collect();
         for n in &queried {
             seen.merge(&self.replicas[*n].stream.seen_dots());
         }
@@ -409,8 +410,8 @@ impl Cluster {
                 self.store(node, dot, mask);
             }
             Step::SendKeyed { node, key, mask } => {
-                // A key is only repeated within its window. Another test covers reuse after the
-                // window.
+                // The id changes every 300 ms, so a key repeats only within its deduplication
+                // window. Another test covers reuse after the window expires.
                 let mut id = [key; 16];
                 id[8..].copy_from_slice(&(self.now_ms / 300).to_be_bytes());
                 self.store(node, Dot::Keyed(KeyedId(id)), mask);

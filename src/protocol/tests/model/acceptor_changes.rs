@@ -1,7 +1,7 @@
-//! The acceptors of a name change while two nodes update the name [G9, R37, F22]. Each acceptor
-//! adopts the next layout when it learns of it, and votes in one layout at a time. New acceptors
-//! copy state using the production rule, and already vote while they copy. Requests may arrive
-//! late, twice or never.
+//! Model in which the acceptors of a metadata record change while two nodes update the
+//! record [G9, R37, F22]. Each acceptor adopts the next layout when it learns of it, and votes in
+//! one layout at a time. New acceptors copy state using the production rule, and already vote while
+//! they copy. Requests may arrive late, twice or never.
 
 use super::{assert_holds, assert_violates, nodes};
 use stateright::{Model, Property};
@@ -184,8 +184,9 @@ impl AcceptorChange {
         Some(())
     }
 
-    /// Decides the second layout once all new acceptors have copied. If one of them was uncertain,
-    /// a record must first be decided during the change.
+    /// Decides the second layout once all new acceptors have copied state. If one of them could not
+    /// tell whether a record it copied was decided, this also waits until a record is decided
+    /// during the change.
     fn finish(&self, world: &mut World) -> Option<()> {
         let view = self.view(1);
         let has_copied = |node: &u8| {
@@ -204,8 +205,8 @@ impl AcceptorChange {
     /// Reads from `voters`, and treats a record as decided if a majority accepted it in the same
     /// ballot.
     fn read(&self, world: &mut World, voters: u8) -> Option<()> {
-        let layout = (0..NODES).find(|node| voters >> node & 1 == 1)?;
-        let layout = world.layouts[layout as usize];
+        let first_voter = (0..NODES).find(|node| voters >> node & 1 == 1)?;
+        let layout = world.layouts[first_voter as usize];
         let queried: Vec<u8> = (0..NODES).filter(|node| voters >> node & 1 == 1).collect();
         if !queried.iter().all(|node| self.can_vote(world, layout, *node)) {
             return None;
@@ -213,7 +214,7 @@ impl AcceptorChange {
         let last_votes = queried.iter().map(|node| world.acceptors[*node as usize].1);
         let newest = last_votes.clone().max()??;
         let matches_newest = last_votes.map(|it| it == Some(newest));
-        let agreeing = queried.iter().zip(matches_newest).filter(|(_, agreeing)| *agreeing);
+        let agreeing = queried.iter().zip(matches_newest).filter(|(_, is_match)| *is_match);
         let agreeing = agreeing.map(|(node, _)| NodeId((*node).into())).collect();
         is_quorum(self.view(layout), &agreeing).then(|| world.read_authors |= 1 << newest.1)
     }
@@ -297,11 +298,12 @@ impl Model for AcceptorChange {
 
 const SINGLE_DECISION: &str = "at most one record is decided";
 
-/// Old and new acceptor sets. Of acceptors 0, 1 and 2, the last one is replaced or leaves.
+/// Bitmasks of the old and the new acceptors. Of acceptors 0, 1 and 2, the last one is replaced or
+/// leaves.
 const REPLACE: [u8; 2] = [0b111, 0b1011];
 const SHRINK: [u8; 2] = [0b111, 0b11];
-/// One acceptor grows to three, so the new acceptors alone form a majority. This stands in for a
-/// cluster that grows from three to five.
+/// Growth from one acceptor to three, where the new acceptors alone form a majority. This stands in
+/// for a cluster that grows from three nodes to five.
 const GROW: [u8; 2] = [0b1, 0b111];
 
 #[test]

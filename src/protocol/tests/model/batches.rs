@@ -1,6 +1,7 @@
-//! Two messages are leased in one request [G3, G4]. The batch may be partly granted, and responses
-//! may be lost. One message is acknowledged and the other is released. The guarantees for a single
-//! message must hold for each message in the batch. Replicas are production streams.
+//! Model of a request that leases two messages [G3, G4]. The batch may be partly granted, and
+//! responses may be lost. One message is acknowledged and the other is released. The guarantees for
+//! a single message must hold for each message in the batch. The replicas run the production
+//! `Stream` code.
 
 use super::lease_ops::{Approval, LeaseAction, Settlement};
 use super::streams::{EMPTY, LEASE_TICKS, StateId, StreamStates};
@@ -9,7 +10,7 @@ use stateright::{Model, Property};
 use tertulia_base::rules::Rule;
 
 const REPLICAS: u8 = 3;
-/// Number of messages that each request leases at most. Request `n` is dispatched by node `n`.
+/// The maximum number of messages that each request leases. Request `n` is dispatched by node `n`.
 const BATCH_SIZES: [usize; 2] = [2, 1];
 /// Bitmasks of the two messages, named after how they are settled.
 const ACKED: u8 = 0b01;
@@ -45,12 +46,12 @@ struct World {
 enum Action {
     Tick,
     Start(u8),
-    /// Sends the request for all its messages to a replica. The flag is false if the response is
-    /// lost.
+    /// Sends the lease request, with all its messages, to one replica. The flag is false if the
+    /// response is lost.
     RequestLease(u8, u8, bool),
     Win(u8),
-    /// Withdraws the messages that were not won from all replicas. This may happen at any time, or
-    /// never.
+    /// Tells all replicas to withdraw their grants for the messages that did not get a majority.
+    /// This may happen at any time, or never.
     Withdraw(u8),
     Ack(u8, u8),
     Release(u8),
@@ -61,8 +62,8 @@ enum Variant {
     Correct,
     /// A request that won part of a batch treats the whole batch as won.
     PartialAsFull,
-    /// Disables F4. No message is released in this variant, because replicas detect that case even
-    /// without the rule.
+    /// Disables F4. This variant checks only that acknowledgements are final, and never releases a
+    /// message.
     WithoutF4,
 }
 

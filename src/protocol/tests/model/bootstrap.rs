@@ -1,6 +1,7 @@
-//! Four addresses and two overlapping seed lists [F13]. An operator may give a node either list at
-//! any start, and may wipe one data directory. Two clusters must never be active at the same time.
-//! The production code decides what a node does after each discovery round.
+//! Model of cluster bootstrap with four addresses and two overlapping seed lists [F13]. An operator
+//! may start a node with either list, and may wipe one data directory. Two clusters must never be
+//! active at the same time. The production code decides what a node does after each discovery
+//! round.
 
 use super::{assert_holds, nodes};
 use stateright::{Model, Property};
@@ -13,7 +14,8 @@ use tertulia_protocol::layout::members::InitialLayout;
 
 const ADDRESSES: u8 = 4;
 const SEEDS: [[u8; 3]; 2] = [[0, 1, 2], [1, 2, 3]];
-/// Added to a node's id when its data directory is wiped, because it then starts as a new node.
+/// The offset added to a node's id when its data directory is wiped, because it then starts as a
+/// new node.
 const WIPED_ID_OFFSET: u8 = 4;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -179,11 +181,11 @@ impl Model for BootstrapModel {
 
 /// Returns the number of distinct layouts that are active on at least one of their members.
 fn cluster_count(world: &World) -> usize {
-    let members = world.nodes.iter().filter_map(|node| match node.state {
+    let layouts = world.nodes.iter().filter_map(|node| match node.state {
         NodeState::Active(layout, true) => Some(layout),
         _ => None,
     });
-    members.collect::<BTreeSet<u8>>().len()
+    layouts.collect::<BTreeSet<u8>>().len()
 }
 
 #[test]

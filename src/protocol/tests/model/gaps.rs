@@ -1,7 +1,8 @@
-//! A link copies one of two messages, so the other one leaves a gap in the sequence of copies. The
-//! gap is closed [F16] while copies are in flight and replicas receive updates late or never.
-//! Marking a copy as seen would lose it if it has arrived elsewhere or may still arrive. The
-//! replicas of both queues are production streams.
+//! Model in which a link copies only one of two messages to its target queue. The other message
+//! leaves a gap in the sequence numbers of the copies. The gap is closed [F16] while copies are in
+//! flight and replicas receive updates late or never. Closing it must not mark a copy as seen that
+//! has reached another replica or may still arrive, because that copy would be lost. The replicas
+//! of both queues run the production `Stream` code.
 
 use super::streams::{
     EMPTY, Operation, READER, StateId, StreamStates, close, message, settle, store,
@@ -20,8 +21,8 @@ use tertulia_protocol::stream::{
 
 const REPLICAS: u8 = 3;
 const MESSAGES: u8 = 2;
-/// The node and incarnation that allocate sequence numbers. This is the first replica of the
-/// source.
+/// The node and incarnation that allocate sequence numbers. The node is the first replica of the
+/// source queue.
 const SEQUENCER: (NodeId, Incarnation) = (NodeId(9), Incarnation(1));
 const LINK: LinkId = LinkId([1; 16]);
 
@@ -122,8 +123,8 @@ struct World {
     sequenced: u8,
     sources: [StateId; REPLICAS as usize],
     targets: [StateId; REPLICAS as usize],
-    /// Bitmask of the messages whose copy has been sent. `settled` holds those that the link has
-    /// finished.
+    /// Bitmask of the messages whose copy has been sent. `settled` is the bitmask of those that the
+    /// link has finished processing.
     copied: u8,
     settled: u8,
     closure: GapClosure,
@@ -303,7 +304,7 @@ impl Model for Gaps {
                 // This model has no consumers, so every known copy must be pending.
                 targets
                     .map(|target| model.query(*target, LinkOp::CopyStatus(world.matching)))
-                    .all(|(a, b)| a == b)
+                    .all(|(is_known, is_pending)| is_known == is_pending)
             }),
             Property::sometimes("a gap is closed everywhere", |model: &Self, world: &World| {
                 let other = MESSAGES + 1 - world.matching;

@@ -9,7 +9,7 @@ use tertulia_protocol::crdt::dot::{DedupKey, DedupWindow, Dot, KeyedId};
 use tertulia_protocol::message::envelope::{Envelope, Header};
 use tertulia_protocol::op::{LeaseDot, LeaseVote, SettleAction, SettleVote, StoreVote};
 use tertulia_protocol::stream::{
-    Identity, KeyOccupant, KeyOccupants, KeyedSummary, Position, RepairMessage, Stream,
+    DedupEntry, KeyOccupant, KeyOccupants, KeyedSummary, Position, RepairMessage, Stream,
 };
 
 /// An index into [`SENDS`].
@@ -20,10 +20,11 @@ const SENDS: [(u8, u64); 5] = [(1, 900), (1, 950), (1, 1_100), (2, 950), (1, 5_0
 pub(crate) const FIRST: SendId = 0;
 /// A retry in the same period, which gets the same message id.
 pub(crate) const RETRY: SendId = 1;
-/// A retry in the next period, through a node that missed the first attempt.
+/// A retry in the next period. Its coordinator missed the first attempt, so it gets a new message
+/// id.
 pub(crate) const LATE_RETRY: SendId = 2;
 pub(crate) const OTHER_CONTENT: SendId = 3;
-/// The same content, sent after the window has expired.
+/// The same content, sent after the deduplication window has expired.
 pub(crate) const REUSE: SendId = 4;
 
 /// Returns whether two sends must be deduplicated into one message.
@@ -31,8 +32,8 @@ pub(crate) fn is_same_message(a: SendId, b: SendId) -> bool {
     SENDS[usize::from(a)].0 == SENDS[usize::from(b)].0 && window(a).overlaps(&window(b))
 }
 
-/// The messages on a replica, as bitmasks of sends. A message is attributed to the send whose
-/// timestamp it has on that replica.
+/// The messages on a replica, as bitmasks of sends. If several sends share a message id, the
+/// message counts for the send whose timestamp the replica stored.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Inventory {
     pub stored: u8,
@@ -107,7 +108,7 @@ fn grant(stream: &mut Stream, (receive, counter, send): Lease, now_ms: u64) -> R
 fn report(stream: &Stream) -> Inventory {
     let mut inventory = Inventory::default();
     for summary in (0..=255).flat_map(|bucket| stream.keyed_summaries(bucket, None, 9)) {
-        let bit = 1 << summary.identity.hlc.node.0;
+        let bit = 1 << summary.entry.hlc.node.0;
         inventory.stored |= bit;
         inventory.pending |= if summary.pending.is_empty() { 0 } else { bit };
         inventory.delivered |= if summary.is_delivered { bit } else { 0 };
@@ -119,9 +120,9 @@ fn repair(stream: &mut Stream, remote: Inventory, third: Option<u8>, now_ms: u64
     for send in sends_in(remote.stored) {
         let (id, envelope) = (keyed_id(send), message(send));
         let pending = if remote.pending >> send & 1 == 1 { vec![READER] } else { Vec::new() };
-        let (identity, is_delivered) =
-            (Identity::from_envelope(id, &envelope), remote.delivered >> send & 1 == 1);
-        let summaries = [KeyedSummary { id, identity, pending: pending.clone(), is_delivered }];
+        let (entry, is_delivered) =
+            (DedupEntry::from_envelope(id, &envelope), remote.delivered >> send & 1 == 1);
+        let summaries = [KeyedSummary { id, entry, pending: pending.clone(), is_delivered }];
         for conflict in stream.find_conflicts(&summaries) {
             let contains = |mask, id| sends_in(mask).any(|send| keyed_id(send) == id);
             let masks = [report(stream).stored, remote.stored].into_iter().chain(third);

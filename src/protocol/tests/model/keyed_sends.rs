@@ -1,7 +1,7 @@
-//! Several sends share one idempotency key, and each goes through a different
-//! node [F1, F2, R31, G8]. Responses may be lost, replicas repair from each other, and messages are
-//! received and acknowledged. Replicas are production streams, and votes are counted as a
-//! coordinator counts them.
+//! Model in which several sends share one idempotency key, and each has a different
+//! coordinator [F1, F2, R31, G8]. Responses may be lost, replicas repair from each other, and
+//! messages are received and acknowledged. The replicas run the production `Stream` code, and votes
+//! are counted the way a coordinator counts them.
 
 use super::key_ops::{
     FIRST, Inventory, KeyOp, LATE_RETRY, Lease, OTHER_CONTENT, RETRY, REUSE, Response, SendId,
@@ -13,12 +13,13 @@ use stateright::{Model, Property};
 use tertulia_base::rules::Rule;
 
 const REPLICAS: u8 = 3;
-/// A tick within the first deduplication windows. `LATE` is a tick after they have expired.
+/// A tick at which the first deduplication windows are still open. `LATE` is a tick after they have
+/// expired.
 const EARLY: u8 = 1;
 const LATE: u8 = 5;
 
 /// The votes on a send: the replicas that stored it, the replicas that have a conflicting message,
-/// and whether it was already known.
+/// and whether any replica already knew the message.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 struct SendVotes {
     accepted: u8,
@@ -199,16 +200,16 @@ impl Model for KeyedSends {
         let mut world = last.clone();
         match action {
             Action::Tick => world.now = LATE,
-            Action::Store(by, node, has_response) => {
-                self.store(&mut world, (by, node), has_response)?
+            Action::Store(coordinator, node, has_response) => {
+                self.store(&mut world, (coordinator, node), has_response)?
             }
             Action::Receive(node, others) => self.receive(&mut world, node, others)?,
             Action::Ack(node) => {
-                let (lease, by) = last.last_lease?;
-                let by = by
+                let (lease, ack_voters) = last.last_lease?;
+                let ack_voters = ack_voters
                     | u8::from(self.run(&mut world, node, KeyOp::Ack(lease)).is_accepted) << node;
-                world.last_lease = Some((lease, by));
-                world.acked |= u8::from(is_majority(by)) << lease.2;
+                world.last_lease = Some((lease, ack_voters));
+                world.acked |= u8::from(is_majority(ack_voters)) << lease.2;
             }
             Action::Repair(node, from, is_third_up) => {
                 let third =

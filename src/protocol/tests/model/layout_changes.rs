@@ -1,7 +1,8 @@
-//! A replica is replaced, added or removed while two clients compete for a message [G16, G3]. Each
-//! node adopts each layout when it learns of it. The new replica copies leases using the production
-//! rule, once while the old replicas decide alone and again in the joint phase. Leases never expire
-//! in this model, because the second client could then legitimately get the message.
+//! Model in which a replica is replaced, added or removed while two clients compete for a
+//! message [G16, G3]. Each node adopts each layout when it learns of it. The new replica copies
+//! leases using the production rule, once while the old replicas decide alone and again in the
+//! joint phase. Leases never expire in this model, because an expiry would let the second client
+//! get the message legitimately.
 
 use super::{assert_holds, assert_violates, nodes};
 use stateright::{Model, Property};
@@ -64,7 +65,7 @@ enum Variant {
     Correct,
     /// Leases are not copied [R49].
     NoLeaseCopy,
-    /// The source of a copy may still vote in the old view [F22].
+    /// Leases are copied from a replica that may still vote in the old view [F22].
     CopyBeforeAdoption,
     /// The new replica copies from only one old replica [R2].
     CopyFromOne,
@@ -73,8 +74,8 @@ enum Variant {
     NoSecondCopy,
 }
 
-/// An event that interrupts a change in its joint phase. An exclusion interrupts the change in any
-/// phase.
+/// An event that interrupts a layout change. An exclusion takes effect in any phase, and the other
+/// events wait for the joint phase.
 #[derive(Clone, Copy, Debug, Default)]
 enum Interruption {
     #[default]
@@ -118,8 +119,8 @@ impl LayoutChange {
         }
     }
 
-    /// Builds the model in which one of three members rejoins after being excluded, while the other
-    /// two stored all the data.
+    /// Builds the model in which one of three members rejoins. While it was excluded, the other two
+    /// stored all the data.
     fn rejoin(interruption: Interruption) -> Self {
         let first = Layout::initial(&InitialLayout::new(nodes(0b111).collect()));
         let (_, excluded) =
@@ -422,12 +423,12 @@ fn g19_single_holder_while_excluded_member_rejoins() {
     assert_holds("lease during a rejoin, then an exclusion", LayoutChange::rejoin(exclude_again));
 }
 
-/// One of three replicas has all the data and two rejoin. Those two would form a majority without
-/// it.
+/// One of three replicas has all the data, and the other two rejoin. If those two voted before
+/// copying, they would form a majority that has none of the data.
 #[test]
 fn g19_two_rejoining_members_must_copy_before_voting() {
     let id = ViewId { version: 1, hash: 0 };
-    let view = |mask: u8| View::new(id, vec![self::nodes(mask).collect()]);
+    let view = |mask: u8| View::new(id, vec![nodes(mask).collect()]);
     let (copy, full) = (Some(ChangePhase::Copy), view(0b111));
     let layouts = vec![(None, view(0b1)), (copy, full.clone()), (None, full)];
     assert_violates(

@@ -1,5 +1,5 @@
-//! Lease operations on a few messages, for models of competing requests. A set of messages is a
-//! bitmask.
+//! Lease operations on a few messages, used by the models of competing requests. Sets of messages
+//! are represented as bitmasks.
 
 use super::streams::{
     Ballot, LEASE_MS, Operation, READER, lease, message, requester, settle, store,
@@ -112,10 +112,10 @@ impl Operation for LeaseAction {
             }
             Self::Unchecked(request) => {
                 let unchecked = stream.unchecked_grants(u64::MAX, now_ms, usize::MAX);
-                let candidate = unchecked
+                let found = unchecked
                     .into_iter()
                     .find(|(_, candidate, _)| *candidate == requester(request));
-                candidate.map_or((0, 0), |(.., counter)| (1, counter.try_into().unwrap()))
+                found.map_or((0, 0), |(.., counter)| (1, counter.try_into().unwrap()))
             }
             Self::Reject((request, counter)) => {
                 let ballot = (requester(request), counter.into());

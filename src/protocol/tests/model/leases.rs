@@ -1,5 +1,6 @@
-//! Two clients compete for one message on three replicas [G3, G4, G5, G7]. Replicas grant and
-//! settle leases using the production rules. Their responses may arrive on time, late or never.
+//! Model in which two clients compete for one message on three replicas [G3, G4, G5, G7]. Replicas
+//! grant and settle leases using the production rules. Their responses may arrive on time, late or
+//! never.
 
 use super::{assert_holds, assert_violates, is_majority, nodes, three_node_view};
 use stateright::{Model, Property};
@@ -239,7 +240,7 @@ fn win(world: &mut World, client: u8) -> Option<()> {
     else {
         return None;
     };
-    // A lease is measured from before its first request is sent [R20].
+    // A lease's duration starts just before its first request is sent [R20].
     let expires_at = started_at + LEASE_TICKS;
     if !is_majority(granted) || world.now >= expires_at {
         return None;

@@ -1,6 +1,6 @@
-//! An acceptor can no longer read what it has promised and accepted [R8, R37]. It abstains until it
-//! has completed a ballot of its own, as in `metadata::vote_repair`. Two other nodes propose
-//! concurrently.
+//! Model in which an acceptor can no longer read what it has promised and accepted [R8, R37]. It
+//! abstains until it has completed a ballot of its own, as in `metadata::vote_repair`. Two other
+//! nodes propose concurrently.
 
 use super::{assert_holds, assert_violates, nodes, three_node_view};
 use stateright::{Model, Property};
@@ -14,7 +14,7 @@ const ACCEPTORS: u8 = 3;
 /// The acceptor that loses its state.
 const FAULTY: u8 = 0;
 const PROPOSERS: u8 = 2;
-/// The ballot of the pre-existing record. `BALLOTS` holds those of the proposers.
+/// The ballot of the pre-existing record. `BALLOTS` holds the ballot of each proposer.
 const INITIAL_BALLOT: u8 = 1;
 const BALLOTS: [u8; PROPOSERS as usize] = [3, 5];
 
@@ -170,7 +170,7 @@ impl Model for LostPromises {
                 if !has_quorum || attempt.proposed.is_some() || attempt.is_aborted {
                     return None;
                 }
-                attempt.proposed = Some(attempt.found.map_or(proposer, |(_, proposer)| proposer));
+                attempt.proposed = Some(attempt.found.map_or(proposer, |(_, author)| author));
             }
             Action::Accept(proposer, index) => {
                 let attempt = &mut world.attempts[proposer as usize];

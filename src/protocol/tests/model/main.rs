@@ -34,7 +34,8 @@ use std::hash::Hash;
 use tertulia_base::ids::NodeId;
 use tertulia_protocol::layout::view::{View, ViewId};
 
-/// Upper bound that keeps exhaustive search feasible. A model with more states must be simplified.
+/// The maximum number of states in a model, which keeps exhaustive search feasible. A model that
+/// exceeds it must be simplified.
 const STATES_MAX: usize = 2_000_000;
 
 /// Searches a model exhaustively, and asserts that its invariants hold and its `sometimes`
@@ -48,12 +49,12 @@ where
     let checker = model.checker().spawn_bfs().join();
     let states = checker.unique_state_count();
     println!("model: {name}: {states} states, no violations");
-    assert!(states < STATES_MAX, "{states} states");
+    assert!(states < STATES_MAX, "the model has {states} states, but the limit is {STATES_MAX}");
     checker.assert_properties();
 }
 
-/// Searches a model that has a rule disabled, and asserts that `property`, which the rule protects,
-/// is violated.
+/// Searches a model that has a rule disabled, and asserts that the search finds a violation of
+/// `property`, which that rule protects.
 fn assert_violates<M>(name: &str, model: M, property: &'static str)
 where
     M: Model + Send + Sync + 'static,

@@ -1,7 +1,7 @@
-//! A permission is revoked while its record moves to another acceptor [R42, F3, G11, R48]. The node
-//! that uses the permission learns of both changes late, and picks the acceptor to query from a
-//! layout that may be stale. Any response that the new acceptor sent before it copied the record
-//! must have expired by the time it decides alone.
+//! Model in which a permission is revoked while its record moves to another
+//! acceptor [R42, F3, G11, R48]. The node that uses the permission learns of both changes late, and
+//! picks the acceptor to query from a layout that may be stale. Any response that the new acceptor
+//! sent before it copied the record must have expired by the time that acceptor decides alone.
 
 use super::{assert_holds, assert_violates, nodes};
 use stateright::{Model, Property};
@@ -55,7 +55,7 @@ struct World {
     copied_age: Option<u8>,
     /// The phase last seen by the user's node.
     known_phase: Phase,
-    /// For each other node, the ticks since the last query that it responded to was sent.
+    /// For each other node, the age in ticks of the last query that it responded to.
     response_ages: [u8; 3],
     /// The query in flight as (target node, age in ticks, response in transit).
     query: Option<(u8, u8, Option<Response>)>,
@@ -79,7 +79,7 @@ enum Action {
 struct MovedPermissions {
     /// Whether the user's node refreshes the layout as often as the permission.
     refreshes_layout: bool,
-    /// Whether the new acceptor waits for a while after copying before it decides alone.
+    /// Whether the new acceptor waits `STALE_AGE` ticks after copying before it decides alone.
     waits_after_copy: bool,
 }
 

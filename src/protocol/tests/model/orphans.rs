@@ -1,7 +1,7 @@
-//! A client requests a message, and crashes or gives up after some replicas have granted the
-//! lease [F10, R25]. A replica that granted it checks with the other replicas whether they know the
-//! request. It must make the message available again if no client can hold the lease, but never
-//! while a client does. Replicas are production streams.
+//! Model in which a client requests a message, and crashes or gives up after some replicas have
+//! granted the lease [F10, R25]. A replica that granted it asks the other replicas whether they
+//! know the request. It must make the message available again if no client can hold the lease, but
+//! never while a client holds it. The replicas run the production `Stream` code.
 
 use super::lease_ops::{Approval, LeaseAction, Settlement};
 use super::streams::{Ballot, EMPTY, LEASE_TICKS, RETRY_OFFSET, StateId, StreamStates};
@@ -315,8 +315,8 @@ fn f10_unchecked_grant_hides_message() {
     assert_violates("orphaned grants without checks", model, ORPHAN_IS_DROPPED);
 }
 
-/// A replica that rejected a grant still accepts its extension. The replica that checked the grant
-/// then keeps it.
+/// A replica that rejected a grant still accepts an extension of the lease. The replica that is
+/// checking the grant must then keep it.
 #[test]
 fn f10_extended_lease_is_not_dropped() {
     assert_holds("lease extension", Orphans::new(2, Scenario::Extended, None));

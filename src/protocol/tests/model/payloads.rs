@@ -1,12 +1,13 @@
-//! One client subscribes while another publishes. Each replica drops a payload as soon as all
-//! readers in its local subscription set have settled the message [R36, F23]. This is safe even
-//! though the three replicas may have different sets.
+//! Model in which one client subscribes while another publishes. Each replica drops a payload as
+//! soon as all readers in its local subscription set have settled the message [R36, F23]. This is
+//! safe even though the three replicas may have different subscription sets.
 
 use super::{assert_holds, assert_violates, is_majority};
 use stateright::{Model, Property};
 
 const REPLICAS: u8 = 3;
-/// Versions of the subscription set. The old set has one reader, and the new set adds a second one.
+/// Versions of the subscription set. The old version has one reader, and the new version adds a
+/// second.
 const OLD_SET: u8 = 1;
 const NEW_SET: u8 = 2;
 
@@ -16,7 +17,8 @@ struct World {
     sets: [u8; REPLICAS as usize],
     /// Whether the new subscription has been confirmed to the client.
     is_subscribed: bool,
-    /// The set that the message was evaluated against, or 0 before the publish.
+    /// The version of the subscription set that the message was evaluated against, or 0 before it
+    /// is published.
     evaluated_set: u8,
     /// Whether the message was published after the subscription was confirmed.
     is_late: bool,
@@ -29,11 +31,11 @@ struct World {
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Action {
-    /// The new set reaches a replica.
+    /// The new subscription set reaches a replica.
     UpdateSet(u8),
-    /// Confirms the subscription if a majority has the new set.
+    /// Confirms the subscription if a majority has the new subscription set.
     Subscribe,
-    /// A replica evaluates a message against its set and stores it.
+    /// A replica evaluates a message against its subscription set and stores the message.
     Publish(u8),
     Store(u8),
     /// The first reader settles the message on a replica.
@@ -45,9 +47,11 @@ enum Action {
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Variant {
     Correct,
-    /// A replica accepts a message that was evaluated against an older set than its own.
+    /// A replica accepts a message that was evaluated against an older subscription set than its
+    /// own.
     AcceptOlderSet,
-    /// A replica accepts a message that was evaluated against a newer set than its own.
+    /// A replica accepts a message that was evaluated against a newer subscription set than its
+    /// own.
     AcceptNewerSet,
 }
 
@@ -65,8 +69,8 @@ impl Payloads {
         if world.known & bit == 0 {
             world.known |= bit;
             world.pending[0] |= bit;
-            // The message is stored for the matching readers that are also in the replica's local
-            // set.
+            // The message is stored for the matching readers that are also in the replica's own
+            // subscription set.
             if world.evaluated_set.min(local_set) == NEW_SET {
                 world.pending[1] |= bit;
             }
@@ -81,8 +85,8 @@ impl Payloads {
             return None;
         }
         if world.known & to_bit == 0 {
-            // The message arrives with its payload for the readers that have not settled it, and as
-            // settled for the rest.
+            // The receiving replica stores the message as pending for the readers that have not
+            // settled it on the sender, and as settled for the rest.
             world.known |= to_bit;
             for pending in &mut world.pending {
                 *pending |= if *pending & from_bit != 0 { to_bit } else { 0 };

@@ -1,6 +1,6 @@
-//! A permission is revoked on one node while another node uses it [R42, F3, G11]. Both nodes are
-//! acceptors of the record. The production quorum functions define a majority, and how many
-//! acceptors must respond to a node.
+//! Model in which a permission is revoked on one node while another node uses it [R42, F3, G11].
+//! Both nodes are acceptors of the record. The production quorum functions decide what counts as a
+//! majority, and how many acceptors a node must have heard from to trust its cached record.
 
 use super::{assert_holds, assert_violates, is_majority, nodes, three_node_view};
 use stateright::{Model, Property};
@@ -30,7 +30,7 @@ struct World {
     decided_at: Option<u8>,
     is_confirmed: bool,
     queries: [Query; 2],
-    /// For each other node, the tick at which the last query that it responded to was sent.
+    /// For each other node, the send time of the last query that it responded to.
     last_contact: [Option<u8>; 2],
 }
 
@@ -105,7 +105,8 @@ impl Model for Revocations {
             Action::Revoke(_) => return None,
             Action::Confirm => {
                 let decided_at = world.decided_at?;
-                // The user's node is presumed to be down.
+                // Without `waits_for_all`, the user's node is presumed to be down and is not waited
+                // for.
                 let needed = if self.waits_for_all { 0b111 } else { 0b011 };
                 let all_informed = world.informed & needed == needed;
                 if !all_informed && world.now < decided_at + TRUST_TICKS {

@@ -1,7 +1,7 @@
 //! Model replicas backed by the production `Stream`. A search clones, compares and counts hundreds
-//! of thousands of states, but a stream cannot be cloned. Each stream state therefore has an id,
-//! which the models store, and a history of operations, which is replayed when the stream itself is
-//! needed.
+//! of thousands of states, but a stream cannot be cloned. The models therefore store only an id for
+//! each stream state. When the stream itself is needed, it is rebuilt by replaying the operations
+//! that led to that state.
 
 use std::collections::HashMap;
 use std::fmt::Debug;
@@ -24,8 +24,7 @@ const HEADER: OpHeader =
     OpHeader { stream: Generation([0; 16]), record_version: 1, view: ViewId::NONE };
 /// Length of one clock tick, and also of the deduplication window.
 pub(crate) const TICK_MS: u64 = 1_000;
-/// A lease expires two ticks after it starts, both for its holder and for the replicas that granted
-/// it.
+/// The duration of a lease in ticks, both for its holder and for the replicas that granted it.
 pub(crate) const LEASE_TICKS: u8 = 2;
 pub(crate) const LEASE_MS: u64 = 1_900;
 
@@ -42,19 +41,19 @@ pub(crate) trait Operation: Copy + Debug + Eq + Hash + Send + 'static {
 }
 
 /// All stream states that the search has reached.
-pub(crate) struct StreamStates<D: Operation> {
+pub(crate) struct StreamStates<Op: Operation> {
     disabled_rule: Option<Rule>,
-    cache: Mutex<StateCache<D>>,
+    cache: Mutex<StateCache<Op>>,
 }
 
-struct StateCache<D: Operation> {
+struct StateCache<Op: Operation> {
     /// State ids, keyed by the `Debug` output of the stream's in-memory state.
     ids: HashMap<String, StateId>,
-    histories: Vec<Vec<(u8, D)>>,
-    transitions: HashMap<(StateId, u8, D), (StateId, D::Output)>,
+    histories: Vec<Vec<(u8, Op)>>,
+    transitions: HashMap<(StateId, u8, Op), (StateId, Op::Output)>,
 }
 
-impl<D: Operation> StreamStates<D> {
+impl<Op: Operation> StreamStates<Op> {
     pub(crate) fn new(disabled_rule: Option<Rule>) -> Self {
         let ids = HashMap::from([(format!("{:?}", empty_stream()), EMPTY)]);
         let cache = StateCache { ids, histories: vec![Vec::new()], transitions: HashMap::new() };
@@ -62,7 +61,7 @@ impl<D: Operation> StreamStates<D> {
     }
 
     /// Applies an operation to a replica's state and returns the operation's output.
-    pub(crate) fn run(&self, replica: &mut StateId, now: u8, op: D) -> D::Output {
+    pub(crate) fn run(&self, replica: &mut StateId, now: u8, op: Op) -> Op::Output {
         let mut cache = self.cache.lock().unwrap();
         let key = (*replica, now, op);
         let cached = cache.transitions.get(&key).copied();
@@ -75,8 +74,8 @@ impl<D: Operation> StreamStates<D> {
     }
 }
 
-impl<D: Operation> StateCache<D> {
-    fn compute(&mut self, (replica, now, op): (StateId, u8, D)) -> (StateId, D::Output) {
+impl<Op: Operation> StateCache<Op> {
+    fn compute(&mut self, (replica, now, op): (StateId, u8, Op)) -> (StateId, Op::Output) {
         let mut stream = empty_stream();
         let history = &self.histories[usize::from(replica)];
         history.iter().for_each(|(now, op)| _ = run_on(&mut stream, *now, *op));
@@ -91,12 +90,12 @@ impl<D: Operation> StateCache<D> {
     }
 }
 
-fn run_on<D: Operation>(stream: &mut Stream, now: u8, op: D) -> D::Output {
+fn run_on<Op: Operation>(stream: &mut Stream, now: u8, op: Op) -> Op::Output {
     let now_ms = u64::from(now) * TICK_MS;
     stream.wake(READER, now_ms);
     let output = op.run(stream, now_ms);
-    // Reset the arrival count. No decision depends on it, and states that differ only in it would
-    // be searched twice.
+    // Reset the arrival count. No decision depends on it, and leaving it set would make equivalent
+    // states look different to the search.
     stream.arrivals(READER, false);
     output
 }
@@ -135,7 +134,7 @@ pub(crate) fn close(stream: &mut Stream, closed: DotSet, now_ms: u64) {
 /// A request number and its lease counter.
 pub(crate) type Ballot = (u8, u8);
 
-/// Added to a request number to identify a retry of that request.
+/// The offset added to a request number to identify a retry of that request.
 pub(crate) const RETRY_OFFSET: u8 = 8;
 
 pub(crate) fn requester(request: u8) -> RequesterId {

@@ -1,6 +1,6 @@
-//! Acceptors garbage-collect the tombstone of a name while two nodes try to create that
-//! name [F28, G9]. Messages stay in the network, so they may arrive late or never, and may reach
-//! acceptors that have already discarded their promises.
+//! Model in which acceptors garbage-collect the tombstone of a name while two nodes try to create
+//! that name [F28, G9]. Messages are never removed from the network, so they may arrive late or
+//! never, and may reach acceptors that have already discarded their promises.
 
 use super::{assert_holds, assert_violates, is_majority};
 use stateright::{Model, Property};
@@ -13,7 +13,7 @@ use tertulia_protocol::register::{
 };
 
 const ACCEPTORS: u8 = 3;
-/// Author id of the old record that freed the name.
+/// The author id of the tombstone, which is the record that freed the name.
 const TOMBSTONE_AUTHOR: u8 = 9;
 
 /// A ballot as (counter, proposer).
@@ -37,7 +37,7 @@ struct AcceptorState {
     accepted: Option<(RawBallot, RawRecord)>,
     /// The highest version that the acceptor has garbage-collected.
     floor: u8,
-    /// Whether the acceptor has responded to a query that the name is free.
+    /// Whether the acceptor has reported that the name is free.
     reported_free: bool,
 }
 
@@ -54,7 +54,7 @@ enum Action {
     Deliver(u8, Message),
     /// Proposes a record based on the promises of all acceptors but one.
     Propose(u8, u8),
-    /// Queries an acceptor whether the name is free.
+    /// Asks an acceptor whether the name is free.
     QueryFree(u8),
     /// An acceptor garbage-collects the name, once all acceptors have reported it as free.
     Collect(u8),
@@ -150,7 +150,7 @@ impl World {
         let quorum = (0..ACCEPTORS).filter(|acceptor| *acceptor != left_out);
         let prior: Vec<_> = quorum.map(find_promise).collect::<Option<_>>()?;
         let floor = prior.iter().map(|(_, floor)| *floor).max()?;
-        let found = latest(prior.into_iter().filter_map(|(prior, _)| prior).map(accepted));
+        let found = latest(prior.into_iter().filter_map(|(vote, _)| vote).map(accepted));
         // Version 1 freed the name, so both proposers try to create version 2.
         let own = (2, proposer);
         let next = match plan_create(found.as_ref(), &record(own), floor.into()) {

@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The search is abandoned if it has to track more states than this.
 const STATES_MAX: usize = 100_000;
-/// How long after its invocation a deletion with an unknown outcome can overlap another one: 10 s
-/// for processing, plus 5 s during which a node may trust a cached record that predates it.
+/// The time after its invocation during which a delete with an unknown outcome can overlap another
+/// delete: 10 s for processing, plus 5 s during which a node may trust an older cached record.
 pub const DELETE_OVERLAP_NS: u64 = 15_000_000_000;
 /// Maximum number of operations listed in an error message.
 const REPORTED_OPS_MAX: usize = 12;
@@ -17,26 +17,26 @@ const REPORTED_OPS_MAX: usize = 12;
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum NameState<'a> {
     Absent,
-    /// The creation that returned this etag.
+    /// The generation whose create request returned this etag.
     Known(&'a str),
-    /// A creation with an unknown outcome, whose etag no creation has returned.
+    /// A generation created by a request with an unknown outcome. Its etag has not been observed.
     Unknown,
 }
 
-/// A search state, excluding the number of operations with unknown outcomes that were used to reach
-/// it.
+/// A search state. The number of operations with unknown outcomes that were used to reach it is
+/// tracked separately, in `UnknownCounts`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct State<'a> {
     value: NameState<'a>,
     /// Pending operations that have already been ordered.
     linearized: BTreeSet<usize>,
-    /// Observed etags of creations with unknown outcomes. Once deleted, none of them can be
-    /// observed again.
+    /// The observed etags of generations whose create request had an unknown outcome. Once such a
+    /// generation is deleted, its etag must not be observed again.
     found_etags: BTreeSet<&'a str>,
 }
 
-/// How many creations and deletions with unknown outcomes took effect. Fewer is better, because
-/// more remain available.
+/// How many creates and deletes with unknown outcomes took effect. Fewer is better, because more of
+/// them remain available to explain later responses.
 type UnknownCounts = (usize, usize);
 
 /// The states reached so far, each with only its Pareto-optimal counts.
@@ -63,10 +63,10 @@ impl<'a> StateSet<'a> {
 
 struct Search<'a> {
     calls: &'a [&'a Call],
-    /// The etags that successful creations returned.
+    /// The etags that successful creates returned.
     created_etags: BTreeSet<&'a str>,
     pending: BTreeSet<usize>,
-    /// How many creations and deletions with unknown outcomes have started.
+    /// How many creates and deletes with unknown outcomes have started.
     unknown: UnknownCounts,
 }
 
@@ -202,8 +202,8 @@ impl<'a> Search<'a> {
         match (op, &state.value) {
             (NameOp::Created(etag), NameState::Absent) => with_value(NameState::Known(etag)),
             (NameOp::Found(etag), NameState::Known(it)) if it == etag => Some(state.clone()),
-            // The etag is from a creation with an unknown outcome, or from this call if its node
-            // did not see an earlier attempt finish.
+            // The etag comes from a create with an unknown outcome. It may also come from this
+            // call, if its node retried after an attempt that had in fact succeeded.
             (NameOp::Found(etag), NameState::Unknown | NameState::Absent)
                 if !self.created_etags.contains(etag.as_str())
                     && !state.found_etags.contains(etag.as_str()) =>
@@ -215,7 +215,7 @@ impl<'a> Search<'a> {
             (NameOp::Deleted, NameState::Known(_) | NameState::Unknown) => {
                 with_value(NameState::Absent)
             }
-            // Overlapping deletions of one creation write the same record, and all of them succeed.
+            // Overlapping deletes of one generation write the same record, and all of them succeed.
             (NameOp::Deleted, NameState::Absent) if self.overlaps_deletion(index) => {
                 Some(state.clone())
             }

@@ -18,7 +18,7 @@ const TESTS: [Mutant; 8] = [
 fn metadata_mutants_are_caught() {
     // Run only two at a time, because each test starts three full nodes.
     let caught = assert_caught("metadata", &TESTS, 2);
-    println!("mutants of names {}, caught {caught}", TESTS.len());
+    println!("metadata mutants: {}, caught: {caught}", TESTS.len());
     assert_eq!(caught, TESTS.len());
 }
 

@@ -16,14 +16,14 @@ use tertulia_protocol::register::Acceptor;
 use tertulia_store::{RowOp, Table, WriteClass};
 use tokio::sync::Notify;
 
-/// Otherwise a node that has the deleted queue's record would keep it forever.
+/// If versions restarted, a node that still has the deleted queue's record would never replace it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f8_recreated_queue_has_higher_version() {
     let cluster = Cluster::start().await;
     cluster.register(0, "ana").await;
     let token = cluster.log_in(0, "ana").await;
     let caller = cluster.authenticate(0, &token).await.unwrap();
-    let mut last = 0;
+    let mut last_version = 0;
     for node in 0..3 {
         let result = cluster
             .broker(node)
@@ -33,9 +33,13 @@ async fn f8_recreated_queue_has_higher_version() {
             .unwrap();
         assert!(result.0, "the queue should be new");
         let record = result.1.record;
-        assert!(record.version > last, "version {} is not greater than {last}", record.version);
-        // The deletion uses two more versions: sealed and free.
-        last = record.version + 2;
+        assert!(
+            record.version > last_version,
+            "version {} is not greater than {last_version}",
+            record.version
+        );
+        // The deletion takes two more versions: one seals the queue and one frees the name.
+        last_version = record.version + 2;
         for other in 0..3 {
             let has_record = async |broker: &Broker| {
                 broker.objects.get_queue(&caller, "q").await.unwrap().record == record
@@ -89,20 +93,20 @@ async fn f28_queue_unknown_to_acceptors_is_not_deleted() {
 async fn f21_password_change_invalidates_cached_password() {
     let cluster = Cluster::start().await;
     cluster.register(0, "ana").await;
-    let basic = async |password| {
+    let basic_auth = async |password| {
         cluster.broker(0).access.authenticate_basic("ana", password, LOCALHOST).await
     };
-    basic(PASSWORD).await.unwrap();
+    basic_auth(PASSWORD).await.unwrap();
     let caller = cluster.authenticate(1, &cluster.log_in(1, "ana").await).await.unwrap();
     let password = Some("another horse battery".to_owned());
     let current_password = Some(PASSWORD.to_owned());
     let patch = UserPatch { password, current_password, ..UserPatch::default() };
     cluster.broker(1).access.update_user(&caller, "ana", patch, None).await.unwrap();
-    assert_eq!(basic(PASSWORD).await.err(), Some(BrokerError::BadCredentials));
-    basic("another horse battery").await.unwrap();
+    assert_eq!(basic_auth(PASSWORD).await.err(), Some(BrokerError::BadCredentials));
+    basic_auth("another horse battery").await.unwrap();
 }
 
-/// [H48] The node returns with messages of the old queue after the name has been reused.
+/// [H48] A node comes back with messages of the old queue after the name has been reused.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r39_h48_recreated_queue_does_not_inherit_old_messages() {
     let mut cluster = Cluster::start().await;
@@ -195,8 +199,8 @@ async fn r45_h54_long_poll_fails_after_logout_on_another_node() {
     assert_eq!(received.err(), Some(BrokerError::Unauthenticated));
 }
 
-/// Each request sees the other administrator when it starts. Unless it checks again after its
-/// change is decided, no administrator is left.
+/// When it starts, each request sees that another administrator exists. Each must check again after
+/// its change is decided, or no administrator would be left.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_admins_removing_each_other_leaves_one() {
     let (cluster, names) = (Cluster::start().await, ["ana", "eva"]);
@@ -257,7 +261,8 @@ async fn two_admins_removing_each_other_leaves_one() {
     }
 }
 
-/// Otherwise the queue would be left without an owner.
+/// The node missed the creation of a queue. If it deleted the user without syncing first, the queue
+/// would be left without an owner.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn returning_node_syncs_ownership_before_deleting_user() {
     // Records sync in the order of their name hashes, and this name comes last.

@@ -17,14 +17,14 @@ async fn g1_g8_coalesced_sends_keep_senders_keys_and_outcomes() {
         let message = NewMessage::new(content(&format!("user-{text}")));
         cluster.send_by(user, NewMessage { dedup: dedup_key(user, "key"), ..message })
     };
-    let stored = join_all(sends.map(send)).await;
+    let outcomes = join_all(sends.map(send)).await;
     let is_new =
-        |stored: &StoreOutcome| matches!(stored, StoreOutcome::Done { is_duplicate: false, .. });
-    assert!(stored[..20].iter().all(is_new), "{stored:?}");
-    assert!(matches!(stored[20], StoreOutcome::Done { is_duplicate: true, .. }), "{stored:?}");
-    assert_eq!(stored[21], StoreOutcome::NotStored(ReplicaError::ContentConflict));
-    // The dispatcher may be the replica that no send waited for. Only an empty response proves that
-    // the queue is drained [R26].
+        |outcome: &StoreOutcome| matches!(outcome, StoreOutcome::Done { is_duplicate: false, .. });
+    assert!(outcomes[..20].iter().all(is_new), "{outcomes:?}");
+    assert!(matches!(outcomes[20], StoreOutcome::Done { is_duplicate: true, .. }), "{outcomes:?}");
+    assert_eq!(outcomes[21], StoreOutcome::NotStored(ReplicaError::ContentConflict));
+    // The sends waited only for a majority, so the dispatcher may lag behind. Only an empty
+    // response proves that the queue is drained [R26].
     let mut deliveries = Vec::new();
     while let Some(batch) =
         Some(cluster.receive(100, LEASE_MS).await.unwrap()).filter(|it| !it.is_empty())
@@ -35,8 +35,8 @@ async fn g1_g8_coalesced_sends_keep_senders_keys_and_outcomes() {
     assert!(deliveries.iter().all(|it| it.content == content(&it.header.sender_name)));
 }
 
-/// The other two replicas form a majority. If they responded first, a redrive would count its
-/// messages as still dead.
+/// The other two replicas form a majority on their own. If they could respond before the local
+/// replica has applied the operation, a redrive would count its messages as still dead.
 #[tokio::test]
 async fn local_replica_decides_before_peers_respond() {
     let cluster = ReplicaCluster::start().await;
@@ -52,6 +52,7 @@ async fn local_replica_decides_before_peers_respond() {
 }
 
 /// Declaring a lease lost requires a response from every replica, and one replica is unresponsive.
+/// The valid acks in the same batch must not wait for it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn g19_ack_does_not_wait_for_lost_lease_in_its_batch() {
     let cluster = ReplicaCluster::start().await;
@@ -107,26 +108,26 @@ async fn g3_concurrent_receives_share_a_round_but_not_messages() {
         }
         // Receives that request different lease durations must each get their own.
         let receive = |n: u64| cluster.receive_at(node, 1, LEASE_MS + n % 2);
-        let deliveries: Vec<_> =
+        let batches: Vec<_> =
             join_all((0..30).map(receive)).await.into_iter().map(Result::unwrap).collect();
-        for (n, deliveries) in (0..).zip(&deliveries) {
+        for (n, deliveries) in (0..).zip(&batches) {
             assert!(
                 deliveries.len() <= 1
                     && deliveries.iter().all(|it| it.lease.duration_ms == LEASE_MS + n % 2)
             );
         }
-        let leases = || deliveries.iter().flatten().map(|it| it.lease);
+        let leases = || batches.iter().flatten().map(|it| it.lease);
         assert_eq!(
             (leases().count(), leases().map(|it| it.position).collect::<BTreeSet<_>>().len()),
             (25, 25)
         );
-        let decisions: BTreeSet<_> = leases().map(|it| it.requester).collect();
-        assert!(decisions.len() <= 10, "{}", decisions.len());
+        let requesters: BTreeSet<_> = leases().map(|it| it.requester).collect();
+        assert!(requesters.len() <= 10, "{}", requesters.len());
     }
 }
 
-/// A batch returns at most the byte limit of a single receive. Receives that are left without a
-/// message try again.
+/// A coalesced batch has the same byte limit as a single receive. Receives that are left without a
+/// message must try again instead of returning empty.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r26_receive_left_out_of_batch_does_not_return_empty() {
     let cluster = ReplicaCluster::start().await;

@@ -11,9 +11,9 @@ use tertulia_replication::operations::send::{NewMessage, StoreOutcome};
 use tertulia_replication::operations::settle::SettleOutcome;
 use tertulia_store::Table;
 
-/// Two of three replicas grant a lease, and one of them loses its record of the grant. Together
-/// with the third replica, which was offline, it would form a majority that is unaware of the
-/// lease.
+/// Two of three replicas grant a lease, and one of them loses its record of the grant. If it kept
+/// voting, it could form a majority with the third replica, which was offline, and grant the lease
+/// again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r8_replica_that_lost_grants_votes_only_after_resync() {
     let cluster = ReplicaCluster::start().await;
@@ -90,7 +90,7 @@ async fn g19_queue_stays_available_with_corrupt_row_in_any_table() {
 /// Even the receive that hits the read error succeeds, whether or not it was forwarded.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn g19_queue_stays_available_after_dispatcher_read_error() {
-    for entry in 0..2 {
+    for entry_index in 0..2 {
         let cluster = ReplicaCluster::start().await;
         let replicas = cluster.replicas_and_others().0;
         cluster.send("one", true).await;
@@ -101,8 +101,12 @@ async fn g19_queue_stays_available_after_dispatcher_read_error() {
             "the message should be loaded without its payload"
         );
         cluster.fail_reads(replicas[0], true);
-        let deliveries = cluster.receive_at(replicas[entry], 1, 100 * LEASE_MS).await;
-        assert_eq!(deliveries.map(|deliveries| deliveries.len()), Ok(1), "through replica {entry}");
+        let deliveries = cluster.receive_at(replicas[entry_index], 1, 100 * LEASE_MS).await;
+        assert_eq!(
+            deliveries.map(|deliveries| deliveries.len()),
+            Ok(1),
+            "receive on replica {entry_index}"
+        );
         assert!(!cluster.resync_step(replicas[0]).await, "the replica should be marked corrupt");
         cluster.fail_reads(replicas[0], false);
         cluster.advance_time(OPERATION_TIMEOUT + Duration::from_secs(1));
@@ -111,7 +115,7 @@ async fn g19_queue_stays_available_after_dispatcher_read_error() {
     }
 }
 
-/// The dispatcher cannot store anything, so it misses new messages.
+/// The dispatcher's disk is full, so it misses new messages. They must still be delivered.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn g19_queue_stays_available_with_one_full_disk() {
     let cluster = ReplicaCluster::start().await;
@@ -175,8 +179,8 @@ async fn r13_f27_corrupt_dispatcher_does_not_count_its_own_vote() {
     assert_eq!(cluster.receive_at(a, 1, LEASE_MS).await.err(), Some(ReceiveError::NoQuorum));
 }
 
-/// A message is stored on two replicas and is corrupt on one of them. Copying from the corrupt
-/// replica and the third one covers a majority but misses the message.
+/// A message is stored on two replicas and is corrupt on one of them. The corrupt replica and the
+/// third one form a majority, but copying only from those two would miss the message.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r2_r13_copy_from_corrupt_replica_does_not_complete_handoff() {
     let cluster = ReplicaCluster::start().await;
@@ -212,7 +216,7 @@ async fn r13_g18_repairing_a_queue_keeps_its_intact_messages() {
 async fn r13_g18_repairing_a_topic_neither_settles_nor_reopens_a_message() {
     let readers @ [acked, pending] = [1, 2].map(|id| SubscriptionId([id; 16]));
     let cluster = ReplicaCluster::with_topic().await;
-    cluster.put_set_at(0, 1, &readers).await;
+    cluster.activate_subscriptions_at(0, 1, &readers).await;
     let [a, b, c] = cluster.replicas_and_others().0[..] else { panic!("expected three replicas") };
     cluster.send_at(a, NewMessage::new(content("one")), true).await;
     cluster.kill(b);
@@ -228,8 +232,8 @@ async fn r13_g18_repairing_a_topic_neither_settles_nor_reopens_a_message() {
     assert_eq!(cluster.read_at(b, pending).await.len(), 1);
 }
 
-/// A remaining replica has undetected corruption, so the departing replica may hold the last intact
-/// copy.
+/// Before a replica is removed, the remaining replicas verify their data. If one of them has
+/// undetected corruption, the departing replica may hold the last intact copy of a message.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r2_g18_verification_detects_corruption_on_peer() {
     let cluster = ReplicaCluster::start().await;

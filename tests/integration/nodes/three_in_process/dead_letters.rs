@@ -7,7 +7,7 @@ use tertulia_protocol::op::{ReleaseOutcome, SettleAction};
 use tertulia_protocol::stream::{MessageId, MessageState};
 use tertulia_replication::operations::settle::SettleOutcome;
 
-/// Longer than any retry backoff.
+/// A duration that is longer than any retry backoff.
 const DAY: Duration = Duration::from_secs(86_400);
 
 /// No background task dead-letters messages in this test, so the redrive has to do it.

@@ -41,7 +41,7 @@ const TESTS: [Mutant; 17] = [
 #[test]
 fn coordination_mutants_are_caught() {
     let caught = assert_caught("three_in_process", &TESTS, 4);
-    println!("mutants of coordination {}, caught {caught}", TESTS.len());
+    println!("coordination mutants: {}, caught: {caught}", TESTS.len());
     assert_eq!(caught, TESTS.len());
 }
 

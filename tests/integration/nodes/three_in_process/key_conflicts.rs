@@ -22,7 +22,7 @@ async fn setup_conflict() -> ReplicaCluster {
     cluster
 }
 
-/// Nodes 1 and 2 cannot determine which of the two messages was acknowledged.
+/// Nodes 1 and 2 cannot determine which of the two messages was acknowledged, so they deliver both.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f2_both_conflicting_messages_are_delivered_with_replica_offline() {
     let cluster = setup_conflict().await;

@@ -52,8 +52,8 @@ async fn r17_dot_not_allocated_by_a_replica_is_rejected() {
     assert_eq!(response, Response::Stored(vec![StoreVote::Stored]));
 }
 
-/// H16: if the node became a replica again, its old data could resurrect messages that the other
-/// replicas have since forgotten.
+/// H16: a node that is no longer a replica drops its data. If it became a replica again, that data
+/// could resurrect messages that the other replicas have since garbage-collected.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r15_r10_former_replica_drops_data_and_never_reuses_sequences() {
     let cluster = ReplicaCluster::with_nodes(5).await;
@@ -80,7 +80,7 @@ async fn send_one(cluster: &ReplicaCluster, node: usize) -> Dot {
 }
 
 /// A node that was offline for a long time may not know yet that it is no longer a replica. Its
-/// messages are stale, and may have been settled and forgotten [F1].
+/// messages are stale, and the replicas may have settled and garbage-collected them [F1].
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r1_repair_does_not_pull_from_non_replica() {
     let cluster = ReplicaCluster::with_nodes(5).await;
@@ -97,8 +97,10 @@ async fn r1_repair_does_not_pull_from_non_replica() {
     assert_eq!(cluster.count(replicas[0]).await, 0);
 }
 
-/// An excluded member rejoins. Its peers may have forgotten keys in the meantime, but not sequence
-/// numbers. A topic may have backfilled its messages to newer subscriptions.
+/// An excluded member rejoins. Its peers may have garbage-collected keys in the meantime, so it
+/// drops its keyed messages and copies them again. Sequence numbers are never forgotten, so it
+/// keeps a queue's other messages. (That does not apply to a topic, which may have backfilled its
+/// messages to newer subscriptions.)
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r15_f1_rejoining_replica_keeps_sequenced_messages_and_recopies_keyed_ones() {
     let cluster = ReplicaCluster::start().await;
@@ -115,8 +117,8 @@ async fn r15_f1_rejoining_replica_keeps_sequenced_messages_and_recopies_keyed_on
     assert_eq!((cluster.drop_as_rejoining(1).await, cluster.count(1).await), (1, 2));
 }
 
-/// Under the newer layout, a majority that includes neither of the queried replicas may have stored
-/// messages.
+/// A browse in an outdated layout could be incomplete, because the newer layout may have a majority
+/// that includes neither of the queried replicas.
 #[tokio::test]
 async fn h58_f27_browse_in_outdated_layout_fails() {
     let cluster = ReplicaCluster::start().await;
@@ -128,7 +130,8 @@ async fn h58_f27_browse_in_outdated_layout_fails() {
     assert_eq!(cluster.browse_at(0).await, Ok(1));
 }
 
-/// A third replica may have joined and stored messages together with the unreachable one.
+/// One of two replicas cannot list the messages on its own, because a third replica may have joined
+/// and stored messages together with the unreachable one.
 #[tokio::test]
 async fn h58_f27_one_of_two_replicas_does_not_serve_a_listing_alone() {
     let cluster = ReplicaCluster::with_nodes(2).await;

@@ -7,22 +7,23 @@ use std::time::Duration;
 use tertulia_protocol::op::{ReleaseOutcome, SettleAction};
 use tertulia_replication::operations::receive::Delivery;
 
-/// More messages than a single receive tries in sequence.
-const MISSED: usize = 40;
+/// Number of messages whose leases the replica misses. It exceeds the number that a single receive
+/// tries in sequence.
+const MISSED_COUNT: usize = 40;
 
-/// Takes the first replica offline, leases `MISSED` messages through another node, brings the
+/// Takes the first replica offline, leases `MISSED_COUNT` messages through another node, brings the
 /// replica back and sends one more message. Returns the cluster, the returning node, the other node
 /// and the deliveries.
 async fn setup_returning_replica() -> (ReplicaCluster, usize, usize, Vec<Delivery>) {
     let cluster = ReplicaCluster::start().await;
     let (replicas, _) = cluster.replicas_and_others();
     let (returning, other) = (replicas[0], replicas[1]);
-    for n in 0..MISSED {
+    for n in 0..MISSED_COUNT {
         cluster.send_at(other, NewMessage::new(content(&n.to_string())), true).await;
     }
     cluster.kill(returning);
-    let deliveries = cluster.receive_at(other, MISSED, LEASE_MS).await.unwrap();
-    assert_eq!(deliveries.len(), MISSED);
+    let deliveries = cluster.receive_at(other, MISSED_COUNT, LEASE_MS).await.unwrap();
+    assert_eq!(deliveries.len(), MISSED_COUNT);
     cluster.revive(returning).await;
     cluster.send_at(other, NewMessage::new(content("last")), true).await;
     (cluster, returning, other, deliveries)
@@ -74,7 +75,8 @@ async fn r26_messages_delayed_elsewhere_do_not_hide_later_ones() {
     assert_eq!(deliveries[0].content, content("last"));
 }
 
-/// Otherwise the message stays hidden until its lease expires, which can take twelve hours.
+/// A node that missed a release must discover it. Otherwise the message would stay hidden until its
+/// lease expires, which can take twelve hours.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f10_node_discovers_missed_release() {
     let cluster = ReplicaCluster::start().await;

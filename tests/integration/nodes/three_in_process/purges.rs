@@ -6,7 +6,8 @@ use super::{ReplicaCluster, eventually, keyed};
 use std::time::Duration;
 use tertulia_replication::operations::settle::SettleOutcome;
 
-/// The purge cannot settle a message that was settled and forgotten after the purge listed it.
+/// A message is settled and garbage-collected after the purge has listed it. The purge can no
+/// longer settle it, and must not wait for that.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f1_purge_does_not_wait_for_concurrently_collected_key() {
     let cluster = ReplicaCluster::with_dedup_window(3, 0).await;
@@ -36,13 +37,14 @@ async fn f1_purge_does_not_wait_for_concurrently_collected_key() {
     assert_eq!(purged, Ok(Some(0)), "the purge listed the message, but it was already removed");
 }
 
-/// One replica applies the purge, one rejects it, and one is down. Repair will propagate the purge.
+/// One replica applies the purge, one rejects it, and one is down. Repair will propagate the purge,
+/// so its outcome must be reported as unknown.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r30_purge_applied_by_one_replica_is_not_reported_as_rejected() {
     let reader = tertulia_base::ids::SubscriptionId([1; 16]);
     let cluster = ReplicaCluster::with_topic().await;
     cluster.kill(2);
-    cluster.put_set_at(0, 1, &[reader]).await;
+    cluster.activate_subscriptions_at(0, 1, &[reader]).await;
     cluster.revive(2).await;
     cluster.kill(1);
     assert_eq!(cluster.purge_as(0, reader).await, Ok(None));

@@ -17,8 +17,8 @@ enum Read {
     ExpirySweep,
 }
 
-/// Injects `fault`, then makes the dispatcher read its only message. Returns whether its replica of
-/// the queue is marked corrupt, and its number of corrupt messages.
+/// Injects `fault`, then makes the dispatcher read its only message. Returns whether the
+/// dispatcher's replica is marked corrupt, and the number of corrupt messages in it.
 async fn read_after(fault: impl AsyncFn(&ReplicaCluster, usize), read: Read) -> (bool, usize) {
     let cluster = ReplicaCluster::start().await;
     let node = cluster.replicas_and_others().0[0];

@@ -58,7 +58,7 @@ async fn r13_corrupt_message_without_other_copies_is_dropped() {
     let cluster = ReplicaCluster::start().await;
     let dispatcher = cluster.replicas_and_others().0[0];
     let dot = Dot::Sequenced { node: NodeId(2), incarnation: Incarnation(1), seq: 1 };
-    // The payload stored here cannot be decrypted.
+    // `store_only_at` stores a payload that cannot be decrypted.
     assert!(matches!(cluster.store_only_at(dispatcher, dot).await, Response::Stored(_)));
     assert!(cluster.receive_at(dispatcher, 1, LEASE_MS).await.unwrap().is_empty());
     assert_eq!((cluster.count(dispatcher).await, cluster.corrupt_count(dispatcher).await), (1, 1));

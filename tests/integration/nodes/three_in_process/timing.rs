@@ -23,15 +23,15 @@ async fn f11_late_repair_preserves_remaining_delay() {
         cluster.receive_at(2, 1, LEASE_MS).await.unwrap().is_empty(),
         "the message must not be delivered early"
     );
-    // The age that a replica reports is reduced by 2%, because its clock may run that much too
-    // fast.
+    // A replica reduces the message age that it reports by 2%, because its clock may run that much
+    // too fast. The message is therefore due slightly late, so advance past the twelve hours.
     cluster.advance_time(HOUR);
     let deliveries = cluster.receive_at(2, 1, LEASE_MS).await.unwrap();
     assert_eq!(deliveries.len(), 1, "the message should be due on both live replicas");
 }
 
-/// A retry could arrive after a short window has expired, and would then be stored as a second
-/// message.
+/// A retry could arrive after a short deduplication window has expired, and would then be stored as
+/// a second message.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn g7_keyed_send_is_retried_after_lost_response_only_with_long_window() {
     for (dedup_window_seconds, is_retried) in [(1, false), (600, true)] {

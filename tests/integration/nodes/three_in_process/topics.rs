@@ -1,4 +1,4 @@
-//! Tests subscriptions and link copies while a node is offline.
+//! Tests subscriptions, and the messages that links forward, while a node is offline.
 
 use super::{LEASE_MS, ReplicaCluster, content, eventually, keyed};
 use std::time::Duration;
@@ -10,16 +10,16 @@ use tertulia_replication::operations::settle::SettleOutcome;
 const OLD: SubscriptionId = SubscriptionId([1; 16]);
 const NEW: SubscriptionId = SubscriptionId([2; 16]);
 
-/// Node 0 misses the subscription NEW and then coordinates the first attempt of a publish. With its
-/// outdated set it would store the message for OLD only. The other replicas would reject it, but
-/// repair would spread node 0's copy. The retried publish would then count as a duplicate and never
-/// reach NEW.
+/// Node 0 misses the subscription `NEW` and then coordinates the first attempt of a publish. If it
+/// used its outdated subscription set, it would store the message for `OLD` only. The other
+/// replicas would reject the message, but repair would spread it from node 0. The retried publish
+/// would then count as a duplicate and never reach `NEW`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r36_keyed_publish_reaches_subscription_unknown_to_coordinator() {
     let cluster = ReplicaCluster::with_topic().await;
-    cluster.put_set_at(0, 1, &[OLD]).await;
+    cluster.activate_subscriptions_at(0, 1, &[OLD]).await;
     cluster.kill(0);
-    cluster.put_set_at(1, 2, &[OLD, NEW]).await;
+    cluster.activate_subscriptions_at(1, 2, &[OLD, NEW]).await;
     cluster.revive(0).await;
     cluster.coordinate_at(0, keyed("k", "one")).await;
     for (node, peer) in [(0, 1), (1, 0), (2, 0)] {
@@ -34,8 +34,8 @@ async fn r36_keyed_publish_reaches_subscription_unknown_to_coordinator() {
     assert_eq!(cluster.read_at(2, NEW).await.len(), 1, "NEW existed before the first attempt");
 }
 
-/// The first node's copy reaches no other replica. They learn of it only after another node has
-/// copied the same message.
+/// Node 0 forwards a message, but the forwarded copy reaches no other replica. They learn of it
+/// only after another node has forwarded the same message.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f17_copy_repeated_by_another_node_is_deduplicated() {
     let cluster = ReplicaCluster::start().await;
@@ -53,7 +53,7 @@ async fn f17_copy_repeated_by_another_node_is_deduplicated() {
     assert_eq!(cluster.receive_at(1, 10, 5_000).await.unwrap().len(), 1);
 }
 
-/// Each of the two copies is missed by a different replica.
+/// Two messages are forwarded, and each forwarded copy is missed by a different replica.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f16_copy_missed_by_one_replica_is_not_a_gap() {
     let cluster = ReplicaCluster::start().await;
@@ -74,8 +74,8 @@ async fn f16_copy_missed_by_one_replica_is_not_a_gap() {
     assert_eq!(cluster.receive_at(node, 10, 5_000).await.unwrap().len(), 2);
 }
 
-/// The link copies every second message. Unless the gaps are closed, the target would have to track
-/// each copy's sequence number separately.
+/// The link forwards every second message. Unless the gaps are closed, the target would have to
+/// track the sequence number of each forwarded message separately.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f16_gaps_between_copies_are_closed() {
     let cluster = ReplicaCluster::start().await;
@@ -89,19 +89,20 @@ async fn f16_gaps_between_copies_are_closed() {
         );
     }
     assert_eq!(cluster.forward_at(0).await, Ok(20));
-    // Gaps are closed along with the next copies. Only the open range after the last copy remains.
-    let mut copied = 20;
+    // Gaps are closed when the next messages are forwarded. Only the open range after the last
+    // forwarded message remains.
+    let mut forwarded = 20;
     let are_gaps_closed = async || {
         cluster.send("more", false).await;
-        copied += cluster.forward_at(0).await.unwrap();
-        cluster.interval_counts().await == [1, 1, 1]
+        forwarded += cluster.forward_at(0).await.unwrap();
+        cluster.forwarded_gap_counts().await == [1, 1, 1]
     };
     eventually("the gaps are closed", Duration::from_secs(20), are_gaps_closed).await;
-    assert_eq!(cluster.receive(10 * copied, 5_000).await.unwrap().len(), copied);
+    assert_eq!(cluster.receive(10 * forwarded, 5_000).await.unwrap().len(), forwarded);
 }
 
-/// An unreachable replica of the source may still have the message pending, and could copy it
-/// again.
+/// The target must remember a forwarded message while any replica of the source is unreachable.
+/// That replica may still have the message pending, and could forward it again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f17_copy_is_forgotten_once_it_cannot_be_repeated() {
     let cluster = ReplicaCluster::start().await;

@@ -58,8 +58,8 @@ async fn lose_page(cluster: &mut Cluster, node: usize, table: Table) {
     assert_eq!(coordinator.health().corrupt_streams, 1);
 }
 
-/// Without its size rows, a replica would treat all messages as settled and propagate that to its
-/// peers.
+/// A replica that lost its size rows must resync. Otherwise it would treat all messages as settled
+/// and propagate that to its peers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r8_g18_queue_with_lost_page_is_resynced() {
     let mut cluster = with_messages(3).await;
@@ -145,8 +145,8 @@ async fn r2_g1_drain_repairs_latent_corruption_before_intact_replica_leaves() {
     assert_eq!(cluster.receive(cluster.node(0)).await.unwrap().len(), MESSAGES);
 }
 
-/// A joining node needs every vote, and by that time the old member can no longer repair a vote on
-/// its own.
+/// A single node must repair its votes at startup. A node that joins later needs all of them, and
+/// by then the old member can no longer repair a vote on its own.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r8_single_node_rewrites_corrupt_and_lost_votes_at_startup() {
     let mut cluster = with_messages(1).await;
@@ -174,7 +174,7 @@ async fn g18_scrubber_repairs_unread_message() {
 }
 
 /// A scrub reads the tables one after another, so it can see messages that are newer than the
-/// context it has read.
+/// context it has read. It must not report them as corruption.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn g19_scrubbing_busy_queue_finds_no_corruption() {
     let cluster = with_messages(1).await;
@@ -225,7 +225,7 @@ async fn g18_single_node_survives_temporarily_unreadable_page() {
     cluster.start_node(0).await;
     let replica = cluster.node(0).replication().coordinator.replica().clone();
     assert!(replica.cell(STREAM).await.is_err());
-    // The first read counts as three, and each attempt to repair the page adds one.
+    // The first read is tried three times, and each attempt to repair the page reads it once more.
     let mut failed = 0;
     let has_retried = async || {
         failed += disk.take_failed_reads().bad_sector;

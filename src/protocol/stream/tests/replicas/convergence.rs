@@ -65,7 +65,7 @@ impl Cluster {
     pub(super) fn drain(&mut self) {
         for round in 0.. {
             if round == 500 {
-                let remaining = |replica: &TestReplica| {
+                let describe_remaining = |replica: &TestReplica| {
                     let positions = replica.messages.keys();
                     let now_ms = self.now_ms;
                     let describe = |position: &Position| {
@@ -78,7 +78,7 @@ impl Cluster {
                     };
                     positions.map(describe).collect::<Vec<_>>()
                 };
-                let remaining: Vec<_> = self.replicas.iter().map(remaining).collect();
+                let remaining: Vec<_> = self.replicas.iter().map(describe_remaining).collect();
                 panic!("undeliverable messages remain: {remaining:#?}");
             }
             self.now_ms += 2 * LEASE_MS;

@@ -1,5 +1,5 @@
-//! The mutation gate: each rule has a schedule that violates an invariant when the rule is
-//! disabled.
+//! Mutation tests for the protocol's safety rules. Each rule has a schedule, which is a fixed
+//! sequence of steps that violates an invariant when the rule is disabled.
 use super::key_conflicts::h39_key_reused_while_replica_offline;
 use super::moves::h56_expired_lease_acked_after_move;
 use super::redrives::h28_repair_copies_active_lease;
@@ -247,8 +247,8 @@ fn h31_message_crashes_consumers() {
         cluster.lease(0, Purpose::Deliver, position, A | B | C, 0);
         cluster.now_ms += 2 * LEASE_MS;
     }
-    let leases = cluster.leases.len();
-    assert!(leases == 2, "G14: delivered {leases} times although the failure limit is 2");
+    let lease_count = cluster.leases.len();
+    assert!(lease_count == 2, "G14: delivered {lease_count} times although the failure limit is 2");
 }
 
 fn h12_sequence_number_reused() {
@@ -452,8 +452,8 @@ fn h33_expiry_of_leased_message() {
     let item = cluster.leases[0].item;
     let action = SettleAction::Extend { duration_ms: LEASE_MS };
     let extend_on = |n: usize| cluster.settle_at(n, SettleItem { action, ..item });
-    let extend_on = (0..3).map(extend_on).filter(|vote| *vote == SettleVote::Accepted).count();
-    assert!(extend_on >= MAJORITY, "G3: {} was dropped while leased to a consumer", position.1);
+    let accepted = (0..3).map(extend_on).filter(|vote| *vote == SettleVote::Accepted).count();
+    assert!(accepted >= MAJORITY, "G3: {} was dropped while leased to a consumer", position.1);
 }
 
 fn h29_dispatcher_lacks_oldest_message() {
@@ -481,15 +481,16 @@ fn h29_dispatcher_lacks_oldest_message() {
 
 fn h57_all_stores_corrupt() {
     let seeds = ["a:1", "b:1", "c:1"].map(str::to_owned);
-    let empty = |node| BootstrapReport {
+    let empty_report = |node| BootstrapReport {
         node: NodeId(node),
         seeds: seeds.clone().into(),
         state: BootstrapState::Waiting,
         version: 0,
         has_data: false,
     };
-    let others = [(seeds[1].clone(), Ok(empty(12))), (seeds[2].clone(), Ok(empty(13)))];
-    let step = Bootstrap::new(empty(11))
+    let others =
+        [(seeds[1].clone(), Ok(empty_report(12))), (seeds[2].clone(), Ok(empty_report(13)))];
+    let step = Bootstrap::new(empty_report(11))
         .with_replaced_member(Some(NodeId(1)))
         .process_round(&others.into());
     assert!(

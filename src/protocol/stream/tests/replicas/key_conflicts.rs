@@ -1,4 +1,4 @@
-//! Tests for sends that compete for a key or reuse it [F1, F2, R11, R31].
+//! Tests for sends that compete for an idempotency key or reuse it [F1, F2, R11, R31].
 
 use super::*;
 use crate::layout::view::{View, ViewId};
@@ -77,7 +77,7 @@ fn r31_key_is_free_after_window_even_if_message_is_pending() {
     }
     assert!(
         !cluster.try_store(&keyed_envelope(7, 3, 3_009), 0b011),
-        "the last window is still open"
+        "the last deduplication window has not expired"
     );
     cluster.repair_all();
     assert!(sends.iter().all(|send| cluster.pending_mask(send) == 0b111));

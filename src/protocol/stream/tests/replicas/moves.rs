@@ -3,7 +3,7 @@
 use super::*;
 
 impl Cluster {
-    /// Returns a cluster with one message, delayed by `delay_ms`, on all replicas.
+    /// Returns a cluster in which all replicas store one message that is delayed by `delay_ms`.
     fn with_message(delay_ms: u64) -> (Self, Position) {
         let mut cluster = Self::new();
         let dot = cluster.replicas[0].stream.next_dot(0);
@@ -13,7 +13,7 @@ impl Cluster {
         (cluster, (message.header.hlc, dot))
     }
 
-    /// Leases a message to the broker on A and B, then settles the lease there with `action`.
+    /// Leases a message to the broker on replicas A and B, then settles both leases with `action`.
     fn lease_and_settle(&mut self, position: Position, action: SettleAction) {
         for replica in &mut self.replicas[..2] {
             let leases = replica.lease(Q, vec![position], Purpose::Move, LEASE_MS, self.now_ms);
