@@ -1,4 +1,4 @@
-# docker build -f docker/Dockerfile -t tertulia .   (in the root of the repository)
+# docker build -f docker/Dockerfile -t tertulia .   (run from the repository root)
 
 FROM rust:1.95-bookworm AS build
 WORKDIR /src
@@ -10,11 +10,11 @@ COPY tests/workspace-hack tests/workspace-hack
 RUN cargo build --profile dist --locked && cp target/dist/tertulia /usr/local/bin/tertulia
 
 FROM debian:bookworm-slim
-# For the health check alone.
+# curl is needed only for the health check.
 RUN apt-get update \
     && apt-get install -y --no-install-recommends curl \
     && rm -rf /var/lib/apt/lists/*
-# A new volume belongs to the node's user. Group 0 may write too: platforms that choose the user id keep that group.
+# A new volume is owned by the node's user. It is also writable by group 0, for platforms that assign an arbitrary user id.
 RUN useradd --system --uid 10001 tertulia \
     && install -d -o tertulia -g 0 -m 0770 /data \
     && install -d -o tertulia -m 0755 /trust

@@ -1,4 +1,4 @@
-# Three nodes behind HAProxy, watched by Prometheus and Grafana. README.md says how to start it.
+# Three nodes behind HAProxy, monitored by Prometheus and Grafana. See README.md for usage.
 
 x-node: &node
   image: tertulia
@@ -6,21 +6,22 @@ x-node: &node
     context: ..
     dockerfile: docker/Dockerfile
   restart: unless-stopped
-  # Longer than running requests get.
+  # Must exceed shutdown.delay_seconds plus shutdown.grace_seconds.
   stop_grace_period: 15s
   read_only: true
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
 
 x-settings: &settings
-  TERTULIA_SECRET: ${TERTULIA_SECRET:?README.md says how to make one}
+  TERTULIA_SECRET: ${TERTULIA_SECRET:?see README.md for how to generate the secret}
   TERTULIA_CLUSTER__SEEDS: node-1:7421,node-2:7421,node-3:7421
   TERTULIA_CLUSTER__BOOTSTRAP_EXPECT: "3"
   TERTULIA_CLUSTER__LISTEN: 0.0.0.0:7421
   TERTULIA_HTTP__LISTEN: 0.0.0.0:7420
-  TERTULIA_HTTP__CERTIFICATE_NAMES: node-1,node-2,node-3
-  # For Prometheus. Ports are published on this machine's loopback alone; elsewhere give it an API key instead.
-  TERTULIA_HTTP__METRICS: all
+  TERTULIA_HTTP__CA_PERMITTED_NAMES: node-1,node-2,node-3
+  # Lets Prometheus scrape without credentials. Ports are published only on the loopback interface here.
+  # In other deployments, give Prometheus an API key instead.
+  TERTULIA_HTTP__METRICS_ACCESS: all
 
 services:
   node-1:
@@ -45,13 +46,13 @@ services:
       TERTULIA_HTTP__ADVERTISE: node-3:7420
     volumes: ["node-3:/data"]
 
-  # Writes down what clients of the nodes trust, and ends.
+  # Writes the CA certificate to a volume for HAProxy and Prometheus, then exits.
   trust:
     <<: *node
     restart: "no"
     environment:
       TERTULIA_SECRET: ${TERTULIA_SECRET}
-      TERTULIA_HTTP__CERTIFICATE_NAMES: node-1,node-2,node-3
+      TERTULIA_HTTP__CA_PERMITTED_NAMES: node-1,node-2,node-3
     entrypoint: ["sh", "-c", "tertulia ca > /trust/ca.pem"]
     healthcheck: { disable: true }
     volumes: ["trust:/trust"]
@@ -70,7 +71,7 @@ services:
     ports: ["127.0.0.1:9090:9090"]
     environment:
       API_KEY: ${PROMETHEUS_API_KEY:-}
-    # Prometheus reads a key from a file, not from the environment.
+    # Prometheus can read the API key from a file, but not from the environment.
     entrypoint:
       - sh
       - -c
@@ -88,7 +89,7 @@ services:
     depends_on: [prometheus]
     ports: ["127.0.0.1:3000:3000"]
     environment:
-      # Whoever reaches the port may look. Nobody logs in, so there is no default password.
+      # Allow anonymous read-only access. Login is disabled, so there is no default password.
       GF_AUTH_ANONYMOUS_ENABLED: "true"
       GF_AUTH_DISABLE_LOGIN_FORM: "true"
       GF_SECURITY_DISABLE_INITIAL_ADMIN_CREATION: "true"

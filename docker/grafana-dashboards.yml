@@ -1,4 +1,4 @@
-# Tells Grafana where compose.yaml puts dashboard.json.
+# Provisions dashboard.json from the directory where compose.yaml mounts it.
 apiVersion: 1
 providers:
   - name: tertulia

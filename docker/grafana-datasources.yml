@@ -1,4 +1,4 @@
-# Tells Grafana where Prometheus is.
+# Provisions Prometheus as the Grafana data source.
 apiVersion: 1
 datasources:
   - name: Prometheus
@@ -7,5 +7,5 @@ datasources:
     access: proxy
     url: http://prometheus:9090
     isDefault: true
-    # The scrape_interval of prometheus.yml.
+    # Must match scrape_interval in prometheus.yml.
     jsonData: { timeInterval: 5s }

@@ -1,24 +1,24 @@
 #!/usr/bin/env bash
-# Builds the program for a release, optimized with a profile of how it runs under load.
+# Builds a release binary with profile-guided optimization (PGO).
 #
-#   docker/profile-guided.sh        makes target/profile-guided/tertulia; some 45 minutes on two cores
+#   docker/profile-guided.sh        builds target/profile-guided/tertulia in about 45 minutes on two cores
 #
-# Nothing else should run meanwhile: on a busy machine the load is too small to learn from.
-# Needs Linux, Python 3, and an llvm-profdata of the LLVM version that `rustc -vV` names: on the PATH, or from
-# `rustup component add llvm-tools`.
+# Run this on an idle machine. On a busy one, the training load is too low to produce a useful profile.
+# Requires Linux, Python 3, and an llvm-profdata that matches the LLVM version in `rustc -vV`. Put it on the PATH, or
+# install it with `rustup component add llvm-tools`.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 host=$(rustc -vV | sed -n 's/^host: //p')
 PATH=$(rustc --print sysroot)/lib/rustlib/$host/bin:$PATH
 llvm=$(rustc -vV | sed -n 's/^LLVM version: \([0-9]*\).*/\1/p')
 if [[ $(llvm-profdata merge --version 2>&1) != *"LLVM version $llvm."* ]]; then
-  echo "llvm-profdata of LLVM $llvm is missing: rustup component add llvm-tools" >&2
+  echo "llvm-profdata for LLVM $llvm was not found; install it with: rustup component add llvm-tools" >&2
   exit 1
 fi
 work=$PWD/target/profile-guided
 binary=$work/$host/dist/tertulia
 
-# With --target the flags leave build scripts and macros alone.
+# With --target, RUSTFLAGS does not apply to build scripts and procedural macros.
 build() { RUSTFLAGS=$1 cargo build --locked --profile dist --target "$host" --target-dir "$work"; }
 
 build "-Cprofile-generate=$work/runs"

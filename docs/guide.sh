@@ -1,8 +1,8 @@
-# What the guides have in common. Source it in the folder of the repository, from bash or zsh:
+# Shared setup for the guides. Source this file in bash or zsh from the repository root:
 #
 #   . docs/guide.sh
 #
-# It moves the shell into a new temporary folder; `finish` ends the brokers and moves it back.
+# It changes to a new temporary directory. Run `finish` to clean up and return to the repository.
 repository=$PWD
 PATH=$repository/target/release:$PATH
 scratch=$(mktemp -d)
@@ -12,28 +12,29 @@ api=https://localhost:7420/v1
 ca=tertulia-data/ca.pem
 alice='alice:correct horse'
 
-# curl, which trusts the broker's certificate and sends JSON.
+# Runs curl with the broker's CA certificate and a JSON content type.
 call() { curl -sS -w '\n' --cacert "$ca" -H 'content-type: application/json' "$@"; }
 
-# Like `call`, but prints only the status of the answer.
+# Like `call`, but prints only the HTTP status code.
 status() { call -o /dev/null -w '%{http_code}\n' "$@"; }
 
-# Waits until the node at this port is ready, for a minute at most.
+# Waits up to a minute for the node on the given port to become ready.
 ready() {
   for try in $(seq 600); do
     curl -sf -o /dev/null --cacert "$ca" "https://localhost:$1/readyz" 2>/dev/null && return
     sleep 0.1
   done
-  echo "no node is ready at port $1; see $scratch/tertulia.log"
+  echo "timed out waiting for the node on port $1; see $scratch/tertulia.log"
   return 1
 }
 
-# Starts a broker and registers Alice, who is its administrator.
+# Starts a broker and registers alice, who becomes its administrator.
 start() {
   tertulia >>tertulia.log 2>&1 &
   ready 7420 && call -o /dev/null -w '' $api/users -d '{"username":"alice","password":"correct horse"}'
 }
 
+# Stops all brokers, returns to the repository and deletes the temporary directory.
 finish() {
   find "$scratch" -name pid -exec cat {} \; -exec echo \; | xargs kill 2>/dev/null
   wait
