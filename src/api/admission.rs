@@ -1,5 +1,7 @@
-//! A request on a private route is authenticated first and charged to its user. It is charged to
-//! the anonymous pool only while authentication has to wait.
+//! Admission control: authenticates a request and charges its memory to an account.
+//!
+//! A request that requires authentication is charged to its user. It is charged to the anonymous
+//! pool only while authentication has to wait.
 
 use super::auth::authenticate_header;
 use super::context::RequestContext;
@@ -18,14 +20,14 @@ use tokio::time::Instant;
 /// Selects the request's memory account and reserves memory for the request.
 ///
 /// # Errors
-/// Returns 401 if a private route is called without valid credentials, 429 if the user's rate limit
-/// is exceeded, and 503 if the account is out of memory.
+/// Returns 401 if the route requires credentials and they are missing or invalid, 429 if the user's
+/// rate limit is exceeded, and 503 if the account is out of memory.
 pub(super) async fn admit(
     request: &Request,
     ctx: &RequestContext,
 ) -> Result<(Account, Reservation), Problem> {
     let (broker, bytes) = (&ctx.app.broker, REQUEST_OVERHEAD_BYTES + 2 * head_bytes(request));
-    let account = match ctx.is_private() {
+    let account = match ctx.requires_auth() {
         true => {
             let caller = authenticate(request, ctx, bytes).await?;
             broker.access.count_request(&caller)?;
@@ -39,8 +41,8 @@ pub(super) async fn admit(
     Ok((account, reservation))
 }
 
-/// Authenticates the caller of a private route. The request is charged to the anonymous pool while
-/// it waits for password hashing or for other nodes.
+/// Authenticates the caller of a route that requires credentials. The request is charged to the
+/// anonymous pool while it waits for password hashing or for other nodes.
 async fn authenticate(
     request: &Request,
     ctx: &RequestContext,
@@ -69,17 +71,22 @@ async fn authenticate(
 /// because a decoded copy of the query is also stored.
 fn head_bytes(request: &Request) -> usize {
     /// The overhead of one header map entry, in addition to its name and value.
-    const FIELD_BYTES: usize = 64;
+    const FIELD_OVERHEAD_BYTES: usize = 64;
     let target = request.uri().path_and_query().map_or(0, |target| target.as_str().len());
     let fields = request.headers().iter();
     target
-        + fields.map(|(name, value)| name.as_str().len() + value.len() + FIELD_BYTES).sum::<usize>()
+        + fields
+            .map(|(name, value)| name.as_str().len() + value.len() + FIELD_OVERHEAD_BYTES)
+            .sum::<usize>()
 }
 
 /// Returns how many body bytes a client can make the node buffer before the body is read.
 fn buffered_body_bytes(request: &Request, ctx: &RequestContext) -> usize {
-    let window = if request.version() == Version::HTTP_2 { HTTP2_WINDOW_BYTES as usize } else { 0 };
-    declared_bytes(request).unwrap_or(if ctx.is_write() { window } else { 0 }).min(window)
+    let window_bytes =
+        if request.version() == Version::HTTP_2 { HTTP2_WINDOW_BYTES as usize } else { 0 };
+    declared_bytes(request)
+        .unwrap_or(if ctx.is_write() { window_bytes } else { 0 })
+        .min(window_bytes)
 }
 
 pub(super) fn memory_full_problem(error: MemoryFull) -> Problem {
@@ -107,9 +114,9 @@ pub(super) async fn charge_response(
     if bytes.is_empty() {
         return Ok(());
     }
-    // Static documents share one buffer across all responses.
-    let is_document = ctx.operation.is_none() && ctx.mom.is_none() && response.is_success();
-    let required_bytes = RESPONSE_OVERHEAD_BYTES + if is_document { 0 } else { bytes.len() };
+    // Static files share one buffer across all responses.
+    let is_static_file = ctx.operation.is_none() && ctx.mom.is_none() && response.is_success();
+    let required_bytes = RESPONSE_OVERHEAD_BYTES + if is_static_file { 0 } else { bytes.len() };
     let reservation = match reservation {
         Some(mut reservation) => {
             if !ctx.has_side_effects() {

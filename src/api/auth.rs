@@ -5,7 +5,7 @@
 use super::context::{RequestContext, RequestInfo};
 use super::problem::{self, Problem};
 use super::spec::operations::Operation;
-use crate::httpd::in_flight::InFlight;
+use crate::httpd::in_flight::SlotHandle;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use poem::http::header::AUTHORIZATION;
@@ -21,7 +21,7 @@ pub struct Auth {
     /// The authenticated user and their permissions.
     pub caller: Caller,
     /// The request's concurrency slot, or `None` if the request is exempt from the limit.
-    pub slot: Option<InFlight>,
+    pub slot: Option<SlotHandle>,
     ctx: RequestContext,
 }
 
@@ -99,10 +99,9 @@ async fn authenticate(request: &Request, ctx: &RequestContext) -> Result<Option<
     let caller = identify(request, ctx).await?;
     let is_scoped = caller.as_ref().is_some_and(|caller| caller.scopes().is_some());
     if is_scoped && !ctx.operation.is_some_and(Operation::accepts_scoped_keys) {
-        return Err(BrokerError::OutOfScope {
-            required: "users, sessions, API keys, administration",
-        }
-        .into());
+        return Err(
+            BrokerError::OutOfScope { required: "account and cluster administration" }.into()
+        );
     }
     Ok(caller)
 }

@@ -42,7 +42,7 @@ impl<'a, T: DeserializeOwned + Validate + Type + 'static> ApiExtractor<'a> for J
 
     fn request_meta() -> Option<MetaRequest> {
         let content = vec![MetaMediaType { content_type: JSON, schema: T::schema_ref() }];
-        Some(MetaRequest { description: None, content, required: !T::MAY_BE_ABSENT })
+        Some(MetaRequest { description: None, content, required: !T::IS_BODY_OPTIONAL })
     }
 
     async fn from_request(
@@ -99,7 +99,7 @@ pub fn decode<T: DeserializeOwned + Validate>(bytes: &[u8]) -> Result<T, Problem
 fn decode_with<T: DeserializeOwned + Validate>(bytes: &[u8], nulls: Nulls) -> Result<T, Problem> {
     // Generated Go clients send `null` for an omitted body.
     let is_absent = bytes.is_empty() || bytes.trim_ascii() == b"null";
-    let bytes = if is_absent && T::MAY_BE_ABSENT { b"{}" } else { bytes };
+    let bytes = if is_absent && T::IS_BODY_OPTIONAL { b"{}" } else { bytes };
     let value = match serde_json::from_slice::<Strict<T>>(bytes) {
         Ok(Strict(value)) => value,
         Err(_) => parse_leniently(check_json(bytes)?, nulls)?,
@@ -134,7 +134,7 @@ fn parse_leniently<T: DeserializeOwned>(json: &str, nulls: Nulls) -> Result<T, P
     parse_with_path(&normalize(json, Nulls::Keep)).map_err(|problem| {
         let field = problem.errors.into_iter().flatten().next().map(|error| error.field);
         let message = "must not be null; omit the field to keep its value, or clear it with \
-                       \"\" for a name and 0 for a limit";
+                       \"\" (for a name) or 0 (for a limit)";
         Problem::invalid(field.unwrap_or_default(), message, "type")
     })
 }
@@ -254,9 +254,9 @@ impl<T: Type> ApiResponse for JsonResponse<T> {
 }
 
 /// A successful response without a body.
-pub struct Empty(StatusCode);
+pub struct EmptyResponse(StatusCode);
 
-impl Empty {
+impl EmptyResponse {
     /// Creates a 204 response.
     #[must_use]
     pub fn no_content() -> Self {
@@ -270,13 +270,13 @@ impl Empty {
     }
 }
 
-impl IntoResponse for Empty {
+impl IntoResponse for EmptyResponse {
     fn into_response(self) -> Response {
         Response::builder().status(self.0).finish()
     }
 }
 
-impl ApiResponse for Empty {
+impl ApiResponse for EmptyResponse {
     fn meta() -> MetaResponses {
         success_meta(204, Vec::new())
     }

@@ -226,5 +226,5 @@ async fn responses_omit_absent_fields() {
     assert_eq!((&first["body"], first.get("body_base64")), (&"é".into(), None));
     assert_eq!(first["sent_at"], "2026-01-02T03:04:05.678Z");
     assert_eq!((&second["body_base64"], second.get("receipt")), (&"AP8=".into(), None));
-    assert_eq!(Empty::accepted().into_response().status(), StatusCode::ACCEPTED);
+    assert_eq!(EmptyResponse::accepted().into_response().status(), StatusCode::ACCEPTED);
 }

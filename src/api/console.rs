@@ -65,8 +65,8 @@ fn build_script() -> String {
 
 /// Adds a route for each console file.
 pub(super) fn routes(route: Route) -> Route {
-    let others = VERBATIM_FILES.iter().map(|(name, text)| (*name, (*text).to_owned()));
-    let files = others.chain([("all.js", build_script()), ("all.css", bundle(STYLES))]);
+    let verbatim_files = VERBATIM_FILES.iter().map(|(name, text)| (*name, (*text).to_owned()));
+    let files = verbatim_files.chain([("all.js", build_script()), ("all.css", bundle(STYLES))]);
     files.fold(route, |route, (name, text)| {
         let (path, content_type) = match name.rsplit('.').next() {
             Some("html") => ("/".to_owned(), "text/html; charset=utf-8"),

@@ -30,7 +30,7 @@ pub struct RequestInfo {
     /// Whether the request came from this machine and the listener is bound to a loopback address.
     pub is_local: bool,
     /// The caller that was authenticated during admission, and the time of admission. Set only for
-    /// private routes.
+    /// routes that require authentication.
     pub admitted: OnceLock<(Caller, Instant)>,
     /// The caller's name for the access log. Set after authentication.
     pub user: OnceLock<String>,
@@ -82,7 +82,7 @@ impl RequestInfo {
 
     /// Returns whether the request requires authentication.
     #[must_use]
-    pub fn is_private(&self) -> bool {
+    pub fn requires_auth(&self) -> bool {
         self.operation.is_some_and(Operation::requires_auth)
             || self.mom_operation().is_some_and(MomOperation::requires_auth)
     }
@@ -92,7 +92,7 @@ impl RequestInfo {
     pub fn body_bytes_max(&self) -> Option<usize> {
         match self.operation {
             Some(op) => op.body_bytes_max(),
-            None if self.is_private() => None,
+            None if self.requires_auth() => None,
             // Unknown routes get this limit too, because the body is read before the 404 is
             // returned.
             None => Some(limits::PUBLIC_BODY_BYTES_MAX),
@@ -107,7 +107,7 @@ impl RequestInfo {
     }
 
     fn mom_operation(&self) -> Option<&'static MomOperation> {
-        self.mom.and_then(|call| call.row)
+        self.mom.and_then(|call| call.op)
     }
 
     /// Returns the request's origin in the form that the broker expects.

@@ -1,5 +1,5 @@
-//! CORS: scripts on other web pages may call the API only from origins listed in
-//! `http.cors_origins`.
+//! Cross-origin resource sharing (CORS). Scripts on other web pages may call the API only from the
+//! origins listed in `http.cors_origins`.
 
 use super::context::RequestContext;
 use super::problem::Problem;
@@ -37,7 +37,7 @@ pub fn allowed_origin(allowed: &[String], request: &Request) -> Option<HeaderVal
 #[must_use]
 pub fn check_origin(request: &Request, ctx: &RequestContext) -> Option<Problem> {
     let is_harmless =
-        !ctx.is_private() && !ctx.has_side_effects() && request.uri().path() != WEBSOCKET_PATH;
+        !ctx.requires_auth() && !ctx.has_side_effects() && request.uri().path() != WEBSOCKET_PATH;
     if is_harmless
         || !site::is_cross_origin(request)
         || allowed_origin(&ctx.app.cors_origins, request).is_some()

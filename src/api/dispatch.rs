@@ -35,7 +35,7 @@ impl HandlerTable {
             resources::RESOURCES.add_routes(&mut routes);
             let handler = |op: &'static Operation| {
                 let method = Method::from_bytes(op.method.as_bytes()).ok();
-                let path_handlers = routes.get_mut(&number_params(op.path)).zip(method);
+                let path_handlers = routes.get_mut(&to_indexed_template(op.path)).zip(method);
                 let handler = path_handlers.and_then(|(handlers, method)| handlers.remove(&method));
                 (op.id, handler.unwrap_or_else(|| panic!("operation `{}` has no handler", op.id)))
             };
@@ -74,7 +74,7 @@ impl HandlerTable {
 
 /// Converts a path template to poem-openapi's form, in which the parameters are named `:param0`,
 /// `:param1` and so on.
-fn number_params(template: &str) -> String {
+fn to_indexed_template(template: &str) -> String {
     let mut numbers = 0..;
     let segment = |segment: &str| match segment.starts_with('{') {
         true => format!(":param{}", numbers.next().unwrap_or(0)),

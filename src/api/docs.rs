@@ -17,7 +17,7 @@ use std::sync::LazyLock;
 
 /// Overrides for Swagger UI's stylesheet. They keep each operation id on the same line as its path,
 /// and stop inline code from overlapping.
-const STYLE: &str = "\
+const SWAGGER_STYLE: &str = "\
     .swagger-ui .opblock .opblock-summary-operation-id\
     {white-space:nowrap;word-break:normal;flex:none;max-width:none}\
     @media(max-width:760px){.swagger-ui .opblock .opblock-summary-operation-id{display:none}}\
@@ -145,7 +145,7 @@ fn swagger_page(title: &str, spec_json: &str) -> (String, [String; 2]) {
         "<!DOCTYPE html>\n<html lang=\"en\">\n<head>\n<meta charset=\"utf-8\">\n\
         <meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">\n\
         <title>{title}</title>\n<link rel=\"icon\" href=\"data:,\">\n\
-        <style>{style}{STYLE}</style>\n</head>\n<body>\n<div id=\"ui\"></div>\n<script>{script}</script>\n\
+        <style>{style}{SWAGGER_STYLE}</style>\n</head>\n<body>\n<div id=\"ui\"></div>\n<script>{script}</script>\n\
         <script>{init_script}</script>\n</body>\n</html>\n"
     );
     (html, [script, init_script])

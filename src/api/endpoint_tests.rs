@@ -14,7 +14,7 @@ fn broker() -> Arc<Broker> {
     tertulia_broker::testing::broker()
 }
 
-fn api(ready: Readiness) -> ApiDeps {
+fn api_deps(ready: Readiness) -> ApiDeps {
     ApiDeps {
         broker: broker(),
         node: NodeId(7),
@@ -68,25 +68,25 @@ async fn call(endpoint: &BoxEndpoint<'static>, request: Request) -> TestResponse
     TestResponse { status: response.status().as_u16(), response, body }
 }
 
-fn get(path: &str) -> Request {
+fn get_request(path: &str) -> Request {
     Request::builder().uri(path.parse().unwrap()).finish()
 }
 
-fn send(method: Method, path: &str, content_type: &str, body: &str) -> Request {
+fn build_request(method: Method, path: &str, content_type: &str, body: &str) -> Request {
     let request = Request::builder().method(method).uri(path.parse().unwrap());
     let request = request.header("content-length", body.len());
     request.content_type(content_type).body(body.to_owned())
 }
 
-fn login(body: &str) -> Request {
-    send(Method::POST, "/v1/sessions", "application/json", body)
+fn login_request(body: &str) -> Request {
+    build_request(Method::POST, "/v1/sessions", "application/json", body)
 }
 
 #[tokio::test]
 async fn unknown_routes_and_methods_are_problems() {
-    let endpoint = endpoint(api(Readiness::Ready));
+    let endpoint = endpoint(api_deps(Readiness::Ready));
     for path in ["/v1", "/v1/nothing", "/v1/queues/", "/v1/queues/a/b", "/docs/x"] {
-        let reply = call(&endpoint, get(path)).await;
+        let reply = call(&endpoint, get_request(path)).await;
         assert_eq!((reply.status, reply.problem().0.as_str()), (404, "not-found"), "{path}");
         assert_eq!(reply.header("cache-control"), "no-store");
     }
@@ -99,7 +99,8 @@ async fn unknown_routes_and_methods_are_problems() {
         ("/docs/", "GET, HEAD"),
     ];
     for (path, allow) in cases {
-        let reply = call(&endpoint, send(Method::TRACE, path, "application/json", "")).await;
+        let reply =
+            call(&endpoint, build_request(Method::TRACE, path, "application/json", "")).await;
         assert_eq!((reply.status, reply.header("allow")), (405, allow), "{path}");
         assert_eq!(reply.problem().0, "method-not-allowed");
     }
@@ -107,7 +108,7 @@ async fn unknown_routes_and_methods_are_problems() {
 
 #[tokio::test]
 async fn request_id_is_echoed_or_generated() {
-    let endpoint = endpoint(api(Readiness::Ready));
+    let endpoint = endpoint(api_deps(Readiness::Ready));
     let echoed_id = async |id: &str| {
         let request = Request::builder().uri("/livez".parse().unwrap()).header("x-request-id", id);
         call(&endpoint, request.finish()).await.header("x-request-id").to_owned()
@@ -123,11 +124,11 @@ async fn request_id_is_echoed_or_generated() {
 
 #[tokio::test]
 async fn anonymous_requests_are_rejected_before_the_body_is_read() {
-    let endpoint = endpoint(api(Readiness::Ready));
+    let endpoint = endpoint(api_deps(Readiness::Ready));
     for op in spec::operations::OPERATIONS.iter().filter(|op| !op.access.is_public()) {
         let path = op.path.replace(['{', '}'], "");
         let method = Method::from_bytes(op.method.as_bytes()).unwrap();
-        let reply = call(&endpoint, send(method, &path, "text/plain", "{")).await;
+        let reply = call(&endpoint, build_request(method, &path, "text/plain", "{")).await;
         assert_eq!(
             (reply.status, reply.problem().0.as_str()),
             (401, "unauthenticated"),
@@ -139,7 +140,7 @@ async fn anonymous_requests_are_rejected_before_the_body_is_read() {
     let builder = Request::builder().uri("/v1/users/me".parse().unwrap());
     let reply = call(&endpoint, builder.header("authorization", "Digest x").finish()).await;
     assert_eq!(reply.problem().0, "unauthenticated");
-    let public = send(Method::POST, "/v1/users", "application/json", "{}");
+    let public = build_request(Method::POST, "/v1/users", "application/json", "{}");
     assert_eq!(
         call(&endpoint, public).await.problem(),
         ("validation-failed".into(), "username".into())
@@ -148,83 +149,94 @@ async fn anonymous_requests_are_rejected_before_the_body_is_read() {
 
 #[tokio::test]
 async fn bodies_are_validated() {
-    let endpoint = endpoint(ApiDeps { max_body_bytes: 100, ..api(Readiness::Ready) });
+    let endpoint = endpoint(ApiDeps { max_body_bytes: 100, ..api_deps(Readiness::Ready) });
     let cases = [
-        (login("{"), 400, "malformed-request", ""),
-        (login(""), 400, "malformed-request", ""),
-        (login("{}"), 422, "validation-failed", "username"),
+        (login_request("{"), 400, "malformed-request", ""),
+        (login_request(""), 400, "malformed-request", ""),
+        (login_request("{}"), 422, "validation-failed", "username"),
         (
-            login(r#"{"username": "a", "password": "b", "bind_ip": 1}"#),
+            login_request(r#"{"username": "a", "password": "b", "bind_ip": 1}"#),
             422,
             "validation-failed",
             "bind_ip",
         ),
-        (login(r#"{"username": null, "password": "b"}"#), 422, "validation-failed", "username"),
         (
-            login(r#"{"username": "a", "password": "b", "ttl_seconds": 60.5}"#),
+            login_request(r#"{"username": null, "password": "b"}"#),
+            422,
+            "validation-failed",
+            "username",
+        ),
+        (
+            login_request(r#"{"username": "a", "password": "b", "ttl_seconds": 60.5}"#),
             422,
             "validation-failed",
             "ttl_seconds",
         ),
         (
-            login(r#"{"username": "a", "password": "b", "ttl_seconds": 59}"#),
+            login_request(r#"{"username": "a", "password": "b", "ttl_seconds": 59}"#),
             422,
             "validation-failed",
             "ttl_seconds",
         ),
-        (login(&" ".repeat(101)), 413, "too-large", ""),
-        (send(Method::POST, "/v1/sessions", "text/plain", "{}"), 415, "unsupported-media-type", ""),
+        (login_request(&" ".repeat(101)), 413, "too-large", ""),
+        (
+            build_request(Method::POST, "/v1/sessions", "text/plain", "{}"),
+            415,
+            "unsupported-media-type",
+            "",
+        ),
     ];
     for (request, status, code, field) in cases {
         let reply = call(&endpoint, request).await;
         assert_eq!(reply.status, status, "{}", reply.body);
         assert_eq!(reply.problem(), (code.to_owned(), field.to_owned()));
     }
-    let bare = Request::builder().method(Method::POST).uri("/v1/sessions".parse().unwrap());
-    assert_eq!(call(&endpoint, bare.body("{}")).await.status, 415);
+    let without_content_type =
+        Request::builder().method(Method::POST).uri("/v1/sessions".parse().unwrap());
+    assert_eq!(call(&endpoint, without_content_type.body("{}")).await.status, 415);
 }
 
 #[tokio::test]
 async fn unknown_query_parameters_are_rejected() {
-    let endpoint = endpoint(api(Readiness::Ready));
-    let reply = call(&endpoint, get("/v1/queues?limit=5&limmit=6")).await;
+    let endpoint = endpoint(api_deps(Readiness::Ready));
+    let reply = call(&endpoint, get_request("/v1/queues?limit=5&limmit=6")).await;
     assert_eq!(reply.problem(), ("validation-failed".into(), "query.limmit".into()));
     // Probes may add any parameters.
-    assert_eq!(call(&endpoint, get("/livez?x=1")).await.status, 200);
+    assert_eq!(call(&endpoint, get_request("/livez?x=1")).await.status, 200);
 }
 
 #[tokio::test]
 async fn probes_report_the_node_state() {
-    let reply = call(&endpoint(api(Readiness::Ready)), get("/readyz")).await;
+    let reply = call(&endpoint(api_deps(Readiness::Ready)), get_request("/readyz")).await;
     assert_eq!((reply.status, reply.json()["ready"].as_bool()), (200, Some(true)));
-    let starting = endpoint(api(Readiness::Starting("recovering".into())));
-    let reply = call(&starting, get("/readyz")).await;
+    let starting = endpoint(api_deps(Readiness::Starting("recovering".into())));
+    let reply = call(&starting, get_request("/readyz")).await;
     assert_eq!((reply.status, reply.problem().0.as_str()), (503, "starting"));
     assert_eq!((reply.header("retry-after"), &reply.json()["detail"]), ("1", &"recovering".into()));
-    assert_eq!(call(&starting, get("/livez")).await.json()["status"], "live");
-    let reply = call(&starting, get("/metrics")).await;
+    assert_eq!(call(&starting, get_request("/livez")).await.json()["status"], "live");
+    let reply = call(&starting, get_request("/metrics")).await;
     assert_eq!((reply.body.as_str(), &reply.header("content-type")[..10]), ("x 1\n", "text/plain"));
 }
 
 #[tokio::test]
 async fn openapi_document_and_ui_are_served() {
-    let endpoint = endpoint(api(Readiness::Ready));
-    let reply = call(&endpoint, get("/openapi.json")).await;
+    let endpoint = endpoint(api_deps(Readiness::Ready));
+    let reply = call(&endpoint, get_request("/openapi.json")).await;
     assert_eq!(reply.body, spec::json());
     let etag = reply.header("etag").to_owned();
     let builder = Request::builder().uri("/openapi.json".parse().unwrap());
     let reply = call(&endpoint, builder.header("if-none-match", &etag).finish()).await;
     assert_eq!((reply.status, reply.body.as_str(), reply.header("etag")), (304, "", etag.as_str()));
-    assert_eq!(call(&endpoint, get("/openapi.yaml")).await.body, spec::yaml());
-    let reply = call(&endpoint, get("/docs/")).await;
+    assert_eq!(call(&endpoint, get_request("/openapi.yaml")).await.body, spec::yaml());
+    let reply = call(&endpoint, get_request("/docs/")).await;
     assert!(reply.header("content-security-policy").contains("connect-src 'self'"));
     assert!(reply.body.contains("put_queue") && !reply.header("etag").is_empty());
-    assert_eq!(call(&endpoint, get("/docs")).await.header("location"), "/docs/");
+    assert_eq!(call(&endpoint, get_request("/docs")).await.header("location"), "/docs/");
 }
 
 #[tokio::test]
 async fn cors_allows_only_listed_origins() {
-    let endpoint = endpoint(api(Readiness::Ready));
+    let endpoint = endpoint(api_deps(Readiness::Ready));
     let request_from = |method: Method, origin: &str| {
         let request = Request::builder().method(method).uri("/v1/queues/a".parse().unwrap());
         let request = request.header("origin", origin);
@@ -252,7 +264,7 @@ where
     F: Fn(Request) -> Fut + Send + Sync + 'static,
     Fut: Future<Output = poem::Result<Response>> + Send + 'static,
 {
-    let api = api(Readiness::Ready);
+    let api = api_deps(Readiness::Ready);
     TOKEN.set(create_session(&api.broker, "ana").await);
     endpoint_with(api, Box::new(move |request, _| Box::pin(handler(request))))
 }
@@ -268,7 +280,7 @@ async fn create_session(broker: &Broker, name: &str) -> String {
 #[tokio::test]
 async fn panics_and_bare_statuses_become_problems() {
     let panicking = with_handler(|_| async { panic!("secret") }).await;
-    let reply = call(&panicking, authenticated(get("/v1/queues"))).await;
+    let reply = call(&panicking, authenticated(get_request("/v1/queues"))).await;
     assert_eq!((reply.status, reply.problem().0.as_str()), (500, "internal"));
     assert!(!reply.body.contains("secret"));
     let cases = [
@@ -282,13 +294,13 @@ async fn panics_and_bare_statuses_become_problems() {
         let failing =
             with_handler(move |_| async move { Err(poem::Error::from_string("reason", status)) })
                 .await;
-        let reply = call(&failing, authenticated(get("/v1/queues"))).await;
+        let reply = call(&failing, authenticated(get_request("/v1/queues"))).await;
         assert_eq!((reply.status, reply.problem().0.as_str()), (status.as_u16(), code));
         assert_eq!(reply.json()["detail"], "reason");
         let bare =
             with_handler(move |_| async move { Ok(Response::builder().status(status).finish()) })
                 .await;
-        assert_eq!(call(&bare, authenticated(get("/v1/queues"))).await.problem().0, code);
+        assert_eq!(call(&bare, authenticated(get_request("/v1/queues"))).await.problem().0, code);
     }
 }
 
@@ -300,7 +312,9 @@ async fn invalid_request_head_does_not_reach_the_handler() {
     for (error, status, code) in
         [(HeadError::TooLarge, 431, "too-large"), (HeadError::Malformed, 400, "malformed-request")]
     {
-        for mut request in [Request::default(), authenticated(get("/v1/queues")), get("/livez")] {
+        for mut request in
+            [Request::default(), authenticated(get_request("/v1/queues")), get_request("/livez")]
+        {
             request.set_data(error);
             let reply = call(&endpoint, request).await;
             assert_eq!((reply.status, reply.problem().0.as_str()), (status, code));
@@ -319,7 +333,11 @@ async fn timed_out_write_has_unknown_outcome() {
             std::future::pending().await
         })
         .await;
-        call(&endpoint, authenticated(send(method, "/v1/queues/a", "application/json", ""))).await
+        call(
+            &endpoint,
+            authenticated(build_request(method, "/v1/queues/a", "application/json", "")),
+        )
+        .await
     };
     let reply = call_slow(Method::PUT).await;
     assert_eq!((reply.status, reply.problem().0.as_str()), (503, "not-enough-replicas"));
@@ -343,7 +361,7 @@ async fn disconnect_cancels_a_receive_but_not_a_write() {
         })
         .await;
         let (resume_tx, done_rx) = tokio::select! {
-            _ = endpoint.call(authenticated(send(Method::POST, path, "application/json", "{}"))) => unreachable!(),
+            _ = endpoint.call(authenticated(build_request(Method::POST, path, "application/json", "{}"))) => unreachable!(),
             started = started_rx.recv() => started.unwrap(),
         };
         let _ = resume_tx.send(());
@@ -358,7 +376,7 @@ async fn undocumented_error_code_panics() {
         Err(problem::Problem::from(tertulia_broker::error::BrokerError::Draining).into())
     })
     .await;
-    call(&endpoint, authenticated(get("/v1/queues/a"))).await;
+    call(&endpoint, authenticated(get_request("/v1/queues/a"))).await;
 }
 
 /// Adds credentials to a request.
@@ -371,7 +389,8 @@ fn authenticated(mut request: Request) -> Request {
 async fn an_unauthenticated_request_does_not_reach_the_handler() {
     let endpoint =
         with_handler(|_| async { panic!("an unauthenticated request reached the handler") }).await;
-    let reply = call(&endpoint, send(Method::PUT, "/v1/queues/a", "application/json", "{}")).await;
+    let reply =
+        call(&endpoint, build_request(Method::PUT, "/v1/queues/a", "application/json", "{}")).await;
     assert_eq!((reply.status, reply.problem().0.as_str()), (401, "unauthenticated"));
     assert_eq!(reply.header("www-authenticate"), "Bearer");
 }
@@ -387,7 +406,7 @@ async fn only_authenticated_callers_may_send_large_bodies() {
     let endpoint =
         with_handler(|_| async { panic!("an unauthenticated request reached the handler") }).await;
     for (path, status) in [("/v1/queues/a/messages", 401), ("/sendMessage", 401)] {
-        let mut request = send(Method::POST, path, "application/json", "{}");
+        let mut request = build_request(Method::POST, path, "application/json", "{}");
         request.headers_mut().insert("authorization", "Bearer of_something".parse().unwrap());
         request.headers_mut().insert("content-length", "100000".parse().unwrap());
         assert_eq!(call(&endpoint, request).await.status, status, "{path}");
@@ -397,7 +416,7 @@ async fn only_authenticated_callers_may_send_large_bodies() {
 #[tokio::test]
 async fn too_many_query_parameters_are_rejected() {
     let endpoint = with_handler(|_| async { Ok(Response::default()) }).await;
-    let query = |count| get(&format!("/livez?{}", vec!["a"; count].join("&")));
+    let query = |count| get_request(&format!("/livez?{}", vec!["a"; count].join("&")));
     assert_eq!(call(&endpoint, query(limits::PARAMETERS_MAX)).await.status, 200);
     let reply = call(&endpoint, query(limits::PARAMETERS_MAX + 1)).await;
     assert_eq!(reply.problem(), ("validation-failed".into(), "query".into()));
@@ -409,16 +428,17 @@ async fn cross_origin_requests_are_rejected_on_every_route() {
         with_handler(|_| async { panic!("a cross-origin request reached the handler") }).await;
     let api_routes = spec::operations::OPERATIONS.iter().filter(|op| op.is_versioned());
     let api_routes = api_routes.map(|op| (op.method, op.path.replace(['{', '}'], "")));
-    let mom_routes = legacy::ROWS.iter().map(|op| (op.method, op.path.to_owned()));
-    let foreign = [
+    let mom_routes = legacy::MOM_OPERATIONS.iter().map(|op| (op.method, op.path.to_owned()));
+    let cross_origin_headers = [
         ("sec-fetch-site", "cross-site"),
         ("sec-fetch-site", "same-site"),
         ("origin", "https://localhost:7421"),
         ("origin", "null"),
     ];
     for (method, path) in api_routes.chain(mom_routes).chain([("GET", WEBSOCKET_PATH.to_owned())]) {
-        for (name, value) in foreign {
-            let mut request = authenticated(send(method.parse().unwrap(), &path, "text/plain", ""));
+        for (name, value) in cross_origin_headers {
+            let mut request =
+                authenticated(build_request(method.parse().unwrap(), &path, "text/plain", ""));
             request.headers_mut().insert("host", "localhost:7420".parse().unwrap());
             request.headers_mut().insert(name, value.parse().unwrap());
             assert_eq!(call(&endpoint, request).await.status, 403, "{method} {path} {value}");
@@ -428,7 +448,7 @@ async fn cross_origin_requests_are_rejected_on_every_route() {
 
 #[tokio::test]
 async fn unread_responses_count_against_the_user_but_probes_succeed() {
-    let api = api(Readiness::Ready);
+    let api = api_deps(Readiness::Ready);
     let (memory, token) = (api.broker.memory.clone(), create_session(&api.broker, "ana").await);
     let large = bytes::Bytes::from(vec![0; limits::USER_POOL_BYTES_MAX / 5]);
     let endpoint = endpoint_with(
@@ -442,13 +462,16 @@ async fn unread_responses_count_against_the_user_but_probes_succeed() {
     TOKEN.set(token);
     let mut unread = Vec::new();
     for status in [200, 200, 503] {
-        unread.push(endpoint.call(authenticated(get("/v1/queues"))).await.unwrap());
+        unread.push(endpoint.call(authenticated(get_request("/v1/queues"))).await.unwrap());
         assert_eq!(unread[unread.len() - 1].status(), status);
     }
     let anonymous = memory.anonymous_account(std::net::Ipv4Addr::UNSPECIFIED.into());
     let _reservation = anonymous.reserve(limits::ANONYMOUS_POOL_BYTES_MAX / 2).unwrap();
-    assert_eq!(call(&endpoint, login("{}")).await.problem().0, "overloaded");
-    assert_eq!(call(&endpoint, get("/livez")).await.body, "live");
+    assert_eq!(call(&endpoint, login_request("{}")).await.problem().0, "overloaded");
+    assert_eq!(call(&endpoint, get_request("/livez")).await.body, "live");
     drop(unread);
-    assert_eq!(endpoint.call(authenticated(get("/v1/queues"))).await.unwrap().status(), 200);
+    assert_eq!(
+        endpoint.call(authenticated(get_request("/v1/queues"))).await.unwrap().status(),
+        200
+    );
 }

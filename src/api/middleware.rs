@@ -20,7 +20,7 @@ use super::{ApiState, Readiness, site, spec};
 use crate::httpd::body::{BodyReader, discard};
 use crate::httpd::head_error::HeadError;
 use crate::httpd::in_flight::RequestSlots;
-use crate::httpd::upgrade::Upgrades;
+use crate::httpd::upgrade::ConnectionTasks;
 use futures_util::FutureExt;
 use poem::http::header::{
     ALLOW, AUTHORIZATION, CACHE_CONTROL, CONNECTION, CONTENT_LENGTH, COOKIE, EXPECT, HeaderName,
@@ -45,7 +45,7 @@ pub const X_REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 /// The maximum length of a client-supplied request id.
 const REQUEST_ID_CHARS_MAX: usize = 64;
 /// The route label used in logs and metrics for paths that match no route.
-const UNMATCHED: &str = "unmatched";
+const UNMATCHED_ROUTE: &str = "unmatched";
 
 /// Dispatches a request to the handler of its route.
 pub(super) type Dispatch = Box<dyn Fn(Request, Option<MatchedPath>) -> HandlerFuture + Send + Sync>;
@@ -95,7 +95,7 @@ impl Endpoint for ApiEndpoint {
             response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
         }
         add_common_headers(&mut response, &ctx, origin, use_hsts);
-        observe(&method, route, &ctx, response.status(), started);
+        record_request(&method, route, &ctx, response.status(), started);
         Ok(response)
     }
 }
@@ -146,8 +146,8 @@ impl ApiEndpoint {
         if !ctx.is_probe() || has_body(request) {
             // Boxed so that a long poll does not hold this future's memory while it waits.
             match Box::pin(admission::admit(request, ctx)).await {
-                Ok((admitted, reservation)) => {
-                    (account, *reserved) = (Some(admitted), Some(reservation))
+                Ok((admitted_account, reservation)) => {
+                    (account, *reserved) = (Some(admitted_account), Some(reservation))
                 }
                 Err(problem) => return discard_body(respond_checked(problem, ctx, route), request),
             }
@@ -163,7 +163,7 @@ impl ApiEndpoint {
         };
         let result = AssertUnwindSafe(work).catch_unwind().await;
         match result {
-            Ok(Ok(response)) => check_success(response, ctx, route),
+            Ok(Ok(response)) => check_response_status(response, ctx, route),
             Ok(Err(error)) => {
                 let template = route.map_or("", |route| route.template);
                 let problem = problem::from_error(&error).with_resource_name(template, uri.path());
@@ -213,8 +213,7 @@ fn check_request(
 }
 
 /// Returns whether the query has more than [`PARAMETERS_MAX`] parameters. They are counted before
-/// decoding, because a decoded parameter takes many times the two bytes that it may occupy in the
-/// query.
+/// decoding, because a parameter of two bytes takes far more memory once it is decoded.
 fn has_too_many_parameters(request: &Request) -> bool {
     request.uri().query().is_some_and(|query| query.split('&').nth(PARAMETERS_MAX).is_some())
 }
@@ -278,9 +277,9 @@ fn discard_body(response: Response, request: &mut Request) -> Response {
     let headers = request.headers();
     let has_credentials = [AUTHORIZATION, COOKIE].iter().any(|name| headers.contains_key(name));
     let should_drain = has_credentials && has_body(request) && !headers.contains_key(EXPECT);
-    match request.data::<Upgrades>().cloned().filter(|_| should_drain) {
-        Some(upgrades) => {
-            upgrades.serve(discard(request.take_body()));
+    match request.data::<ConnectionTasks>().cloned().filter(|_| should_drain) {
+        Some(connection_tasks) => {
+            connection_tasks.serve(discard(request.take_body()));
             response
         }
         None => close_if_body_unread(response, request),
@@ -348,7 +347,11 @@ fn respond(mut problem: Problem, ctx: &RequestContext, route: Option<MatchedPath
 
 /// Passes a successful response through, and converts a bare error status from the framework to a
 /// problem.
-fn check_success(response: Response, ctx: &RequestContext, route: Option<MatchedPath>) -> Response {
+fn check_response_status(
+    response: Response,
+    ctx: &RequestContext,
+    route: Option<MatchedPath>,
+) -> Response {
     let status = response.status();
     if ctx.mom.is_some() {
         return response;
@@ -393,14 +396,14 @@ fn add_common_headers(
 
 /// Records metrics and logs the request. Uses the route template instead of the path, which may
 /// contain a receipt.
-fn observe(
+fn record_request(
     method: &Method,
     route: Option<MatchedPath>,
     ctx: &RequestContext,
     status: StatusCode,
     started: Instant,
 ) {
-    let route = route.map_or(UNMATCHED, |route| route.template);
+    let route = route.map_or(UNMATCHED_ROUTE, |route| route.template);
     let elapsed = started.elapsed();
     let method = method_label(method);
     let status = status.as_u16();

@@ -287,15 +287,15 @@ pub struct Limit(i32);
 impl QueryValue for Limit {
     fn read(text: &str) -> Result<Self, String> {
         match text.parse::<i32>() {
-            Ok(limit @ 1..=limits::PAGE_MAX) => Ok(Self(limit)),
-            _ => Err(format!("must be an integer from 1 to {}", limits::PAGE_MAX)),
+            Ok(limit @ 1..=limits::PAGE_SIZE_MAX) => Ok(Self(limit)),
+            _ => Err(format!("must be an integer from 1 to {}", limits::PAGE_SIZE_MAX)),
         }
     }
 
     fn schema() -> MetaSchemaRef {
         MetaSchemaRef::Inline(Box::new(MetaSchema {
             minimum: Some(1.0),
-            maximum: Some(f64::from(limits::PAGE_MAX)),
+            maximum: Some(f64::from(limits::PAGE_SIZE_MAX)),
             ..MetaSchema::new_with_format("integer", "int32")
         }))
     }
@@ -305,7 +305,7 @@ impl Query<Limit> {
     /// Returns the limit, or the default page size if the parameter is absent.
     #[must_use]
     pub fn get(&self) -> i32 {
-        self.0.as_ref().map_or(limits::PAGE_DEFAULT, |limit| limit.0)
+        self.0.as_ref().map_or(limits::PAGE_SIZE_DEFAULT, |limit| limit.0)
     }
 }
 
@@ -340,7 +340,7 @@ text_values! {
     Cursor, |text| is_opaque(text, CURSOR_CHARS_MAX), "invalid cursor; use the `next_cursor` of the previous page",
         string_schema(OPAQUE_PATTERN, 1, CURSOR_CHARS_MAX);
     /// A name prefix.
-    Prefix, |text| text.is_empty() || QueueName::parse(text).is_ok(), "must be the start of a valid name",
+    Prefix, |text| text.is_empty() || QueueName::parse(text).is_ok(), "must start with a letter or digit and have at most 128 characters from A-Z a-z 0-9 . _ -",
         string_schema("^([A-Za-z0-9][A-Za-z0-9._-]{0,127})?$", 0, 128);
     /// A substring to search for in names.
     Search, |text| text.len() <= 257 && text.bytes().all(|b| b.is_ascii_graphic() || b == b' '),

@@ -1,5 +1,5 @@
-//! Runs the parsing of request bodies and frames. A large input takes hundreds of milliseconds,
-//! which would stall every other request on a runtime thread.
+//! Parses large request bodies and frames on blocking threads. Parsing a large input takes hundreds
+//! of milliseconds, so doing it on a runtime thread would stall that thread's other requests.
 
 use std::sync::Arc;
 use tertulia_base::env::{Spawn, blocking};

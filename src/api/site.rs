@@ -52,9 +52,9 @@ pub(super) fn is_cross_origin(request: &Request) -> bool {
     headers.get(ORIGIN).is_some_and(|origin| {
         let origin_authority = origin.to_str().ok().and_then(|origin| origin.split_once("://"));
         // A plain HTTP listener may be behind a proxy that terminates TLS.
-        let is_plain = *request.scheme() != Scheme::HTTPS;
+        let is_plain_http = *request.scheme() != Scheme::HTTPS;
         origin_authority.is_none_or(|(scheme, origin_authority)| {
-            Some(origin_authority) != authority(request) || (scheme != "https" && !is_plain)
+            Some(origin_authority) != authority(request) || (scheme != "https" && !is_plain_http)
         })
     })
 }

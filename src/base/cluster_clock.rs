@@ -16,8 +16,9 @@ const SKEW_SECONDS_MIN: u64 = 5;
 /// never set, and is left out of the median.
 const VALID_WALL_MS_MIN: u64 = 1_767_225_600_000;
 
-/// How long the local clock keeps its previous vote after it steps away from the cluster time. This
-/// leaves time for fresh readings, since members read each other's clocks every second.
+/// How long this node keeps voting for its previous time after the local clock jumps away from the
+/// cluster time. Members read each other's clocks every second, so this leaves time for fresh
+/// readings.
 const STEP_DELAY_MS: u64 = 3_000;
 /// Marks an offset or a time that is not set.
 const UNSET: i64 = i64::MAX;
@@ -38,17 +39,17 @@ pub struct ClusterClock {
     peer_median: AtomicI64,
     /// Whether the other members include the local clock in their median.
     is_member: AtomicBool,
-    /// The offset that the local clock votes for.
+    /// This node's input to the median: its wall clock minus its boottime, in ms.
     vote: AtomicI64,
     /// The boottime at which a step of the local clock was detected, while its vote is delayed.
     stepped_at_ms: AtomicI64,
     /// The number of other members, whether or not their clocks are known.
     peer_count: AtomicUsize,
-    /// A lower bound of the cluster time, as an offset. See [`Self::set_floor`].
+    /// A lower bound of the cluster time, as an offset. See [`Self::set_lower_bound`].
     floor: AtomicI64,
-    /// The upper bound for the upper median, which is the local clock's offset clamped to
-    /// `high..=tie_high`. It is `i64::MIN` unless an even number of clocks is known and at least
-    /// one is missing.
+    /// Used to break a tie between the two middle clocks. Clamping the local clock's offset to
+    /// `high..=tie_high` yields the later one. It is `i64::MIN` unless an even number of clocks is
+    /// known and at least one is missing.
     tie_high: AtomicI64,
 }
 
@@ -100,12 +101,13 @@ impl ClusterClock {
         wall_ms
     }
 
-    /// Sets the floor: a cluster time, in ms, that this node stored before it restarted.
+    /// Sets a lower bound for the cluster time, in ms: the time that this node stored before it
+    /// restarted.
     ///
     /// A restarted node may know only two of three clocks, and one of them may be wrong. It
     /// normally uses the earlier clock, but switches to the later one if only the earlier one is
-    /// behind the floor [F24].
-    pub fn set_floor(&self, wall_ms: u64) {
+    /// below the bound [F24].
+    pub fn set_lower_bound(&self, wall_ms: u64) {
         self.floor.store(diff_ms(wall_ms, self.boottime_ms()), Ordering::Relaxed);
     }
 
@@ -121,8 +123,8 @@ impl ClusterClock {
         if is_too_early(lower) && !is_too_early(upper) { upper } else { lower }
     }
 
-    /// Records a member's wall time, which was read at some local boottime within `read_at` (in
-    /// ms).
+    /// Records a member's wall time. `read_at` is the range of local boottimes, in ms, within which
+    /// the member read its clock.
     ///
     /// The estimate of the member's clock moves only as far as needed to agree with the reading,
     /// because a slow response is imprecise.
@@ -165,8 +167,8 @@ impl ClusterClock {
     }
 
     /// Sets whether this node is a member or about to become one. A non-member leaves its own clock
-    /// out of the median, as the members do. Otherwise they could consider the sessions that it
-    /// creates expired.
+    /// out of the median, as the members do. Otherwise the members could treat this node's new
+    /// sessions as already expired.
     pub fn set_member(&self, is_member: bool) {
         self.is_member.store(is_member, Ordering::Relaxed);
     }
@@ -277,7 +279,7 @@ mod tests {
 
     /// Returns the cluster time on a member whose own clock shows `walls[0]` and whose peers'
     /// clocks show the remaining values.
-    fn median(walls: &[u64]) -> u64 {
+    fn cluster_time(walls: &[u64]) -> u64 {
         let clock = ClusterClock::new(ManualClock::new(walls[0]));
         for (index, wall_ms) in walls.iter().enumerate().skip(1) {
             clock.observe(NodeId(index as u64), *wall_ms, &(1_000..=1_000));
@@ -303,7 +305,7 @@ mod tests {
             for first in 0..walls.len() {
                 let mut rotated = walls.clone();
                 rotated.rotate_left(first);
-                assert_eq!(median(&rotated), expected, "{rotated:?}");
+                assert_eq!(cluster_time(&rotated), expected, "{rotated:?}");
             }
         }
     }
@@ -317,7 +319,7 @@ mod tests {
         }
         assert_eq!(clock.wall_ms(), NOW - DAY);
         clock.set_member(false);
-        assert_eq!(clock.wall_ms(), median(&walls));
+        assert_eq!(clock.wall_ms(), cluster_time(&walls));
     }
 
     #[test]
@@ -367,7 +369,7 @@ mod tests {
         ] {
             for (local, peer) in [(walls[0], walls[1]), (walls[1], walls[0])] {
                 let clock = ClusterClock::new(ManualClock::new(local));
-                clock.set_floor(floor);
+                clock.set_lower_bound(floor);
                 clock.retain_members(&(1..=peer_count).map(NodeId).collect());
                 clock.observe(NodeId(1), peer, &(1_000..=1_000));
                 assert_eq!(clock.wall_ms(), expected, "local {local}, peer {peer}, floor {floor}");

@@ -140,7 +140,7 @@ impl ConnectionPermit {
             let entry = connections
                 .and_then(|connections| connections.get_mut(&self.id))
                 .ok_or(MemoryFull)?;
-            let reservation = entry.buffers.get_or_insert_with(|| account.empty());
+            let reservation = entry.buffers.get_or_insert_with(|| account.empty_reservation());
             if reservation.grow_to(bytes).is_ok() {
                 reservation.set(bytes);
                 return Ok(());

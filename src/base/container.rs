@@ -35,7 +35,7 @@ fn limit_files(line: &str) -> Option<Vec<PathBuf>> {
 mod tests {
     use super::*;
 
-    fn limit(groups: &str, files: &[(&str, &str)]) -> Option<usize> {
+    fn limit_for(groups: &str, files: &[(&str, &str)]) -> Option<usize> {
         lowest_limit(&|path| match path.strip_prefix("/sys/fs/cgroup") {
             Ok(path) => {
                 files.iter().find(|it| Path::new(it.0) == path).map(|it| format!("{}\n", it.1))
@@ -48,13 +48,13 @@ mod tests {
     fn lowest_limit_of_cgroup_and_ancestors_applies() {
         let pod =
             [("pod/memory.max", "500"), ("pod/app/memory.max", "max"), ("other/memory.max", "1")];
-        assert_eq!(limit("0::/pod/app\n", &pod), Some(500));
-        assert_eq!(limit("0::/\n", &[("memory.max", "300")]), Some(300));
-        assert_eq!(limit("0::/\n", &[("memory.max", "max")]), None);
+        assert_eq!(limit_for("0::/pod/app\n", &pod), Some(500));
+        assert_eq!(limit_for("0::/\n", &[("memory.max", "300")]), Some(300));
+        assert_eq!(limit_for("0::/\n", &[("memory.max", "max")]), None);
         let cgroup_v1 = "5:cpu,cpuacct:/docker/a\n4:memory:/docker/a\n0::/\n";
-        assert_eq!(limit(cgroup_v1, &[("memory/memory.limit_in_bytes", "700")]), Some(700));
+        assert_eq!(limit_for(cgroup_v1, &[("memory/memory.limit_in_bytes", "700")]), Some(700));
         assert_eq!(
-            limit(cgroup_v1, &[("memory/memory.limit_in_bytes", "9223372036854771712")]),
+            limit_for(cgroup_v1, &[("memory/memory.limit_in_bytes", "9223372036854771712")]),
             None
         );
     }

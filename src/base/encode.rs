@@ -11,15 +11,15 @@ use serde::Serialize;
 /// Panics if the value contains a sequence of unknown length, which postcard does not support.
 #[must_use]
 pub fn encode<T: Serialize + ?Sized>(value: &T, capacity: usize) -> Vec<u8> {
-    postcard::serialize_with_flavor(value, EncodedBytes(Vec::with_capacity(capacity)))
+    postcard::serialize_with_flavor(value, OutputBuffer(Vec::with_capacity(capacity)))
         .expect("all sequences have a known length")
 }
 
 /// The output buffer of [`encode`]. It copies payloads in bulk, whereas `postcard::to_extend`
 /// copies them byte by byte.
-struct EncodedBytes(Vec<u8>);
+struct OutputBuffer(Vec<u8>);
 
-impl Flavor for EncodedBytes {
+impl Flavor for OutputBuffer {
     type Output = Vec<u8>;
 
     #[inline]

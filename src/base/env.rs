@@ -211,8 +211,8 @@ impl Listener for SystemListener {
             // Without this timeout, writes to a client whose machine is down would appear to
             // succeed for 15 minutes, and the leases of its event stream would be renewed for that
             // long.
-            let unacknowledged_ms = super::limits::BODY_TIMEOUT.as_millis() as u32;
-            rustix::net::sockopt::set_tcp_user_timeout(&tcp, unacknowledged_ms)?;
+            let user_timeout_ms = super::limits::BODY_TIMEOUT.as_millis() as u32;
+            rustix::net::sockopt::set_tcp_user_timeout(&tcp, user_timeout_ms)?;
             Ok((Box::new(tcp) as Box<dyn ByteStream>, remote))
         })
     }

@@ -1,7 +1,7 @@
 //! Hybrid logical clock: wall time that never runs backwards on a node, unless the node's clock was
 //! far ahead and is then corrected. It is used for ordering only, and safety never depends on it.
 //!
-//! A single node timestamps grouped messages with [`HlcClock::monotonic`], which never runs
+//! A single-node cluster timestamps grouped messages with [`HlcClock::monotonic`], which never runs
 //! backwards.
 
 use super::clock::Clock;
@@ -53,7 +53,7 @@ impl HlcClock {
         if floor.0 > clock.wall_ms() + limits::HLC_SKEW_MS_MAX {
             tracing::warn!(
                 stored_ms = floor.0,
-                "found a stored timestamp ahead of the wall clock [F24]"
+                "the last stored timestamp is in the future; check the system clock"
             );
             last = (0, 0);
         }

@@ -77,7 +77,7 @@ pub const SMALL_HEAD_BYTES_MAX: usize = 16 << 10;
 /// Memory charged to the anonymous pool while a head above [`SMALL_HEAD_BYTES_MAX`] is read. The
 /// charge is fixed because in HTTP/2 a single byte can expand to a whole field, so the bytes
 /// received do not predict the decoded size.
-pub const LARGE_HEAD_BYTES: usize = 8 * HEADER_BYTES_MAX;
+pub const LARGE_HEAD_CHARGE_BYTES: usize = 8 * HEADER_BYTES_MAX;
 /// Fixed memory charge for an unread response, in addition to its body.
 pub const RESPONSE_OVERHEAD_BYTES: usize = 4 << 10;
 /// Bytes of request bodies that an HTTP/2 client may send on one connection before the node reads
@@ -188,9 +188,9 @@ pub const STREAM_BYTES_MAX: i64 = (1 << 53) - 1;
 pub const RECEIPT_CHARS_MAX: usize = 512;
 
 /// Maximum page size of a list.
-pub const PAGE_MAX: i32 = 500;
+pub const PAGE_SIZE_MAX: i32 = 500;
 /// Default page size of a list.
-pub const PAGE_DEFAULT: i32 = 100;
+pub const PAGE_SIZE_DEFAULT: i32 = 100;
 /// Maximum queues per user. Creating more fails with 429 `quota-exceeded`.
 pub const QUEUES_PER_USER_MAX: usize = 10_000;
 /// Maximum topics per user. Creating more fails with 429 `quota-exceeded`.
@@ -243,7 +243,7 @@ pub const USAGE_CACHE_TTL: Duration = Duration::from_secs(1);
 pub const QUOTA_MAX: i64 = STREAM_BYTES_MAX;
 /// Maximum entries in the cache of verified HTTP Basic passwords. Each entry is tied to a version
 /// of its user.
-pub const BASIC_CACHE_ENTRIES_MAX: usize = 10_000;
+pub const PASSWORD_CACHE_ENTRIES_MAX: usize = 10_000;
 
 /// Maximum bytes of writes queued for the disk. Further writes get 503 `overloaded`. Metric
 /// `tertulia_store_waiting_bytes`.
@@ -289,7 +289,7 @@ pub const LOG_VARIANTS_MAX: usize = 256;
 pub const METRICS_QUEUES_MAX: usize = 200;
 /// Maximum queues and subscriptions whose stats a node reports to its peers. It picks those with
 /// the most messages.
-pub const STATS_READERS_MAX: usize = 20_000;
+pub const STATS_ENTRIES_MAX: usize = 20_000;
 /// Timeout for fetching a peer's stats.
 pub const PEER_STATS_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// How long a member keeps serving after a shutdown signal while reporting that it is not ready, so
@@ -330,7 +330,7 @@ pub const HANDOFF_BACKOFF: Duration = Duration::from_millis(500);
 pub const ROLLBACK_AFTER: Duration = Duration::from_secs(2);
 /// Maximum queues and topics without unsettled messages that a new replica requests from an old one
 /// in one call.
-pub const HANDOFF_IDLE_BATCH_MAX: usize = 256;
+pub const HANDOFF_IDLE_STREAMS_MAX: usize = 256;
 /// Maximum queues and topics with unsettled messages that a new replica copies concurrently.
 pub const HANDOFF_CONCURRENCY: usize = 16;
 /// How long a long poll delays its first attempt when the local node has no message for it.
@@ -407,10 +407,10 @@ pub const SEND_QUEUE_BYTES_MAX: usize = 64 << 20;
 /// Maximum bytes of messages in one pull response. One message is always allowed.
 pub const PULL_BYTES_MAX: usize = 1 << 20;
 /// Age at which a replica checks whether the other replicas also have a grant.
-pub const ORPHAN_CHECK_AGE: Duration = Duration::from_secs(10);
+pub const GRANT_CHECK_AGE: Duration = Duration::from_secs(10);
 /// Number of messages copied over a link before the gaps between their sequence numbers are
 /// closed [F16].
-pub const CLOSE_GAPS_AFTER_COPIES: usize = 16;
+pub const CLOSE_GAPS_AFTER_MESSAGES: usize = 16;
 /// Minimum interval between two attempts to close the gaps of one link.
 pub const CLOSE_GAPS_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of past incarnations that a stream tracks individually before they are folded into one

@@ -220,7 +220,7 @@ impl Account {
 
     /// Returns an empty reservation that can grow later.
     #[must_use]
-    pub fn empty(&self) -> Reservation {
+    pub fn empty_reservation(&self) -> Reservation {
         Reservation { account: self.clone(), bytes: 0 }
     }
 
@@ -229,7 +229,7 @@ impl Account {
     /// # Errors
     /// Returns [`MemoryFull`] if that would exceed the account's share.
     pub fn reserve(&self, bytes: usize) -> Result<Reservation, MemoryFull> {
-        let mut reservation = self.empty();
+        let mut reservation = self.empty_reservation();
         reservation.grow_to(bytes).map(|()| reservation)
     }
 }

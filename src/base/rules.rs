@@ -45,7 +45,7 @@ rules! {
         CorruptReplicasGiveNoEvidence = "R13",
         /// A store request from an earlier incarnation of a node is rejected.
         RejectOldIncarnations = "R17",
-        /// A lease lasts slightly longer on the replicas than the consumer is told.
+        /// A lease lasts slightly longer on the replicas than the duration given to the consumer.
         ReplicasAddLeaseMargin = "R22",
         /// A renewal by the broker never shortens a lease.
         RenewalsNeverShorten = "R21",
@@ -130,7 +130,7 @@ rules! {
         /// Sequence numbers are closed as unused only if no replica has ever seen them.
         ClosingGapsRequiresAllReplicas = "F16",
         /// The id of a forwarded message is derived from the original message and the link.
-        CopyIdsDeriveFromSource = "F17",
+        ForwardedIdsDeriveFromSource = "F17",
         /// A replica does not act on a request that specifies a newer version of the record than
         /// its own.
         StaleRecordsAreNotUsed = "F20",

@@ -60,7 +60,7 @@ async fn grouped_message_ages_and_expires_by_send_time() {
     }
     for expected in [(1, 60), (0, 0)] {
         clock.advance_ms(60_000);
-        messages.scan_heads(None).await;
+        messages.scan_for_expired_messages(None).await;
         let entry = objects.get_queue(&ana, "q").await.unwrap();
         let stats = messages.queue_stats(&entry).await.unwrap();
         assert_eq!((stats.ready, stats.oldest_age_seconds), expected);

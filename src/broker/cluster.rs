@@ -179,7 +179,7 @@ impl ClusterControl {
             if member.health.replicas_pending > 0 {
                 let pending = member.health.replicas_pending;
                 problems.push(format!(
-                    "{name} is still copying queues and topics: {pending} remaining"
+                    "{name} is still copying its replicas of queues and topics ({pending} remaining)"
                 ));
             }
         }
@@ -275,9 +275,9 @@ pub fn health_problems(health: Health) -> Vec<String> {
     };
     let messages = match corrupt_messages {
         0 => None,
-        count => {
-            Some(format!("messages are corrupt on disk: {count}; see the node's log for details"))
-        }
+        count => Some(format!(
+            "corrupt messages were found on disk ({count} in total); see the node's log for details"
+        )),
     };
     let metadata = health.had_corrupt_metadata.then(|| {
         "the node has found corrupt metadata since it started; check its log and its disk"
@@ -316,12 +316,12 @@ fn node_problem(state: &NodeState) -> Option<String> {
     if let Some(old) = state.replaces {
         return Some(match state.role {
             NodeRole::NonMember => format!(
-                "{node} has set aside the corrupt store of member {old} and is waiting to replace it; if this \
+                "{node} was member {old} until its store became corrupt, and is waiting to replace that member; if this \
                  persists, run `tertulia cluster replace {old} {} --dry-run` to see why",
                 state.node
             ),
             _ => format!(
-                "{node} has set aside the corrupt store of member {old} and is copying its data from other members"
+                "{node} is replacing member {old}, whose store became corrupt, and is copying data from the other members"
             ),
         });
     }

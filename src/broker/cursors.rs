@@ -5,7 +5,7 @@ use super::{BrokerError, BrokerResult, Page};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use subtle::ConstantTimeEq as _;
-use tertulia_base::limits::PAGE_MAX;
+use tertulia_base::limits::PAGE_SIZE_MAX;
 use tertulia_security::Keys;
 
 const MAC_BYTES: usize = 16;
@@ -30,7 +30,7 @@ impl<'a> Paginator<'a> {
     fn mac(&self, keys: &Keys, last: &[u8]) -> [u8; MAC_BYTES] {
         let mut parts = self.parts.to_vec();
         parts.push(last);
-        keys.mac_cursor(&parts)
+        keys.cursor_mac(&parts)
     }
 
     /// Returns the cursor for the page that follows the item with the sort key `last`.
@@ -87,9 +87,9 @@ impl<'a> Paginator<'a> {
 /// Validates the requested page size.
 pub(crate) fn page_limit(limit: i32) -> BrokerResult<usize> {
     match usize::try_from(limit) {
-        Ok(count) if (1..=PAGE_MAX).contains(&limit) => Ok(count),
+        Ok(count) if (1..=PAGE_SIZE_MAX).contains(&limit) => Ok(count),
         _ => {
-            let message = format!("limit {limit} is out of range; use 1 to {PAGE_MAX}");
+            let message = format!("limit {limit} is out of range; use 1 to {PAGE_SIZE_MAX}");
             Err(BrokerError::invalid("query.limit", "range", message))
         }
     }

@@ -29,7 +29,7 @@ pub enum BrokerError {
     },
     /// The scopes of the caller's API key do not cover the operation.
     #[error(
-        "the API key's scopes do not cover `{required}`; use a session, or a key with wider access"
+        "the API key's scopes do not allow `{required}`; log in, or use an API key with broader scopes"
     )]
     OutOfScope {
         /// The missing permission, or an operation that no scoped API key may use.
@@ -75,7 +75,7 @@ pub enum BrokerError {
         kind: &'static str,
     },
     #[error(
-        "the resource already exists with different settings; send matching settings, or change the mutable ones with PATCH"
+        "the resource already exists with different settings; send matching settings, or update the resource with PATCH"
     )]
     ConfigConflict(
         /// The settings that differ.
@@ -83,7 +83,7 @@ pub enum BrokerError {
     ),
     /// The lease expired and the message was leased again.
     #[error(
-        "the lease is no longer valid and nothing was recorded; stop processing the message, as another consumer may have it"
+        "the lease is no longer valid, so the request had no effect; stop processing the message, because another consumer may have received it"
     )]
     LeaseLost,
     #[error(
@@ -91,7 +91,7 @@ pub enum BrokerError {
     )]
     NotEmpty,
     #[error(
-        "the user still owns {count} queues or topics; delete or transfer them, or set the `owned` parameter"
+        "the user still owns {count} queues or topics; delete them first, or pass `owned=delete` or `owned=transfer`"
     )]
     UserOwnsResources { count: usize },
     /// The queue accepts no new messages and is deleted once it is empty.
@@ -154,10 +154,12 @@ pub enum BrokerError {
     /// The client made too many attempts within a minute.
     #[error("too many attempts; retry in {retry_after_seconds} s")]
     RateLimited { retry_after_seconds: i32 },
-    #[error("too many messages are leased; settle some of them or raise `max_in_flight`")]
+    #[error(
+        "the limit on leased messages has been reached; ack or release some of them, or raise `max_in_flight`"
+    )]
     InFlightLimit,
     /// A limit on the number or size of resources has been reached.
-    #[error("limit of {limit} {resource} reached; free some capacity and retry")]
+    #[error("the limit of {limit} {resource} has been reached; free up capacity and retry")]
     QuotaExceeded {
         /// The limited resource, such as `API keys`.
         resource: &'static str,

@@ -86,10 +86,10 @@ macro_rules! object {
             }
             fn owned_by(catalog: &Catalog, user: UserId) -> Vec<(RecordKey, Arc<Record>)> {
                 let owned = catalog.$owned(user).into_iter();
-                let keyed = |(name, record): ($name, Arc<Record>)| {
+                let with_key = |(name, record): ($name, Arc<Record>)| {
                     (RecordKey::new(Kind::$type, name.as_str()), record)
                 };
-                owned.map(keyed).collect()
+                owned.map(with_key).collect()
             }
             fn owner(&self) -> UserId {
                 self.owner

@@ -109,7 +109,7 @@ impl Objects {
 
     /// Returns a queue or topic if the caller has any permission on it.
     async fn get_object<T: Object>(&self, caller: &Caller, name: &str) -> BrokerResult<Entry<T>> {
-        let authorize = |_: &Record, object: &T| self.access.require_any(caller, object);
+        let authorize = |_: &Record, object: &T| self.access.require_any_permission(caller, object);
         let (key, record) = self.find_object(name, authorize).await?;
         to_entry(&key, record)
     }
@@ -142,10 +142,10 @@ impl Objects {
                 differences => Err(BrokerError::ConfigConflict(differences)),
             }
         };
-        let record = self.records.update_with(key, related, rule).await?;
+        let record = self.records.update_with_related(key, related, rule).await?;
         if is_created && self.catalog.user_by_id(caller.user).is_none() {
             // The owner was deleted concurrently, and that deletion missed the new object.
-            self.delete_owned::<T>(key, &record).await?;
+            self.delete_owned_object::<T>(key, &record).await?;
             return Err(BrokerError::Unauthenticated);
         }
         if is_created {
@@ -165,7 +165,7 @@ impl Objects {
         let (generation, version) = (record.generation, record.version);
         let stream = self.coordinator.stream(generation, version, object.data_key(), replicas);
         stream.ok_or_else(|| {
-            tracing::error!(stream = %generation, kind = T::KIND_NAME, "failed to unwrap data key");
+            tracing::error!(stream = %generation, kind = T::KIND_NAME, "failed to decrypt the data key of a queue or topic");
             BrokerError::Internal
         })
     }
@@ -184,7 +184,7 @@ impl Objects {
     }
 
     /// Drafts the next version of a live object and sets its modification time.
-    pub(super) fn update_draft<T: Object>(&self, latest: &Record, next: T) -> Draft {
+    pub(super) fn next_version_draft<T: Object>(&self, latest: &Record, next: T) -> Draft {
         let value = next.with_updated_ms(self.clock.wall_ms()).into_value();
         Draft { generation: latest.generation, state: RecordState::Live, value }
     }
@@ -202,7 +202,7 @@ impl Objects {
             if object.owner() != from {
                 return Ok(Step::Keep(Arc::clone(latest)));
             }
-            Ok(Step::Write(self.update_draft(latest, object.clone().with_owner(to))))
+            Ok(Step::Write(self.next_version_draft(latest, object.clone().with_owner(to))))
         };
         match self.records.update(key, rule).await {
             Err(error) if error != T::NOT_FOUND => Err(error),
@@ -234,7 +234,7 @@ impl Objects {
         let paginator = Paginator::new(&parts);
         let after = paginator.decode_cursor(&self.keys, cursor)?;
         let entries = match owner_id {
-            None => self.list_visible::<T>(caller, prefix, after.as_deref(), limit + 1),
+            None => self.list_visible_objects::<T>(caller, prefix, after.as_deref(), limit + 1),
             Some(Some(id)) => {
                 self.list_visible_owned_by::<T>(caller, id, prefix, after.as_deref(), limit + 1)
             }
@@ -260,7 +260,7 @@ impl Objects {
         Ok(self.catalog.user(&name).and_then(|record| record.user().map(|user| user.id)))
     }
 
-    fn list_visible<T: Object>(
+    fn list_visible_objects<T: Object>(
         &self,
         caller: &Caller,
         prefix: &str,

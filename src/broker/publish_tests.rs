@@ -144,7 +144,7 @@ async fn g15_repeated_forwarding_stores_exactly_one_copy() {
     let record =
         broker.records.catalog.topic(&tertulia_base::names::TopicName::parse("news").unwrap());
     let record = record.unwrap();
-    broker.messages.forward_pending(&record, record.topic().unwrap()).await.unwrap();
+    broker.messages.forward_pending_messages(&record, record.topic().unwrap()).await.unwrap();
     assert!(receive(&broker, &ana, Source::Queue("inbox")).await.is_empty());
 }
 
@@ -366,7 +366,7 @@ async fn link_moves_partial_batch_into_full_queue_in_order() {
     let mut bodies = Vec::new();
     for _ in 0..10 {
         // The call may fail, because some messages do not fit.
-        let _ = broker.messages.forward_pending(&record, record.topic().unwrap()).await;
+        let _ = broker.messages.forward_pending_messages(&record, record.topic().unwrap()).await;
         for message in receive(&broker, &ana, Source::Queue("inbox")).await {
             bodies.extend(texts(std::slice::from_ref(&message)));
             let ack = vec![Settlement::new(message.receipt.unwrap(), Action::Ack)];
@@ -445,8 +445,8 @@ async fn r45_link_pauses_until_permission_is_restored() {
         .await
         .unwrap();
     // Scan like the maintenance task: queues first, then topics.
-    let topics = broker.messages.scan_heads(None).await;
-    broker.messages.scan_heads(topics).await;
+    let topics = broker.messages.scan_for_expired_messages(None).await;
+    broker.messages.scan_for_expired_messages(topics).await;
     for stream in broker.messages.coordinator.replica().maintenance_queue().take() {
         broker.messages.maintain_stream(stream).await.unwrap();
     }

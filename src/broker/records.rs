@@ -120,11 +120,11 @@ impl Records {
         key: &RecordKey,
         rule: impl ChangeRule,
     ) -> BrokerResult<Arc<Record>> {
-        self.update_with(key, &[], rule).await
+        self.update_with_related(key, &[], rule).await
     }
 
     /// Like [`Self::update`], but for a rule that also reads the records under `related`.
-    pub(crate) async fn update_with(
+    pub(crate) async fn update_with_related(
         &self,
         key: &RecordKey,
         related: &[RecordKey],
@@ -135,13 +135,13 @@ impl Records {
             self.refresh(from_ref(key)).await?;
         }
         // With `dyn`, the retry loop is compiled once instead of once per rule.
-        self.apply(key, related, &mut rule).boxed().await
+        self.run_update(key, related, &mut rule).boxed().await
     }
 
-    async fn apply(
+    async fn run_update(
         &self,
         key: &RecordKey,
-        mut unconfirmed: &[RecordKey],
+        mut unconfirmed_keys: &[RecordKey],
         rule: &mut dyn ChangeRule,
     ) -> BrokerResult<Arc<Record>> {
         let mut superseded: Option<(ChangeError, Generation)> = None;
@@ -165,8 +165,8 @@ impl Records {
                     is_confirmed = true;
                     continue;
                 }
-                (Err(_), None) if !unconfirmed.is_empty() => {
-                    self.confirm_all(std::mem::take(&mut unconfirmed)).await?;
+                (Err(_), None) if !unconfirmed_keys.is_empty() => {
+                    self.confirm_all(std::mem::take(&mut unconfirmed_keys)).await?;
                     continue;
                 }
                 (Ok(Step::Keep(record)), _) => return Ok(record),
@@ -244,9 +244,9 @@ impl Records {
     /// Frees records concurrently so that they share commits. Returns how many were in use, or the
     /// first error after all have been attempted.
     pub(crate) async fn free_all(&self, keys: Vec<RecordKey>) -> BrokerResult<usize> {
-        let freed = join_all(keys.iter().map(|key| self.free(key))).await;
-        let freed: Vec<bool> = freed.into_iter().collect::<BrokerResult<_>>()?;
-        Ok(freed.into_iter().filter(|freed| *freed).count())
+        let results = join_all(keys.iter().map(|key| self.free(key))).await;
+        let freed: Vec<bool> = results.into_iter().collect::<BrokerResult<_>>()?;
+        Ok(freed.into_iter().filter(|was_freed| *was_freed).count())
     }
 }
 

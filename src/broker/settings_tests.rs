@@ -132,13 +132,13 @@ fn numeric_settings_are_bounded() {
     max.validate().unwrap();
     let decrement = |n: Option<i32>| n.map(|n| n - 1);
     let increment = |n: Option<i32>| n.map(|n| n + 1);
-    macro_rules! beyond {
+    macro_rules! out_of_range {
         ($($field:ident),*) => {[$(
             (QueueChange { $field: decrement(min.$field), ..empty_change() }, stringify!($field)),
             (QueueChange { $field: increment(max.$field), ..empty_change() }, stringify!($field)),
         )*]};
     }
-    let cases = beyond!(
+    let cases = out_of_range!(
         lease_seconds,
         max_message_bytes,
         replicas,
@@ -474,7 +474,7 @@ async fn leased_head_does_not_block_expiry() {
     send(&broker, &ana, "a").await;
     send(&broker, &ana, "b").await;
     clock.advance_ms(61_000);
-    broker.messages.scan_heads(None).await;
+    broker.messages.scan_for_expired_messages(None).await;
     let name = tertulia_base::names::QueueName::parse("q").unwrap();
     let record = broker.records.catalog.queue(&name).unwrap();
     let stream = broker.objects.live_stream(&record).unwrap();

@@ -135,7 +135,7 @@ pub struct StatsCollector {
     started: Instant,
     peer_stats: Mutex<PeerStats>,
     /// Whether a client has queried the stats since the last round.
-    has_demand: AtomicBool,
+    has_recent_query: AtomicBool,
     /// Holds a new cell for each round. The first watcher to need the cluster state fills the cell
     /// for all watchers.
     rounds: watch::Sender<Arc<OnceCell<ClusterState>>>,
@@ -166,7 +166,7 @@ impl StatsCollector {
             stopping: deps.stopping.clone(),
             started: Instant::now(),
             peer_stats: Mutex::default(),
-            has_demand: AtomicBool::new(false),
+            has_recent_query: AtomicBool::new(false),
             rounds: watch::Sender::default(),
             query_semaphore: Arc::new(Semaphore::new(1)),
             user_semaphores: Mutex::default(),
@@ -183,17 +183,17 @@ impl StatsCollector {
         while self.stopping.run_until_cancelled(ticks.tick()).await.is_some() {
             let round_ms = self.uptime_ms() / ROUND_MS * ROUND_MS;
             let is_due = last_step != Some(round_ms / STEP_MS);
-            if self.has_demand.swap(false, Relaxed) || is_due {
+            if self.has_recent_query.swap(false, Relaxed) || is_due {
                 last_step = Some(round_ms / STEP_MS);
                 task.start_run();
-                self.collect(round_ms).await;
+                self.poll_members(round_ms).await;
                 task.finish_run(0, None);
             }
         }
     }
 
     /// Runs one round: polls the members and records their responses.
-    async fn collect(self: &Arc<Self>, round_ms: u64) {
+    async fn poll_members(self: &Arc<Self>, round_ms: u64) {
         let (now_ms, collector) = (self.uptime_ms(), self.clone());
         let responses = self.operations.cluster_stats().await;
         let merge = move || {
@@ -272,7 +272,7 @@ impl StatsCollector {
         caller: &Caller,
         query: impl FnOnce(&Self, &Caller) -> T + Send + 'static,
     ) -> BrokerResult<T> {
-        self.has_demand.store(true, Relaxed);
+        self.has_recent_query.store(true, Relaxed);
         let acquire = async {
             let user_permit = self.user_semaphore(caller.user).acquire_owned().await.ok()?;
             Some((user_permit, self.query_semaphore.clone().acquire_owned().await.ok()?))

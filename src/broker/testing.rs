@@ -113,7 +113,8 @@ fn build_broker(
     let clock = Arc::new(TestClock { boottime_ms: 1_000_000.into(), ..TestClock::default() });
     let rng = Arc::new(SystemRng);
     let keys = Arc::new(Keys::derive(&ClusterSecret::parse(&"A".repeat(44)).unwrap(), "test"));
-    let replication = replication(store, &registers, &keys, &(clock.clone() as Arc<dyn Clock>));
+    let replication =
+        build_replication(store, &registers, &keys, &(clock.clone() as Arc<dyn Clock>));
     let broker = Broker::new(&BrokerDeps {
         registers,
         receipts: Arc::new(ReceiptCipher::new(&keys, LOCAL_NODE, Incarnation(1), &SystemRng)),
@@ -139,7 +140,7 @@ fn build_broker(
 
 const LOCAL_NODE: NodeId = NodeId(1);
 
-fn replication(
+fn build_replication(
     store: Store,
     registers: &Arc<Registers>,
     keys: &Arc<Keys>,
@@ -212,10 +213,10 @@ pub fn subscription_set(
     match broker
         .records
         .catalog
-        .get(&RecordKey::new(Kind::Readers, topic.0))
+        .get(&RecordKey::new(Kind::SubscriptionSet, topic.0))
         .map(|it| it.value.clone())
     {
-        Some(Value::Readers(set)) => set,
+        Some(Value::SubscriptionSet(set)) => set,
         other => panic!("expected a subscription set, got {other:?}"),
     }
 }

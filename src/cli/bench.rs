@@ -140,7 +140,7 @@ fn build_plan(flags: &BenchFlags) -> anyhow::Result<Plan> {
     }
     Ok(Plan {
         endpoints: flags.endpoints.clone(),
-        ca_pem: if flags.endpoints.iter().all(Endpoint::is_plain) {
+        ca_pem: if flags.endpoints.iter().all(Endpoint::is_plain_http) {
             Ok(Vec::new())
         } else {
             std::fs::read(&flags.ca)
@@ -198,16 +198,19 @@ pub(super) fn bench(flags: &BenchFlags) -> Result<(), CliError> {
     if !report.guarantees_held() {
         return Err(CliError::new(
             USAGE,
-            anyhow!("the broker violated its delivery guarantees; see `lost`"),
+            anyhow!("the broker violated its delivery guarantees; see `lost` in the report"),
         ));
     }
     if report.sent == 0 {
-        return Err(CliError::new(FAILURE, anyhow!("no messages were sent; see `errors`")));
+        return Err(CliError::new(
+            FAILURE,
+            anyhow!("no messages were sent; see `errors` in the report"),
+        ));
     }
     Ok(())
 }
 
 fn create_history_file(path: &Path) -> anyhow::Result<Box<dyn Write + Send>> {
-    let file = File::create(path).with_context(|| path.display().to_string())?;
+    let file = File::create(path).with_context(|| format!("cannot create {}", path.display()))?;
     Ok(Box::new(BufWriter::with_capacity(1 << 18, file)))
 }

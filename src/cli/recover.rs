@@ -12,7 +12,7 @@ use tertulia_node::config::Settings;
 use tertulia_node::data_dir;
 use tertulia_node::member_file::MemberFile;
 use tertulia_node::merge::{self, MergeReport, NamedStore};
-use tertulia_node::recovery::{CopySummary, RecoveryError, SurvivingCopy};
+use tertulia_node::recovery::{RecoveryError, SurvivorData, SurvivorSummary};
 use tertulia_node::{NodeDeps, StartError, replacement_hint};
 use tertulia_store::FileDisk;
 use time::OffsetDateTime;
@@ -56,7 +56,7 @@ pub(super) struct RecoverFlags {
 /// Runs `tertulia cluster recover`.
 pub(super) async fn recover(flags: &RecoverFlags) -> Result<(), CliError> {
     let settings = serve::load_settings(&flags.node)?;
-    let path = settings.data_dir.join(data_dir::STORE);
+    let path = settings.data_dir.join(data_dir::STORE_DIR);
     ensure_store_exists(&path)?;
     let stores = flags.merge_from.iter().map(open_store).collect::<Result<Vec<_>, _>>()?;
     let disk = Arc::new(serve::open_disk(&settings)?);
@@ -64,8 +64,8 @@ pub(super) async fn recover(flags: &RecoverFlags) -> Result<(), CliError> {
         let secret = serve::load_secret(&settings)?;
         Ok(NodeDeps::system(disk.clone(), secret, Arc::new(String::new)))
     };
-    let copy = match SurvivingCopy::open(&deps()?, &settings) {
-        Ok(copy) => Some(copy),
+    let surviving = match SurvivorData::open(&deps()?, &settings) {
+        Ok(surviving) => Some(surviving),
         // The node was recovered by an earlier run, so this run only merges stores.
         Err(RecoveryError::SingleNode) if !stores.is_empty() => None,
         Err(error) => {
@@ -78,15 +78,15 @@ pub(super) async fn recover(flags: &RecoverFlags) -> Result<(), CliError> {
     };
     for (name, file) in &stores {
         let owner_check = merge::store_owner(&deps()?, &settings, file.clone()).and_then(|node| {
-            let is_known = copy.as_ref().is_none_or(|copy| copy.knows_member(node));
+            let is_known = surviving.as_ref().is_none_or(|surviving| surviving.knows_member(node));
             if is_known { Ok(()) } else { Err(merge::WRONG_CLUSTER.to_owned()) }
         });
         owner_check.map_err(|error| {
             CliError::new(FAILURE, anyhow!("{name}: {error}; nothing was changed"))
         })?;
     }
-    if let Some(copy) = copy {
-        confirm_and_recover(copy, &deps()?, &settings, flags.yes).await?;
+    if let Some(surviving) = surviving {
+        confirm_and_recover(surviving, &deps()?, &settings, flags.yes).await?;
         MemberFile::remove(&settings.data_dir);
     }
     if stores.is_empty() {
@@ -102,7 +102,7 @@ pub(super) async fn recover(flags: &RecoverFlags) -> Result<(), CliError> {
     if !deleted_elsewhere.is_empty() {
         let deleted_elsewhere = deleted_elsewhere.join(", ");
         print(format!(
-            "Deleted according to another store, but still present here: {deleted_elsewhere}\n"
+            "Deleted in another store, but still present on this node: {deleted_elsewhere}\n"
         ))?;
     }
     match skipped.is_empty() {
@@ -138,29 +138,29 @@ fn open_store(path: &PathBuf) -> Result<NamedStore, CliError> {
 /// Turns the surviving store into a single-node cluster. Prompts for confirmation first, unless
 /// `yes` is set.
 async fn confirm_and_recover(
-    copy: SurvivingCopy,
+    surviving: SurvivorData,
     deps: &NodeDeps,
     settings: &Settings,
     yes: bool,
 ) -> Result<(), CliError> {
-    copy.check_peers(deps, settings).await.map_err(to_cli_error)?;
-    print(format_summary(&copy.summary()))?;
+    surviving.check_peers(deps, settings).await.map_err(to_cli_error)?;
+    print(format_summary(&surviving.summary()))?;
     if !yes {
         if !confirm()? {
             return Err(CliError::new(FAILURE, anyhow!("aborted; nothing was changed")));
         }
         // Other members may have come back while the prompt was open.
-        copy.check_peers(deps, settings).await.map_err(to_cli_error)?;
+        surviving.check_peers(deps, settings).await.map_err(to_cli_error)?;
     }
     let (node, unreadable) =
-        copy.recover(deps).await.map_err(|error| to_cli_error(error.into()))?;
+        surviving.recover(deps).await.map_err(|error| to_cli_error(error.into()))?;
     let mut text = format!(
         "\nRecovered as a single-node cluster with node id {node}. Start the node and verify its data. \
          Then empty the data directories of the other nodes, even if you emptied them before the \
          recovery, start the nodes, and join them to the cluster.\n"
     );
     if !unreadable.is_empty() {
-        text += &format!("Unreadable and lost: {}\n", unreadable.join(", "));
+        text += &format!("Lost because the data could not be read: {}\n", unreadable.join(", "));
     }
     print(text)
 }
@@ -174,7 +174,7 @@ fn to_cli_error(error: RecoveryError) -> CliError {
 }
 
 /// Formats what the operator needs to know before confirming.
-fn format_summary(summary: &CopySummary) -> String {
+fn format_summary(summary: &SurvivorSummary) -> String {
     let last_sent = i128::from(summary.last_sent_ms) * 1_000_000;
     let last_sent =
         OffsetDateTime::from_unix_timestamp_nanos(last_sent).ok().filter(|_| last_sent > 0);

@@ -12,16 +12,16 @@ use tertulia_node::member_file::MemberFile;
 use tertulia_node::{MemberState, Node, StartError, data_dir, telemetry};
 
 /// How often the `member` file is compared with the layout.
-const MEMBER_FILE_PERIOD: Duration = Duration::from_millis(500);
+const MEMBER_FILE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Moves the store aside and restarts as a new node, if that is the remedy for `error`. Returns
 /// `None` if it is not; otherwise returns only on failure.
-pub(super) fn with_new_store(data_dir: &Path, error: &StartError) -> Option<CliError> {
+pub(super) fn restart_with_new_store(data_dir: &Path, error: &StartError) -> Option<CliError> {
     let obsolete_store_path =
-        || data_dir.join(format!("{}.older-{}", data_dir::STORE, SystemClock.wall_ms()));
+        || data_dir.join(format!("{}.older-{}", data_dir::STORE_DIR, SystemClock.wall_ms()));
     let backup = match error {
         // The cluster has replaced the node, or the node was never a member [R4, F14].
-        StartError::Replaced { .. } | StartError::Unused { .. } => obsolete_store_path(),
+        StartError::Replaced { .. } | StartError::UnusedStore { .. } => obsolete_store_path(),
         // Without the `member` file, the node may be the only member and its store the only
         // replica [R59].
         _ if error.is_data_loss() => {
@@ -32,7 +32,7 @@ pub(super) fn with_new_store(data_dir: &Path, error: &StartError) -> Option<CliE
         }
         _ => return None,
     };
-    if let Err(error) = data_dir::set_aside(data_dir, &backup) {
+    if let Err(error) = data_dir::move_store_aside(data_dir, &backup) {
         return Some(CliError::new(DATA_DIR, error));
     }
     let reason = error.cause();
@@ -68,6 +68,6 @@ pub(super) async fn maintain_member_file(data_dir: &Path, node: &Node) {
             }
             written = Some(state);
         }
-        tokio::time::sleep(MEMBER_FILE_PERIOD).await;
+        tokio::time::sleep(MEMBER_FILE_CHECK_INTERVAL).await;
     }
 }

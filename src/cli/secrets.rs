@@ -17,9 +17,10 @@ pub(super) fn env_var(name: &str) -> Option<String> {
 /// Reads a secret from a file, or from standard input for `-`, without the trailing newline.
 pub(super) fn read_secret(file: &Path) -> anyhow::Result<Zeroizing<String>> {
     let text = if file.as_os_str() == "-" {
-        std::io::read_to_string(std::io::stdin()).context("standard input")
+        std::io::read_to_string(std::io::stdin())
+            .context("cannot read the secret from standard input")
     } else {
-        std::fs::read_to_string(file).with_context(|| file.display().to_string())
+        std::fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))
     };
     Ok(trim_newline(&Zeroizing::new(text?)))
 }

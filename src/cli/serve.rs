@@ -17,7 +17,7 @@ use tertulia_api::Readiness;
 use tertulia_base::env::{Clock as _, Spawn as _, SystemSpawn};
 use tertulia_base::rng::SystemRng;
 use tertulia_node::config::{self, LogFormat, Overrides, SECRET_VARIABLE, Settings};
-use tertulia_node::deps::Hook;
+use tertulia_node::deps::BeforeServingHook;
 use tertulia_node::member_file::MemberFile;
 use tertulia_node::telemetry::{self, LineFormat};
 use tertulia_node::{Node, NodeDeps, StartError, certificate_warning, data_dir};
@@ -37,7 +37,7 @@ const METRICS_INTERVAL: Duration = Duration::from_secs(5);
 /// How often a node checks whether the cluster has an administrator yet.
 const SETUP_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the startup banner waits for the node to become ready.
-const BANNER_WAIT: Duration = Duration::from_secs(10);
+const BANNER_READY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The size of the store's page cache during compaction.
 const COMPACT_CACHE_BYTES: usize = 256 << 20;
 /// The minimum file descriptor limit that a node needs.
@@ -115,7 +115,7 @@ pub(super) fn load_secret(settings: &Settings) -> Result<ClusterSecret, CliError
 /// Runs `tertulia ca`.
 pub(super) fn ca(flags: &ServeFlags) -> Result<(), CliError> {
     let settings = load_settings(flags)?;
-    let path = settings.data_dir.join(data_dir::SECRET);
+    let path = settings.data_dir.join(data_dir::SECRET_FILE);
     let has_external_secret =
         settings.secret_file.is_some() || std::env::var_os(SECRET_VARIABLE).is_some();
     if !has_external_secret && !path.exists() {
@@ -129,7 +129,7 @@ pub(super) fn ca(flags: &ServeFlags) -> Result<(), CliError> {
 /// Runs `tertulia compact`.
 pub(super) fn compact(flags: &ServeFlags) -> Result<(), CliError> {
     let settings = load_settings(flags)?;
-    let path = settings.data_dir.join(data_dir::STORE);
+    let path = settings.data_dir.join(data_dir::STORE_DIR);
     let bytes = || FileDisk::allocated_bytes(&path).with_context(|| path.display().to_string());
     // Measure before opening: this fails if the store is missing, whereas opening would create one.
     let before = bytes()?;
@@ -141,7 +141,7 @@ pub(super) fn compact(flags: &ServeFlags) -> Result<(), CliError> {
 
 /// Opens the store's files with an exclusive lock.
 pub(super) fn open_disk(settings: &Settings) -> Result<FileDisk, CliError> {
-    FileDisk::open(settings.data_dir.join(data_dir::STORE)).map_err(|error| {
+    FileDisk::open(settings.data_dir.join(data_dir::STORE_DIR)).map_err(|error| {
         let code = if matches!(error, DiskOpenError::Locked { .. }) { DATA_DIR } else { FAILURE };
         CliError::new(code, error)
     })
@@ -157,7 +157,7 @@ pub(super) fn serve(flags: &ServeFlags) -> Result<(), CliError> {
     };
     telemetry::init_log(line_format, &settings.log.level)
         .map_err(|error| CliError::new(CONFIGURATION, error))?;
-    check_machine()?;
+    check_clock_and_raise_file_limit()?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()
@@ -168,7 +168,7 @@ pub(super) fn serve(flags: &ServeFlags) -> Result<(), CliError> {
     result
 }
 
-fn check_machine() -> Result<(), CliError> {
+fn check_clock_and_raise_file_limit() -> Result<(), CliError> {
     let now_ms = tertulia_base::clock::SystemClock.wall_ms();
     if now_ms < WALL_CLOCK_MIN_MS {
         let error = anyhow!("the system clock is earlier than this release; set the correct time");
@@ -212,11 +212,15 @@ fn build_deps(settings: &Settings) -> Result<NodeDeps, CliError> {
             metrics.run_maintenance();
         }
     }));
-    deps.spawn.task(Box::pin(systemd::report(deps.readiness.subscribe())));
+    deps.spawn.task(Box::pin(systemd::report_readiness(deps.readiness.subscribe())));
     deps.admin_password = admin_password(settings)?;
     // Write the PID file before opening the store, which can be slow.
-    data_dir::publish(&data_dir.join(data_dir::PID), &std::process::id().to_string(), 0o644)
-        .map_err(|error| CliError::new(DATA_DIR, error))?;
+    data_dir::write_info_file(
+        &data_dir.join(data_dir::PID_FILE),
+        &std::process::id().to_string(),
+        0o644,
+    )
+    .map_err(|error| CliError::new(DATA_DIR, error))?;
     Ok(deps)
 }
 
@@ -227,7 +231,7 @@ fn admin_password(settings: &Settings) -> Result<Option<Zeroizing<String>>, CliE
     // Use the PID file, not the store, to detect a first start. A member that has lost or replaced
     // its store gets the administrator from its peers.
     let (file, has_run) =
-        (admin.password_file.display(), settings.data_dir.join(data_dir::PID).exists());
+        (admin.password_file.display(), settings.data_dir.join(data_dir::PID_FILE).exists());
     match std::fs::read_to_string(&admin.password_file).map(Zeroizing::new) {
         Ok(text) => Ok(Some(Zeroizing::new(text.trim_end_matches(['\r', '\n']).to_owned()))),
         Err(error) if error.kind() == ErrorKind::NotFound && has_run => {
@@ -255,20 +259,20 @@ async fn run(mut settings: Settings, until_stdin_closes: bool) -> Result<(), Cli
         settings.cluster.seeds.extend(member.peers.iter().map(ToString::to_string));
         deps.replaces = Some(member.node);
     }
-    deps.before_serving = Some(publish_files(&deps, &settings));
+    deps.before_serving = Some(publish_files_hook(&deps, &settings));
     let started = start(deps, &settings, &parent_exited, (&mut terminate, &mut interrupt)).await?;
     let node = match started {
         Ok(node) => node,
         Err(StartError::Cancelled) => return Ok(()),
         Err(error) => {
-            let restart_error = restart::with_new_store(&settings.data_dir, &error);
+            let restart_error = restart::restart_with_new_store(&settings.data_dir, &error);
             return Err(restart_error.unwrap_or_else(|| CliError::new(exit_code(&error), error)));
         }
     };
     let background = async {
         // Peers normally respond quickly. If they do not, the banner reports that the node is not
         // ready.
-        node.wait_until_ready(BANNER_WAIT).await;
+        node.wait_until_ready(BANNER_READY_TIMEOUT).await;
         // A closed or blocked standard output must not stop or delay the node.
         let text = banner(&settings, &node);
         SystemSpawn.blocking(Box::new(move || drop(print(text))));
@@ -283,7 +287,7 @@ async fn run(mut settings: Settings, until_stdin_closes: bool) -> Result<(), Cli
             if !node.has_corrupt_pages() {
                 return Err(CliError::new(FAILURE, anyhow!(reason)));
             }
-            tracing::error!(reason, "restarting to repair the tables");
+            tracing::error!(reason, "restarting to repair the corrupt store");
             return Err(restart::restart());
         }
         () = background => None,
@@ -302,19 +306,19 @@ async fn run(mut settings: Settings, until_stdin_closes: bool) -> Result<(), Cli
 
 /// Returns a hook that writes the CA certificate and the setup token for clients. Both are derived
 /// from the cluster secret, so the hook must not run until the store is known to match that secret.
-fn publish_files(deps: &NodeDeps, settings: &Settings) -> Hook {
+fn publish_files_hook(deps: &NodeDeps, settings: &Settings) -> BeforeServingHook {
     let keys = Keys::derive(&deps.secret, &settings.cluster.name);
     let ca =
         ClientCa::derive(&keys, &settings.cluster.name, &settings.http.ca_permitted_names).pem();
     let data_dir = settings.data_dir.clone();
     Box::new(move |lacks_admin| {
         let write = |name, text: &str, mode| {
-            data_dir::publish(&data_dir.join(name), text, mode).map_err(|it| it.to_string())
+            data_dir::write_info_file(&data_dir.join(name), text, mode).map_err(|it| it.to_string())
         };
         if lacks_admin {
-            write(data_dir::SETUP_TOKEN, &keys.setup_token(), 0o600)?;
+            write(data_dir::SETUP_TOKEN_FILE, &keys.setup_token(), 0o600)?;
         }
-        write(data_dir::CA, &ca, 0o644)
+        write(data_dir::CA_FILE, &ca, 0o644)
     })
 }
 
@@ -385,7 +389,7 @@ pub(super) fn parse_api_url(line: &str) -> Option<String> {
 
 /// Removes the setup token file once the cluster has an administrator, which invalidates the token.
 async fn clean_up_setup_token(settings: &Settings, node: &Node) {
-    let file = settings.data_dir.join(data_dir::SETUP_TOKEN);
+    let file = settings.data_dir.join(data_dir::SETUP_TOKEN_FILE);
     if node.needs_first_admin() {
         tracing::info!(file = %file.display(), "wrote the setup token for registering the first administrator");
     }
@@ -416,7 +420,7 @@ fn banner(settings: &Settings, node: &Node) -> String {
         None => local.to_string(),
     };
     let url = format!("{scheme}://{host}");
-    let ca = settings.data_dir.join(data_dir::CA);
+    let ca = settings.data_dir.join(data_dir::CA_FILE);
     let uses_builtin_ca = settings.http.tls && settings.http.certificate.is_none();
     let ca_flag =
         if uses_builtin_ca { format!("--cacert {} ", ca.display()) } else { String::new() };
@@ -438,7 +442,7 @@ fn banner(settings: &Settings, node: &Node) -> String {
         text += &format!("Clients cannot connect yet: {reason}.\n\n");
     }
     if node.needs_first_admin() {
-        let file = settings.data_dir.join(data_dir::SETUP_TOKEN);
+        let file = settings.data_dir.join(data_dir::SETUP_TOKEN_FILE);
         let is_local = settings.allows_local_admin() && settings.http.advertise.is_none();
         let (subject, token) = match is_local {
             true => ("The first user", String::new()),

@@ -11,7 +11,7 @@ use tertulia_api::Readiness;
 use tokio::sync::watch;
 
 /// Reports each change in the node's readiness, if a service manager has set `NOTIFY_SOCKET`.
-pub(super) async fn report(mut readiness: watch::Receiver<Readiness>) {
+pub(super) async fn report_readiness(mut readiness: watch::Receiver<Readiness>) {
     let Some(name) = std::env::var_os("NOTIFY_SOCKET") else { return };
     loop {
         let text = format_state(&readiness.borrow_and_update());

@@ -49,7 +49,7 @@ impl From<Endpoint> for String {
 
 impl fmt::Display for Endpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let scheme = if self.is_plain() { "http" } else { "https" };
+        let scheme = if self.is_plain_http() { "http" } else { "https" };
         write!(f, "{scheme}://{}", self.authority.to_str().unwrap_or(&self.host))
     }
 }
@@ -64,7 +64,7 @@ impl Endpoint {
 
     /// Returns whether the endpoint uses plain HTTP, so that the server is not authenticated.
     #[must_use]
-    pub fn is_plain(&self) -> bool {
+    pub fn is_plain_http(&self) -> bool {
         self.tls_name.is_none()
     }
 
@@ -79,7 +79,7 @@ impl Endpoint {
         let uri: Uri = text.parse().map_err(|_| invalid())?;
         let authority =
             uri.authority().filter(|a| !a.as_str().contains('@')).ok_or_else(invalid)?;
-        let (is_plain, default_port) = match uri.scheme_str() {
+        let (is_plain_http, default_port) = match uri.scheme_str() {
             Some("https") => (false, 443),
             Some("http") => (true, 80),
             _ => return Err(invalid()),
@@ -88,12 +88,12 @@ impl Endpoint {
             return Err(invalid());
         }
         let host = authority.host().trim_matches(['[', ']']).to_owned();
-        let tls_name =
-            Some(ServerName::try_from(host.clone()).map_err(|_| invalid())?).filter(|_| !is_plain);
+        let tls_name = Some(ServerName::try_from(host.clone()).map_err(|_| invalid())?)
+            .filter(|_| !is_plain_http);
         let port = authority.port_u16().unwrap_or(default_port);
         let authority = HeaderValue::from_str(authority.as_str()).map_err(|_| invalid())?;
         Some(Self { host, port, tls_name, authority })
-            .filter(|it| !is_plain || it.is_loopback())
+            .filter(|it| !is_plain_http || it.is_loopback())
             .ok_or_else(invalid)
     }
 }

@@ -30,9 +30,9 @@ const RESPONSE_BYTES_MAX: usize = 4 * limits::RECEIVE_BYTES_MAX;
 pub enum ClientError {
     /// The CA certificates could not be parsed.
     #[error("the CA file is malformed or contains no certificates")]
-    Ca,
+    InvalidCa,
     /// The TLS configuration is invalid.
-    #[error("TLS: {0}")]
+    #[error("failed to set up TLS: {0}")]
     Tls(#[from] rustls::Error),
 }
 
@@ -79,9 +79,9 @@ impl Client {
         let mut roots = rustls::RootCertStore::empty();
         let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(ca_pem).collect();
         // System bundles contain old certificates that cannot be parsed, so skip those.
-        roots.add_parsable_certificates(certificates.map_err(|_| ClientError::Ca)?);
-        if roots.is_empty() && !endpoints.iter().all(Endpoint::is_plain) {
-            return Err(ClientError::Ca);
+        roots.add_parsable_certificates(certificates.map_err(|_| ClientError::InvalidCa)?);
+        if roots.is_empty() && !endpoints.iter().all(Endpoint::is_plain_http) {
+            return Err(ClientError::InvalidCa);
         }
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let mut config = rustls::ClientConfig::builder_with_provider(provider)
@@ -138,7 +138,7 @@ impl Connection {
     }
 
     /// Closes the connection and switches to the next endpoint.
-    pub fn next_endpoint(&mut self) {
+    pub fn switch_to_next_endpoint(&mut self) {
         self.sender = None;
         self.endpoint = (self.endpoint + 1) % self.client.endpoints.len();
     }
@@ -151,12 +151,12 @@ impl Connection {
     pub async fn call(
         &mut self,
         call: &Call<'_>,
-        limit: Duration,
+        request_timeout: Duration,
     ) -> Result<Response, TransportError> {
-        let result = timeout(limit, self.call_without_timeout(call)).await;
+        let result = timeout(request_timeout, self.call_without_timeout(call)).await;
         let result = result.unwrap_or(Err(TransportError::Timeout));
         if result.is_err() {
-            self.next_endpoint();
+            self.switch_to_next_endpoint();
         }
         result
     }
@@ -226,7 +226,8 @@ impl Connection {
         let mut stream = Err(ConnectError::UnknownHost);
         // Never send a password to another machine in plaintext, even if `localhost` resolves to
         // one.
-        let is_safe = |address: &SocketAddr| !endpoint.is_plain() || address.ip().is_loopback();
+        let is_safe =
+            |address: &SocketAddr| !endpoint.is_plain_http() || address.ip().is_loopback();
         for address in addresses.map_err(|_| ConnectError::UnknownHost)?.filter(is_safe) {
             stream = self.client.net.connect(address).await.map_err(ConnectError::from);
             if stream.is_ok() {

@@ -137,25 +137,25 @@ impl<'a> Problem<'a> {
 
     /// Returns whether the outcome is unknown, meaning that the request may have taken effect.
     #[must_use]
-    pub fn is_unknown(&self) -> bool {
+    pub fn is_outcome_unknown(&self) -> bool {
         self.outcome == "unknown"
     }
 }
 
 /// Returns the delay before a retry, or `None` if the request must not be retried. A request that
-/// may have taken effect is retried only if `is_retryable` is set.
+/// may have taken effect is retried only if `is_idempotent` is set.
 #[must_use]
 pub fn retry_delay(
     result: &Result<Response, TransportError>,
-    is_retryable: bool,
+    is_idempotent: bool,
 ) -> Option<Duration> {
     match result {
         Ok(response) => response
             .retry_after()
-            .filter(|_| is_retryable || !Problem::parse(response).is_unknown()),
+            .filter(|_| is_idempotent || !Problem::parse(response).is_outcome_unknown()),
         Err(TransportError::Connect(_)) => Some(RETRY_DELAY_MIN),
         Err(TransportError::Disconnected | TransportError::Timeout) => {
-            is_retryable.then_some(RETRY_DELAY_MIN)
+            is_idempotent.then_some(RETRY_DELAY_MIN)
         }
     }
 }

@@ -50,12 +50,12 @@ pub(super) fn put(key: Vec<u8>, state: &Acceptor) -> RowOp {
 
 /// Converts any store read error.
 fn read_error<T>(_: T) -> Unavailable {
-    Unavailable("the store cannot be read")
+    Unavailable("the record cannot be read from the local store")
 }
 
 /// Converts the error of a store that closed before confirming a write.
 fn closed_error<T>(_: T) -> Unavailable {
-    Unavailable("the store is closed")
+    Unavailable("the local store has stopped")
 }
 
 /// An acceptor's response, with the ticket of the write that must be durable before it is sent.
@@ -68,9 +68,9 @@ pub(super) struct PendingResponse<T> {
 #[derive(Clone, Copy)]
 struct Corruption {
     since: Instant,
-    /// Whether the key came from a request. Otherwise it was read from the corrupt row, and may be
-    /// wrong.
-    was_requested: bool,
+    /// Whether the key is known to be correct, because it came from a request. Otherwise it was
+    /// read from the corrupt row, and may be wrong.
+    is_key_trusted: bool,
 }
 
 /// States that are not durable yet, each with its number of in-flight writes.
@@ -85,7 +85,7 @@ pub(super) struct Acceptors {
     /// under this lock, so the store applies them in order.
     pending: Mutex<PendingVotes>,
     /// Keys whose rows are unreadable on this node.
-    corrupt: Mutex<BTreeMap<RecordKey, Corruption>>,
+    corrupt_rows: Mutex<BTreeMap<RecordKey, Corruption>>,
 }
 
 impl Acceptors {
@@ -94,8 +94,8 @@ impl Acceptors {
         spawn: Arc<dyn Spawn>,
         shared_floor: Arc<SharedFloor>,
     ) -> Arc<Self> {
-        let (pending, corrupt) = (Mutex::default(), Mutex::default());
-        Arc::new(Self { store, spawn, shared_floor, pending, corrupt })
+        let (pending, corrupt_rows) = (Mutex::default(), Mutex::default());
+        Arc::new(Self { store, spawn, shared_floor, pending, corrupt_rows })
     }
 
     fn pending(&self) -> MutexGuard<'_, PendingVotes> {
@@ -124,14 +124,14 @@ impl Acceptors {
         })
     }
 
-    fn record_corruption(&self, key: &RecordKey, was_requested: bool) {
-        let mut corrupt = self.corrupt();
-        let corruption = Corruption { since: Instant::now(), was_requested };
-        corrupt.entry(key.clone()).or_insert(corruption).was_requested |= was_requested;
+    fn record_corruption(&self, key: &RecordKey, is_key_trusted: bool) {
+        let mut corrupt_rows = self.corrupt_rows();
+        let corruption = Corruption { since: Instant::now(), is_key_trusted };
+        corrupt_rows.entry(key.clone()).or_insert(corruption).is_key_trusted |= is_key_trusted;
     }
 
-    fn corrupt(&self) -> MutexGuard<'_, BTreeMap<RecordKey, Corruption>> {
-        self.corrupt.lock().unwrap_or_else(PoisonError::into_inner)
+    fn corrupt_rows(&self) -> MutexGuard<'_, BTreeMap<RecordKey, Corruption>> {
+        self.corrupt_rows.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the keys whose rows have been unreadable for at least `min_age`. A key that was read
@@ -141,12 +141,12 @@ impl Acceptors {
         min_age: Duration,
         record_exists: impl Fn(&RecordKey) -> bool,
     ) -> Vec<RecordKey> {
-        let corrupt = self.corrupt().clone();
+        let corrupt_rows = self.corrupt_rows().clone();
         let is_due = |(key, corruption): &(RecordKey, Corruption)| {
             corruption.since.elapsed() >= min_age
-                && (corruption.was_requested || record_exists(key))
+                && (corruption.is_key_trusted || record_exists(key))
         };
-        corrupt.into_iter().filter(is_due).map(|(key, _)| key).collect()
+        corrupt_rows.into_iter().filter(is_due).map(|(key, _)| key).collect()
     }
 
     /// Durably replaces an unreadable row with `state`.
@@ -159,7 +159,7 @@ impl Acceptors {
             let pending = self.pending();
             if pending.contains_key(key) || self.load(key).is_ok() {
                 // The row is readable again or is being written, and that state takes precedence.
-                self.corrupt().remove(key);
+                self.corrupt_rows().remove(key);
                 return Ok(());
             }
             let row = put(rows::row_key(key), state);
@@ -167,7 +167,7 @@ impl Acceptors {
             self.store.submit(admission, vec![row])
         };
         ticket.await.map_err(closed_error)?;
-        self.corrupt().remove(key);
+        self.corrupt_rows().remove(key);
         Ok(())
     }
 
@@ -243,8 +243,9 @@ impl Acceptors {
         Ok(Ok(PendingResponse { response, ticket }))
     }
 
-    /// Removes the acceptor state and the record of each key that is free at the given version, in
-    /// one commit. Returns the removed keys. A key with a write in flight is skipped [F28].
+    /// Removes the given tombstones, together with their acceptor states, in one commit, and
+    /// returns the removed ones. A tombstone is skipped if its key has a write in flight, or if the
+    /// acceptor has accepted a different record [F28].
     pub(super) fn remove(
         &self,
         tombstones: Vec<KeyVersion>,
@@ -344,9 +345,9 @@ impl Acceptors {
         }
     }
 
-    /// Merges another acceptor's promises, accepted records and floor. Votes below a locally
-    /// promised ballot are skipped and returned, because this node cannot determine whether their
-    /// records are decided.
+    /// Merges another acceptor's promises, accepted records and version floor into the local state.
+    /// Votes below a locally promised ballot are skipped and returned, because this node cannot
+    /// determine whether their records are decided.
     pub(super) async fn merge(
         self: &Arc<Self>,
         floor: Floor,
@@ -370,7 +371,7 @@ impl Acceptors {
             // `Err` skips the write of an unchanged state.
             if *local == before { Err(is_certain) } else { Ok(is_certain) }
         };
-        let (join, mut uncertain) = (&join, Vec::new());
+        let (join, mut skipped_votes) = (&join, Vec::new());
         let merges = states.into_iter().map(|(key, remote)| async move {
             let merged =
                 self.execute(&key, WriteClass::Reserve, |local| join(local, &remote)).await;
@@ -379,9 +380,9 @@ impl Acceptors {
             })
         });
         for merged in join_all(merges).await {
-            uncertain.extend(merged?);
+            skipped_votes.extend(merged?);
         }
-        Ok(uncertain)
+        Ok(skipped_votes)
     }
 
     /// Durably stores a vote that [`merge`](Self::merge) skipped. See [`Acceptor::salvage`].
@@ -419,13 +420,13 @@ mod tests {
     use tertulia_protocol::record::{Filter, Kind, Record, Value};
     use tertulia_protocol::stream::SubscriptionSet;
 
-    async fn with_large_records(count: u8) -> Arc<Acceptors> {
+    async fn acceptors_with_large_records(count: u8) -> Arc<Acceptors> {
         let acceptors =
             Acceptors::new(tertulia_store::scratch(), Arc::new(SystemSpawn), Arc::default());
         for n in 0..count {
             let filter = Filter { routing_key: Some("a".repeat(400 << 10)), ..Filter::default() };
             let filters = BTreeMap::from([(SubscriptionId([n; 16]), filter)]);
-            let value = Value::Readers(SubscriptionSet {
+            let value = Value::SubscriptionSet(SubscriptionSet {
                 version: 1,
                 filters,
                 ..SubscriptionSet::default()
@@ -433,7 +434,8 @@ mod tests {
             let generation = Generation([n; 16]);
             let record =
                 Arc::new(Record { generation, version: 1, state: RecordState::Live, value });
-            let key = RecordKey::new(Kind::Readers, std::str::from_utf8(&[b'a' + n]).unwrap());
+            let key =
+                RecordKey::new(Kind::SubscriptionSet, std::str::from_utf8(&[b'a' + n]).unwrap());
             let accept = |it: &mut Acceptor| it.accept(Ballot::default(), record);
             acceptors.execute(&key, WriteClass::Reserve, accept).await.unwrap().unwrap();
         }
@@ -443,7 +445,7 @@ mod tests {
     /// A frame that exceeds the peer's limit would block a joining node forever.
     #[tokio::test]
     async fn pages_of_large_records_are_bounded_and_complete() {
-        let acceptors = with_large_records(7).await;
+        let acceptors = acceptors_with_large_records(7).await;
         let (mut after, mut found, mut pages) = (None, 0, 0);
         loop {
             let (states, next) = acceptors.page(after.as_ref(), |_| true, |_| true).await.unwrap();
@@ -459,8 +461,8 @@ mod tests {
 
     #[tokio::test]
     async fn removed_state_reads_as_default() {
-        let acceptors = with_large_records(3).await;
-        let stale = RecordKey::new(Kind::Readers, "b");
+        let acceptors = acceptors_with_large_records(3).await;
+        let stale = RecordKey::new(Kind::SubscriptionSet, "b");
         acceptors.remove_stale(|key| *key == stale).await.unwrap();
         let (states, _) = acceptors.page(None, |_| true, |_| true).await.unwrap();
         assert_eq!(states.len(), 2);

@@ -40,9 +40,10 @@ struct DigestMismatch {
 }
 
 impl DigestMismatch {
-    /// Returns whether to compare all records: the same two digests have differed for longer than
-    /// an in-flight change can explain. Returns `true` only once per mismatch.
-    fn is_due(&mut self, digests: Option<(u64, u64)>) -> bool {
+    /// Records the latest pair of differing digests, and returns whether to compare all records.
+    /// That is the case once the same two digests have differed for longer than an in-flight change
+    /// can explain. Returns `true` only once per mismatch.
+    fn update_and_check(&mut self, digests: Option<(u64, u64)>) -> bool {
         if digests != self.digests {
             *self = Self { digests, since: digests.map(|_| Instant::now()) };
         }
@@ -171,11 +172,16 @@ impl AcceptorClient {
         let mut mismatch = DigestMismatch::default();
         while self.deps.layouts.peers().contains(&node) {
             let is_due = compared_at.is_none_or(|at| at.elapsed() >= COMPARE_RECORDS_INTERVAL)
-                | mismatch.is_due(self.mismatched_digests(node));
+                | mismatch.update_and_check(self.mismatched_digests(node));
             let mode = if is_due { CompareMode::Always } else { CompareMode::IfNeeded };
             task.start_run();
             let result = self.sync_from(node, &mut cursor, mode).await;
-            task.finish_run(0, result.is_none().then(|| "the node is not responding".to_owned()));
+            task.finish_run(
+                0,
+                result.is_none().then(|| {
+                    "failed to sync metadata because the node is not responding".to_owned()
+                }),
+            );
             match result {
                 Some(true) => compared_at = Some(Instant::now()),
                 Some(false) => {}
@@ -222,7 +228,7 @@ impl AcceptorClient {
             };
             let is_caught_up = changed.is_empty();
             let keys = self.outdated_keys(changed);
-            self.pull(node, keys).await?;
+            self.pull_records(node, keys).await?;
             *cursor = ChangelogCursor { log_id, after: next_position };
             if is_caught_up {
                 break;
@@ -258,8 +264,8 @@ impl AcceptorClient {
         let local = self.deps.catalog.digests();
         // Start at a different bucket for each peer, so that a record pulled from one is not pulled
         // from the next.
-        let first = node.0.to_le_bytes()[0];
-        for bucket in (0..=u8::MAX).map(|step| first.wrapping_add(step)) {
+        let first_bucket = node.0.to_le_bytes()[0];
+        for bucket in (0..=u8::MAX).map(|step| first_bucket.wrapping_add(step)) {
             if local.get(usize::from(bucket)) == remote.get(usize::from(bucket)) {
                 continue;
             }
@@ -268,17 +274,21 @@ impl AcceptorClient {
                 return None;
             };
             if mode == CompareMode::AlwaysAndCollect {
-                self.free_collected(bucket, &versions).await?;
+                self.free_collected_records(bucket, &versions).await?;
             }
             let keys = self.outdated_keys(versions);
-            self.pull(node, keys).await?;
+            self.pull_records(node, keys).await?;
         }
         Some(())
     }
 
     /// Runs a quorum read for each record in a bucket that this node has and the peer lacks. This
     /// frees the records that the other nodes have garbage-collected.
-    async fn free_collected(self: &Arc<Self>, bucket: u8, peer_keys: &[KeyVersion]) -> Option<()> {
+    async fn free_collected_records(
+        self: &Arc<Self>,
+        bucket: u8,
+        peer_keys: &[KeyVersion],
+    ) -> Option<()> {
         let peer_keys: BTreeSet<&RecordKey> = peer_keys.iter().map(|(key, _)| key).collect();
         for (key, _) in self.deps.catalog.versions(bucket) {
             // A quorum read is impossible if most of the acceptors were declared lost.
@@ -299,7 +309,7 @@ impl AcceptorClient {
         newer.into_iter().collect()
     }
 
-    async fn pull(self: &Arc<Self>, node: NodeId, mut keys: Vec<RecordKey>) -> Option<()> {
+    async fn pull_records(self: &Arc<Self>, node: NodeId, mut keys: Vec<RecordKey>) -> Option<()> {
         while !keys.is_empty() {
             let batch: Vec<RecordKey> = keys.iter().take(PULL_RECORDS_MAX).cloned().collect();
             let Response::Records(records) = self.call(node, &Request::Pull(batch.clone())).await?
@@ -321,7 +331,7 @@ impl AcceptorClient {
             };
             let records: Vec<RecordEntry> = records.into_iter().filter(should_learn).collect();
             metrics::counter!("tertulia_records_pulled_total").increment(records.len() as u64);
-            self.learn_reported(records).await.ok()?;
+            self.learn_reported_records(records).await.ok()?;
         }
         Some(())
     }

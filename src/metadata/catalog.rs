@@ -2,7 +2,7 @@
 
 mod iter;
 
-use super::index::{ByUser, Index};
+use super::index::{Index, KeysByUser};
 use super::recovery::for_each_row;
 use super::registers::RegistersOpenError;
 use super::rows;
@@ -32,7 +32,7 @@ impl<T> Scan for T where
 /// The decided records and their indexes. Only `Registers` writes to it.
 pub struct Catalog {
     index: RwLock<Index>,
-    changed: watch::Sender<u64>,
+    change_count: watch::Sender<u64>,
     /// Notified when the data of a queue or topic must be deleted.
     stream_deleted: Notify,
     /// Keys whose rows were unreadable at startup.
@@ -43,11 +43,11 @@ pub struct Catalog {
 
 impl Catalog {
     fn new() -> Self {
-        let (index, changed, stream_deleted) =
+        let (index, change_count, stream_deleted) =
             (RwLock::default(), watch::Sender::new(0), Notify::new());
         Self {
             index,
-            changed,
+            change_count,
             stream_deleted,
             corrupt_keys: Vec::new(),
             is_partial: AtomicBool::new(false),
@@ -117,11 +117,11 @@ impl Catalog {
             self.stream_deleted.notify_one();
         }
         match applied {
-            Ok(true) => self.changed.send_modify(|count| *count += 1),
+            Ok(true) => self.change_count.send_modify(|count| *count += 1),
             Ok(false) => {}
             Err(conflict) => {
                 metrics::counter!("tertulia_invariant_violations_total", "kind" => "record_conflict").increment(1);
-                tracing::error!(kind = ?key.kind, %conflict, "conflicting records were decided for the same version [F8]");
+                tracing::error!(kind = ?key.kind, %conflict, "invariant violated: two different values were decided for the same version of a metadata record");
             }
         }
     }
@@ -229,11 +229,11 @@ impl Catalog {
 
     /// Returns the keys and versions of up to `max` tombstones in key order, starting after the key
     /// `after`.
-    pub(super) fn free_names(&self, after: Option<&RecordKey>, max: usize) -> Vec<KeyVersion> {
+    pub(super) fn list_tombstones(&self, after: Option<&RecordKey>, max: usize) -> Vec<KeyVersion> {
         let index = self.read();
         let from = after.map_or(Bound::Unbounded, Bound::Excluded);
-        let free = index.free.range((from, Bound::Unbounded)).take(max);
-        free.filter_map(|key| Some((key.clone(), index.records.get(key)?.version()))).collect()
+        let keys = index.tombstones.range((from, Bound::Unbounded)).take(max);
+        keys.filter_map(|key| Some((key.clone(), index.records.get(key)?.version()))).collect()
     }
 
     /// Returns whether a name is free at exactly this version.
@@ -270,7 +270,7 @@ impl Catalog {
         let mut index = self.index.write().unwrap_or_else(PoisonError::into_inner);
         index.remove_record(key);
         drop(index);
-        self.changed.send_modify(|count| *count += 1);
+        self.change_count.send_modify(|count| *count += 1);
     }
 
     /// Returns all queues and topics that have data, live or sealed.
@@ -339,7 +339,7 @@ impl Catalog {
 
     /// Returns the live and sealed subscriptions that a user created.
     #[must_use]
-    pub fn subscriptions_by(&self, user: UserId) -> Vec<(RecordKey, Arc<Record>)> {
+    pub fn subscriptions_owned_by(&self, user: UserId) -> Vec<(RecordKey, Arc<Record>)> {
         let index = self.read();
         records_of(&index, index.subscriptions_by_owner.get(&user))
     }
@@ -348,7 +348,7 @@ impl Catalog {
     #[must_use]
     pub fn starting_subscriptions(&self) -> Vec<(RecordKey, Arc<Record>)> {
         let index = self.read();
-        records_of(&index, Some(&index.starting))
+        records_of(&index, Some(&index.starting_subscriptions))
     }
 
     /// Returns up to 500 live subscriptions whose topic, target queue or owner no longer exists.
@@ -433,7 +433,7 @@ impl Catalog {
     #[must_use]
     pub fn sealed_records(&self) -> Vec<(RecordKey, Arc<Record>)> {
         let index = self.read();
-        records_of(&index, Some(&index.sealed))
+        records_of(&index, Some(&index.sealed_records))
     }
 
     /// Returns up to 500 sessions and API keys that have expired by wall time `now_ms`, or whose
@@ -450,11 +450,15 @@ impl Catalog {
     /// up.
     #[must_use]
     pub fn watch_changes(&self) -> watch::Receiver<u64> {
-        self.changed.subscribe()
+        self.change_count.subscribe()
     }
 }
 
-fn records_of_user(index: &Index, keys: &ByUser, user: UserId) -> Vec<(RecordKey, Arc<Record>)> {
+fn records_of_user(
+    index: &Index,
+    keys: &KeysByUser,
+    user: UserId,
+) -> Vec<(RecordKey, Arc<Record>)> {
     let keys = keys.get(&user).into_iter().flatten();
     let get_record = |(_, key): &(u64, RecordKey)| {
         Some((key.clone(), Arc::clone(index.records.get(key)?.value())))

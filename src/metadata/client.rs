@@ -64,8 +64,8 @@ pub(super) struct AcceptorClient {
     pub(super) ballot_counter: AtomicU64,
     /// Serializes local changes of each record.
     pub(super) locks: super::key_lock::KeyLocks,
-    /// Tombstones that this node was told to collect but skipped, because a write was in flight.
-    /// The other members have collected them, so this node must retry on its own.
+    /// Tombstones that this node skipped during a collection, because a write was in flight. The
+    /// other members have collected them, so this node must retry on its own.
     pub(super) gc_retries: Mutex<BTreeSet<KeyVersion>>,
     /// When this node last fully synced with each other member.
     sync_times: Mutex<SyncTimes>,
@@ -75,7 +75,7 @@ pub(super) struct AcceptorClient {
     /// removed, either knows it or has been out of sync for so long that it trusts none of its
     /// records.
     pub(super) propagated_layout: AtomicU64,
-    pub(super) listener: OnceLock<super::notices::NoticeListener>,
+    pub(super) notice_listener: OnceLock<super::notices::NoticeListener>,
 }
 
 /// When this node last fully synced with each member. Each time is the start of the sync, in
@@ -85,10 +85,10 @@ pub(super) struct SyncTimes {
     by_member_ms: BTreeMap<NodeId, u64>,
     /// The active layout and the oldest sync time of any other member. `None` until all of them
     /// have been synced.
-    all_members: Option<(ViewId, u64)>,
-    /// The active layout and the oldest sync time among the most recently synced members that form
-    /// a read quorum with this node.
-    quorum_intersection: Option<(ViewId, u64)>,
+    all_synced_at: Option<(ViewId, u64)>,
+    /// The active layout, and the time since which this node has synced with enough members to form
+    /// a read quorum.
+    quorum_synced_at: Option<(ViewId, u64)>,
 }
 
 /// One node's response, or `None` if the call failed.
@@ -114,7 +114,7 @@ impl AcceptorClient {
             sync_times: Mutex::default(),
             synced_notify: Notify::new(),
             propagated_layout: AtomicU64::new(1),
-            listener: OnceLock::new(),
+            notice_listener: OnceLock::new(),
             deps,
         }))
     }
@@ -125,9 +125,9 @@ impl AcceptorClient {
         self.deps.layouts.is_voting_member()
     }
 
-    /// Returns the acceptors of a record. They are placed like a stream's replicas, by a hash of
-    /// the key. The layout record is an exception: all current members decide it. Joining nodes do
-    /// not count, so that the members can always roll a change back.
+    /// Returns the acceptors of a record, which are chosen by hashing its key, in the same way as a
+    /// stream's replicas. The layout record is an exception: all current members decide it. Joining
+    /// nodes do not count, so that the members can always roll a change back.
     pub(super) fn view_of(&self, key: &RecordKey) -> View {
         let active = self.deps.layouts.current();
         if key.kind == Kind::Layout {
@@ -139,8 +139,8 @@ impl AcceptorClient {
     }
 
     /// Returns the view in which a majority must accept a record. A layout that changes the members
-    /// also needs a majority of the new members, because they decide the following layout and must
-    /// find this one.
+    /// also needs a majority of the new members. They will decide the next layout, so they must be
+    /// able to find this one.
     pub(super) fn accept_view(&self, view: &View, record: &Record) -> View {
         let members = &self.deps.layouts.current().layout.members;
         match &record.value {
@@ -160,7 +160,7 @@ impl AcceptorClient {
         times.by_member_ms.insert(member, synced_ms);
         let earliest =
             active.peers.iter().map(|other| times.by_member_ms.get(other).copied()).min();
-        times.all_members = earliest.flatten().map(|earliest| (active.id, earliest));
+        times.all_synced_at = earliest.flatten().map(|earliest| (active.id, earliest));
         let mut latest: Vec<(u64, NodeId)> =
             times.by_member_ms.iter().map(|(node, synced_ms)| (*synced_ms, *node)).collect();
         latest.sort_unstable_by(|a, b| b.cmp(a));
@@ -169,7 +169,7 @@ impl AcceptorClient {
             covered.insert(*node);
             quorum::is_read_quorum(active.placement.members(), &covered)
         });
-        times.quorum_intersection = oldest_needed.map(|(synced_ms, _)| (active.id, synced_ms));
+        times.quorum_synced_at = oldest_needed.map(|(synced_ms, _)| (active.id, synced_ms));
         drop(times);
         self.synced_notify.notify_waiters();
     }
@@ -183,8 +183,7 @@ impl AcceptorClient {
     /// least [`RECORD_CACHE_TTL`]. This matters because a newer layout may give a record different
     /// acceptors, and revocations do not wait for nodes that have left.
     pub(super) fn is_layout_fresh(&self) -> bool {
-        let (synced_at, active) =
-            (self.sync_times().quorum_intersection, self.deps.layouts.current());
+        let (synced_at, active) = (self.sync_times().quorum_synced_at, self.deps.layouts.current());
         let is_current = |(layout, synced_ms)| layout == active.id && self.is_recent(synced_ms);
         // Every request calls this, so first check the cached sync time of a read quorum.
         (synced_at.is_some_and(is_current) && self.is_member())
@@ -195,7 +194,8 @@ impl AcceptorClient {
     /// [`AcceptorClient::is_fresh`]). In the common case, all other members were synced recently,
     /// and the record's acceptors do not have to be looked up.
     pub(super) fn is_record_fresh(&self, key: &RecordKey) -> bool {
-        let (all_synced_at, active) = (self.sync_times().all_members, self.deps.layouts.current());
+        let (all_synced_at, active) =
+            (self.sync_times().all_synced_at, self.deps.layouts.current());
         let is_current = |(layout, synced_ms)| layout == active.id && self.is_recent(synced_ms);
         let has_synced_all = active.peers.is_empty() || all_synced_at.is_some_and(is_current);
         let has_synced_acceptors = || self.is_layout_fresh() && self.is_fresh(&self.view_of(key));
@@ -280,7 +280,7 @@ impl AcceptorClient {
 
     /// Returns a ballot counter above any seen so far. Starting from the wall clock makes
     /// preemption less likely, but correctness does not depend on the clock.
-    pub(super) fn next_counter(&self) -> u64 {
+    pub(super) fn next_ballot_counter(&self) -> u64 {
         let now_ms = self.deps.clock.wall_ms();
         let last = self.ballot_counter.fetch_max(now_ms, Ordering::SeqCst).max(now_ms);
         self.ballot_counter.fetch_max(last + 1, Ordering::SeqCst).max(last + 1)
@@ -347,7 +347,7 @@ impl AcceptorClient {
     }
 
     /// Learns records that are known to be decided. Records reported by other nodes go through
-    /// [`AcceptorClient::learn_reported`].
+    /// [`AcceptorClient::learn_reported_records`].
     ///
     /// # Errors
     /// Fails if the records cannot be written to the store.

@@ -53,7 +53,7 @@ impl AcceptorClient {
             };
             for (key, vote) in self.acceptors.merge(floor, states).await.ok()? {
                 if self.has_surviving_quorum(&key) {
-                    self.complete(&key).await.ok()?;
+                    self.complete_pending_change(&key).await.ok()?;
                 } else {
                     // Store the vote despite the local promise, or a majority of the new acceptors
                     // could report that the record does not exist. This is safe because the
@@ -91,7 +91,7 @@ impl AcceptorClient {
             let view = self.view_of(key);
             view.must_copy(to) && view.old_set_only().contains(self.deps.node)
         };
-        let page = self.confirmed_page(after.as_ref(), &has_to_copy).await;
+        let page = self.read_confirmed_page(after.as_ref(), &has_to_copy).await;
         let Some((mut states, next)) = page else { return Response::Rejected };
         states.retain(|(key, _)| has_to_copy(key));
         Response::Acceptors { floor: self.floor.get(), states, next }
@@ -113,7 +113,7 @@ impl AcceptorClient {
     /// Returns a page of this node's acceptor states, after confirming which of its queues and
     /// topics are decided. The copying node fetches the decided records next, and must learn of
     /// every queue or topic that may have messages.
-    async fn confirmed_page(
+    async fn read_confirmed_page(
         self: &Arc<Self>,
         after: Option<&RecordKey>,
         is_required: &(dyn Fn(&RecordKey) -> bool + Send + Sync),
@@ -123,17 +123,18 @@ impl AcceptorClient {
         let page = self.acceptors.page(after, is_acceptor, is_required).await.ok()?;
         let known_version =
             |key: &RecordKey| self.deps.catalog.get(key).map_or(0, |record| record.version);
-        let is_ahead = |(key, state): &&(RecordKey, Acceptor)| {
+        let is_unconfirmed = |(key, state): &&(RecordKey, Acceptor)| {
             matches!(key.kind, Kind::Queue | Kind::Topic)
                 && state.accepted.as_ref().is_some_and(|it| it.record.version > known_version(key))
                 && self.has_surviving_quorum(key)
         };
-        let ahead: Vec<RecordKey> =
-            page.0.iter().filter(is_ahead).map(|(key, _)| key.clone()).collect();
-        if ahead.is_empty() {
+        let unconfirmed_keys: Vec<RecordKey> =
+            page.0.iter().filter(is_unconfirmed).map(|(key, _)| key.clone()).collect();
+        if unconfirmed_keys.is_empty() {
             return Some(page);
         }
-        let confirmations = ahead.into_iter().map(|key| async move { self.confirm(&key).await });
+        let confirmations =
+            unconfirmed_keys.into_iter().map(|key| async move { self.confirm(&key).await });
         let mut results = stream::iter(confirmations).buffer_unordered(CONFIRM_CONCURRENCY);
         while let Some(result) = results.next().await {
             result.ok()?;
@@ -229,12 +230,12 @@ mod tests {
             let states = vec![(key.clone(), Acceptor { promised, accepted })];
             acceptor.client.acceptors.merge(Floor::default(), states).await.unwrap();
         }
-        new_node.copy_votes_from(second, replace(&registers, old, new).await).await.unwrap();
+        new_node.copy_votes_from(second, replace_member(&registers, old, new).await).await.unwrap();
         new_node.client.acceptors.read(&key).await.unwrap()
     }
 
     /// Activates a layout in which a member is declared lost and replaced. Returns its view.
-    async fn replace(registers: &[Arc<Registers>], old: NodeId, new: NodeId) -> ViewId {
+    async fn replace_member(registers: &[Arc<Registers>], old: NodeId, new: NodeId) -> ViewId {
         let command = LayoutCommand::Replace { old, new, zone: None };
         let next =
             registers[0].client.deps.layouts.current().layout.apply(command, |_| true).unwrap();
@@ -255,7 +256,7 @@ mod tests {
         let registers = [old, second, new].map(|node| nodes.start(node));
         let [_, survivor, new_node] = &registers;
         nodes.mark_down(old);
-        let view = replace(&registers, old, new).await;
+        let view = replace_member(&registers, old, new).await;
         let _ = new_node.client.floor.raise(Floor { version: 9, ..Floor::default() });
         for (node, name) in [(survivor, "reported"), (new_node, "known")] {
             let (key, Draft { generation, state, value }) = queue(name);

@@ -11,7 +11,7 @@ use tertulia_protocol::crdt::versioned::{VersionConflict, Versioned};
 use tertulia_protocol::record::{Kind, Phase, Record, RecordKey, RecordState, Subscription, Value};
 
 /// Keys by user, then by creation time, oldest first.
-pub(super) type ByUser = BTreeMap<UserId, BTreeSet<(u64, RecordKey)>>;
+pub(super) type KeysByUser = BTreeMap<UserId, BTreeSet<(u64, RecordKey)>>;
 
 /// Record keys, grouped by a value that the records refer to.
 type KeysBy<T> = BTreeMap<T, BTreeSet<RecordKey>>;
@@ -38,20 +38,20 @@ pub(super) struct Index {
     /// Live and sealed subscriptions, by the user who created them.
     pub(super) subscriptions_by_owner: KeysBy<UserId>,
     /// Live subscriptions that are not yet in their topic's subscription set.
-    pub(super) starting: BTreeSet<RecordKey>,
+    pub(super) starting_subscriptions: BTreeSet<RecordKey>,
     /// Live subscriptions whose topic, target queue or owner is deleted or not known yet.
     pub(super) orphans: BTreeSet<RecordKey>,
-    pub(super) sessions: ByUser,
-    pub(super) api_keys: ByUser,
-    pub(super) sealed: BTreeSet<RecordKey>,
+    pub(super) sessions: KeysByUser,
+    pub(super) api_keys: KeysByUser,
+    pub(super) sealed_records: BTreeSet<RecordKey>,
     /// Sessions and API keys by expiry time, in ms of wall time. The time is 0 if the user no
     /// longer exists.
     pub(super) expirations: BTreeSet<(u64, RecordKey)>,
     /// Tombstones of sessions and API keys, by their original expiry time. Without a tombstone, a
     /// node that missed the deletion could resurrect the credential.
     pub(super) credential_tombstones: BTreeSet<(u64, RecordKey)>,
-    /// Tombstones of free names, kept until all members agree to collect them.
-    pub(super) free: BTreeSet<RecordKey>,
+    /// Tombstones of deleted records. They are kept until all members agree to collect them.
+    pub(super) tombstones: BTreeSet<RecordKey>,
     /// Deleted queues and topics whose data a background task has yet to delete.
     pub(super) deleted_streams: Vec<Generation>,
 }
@@ -131,7 +131,7 @@ impl Index {
         let record = Arc::clone(entry.value());
         self.buckets.update(key, Some(record.version), None);
         self.remove_from_indexes(key, &record);
-        self.free.remove(key);
+        self.tombstones.remove(key);
         if let Some(expiry_ms) = expires_ms(&record) {
             self.credential_tombstones.remove(&(expiry_ms, key.clone()));
         }
@@ -139,9 +139,9 @@ impl Index {
 
     fn add_to_indexes(&mut self, key: &RecordKey, record: &Record) {
         match record.state {
-            RecordState::Live => self.add_live(key, record),
+            RecordState::Live => self.add_live_record(key, record),
             RecordState::Sealed => {
-                self.sealed.insert(key.clone());
+                self.sealed_records.insert(key.clone());
                 if is_stream(key.kind) {
                     self.streams.insert(record.generation, key.clone());
                 }
@@ -150,11 +150,11 @@ impl Index {
                     self.add_subscription(key, subscription);
                 }
             }
-            RecordState::Free => _ = self.free.insert(key.clone()),
+            RecordState::Free => _ = self.tombstones.insert(key.clone()),
         }
     }
 
-    fn add_live(&mut self, key: &RecordKey, record: &Record) {
+    fn add_live_record(&mut self, key: &RecordKey, record: &Record) {
         match &record.value {
             Value::User(user) => {
                 if let Some(name) = user_name(key) {
@@ -191,16 +191,16 @@ impl Index {
                 self.subscriptions_by_generation.insert(record.generation, key.clone());
                 self.add_subscription(key, subscription);
                 if subscription.phase == Phase::Starting {
-                    self.starting.insert(key.clone());
+                    self.starting_subscriptions.insert(key.clone());
                 }
             }
-            Value::Empty | Value::FirstAdmin(_) | Value::Readers(_) | Value::Layout(_) => {}
+            Value::Empty | Value::FirstAdmin(_) | Value::SubscriptionSet(_) | Value::Layout(_) => {}
         }
     }
 
     fn remove_from_indexes(&mut self, key: &RecordKey, record: &Record) {
-        self.sealed.remove(key);
-        self.free.remove(key);
+        self.sealed_records.remove(key);
+        self.tombstones.remove(key);
         if is_stream(key.kind) {
             self.streams.remove(&record.generation);
         }
@@ -239,7 +239,7 @@ impl Index {
             Value::Empty
             | Value::FirstAdmin(_)
             | Value::Subscription(_)
-            | Value::Readers(_)
+            | Value::SubscriptionSet(_)
             | Value::Layout(_) => {}
         }
     }
@@ -258,7 +258,7 @@ impl Index {
         if let Some(target) = &subscription.deliver_to {
             remove_from_set(&mut self.subscriptions_by_target, &target.generation, key);
         }
-        self.starting.remove(key);
+        self.starting_subscriptions.remove(key);
         self.orphans.remove(key);
     }
 
@@ -329,11 +329,11 @@ impl Index {
     }
 }
 
-fn insert_by_user(index: &mut ByUser, user: UserId, created_ms: u64, key: &RecordKey) {
+fn insert_by_user(index: &mut KeysByUser, user: UserId, created_ms: u64, key: &RecordKey) {
     index.entry(user).or_default().insert((created_ms, key.clone()));
 }
 
-fn remove_by_user(index: &mut ByUser, user: UserId, created_ms: u64, key: &RecordKey) {
+fn remove_by_user(index: &mut KeysByUser, user: UserId, created_ms: u64, key: &RecordKey) {
     if let Some(keys) = index.get_mut(&user) {
         keys.remove(&(created_ms, key.clone()));
         if keys.is_empty() {

@@ -61,7 +61,7 @@ impl ActiveLayout {
 #[derive(Clone, Copy, Debug, Default)]
 struct CopyProgress {
     /// The last version for which the node finished copying.
-    copied: u64,
+    copied_version: u64,
     /// The start version of the last layout change for which the node has removed its stale data.
     change_cleanup: u64,
     /// The layout version in which the node last rejoined. Set once it has removed its stale data.
@@ -114,7 +114,7 @@ impl Layouts {
             None => Ok(0),
         };
         let progress = CopyProgress {
-            copied: version(COPIED_KEY)?,
+            copied_version: version(COPIED_KEY)?,
             change_cleanup: version(CHANGE_CLEANUP_KEY)?,
             rejoin_cleanup: version(REJOIN_CLEANUP_KEY)?,
         };
@@ -130,7 +130,7 @@ impl Layouts {
         is_initial_member: bool,
         progress: CopyProgress,
     ) -> Arc<Self> {
-        let active = Arc::new(build_active(node, layout, is_initial_member, progress));
+        let active = Arc::new(build_active_layout(node, layout, is_initial_member, progress));
         let current = watch::Sender::new(LayoutVersion { active, guard: Arc::default() });
         let (progress, old_guards) = (Mutex::new(progress), Mutex::default());
         Arc::new(Self { node, is_initial_member, progress, current, old_guards })
@@ -198,7 +198,7 @@ impl Layouts {
     /// Returns whether this node has finished copying for a layout version.
     #[must_use]
     pub fn has_copied(&self, version: u64) -> bool {
-        self.progress().copied == version
+        self.progress().copied_version == version
     }
 
     /// Returns all other nodes that must learn decided records.
@@ -231,11 +231,12 @@ impl Layouts {
                 return false;
             }
             let progress = *self.progress();
-            let next = build_active(self.node, layout.clone(), self.is_initial_member, progress);
+            let next =
+                build_active_layout(self.node, layout.clone(), self.is_initial_member, progress);
             tracing::info!(
                 version = layout.version,
-                votes = next.voting_view == next.id,
-                "activated new layout"
+                is_voter = next.voting_view == next.id,
+                "activated a new cluster layout"
             );
             let mut old_guards = self.old_guards.lock().unwrap_or_else(PoisonError::into_inner);
             old_guards.push(Arc::downgrade(&current.guard));
@@ -244,14 +245,14 @@ impl Layouts {
         });
     }
 
-    fn mark_rejoin_cleanup_done(&self, since: u64) {
-        self.progress().rejoin_cleanup = since;
+    fn mark_rejoin_cleanup_done(&self, rejoin_version: u64) {
+        self.progress().rejoin_cleanup = rejoin_version;
         self.current.send_if_modified(|current| {
             let is_match = current
                 .active
                 .layout
                 .member(self.node)
-                .is_some_and(|it| it.rejoining_since == since);
+                .is_some_and(|it| it.rejoining_since == rejoin_version);
             if is_match {
                 current.active = Arc::new(ActiveLayout {
                     is_rejoin_cleanup_done: true,
@@ -289,7 +290,7 @@ fn layout_of(record: &Record) -> Option<&Layout> {
     }
 }
 
-fn build_active(
+fn build_active_layout(
     node: NodeId,
     layout: Layout,
     is_initial_member: bool,
@@ -299,7 +300,7 @@ fn build_active(
         Some(member) if member.since == 1 => is_initial_member,
         // A member that has not copied since it joined is running on a stale copy of its data
         // directory [R4].
-        Some(member) => member.since <= progress.copied,
+        Some(member) => member.since <= progress.copied_version,
         None => layout.is_joining(node),
     };
     let (id, placement) = (layout.id(), Arc::new(Placement::new(&layout)));
@@ -339,18 +340,18 @@ impl Registers {
     }
 
     /// Durably records that this node has removed its stale data for the streams that it replicates
-    /// again after rejoining. It can then vote on them. `since` is the layout version in which it
-    /// rejoined.
+    /// again after rejoining. It can then vote on them. `rejoin_version` is the layout version in
+    /// which it rejoined.
     ///
     /// # Errors
     /// Fails if the store cannot be written.
     pub async fn mark_rejoin_cleanup_done(
         &self,
         layouts: &Layouts,
-        since: u64,
+        rejoin_version: u64,
     ) -> Result<(), ChangeError> {
-        self.persist_progress(REJOIN_CLEANUP_KEY, since).await?;
-        layouts.mark_rejoin_cleanup_done(since);
+        self.persist_progress(REJOIN_CLEANUP_KEY, rejoin_version).await?;
+        layouts.mark_rejoin_cleanup_done(rejoin_version);
         Ok(())
     }
 
@@ -360,7 +361,7 @@ impl Registers {
     /// Fails if the store cannot be written.
     pub async fn mark_copied(&self, layouts: &Layouts, version: u64) -> Result<(), ChangeError> {
         self.persist_progress(COPIED_KEY, version).await?;
-        layouts.progress().copied = version;
+        layouts.progress().copied_version = version;
         Ok(())
     }
 

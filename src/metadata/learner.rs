@@ -94,7 +94,7 @@ impl Learner {
 
     /// Calls `action` with those of `tombstones` that are still the latest version of their record.
     /// No record can be submitted to the store while it runs.
-    pub(super) fn with_free_names<T>(
+    pub(super) fn with_current_tombstones<T>(
         &self,
         mut tombstones: Vec<KeyVersion>,
         action: impl FnOnce(Vec<KeyVersion>) -> T,

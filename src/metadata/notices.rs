@@ -16,6 +16,6 @@ impl Registers {
 
     /// Registers the callback for notices from other members. A second listener is ignored.
     pub fn listen(&self, listener: impl Fn(&[u8]) + Send + Sync + 'static) {
-        let _ = self.client.listener.set(Box::new(listener));
+        let _ = self.client.notice_listener.set(Box::new(listener));
     }
 }

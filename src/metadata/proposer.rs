@@ -152,9 +152,9 @@ impl AcceptorClient {
         }
         let (is_full, view) = (store.is_full(), self.view_of(key));
         let full_nodes = full_disks(&members.borrow(), *node, is_full);
-        let with_space =
+        let nodes_with_space =
             view.replicas().into_iter().filter(|acceptor| !full_nodes.contains(acceptor));
-        !full_nodes.is_empty() && !is_quorum(&view, &with_space.collect())
+        !full_nodes.is_empty() && !is_quorum(&view, &nodes_with_space.collect())
     }
 
     /// Completes a change that may have been interrupted, by proposing the latest accepted record
@@ -162,7 +162,7 @@ impl AcceptorClient {
     ///
     /// # Errors
     /// See [`AcceptorClient::decide`].
-    pub(super) async fn complete(
+    pub(super) async fn complete_pending_change(
         self: &Arc<Self>,
         key: &RecordKey,
     ) -> Result<Outcome, ChangeError> {
@@ -202,7 +202,7 @@ impl AcceptorClient {
         loop {
             // The layout may have changed since the last round.
             let view = self.view_of(key);
-            let ballot = Ballot { counter: self.next_counter(), proposer: self.deps.node.0 };
+            let ballot = Ballot { counter: self.next_ballot_counter(), proposer: self.deps.node.0 };
             if let RoundResult::Done((latest_vote, floor)) =
                 self.run_prepare_phase(&view, key, ballot, is_quorum).await
             {
@@ -413,7 +413,7 @@ impl AcceptorClient {
         }
         // Only some acceptors have accepted the record, so it may or may not be decided. Complete
         // it now.
-        match self.complete(key).await? {
+        match self.complete_pending_change(key).await? {
             Outcome::Lost { record, .. } | Outcome::Won(record) => {
                 self.learn(vec![(key.clone(), record)]).await
             }

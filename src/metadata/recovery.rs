@@ -136,7 +136,7 @@ fn updated_ms(record: &Record) -> Option<u64> {
 /// again, because this node may not have been a replica of their topic.
 fn bump_version(Record { version, mut value, generation, state }: Record) -> Record {
     match &mut value {
-        Value::Readers(set) => set.version += VERSION_JUMP,
+        Value::SubscriptionSet(set) => set.version += VERSION_JUMP,
         Value::Subscription(subscription) => subscription.phase = Phase::Starting,
         _ => {}
     }
@@ -146,7 +146,7 @@ fn bump_version(Record { version, mut value, generation, state }: Record) -> Rec
 /// Formats a key for display. Prints only the kind if the name is not human-readable.
 fn display_name(RecordKey { kind, name }: &RecordKey) -> String {
     let name = match kind {
-        Kind::ApiKey | Kind::Readers | Kind::FirstAdmin => return format!("{kind:?}"),
+        Kind::ApiKey | Kind::SubscriptionSet | Kind::FirstAdmin => return format!("{kind:?}"),
         _ => String::from_utf8_lossy(name),
     };
     format!("{kind:?} {name}")
@@ -317,7 +317,7 @@ mod tests {
         let (orders, draft) = queue("orders");
         let (only_accepted, _) = queue("late");
         let session = RecordKey::new(Kind::Session, [1; 32]);
-        let readers = RecordKey::new(Kind::Readers, [2; 16]);
+        let readers = RecordKey::new(Kind::SubscriptionSet, [2; 16]);
         let filters = BTreeMap::from([(SubscriptionId([3; 16]), Filter::default())]);
         let set = SubscriptionSet { version: 5, filters, ..SubscriptionSet::default() };
         let unreadable = RecordKey::new(Kind::User, "eva");
@@ -331,7 +331,7 @@ mod tests {
             vote_row(&only_accepted, &record(1, draft.value.clone())),
             record_row(&session, &record(1, Value::Empty)),
             vote_row(&session, &record(1, Value::Empty)),
-            record_row(&readers, &record(5, Value::Readers(set))),
+            record_row(&readers, &record(5, Value::SubscriptionSet(set))),
             corrupt_row(Table::Records),
             corrupt_row(Table::Acceptors),
         ];
@@ -349,8 +349,7 @@ mod tests {
             (Some(6 + VERSION_JUMP), Some(1 + VERSION_JUMP))
         );
         assert_eq!((version(&session), version(&unreadable)), (None, None));
-        let is_readers =
-            |value: &Value| matches!(value, Value::Readers(set) if set.version == 5 + VERSION_JUMP);
+        let is_readers = |value: &Value| matches!(value, Value::SubscriptionSet(set) if set.version == 5 + VERSION_JUMP);
         assert!(is_readers(&catalog.get(&readers).unwrap().value));
         assert_eq!(latest_layout(scan).unwrap(), Some(single_node_layout));
         // The node can vote on the recovered records, and new records get versions above the floor.

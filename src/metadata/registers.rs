@@ -48,7 +48,7 @@ pub enum ChangeError {
     #[error("the change was not stored: {0}")]
     NotStored(&'static str),
     /// The change may or may not have been stored.
-    #[error("the outcome of the change is unknown")]
+    #[error("the outcome of the change is unknown: it may or may not have been stored")]
     Unknown,
     /// Another change of the record was decided, either after this one or instead of it.
     #[error("the change was superseded by a concurrent one and may or may not have been applied")]
@@ -65,13 +65,13 @@ pub enum RegistersOpenError {
     #[error(transparent)]
     Read(#[from] ReadError),
     /// A row is corrupt. It is not treated as absent, because that would free its name.
-    #[error("a stored record of kind {kind:?} is corrupt")]
+    #[error("a stored metadata record of kind {kind:?} is corrupt")]
     Corrupt { kind: Kind },
     /// A row was written by a later release.
-    #[error("a stored record of kind {kind:?} has unknown format version {format}")]
+    #[error("a stored metadata record of kind {kind:?} has unknown format version {format}")]
     UnknownFormat { kind: Kind, format: u8 },
     /// A row's key has a kind that this release does not know.
-    #[error("a stored record has an unknown kind ({byte:?})")]
+    #[error("a stored metadata record has an unknown kind (first byte of its key: {byte:?})")]
     UnknownKind {
         /// The first byte of the key, or `None` if the key is empty.
         byte: Option<u8>,
@@ -253,7 +253,7 @@ impl Registers {
             }
             Outcome::Regressed(_) | Outcome::Absent => {
                 metrics::counter!("tertulia_invariant_violations_total", "kind" => "record_conflict").increment(1);
-                tracing::error!(kind = ?key.kind, "found acceptor state older than the locally decided record");
+                tracing::error!(kind = ?key.kind, "invariant violated: a majority of the nodes has an older version of a metadata record than the one already decided");
                 Err(ChangeError::NoQuorum)
             }
         }
@@ -314,7 +314,8 @@ pub(super) fn write_class(current: Option<&Record>, next: &Record) -> WriteClass
     let grants = |record| queue_grants(record) + topic_grants(record);
     let may_use_reserve = match &next.value {
         _ if next.state != RecordState::Live => true,
-        // Purges, retention changes and reader removals all update an existing record.
+        // Updating an existing record without adding a grant needs no new space. This covers
+        // purges, retention changes and the removal of subscriptions.
         _ if current
             .is_some_and(|it| it.state == RecordState::Live && grants(next) <= grants(it)) =>
         {
@@ -322,7 +323,7 @@ pub(super) fn write_class(current: Option<&Record>, next: &Record) -> WriteClass
         }
         // After a rejected deletion the queue must become live again, or no consumer can empty it.
         _ if current.is_some_and(|current| current.state == RecordState::Sealed) => true,
-        // New members bring more disk space.
+        // A layout change may be what adds disk space to the cluster.
         Value::Layout(_) => true,
         // Users have to log in to empty queues, and may have to change their password first.
         Value::Session(_) => true,

@@ -24,7 +24,7 @@ fn kind_byte(kind: Kind) -> u8 {
         Kind::FirstAdmin => 4,
         Kind::Topic => 5,
         Kind::Subscription => 6,
-        Kind::Readers => 7,
+        Kind::SubscriptionSet => 7,
         Kind::Layout => 8,
     }
 }
@@ -49,7 +49,7 @@ pub(super) fn record_key(row_key: &[u8]) -> Result<RecordKey, RegistersOpenError
         Kind::FirstAdmin,
         Kind::Topic,
         Kind::Subscription,
-        Kind::Readers,
+        Kind::SubscriptionSet,
         Kind::Layout,
     ];
     let kind = kinds.into_iter().find(|kind| kind_byte(*kind) == *byte);
@@ -225,7 +225,7 @@ mod tests {
         let filter = Filter { routing_key: Some("a.#".into()), attributes: BTreeMap::new() };
         let filters = BTreeMap::from([(SubscriptionId([9; 16]), filter)]);
         let backfilling = BTreeSet::from([SubscriptionId([8; 16])]);
-        Value::Readers(SubscriptionSet { version: 5, filters, backfilling })
+        Value::SubscriptionSet(SubscriptionSet { version: 5, filters, backfilling })
     }
 
     fn layout() -> Value {
@@ -238,7 +238,7 @@ mod tests {
             members: next,
             lost: BTreeSet::from([NodeId(2)]),
             start_version: 3,
-            has_narrowed: false,
+            has_shrunk: false,
             phase: ChangePhase::Joint,
             copied: BTreeSet::from([NodeId(8)]),
         };
@@ -268,7 +268,7 @@ mod tests {
             (Kind::FirstAdmin, RecordState::Live, Value::FirstAdmin(UserId([2; 16])), FIRST_ADMIN),
             (Kind::Topic, RecordState::Sealed, topic(), TOPIC),
             (Kind::Subscription, RecordState::Live, subscription(), SUBSCRIPTION),
-            (Kind::Readers, RecordState::Live, readers(), READERS),
+            (Kind::SubscriptionSet, RecordState::Live, readers(), READERS),
             (Kind::Layout, RecordState::Live, layout(), LAYOUT),
             (Kind::User, RecordState::Free, Value::Empty, FREE),
         ];
@@ -290,7 +290,7 @@ mod tests {
             Kind::FirstAdmin,
             Kind::Topic,
             Kind::Subscription,
-            Kind::Readers,
+            Kind::SubscriptionSet,
             Kind::Layout,
         ];
         for (byte, kind) in (0u8..).zip(kinds) {

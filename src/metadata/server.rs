@@ -42,7 +42,7 @@ impl AcceptorClient {
             }
             Request::Read(..) if self.deps.layouts.is_voter() => Response::ViewMismatch,
             Request::Read(..) => Response::Rejected,
-            Request::Decided(records) => match self.learn_reported(records).await {
+            Request::Decided(records) => match self.learn_reported_records(records).await {
                 Ok(()) => Response::Learned,
                 Err(_) => Response::Rejected,
             },
@@ -63,13 +63,13 @@ impl AcceptorClient {
             Request::CheckFree(tombstones) => {
                 Response::FreeStatus(self.free_statuses(&tombstones).await)
             }
-            Request::Collect(tombstones) => match self.collect_local(tombstones).await {
+            Request::Collect(tombstones) => match self.collect_local_tombstones(tombstones).await {
                 Some(count) => Response::Collected(count),
                 None => Response::Rejected,
             },
             Request::Acceptors { view, to, after } => self.serve_handoff(view, to, after).await,
             Request::Notice(notice) => {
-                self.listener.get().into_iter().for_each(|listener| listener(&notice));
+                self.notice_listener.get().into_iter().for_each(|listener| listener(&notice));
                 Response::NoticeReceived
             }
         }

@@ -12,7 +12,7 @@ use tertulia_protocol::record::{Record, RecordKey};
 use tertulia_protocol::register::{Ballot, Preempted};
 
 /// The reason why nothing was written.
-enum NoWrite {
+enum SubmitError {
     Preempted(Preempted),
     /// The outcome is already known, so there is nothing to accept.
     Decided(Outcome),
@@ -39,12 +39,12 @@ impl AcceptorClient {
             let submitted = self.submit_locally(key, proposal);
             let PendingResponse { response: (record, is_newer), ticket } = match submitted {
                 Ok(pending) => pending,
-                Err(NoWrite::Preempted(Preempted(promised))) => {
+                Err(SubmitError::Preempted(Preempted(promised))) => {
                     self.ballot_counter.fetch_max(promised.counter, Ordering::SeqCst);
                     continue;
                 }
-                Err(NoWrite::Decided(outcome)) => return Some(Ok(outcome)),
-                Err(NoWrite::Unavailable(Unavailable(reason))) => {
+                Err(SubmitError::Decided(outcome)) => return Some(Ok(outcome)),
+                Err(SubmitError::Unavailable(Unavailable(reason))) => {
                     return Some(Err(ChangeError::NotStored(reason)));
                 }
             };
@@ -69,23 +69,23 @@ impl AcceptorClient {
         &self,
         key: &RecordKey,
         proposal: Proposal<'_>,
-    ) -> Result<PendingResponse<(Arc<Record>, bool)>, NoWrite> {
-        let ballot = Ballot { counter: self.next_counter(), proposer: self.deps.node.0 };
+    ) -> Result<PendingResponse<(Arc<Record>, bool)>, SubmitError> {
+        let ballot = Ballot { counter: self.next_ballot_counter(), proposer: self.deps.node.0 };
         let current = self.deps.catalog.get(key);
         let class = write_class(current.as_deref(), proposal.record);
         let floor = self.floor.get().version;
         self.learner.decide(key, |latest_version| {
             let pending = self.acceptors.submit(key, class, |acceptor| {
-                let accepted = acceptor.prepare(ballot).map_err(NoWrite::Preempted)?;
+                let accepted = acceptor.prepare(ballot).map_err(SubmitError::Preempted)?;
                 let floor = if accepted.is_none() { floor } else { 0 };
                 let record =
-                    proposal.choose_record(accepted, floor, false).map_err(NoWrite::Decided)?;
-                acceptor.accept(ballot, Arc::clone(&record)).map_err(NoWrite::Preempted)?;
+                    proposal.choose_record(accepted, floor, false).map_err(SubmitError::Decided)?;
+                acceptor.accept(ballot, Arc::clone(&record)).map_err(SubmitError::Preempted)?;
                 let is_newer = record.version > latest_version;
                 let row = is_newer.then(|| put(key, &record));
                 Ok(((record, is_newer), row))
             });
-            let pending = pending.map_err(NoWrite::Unavailable)??;
+            let pending = pending.map_err(SubmitError::Unavailable)??;
             Ok((pending.response.0.version, pending))
         })
     }

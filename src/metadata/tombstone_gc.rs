@@ -41,21 +41,22 @@ impl Registers {
     /// Called by a background task.
     pub async fn collect_tombstones(&self, cursor: &mut TombstoneGcCursor) -> usize {
         cursor.rounds += 1;
-        let free = self.catalog().free_names(cursor.after.as_ref(), CREDENTIAL_GC_BATCH_MAX);
-        cursor.after = free
+        let tombstones =
+            self.catalog().list_tombstones(cursor.after.as_ref(), CREDENTIAL_GC_BATCH_MAX);
+        cursor.after = tombstones
             .last()
-            .filter(|_| free.len() == CREDENTIAL_GC_BATCH_MAX)
+            .filter(|_| tombstones.len() == CREDENTIAL_GC_BATCH_MAX)
             .map(|(key, _)| key.clone());
         let is_full_round = cursor.rounds.is_multiple_of(FULL_ROUND_INTERVAL);
-        let is_retry = |tombstone: &KeyVersion| self.client.lock_gc_retries().remove(tombstone);
+        let take_retry = |tombstone: &KeyVersion| self.client.lock_gc_retries().remove(tombstone);
         let is_due = |tombstone: &KeyVersion| {
-            is_retry(tombstone) || is_full_round || self.is_cleanup_owner(&tombstone.0)
+            take_retry(tombstone) || is_full_round || self.is_cleanup_owner(&tombstone.0)
         };
-        let free: Vec<_> = free.into_iter().filter(is_due).collect();
-        if free.is_empty() {
+        let tombstones: Vec<_> = tombstones.into_iter().filter(is_due).collect();
+        if tombstones.is_empty() {
             return 0;
         }
-        let collected = self.client.collect_on_all_members(free).await;
+        let collected = self.client.collect_on_all_members(tombstones).await;
         metrics::counter!("tertulia_tombstones_collected_total").increment(collected as u64);
         collected
     }
@@ -108,7 +109,7 @@ pub(super) fn is_data_deleted(store: &Store, catalog: &Catalog, key: &RecordKey)
         }
         // A node that still knows the topic would recreate its subscription set, so the topic must
         // be gone first.
-        Kind::Readers => {
+        Kind::SubscriptionSet => {
             let topic = <[u8; 16]>::try_from(&key.name[..]).map(Generation);
             topic.is_ok_and(|topic| catalog.stream_by_generation(topic).is_none())
         }
@@ -148,7 +149,7 @@ impl AcceptorClient {
         for ((key, _), _) in missed.take(REPROPOSALS_MAX) {
             // Propose the tombstone again, so that the acceptors that missed it accept it. The next
             // round can then collect it.
-            let _ = self.complete(key).await;
+            let _ = self.complete_pending_change(key).await;
         }
         let mut statuses = statuses.into_iter();
         tombstones.retain(|_| statuses.next() == Some(FreeStatus::Free));
@@ -224,7 +225,7 @@ impl AcceptorClient {
 
     /// Collects the tombstones of the names that are still free. Returns the count, or `None` if
     /// the store rejects writes.
-    pub(super) async fn collect_local(
+    pub(super) async fn collect_local_tombstones(
         self: &Arc<Self>,
         tombstones: Vec<KeyVersion>,
     ) -> Option<usize> {
@@ -235,7 +236,7 @@ impl AcceptorClient {
         let removal = async move {
             let remove = |tombstones| client.acceptors.remove(tombstones);
             let (removed, durable) =
-                client.learner.with_free_names(tombstones.clone(), remove).ok()?;
+                client.learner.with_current_tombstones(tombstones.clone(), remove).ok()?;
             durable.await.ok()?;
             removed
                 .iter()
@@ -258,7 +259,7 @@ impl AcceptorClient {
     /// # Errors
     /// Returns [`ChangeError::NoQuorum`] if the acceptors do not respond, or an error if the write
     /// fails.
-    pub(super) async fn learn_reported(
+    pub(super) async fn learn_reported_records(
         self: &Arc<Self>,
         records: Vec<RecordEntry>,
     ) -> Result<(), ChangeError> {
@@ -316,10 +317,10 @@ mod tests {
         let mut pending_vote =
             Box::pin(client.acceptors.execute(&key, WriteClass::Reserve, |_| Ok::<_, ()>(())));
         assert!(poll!(pending_vote.as_mut()).is_pending());
-        assert_eq!(client.collect_local(tombstones.clone()).await, Some(0));
+        assert_eq!(client.collect_local_tombstones(tombstones.clone()).await, Some(0));
         pending_vote.await.unwrap().unwrap();
         large_write.await.unwrap();
-        assert_eq!(node1.client.collect_local(tombstones).await, Some(1));
+        assert_eq!(node1.client.collect_local_tombstones(tombstones).await, Some(1));
         assert_eq!(node2.collect_tombstones(&mut TombstoneGcCursor::default()).await, 1);
         assert!(node2.catalog().get(&key).is_none());
     }
@@ -359,7 +360,7 @@ mod tests {
         assert_eq!(collected, 1);
         // One node receives a stale report of the key. Another was not a member when the key was
         // deleted.
-        node2.client.learn_reported(vec![(key.clone(), live.clone())]).await.unwrap();
+        node2.client.learn_reported_records(vec![(key.clone(), live.clone())]).await.unwrap();
         let new_node = nodes.start(NodeId(3));
         new_node.catalog().publish(&key, live);
         new_node.confirm(&key).await.unwrap();
@@ -379,7 +380,7 @@ mod tests {
         let free = node1.change(key.clone(), 1, tombstone(&draft)).await.unwrap();
         let _ = node2.client.floor.raise(Floor { version: 9, ..Floor::default() });
         for reported in [free, live] {
-            node2.client.learn_reported(vec![(key.clone(), reported)]).await.unwrap();
+            node2.client.learn_reported_records(vec![(key.clone(), reported)]).await.unwrap();
         }
         assert_eq!(node2.catalog().live(&key), None);
     }

@@ -20,7 +20,7 @@ use tertulia_protocol::register::{Accepted, Acceptor, Ballot};
 
 /// How long to wait after detecting corruption before repairing a vote. By then, every proposer
 /// that obtained an earlier promise has timed out.
-const PROPOSAL_EXPIRY: Duration =
+const REPAIR_DELAY: Duration =
     Duration::from_secs(PROPOSAL_TIMEOUT.as_secs() + REGISTER_CALL_TIMEOUT.as_secs() + 1);
 
 impl Registers {
@@ -28,9 +28,9 @@ impl Registers {
     /// acceptors respond. Called by a background task.
     pub async fn repair_votes(&self) {
         let record_exists = |key: &RecordKey| self.catalog().get(key).is_some();
-        for key in self.client.acceptors.corrupt_keys(PROPOSAL_EXPIRY, record_exists) {
+        for key in self.client.acceptors.corrupt_keys(REPAIR_DELAY, record_exists) {
             if self.client.repair_vote(&key).await.is_some() {
-                tracing::info!(kind = ?key.kind, "repaired corrupt acceptor state");
+                tracing::info!(kind = ?key.kind, "repaired this node's corrupt vote on a metadata record");
             }
         }
     }
@@ -42,7 +42,7 @@ impl AcceptorClient {
         if !view.contains(self_id) {
             return None;
         }
-        let ballot = Ballot { counter: self.next_counter(), proposer: self_id.0 };
+        let ballot = Ballot { counter: self.next_ballot_counter(), proposer: self_id.0 };
         let latest = if view.replicas() == [self_id] {
             // A single acceptor decides and learns a record in one commit, so the catalog has the
             // accepted record.
@@ -92,7 +92,7 @@ mod tests {
         assert!(acceptors.read(&key).await.is_err());
         assert_eq!(acceptors.corrupt_keys(Duration::ZERO, |_| false), std::slice::from_ref(&key));
         assert!(
-            acceptors.corrupt_keys(PROPOSAL_EXPIRY, |_| true).is_empty(),
+            acceptors.corrupt_keys(REPAIR_DELAY, |_| true).is_empty(),
             "a proposer may still hold a promise from this acceptor"
         );
 

@@ -70,7 +70,8 @@ pub(super) enum Response {
     Accepted,
     /// The acceptor has already promised this higher ballot.
     Preempted(Ballot),
-    /// The acceptor's latest accepted record, and the highest version that it has collected.
+    /// The acceptor's latest accepted record, and its version floor, which is the highest version
+    /// of any tombstone that it has collected.
     State(Option<Accepted>, u64),
     /// The records, or later versions of them, are durable on the node.
     Learned,

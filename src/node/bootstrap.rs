@@ -30,8 +30,8 @@ directory is new or outdated)";
 /// Maximum number of blockers listed in one message.
 const BLOCKERS_LISTED_MAX: usize = 8;
 
-/// Bootstrap state advertised to peers during discovery. Contains only state that has been
-/// persisted.
+/// Publishes the bootstrap state that is advertised to peers during discovery. Only state that has
+/// been persisted may be sent.
 pub(super) type ReportSender = watch::Sender<BootstrapReport>;
 
 /// Runs `work` to completion while serving peer RPCs.
@@ -51,39 +51,39 @@ pub(super) async fn serve_during<T>(
 /// Returns the initial layout and whether this node is a member.
 ///
 /// # Errors
-/// Returns [`StartError::Unusable`] if the bootstrap state cannot be persisted.
+/// Returns [`StartError::UnusableStore`] if the bootstrap state cannot be persisted.
 pub(super) async fn run(
-    (startup, advertised, server): (&StartupState, ReportSender, PeerServer),
+    (startup, report_tx, server): (&StartupState, ReportSender, PeerServer),
     endpoint: &PeerEndpoint,
     seeds: &mut Seeds,
     (ready, rng): (&watch::Sender<Readiness>, &dyn Rng),
 ) -> Result<(InitialLayout, bool), StartError> {
     let bootstrap =
-        Bootstrap::new(advertised.borrow().clone()).with_replaced_member(startup.replaces);
-    let bootstrapper = Bootstrapper { bootstrap, advertised, store: &startup.store, ready };
+        Bootstrap::new(report_tx.borrow().clone()).with_replaced_member(startup.replaces);
+    let bootstrapper = Bootstrapper { bootstrap, report_tx, store: &startup.store, ready };
     serve_during(server, endpoint, bootstrapper.run(seeds, rng)).await
 }
 
 /// Checks whether a single-node cluster must give way to another cluster that its seeds belong to.
 ///
 /// # Errors
-/// Returns [`StartError::StaleData`] if a seed has a newer layout, or [`StartError::Unused`] if the
-/// seeds' cluster takes precedence.
+/// Returns [`StartError::StaleData`] if a seed has a newer layout, or [`StartError::UnusedStore`]
+/// if the seeds' cluster takes precedence.
 pub(super) async fn check_seeds(
-    (advertised, server): (&ReportSender, PeerServer),
+    (report_tx, server): (&ReportSender, PeerServer),
     endpoint: &PeerEndpoint,
     seeds: &mut Seeds,
 ) -> Result<(), StartError> {
-    let bootstrap = Bootstrap::new(advertised.borrow().clone());
+    let bootstrap = Bootstrap::new(report_tx.borrow().clone());
     let round = serve_during(server, endpoint, seeds.query_all()).await;
     match bootstrap.classify_peers(&round) {
         DiscoveredPeers::None => Ok(()),
         DiscoveredPeers::NewerLayout => {
             Err(StartError::StaleData { node: bootstrap.report().node })
         }
-        DiscoveredPeers::PreferredCluster => {
-            Err(StartError::Unused { reason: "the nodes in cluster.seeds already form a cluster" })
-        }
+        DiscoveredPeers::PreferredCluster => Err(StartError::UnusedStore {
+            reason: "the nodes in cluster.seeds already form a cluster",
+        }),
     }
 }
 
@@ -98,7 +98,7 @@ pub(super) fn handler(report: impl Fn() -> BootstrapReport + Send + Sync + 'stat
 struct Bootstrapper<'a> {
     bootstrap: Bootstrap,
     /// The state advertised to peers. Updated only after it has been persisted.
-    advertised: watch::Sender<BootstrapReport>,
+    report_tx: watch::Sender<BootstrapReport>,
     store: &'a Store,
     ready: &'a watch::Sender<Readiness>,
 }
@@ -118,7 +118,10 @@ impl Bootstrapper<'_> {
             }
             match self.bootstrap.process_round(&seeds.query_all().await) {
                 BootstrapStep::Vote(layout) => {
-                    tracing::info!(members = layout.members.len(), "voted for the initial layout");
+                    tracing::info!(
+                        members = layout.members.len(),
+                        "voted to bootstrap the cluster"
+                    );
                     self.persist_state(BootstrapState::Voted(layout)).await?;
                     backoff = limits::BOOTSTRAP_BACKOFF_MIN;
                 }
@@ -138,13 +141,13 @@ impl Bootstrapper<'_> {
 
     /// Persists a new bootstrap state, then advertises it to peers.
     async fn persist_state(&mut self, state: BootstrapState) -> Result<(), StartError> {
-        let unusable = |error: &dyn std::fmt::Display| StartError::Unusable(error.to_string());
+        let unusable = |error: &dyn std::fmt::Display| StartError::UnusableStore(error.to_string());
         let row = identity::put_bootstrap_state(&state);
         let admission =
             self.store.admit(WriteClass::Reserve, row.bytes()).map_err(|e| unusable(&e))?;
         self.store.submit(admission, vec![row]).await.map_err(|e| unusable(&e))?;
         self.bootstrap.set_state(state);
-        self.advertised.send_replace(self.bootstrap.report());
+        self.report_tx.send_replace(self.bootstrap.report());
         Ok(())
     }
 

@@ -30,8 +30,8 @@ pub enum CertificateError {
     Unreadable { path: PathBuf, error: io::Error },
     /// The configured files do not contain a valid chain and matching key.
     #[error(
-        "{} and {}: {error}; provide a PEM certificate chain (server certificate first) and the \
-         matching PEM private key",
+        "invalid certificate or key in {} and {}: {error}; provide a PEM certificate chain (server \
+         certificate first) and the matching PEM private key",
         .files.certificate_file.display(), .files.key_file.display()
     )]
     Invalid { files: CertificateFiles, error: TlsError },
@@ -117,10 +117,11 @@ impl CertReloader {
         task: Task,
     ) {
         loop {
-            let tenth = CHECK_INTERVAL / 10;
-            let jitter = Duration::from_millis((*self.rng).u64() % (2 * tenth).as_millis() as u64);
+            let max_jitter = CHECK_INTERVAL / 10;
+            let jitter =
+                Duration::from_millis((*self.rng).u64() % (2 * max_jitter).as_millis() as u64);
             let request =
-                tokio::time::timeout(CHECK_INTERVAL - tenth + jitter, requests.recv()).await;
+                tokio::time::timeout(CHECK_INTERVAL - max_jitter + jitter, requests.recv()).await;
             task.start_run();
             self.reload().await;
             task.finish_run(0, self.last_error.clone());
@@ -135,7 +136,7 @@ impl CertReloader {
 
     /// Checks the certificate once. On any error, the current certificate stays in use.
     async fn reload(&mut self) {
-        match self.load_next().await {
+        match self.load_if_changed().await {
             Ok(Some(next)) => {
                 self.serving_cert.replace(&next);
                 self.report_expiry(&next);
@@ -159,7 +160,7 @@ impl CertReloader {
     }
 
     /// Returns a new certificate if the files changed or renewal is due.
-    async fn load_next(&mut self) -> Result<Option<Certificate>, CertificateError> {
+    async fn load_if_changed(&mut self) -> Result<Option<Certificate>, CertificateError> {
         match &mut self.source {
             CertificateSource::Files { files, loaded_digest } => {
                 let pem = read_pem_files(&*self.spawn, files).await?;
@@ -230,8 +231,8 @@ struct PemFiles {
 impl PemFiles {
     /// Hashes the contents. Changes are detected by content, not by modification time.
     fn digest(&self) -> [u8; 32] {
-        let chain_bytes = (self.chain.len() as u64).to_be_bytes();
-        let hash = Sha256::new().chain_update(chain_bytes);
+        let chain_len = (self.chain.len() as u64).to_be_bytes();
+        let hash = Sha256::new().chain_update(chain_len);
         hash.chain_update(&*self.chain).chain_update(&*self.key).finalize().into()
     }
 

@@ -11,17 +11,17 @@ use tertulia_store::{FileDisk, is_out_of_space};
 use zeroize::Zeroizing;
 
 /// The name of the store's subdirectory.
-pub const STORE: &str = "store";
+pub const STORE_DIR: &str = "store";
 /// The store file of earlier versions, which is no longer supported.
-const OLD_STORE: &str = "tertulia.redb";
+const OLD_STORE_FILE: &str = "tertulia.redb";
 /// The CA certificate that clients trust.
-pub const CA: &str = "ca.pem";
+pub const CA_FILE: &str = "ca.pem";
 /// The generated cluster secret, used if none is configured.
-pub const SECRET: &str = "secret";
+pub const SECRET_FILE: &str = "secret";
 /// The token for registering the first administrator. Exists only until that registration.
-pub const SETUP_TOKEN: &str = "setup-token";
+pub const SETUP_TOKEN_FILE: &str = "setup-token";
 /// The process id of the running node, in decimal.
-pub const PID: &str = "pid";
+pub const PID_FILE: &str = "pid";
 
 /// An error accessing the data directory.
 #[derive(Debug, thiserror::Error)]
@@ -60,15 +60,15 @@ pub fn prepare(dir: &Path) -> Result<(), DataDirError> {
         Err(error) => Err(io_error(dir)(error)),
         Ok(entries) => {
             let names: Vec<_> = entries.flatten().map(|entry| entry.file_name()).collect();
-            if names.iter().any(|name| name == OLD_STORE) {
-                return Err(DataDirError::OldFormat(dir.join(OLD_STORE)));
+            if names.iter().any(|name| name == OLD_STORE_FILE) {
+                return Err(DataDirError::OldFormat(dir.join(OLD_STORE_FILE)));
             }
             // Also accept a directory left by an interrupted start, or provisioned with a config
             // file or secret.
-            let known_files = [CA, SECRET, SETUP_TOKEN, PID, "tertulia.toml"];
+            let known_files = [CA_FILE, SECRET_FILE, SETUP_TOKEN_FILE, PID_FILE, "tertulia.toml"];
             let has_tertulia_data =
                 names.iter().any(|name| known_files.iter().any(|k| *name == **k))
-                    || is_store(&dir.join(STORE));
+                    || is_store(&dir.join(STORE_DIR));
             // The root of a dedicated file system contains `lost+found`.
             let is_empty = names.iter().all(|name| name == "lost+found");
             if is_empty || has_tertulia_data {
@@ -103,7 +103,7 @@ fn is_store(path: &Path) -> bool {
 ///
 /// # Errors
 /// Returns [`DataDirError::Io`] if writing fails.
-pub fn replace(path: &Path, bytes: &[u8], mode: u32) -> Result<(), DataDirError> {
+pub fn replace_file(path: &Path, bytes: &[u8], mode: u32) -> Result<(), DataDirError> {
     write_and_rename(path, bytes, mode, File::sync_all)
 }
 
@@ -137,7 +137,7 @@ fn write_and_rename(
 ///
 /// # Errors
 /// Returns [`DataDirError::Io`] for any other write error.
-pub fn publish(path: &Path, text: &str, mode: u32) -> Result<(), DataDirError> {
+pub fn write_info_file(path: &Path, text: &str, mode: u32) -> Result<(), DataDirError> {
     if fs::read(path).is_ok_and(|old| old == text.as_bytes()) {
         return Ok(());
     }
@@ -150,7 +150,7 @@ pub fn publish(path: &Path, text: &str, mode: u32) -> Result<(), DataDirError> {
                     file.set_len(text.len() as u64)
                 });
             if overwrite_result.is_err() {
-                tracing::warn!(file = %path.display(), %error, "failed to write file; it will be missing or stale until the next start");
+                tracing::warn!(file = %path.display(), %error, "failed to write file because the disk is full; it will be missing or stale until the next start");
             }
             Ok(())
         }
@@ -160,7 +160,8 @@ pub fn publish(path: &Path, text: &str, mode: u32) -> Result<(), DataDirError> {
 
 /// Returns whether the directory contains a non-empty store.
 fn has_data(dir: &Path) -> bool {
-    let has_bytes = |name| dir.join(STORE).join(name).metadata().is_ok_and(|file| file.len() > 0);
+    let has_bytes =
+        |name| dir.join(STORE_DIR).join(name).metadata().is_ok_and(|file| file.len() > 0);
     FileDisk::FILES.into_iter().any(has_bytes)
 }
 
@@ -168,8 +169,8 @@ fn has_data(dir: &Path) -> bool {
 ///
 /// # Errors
 /// Returns [`DataDirError::Io`] if the rename fails.
-pub fn set_aside(dir: &Path, target: &Path) -> Result<(), DataDirError> {
-    let store = dir.join(STORE);
+pub fn move_store_aside(dir: &Path, target: &Path) -> Result<(), DataDirError> {
+    let store = dir.join(STORE_DIR);
     let result = fs::rename(&store, target).and_then(|()| File::open(dir)?.sync_all());
     result.map_err(io_error(&store))?;
     // Free the ballast, because the new store needs the disk space.
@@ -190,11 +191,11 @@ pub fn load_secret(
     rng: &dyn Rng,
 ) -> Result<ClusterSecret, DataDirError> {
     if let Some(text) = configured {
-        return parse(&text, Path::new("TERTULIA_SECRET"));
+        return parse_secret(&text, Path::new("TERTULIA_SECRET"));
     }
-    let path = file.map_or_else(|| dir.join(SECRET), Path::to_owned);
+    let path = file.map_or_else(|| dir.join(SECRET_FILE), Path::to_owned);
     match fs::read_to_string(&path) {
-        Ok(text) => parse(&Zeroizing::new(text), &path),
+        Ok(text) => parse_secret(&Zeroizing::new(text), &path),
         Err(error) if error.kind() == io::ErrorKind::NotFound && file.is_none() => {
             if has_data(dir) {
                 let reason = "the secret file is missing, and the existing data cannot be decrypted \
@@ -204,14 +205,14 @@ pub fn load_secret(
             let secret = ClusterSecret::generate(rng);
             let mut text = secret.to_base64();
             text.push('\n');
-            replace(&path, text.as_bytes(), 0o600)?;
+            replace_file(&path, text.as_bytes(), 0o600)?;
             Ok(secret)
         }
         Err(error) => Err(io_error(&path)(error)),
     }
 }
 
-fn parse(text: &str, origin: &Path) -> Result<ClusterSecret, DataDirError> {
+fn parse_secret(text: &str, origin: &Path) -> Result<ClusterSecret, DataDirError> {
     ClusterSecret::parse(text.trim()).map_err(|error| DataDirError::Secret {
         path: origin.to_owned(),
         reason: error.to_string(),
@@ -236,11 +237,11 @@ mod tests {
         prepare(&missing).unwrap();
         fs::write(missing.join("notes.txt"), "mine").unwrap();
         assert!(matches!(prepare(&missing), Err(DataDirError::Foreign(_))));
-        drop(FileDisk::open(missing.join(STORE)).unwrap());
+        drop(FileDisk::open(missing.join(STORE_DIR)).unwrap());
         prepare(&missing).unwrap();
-        fs::write(missing.join(STORE).join("index.js"), "mine").unwrap();
+        fs::write(missing.join(STORE_DIR).join("index.js"), "mine").unwrap();
         assert!(matches!(prepare(&missing), Err(DataDirError::Foreign(_))));
-        fs::write(missing.join(OLD_STORE), "").unwrap();
+        fs::write(missing.join(OLD_STORE_FILE), "").unwrap();
         assert!(matches!(prepare(&missing), Err(DataDirError::OldFormat(_))));
         assert_eq!(fs::read_to_string(missing.join("notes.txt")).unwrap(), "mine");
     }
@@ -251,7 +252,7 @@ mod tests {
         let first = load_secret(dir.path(), None, None, &SystemRng).unwrap();
         let second = load_secret(dir.path(), None, None, &SystemRng).unwrap();
         assert_eq!(*first.to_base64(), *second.to_base64());
-        let mode = fs::metadata(dir.path().join(SECRET)).unwrap().permissions().mode();
+        let mode = fs::metadata(dir.path().join(SECRET_FILE)).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
         let missing = dir.path().join("elsewhere");
         assert!(load_secret(dir.path(), None, Some(&missing), &SystemRng).is_err());

@@ -40,13 +40,14 @@ pub struct NodeDeps {
     pub replaces: Option<NodeId>,
     /// Called after the store is verified to belong to this node and before the API starts serving.
     /// The argument is true if the node knows of no administrator.
-    pub before_serving: Option<Hook>,
+    pub before_serving: Option<BeforeServingHook>,
     /// Receives the node's readiness from the moment startup begins.
     pub readiness: watch::Sender<Readiness>,
 }
 
-/// A one-shot callback that can fail with an error message.
-pub type Hook = Box<dyn FnOnce(bool) -> Result<(), String> + Send + Sync>;
+/// The callback for [`NodeDeps::before_serving`]. It can fail with an error message, which aborts
+/// startup.
+pub type BeforeServingHook = Box<dyn FnOnce(bool) -> Result<(), String> + Send + Sync>;
 
 impl NodeDeps {
     /// Creates dependencies backed by the operating system, with the given disk and secret.

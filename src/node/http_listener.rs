@@ -25,7 +25,7 @@ pub(super) struct HttpListener {
     /// Whether the node is ready to serve requests.
     pub ready: watch::Sender<Readiness>,
     /// Handles requests until the API is available.
-    pub starting: Arc<StartupEndpoint>,
+    pub startup_endpoint: Arc<StartupEndpoint>,
     /// Cancelled to stop serving clients.
     pub stopping: CancellationToken,
     /// Cancelled to stop the background tasks.
@@ -45,7 +45,7 @@ pub(super) struct HttpListener {
 }
 
 impl HttpListener {
-    /// Binds the listener and starts responding that the node is starting.
+    /// Binds the listener and serves the startup endpoint, which reports that the node is starting.
     ///
     /// # Errors
     /// Returns [`StartError::Certificate`] if there is no usable certificate, or
@@ -67,7 +67,7 @@ impl HttpListener {
             stop: stop_tasks.clone(),
         };
         let ready = deps.readiness.clone();
-        let starting = Arc::new(StartupEndpoint {
+        let startup_endpoint = Arc::new(StartupEndpoint {
             node: OnceLock::new(),
             ready: ready.subscribe(),
             metrics: deps.metrics.clone(),
@@ -89,7 +89,7 @@ impl HttpListener {
         let serve_future = Httpd::serve(
             listener,
             tls,
-            starting.app(),
+            startup_endpoint.app(),
             options,
             deps.spawn.clone(),
             stopping.clone(),
@@ -100,7 +100,7 @@ impl HttpListener {
         Ok(Self {
             local_addr,
             ready,
-            starting,
+            startup_endpoint,
             stopping,
             stop_tasks,
             tasks,

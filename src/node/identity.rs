@@ -11,9 +11,9 @@ use tertulia_protocol::layout::bootstrap::BootstrapState;
 use tertulia_protocol::layout::starts::{NodeStart, StartHistory};
 use tertulia_store::{Row, RowOp, Table};
 
-const TAG: u8 = 1;
-const IDENTITY: &[u8] = b"identity";
-const STAMP: &[u8] = b"stamp";
+const FORMAT: u8 = 1;
+const IDENTITY_KEY: &[u8] = b"identity";
+const STAMP_KEY: &[u8] = b"stamp";
 
 /// A node's identity. It is generated along with the data directory, so an empty disk always yields
 /// a new node [R1].
@@ -22,7 +22,8 @@ pub struct NodeIdentity {
     pub node: NodeId,
     /// Identifies the cluster secret that the data is encrypted with.
     pub secret_id: u32,
-    /// The cluster name when the directory was created. It salts every key.
+    /// The cluster name at the time the directory was created. It is the salt from which all
+    /// cryptographic keys are derived.
     pub cluster_name: String,
 }
 
@@ -48,12 +49,12 @@ pub struct CorruptIdentity;
 
 impl NodeIdentity {
     /// The row key.
-    pub const KEY: &'static [u8] = IDENTITY;
+    pub const KEY: &'static [u8] = IDENTITY_KEY;
 
     /// Returns the write that stores this identity.
     #[must_use]
     pub fn put(&self) -> RowOp {
-        put(IDENTITY, self)
+        put(IDENTITY_KEY, self)
     }
 
     /// Decodes an identity row.
@@ -67,12 +68,12 @@ impl NodeIdentity {
 
 impl Stamp {
     /// The row key.
-    pub const KEY: &'static [u8] = STAMP;
+    pub const KEY: &'static [u8] = STAMP_KEY;
 
     /// Returns the write that stores this stamp.
     #[must_use]
     pub fn put(&self) -> RowOp {
-        put(STAMP, self)
+        put(STAMP_KEY, self)
     }
 
     /// Decodes a stamp row.
@@ -106,7 +107,7 @@ pub const STARTS_KEY: &[u8] = b"starts";
 
 /// Returns the write that stores this node's start history.
 #[must_use]
-pub fn put_starts(starts: &StartHistory) -> RowOp {
+pub fn put_start_history(starts: &StartHistory) -> RowOp {
     put(STARTS_KEY, starts)
 }
 
@@ -114,28 +115,28 @@ pub fn put_starts(starts: &StartHistory) -> RowOp {
 ///
 /// # Errors
 /// Returns [`CorruptIdentity`] if the row is malformed.
-pub fn read_starts(row: Option<Row>) -> Result<StartHistory, CorruptIdentity> {
+pub fn read_start_history(row: Option<Row>) -> Result<StartHistory, CorruptIdentity> {
     let Some(row) = &row else { return Ok(StartHistory::default()) };
     postcard::from_bytes(&row.bytes).map_err(|_| CorruptIdentity)
 }
 
 /// Returns the row key of a peer's last start.
 #[must_use]
-pub fn start_key(node: NodeId) -> Vec<u8> {
+pub fn peer_start_key(node: NodeId) -> Vec<u8> {
     [b"start/".as_slice(), &node.0.to_be_bytes()].concat()
 }
 
 /// Returns the write that stores a peer's last start.
 #[must_use]
-pub fn put_start(node: NodeId, start: &NodeStart) -> RowOp {
-    put(&start_key(node), start)
+pub fn put_peer_start(node: NodeId, start: &NodeStart) -> RowOp {
+    put(&peer_start_key(node), start)
 }
 
 /// Decodes a peer's last start.
 ///
 /// # Errors
 /// Returns [`CorruptIdentity`] if the row is malformed.
-pub fn read_start(row: &Row) -> Result<NodeStart, CorruptIdentity> {
+pub fn read_peer_start(row: &Row) -> Result<NodeStart, CorruptIdentity> {
     postcard::from_bytes(&row.bytes).map_err(|_| CorruptIdentity)
 }
 
@@ -159,7 +160,7 @@ pub fn read_addresses(row: Option<Row>) -> Result<BTreeMap<NodeId, SocketAddr>, 
 
 fn put(key: &[u8], row: &impl Serialize) -> RowOp {
     let bytes = postcard::to_stdvec(row).expect("serializing a row cannot fail");
-    RowOp::Put { table: Table::Node, key: key.to_vec(), tag: TAG, bytes }
+    RowOp::Put { table: Table::Node, key: key.to_vec(), tag: FORMAT, bytes }
 }
 
 #[cfg(test)]

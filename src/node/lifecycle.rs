@@ -38,7 +38,7 @@ async fn abort_on_store_failure<T>(
     tokio::select! {
         result = start => result,
         Ok(_) = failed.wait_for(|failed| *failed) => {
-            Err(StartError::Unusable("the store has failed; see the log".to_owned()))
+            Err(StartError::UnusableStore("it stopped after an error during startup; see the log for the cause".to_owned()))
         }
     }
 }
@@ -53,7 +53,7 @@ pub struct Node {
     pub(super) registers: Arc<Registers>,
     pub(super) replication: Replication,
     /// The peer listener's address, if the port was free at startup.
-    pub(super) peers_addr: Option<SocketAddr>,
+    pub(super) peer_listen_addr: Option<SocketAddr>,
     /// See [`NodeDeps::replaces`].
     pub(super) replaces: Option<NodeId>,
     /// The last known peer addresses.
@@ -72,7 +72,7 @@ pub struct Node {
     pub(super) server: TaskTracker,
 }
 
-/// Whether a node could rejoin its cluster with a new store.
+/// A node's membership, which determines whether it could rejoin its cluster with a new store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MemberState {
     /// The node is one of several members.
@@ -153,12 +153,12 @@ impl Node {
         keys: Arc<Keys>,
         (mut startup, listener): (StartupState, HttpListener),
     ) -> Result<Self, StartError> {
-        let _ = listener.starting.node.set(startup.identity.node);
+        let _ = listener.startup_endpoint.node.set(startup.identity.node);
         listener.ready.send_replace(Readiness::default());
         if let Some(hook) = deps.before_serving.take() {
             let lacks_admin =
                 startup.catalog.count_admins() == 0 && settings.auth.first_admin.is_none();
-            hook(lacks_admin).map_err(StartError::Unusable)?;
+            hook(lacks_admin).map_err(StartError::UnusableStore)?;
         }
         let failed = startup.store.failed();
         let peers = PeerNetwork::connect(&deps, &settings, &keys, &startup, &listener);
@@ -174,7 +174,7 @@ impl Node {
         .await?;
         // A single node needs no quorum, so it can create the first administrator immediately.
         let is_single_node = peers.layouts.is_single_node();
-        let starting = listener.starting.clone();
+        let startup_endpoint = listener.startup_endpoint.clone();
         let node = wiring::assemble(&deps, &settings, keys, startup, listener, peers)?;
         if let (Some(admin), Some(password)) = (&settings.auth.first_admin, &deps.admin_password) {
             if is_single_node {
@@ -190,9 +190,9 @@ impl Node {
                 );
             }
         }
-        starting.serve(wiring::build_api(&node, &deps, &settings));
+        startup_endpoint.serve(wiring::build_api(&node, &deps, &settings));
         node.ready.send_replace(wiring::readiness(&node));
-        wiring::watch_readiness(&node, &deps);
+        wiring::spawn_readiness_watcher(&node, &deps);
         Ok(node)
     }
 
@@ -259,14 +259,14 @@ impl Node {
         let gossip_failed = self.gossip.failed();
         tokio::select! {
             // Nothing written since the last fsync can be trusted, so exit immediately [R7].
-            _ = failed.wait_for(|failed| *failed) => "the store has failed; see the log",
+            _ = failed.wait_for(|failed| *failed) => "the local store has stopped after an error; see the log",
             () = self.replication.coordinator.replica().corruption().restart_requested() => {
-                "found table corruption that can only be repaired by a restart"
+                "found corruption in the store that can only be repaired by restarting the node"
             }
             // Without gossip, the other members consider this node down.
-            () = gossip_failed.cancelled() => "gossip has stopped; see the log",
+            () = gossip_failed.cancelled() => "the gossip task has stopped unexpectedly; see the log",
             () = self.superseded.cancelled() => {
-                "another process started with a copy of this node's data directory, or this directory is an older copy"
+                "this node's data directory is outdated: it was restored from an older backup, or another process was started on a copy of it"
             }
         }
     }
@@ -321,8 +321,8 @@ impl Node {
 
     /// Returns the peer listener's address, or `None` if the port was not bound at startup.
     #[must_use]
-    pub fn peers_addr(&self) -> Option<SocketAddr> {
-        self.peers_addr
+    pub fn peer_listen_addr(&self) -> Option<SocketAddr> {
+        self.peer_listen_addr
     }
 
     /// Stops immediately without further writes, as if the process had crashed.

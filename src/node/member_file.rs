@@ -12,7 +12,7 @@ use tertulia_base::ids::NodeId;
 
 /// The file name. The first line of the file is the node id, and each remaining line is a peer
 /// address.
-pub const NAME: &str = "member";
+pub const FILE_NAME: &str = "member";
 
 /// The contents of the `member` file, which exists only in multi-node clusters.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,7 +26,7 @@ impl MemberFile {
     /// Reads the file. Returns `None` if it is missing or corrupt.
     #[must_use]
     pub fn read(data_dir: &Path) -> Option<Self> {
-        let text = fs::read_to_string(data_dir.join(NAME)).ok()?;
+        let text = fs::read_to_string(data_dir.join(FILE_NAME)).ok()?;
         let mut lines = text.lines();
         let node = NodeId::parse(lines.next()?)?;
         let peers: BTreeSet<SocketAddr> = lines.filter_map(|line| line.parse().ok()).collect();
@@ -43,20 +43,20 @@ impl MemberFile {
         }
         let mut text = format!("{}\n", self.node);
         self.peers.iter().for_each(|peer| _ = writeln!(text, "{peer}"));
-        data_dir::replace(&data_dir.join(NAME), text.as_bytes(), 0o644)
+        data_dir::replace_file(&data_dir.join(FILE_NAME), text.as_bytes(), 0o644)
     }
 
     /// Removes the file. Used when the node is the only member or has left the cluster.
     pub fn remove(data_dir: &Path) {
         // Ignore errors. A leftover file matters only if the store later becomes corrupt, and even
         // then the store is preserved.
-        let _ = fs::remove_file(data_dir.join(NAME));
+        let _ = fs::remove_file(data_dir.join(FILE_NAME));
     }
 
     /// Returns the path that this member's store is moved to if it becomes unusable.
     #[must_use]
     pub fn corrupt_store_path(&self, data_dir: &Path) -> PathBuf {
-        data_dir.join(format!("{}.corrupt-{}", data_dir::STORE, self.node))
+        data_dir.join(format!("{}.corrupt-{}", data_dir::STORE_DIR, self.node))
     }
 
     /// Returns the member whose store was set aside in this directory, unless a new node has
@@ -78,12 +78,12 @@ mod tests {
         let peers = ["10.0.0.2:7421".parse().unwrap(), "[::1]:7431".parse().unwrap()].into();
         let member = MemberFile { node: NodeId(0xab), peers };
         member.write(dir.path()).unwrap();
-        let text = fs::read_to_string(dir.path().join(NAME)).unwrap();
+        let text = fs::read_to_string(dir.path().join(FILE_NAME)).unwrap();
         assert_eq!(text, "00000000000000ab\n10.0.0.2:7421\n[::1]:7431\n");
         assert_eq!(MemberFile::awaiting_replacement(dir.path()), None);
         fs::create_dir(member.corrupt_store_path(dir.path())).unwrap();
         assert_eq!(MemberFile::awaiting_replacement(dir.path()), Some(member));
-        fs::write(dir.path().join(NAME), &text[..20]).unwrap();
+        fs::write(dir.path().join(FILE_NAME), &text[..20]).unwrap();
         assert_eq!(
             MemberFile::read(dir.path()),
             None,

@@ -139,7 +139,7 @@ fn read_identity(
 ) -> Result<(NodeIdentity, Stamp), StartError> {
     let row = |key| store.get(Table::Node, key).map_err(StartError::from);
     let (Some(identity), Some(stamp)) = (row(NodeIdentity::KEY)?, row(Stamp::KEY)?) else {
-        return Err(StartError::Unusable("the store is empty".to_owned()));
+        return Err(StartError::UnusableStore("the store is empty".to_owned()));
     };
     let (identity, stamp) = (NodeIdentity::read(&identity)?, Stamp::read(&stamp)?);
     if identity.secret_id != keys.id() || identity.cluster_name != settings.cluster.name {
@@ -313,7 +313,7 @@ async fn merge_records(
             Some(existing) if existing.state != RecordState::Live => {}
             // Existing subscriptions and subscription sets are not overwritten. Activating the
             // imported subscriptions updates the sets.
-            Some(_) if matches!(key.kind, Kind::Readers | Kind::Subscription) => {}
+            Some(_) if matches!(key.kind, Kind::SubscriptionSet | Kind::Subscription) => {}
             Some(existing)
                 if existing.value != record.value && recovery::is_newer(record, &existing) =>
             {
@@ -395,7 +395,7 @@ async fn wait_for_subscriptions(node: &Node, report: &mut MergeReport) {
 
 /// Salvages both replicas of a stream. Either may be corrupt and still hold the only intact copy of
 /// a message.
-async fn salvage_both(
+async fn salvage_both_replicas(
     repairer: &Repairer,
     stream: &StreamRef,
     other: &SourceStore,
@@ -420,7 +420,7 @@ async fn merge_messages(replication: &Replication, other: &SourceStore, report: 
         let Some(stream_ref) = coordinator.find_stream(stream) else { continue };
         let Some((key, _)) = replica.catalog().stream_by_generation(stream) else { continue };
         let count_before = count(stream).await;
-        if let Err(reason) = salvage_both(repairer, &stream_ref, other).await {
+        if let Err(reason) = salvage_both_replicas(repairer, &stream_ref, other).await {
             report.skipped.push(format!("{}: {reason}", display_key(&key)));
             continue;
         }
@@ -440,7 +440,7 @@ async fn merge_messages(replication: &Replication, other: &SourceStore, report: 
         };
         report.messages += count(stream).await.saturating_sub(count_before);
         let problem = match missing {
-            None => "corrupt in the other store".to_owned(),
+            None => "its data is corrupt in the other store".to_owned(),
             Some(0) if corrupt == 0 => continue,
             Some(0) => format!("{corrupt} messages are corrupt in this node's store"),
             Some(missing) => format!("{missing} messages are corrupt in the other store"),

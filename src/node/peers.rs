@@ -43,7 +43,7 @@ type Handlers = BTreeMap<u16, Handler>;
 /// The node's cluster state and peer connectivity, set up before its other components.
 pub(super) struct PeerNetwork {
     /// The layout that the cluster was bootstrapped with.
-    pub(super) initial: InitialLayout,
+    pub(super) initial_layout: InitialLayout,
     /// The active layout and this node's voting status.
     pub(super) layouts: Arc<Layouts>,
     pub(super) local: LocalIdentity,
@@ -103,7 +103,7 @@ impl PeerNetwork {
             spawn,
         };
         let bootstrap_deps = (&listener.ready, &*deps.rng);
-        let (initial, layouts) = resolve_layouts(
+        let (initial_layout, layouts) = resolve_layouts(
             (startup, settings),
             stored,
             (server, &endpoint, &mut seeds),
@@ -112,11 +112,11 @@ impl PeerNetwork {
         .await?;
         log_layout(node, &layouts);
         let non_member_handlers =
-            build_non_member_handlers(settings, (&initial, &layouts), startup, local)?;
+            build_non_member_handlers(settings, (&initial_layout, &layouts), startup, local)?;
         let mut peers = Self {
-            local: LocalIdentity { cluster: initial.hash(), ..local },
+            local: LocalIdentity { cluster: initial_layout.hash(), ..local },
             non_member_handlers,
-            initial,
+            initial_layout,
             layouts,
             endpoint,
             tls,
@@ -140,7 +140,7 @@ impl PeerNetwork {
         spawn.task(Box::pin(seeds.track_gossip(
             members,
             self.layouts.clone(),
-            (node, self.initial.id()),
+            (node, self.initial_layout.id()),
         )));
         let gossip = self.gossip_factory(deps, settings, keys, (startup, listener));
         self.endpoint.start_gossip(gossip, &**spawn).await?;
@@ -172,7 +172,7 @@ impl PeerNetwork {
             http: wiring::client_address(settings, listener),
             zone: settings.cluster.zone,
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            layout: Some(self.initial.id()),
+            layout: Some(self.initial_layout.id()),
             records: None,
             replaces: startup.replaces,
             health: Health::default(),
@@ -239,7 +239,7 @@ impl PeerNetwork {
     pub(super) fn serve(
         self,
         replication: &Replication,
-        records: Handler,
+        metadata_handler: Handler,
         spawn: &Arc<dyn Spawn>,
         task_registry: &Arc<TaskRegistry>,
     ) {
@@ -248,7 +248,7 @@ impl PeerNetwork {
         let mut handlers = BTreeMap::from([
             (REPAIR_CALL, repair_handler(replica.clone())),
             (FORWARD_CALL, forward_handler(replication.operations.clone())),
-            (RECORDS_CALL, records),
+            (RECORDS_CALL, metadata_handler),
         ]);
         handlers.extend(replica_handlers(replica));
         let starts = self.non_member_handlers.get_key_value(&STARTS_CALL);

@@ -35,7 +35,7 @@ pub(super) struct PeerEndpoint {
     /// `None` until the ports are bound.
     ports: Option<Ports>,
     /// Set while gossip is waiting for the ports to be bound.
-    gossip: Option<GossipFactory>,
+    pending_gossip: Option<GossipFactory>,
 }
 
 impl PeerEndpoint {
@@ -59,7 +59,7 @@ impl PeerEndpoint {
             }
         };
         let (settings, membership) = (settings.clone(), Membership::default());
-        Ok(Self { net, rng, settings, membership, ports, gossip: None })
+        Ok(Self { net, rng, settings, membership, ports, pending_gossip: None })
     }
 
     /// Returns the RPC listener, or `None` if the port is not bound yet.
@@ -87,7 +87,7 @@ impl PeerEndpoint {
             Some((gossip_socket, advertised)) => {
                 self.membership.start(gossip(gossip_socket, advertised), spawn).await?;
             }
-            None => self.gossip = Some(gossip),
+            None => self.pending_gossip = Some(gossip),
         }
         Ok(())
     }
@@ -101,7 +101,7 @@ impl PeerEndpoint {
                 Err(error) => tracing::warn!(%error, "failed to open the peer port; retrying"),
             }
         }
-        if let Some(gossip) = self.gossip.take()
+        if let Some(gossip) = self.pending_gossip.take()
             && let Err(error) = self.start_gossip(gossip, &*server.spawn).await
         {
             tracing::error!(%error, "failed to start gossip; other nodes cannot join");

@@ -28,7 +28,7 @@ use tokio::sync::watch;
 const VERSION_JUMP: u64 = 1_000;
 
 /// The data of a surviving member, opened while its node is stopped.
-pub struct SurvivingCopy {
+pub struct SurvivorData {
     store: OpenStore,
     identity: NodeIdentity,
     stamp: Stamp,
@@ -44,9 +44,9 @@ pub enum RecoveryError {
     /// The store cannot be opened or belongs to another cluster.
     #[error(transparent)]
     Unusable(#[from] StartError),
-    /// There is nothing to recover.
+    /// There is nothing to recover, for the given reason.
     #[error("{0}")]
-    NotAMember(&'static str),
+    NothingToRecover(&'static str),
     /// The node is already a single-node cluster.
     #[error("this node is the only member, so there is nothing to recover; start it normally")]
     SingleNode,
@@ -55,7 +55,7 @@ pub enum RecoveryError {
         "{responders} of the other members responded, so a majority of the {members} members is \
          available including this node; start it instead of recovering, and replace lost members \
          with `tertulia cluster replace`. If this node does not start, stop the other members and \
-         recover from the most recent copy"
+         run the recovery on the node with the most recent data"
     )]
     MajorityAvailable {
         /// The number of other members that responded.
@@ -74,8 +74,10 @@ pub enum RecoveryError {
         node: NodeId,
     },
     /// Another member has more recent data.
-    #[error("node {node} has a newer layout; recover from that node's data instead")]
-    NewerCopy {
+    #[error(
+        "node {node} has a newer cluster layout than this node; recover from that node's data instead"
+    )]
+    NewerDataAvailable {
         /// The node that responded.
         node: NodeId,
     },
@@ -83,7 +85,7 @@ pub enum RecoveryError {
 
 /// A summary of what a surviving member's data contains and may be missing.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct CopySummary {
+pub struct SurvivorSummary {
     /// The node that the data belongs to.
     pub node: NodeId,
     /// When the newest message known to this member was sent, in Unix milliseconds, or 0 if there
@@ -99,7 +101,7 @@ pub struct CopySummary {
     pub missing_streams: Vec<String>,
 }
 
-impl SurvivingCopy {
+impl SurvivorData {
     /// Opens the store of a stopped node.
     ///
     /// # Errors
@@ -110,7 +112,7 @@ impl SurvivingCopy {
         let store = store.map_err(StartError::from)?;
         let get = |key| store.get(Table::Node, key).map_err(StartError::from);
         let (Some(identity), Some(stamp)) = (get(NodeIdentity::KEY)?, get(Stamp::KEY)?) else {
-            return Err(RecoveryError::NotAMember(
+            return Err(RecoveryError::NothingToRecover(
                 "the store is empty, so there is nothing to recover",
             ));
         };
@@ -124,8 +126,8 @@ impl SurvivingCopy {
         let Some(BootstrapState::Active { layout: initial, .. }) =
             state.map_err(StartError::from)?
         else {
-            return Err(RecoveryError::NotAMember(
-                "the cluster never finished bootstrapping; empty the data directory",
+            return Err(RecoveryError::NothingToRecover(
+                "the cluster never finished bootstrapping, so there is nothing to recover; empty the data directory",
             ));
         };
         // Skip unreadable rows here; `recover` reports them.
@@ -142,7 +144,7 @@ impl SurvivingCopy {
         let layout = latest.unwrap_or_else(|| Layout::initial(&initial));
         if !layout.is_participant(identity.node) && !layout.former_members.contains(&identity.node)
         {
-            return Err(RecoveryError::NotAMember(
+            return Err(RecoveryError::NothingToRecover(
                 "this node was never a member, so it has no replicas to recover",
             ));
         }
@@ -165,7 +167,7 @@ impl SurvivingCopy {
 
     /// Summarizes what the data contains and may be missing.
     #[must_use]
-    pub fn summary(&self) -> CopySummary {
+    pub fn summary(&self) -> SurvivorSummary {
         let local = self.identity.node;
         let with_address = |node: NodeId| (node, self.addresses.get(&node).copied());
         let placement = Placement::new(&self.layout);
@@ -186,7 +188,7 @@ impl SurvivingCopy {
         let mut missing_streams: Vec<String> =
             missing_streams.filter_map(|(stream, _)| name(stream)).collect();
         missing_streams.sort_unstable();
-        CopySummary {
+        SurvivorSummary {
             node: local,
             last_sent_ms: self.stamp.hlc.wall_ms,
             others: self
@@ -205,7 +207,7 @@ impl SurvivingCopy {
     /// second one.
     ///
     /// # Errors
-    /// Returns [`RecoveryError::MajorityAvailable`], [`RecoveryError::NewerCopy`] or
+    /// Returns [`RecoveryError::MajorityAvailable`], [`RecoveryError::NewerDataAvailable`] or
     /// [`RecoveryError::AlreadyRecovered`].
     pub async fn check_peers(
         &self,
@@ -243,7 +245,7 @@ impl SurvivingCopy {
         }
         reports.retain(|report| is_same_cluster(&report.state) && report.node != node);
         if let Some(newer) = reports.iter().find(|report| report.version > self.layout.version) {
-            return Err(RecoveryError::NewerCopy { node: newer.node });
+            return Err(RecoveryError::NewerDataAvailable { node: newer.node });
         }
         let responders: BTreeSet<NodeId> = reports
             .iter()
@@ -275,13 +277,13 @@ impl SurvivingCopy {
         ops.push(identity::put_bootstrap_state(&BootstrapState::single_node(node)));
         ops.push(clear_data_loss());
         // The stored starts and addresses refer to nodes that are no longer members.
-        let starts = layout.former_members.iter().map(|node| identity::start_key(*node));
+        let starts = layout.former_members.iter().map(|node| identity::peer_start_key(*node));
         let stale_keys = starts.chain([ADDRESSES_KEY.to_vec(), STARTS_KEY.to_vec()]);
         ops.extend(stale_keys.map(|key| RowOp::Delete { table: Table::Node, key }));
         let stamp_row = Arc::new(move |commit| Stamp { commit, ..stamp }.put());
         let options = StoreOptions { reserve_bytes: 0, stamp: stamp_row };
         let store = store.start(&*deps.spawn, options, stamp.commit);
-        let unusable = |error: &dyn std::fmt::Display| StartError::Unusable(error.to_string());
+        let unusable = |error: &dyn std::fmt::Display| StartError::UnusableStore(error.to_string());
         // Use a single commit regardless of size, since there are no other writers.
         let admission = store.admit(WriteClass::Reserve, 0);
         let result = store.submit(admission.map_err(|error| unusable(&error))?, ops).await;

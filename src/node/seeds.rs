@@ -19,7 +19,7 @@ use tokio::sync::watch;
 /// Peer addresses by node id.
 pub(super) type Addresses = BTreeMap<NodeId, PeerAddress>;
 
-const DUPLICATE_CLUSTER: &str = "gossip reached another cluster with the same cluster.name and secret. If one was \
+const DUPLICATE_CLUSTER: &str = "found another cluster with the same cluster.name and secret. If one was \
     recovered from the other, keep the recovered cluster, restart the old nodes with empty data \
     directories and add them to it. Otherwise, give each cluster its own name and secret";
 

@@ -23,12 +23,12 @@ pub enum StartError {
     Store(#[from] OpenError),
     /// The store cannot be read or written.
     #[error("cannot use the store in the data directory: {0}")]
-    Unusable(String),
+    UnusableStore(String),
     /// A row required for startup is corrupt.
     #[error(
         "the store is corrupt ({0}); restore a backup, or move it aside and start with an empty store"
     )]
-    Unreadable(ReadError),
+    CorruptStore(ReadError),
     /// The data is encrypted with a different secret or cluster name.
     #[error(
         "the data was created with a different {setting}; use the original value, or choose another data_dir"
@@ -44,10 +44,10 @@ pub enum StartError {
     #[error("cannot read metadata records: {0}")]
     Records(String),
     /// A record was written by an incompatible version.
-    #[error("{0}; start the version that wrote it")]
+    #[error("{0}; run the version of Tertulia that wrote it")]
     UnknownRecord(RegistersOpenError),
     /// The certificate cannot be loaded or issued.
-    #[error("certificate error: {0}")]
+    #[error("cannot load the TLS certificate: {0}")]
     Certificate(#[from] CertificateError),
     /// The HTTP listener cannot be bound.
     #[error(
@@ -78,18 +78,18 @@ pub enum StartError {
     SeedsMissing,
     /// The existing store cannot be used as it is, but contains no users or queues.
     #[error("{reason}, and this node has no users or queues")]
-    Unused {
+    UnusedStore {
         /// Why the store cannot be used.
         reason: &'static str,
     },
     /// Peers remember a later state of this node than its data directory contains, or part of that
     /// state is corrupt.
     #[error(
-        "the data of node {node} is an older copy, or has a corrupt journal entry or metadata page, \
-         so acknowledged writes are missing; the data was left in place. If a majority of members \
+        "node {node} is missing acknowledged writes, because its data is an older copy or has a corrupt \
+         journal entry or metadata page; the data was left in place. If a majority of members \
          is available, move the `store` directory aside, restart the node, and run `tertulia \
          cluster replace OLD NEW` (`tertulia cluster status` shows both ids). Otherwise, run \
-         `tertulia cluster recover` on the most recent copy to create a new single-node cluster"
+         `tertulia cluster recover` on the node with the most recent data to create a new single-node cluster"
     )]
     StaleData { node: NodeId },
     /// The node has been replaced by another one.
@@ -100,7 +100,7 @@ pub enum StartError {
     PeerTls(#[from] TlsError),
     /// The first administrator cannot be created.
     #[error(
-        "cannot create auth.admin_username: {0}; if the user already exists, \
+        "cannot create the administrator configured in auth.admin_username: {0}; if the user already exists, \
          auth.admin_password_file must contain that user's password"
     )]
     Admin(BrokerError),
@@ -112,8 +112,8 @@ pub enum StartError {
 impl From<ReadError> for StartError {
     fn from(error: ReadError) -> Self {
         match error {
-            ReadError::Closed => Self::Unusable(error.to_string()),
-            _ => Self::Unreadable(error),
+            ReadError::Closed => Self::UnusableStore(error.to_string()),
+            _ => Self::CorruptStore(error),
         }
     }
 }
@@ -136,7 +136,7 @@ impl StartError {
         matches!(
             self,
             Self::Store(OpenError::Corrupt(_) | OpenError::Incomplete(_) | OpenError::NotAStore(_))
-                | Self::Unreadable(_)
+                | Self::CorruptStore(_)
                 | Self::Records(_)
                 | Self::StaleData { .. }
         )

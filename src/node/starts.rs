@@ -1,6 +1,8 @@
-//! Detects a data directory that was restored from an older backup. Before voting, a node checks
-//! its start history against what the other members recorded. It also records their starts. The
-//! rules are in `layout::starts` [R4, F14].
+//! Detects a data directory that was restored from an older backup.
+//!
+//! Each node reports its starts to the other members, which record them. Before a node votes, it
+//! compares its own start history with those records. If a member knows of a start or commit that
+//! the node does not, the node's data is outdated. The rules are in `layout::starts` [R4, F14].
 
 use super::bootstrap::{jittered, serve_during};
 use super::deps::NodeDeps;
@@ -68,9 +70,9 @@ impl PeerStarts {
     pub(super) fn open(store: Store, layouts: Arc<Layouts>) -> Result<Arc<Self>, StartError> {
         let mut entries = BTreeMap::new();
         for node in layouts.current().layout.participants() {
-            let row = store.get(Table::Node, &identity::start_key(node));
+            let row = store.get(Table::Node, &identity::peer_start_key(node));
             if let Some(row) = row? {
-                let start = identity::read_start(&row)?;
+                let start = identity::read_peer_start(&row)?;
                 entries.insert(node, PeerStart { start, durable: Some(start) });
             }
         }
@@ -100,12 +102,13 @@ impl PeerStarts {
         // Persist the start before responding. Otherwise, after this node restarts, the peer's
         // directory could be replaced by an older copy without being detected.
         if entry.durable != Some(entry.start) {
-            let row = identity::put_start(request.node, &entry.start);
+            let row = identity::put_peer_start(request.node, &entry.start);
             let admission = self.store.admit(WriteClass::Reserve, row.bytes()).ok()?;
             // If only the commit count changed, use an internal write, which is not reported to
             // peers. Otherwise two idle nodes would report new commits to each other forever.
-            let is_same = entry.durable.is_some_and(|durable| durable.is_same(&entry.start));
-            let write = match is_same {
+            let is_same_start =
+                entry.durable.is_some_and(|durable| durable.is_same_start(&entry.start));
+            let write = match is_same_start {
                 true => self.store.submit_internal(admission, vec![row]),
                 false => self.store.submit(admission, vec![row]),
             };
@@ -231,11 +234,13 @@ impl StartCheck<'_> {
                 let start = self.startup.start;
                 if !self.startup.starts.contains(&start) {
                     self.startup.starts.push(start);
-                    self.startup.put(vec![identity::put_starts(&self.startup.starts)]).await?;
+                    self.startup
+                        .put(vec![identity::put_start_history(&self.startup.starts)])
+                        .await?;
                 }
                 let responses = self.query(Some(start), |peer| verified.contains(peer)).await?;
                 // Another process started first, using a copy of this data directory.
-                if responses.starts.iter().any(|remote| !remote.is_same(&start)) {
+                if responses.starts.iter().any(|remote| !remote.is_same_start(&start)) {
                     return Err(StartError::StaleData { node });
                 }
                 if responses.members >= self.required {
@@ -262,12 +267,16 @@ impl StartCheck<'_> {
     fn report_waiting(&self, responded: usize) {
         let Self { required, .. } = self;
         let reason = format!(
-            "verifying this node's last start with its peers; {responded} responded, {required} required. \
+            "waiting for peers to confirm that this node's data is up to date; {responded} responded, {required} required. \
              {RECOVERY_HINT}"
         );
         let next = Readiness::Starting(reason);
         if *self.ready.borrow() != next {
-            tracing::warn!(responded, required, "too few peers responded to verify the last start");
+            tracing::warn!(
+                responded,
+                required,
+                "too few peers responded to confirm that this node's data is up to date"
+            );
             self.ready.send_replace(next);
         }
     }
@@ -302,7 +311,7 @@ impl StartReporter {
         loop {
             let version = layouts.current().layout.version;
             if layouts.is_data_dir_stale() {
-                return self.shut_down();
+                return self.request_shutdown();
             }
             if !layouts.is_voter() || layouts.is_single_node() {
                 layouts.wait_for_newer(version).await;
@@ -318,7 +327,7 @@ impl StartReporter {
             let (interval, started_at) = (limits::COMMIT_REPORT_INTERVAL, Instant::now());
             let cluster = (&clients, &*layouts);
             let should_query = |peer: &NodeId| verified.contains(peer);
-            let (responses, unverified) = tokio::join!(
+            let (responses, unverified_responses) = tokio::join!(
                 query_peers(cluster, self.node, Some(current), (interval, should_query)),
                 // A member that was offline when this node started may know that its data is an
                 // older copy.
@@ -329,17 +338,18 @@ impl StartReporter {
                     (interval, |peer: &NodeId| !should_query(peer))
                 ),
             );
-            let is_older =
-                |remote: &NodeStart| !remote.is_same(&current) && self.starts.is_behind(remote);
-            if responses.starts.iter().any(|remote| !remote.is_same(&current))
-                || unverified.starts.iter().any(is_older)
+            let is_older = |remote: &NodeStart| {
+                !remote.is_same_start(&current) && self.starts.is_behind(remote)
+            };
+            if responses.starts.iter().any(|remote| !remote.is_same_start(&current))
+                || unverified_responses.starts.iter().any(is_older)
             {
-                return self.shut_down();
+                return self.request_shutdown();
             }
-            if !unverified.responders.is_empty() {
+            if !unverified_responses.responders.is_empty() {
                 // Report this start to the new responders immediately instead of after the next
                 // interval.
-                verified.extend(unverified.responders);
+                verified.extend(unverified_responses.responders);
                 continue;
             }
             tokio::time::sleep_until(started_at + interval).await;
@@ -347,23 +357,25 @@ impl StartReporter {
     }
 
     /// Signals the node to exit because its data directory is not the latest copy.
-    fn shut_down(&self) {
+    fn request_shutdown(&self) {
         tracing::error!(
-            "another process started with a copy of this node's data directory, or this directory is an older copy"
+            "this node's data directory is outdated: it was restored from an older backup, or another process was started on a copy of it"
         );
         self.superseded.cancel();
     }
 
-    /// Persists this start unless it is durable already, and returns whether it is now. This must
-    /// happen before the start is reported, and a node that has just become a member has not done
-    /// it yet.
+    /// Adds the current start to the stored start history, unless it is already there. Returns
+    /// `false` if the write fails.
+    ///
+    /// A start must be durable before it is reported to peers. [`verify_start`] normally persists
+    /// it, but not on a node that became a member after startup.
     async fn persist_start(&mut self) -> bool {
         if self.starts.contains(&self.start) {
             return true;
         }
         let mut starts = self.starts.clone();
         starts.push(self.start);
-        let row = identity::put_starts(&starts);
+        let row = identity::put_start_history(&starts);
         let Ok(admission) = self.store.admit(WriteClass::Reserve, row.bytes()) else {
             return false;
         };

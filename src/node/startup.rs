@@ -3,7 +3,7 @@
 use super::deps::NodeDeps;
 use super::identity::{self, NodeIdentity, Stamp};
 use super::start_error::StartError;
-use super::store_init::{check_keys, handle_corruption, initial_state};
+use super::store_init::{check_secret_and_name, handle_corruption, initial_state};
 use crate::config::Settings;
 use std::sync::Arc;
 use tertulia_base::clock::ServiceClock;
@@ -65,7 +65,7 @@ impl StartupState {
             Some(row) => identity::read_bootstrap_state(&row)?,
             None => BootstrapState::Waiting,
         };
-        check_keys(&identity, settings, keys, &bootstrap_state, &catalog)?;
+        check_secret_and_name(&identity, settings, keys, &bootstrap_state, &catalog)?;
         let bootstrap_state =
             initial_state(bootstrap_state, identity.node, settings, deps.replaces.is_some())?;
         let mut rows = vec![identity.put(), identity::put_bootstrap_state(&bootstrap_state)];
@@ -81,13 +81,13 @@ impl StartupState {
         let next = last.map_or(0, |stamp| stamp.incarnation.0) + 1;
         let incarnation = Incarnation(next.max(system_clock.wall_ms() / 1_000));
         let start = NodeStart { incarnation, nonce: (*deps.rng).u64(), commit: 0 };
-        let starts = identity::read_starts(open.get(Table::Node, identity::STARTS_KEY)?)?;
+        let starts = identity::read_start_history(open.get(Table::Node, identity::STARTS_KEY)?)?;
         let starts =
             starts.after_restart(last.as_ref().map(|last| (last.incarnation, last.commit)), start);
-        rows.push(identity::put_starts(&starts));
+        rows.push(identity::put_start_history(&starts));
         let service_clock =
             Arc::new(ServiceClock::resume(system_clock, last.map(|stamp| stamp.service)));
-        clock.set_floor(last.map_or(0, |stamp| stamp.hlc.wall_ms));
+        clock.set_lower_bound(last.map_or(0, |stamp| stamp.hlc.wall_ms));
         let hlc = Arc::new(HlcClock::new(clock.clone(), identity.node, last.map(|it| it.hlc)));
         let stamp = {
             let (service_clock, hlc) = (service_clock.clone(), hlc.clone());
@@ -121,9 +121,9 @@ impl StartupState {
     /// Durably writes `rows`.
     ///
     /// # Errors
-    /// Returns [`StartError::Unusable`] if the write fails.
+    /// Returns [`StartError::UnusableStore`] if the write fails.
     pub(super) async fn put(&self, rows: Vec<RowOp>) -> Result<(), StartError> {
-        let unusable = |error: &dyn std::fmt::Display| StartError::Unusable(error.to_string());
+        let unusable = |error: &dyn std::fmt::Display| StartError::UnusableStore(error.to_string());
         let bytes = rows.iter().map(RowOp::bytes).sum();
         let admission = self.store.admit(WriteClass::Reserve, bytes).map_err(|e| unusable(&e))?;
         self.store.submit(admission, rows).await.map_err(|e| unusable(&e))?;

@@ -51,8 +51,9 @@ pub(super) async fn open_store(
 }
 
 /// Checks that the data was created with this secret and cluster name. On a mismatch, returns
-/// [`StartError::Unused`] if the data is not in use yet, and [`StartError::WrongSecret`] otherwise.
-pub(super) fn check_keys(
+/// [`StartError::UnusedStore`] if the data is not in use yet, and [`StartError::WrongSecret`]
+/// otherwise.
+pub(super) fn check_secret_and_name(
     identity: &NodeIdentity,
     settings: &Settings,
     keys: &Keys,
@@ -77,7 +78,7 @@ pub(super) fn check_keys(
     if is_in_cluster || !catalog.is_unused() {
         return Err(StartError::WrongSecret { setting });
     }
-    Err(StartError::Unused { reason: "the cluster secret or name has changed" })
+    Err(StartError::UnusedStore { reason: "the cluster secret or name has changed" })
 }
 
 /// Returns the bootstrap state to start with, given the stored state and the settings. A node that
@@ -121,7 +122,7 @@ pub(super) fn handle_corruption(
 ) -> Result<DataLoss, StartError> {
     for RecordKey { kind, name } in catalog.corrupt_keys() {
         let name = String::from_utf8_lossy(name).into_owned();
-        tracing::error!(?kind, name, "found a corrupt record on disk");
+        tracing::error!(?kind, name, "found a corrupt metadata record on disk");
     }
     let (has_data_loss, ranges) = (store.has_data_loss()?, store.lost_ranges()?);
     let members = participants(catalog, state);
@@ -139,13 +140,15 @@ pub(super) fn handle_corruption(
         if !has_data_loss {
             return Ok(DataLoss::default());
         }
-        tracing::error!("lost data to disk corruption; no other node has a replica");
+        tracing::error!(
+            "disk corruption caused data loss, and there is no other node to restore the data from"
+        );
         rows.push(clear_data_loss());
         let streams = affected_streams(catalog, ranges.as_deref());
         return Ok(DataLoss { has_data_loss: false, streams });
     }
-    // Only a complete catalog lists all streams that may have had rows in a range.
-
+    // The lost ranges identify the affected streams only if they contain nothing but stream rows
+    // and the catalog is complete. Otherwise, treat the ranges as unknown.
     let ranges = ranges.filter(|it| !catalog.is_partial() && it.iter().all(has_stream_rows));
     catalog.clear_partial();
     // If this node is not a member, no other node relies on its data.

@@ -75,7 +75,8 @@ pub fn certificate_warning(settings: &Settings) -> Option<String> {
     })
 }
 
-/// Builds the layers from the bottom up.
+/// Builds a node's components, from the replica up to the broker, and starts their background
+/// tasks.
 pub(super) fn assemble(
     deps: &NodeDeps,
     settings: &Settings,
@@ -88,7 +89,7 @@ pub(super) fn assemble(
     let replica = build_replica(deps, &startup, &peers, timers.clone());
     let StartupState { identity, incarnation, start, starts, store, clock, .. } = startup;
     let (tasks, stop_tasks) = (listener.tasks.clone(), listener.stop_tasks.clone());
-    let peers_addr = peers.endpoint.listener().map(Listener::local_addr);
+    let peer_listen_addr = peers.endpoint.listener().map(Listener::local_addr);
     let (gossip, addresses) = (peers.endpoint.membership().clone(), peers.addresses.clone());
     let (cluster, superseded) =
         (cluster_deps(settings, &peers, &listener), CancellationToken::new());
@@ -127,7 +128,7 @@ pub(super) fn assemble(
         broker,
         registers,
         replication,
-        peers_addr,
+        peer_listen_addr,
         addresses,
         replaces: deps.replaces,
         gossip,
@@ -224,7 +225,7 @@ fn cluster_deps(settings: &Settings, peers: &PeerNetwork, listener: &HttpListene
         node: peers.local.node,
         address: client_address(settings, listener),
         zone: settings.cluster.zone,
-        initial_layout: peers.initial.clone(),
+        initial_layout: peers.initial_layout.clone(),
         members: peers.endpoint.membership().members(),
     }
 }
@@ -260,7 +261,7 @@ fn connect_replication(
     let registers = registers?;
     let replication = Replication::new(CoordinatorDeps {
         replica,
-        peers: Peers::with_callers(clients.clone()),
+        peers: Peers::with_clients(clients.clone()),
         layouts: peers.layouts.clone(),
         members: peers.endpoint.membership().members(),
         keys,
@@ -339,7 +340,7 @@ fn compute_readiness(
 
 /// Spawns a background task that keeps the node's readiness up to date. A node that is cut off from
 /// the majority is not ready.
-pub(super) fn watch_readiness(node: &Node, deps: &NodeDeps) {
+pub(super) fn spawn_readiness_watcher(node: &Node, deps: &NodeDeps) {
     let (registers, ready) = (node.registers.clone(), node.ready.clone());
     let layouts = node.replication.coordinator.layouts().clone();
     let (stopping, broker) = (node.stopping.clone(), node.broker.clone());
@@ -417,20 +418,20 @@ pub(super) fn spawn_ensure_admin(
 async fn run_credential_gc(broker: Arc<Broker>, task: Task) {
     let mut next_run = Instant::now() + CREDENTIAL_GC_INTERVAL;
     loop {
-        let is_due = tokio::select! {
+        let is_periodic_run = tokio::select! {
             () = tokio::time::sleep_until(next_run) => true,
             () = broker.access.wait_for_excess_sessions() => false,
         };
         task.start_run();
-        let result = match is_due {
+        let result = match is_periodic_run {
             true => broker.access.sweep().await,
             false => broker.access.revoke_excess_sessions().await,
         };
-        if is_due {
+        if is_periodic_run {
             next_run = Instant::now() + CREDENTIAL_GC_INTERVAL;
         }
         if let Err(error) = &result {
-            tracing::warn!(%error, "failed to clean up sessions; will retry");
+            tracing::warn!(%error, "failed to clean up sessions and API keys; will retry");
         }
         task.finish_run(0, result.err().map(|error| error.to_string()));
     }

@@ -27,10 +27,10 @@ pub enum FilterError {
     EmptySegment,
     /// A segment contains `*` or `#` alongside other characters.
     #[error("'*' and '#' must each be a whole segment of the pattern")]
-    Wildcard,
+    PartialWildcard,
     /// The filter has too many attributes.
     #[error("a filter must have at most {ATTRIBUTES_MAX} attributes")]
-    Attributes,
+    TooManyAttributes,
     /// An attribute key is invalid, so no message can have it.
     #[error(
         "{0:?} is not a valid attribute key; use 1 to {ATTRIBUTE_KEY_CHARS_MAX} characters from A-Z a-z 0-9 . _ -"
@@ -52,10 +52,13 @@ impl FilterError {
     #[must_use]
     pub fn field(&self) -> &'static str {
         match self {
-            Self::PatternLength | Self::TooManySegments | Self::EmptySegment | Self::Wildcard => {
-                "routing_key"
+            Self::PatternLength
+            | Self::TooManySegments
+            | Self::EmptySegment
+            | Self::PartialWildcard => "routing_key",
+            Self::TooManyAttributes | Self::AttributeKey(_) | Self::AttributeValue(_) => {
+                "attributes"
             }
-            Self::Attributes | Self::AttributeKey(_) | Self::AttributeValue(_) => "attributes",
         }
     }
 }
@@ -70,7 +73,7 @@ impl Filter {
             check_pattern(pattern)?;
         }
         if self.attributes.len() > ATTRIBUTES_MAX {
-            return Err(FilterError::Attributes);
+            return Err(FilterError::TooManyAttributes);
         }
         for (key, value) in &self.attributes {
             if !is_attribute_key(key) {
@@ -96,7 +99,7 @@ fn check_pattern(pattern: &str) -> Result<(), FilterError> {
             return Err(FilterError::EmptySegment);
         }
         if segment.len() > 1 && segment.contains(['*', '#']) {
-            return Err(FilterError::Wildcard);
+            return Err(FilterError::PartialWildcard);
         }
     }
     Ok(())
@@ -110,12 +113,14 @@ type Positions = u32;
 /// [`Matcher`].
 #[derive(Clone, Copy, Debug, Default)]
 struct CompiledFilter {
+    /// The positions of the `*` segments.
     stars: Positions,
+    /// The positions of the `#` segments.
     hashes: Positions,
     /// The position after the last segment.
     end: Positions,
     /// The number of attributes that a message must match.
-    attributes: usize,
+    attribute_count: usize,
 }
 
 impl CompiledFilter {
@@ -152,8 +157,10 @@ impl Matcher {
 
     fn add(&mut self, filter: &Filter) {
         let index = self.filters.len();
-        let mut compiled =
-            CompiledFilter { attributes: filter.attributes.len(), ..CompiledFilter::default() };
+        let mut compiled = CompiledFilter {
+            attribute_count: filter.attributes.len(),
+            ..CompiledFilter::default()
+        };
         let mut segments: Vec<&str> =
             filter.routing_key.as_deref().unwrap_or("#").split('.').collect();
         segments.dedup_by(|next, segment| (*next, *segment) == ("#", "#"));
@@ -196,7 +203,7 @@ impl Matcher {
         candidates
             .iter()
             .copied()
-            .filter(|index| match_counts[*index] == self.filters[*index].attributes)
+            .filter(|index| match_counts[*index] == self.filters[*index].attribute_count)
             .collect()
     }
 
@@ -225,13 +232,15 @@ mod tests {
     use proptest::prelude::*;
 
     /// Matches segment by segment, straight from the definition and without regard to running time.
-    fn naive(pattern: &[&str], key: &[&str]) -> bool {
+    fn naive_match(pattern: &[&str], key: &[&str]) -> bool {
         match (pattern, key) {
             ([], []) => true,
-            (["#", remaining @ ..], _) => (0..=key.len()).any(|n| naive(remaining, &key[n..])),
-            (["*", remaining @ ..], [_, tail @ ..]) => naive(remaining, tail),
+            (["#", remaining @ ..], _) => {
+                (0..=key.len()).any(|n| naive_match(remaining, &key[n..]))
+            }
+            (["*", remaining @ ..], [_, tail @ ..]) => naive_match(remaining, tail),
             ([segment, remaining @ ..], [first, tail @ ..]) => {
-                segment == first && naive(remaining, tail)
+                segment == first && naive_match(remaining, tail)
             }
             _ => false,
         }
@@ -249,7 +258,7 @@ mod tests {
         matches(&filter(pattern), key, &BTreeMap::new())
     }
 
-    fn map(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
+    fn attribute_map(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
         pairs.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned())).collect()
     }
 
@@ -263,7 +272,7 @@ mod tests {
             let parts: Vec<&str> = key.iter().map(String::as_str).collect();
             let joined = key.join(".");
             prop_assert_eq!(filter(&pattern.join(".")).check(), Ok(()));
-            prop_assert_eq!(matches_key(&pattern.join("."), Some(&joined)), naive(&segments, &parts));
+            prop_assert_eq!(matches_key(&pattern.join("."), Some(&joined)), naive_match(&segments, &parts));
         }
 
         #[test]
@@ -313,15 +322,15 @@ mod tests {
             assert_eq!(matches_key(pattern, key), expected, "{pattern} {key:?}");
         }
         assert!(matches(&Filter::default(), None, &BTreeMap::new()));
-        assert!(matches(&Filter::default(), Some("a.b"), &map(&[("k", "v")])));
+        assert!(matches(&Filter::default(), Some("a.b"), &attribute_map(&[("k", "v")])));
     }
 
     #[test]
     fn both_conditions_must_hold() {
-        let combined = Filter { attributes: map(&[("k", "v")]), ..filter("a.#") };
-        assert!(matches(&combined, Some("a.b"), &map(&[("k", "v"), ("other", "")])));
-        assert!(!matches(&combined, Some("b"), &map(&[("k", "v")])));
-        assert!(!matches(&combined, Some("a"), &map(&[("k", "w")])));
+        let combined = Filter { attributes: attribute_map(&[("k", "v")]), ..filter("a.#") };
+        assert!(matches(&combined, Some("a.b"), &attribute_map(&[("k", "v"), ("other", "")])));
+        assert!(!matches(&combined, Some("b"), &attribute_map(&[("k", "v")])));
+        assert!(!matches(&combined, Some("a"), &attribute_map(&[("k", "w")])));
     }
 
     #[test]
@@ -344,25 +353,25 @@ mod tests {
             assert_eq!(check(bad), Err(FilterError::EmptySegment), "{bad}");
         }
         for bad in ["a*", "a.#b", "**", "*#"] {
-            assert_eq!(check(bad), Err(FilterError::Wildcard), "{bad}");
+            assert_eq!(check(bad), Err(FilterError::PartialWildcard), "{bad}");
         }
         let check_attributes = |attributes| Filter { routing_key: None, attributes }.check();
         let attributes_of = |n: usize| (0..n).map(|n| (n.to_string(), String::new())).collect();
         assert_eq!(check_attributes(attributes_of(32)), Ok(()));
-        assert_eq!(check_attributes(attributes_of(33)), Err(FilterError::Attributes));
+        assert_eq!(check_attributes(attributes_of(33)), Err(FilterError::TooManyAttributes));
         assert_eq!(
-            check_attributes(map(&[("a b", "")])),
+            check_attributes(attribute_map(&[("a b", "")])),
             Err(FilterError::AttributeKey("a b".into()))
         );
         let long = "k".repeat(129);
         assert_eq!(
-            check_attributes(map(&[(&long, "")])),
+            check_attributes(attribute_map(&[(&long, "")])),
             Err(FilterError::AttributeKey(long.clone()))
         );
-        assert_eq!(check_attributes(map(&[("k", &"v".repeat(1_024))])), Ok(()));
-        let result = check_attributes(map(&[("k", &"v".repeat(1_025))]));
+        assert_eq!(check_attributes(attribute_map(&[("k", &"v".repeat(1_024))])), Ok(()));
+        let result = check_attributes(attribute_map(&[("k", &"v".repeat(1_025))]));
         assert_eq!(result, Err(FilterError::AttributeValue("k".into())));
-        assert_eq!(FilterError::Wildcard.field(), "routing_key");
-        assert_eq!(FilterError::Attributes.field(), "attributes");
+        assert_eq!(FilterError::PartialWildcard.field(), "routing_key");
+        assert_eq!(FilterError::TooManyAttributes.field(), "attributes");
     }
 }

@@ -51,9 +51,9 @@ pub struct Schedule {
     pub delay_ms: u64,
 }
 
-/// The part of an attempt that replicas converge on through repair: the number of redrives, whether
-/// the message is dead, and the fencing token of its schedule (0 if it has none). A greater value
-/// is more recent.
+/// The part of an attempt that replicas converge on through repair. The fields are the number of
+/// redrives, whether the message is dead, and the fencing token of its schedule (0 if it has none).
+/// A greater value is more recent.
 pub type DeadLetterState = (u32, bool, u64);
 
 /// The state of a lease.
@@ -97,7 +97,7 @@ pub struct GrantRow {
 
 /// The reader settings that affect leases. They may change at any time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Rules {
+pub struct DeliveryRules {
     /// The number of failures after which a message is dead-lettered, or 0 for no limit.
     pub max_failures: u32,
     /// The backoff after the first failure, in ms. It doubles with each further failure.
@@ -110,7 +110,7 @@ pub struct Rules {
     pub is_grouped: bool,
 }
 
-impl Rules {
+impl DeliveryRules {
     /// Returns the backoff after the given number of failures, in ms. It is never shorter than
     /// configured, and jitter adds up to 10% so that messages that failed together are not
     /// redelivered together. The jitter is derived from the attempt, so all replicas compute the
@@ -245,7 +245,7 @@ impl Attempt {
 
     /// Returns when the message is due again, in ms on the service clock.
     #[must_use]
-    pub fn due_ms(&self, rules: &Rules) -> u64 {
+    pub fn due_ms(&self, rules: &DeliveryRules) -> u64 {
         match self.state {
             LeaseState::Leased { until_ms } => {
                 until_ms.saturating_add(rules.backoff_ms(self.failure_count + 1, self))
@@ -295,12 +295,12 @@ pub fn decide_lease(
     LeaseVote::Granted { receive_count: receive_count + 1, failure_count }
 }
 
-/// Decides whether the lease holder may settle, extend or release the message. `is_present` means
+/// Decides whether the lease holder may settle, extend or release the message. `is_pending` means
 /// that the message is stored on this replica and unsettled.
 #[must_use]
 pub fn decide_settle(
     last: Option<&Attempt>,
-    is_present: bool,
+    is_pending: bool,
     is_settled: bool,
     item: &SettleItem,
     now_ms: u64,
@@ -325,7 +325,7 @@ pub fn decide_settle(
         // A deletion or a link removes a message regardless of leases [R32].
         SettleAction::Remove => return SettleVote::Accepted,
         SettleAction::Redrive => {
-            let is_dead = is_present && last.is_some_and(|last| last.is_dead(now_ms));
+            let is_dead = is_pending && last.is_some_and(|last| last.is_dead(now_ms));
             return if is_dead { SettleVote::Accepted } else { SettleVote::LeaseLost };
         }
         // A withdrawal is always accepted. It only makes this replica stop granting leases under
@@ -336,7 +336,7 @@ pub fn decide_settle(
     let Some(last) = last else {
         // This replica did not take part in the grant. An ack is sufficient evidence [R12], but a
         // lease needs the payload [R27].
-        return if is_ack || is_present { SettleVote::Accepted } else { SettleVote::LeaseLost };
+        return if is_ack || is_pending { SettleVote::Accepted } else { SettleVote::LeaseLost };
     };
     let is_same_lease = last.matches(item);
     let is_allowed = if is_same_lease {
@@ -456,7 +456,7 @@ mod tests {
         assert_eq!(
             decide_lease(Some(&leased), 0, Y, 6, 100),
             granted,
-            "an expired lease is a failure [F19]"
+            "an expired lease counts as a failure"
         );
     }
 
@@ -489,10 +489,13 @@ mod tests {
 
     #[test]
     fn f4_ack_against_another_lease_is_rejected() {
-        let foreign = attempt(Y, 6, LeaseState::Leased { until_ms: 100 });
+        let other_lease = attempt(Y, 6, LeaseState::Leased { until_ms: 100 });
         let ack = item(X, 5, SettleAction::Ack);
-        assert_eq!(decide_settle(Some(&foreign), true, false, &ack, 50), SettleVote::LeaseLost);
-        assert_eq!(decide_settle(Some(&foreign), true, false, &ack, 200), SettleVote::LeaseLost);
+        assert_eq!(decide_settle(Some(&other_lease), true, false, &ack, 50), SettleVote::LeaseLost);
+        assert_eq!(
+            decide_settle(Some(&other_lease), true, false, &ack, 200),
+            SettleVote::LeaseLost
+        );
         // A replica accepts the ack once its older grant to another requester has expired.
         let older = attempt(Y, 4, LeaseState::Leased { until_ms: 100 });
         assert_eq!(decide_settle(Some(&older), true, false, &ack, 50), SettleVote::LeaseLost);
@@ -504,7 +507,11 @@ mod tests {
         let expired = attempt(X, 5, LeaseState::Leased { until_ms: 100 });
         let ack = item(X, 5, SettleAction::Ack);
         assert_eq!(decide_settle(Some(&expired), true, false, &ack, 500), SettleVote::Accepted);
-        assert_eq!(decide_settle(None, false, true, &ack, 500), SettleVote::Accepted, "repeated");
+        assert_eq!(
+            decide_settle(None, false, true, &ack, 500),
+            SettleVote::Accepted,
+            "a repeated ack"
+        );
         // This replica granted the message to another requester before it learned of the
         // settlement.
         let other = attempt(Y, 6, LeaseState::Leased { until_ms: 600 });
@@ -541,7 +548,7 @@ mod tests {
 
     #[test]
     fn backoff_doubles_up_to_the_maximum() {
-        let rules = Rules {
+        let rules = DeliveryRules {
             max_failures: 3,
             backoff_min_ms: 1_000,
             backoff_max_ms: 5_000,
@@ -557,15 +564,15 @@ mod tests {
                 "{failures}"
             );
         }
-        let no_backoff = Rules { backoff_min_ms: 0, ..rules };
+        let no_backoff = DeliveryRules { backoff_min_ms: 0, ..rules };
         assert_eq!(no_backoff.backoff_ms(5, &attempt(X, 1, LeaseState::Dead)), 0);
         assert!(!rules.is_exhausted(2) && rules.is_exhausted(3));
-        assert!(!Rules { max_failures: 0, ..rules }.is_exhausted(1_000));
+        assert!(!DeliveryRules { max_failures: 0, ..rules }.is_exhausted(1_000));
     }
 
     #[test]
     fn f19_expired_lease_counts_as_failure_with_backoff() {
-        let rules = Rules {
+        let rules = DeliveryRules {
             max_failures: 0,
             backoff_min_ms: 1_000,
             backoff_max_ms: 1_000,

@@ -50,8 +50,8 @@ pub struct StoreOp {
     pub header: OpHeader,
     /// The messages, in the sender's order.
     pub envelopes: Vec<Arc<Envelope>>,
-    /// The dots of forwarded messages that were never stored and never will be. The replica marks
-    /// them as seen, so that its context has no gaps and stays small [F16].
+    /// Gaps to close: the dots of forwarded messages that were never stored and never will be. The
+    /// replica marks them as seen, so that its context stays small [F16].
     pub closed: DotSet,
 }
 
@@ -105,7 +105,7 @@ pub enum Purpose {
 impl Purpose {
     /// Returns whether a replica must read the messages to verify that they have expired.
     #[must_use]
-    pub fn needs_expiry(self) -> bool {
+    pub fn needs_expiry_check(self) -> bool {
         matches!(self, Self::Expire | Self::DeadLetterExpired)
     }
 }
@@ -245,7 +245,7 @@ pub enum Request {
     Context(OpHeader),
     /// Changes a reader or the set of readers.
     Subscription(OpHeader, SubscriptionOp),
-    /// Permanently rejects these ballots, except those whose lease is active on this replica [F10].
+    /// Permanently rejects these (requester, counter) ballots, unless leased on this replica [F10].
     RejectBallots(OpHeader, SubscriptionId, Vec<(RequesterId, u64)>),
     /// Undoes all grants of a request whose response was lost, and rejects any further lease under
     /// that request id [R25].
@@ -287,7 +287,7 @@ pub enum SubscriptionOp {
     /// Installs the next version of the topic's subscription set.
     Put(SubscriptionSet),
     /// Backfills a new reader with messages that predate it.
-    Adopt(SubscriptionId, Vec<Position>),
+    Backfill(SubscriptionId, Vec<Position>),
 }
 
 /// A replica's response, together with the node that sent it.
@@ -315,7 +315,7 @@ pub enum Response {
     Count(u64),
     /// The dots that the replica has seen.
     Context(DotSet),
-    /// The subscription set or the adopted messages are durable on this replica.
+    /// The subscription set or the backfilled messages are durable on this replica.
     Applied,
     /// For each ballot, whether it is rejected from now on.
     BallotsRejected(Vec<bool>),
@@ -329,50 +329,50 @@ pub enum Response {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum ReplicaError {
     /// The replica's layout is newer, so the coordinator restarts the operation [R3].
-    #[error("the layout has changed")]
+    #[error("the cluster layout has changed")]
     ViewChanged,
     /// A seal on the stream blocks this operation.
-    #[error("the stream is sealed")]
+    #[error("the queue or topic is being deleted")]
     Sealed,
     /// A known dot arrived with different content [R11].
     #[error("the message id is already in use with different content")]
     ContentConflict,
     /// A store request came from an incarnation below the highest one seen for that node [R17].
-    #[error("the message comes from an earlier incarnation of its node")]
+    #[error("the coordinating node has restarted since it sent the message")]
     StaleIncarnation,
     /// A store request has a timestamp more than 500 ms in the future [F24].
-    #[error("the message timestamp is in the future")]
+    #[error("the message timestamp is in the future; check the nodes' clocks")]
     ClockAhead,
     #[error("too many writes are waiting for the disk")]
     Overloaded,
     /// Only the reserved disk space is left.
-    #[error("the disk is full except for its reserve")]
+    #[error("the node is out of disk space")]
     DiskFull,
     #[error("the node is stopping")]
     Stopping,
     /// The subscription set has changed, so the coordinator evaluates the filters again [R36].
-    #[error("the subscriptions have changed")]
-    StaleSet,
+    #[error("the topic's subscriptions have changed")]
+    StaleSubscriptions,
     /// The stream has reached its size limit.
-    #[error("the stream is full")]
+    #[error("the queue or topic has reached its `max_bytes` limit")]
     Full,
     /// The limit on deduplication keys is reached. Keys are never dropped before they expire [F1].
-    #[error("the stream has too many deduplication keys")]
+    #[error("the queue or topic has too many deduplication keys")]
     TooManyKeys,
     /// The limit on messages with a delay, TTL or group is reached.
     #[error("too many pending messages have a delay, TTL or group id")]
     DeliveryMetaLimit,
-    #[error("the stream has no such reader")]
+    #[error("the subscription does not exist on this replica")]
     NoReader,
     /// The request refers to messages that have not reached this replica yet.
     #[error("the replica has not received the requested messages yet")]
     Behind,
     /// The node is not a replica of the stream, so it has no vote [R1, F15].
-    #[error("the node is not a replica of the stream")]
+    #[error("the node is not a replica of this queue or topic")]
     NotMember,
     /// The replica's rows for the stream are corrupt, so it may have lost some of its earlier
     /// votes [R8].
-    #[error("the stream is corrupt on the node's disk")]
+    #[error("the node's replica of this queue or topic is corrupt")]
     Corrupt,
 }
 
@@ -485,5 +485,5 @@ pub enum Change {
     /// Deletes a reader.
     DeleteReader(SubscriptionId),
     /// Stores the subscription set.
-    PutSet,
+    PutSubscriptions,
 }

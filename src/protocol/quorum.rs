@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn f27_read_quorum_is_minimal() {
+    fn f27_read_quorum_is_minimal_for_each_size() {
         for (replicas, needed) in [(1, 1), (2, 1), (3, 2), (4, 2), (5, 3), (7, 4)] {
             let view = view(vec![(0..replicas).collect()]);
             let first = |n| (0..n).map(NodeId).collect::<BTreeSet<_>>();

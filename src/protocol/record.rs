@@ -32,7 +32,7 @@ pub enum Kind {
     /// A subscription, by `topic/name`.
     Subscription,
     /// A topic's subscription set, by the topic's generation.
-    Readers,
+    SubscriptionSet,
     /// The layout, once it has changed since bootstrap. It is a single register.
     Layout,
 }
@@ -156,7 +156,7 @@ pub enum Value {
     Topic(Topic),
     Subscription(Subscription),
     /// A topic's subscription set. A majority decides each version of it exactly once [R36].
-    Readers(SubscriptionSet),
+    SubscriptionSet(SubscriptionSet),
     Layout(Layout),
 }
 

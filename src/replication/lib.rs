@@ -16,7 +16,7 @@
 //!   an operation.
 //! - [`repair`]: compares streams with other replicas and pulls what is missing (anti-entropy).
 //! - [`operations`]: client operations: send, receive, settle, browse, purge, subscribe.
-//! - [`maintenance`]: background work: expiry, dead letters, links, expired keys, orphaned leases.
+//! - [`maintenance`]: background work: expiry, dead-lettering, links and garbage collection.
 //! - [`server`]: handles calls from other nodes.
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]

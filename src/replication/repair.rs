@@ -26,7 +26,7 @@ use super::replica::Replica;
 use super::replica::rows::ROW_BYTES;
 use super::replica::settings;
 use super::replica::stream_cell::StreamCell;
-pub use pull::PeerCopy;
+pub use pull::SourceCompleteness;
 use pull::defer_rejection;
 pub use scrubber::ScrubSettings;
 use std::sync::Arc;
@@ -44,11 +44,11 @@ pub use wire::{RepairRequest, RepairResponse};
 
 /// The timeout for one repair call.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum keyed messages per response.
-const FACTS_MAX: usize = 2_048;
+/// Maximum number of keyed message summaries per response.
+const KEYED_SUMMARIES_MAX: usize = 2_048;
 /// Maximum keyed messages requested per call.
 const PULL_IDS_MAX: usize = 2_048;
-/// Maximum attempts per response.
+/// Maximum number of delivery attempt records per response.
 pub(super) const ATTEMPTS_MAX: usize = 1_024;
 
 /// The reason why a repair did not finish.
@@ -58,7 +58,7 @@ pub enum RepairError {
     #[error("the peer did not respond or rejected the request")]
     NoResponse,
     /// This replica cannot store the pulled data right now.
-    #[error("cannot store the pulled data: {0}")]
+    #[error("cannot store the data pulled from the peer: {0}")]
     Rejected(#[from] ReplicaError),
 }
 
@@ -76,7 +76,7 @@ impl Replica {
         (class, bytes): (WriteClass, usize),
         merge: impl FnOnce(&mut Stream, u64) -> (T, Vec<Change>),
     ) -> Result<T, ReplicaError> {
-        let _pass = self.deps.layouts.start_request();
+        let _request_guard = self.deps.layouts.start_request();
         self.check_replica(cell.generation)?;
         if self.corruption().is_unreadable(cell.generation) {
             return Err(ReplicaError::Corrupt);
@@ -168,7 +168,7 @@ impl Repairer {
 
     /// Fetches and merges a peer's state for one bucket of keyed messages. Adds missing messages to
     /// `missing_ids`, and pulls them whenever there are enough to fill a call.
-    pub(super) async fn fetch_keyed_facts(
+    pub(super) async fn fetch_keyed_summaries(
         &self,
         stream: &StreamRef,
         cell: &Arc<StreamCell>,
@@ -178,25 +178,27 @@ impl Repairer {
         let (mut after, mut deferred_error) = (None, None);
         loop {
             let request = RepairRequest::Keyed(cell.generation, bucket, after);
-            let RepairResponse::Keyed(set, facts) = self.call_peer(peer, request).await? else {
+            let RepairResponse::Keyed(fingerprint, summaries) =
+                self.call_peer(peer, request).await?
+            else {
                 return Err(RepairError::NoResponse);
             };
-            let Some(last) = facts.last() else { return deferred_error.map_or(Ok(()), Err) };
+            let Some(last) = summaries.last() else { return deferred_error.map_or(Ok(()), Err) };
             after = Some(last.id);
-            let is_end = facts.len() < FACTS_MAX;
-            self.resolve_conflicts(stream, cell, &facts).await?;
-            let size = (WriteClass::Reserve, facts.len() * ROW_BYTES);
+            let is_end = summaries.len() < KEYED_SUMMARIES_MAX;
+            self.resolve_conflicts(stream, cell, &summaries).await?;
+            let size = (WriteClass::Reserve, summaries.len() * ROW_BYTES);
             let missing = self
                 .replica
                 .apply_repair(cell, size, |state, now_ms| {
-                    let changes = state.merge_keyed(set, &facts, now_ms);
-                    (state.missing_keyed(&facts), changes)
+                    let changes = state.merge_keyed_summaries(fingerprint, &summaries, now_ms);
+                    (state.missing_keyed_ids(&summaries), changes)
                 })
                 .await?;
             missing_ids.extend(missing);
             if missing_ids.len() >= PULL_IDS_MAX {
                 defer_rejection(
-                    self.pull_keyed(stream, cell, peer, missing_ids).await,
+                    self.pull_keyed_messages(stream, cell, peer, missing_ids).await,
                     &mut deferred_error,
                 )?;
                 missing_ids.clear();
@@ -207,7 +209,7 @@ impl Repairer {
         }
     }
 
-    pub(super) async fn pull_keyed(
+    pub(super) async fn pull_keyed_messages(
         &self,
         stream: &StreamRef,
         cell: &Arc<StreamCell>,
@@ -271,7 +273,7 @@ impl Repairer {
         if messages.is_empty() {
             return Ok(());
         }
-        let message_bytes = |r: &RepairMessage| r.envelope.ciphertext.len() + ROW_BYTES;
+        let message_bytes = |message: &RepairMessage| message.envelope.ciphertext.len() + ROW_BYTES;
         let size = (WriteClass::Growth, messages.iter().map(message_bytes).sum());
         metrics::counter!("tertulia_messages_repaired_total").increment(messages.len() as u64);
         self.replica

@@ -47,7 +47,7 @@ use timers::Timers;
 /// The store has failed and the process is about to exit, so the outcome of the request is
 /// unknown [R7].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the replica's store has failed")]
+#[error("the outcome of the request is unknown: the replica's store has stopped")]
 pub struct StoreFailed;
 
 /// The dependencies of a [`Replica`].
@@ -125,7 +125,7 @@ impl Replica {
     #[must_use]
     pub fn cells_needing_maintenance(&self) -> Vec<Arc<StreamCell>> {
         let mut cells = self.active_cells();
-        cells.retain(|cell| cell.needs_maintenance() && self.is_healthy(cell.generation));
+        cells.retain(|cell| cell.recheck_active() && self.is_healthy(cell.generation));
         cells
     }
 
@@ -332,17 +332,17 @@ impl Replica {
     /// # Errors
     /// Returns [`StoreFailed`] if the outcome of the request is unknown.
     pub async fn handle(&self, request: &Request) -> Result<VoterResponse, StoreFailed> {
-        self.handle_with(request, Flush::Now).await
+        self.handle_with_flush(request, Flush::Now).await
     }
 
     /// Like [`Self::handle`], but `flush` controls when a single Store, Lease or Settle is synced,
     /// and thus when it gets its reply.
-    pub(super) async fn handle_with(
+    pub(super) async fn handle_with_flush(
         &self,
         request: &Request,
         flush: Flush,
     ) -> Result<VoterResponse, StoreFailed> {
-        let _pass = self.deps.layouts.start_request();
+        let _request_guard = self.deps.layouts.start_request();
         if let Err(error) = self.check_member() {
             return Ok(self.reject(error));
         }
@@ -432,7 +432,7 @@ impl Replica {
         let rows = match op {
             SubscriptionOp::Purge(..) => 4,
             SubscriptionOp::Put(set) => 4 + set.filters.len(),
-            SubscriptionOp::Adopt(_, positions) => positions.len(),
+            SubscriptionOp::Backfill(_, positions) => positions.len(),
         };
         let admission = self.admit(WriteClass::Reserve, rows * ROW_BYTES)?;
         let now_ms = self.deps.service_clock.now_ms();
@@ -447,7 +447,7 @@ impl Replica {
                 SubscriptionOp::Put(set) => {
                     (Response::Applied, stream.put_subscriptions(version, set, &rules, now_ms)?)
                 }
-                SubscriptionOp::Adopt(id, positions) => {
+                SubscriptionOp::Backfill(id, positions) => {
                     (Response::Applied, stream.backfill(version, *id, positions, now_ms)?)
                 }
             };
@@ -466,7 +466,7 @@ impl Replica {
         let cell = self.cell_for(header).await?;
         let admission = self.admit(WriteClass::Reserve, ROW_BYTES)?;
         let ticket = cell.decide(|stream| {
-            let changes = stream.close(seal.clone());
+            let changes = stream.apply_seal(seal.clone());
             self.submit(admission, cell.generation, stream, changes)
         });
         cell.notify_all();

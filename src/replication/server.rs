@@ -25,12 +25,12 @@ const REPLY_BYTES: usize = 512;
 
 impl Operations {
     /// Runs an operation that another node forwarded, within its remaining time.
-    pub(crate) async fn run(
+    pub(crate) async fn run_forwarded(
         self: &Arc<Self>,
         operation: ForwardRequest,
         time_left: Duration,
     ) -> ForwardResult {
-        self.try_run(operation, Deadline::forwarded(time_left))
+        self.try_run_forwarded(operation, Deadline::forwarded(time_left))
             .await
             .unwrap_or_else(ForwardResult::Rejected)
     }
@@ -68,15 +68,15 @@ impl Operations {
         }
     }
 
-    async fn try_run(
+    async fn try_run_forwarded(
         self: &Arc<Self>,
         operation: ForwardRequest,
         deadline: Deadline,
     ) -> Result<ForwardResult, ReplicaError> {
         Ok(match operation {
-            ForwardRequest::Store(target, sender, messages, needs_all) => {
+            ForwardRequest::Store(target, sender, messages, all_replicas) => {
                 let stream = self.resolve_target(target, deadline).await?;
-                let stored = self.store_local(&stream, &sender, messages, needs_all).await;
+                let stored = self.store_local(&stream, &sender, messages, all_replicas).await;
                 // The node that forwarded the request does not store the messages, so this node
                 // delivers them to linked queues.
                 let replica = &self.replica;
@@ -99,12 +99,12 @@ impl Operations {
             ForwardRequest::Watch(target, reader, side) => {
                 let stream = self.resolve_target(target, deadline).await?;
                 let listener = self.listen(&stream, reader, side).await?;
-                let _ = tokio::time::timeout(WATCH_TIMEOUT, listener.notify().notified()).await;
+                let _ = tokio::time::timeout(WATCH_TIMEOUT, listener.signal().notified()).await;
                 ForwardResult::Watched
             }
-            ForwardRequest::Browse(target, reader, browse, retention_ms) => {
+            ForwardRequest::Browse(target, reader, options, retention_ms) => {
                 let stream = self.resolve_target(target, deadline).await?;
-                ForwardResult::Browsed(self.browse(&stream, reader, browse, retention_ms).await?)
+                ForwardResult::Browsed(self.browse(&stream, reader, options, retention_ms).await?)
             }
             ForwardRequest::Find(target, reader, id, retention_ms) => {
                 let stream = self.resolve_target(target, deadline).await?;
@@ -128,7 +128,7 @@ impl Operations {
                 ForwardResult::Leased(self.lease_for_move(&stream, reader, positions).await?)
             }
             ForwardRequest::ClusterStats => {
-                ForwardResult::ClusterStats(self.count_dispatched().await)
+                ForwardResult::ClusterStats(self.dispatched_reader_stats().await)
             }
             ForwardRequest::Backfill(target, reader, filter) => {
                 let stream = self.resolve_target(target, deadline).await?;
@@ -145,7 +145,7 @@ pub fn forward_handler(operations: Arc<Operations>) -> Handler {
         let operations = operations.clone();
         Box::pin(async move {
             let result = match postcard::from_bytes::<ForwardRequest>(&body) {
-                Ok(operation) => operations.run(operation, time_left).await,
+                Ok(operation) => operations.run_forwarded(operation, time_left).await,
                 // The request is from a newer protocol version and was not run.
                 Err(_) => ForwardResult::Rejected(ReplicaError::Behind),
             };
@@ -185,7 +185,7 @@ fn replica_handler(replica: Arc<Replica>, flush: Flush) -> Handler {
                 // The request is from a newer protocol version. Reject it before writing anything.
                 return Some(encode_reply(&replica.reject(ReplicaError::ViewChanged)));
             };
-            let reply = replica.handle_with(&request, flush).await.ok()?;
+            let reply = replica.handle_with_flush(&request, flush).await.ok()?;
             Some(encode_reply(&reply))
         })
     })

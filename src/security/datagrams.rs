@@ -34,7 +34,7 @@ pub struct DatagramSender {
     pub salt: u64,
 }
 
-/// The state of an authenticated sender.
+/// The cipher and replay window of a sender whose datagrams have been authenticated.
 struct VerifiedSender {
     cipher: Aes256Gcm,
     epoch: u32,
@@ -77,7 +77,7 @@ impl DatagramCipher {
         let epoch = epoch_of(counter);
         let cipher = match self.cipher.take().filter(|(cached_epoch, _)| *cached_epoch == epoch) {
             Some((_, cipher)) => cipher,
-            None => derive(&self.key, self.local, epoch),
+            None => derive_cipher(&self.key, self.local, epoch),
         };
         let mut bytes = Vec::with_capacity(DATAGRAM_OVERHEAD_BYTES + plaintext.len());
         bytes.extend_from_slice(&header);
@@ -106,19 +106,19 @@ impl DatagramCipher {
         if state.is_some_and(|state| state.is_replay(counter)) {
             return None;
         }
-        let new_cipher = state.is_none().then(|| derive(&self.key, sender, epoch));
+        let new_cipher = state.is_none().then(|| derive_cipher(&self.key, sender, epoch));
         let cipher = new_cipher.as_ref().or(state.map(|state| &state.cipher))?;
         let plaintext =
             ciphers::decrypt(cipher, &nonce_of(counter), &associated_data(header), ciphertext)?;
         // Record the sender only after authentication, so that forged headers cannot evict real
         // senders.
-        self.accept(sender, epoch, counter, new_cipher)?;
+        self.record_datagram(sender, epoch, counter, new_cipher)?;
         Some((sender, plaintext))
     }
 
     /// Records an authenticated datagram. Returns `None` if it is a replay or is older than the
     /// replay window.
-    fn accept(
+    fn record_datagram(
         &mut self,
         sender: DatagramSender,
         epoch: u32,
@@ -170,7 +170,7 @@ impl VerifiedSender {
     }
 }
 
-fn derive(key: &[u8; 32], sender: DatagramSender, epoch: u32) -> Aes256Gcm {
+fn derive_cipher(key: &[u8; 32], sender: DatagramSender, epoch: u32) -> Aes256Gcm {
     let info: [&[u8]; 5] = [
         PURPOSE,
         &sender.node.0.to_be_bytes(),

@@ -13,8 +13,8 @@ use tertulia_protocol::crdt::dot::Dot;
 /// messages, far below NIST's limit of 2^32 for random nonces.
 const SUBKEY_SEQ_BITS: u32 = 20;
 
-const FORMAT: &[u8; 18] = b"tertulia/1 message";
-const REASON_FORMAT: &[u8; 17] = b"tertulia/1 reason";
+const MESSAGE_LABEL: &[u8; 18] = b"tertulia/1 message";
+const REASON_LABEL: &[u8; 17] = b"tertulia/1 reason";
 
 /// An encrypted message.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -88,7 +88,7 @@ pub fn decrypt_reason(key: &DataKey, dot: &Dot, aad: &[u8], encrypted: &[u8]) ->
 }
 
 fn reason_cipher(key: &DataKey, dot: &Dot) -> Aes256Gcm {
-    ciphers::cipher(&keys::subkey(key.bytes(), &[REASON_FORMAT, &dot.to_bytes()]))
+    ciphers::cipher(&keys::subkey(key.bytes(), &[REASON_LABEL, &dot.to_bytes()]))
 }
 
 /// Computes a keyed hash of a message's content. Encrypting the same content twice yields different
@@ -103,19 +103,22 @@ fn message_cipher(key: &DataKey, dot: &Dot) -> Arc<Aes256Gcm> {
     let Dot::Sequenced { node, incarnation, seq } = *dot else {
         // A keyed or derived dot has its own subkey, because several nodes may encrypt the
         // message [F7].
-        return Arc::new(ciphers::cipher(&keys::subkey(key.bytes(), &[FORMAT, &dot.to_bytes()])));
+        return Arc::new(ciphers::cipher(&keys::subkey(
+            key.bytes(),
+            &[MESSAGE_LABEL, &dot.to_bytes()],
+        )));
     };
     let id = SubkeyId { node, incarnation, epoch: seq >> SUBKEY_SEQ_BITS };
     key.subkeys().get(&id).unwrap_or_else(|| {
-        let cipher = Arc::new(derive(key, id));
+        let cipher = Arc::new(derive_cipher(key, id));
         key.subkeys().insert(id, Arc::clone(&cipher));
         cipher
     })
 }
 
-fn derive(key: &DataKey, id: SubkeyId) -> Aes256Gcm {
+fn derive_cipher(key: &DataKey, id: SubkeyId) -> Aes256Gcm {
     let info: [&[u8]; 4] = [
-        FORMAT,
+        MESSAGE_LABEL,
         &id.node.0.to_be_bytes(),
         &id.incarnation.0.to_be_bytes(),
         &id.epoch.to_be_bytes(),
@@ -127,8 +130,8 @@ fn derive(key: &DataKey, id: SubkeyId) -> Aes256Gcm {
 /// the caller's fields.
 fn associated_data(dot: &Dot, aad: &[u8]) -> Vec<u8> {
     const SEQUENCED_DOT_BYTES: usize = 1 + 3 * 8;
-    let mut full_aad = Vec::with_capacity(FORMAT.len() + SEQUENCED_DOT_BYTES + aad.len());
-    full_aad.extend_from_slice(FORMAT);
+    let mut full_aad = Vec::with_capacity(MESSAGE_LABEL.len() + SEQUENCED_DOT_BYTES + aad.len());
+    full_aad.extend_from_slice(MESSAGE_LABEL);
     match *dot {
         Dot::Sequenced { node, incarnation, seq } => {
             full_aad.push(0);

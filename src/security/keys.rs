@@ -170,7 +170,7 @@ impl Keys {
     /// Computes a MAC over the parts of a cursor, so that clients cannot forge one. The MAC covers
     /// the boundaries between the parts.
     #[must_use]
-    pub fn mac_cursor(&self, parts: &[&[u8]]) -> [u8; 16] {
+    pub fn cursor_mac(&self, parts: &[&[u8]]) -> [u8; 16] {
         let mac = self.cursor.mac(parts);
         let mut truncated = [0; 16];
         truncated.copy_from_slice(&mac[..16]);
@@ -268,7 +268,7 @@ impl MacKey {
 
     /// Computes the MAC of the concatenated `parts`. All parts but the last must have a fixed
     /// length.
-    pub(super) fn mac_joined(&self, parts: &[&[u8]]) -> [u8; 32] {
+    pub(super) fn mac_concatenated(&self, parts: &[&[u8]]) -> [u8; 32] {
         let mut context = hmac::Context::with_key(&self.0);
         parts.iter().for_each(|part| context.update(part));
         tag_bytes(&context.sign())
@@ -335,7 +335,7 @@ pub(super) mod tests {
         assert_eq!(hex(&*keys.store), GOLDEN_STORE);
         assert_eq!(hex(&*keys.client_ca), GOLDEN_CLIENT_CA);
         assert_eq!(hex(&*keys.node_ca), GOLDEN_NODE_CA);
-        assert_eq!(hex(&keys.mac_cursor(&[b"ab", b"c"])), GOLDEN_CURSOR_MAC);
+        assert_eq!(hex(&keys.cursor_mac(&[b"ab", b"c"])), GOLDEN_CURSOR_MAC);
     }
 
     #[test]
@@ -372,8 +372,8 @@ pub(super) mod tests {
     #[test]
     fn cursor_mac_depends_on_part_boundaries() {
         let keys = golden_keys();
-        assert_ne!(keys.mac_cursor(&[b"ab", b"c"]), keys.mac_cursor(&[b"a", b"bc"]));
-        assert_ne!(keys.mac_cursor(&[b"abc"]), keys.mac_cursor(&[b"abc", b""]));
+        assert_ne!(keys.cursor_mac(&[b"ab", b"c"]), keys.cursor_mac(&[b"a", b"bc"]));
+        assert_ne!(keys.cursor_mac(&[b"abc"]), keys.cursor_mac(&[b"abc", b""]));
     }
 
     const GOLDEN_ID: u32 = 0x42403365;

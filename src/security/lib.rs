@@ -27,7 +27,7 @@ pub use certificate_names::{CertificateNames, is_host_name};
 pub use datagrams::{DATAGRAM_OVERHEAD_BYTES, DatagramCipher, DatagramSender};
 pub use encryption::{Ciphertext, content_mac, decrypt_message, encrypt_message};
 pub use keys::{ClusterSecret, DataKey, Keys, SecretError};
-pub use passwords::{HashersBusy, Passwords};
+pub use passwords::{HashQueueFull, Passwords};
 pub use receipts::ReceiptCipher;
 pub use tls::peers::{PeerTls, node_id_of};
 pub use tls::{Certificate, ClientCa, IssuedCert, ServingCert, TlsError, server_config};

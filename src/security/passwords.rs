@@ -29,7 +29,7 @@ const PARALLELISM_MAX: u32 = 4;
 /// The hashing queue is full. The caller should retry later.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("too many password checks are in progress")]
-pub struct HashersBusy;
+pub struct HashQueueFull;
 
 /// Hashes and verifies passwords.
 pub struct Passwords {
@@ -77,8 +77,8 @@ impl Passwords {
     /// Hashes a password and returns the PHC string to store.
     ///
     /// # Errors
-    /// Returns [`HashersBusy`] if the queue is full.
-    pub async fn hash(&self, password: &str) -> Result<String, HashersBusy> {
+    /// Returns [`HashQueueFull`] if the queue is full.
+    pub async fn hash(&self, password: &str) -> Result<String, HashQueueFull> {
         let scrypt = Scrypt::new_with_params(self.params);
         let salt: [u8; SALT_BYTES] = self.rng.bytes();
         self.run(password, move |password| {
@@ -94,8 +94,8 @@ impl Passwords {
     /// invalid, this does the same amount of work and returns `false`.
     ///
     /// # Errors
-    /// Returns [`HashersBusy`] if the queue is full.
-    pub async fn verify(&self, password: &str, phc: Option<&str>) -> Result<bool, HashersBusy> {
+    /// Returns [`HashQueueFull`] if the queue is full.
+    pub async fn verify(&self, password: &str, phc: Option<&str>) -> Result<bool, HashQueueFull> {
         let stored = phc.and_then(|phc| PasswordHash::new(phc).ok()).filter(is_supported);
         let is_known = stored.is_some();
         let hash = stored.unwrap_or_else(|| self.dummy_hash.clone());
@@ -117,9 +117,9 @@ impl Passwords {
         &self,
         password: &str,
         work: impl FnOnce(&[u8]) -> T + Send + 'static,
-    ) -> Result<T, HashersBusy> {
+    ) -> Result<T, HashQueueFull> {
         let admitted = Arc::clone(&self.admitted);
-        let admitted = admitted.try_acquire_owned().map_err(|_| HashersBusy)?;
+        let admitted = admitted.try_acquire_owned().map_err(|_| HashQueueFull)?;
         let running = Arc::clone(&self.running).acquire_owned().await;
         let running = running.expect("this semaphore is never closed");
         let password = normalize(password);
@@ -278,12 +278,12 @@ mod tests {
             assert!(poll!(caller).is_pending());
         }
         assert_eq!(deferred.waiting(), PASSWORD_HASH_CONCURRENCY);
-        assert_eq!(passwords.hash("x").await, Err(HashersBusy));
-        assert_eq!(passwords.verify("x", None).await, Err(HashersBusy));
+        assert_eq!(passwords.hash("x").await, Err(HashQueueFull));
+        assert_eq!(passwords.verify("x", None).await, Err(HashQueueFull));
 
         // Canceling a running hash frees no capacity until the job finishes.
         drop(callers.remove(0));
-        assert_eq!(passwords.hash("x").await, Err(HashersBusy));
+        assert_eq!(passwords.hash("x").await, Err(HashQueueFull));
         // Canceling a queued hash does free capacity.
         drop(callers.pop());
         let mut late = Box::pin(passwords.verify("x", None));

@@ -84,7 +84,7 @@ impl ReceiptCipher {
             epoch: epoch_of(counter),
         };
         let cipher = self.subkeys.get(&id).unwrap_or_else(|| {
-            let cipher = self.derive(id);
+            let cipher = self.derive_cipher(id);
             self.subkeys.insert(id, Arc::clone(&cipher));
             cipher
         });
@@ -116,7 +116,7 @@ impl ReceiptCipher {
         if let Some(cipher) = self.subkeys.get(&id) {
             return decrypt(&cipher);
         }
-        let cipher = self.derive(id);
+        let cipher = self.derive_cipher(id);
         let plaintext = decrypt(&cipher)?;
         // Cache the subkey only after authentication, so that forged headers cannot evict subkeys
         // in use.
@@ -124,7 +124,7 @@ impl ReceiptCipher {
         Some(plaintext)
     }
 
-    fn derive(&self, id: SubkeyId) -> Arc<Aes256Gcm> {
+    fn derive_cipher(&self, id: SubkeyId) -> Arc<Aes256Gcm> {
         let info: [&[u8]; 5] = [
             PURPOSE,
             &id.node.0.to_be_bytes(),

@@ -49,7 +49,7 @@ pub enum TlsError {
     InvalidHost(String),
     /// The time is outside the range that a certificate can represent.
     #[error(
-        "cannot issue a certificate: the clock shows {now_ms} ms since 1970, which is out of range"
+        "cannot issue a certificate: the system time ({now_ms} ms since the Unix epoch) is out of range"
     )]
     InvalidTime { now_ms: u64 },
     /// Signing failed.

@@ -81,7 +81,7 @@ impl Keys {
     }
 
     fn hash_of(&self, kind: TokenKind, text: &str) -> [u8; HASH_BYTES] {
-        let hash = self.token.mac_joined(&[&[kind.byte()], text.as_bytes()]);
+        let hash = self.token.mac_concatenated(&[&[kind.byte()], text.as_bytes()]);
         hash[..HASH_BYTES].try_into().expect("the slice has the length of the array")
     }
 }

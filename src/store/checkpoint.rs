@@ -18,8 +18,8 @@ use redb::WriteTransaction;
 use std::collections::{BTreeMap, BTreeSet};
 use tertulia_base::limits::SPARSE_SEGMENTS_MAX;
 
-/// Maximum number of sparse segments that one checkpoint evacuates. A checkpoint adds at most one
-/// sparse segment, so their number shrinks over time.
+/// Maximum number of sparse segments that one checkpoint evacuates, by moving their payloads into
+/// the tables. A checkpoint adds at most one sparse segment, so their number shrinks over time.
 const EVACUATIONS_MAX: usize = 2;
 
 type OpenTable<'a> = redb::Table<'a, &'static [u8], &'static [u8]>;
@@ -79,7 +79,7 @@ impl Checkpointer {
     ) -> Result<TableTurnover, redb::Error> {
         let (journal, live_before, used_segments) =
             (&rows.journal, self.live.clone(), self.used_segments());
-        let to_move = match kind {
+        let payloads_to_move = match kind {
             Checkpoint::SegmentEnd { space, .. } if space != PayloadSpace::None => {
                 self.select_for_evacuation(rows)
             }
@@ -92,7 +92,7 @@ impl Checkpointer {
         rows.commit(|transaction| {
             // Move payloads first, because the changes may replace or remove these messages.
             let mut messages = transaction.open_table(definition(Table::Messages))?;
-            for (key, extent) in to_move {
+            for (key, extent) in payloads_to_move {
                 self.move_payload(&mut messages, journal, &key, extent)?;
             }
             drop(messages);

@@ -63,15 +63,20 @@ impl Rows {
     }
 
     pub(super) fn get(&self, table: Table, key: &[u8]) -> Result<Option<Row>, ReadError> {
-        match self.get_in(RowCopy::Table, table, key) {
+        match self.get_from_copy(RowCopy::Table, table, key) {
             Err(error) if table == Table::Node => {
-                self.get_in(RowCopy::Mirror, table, key).or(Err(error))
+                self.get_from_copy(RowCopy::Mirror, table, key).or(Err(error))
             }
             found => found,
         }
     }
 
-    fn get_in(&self, copy: RowCopy, table: Table, key: &[u8]) -> Result<Option<Row>, ReadError> {
+    fn get_from_copy(
+        &self,
+        copy: RowCopy,
+        table: Table,
+        key: &[u8],
+    ) -> Result<Option<Row>, ReadError> {
         let recent = |memtable: &Memtable| memtable.get(table, key).cloned();
         self.read(table, recent, |transaction, recent| match recent {
             Some(None) => Ok(None),
@@ -173,8 +178,8 @@ impl Rows {
     }
 
     /// Returns deletions for the intact rows with `prefix`, starting at `from`, and the key at
-    /// which to continue. The deletions are limited to what fits in one checkpoint. Returns nothing
-    /// if a page is corrupt, and leaves it to a later scan to report that.
+    /// which to continue. The deletions are limited to what fits in one checkpoint. If a page is
+    /// corrupt, returns nothing and leaves it to a later scan to report the corruption.
     pub(super) fn plan_removals(
         &self,
         table: Table,
@@ -244,7 +249,7 @@ impl Rows {
         let mut database = write_lock(&self.database);
         let Some(database) = database.as_mut() else { return Ok(()) };
         // A compaction that aborts at a corrupt page would leave a file that redb cannot open.
-        if !catch_panic(|| rebuild::is_all_readable(database))? {
+        if !catch_panic(|| rebuild::are_all_readable(database))? {
             return Err("tables.redb has corrupt pages, so it cannot be compacted".to_owned());
         }
         catch_panic(|| -> Result<(), redb::CompactionError> {

@@ -16,11 +16,11 @@ use std::io;
 const MAGIC: [u8; 16] = *b"tertulia journal";
 /// The maximum size of a short record. An fsync that allocates blocks takes twice as long, which is
 /// significant for records this small.
-const SHORT_BYTES_MAX: usize = 16 << 10;
+const SHORT_RECORD_BYTES_MAX: usize = 16 << 10;
 /// The number of consecutive short records after which the journal preallocates blocks by writing
 /// [`FILL_BYTES`] of zeros ahead. Under load, short records alternate with long ones, and
 /// zero-filling would only double the bytes written.
-const SHORT_RUN_MIN: u32 = 16;
+const SHORT_RECORDS_BEFORE_FILL: u32 = 16;
 /// The number of zero bytes written ahead to preallocate blocks.
 const FILL_BYTES: u64 = 256 << 10;
 /// Maximum bytes discarded per system call. Commits wait for the call, which takes 10 ms or more
@@ -178,29 +178,29 @@ impl Journal {
 
 /// A segment, and how many of its bytes are known to be allocated on disk.
 #[derive(Clone, Copy)]
-struct FilledSegment {
+struct SegmentAllocation {
     segment: SegmentNumber,
-    filled: u64,
+    allocated_bytes: u64,
 }
 
 /// Appends records to the journal.
 pub(super) struct Appender {
     journal: Journal,
-    current: FilledSegment,
+    current: SegmentAllocation,
     /// The previous segment, which is reused next if none of its payloads remain.
-    previous: Option<FilledSegment>,
+    previous: Option<SegmentAllocation>,
     /// The offset of the next record within the current segment.
     write_offset: u64,
     next_record: u64,
     is_sealed: bool,
     /// The number of consecutive short records at the end of the journal.
-    short_run: u32,
+    short_record_streak: u32,
 }
 
 impl Appender {
     /// Creates an appender for a journal that is fully applied to the tables.
     pub(super) fn new(journal: Journal, position: &JournalPosition) -> Self {
-        let current = FilledSegment { segment: position.open[0], filled: 0 };
+        let current = SegmentAllocation { segment: position.open[0], allocated_bytes: 0 };
         let next_record = position.next_record;
         Self {
             journal,
@@ -209,7 +209,7 @@ impl Appender {
             write_offset: 0,
             next_record,
             is_sealed: true,
-            short_run: 0,
+            short_record_streak: 0,
         }
     }
 
@@ -231,7 +231,7 @@ impl Appender {
     pub(super) fn switch(&mut self, segment: SegmentNumber) {
         let reused =
             self.previous.replace(self.current).filter(|previous| previous.segment == segment);
-        self.current = reused.unwrap_or(FilledSegment { segment, filled: 0 });
+        self.current = reused.unwrap_or(SegmentAllocation { segment, allocated_bytes: 0 });
         (self.write_offset, self.is_sealed) = (0, true);
     }
 
@@ -241,22 +241,25 @@ impl Appender {
         let offset = self.journal.start_of(self.current.segment) + self.write_offset;
         let mut bytes = record::encode(&self.journal.id, self.next_record, changes, offset);
         let end = self.write_offset + bytes.len() as u64;
-        let is_short = bytes.len() <= SHORT_BYTES_MAX;
-        self.short_run = if is_short { self.short_run.saturating_add(1) } else { 0 };
-        if end >= self.current.filled && self.short_run >= SHORT_RUN_MIN {
-            self.current.filled = (end + FILL_BYTES).min(self.journal.segment_bytes);
-            bytes.resize((self.current.filled - self.write_offset) as usize, 0);
+        let is_short = bytes.len() <= SHORT_RECORD_BYTES_MAX;
+        self.short_record_streak =
+            if is_short { self.short_record_streak.saturating_add(1) } else { 0 };
+        if end >= self.current.allocated_bytes
+            && self.short_record_streak >= SHORT_RECORDS_BEFORE_FILL
+        {
+            self.current.allocated_bytes = (end + FILL_BYTES).min(self.journal.segment_bytes);
+            bytes.resize((self.current.allocated_bytes - self.write_offset) as usize, 0);
         }
-        self.current.filled = self.current.filled.max(end);
+        self.current.allocated_bytes = self.current.allocated_bytes.max(end);
         self.journal.file.write(offset, &bytes)?;
         self.journal.file.sync()?;
         (self.write_offset, self.next_record, self.is_sealed) = (end, self.next_record + 1, false);
         Ok(())
     }
 
-    /// Writes a marker after the last record to show that it is durable, without an fsync. Startup
-    /// then treats a bad checksum in that record as corruption rather than as an unacknowledged
-    /// write. Appending another record has the same effect.
+    /// Writes a seal, without an fsync: a marker after the last record that shows that the record
+    /// is durable. Startup then treats a bad checksum in that record as corruption rather than as
+    /// an unacknowledged write. Appending another record has the same effect.
     pub(super) fn seal(&mut self) -> io::Result<()> {
         if std::mem::replace(&mut self.is_sealed, true) {
             return Ok(());

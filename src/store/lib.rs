@@ -161,14 +161,13 @@ impl RowOp {
     }
 }
 
-/// Returns the op that clears the data loss marker, after which [`OpenStore::has_data_loss`] is
-/// false.
+/// Returns the op that clears the marker that [`OpenStore::has_data_loss`] reports.
 #[must_use]
 pub fn clear_data_loss() -> RowOp {
-    RowOp::Delete { table: Table::Node, key: schema::LOST_KEY.to_vec() }
+    RowOp::Delete { table: Table::Node, key: schema::DATA_LOSS_KEY.to_vec() }
 }
 
-/// Builds the row that is added to every commit, given the commit number.
+/// Builds a commit's stamp row from its commit number. See [`StoreOptions::stamp`].
 pub type Stamper = Arc<dyn Fn(u64) -> RowOp + Send + Sync>;
 
 /// Options for writing to a store.
@@ -176,14 +175,15 @@ pub type Stamper = Arc<dyn Fn(u64) -> RowOp + Send + Sync>;
 pub struct StoreOptions {
     /// Disk space that `Growth` writes must leave free (`limits::DISK_RESERVE_BYTES`).
     pub reserve_bytes: u64,
-    /// Builds a row for every commit. It overrides a submitted row with the same key.
+    /// Builds the stamp row, which is written with every commit so that the caller can recover the
+    /// last commit number after a restart. It overrides a submitted row with the same key.
     pub stamp: Stamper,
 }
 
 /// A row whose checksum does not match. Its contents are unknown, so callers must not treat it as
 /// absent.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[error("a row of table {} is corrupt", table.name())]
+#[error("a row in table {table:?} is corrupt")]
 pub struct CorruptRow {
     pub table: Table,
     pub key: Vec<u8>,
@@ -196,7 +196,7 @@ pub enum ReadError {
     #[error(transparent)]
     Corrupt(#[from] CorruptRow),
     /// A page of the table is corrupt or unreadable.
-    #[error("table {} is corrupt: {reason}", table.name())]
+    #[error("table {table:?} is corrupt: {reason}")]
     CorruptPage {
         /// The table being read.
         table: Table,
@@ -214,7 +214,7 @@ pub enum ReadError {
 /// The store stopped before the write was known to be durable. The write may or may not have been
 /// stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-#[error("the store is closed")]
+#[error("the local store has stopped")]
 pub struct StoreClosed;
 
 /// A key with its row, or with an error if the row is corrupt.
@@ -258,7 +258,7 @@ impl OpenStore {
     /// # Errors
     /// Same as [`Store::get`].
     pub fn has_data_loss(&self) -> Result<bool, ReadError> {
-        Ok(self.get(Table::Node, schema::LOST_KEY)?.is_some())
+        Ok(self.get(Table::Node, schema::DATA_LOSS_KEY)?.is_some())
     }
 
     /// Returns the key ranges in which rows were lost, or `None` if a journal record was lost,
@@ -268,7 +268,7 @@ impl OpenStore {
     /// # Errors
     /// Same as [`Store::get`].
     pub fn lost_ranges(&self) -> Result<Option<Vec<LostRange>>, ReadError> {
-        let row = self.get(Table::Node, schema::LOST_KEY)?;
+        let row = self.get(Table::Node, schema::DATA_LOSS_KEY)?;
         Ok(row.map_or(Some(Vec::new()), |row| rebuild::decode_ranges(&row.bytes)))
     }
 
@@ -376,7 +376,7 @@ impl Store {
     pub async fn wait_durable(&self, ticket: Ticket, flush: Flush) -> Result<u64, StoreClosed> {
         match flush {
             Flush::Now => ticket.await,
-            Flush::Within(max_delay) => self.queue.wake_within(max_delay, ticket).await,
+            Flush::Within(max_delay) => self.queue.await_deferred_commit(max_delay, ticket).await,
         }
     }
 

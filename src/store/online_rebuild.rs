@@ -22,10 +22,10 @@ pub struct LossReport {
     corrupt_page_count: usize,
 }
 
-/// Number of pages that [`Store::verify_cached`] reads per call.
+/// Number of pages that [`Store::verify_cached_pages`] reads per call.
 const PAGES_PER_STEP: usize = 256;
 
-/// The result of [`Store::verify_cached`].
+/// The result of [`Store::verify_cached_pages`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CacheCheck {
     /// The pages read were intact, and more may remain.
@@ -82,8 +82,8 @@ impl RebuildJob {
 }
 
 impl OpenStore {
-    /// Reads all tables, so that the next open rebuilds those with corrupt pages. May block for a
-    /// long time.
+    /// Reads all tables to detect corrupt pages. Finding one sets the rebuild flag in the file, and
+    /// the next open then rebuilds the affected tables. May block for a long time.
     pub fn find_corrupt_pages(&self) {
         // Any error that aborts the walk has already been recorded, or will make the next open
         // fail.
@@ -103,17 +103,17 @@ impl Store {
     /// Retries the pages for which the disk returned errors, and returns how many still fail.
     /// Blocks on disk I/O.
     #[must_use]
-    pub fn retry_unreadable(&self) -> usize {
-        self.shared.rows.file.retry_unreadable()
+    pub fn retry_unreadable_pages(&self) -> usize {
+        self.shared.rows.file.retry_unreadable_pages()
     }
 
     /// Verifies the on-disk copies of a batch of pages that reads may be serving from the cache.
     /// Start with `from` = 0. Blocks on disk I/O.
     #[must_use]
-    pub fn verify_cached(&self, from: usize) -> CacheCheck {
+    pub fn verify_cached_pages(&self, from: usize) -> CacheCheck {
         let (file, mut next, mut blocks) = (&self.shared.rows.file, from, 0);
         for _ in 0..PAGES_PER_STEP {
-            match file.verify_cached(next) {
+            match file.verify_next_cached_page(next) {
                 Ok(Some(page)) => (next, blocks) = (page.end, blocks + page.len() as u64),
                 Ok(None) => return CacheCheck::Done,
                 Err(_) => {

@@ -10,7 +10,7 @@ use super::mirror::{self, RowCopy};
 use super::paged_file::PagedFile;
 use super::rebuild;
 use super::schema::{
-    LOST_KEY, check_schema, ensure_tables, own_row, read_journal_rows, reset_if_uninitialized,
+    DATA_LOSS_KEY, check_schema, ensure_tables, own_row, read_journal_rows, reset_if_uninitialized,
 };
 use super::{OpenError, Table};
 use crate::StoreSettings;
@@ -18,8 +18,9 @@ use redb::{Database, ReadableDatabase, ReadableTable, ReadableTableMetadata};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use tertulia_base::env::Disk;
 
-/// Space left free on a nearly full disk for the other files that startup writes.
-const SMALL_FILES_BYTES: u64 = 1 << 20;
+/// Bytes that the ballast leaves free on a nearly full disk, for the small files that startup
+/// writes.
+const STARTUP_HEADROOM_BYTES: u64 = 1 << 20;
 
 /// Opens the store, or creates one if the files are empty. On return, the journal is fully applied
 /// to the tables.
@@ -79,7 +80,7 @@ fn open_tables(
     }
     // The previous process may have exited between a checkpoint and its trim.
     checkpointer.trim(&rows.journal)?;
-    rows.journal.file.ballast.refill(SMALL_FILES_BYTES);
+    rows.journal.file.ballast.refill(STARTUP_HEADROOM_BYTES);
     Ok((rows, checkpointer))
 }
 
@@ -102,11 +103,11 @@ fn replay_journal(rows: &Rows, checkpointer: &mut Checkpointer) -> Result<(), re
     if rows.file.needs_rebuild() {
         // A `clear_data_loss` in the journal predates the rebuild, and must not erase the ranges
         // that the rebuild lost.
-        changes.entry(Table::Node).or_default().remove(LOST_KEY);
+        changes.entry(Table::Node).or_default().remove(DATA_LOSS_KEY);
     }
     if has_lost_records {
-        tracing::error!("found a corrupt journal record; its changes are lost");
-        changes.entry(Table::Node).or_default().extend([own_row(LOST_KEY, Vec::new())]);
+        tracing::error!("a journal record is corrupt; the writes in it are lost");
+        changes.entry(Table::Node).or_default().extend([own_row(DATA_LOSS_KEY, Vec::new())]);
     }
     checkpointer.run(rows, &changes, Checkpoint::Replay { next_record }).map(drop)
 }
@@ -158,7 +159,7 @@ fn repair_own_rows(database: &Database) -> Result<(TableChanges, bool), OpenErro
         }
         _ => return Err(OpenError::Corrupt(BOTH_COPIES_CORRUPT.to_owned())),
     };
-    tracing::warn!("found a corrupt row in the node table; repairing it from its second copy");
+    tracing::warn!("one copy of the node table is corrupt; restoring it from the other");
     let repair = || -> Result<(), redb::Error> {
         let transaction = begin_durable(database)?;
         rebuild::set_aside(&transaction, corrupt_copy.definition(Table::Node))?;

@@ -8,7 +8,7 @@ use thiserror::Error;
 pub enum OpenError {
     /// A newer release wrote the store.
     #[error(
-        "the store has schema {found}, but this release supports only up to {supported}; start the version that wrote it"
+        "the store has schema version {found}, but this release supports at most version {supported}; start the version that wrote it"
     )]
     NewerSchema {
         /// The store's schema version.
@@ -18,7 +18,7 @@ pub enum OpenError {
     },
     /// A development build wrote the store, in a format that no release reads.
     #[error(
-        "the store has schema {0}, from an older development build; move or delete the data directory to start over"
+        "the store has schema version {0}, written by an older development build; move or delete the data directory to start over"
     )]
     OlderSchema(u32),
     /// The files are not a Tertulia store.

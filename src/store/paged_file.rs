@@ -237,7 +237,10 @@ impl PagedFile {
 
     /// Verifies the next page that redb may have cached, starting at block `from`. Returns the
     /// page's blocks, or `None` if no page remains.
-    pub(super) fn verify_cached(&self, from: usize) -> Result<Option<Range<usize>>, CorruptPage> {
+    pub(super) fn verify_next_cached_page(
+        &self,
+        from: usize,
+    ) -> Result<Option<Range<usize>>, CorruptPage> {
         let cached = lock(&self.cached);
         let Some(blocks) = cached.next(from) else { return Ok(None) };
         let offset = blocks.start as u64 * BLOCK_BYTES;
@@ -270,7 +273,7 @@ impl PagedFile {
 
     /// Retries the unreadable pages, and unmarks those that are now intact. Returns how many still
     /// fail.
-    pub(super) fn retry_unreadable(&self) -> usize {
+    pub(super) fn retry_unreadable_pages(&self) -> usize {
         let unreadable = lock(&self.pages).unreadable.clone();
         for (offset, len) in unreadable {
             let result = self.read_verified(offset, &mut vec![0; len]);
@@ -350,7 +353,7 @@ impl redb::StorageBackend for PagedFile {
             return self.update_header(|header| header.redb[..data.len()].copy_from_slice(data));
         }
         if offset == 0 || !offset.is_multiple_of(BLOCK_BYTES) {
-            return Err(io::Error::other("redb wrote something other than its header or a page"));
+            return Err(io::Error::other("redb attempted a write that is not page-aligned"));
         }
         let mut cached = lock(&self.cached);
         split_page(offset, data.len())

@@ -78,8 +78,9 @@ impl QueueSender {
         let _ = self.wakeup.try_send(());
     }
 
-    /// Waits for a commit. Wakes the writer if `max_delay` elapses or the future is dropped first.
-    pub(super) async fn wake_within<F: Future + Unpin>(
+    /// Waits for the commit of a write that was queued without waking the writer. If `max_delay`
+    /// elapses or the future is dropped first, wakes the writer to force the commit.
+    pub(super) async fn await_deferred_commit<F: Future + Unpin>(
         &self,
         max_delay: Duration,
         mut commit: F,

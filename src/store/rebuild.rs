@@ -10,7 +10,7 @@ use super::database::{begin_durable, definition};
 use super::memtable::{RowValue, TableChanges};
 use super::mirror;
 use super::paged_file::CorruptPage;
-use super::schema::{LOST_KEY, own_row};
+use super::schema::{DATA_LOSS_KEY, own_row};
 use super::search::Snapshot;
 use redb::{
     Database, ReadTransaction, ReadableDatabase, TableDefinition, TableHandle, WriteTransaction,
@@ -55,8 +55,8 @@ impl LostRange {
     }
 }
 
-/// Decodes the ranges in the [`LOST_KEY`] row. Returns `None` if the row is empty, which means that
-/// any row may be lost.
+/// Decodes the ranges in the [`DATA_LOSS_KEY`] row. Returns `None` if the row is empty, which means
+/// that any row may be lost.
 pub(super) fn decode_ranges(bytes: &[u8]) -> Option<Vec<LostRange>> {
     postcard::from_bytes(bytes).ok()
 }
@@ -67,7 +67,7 @@ pub(super) fn is_readable(database: &Database, table: Definition) -> Result<bool
 }
 
 /// Returns whether all pages of all tables are intact, including tables that were set aside.
-pub(super) fn is_all_readable(database: &Database) -> Result<bool, redb::Error> {
+pub(super) fn are_all_readable(database: &Database) -> Result<bool, redb::Error> {
     let snapshot = database.begin_read()?;
     for table in snapshot.list_tables()? {
         if !is_readable(database, TableDefinition::new(table.name()))? {
@@ -97,14 +97,14 @@ pub(super) fn rebuild(database: &Database, own_rows: &TableChanges) -> Result<()
             lost.extend(replace(&snapshot, &transaction, table)?);
         }
     }
-    let earlier = match own_rows.get(LOST_KEY) {
+    let earlier = match own_rows.get(DATA_LOSS_KEY) {
         None => Some(Vec::new()),
         Some(Some(RowValue::Inline(_, bytes))) => decode_ranges(bytes),
         Some(_) => None,
     };
     if let Some(earlier) = earlier.filter(|_| !lost.is_empty()) {
         lost.extend(earlier);
-        mirror::put_rows(&transaction, &[own_row(LOST_KEY, encode(&lost, 256))].into())?;
+        mirror::put_rows(&transaction, &[own_row(DATA_LOSS_KEY, encode(&lost, 256))].into())?;
     }
     drop(snapshot);
     // Commit even without changes, so that corruption in redb's internal pages fails startup
@@ -124,8 +124,8 @@ pub(super) fn replace(
         new_table.insert(key, stored)?;
         Ok(())
     })?;
-    let (name, ranges) = (table.name(), gaps.len());
-    tracing::error!(name, ranges, "rebuilt a table without the rows in its corrupt pages");
+    let lost_ranges = gaps.len();
+    tracing::error!(?table, lost_ranges, "rebuilt a table; the rows in its corrupt pages are lost");
     Ok(gaps.into_iter().map(|gap| LostRange { table: table.number(), gap }).collect())
 }
 

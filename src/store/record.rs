@@ -13,9 +13,9 @@ use super::memtable::{Changes, RowValue};
 pub(super) const PAGE_BYTES: usize = 4096;
 /// Size of the header: checksum, store id, record number, index length and payload length.
 const HEADER_BYTES: usize = 4 + 16 + 8 + 4 + 4;
-const REMOVED: u8 = 0;
-const IN_INDEX: u8 = 1;
-const IN_PAYLOADS: u8 = 2;
+const ROW_REMOVED: u8 = 0;
+const VALUE_IN_INDEX: u8 = 1;
+const VALUE_IN_PAYLOADS: u8 = 2;
 
 /// A random id that is generated with the store and never exposed, so that client data cannot be
 /// mistaken for a record.
@@ -78,7 +78,7 @@ pub(super) fn encode(id: &StoreId, number: u64, changes: &mut Changes, offset: u
             match value {
                 Some(RowValue::Inline(tag, bytes)) if *table == Table::Messages => {
                     let len = codec::HEADER_BYTES + bytes.len();
-                    head.push(IN_PAYLOADS);
+                    head.push(VALUE_IN_PAYLOADS);
                     put_len(&mut head, len);
                     codec::encode_into(
                         &mut record[payload_offset..payload_offset + len],
@@ -91,12 +91,12 @@ pub(super) fn encode(id: &StoreId, number: u64, changes: &mut Changes, offset: u
                         (Some(RowValue::InJournal(extent)), payload_offset + len);
                 }
                 Some(RowValue::Inline(tag, bytes)) => {
-                    head.extend([IN_INDEX, *tag]);
+                    head.extend([VALUE_IN_INDEX, *tag]);
                     put_len(&mut head, bytes.len());
                     head.extend(&*bytes);
                 }
                 Some(RowValue::InJournal(_)) => unreachable!("a commit is encoded only once"),
-                None => head.push(REMOVED),
+                None => head.push(ROW_REMOVED),
             }
         }
     }
@@ -145,9 +145,11 @@ pub(super) fn parse(
     while let Some([table]) = index.array() {
         let (table, key) = (*Table::ALL.get(usize::from(table))?, index.bytes()?);
         let value = match index.array()? {
-            [REMOVED] => None,
-            [IN_INDEX] => Some(RowValue::Inline(index.array::<1>()?[0], index.bytes()?.to_vec())),
-            [IN_PAYLOADS] if table == Table::Messages => {
+            [ROW_REMOVED] => None,
+            [VALUE_IN_INDEX] => {
+                Some(RowValue::Inline(index.array::<1>()?[0], index.bytes()?.to_vec()))
+            }
+            [VALUE_IN_PAYLOADS] if table == Table::Messages => {
                 let len = index.length()?;
                 let stored = bytes.get(payload_offset..payload_offset + len);
                 is_intact &= stored.is_some_and(|stored| codec::parse(key, stored).is_some());

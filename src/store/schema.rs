@@ -20,10 +20,10 @@ const SCHEMA_VERSION: u32 = 9;
 const JOURNAL_KEY: &[u8] = b"journal";
 /// The key prefix of the rows that hold each closed segment's live bytes. The segment number
 /// follows it.
-const SEGMENT_KEY: &[u8] = b"segment/";
+const SEGMENT_KEY_PREFIX: &[u8] = b"segment/";
 /// The key of the data loss marker. The row lists the key ranges lost in corrupt pages, or is empty
 /// if a journal record was lost.
-pub(super) const LOST_KEY: &[u8] = b"lost-write";
+pub(super) const DATA_LOSS_KEY: &[u8] = b"lost-write";
 /// The format tag of the store's own rows.
 const TAG: u8 = 1;
 
@@ -40,7 +40,7 @@ pub(super) fn position_row(position: &JournalPosition) -> OwnRow {
 /// Returns the row for a closed segment, or its deletion if `live_bytes` is `None`.
 pub(super) fn segment_row(segment: SegmentNumber, live_bytes: Option<u64>) -> OwnRow {
     let value = live_bytes.map(|bytes| RowValue::Inline(TAG, bytes.to_le_bytes().to_vec()));
-    ([SEGMENT_KEY, &segment.to_be_bytes()].concat(), value)
+    ([SEGMENT_KEY_PREFIX, &segment.to_be_bytes()].concat(), value)
 }
 
 fn value_bytes(value: &Option<RowValue>) -> Option<&[u8]> {
@@ -59,8 +59,9 @@ pub(super) fn read_journal_rows(
         || OpenError::Corrupt("its journal metadata is missing or malformed".to_owned());
     let position =
         own_rows.get(JOURNAL_KEY).and_then(|row| postcard::from_bytes(value_bytes(row)?).ok());
-    let live =
-        own_rows.iter().filter_map(|(key, value)| Some((key.strip_prefix(SEGMENT_KEY)?, value)));
+    let live = own_rows
+        .iter()
+        .filter_map(|(key, value)| Some((key.strip_prefix(SEGMENT_KEY_PREFIX)?, value)));
     let live = live.map(|(segment, value)| {
         let bytes = u64::from_le_bytes(value_bytes(value)?.try_into().ok()?);
         Some((SegmentNumber::from_be_bytes(segment.try_into().ok()?), bytes))
@@ -135,7 +136,7 @@ pub(super) fn ensure_tables(
     match Table::ALL.iter().filter(exists).count() {
         0 => Err(OpenError::NotAStore("the redb file belongs to another program".to_owned())),
         n if n < Table::ALL.len() => {
-            Err(OpenError::Corrupt(format!("only {n} of {} tables exist", Table::ALL.len())))
+            Err(OpenError::Corrupt(format!("only {n} of its {} tables exist", Table::ALL.len())))
         }
         _ => Ok(()),
     }

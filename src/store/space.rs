@@ -24,7 +24,7 @@ pub(super) const WRITER_REFRESH_INTERVAL: Duration = Duration::from_millis(50);
 /// Minimum interval between free space queries by other callers, which matters when nothing is
 /// being written.
 const IDLE_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a disk keeps counting as full after it regains only a little space.
+/// How long a full disk is still reported as full after it regains only a little space.
 const FULL_HOLD_MS: u64 = 10_000;
 
 /// The purpose of a write, which determines the limits that apply to it.
@@ -61,11 +61,11 @@ pub(super) enum PayloadSpace {
 }
 
 /// Queries how many bytes the store can still write to the disk.
-type FreeBytes = Box<dyn Fn() -> io::Result<u64> + Send + Sync>;
+type FreeBytesFn = Box<dyn Fn() -> io::Result<u64> + Send + Sync>;
 
 /// Tracks queued bytes and free disk space.
 pub(super) struct Space {
-    query_free: FreeBytes,
+    query_free: FreeBytesFn,
     reserve_bytes: u64,
     /// The total size of all outstanding admissions, at most `STORE_WAITING_BYTES_MAX`.
     waiting: AtomicUsize,
@@ -110,8 +110,8 @@ impl Drop for Admission {
 }
 
 impl Space {
-    pub(super) fn new(query_free: FreeBytes, reserve_bytes: u64) -> Self {
-        let free = AtomicU64::new(read_free(&query_free));
+    pub(super) fn new(query_free: FreeBytesFn, reserve_bytes: u64) -> Self {
+        let free = AtomicU64::new(query_free_bytes(&query_free));
         let created_at = Instant::now();
         let read_at = Mutex::new(created_at);
         let (waiting, reusable) = (AtomicUsize::new(0), AtomicU64::new(0));
@@ -217,7 +217,7 @@ impl Space {
         let now = Instant::now();
         if now.duration_since(*read_at) >= max_age {
             *read_at = now;
-            self.free.store(read_free(&self.query_free), Ordering::Release);
+            self.free.store(query_free_bytes(&self.query_free), Ordering::Release);
         }
     }
 
@@ -239,7 +239,7 @@ impl Space {
 
 /// Queries the free space. A failed query counts as a full disk, which stops sends but not
 /// settlements.
-fn read_free(query_free: &FreeBytes) -> u64 {
+fn query_free_bytes(query_free: &FreeBytesFn) -> u64 {
     let free = query_free().unwrap_or_else(|error| {
         tracing::warn!(%error, "failed to query free disk space; rejecting sends");
         0

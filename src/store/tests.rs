@@ -123,9 +123,12 @@ fn deferred_write_wakes_the_writer_when_cancelled() {
     let _entered = runtime.enter();
     let ((sender, mut receiver), hour) = (queue::queue(), std::time::Duration::from_secs(3_600));
     sender.send(WriterCommand::Close, Flush::Within(hour)).unwrap();
-    assert_eq!(sender.wake_within(hour, std::future::ready(7)).now_or_never(), Some(7));
+    assert_eq!(sender.await_deferred_commit(hour, std::future::ready(7)).now_or_never(), Some(7));
     assert_eq!(receiver.wait().now_or_never(), None);
-    assert_eq!(sender.wake_within(hour, std::future::pending::<()>()).now_or_never(), None);
+    assert_eq!(
+        sender.await_deferred_commit(hour, std::future::pending::<()>()).now_or_never(),
+        None
+    );
     assert_eq!(receiver.wait().now_or_never(), Some(Some(())));
 }
 
@@ -191,7 +194,10 @@ async fn schema_mismatch_is_rejected_with_a_remedy() {
         submit(&store, vec![RowOp::Put { table: Table::Node, key, tag: 1, bytes }]).await.unwrap();
         store.close().await;
         let error = dir.open().err().unwrap().to_string();
-        assert!(error.contains(&format!("schema {schema}")) && error.contains(remedy), "{error}");
+        assert!(
+            error.contains(&format!("schema version {schema}")) && error.contains(remedy),
+            "{error}"
+        );
     }
 }
 

@@ -144,7 +144,7 @@ pub(super) struct Writer {
     stamp: Stamper,
     appender: Appender,
     segment: ActiveSegment,
-    /// Returns the checkpointer once its last job has finished.
+    /// Receives the checkpointer back from the checkpoint thread once the last job has finished.
     checkpointer: oneshot::Receiver<Option<Checkpointer>>,
     jobs: mpsc::UnboundedSender<CheckpointJob>,
     /// A submission that did not fit into the previous batch.
@@ -157,7 +157,7 @@ pub(super) struct Writer {
     _stopped: watch::Sender<()>,
 }
 
-fn idle(checkpointer: Checkpointer) -> oneshot::Receiver<Option<Checkpointer>> {
+fn ready_checkpointer(checkpointer: Checkpointer) -> oneshot::Receiver<Option<Checkpointer>> {
     let (sender, receiver) = oneshot::channel();
     let _ = sender.send(Some(checkpointer));
     receiver
@@ -261,7 +261,7 @@ impl Writer {
         let writer = Self {
             appender: Appender::new(shared.rows.journal.clone(), &checkpointer.position),
             segment: ActiveSegment::new(),
-            checkpointer: idle(checkpointer),
+            checkpointer: ready_checkpointer(checkpointer),
             deferred: None,
             is_contended: false,
             metrics: WriterMetrics::new(),
@@ -384,7 +384,7 @@ impl Writer {
         if !self.appender.fits(bytes) {
             let checkpointer = self.drain_journal().await?;
             let checkpointer = self.shared.checkpoint(checkpointer, &changes, Checkpoint::Direct);
-            self.checkpointer = idle(checkpointer.ok_or(CHECKPOINT_FAILED)?);
+            self.checkpointer = ready_checkpointer(checkpointer.ok_or(CHECKPOINT_FAILED)?);
             return Ok(());
         }
         catch_panic(|| self.appender.append(&mut changes))?;
@@ -416,7 +416,7 @@ impl Writer {
             space: self.shared.space.payload_space(self.shared.rows.journal.segment_bytes),
         };
         let changes = self.shared.rows.freeze();
-        self.checkpointer = idle(checkpointer);
+        self.checkpointer = ready_checkpointer(checkpointer);
         self.enqueue_job(move |shared, checkpointer| {
             shared.checkpoint(checkpointer, &changes, kind)
         });
@@ -457,4 +457,4 @@ impl Writer {
     }
 }
 
-const CHECKPOINT_FAILED: &str = "a checkpoint failed";
+const CHECKPOINT_FAILED: &str = "failed to checkpoint the journal into the tables";

@@ -81,7 +81,7 @@ def session_client(node, token):
     return Client(node.port, node.ca_file, f"Bearer {token}", **CLIENT_OPTIONS)
 
 
-def counters(cluster):
+def read_counters(cluster):
     """Returns the counters summed over all running nodes, plus their CPU time and a timestamp."""
     running = [node for node in cluster.nodes if node.process.poll() is None]
     samples = [sample for node in running for sample in node.metrics().items()]
@@ -120,15 +120,15 @@ def measure_operations(cluster, count):
     print(f"{'':16}{'control':>9}{'data':>9}{'repair':>9}{'bytes':>9}{'commits':>9}{'ms':>9}")
     names = ["control", "data", "repair", "bytes", "commits"]
     for label, operation in kinds.items():
-        before = counters(cluster)
+        before = read_counters(cluster)
         time.sleep(IDLE_SECONDS)
-        idle = delta(before, counters(cluster))
-        before = counters(cluster)
+        idle = delta(before, read_counters(cluster))
+        before = read_counters(cluster)
         for n in range(count):
             operation(n)
         elapsed = time.monotonic() - before["seconds"]
         time.sleep(SETTLE_SECONDS)
-        cost = delta(before, counters(cluster))
+        cost = delta(before, read_counters(cluster))
         idle_scale = cost["seconds"] / idle["seconds"]
         means = [(cost[name] - idle[name] * idle_scale) / count for name in names]
         print(f"{label:16}" + "".join(f"{mean:9.1f}" for mean in [*means, elapsed * 1000 / count]),
@@ -139,7 +139,7 @@ def measure_operations(cluster, count):
 # ---- a large catalog -----------------------------------------------------------------------------
 
 
-def fill(cluster, count, node_indexes):
+def populate_catalog(cluster, count, node_indexes):
     """Creates `count` queues concurrently, using the nodes with the given indexes."""
     owners = [f"owner{n}" for n in range(-(-count // QUEUES_PER_USER))]
     for owner in owners:
@@ -151,9 +151,9 @@ def fill(cluster, count, node_indexes):
         for n in range(thread, count, THREADS):
             clients[n // QUEUES_PER_USER].expect(201, "PUT", f"/v1/queues/queue-{n}", {})
 
-    before = counters(cluster)
+    before = read_counters(cluster)
     run_concurrently(THREADS, create_queues)
-    cost = delta(before, counters(cluster))
+    cost = delta(before, read_counters(cluster))
     print(f"{count} queues created through {len(node_indexes)} nodes: {cost['seconds']:.1f} s, "
           f"{count / cost['seconds']:.0f}/s, {cost['cpu'] * 1000 / count:.1f} ms of CPU each",
           flush=True)
@@ -186,19 +186,19 @@ def measure_catch_up(cluster, missed, count):
 
     print(f"Catch-up of a node that missed {missed} of {count} queues")
     print(f"  {'':34}{'s':>9}{'calls':>9}{'MiB':>9}{'pulled':>9}{'cpu s':>9}")
-    before, node = counters(cluster), cluster.nodes[-1]
+    before, node = read_counters(cluster), cluster.nodes[-1]
     node.spawn()
     last = f"/v1/queues/late-{LATE_QUEUES - 1}"
     wait_for("the node serves the newest queue", lambda: node.status(last, "root") == 200)
-    print_row("until it serves the newest queue", delta(before, counters(cluster)))
+    print_row("until it serves the newest queue", delta(before, read_counters(cluster)))
     node.wait_until_ready(WAIT_SECONDS)
-    print_row("until it is ready", delta(before, counters(cluster)))
+    print_row("until it is ready", delta(before, read_counters(cluster)))
     root = root_client(cluster, -1)
     wait_for("the node has caught up", lambda: has_synced_with_all_peers(root))
-    now = counters(cluster)
+    now = read_counters(cluster)
     print_row("until it has all queues", delta(before, now))
     time.sleep(IDLE_SECONDS)
-    print_row(f"in the next {IDLE_SECONDS} s", delta(now, counters(cluster)))
+    print_row(f"in the next {IDLE_SECONDS} s", delta(now, read_counters(cluster)))
     found = count_queues(root)
     if found != count:
         raise SystemExit(f"catalog: the restarted node lists {found} of {count} queues")
@@ -214,13 +214,13 @@ def create_late_queues(cluster):
 def measure_catalog(binary, count):
     print()
     with running_cluster(binary) as cluster:
-        fill(cluster, count, [0, 1, 2])
+        populate_catalog(cluster, count, [0, 1, 2])
         cluster.nodes[-1].kill()
         create_late_queues(cluster)
         measure_catch_up(cluster, LATE_QUEUES, count + LATE_QUEUES)
     with running_cluster(binary) as cluster:
         cluster.nodes[-1].kill()
-        fill(cluster, count, [0, 1])
+        populate_catalog(cluster, count, [0, 1])
         create_late_queues(cluster)
         measure_catch_up(cluster, count + LATE_QUEUES, count + LATE_QUEUES)
 

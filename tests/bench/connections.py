@@ -17,19 +17,19 @@ from harness.http2 import open_streams
 from harness.load import add_victim_and_attacker, let_memory_settle, raise_open_file_limit
 
 
-def connections(node):
+def open_connections(node):
     for n in range(10_000):
         client = node.client(source=f"127.0.1.{1 + n % 250}").connect()
         node.sandbox.cleanup.callback(client.close)
         client.expect(200, "GET", "/livez")
 
 
-def long_polls(node):
+def open_long_polls(node):
     open_streams(node, 100, 100, "POST", "/v1/queues/mallory/leases", "mallory", body=b'{"wait_seconds":30}')
     node.wait_for_metric("tertulia_consumers_waiting", 10_000)
 
 
-def event_streams(node):
+def open_event_streams(node):
     open_streams(node, 1_000, 1, "GET", "/v1/queues/mallory/stream", "mallory")
     node.wait_for_metric("tertulia_push_connections", 1_000)
 
@@ -40,8 +40,8 @@ def main():
     binary = parser.parse_args().binary
     exit_on_sigterm()
     raise_open_file_limit()
-    for label, load in (("10,000 connections", connections), ("10,000 long polls", long_polls),
-                        ("1,000 event streams", event_streams)):
+    for label, load in (("10,000 connections", open_connections), ("10,000 long polls", open_long_polls),
+                        ("1,000 event streams", open_event_streams)):
         with Sandbox(binary) as sandbox:
             node = sandbox.node().start()
             idle = node.memory()

@@ -23,7 +23,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from harness import MIB, Sandbox, exit_on_sigterm, run_concurrently
 
-SIZE, QUEUES_PER_USER, CLIENTS = 1024, 10_000, 32
+MESSAGE_BYTES, QUEUES_PER_USER, CLIENTS = 1024, 10_000, 32
 LOADS = {
     "sends": "--no-consume --in-flight 256",
     "end-to-end": "--in-flight 128 --consumers 3",
@@ -59,10 +59,10 @@ def resource_usage(cluster):
     return cpu_seconds(cluster) * 1e6, flushes, int(sectors) * 0.512 / 3
 
 
-def bench(cluster, flags, seconds, queue="q"):
+def run_bench(cluster, flags, seconds, queue="q"):
     first, endpoints = cluster.nodes[0], [f"--endpoint={node.url}" for node in cluster.nodes]
     command = [first.binary, "bench", *endpoints, f"--ca={first.ca_file}", f"--queue={queue}", "--json",
-               f"--size={SIZE}", f"--seconds={seconds}", *flags.split()]
+               f"--size={MESSAGE_BYTES}", f"--seconds={seconds}", *flags.split()]
     env = {"TERTULIA_BENCH_TOKEN": cluster.tokens["alice"], "LLVM_PROFILE_FILE": os.devnull}
     return json.loads(subprocess.run(command, env=env, stdout=subprocess.PIPE, check=True).stdout)
 
@@ -94,9 +94,9 @@ def consume(call, queue, count, wait_seconds=5, **options):
 
 def measure(binary, flags, seconds):
     with running_cluster(binary) as cluster:
-        bench(cluster, flags, 1)
+        run_bench(cluster, flags, 1)
         before = resource_usage(cluster)
-        report = bench(cluster, flags, seconds)
+        report = run_bench(cluster, flags, seconds)
         cpu, flushes, written = ((end - start) / report["sent"] for end, start in zip(resource_usage(cluster), before))
     return {"CPU µs": cpu, "flushes": flushes, "KB/node": written, "sent/s": report["sends_per_second"],
             "p50 ms": report["send_p50_ms"], "p99 ms": report["send_p99_ms"]}
@@ -116,7 +116,7 @@ def table(options):
 def train(options):
     for flags in LOADS.values():
         with running_cluster(options.binary) as cluster:
-            print(f"{flags}: {bench(cluster, flags, 10)['sent']} messages", flush=True)
+            print(f"{flags}: {run_bench(cluster, flags, 10)['sent']} messages", flush=True)
 
 
 def latency(options):
@@ -126,7 +126,7 @@ def latency(options):
         def probe(label, counter=None):
             """The third node's `counter` must increase, which shows that the background work overlapped the probe."""
             before = background_work(third)
-            report = bench(cluster, LOADS["100-per-second"], options.seconds)
+            report = run_bench(cluster, LOADS["100-per-second"], options.seconds)
             work = {name: now - before[name] for name, now in background_work(third).items()}
             p50, p99 = report["send_p50_ms"], report["send_p99_ms"]
             print(f"{label:<15} p50 {p50:.1f} ms, p99 {p99:.1f} ms ({p99 / p50:.1f}x p50), max {report['send_max_ms']:.0f} ms; "
@@ -135,7 +135,7 @@ def latency(options):
 
         def fill(count, queues=("backlog",)):
             for queue in itertools.islice(itertools.cycle(queues), count // 100):
-                first.admin.expect(201, "POST", f"/v1/queues/{queue}/messages", {"messages": [{"body": "x" * SIZE}] * 100})
+                first.admin.expect(201, "POST", f"/v1/queues/{queue}/messages", {"messages": [{"body": "x" * MESSAGE_BYTES}] * 100})
         first.admin.expect(201, "PUT", "/v1/queues/backlog", {})
         probe("baseline")
         fill(10_000)
@@ -165,11 +165,11 @@ def background_work(node):
             "segments freed": -metrics.get("tertulia_journal_segments", 0)}
 
 
-def round_trips(cluster, queues, count=8_000):
+def round_trip_cost(cluster, queues, count=8_000):
     """Returns the CPU microseconds to send, receive and ack one unbatched message, cycling through `queues`."""
     def round_trip(call, target):
         queue, user = target
-        call("POST", f"{queue}/messages", {"messages": [{"body": "x" * SIZE}]}, user=user)
+        call("POST", f"{queue}/messages", {"messages": [{"body": "x" * MESSAGE_BYTES}]}, user=user)
         consume(call, queue, 1, user=user)
     targets = itertools.cycle(queues)
     for_each(cluster, round_trip, itertools.islice(targets, count // 4))
@@ -186,20 +186,20 @@ def chart(options):
         bars.append((label, cost))
     with running_cluster(options.binary) as cluster:
         one = [("q", "alice")]
-        add_bar("1 queue", round_trips(cluster, one))
+        add_bar("1 queue", round_trip_cost(cluster, one))
         owners = [f"owner{n}" for n in range(100_000 // QUEUES_PER_USER)]
         for owner in owners:
             cluster.nodes[0].register(owner)
         queues = [(f"q{n}", owners[n // QUEUES_PER_USER]) for n in range(100_000)]
         for created, count in ((0, 1_000), (1_000, 100_000)):
             for_each(cluster, lambda call, target: call("PUT", target[0], {}, user=target[1]), queues[created:count])
-            add_bar(f"{count:,} queues, one in use", round_trips(cluster, one))
-            add_bar(f"{count:,} queues, round-robin", round_trips(cluster, queues[:count]))
+            add_bar(f"{count:,} queues, one in use", round_trip_cost(cluster, one))
+            add_bar(f"{count:,} queues, round-robin", round_trip_cost(cluster, queues[:count]))
     with running_cluster(options.binary) as cluster:
-        batch = {"messages": [{"body": "x" * SIZE}] * 100}
+        batch = {"messages": [{"body": "x" * MESSAGE_BYTES}] * 100}
         for sent, count in ((0, 1_000), (1_000, 1_000_000)):
             for_each(cluster, lambda call, _: call("POST", "q/messages", batch), range((count - sent) // 100), 8)
-            add_bar(f"{count:,} messages waiting", round_trips(cluster, [("q", "alice")]))
+            add_bar(f"{count:,} messages waiting", round_trip_cost(cluster, [("q", "alice")]))
     scale = 400 / max(cost for _, cost in bars)
     rows = "".join(
         f'<text x="210" y="{64 + 28 * n}" text-anchor="end">{label}</text>'
@@ -216,24 +216,24 @@ def soak(options):
     step, messages_per_step = options.minutes, options.backlog // 20
     with running_cluster(options.binary) as cluster, ThreadPoolExecutor(1) as background:
         cluster.nodes[0].admin.expect(201, "PUT", "/v1/queues/backlog", {})
-        fill = lambda: bench(cluster, f"--no-consume --batch 100 --rate {messages_per_step // step}", step, "backlog")
+        fill = lambda: run_bench(cluster, f"--no-consume --batch 100 --rate {messages_per_step // step}", step, "backlog")
 
         def drain():
             started, batches = time.monotonic(), messages_per_step // 100
 
-            def paced(call, n):
+            def consume_paced(call, n):
                 time.sleep(max(0, started + step * n / batches - time.monotonic()))
                 consume(call, "backlog", 100, wait_seconds=0)
-            for_each(cluster, paced, range(batches), 4)
+            for_each(cluster, consume_paced, range(batches), 4)
 
         def backlog_size():
             return cluster.nodes[0].admin.expect(200, "GET", "/v1/queues/backlog")["stats"]["ready"]
         for n in range(60):
             work = background.submit(fill if n < 20 else drain if backlog_size() else lambda: None)
             # The backlog's load and the machine's speed vary, so the first sixth of each step measures the capacity again.
-            full = bench(cluster, LOADS["end-to-end"], step // 6)
+            full = run_bench(cluster, LOADS["end-to-end"], step // 6)
             capacity = full["sends_per_second"]
-            report = bench(cluster, LOADS["end-to-end"] + f" --rate {int(0.8 * capacity)}", step - step // 6)
+            report = run_bench(cluster, LOADS["end-to-end"] + f" --rate {int(0.8 * capacity)}", step - step // 6)
             work.result()
             disk = max(sum(path.stat().st_blocks for path in node.data_dir.rglob("*")) for node in cluster.nodes) >> 11
             print(f"{n + 1:2}: {backlog_size():9,} waiting, {max(node.memory() for node in cluster.nodes) // MIB:4} MiB of memory, "

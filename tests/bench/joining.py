@@ -85,7 +85,7 @@ def main():
         new_nodes = start_first_node(cluster)
         root = catalog.root_client(cluster)
         if options.queues:
-            catalog.fill(cluster, options.queues, [0])
+            catalog.populate_catalog(cluster, options.queues, [0])
         if options.mib:
             root.expect(201, "PUT", "/v1/queues/large", {})
             batch = {"messages": [{"body": BODY}] * BATCH}

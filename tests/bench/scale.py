@@ -47,7 +47,7 @@ def parse_arguments():
     return parser.parse_args()
 
 
-def start(node):
+def time_startup(node):
     """Starts the node and returns the seconds until it is ready."""
     started = time.monotonic()
     node.spawn().wait_until_ready(timeout=600, interval=0.005)
@@ -117,13 +117,13 @@ def measure_long_queue(node, options):
 
     time_receives("", options.receive_ms)
     node.kill()
-    report("restart after SIGKILL", start(node) * 1000, "ms", options.start_ms)
+    report("restart after SIGKILL", time_startup(node) * 1000, "ms", options.start_ms)
     time_receives(", after SIGKILL", options.receive_ms)
     rss, peak = rss_mib(node)
     report("memory after SIGKILL", rss, "MiB", options.messages_mib)
     report("memory after SIGKILL, peak", peak, "MiB")
     node.kill()
-    report("restart after a second SIGKILL, idle", start(node) * 1000, "ms", options.start_ms)
+    report("restart after a second SIGKILL, idle", time_startup(node) * 1000, "ms", options.start_ms)
 
 
 def measure_idle(node, options):
@@ -200,7 +200,7 @@ def main():
         if not count:
             continue
         with Sandbox(options.binary) as sandbox:
-            node = sandbox.node(LOG__LEVEL="warn").start()
+            node = sandbox.node(LOG__LEVEL="warn").time_startup()
             report("memory at startup", rss_mib(node)[0], "MiB")
             measure(node, options)
     print(json.dumps(results))

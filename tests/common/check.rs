@@ -146,7 +146,8 @@ pub enum Op {
     Drain,
     /// A receive of at most one message with `auto_ack`. If the response is lost, the client does
     /// not know which message was consumed.
-    Take,
+    #[serde(rename = "take")]
+    AutoAck,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -182,7 +183,7 @@ pub fn read(text: &str) -> Result<Vec<Event>, String> {
             Op::Send => Some(Event::Sending { body: body.clone() }),
             Op::Ack => Some(Event::Acking { body: body.clone() }),
             Op::Receive => None,
-            Op::Extend | Op::Release | Op::Purge | Op::Drain | Op::Take => continue,
+            Op::Extend | Op::Release | Op::Purge | Op::Drain | Op::AutoAck => continue,
         };
         events.extend(start_event.map(|event| (invoked_ns, Boundary::Start, event)));
         let end_event = match (op, outcome, fence) {

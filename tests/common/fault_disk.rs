@@ -1,5 +1,8 @@
-//! An *image* is the length of the tables file (eight bytes), followed by the contents of both
-//! files.
+//! An in-memory disk that injects faults, such as power loss, I/O errors, corruption and lack of
+//! space.
+//!
+//! The disk has two files: the tables and the journal. An *image* is the length of the tables file
+//! (eight bytes), followed by the contents of both files.
 #![allow(dead_code)]
 
 use std::collections::BTreeSet;
@@ -19,12 +22,12 @@ pub const SMALL_STORE: StoreSettings =
     StoreSettings { cache_bytes: 1 << 20, segment_bytes: 256 << 10, reserve_bytes: 0 };
 
 /// Combines the tables file and the journal file into an image.
-pub fn image_of([tables, journal]: [&[u8]; 2]) -> Vec<u8> {
+pub fn join_image([tables, journal]: [&[u8]; 2]) -> Vec<u8> {
     [&tables.len().to_le_bytes(), tables, journal].concat()
 }
 
 /// Splits an image into the tables file and the journal file.
-pub fn files_of(image: &[u8]) -> [&[u8]; 2] {
+pub fn split_image(image: &[u8]) -> [&[u8]; 2] {
     let (len, files) = image.split_first_chunk().unwrap();
     files.split_at(usize::from_le_bytes(*len)).into()
 }
@@ -32,7 +35,7 @@ pub fn files_of(image: &[u8]) -> [&[u8]; 2] {
 #[derive(Debug)]
 enum PendingOp {
     Write(u64, Vec<u8>),
-    Len(u64),
+    SetLen(u64),
 }
 
 /// A fault-injecting disk. Clones share the same state.
@@ -48,7 +51,7 @@ struct Shared {
     changed: Condvar,
 }
 
-/// One of the disk's files.
+/// One of the disk's files. The index is 0 for the tables and 1 for the journal.
 #[derive(Debug)]
 struct FaultFile(FaultDisk, usize);
 
@@ -89,7 +92,7 @@ struct State {
     failed_reads: FailedReads,
     hold_sync: bool,
     syncs_held: usize,
-    cap: Option<u64>,
+    capacity: Option<u64>,
     ballast_bytes: u64,
     has_had_ballast: bool,
     /// The number of writes rejected for lack of space, and whether the last write was one of them.
@@ -112,7 +115,7 @@ impl FaultDisk {
     /// Creates a disk whose durable contents are `image`.
     pub fn with_image(image: Vec<u8>) -> Self {
         let disk = Self::new();
-        disk.lock().files = files_of(&image).map(|file| FileState {
+        disk.lock().files = split_image(&image).map(|file| FileState {
             cached: file.to_vec(),
             durable: file.to_vec(),
             pending: Vec::new(),
@@ -137,7 +140,7 @@ impl FaultDisk {
         let survival_percent = [33, 66, 95, 100][rng.below(4) as usize];
         let [tables, journal] =
             state.files.each_ref().map(|file| file.after_power_loss(&mut rng, survival_percent));
-        let next = Self::with_image(image_of([&tables, &journal]));
+        let next = Self::with_image(join_image([&tables, &journal]));
         next.lock().ballast_bytes = state.ballast_bytes;
         for (new_file, old) in next.lock().files.iter_mut().zip(&state.files) {
             new_file.bad_sectors.clone_from(&old.bad_sectors);
@@ -161,7 +164,7 @@ impl FaultDisk {
                 has_lost_writes: file.has_lost_writes,
                 bad_sectors: file.bad_sectors.clone(),
             });
-            (next.cap, next.ballast_bytes) = (state.cap, state.ballast_bytes);
+            (next.capacity, next.ballast_bytes) = (state.capacity, state.ballast_bytes);
             next.has_had_ballast = state.has_had_ballast;
         }
         disk
@@ -169,7 +172,7 @@ impl FaultDisk {
 
     /// Returns the image as of the last sync.
     pub fn durable_image(&self) -> Vec<u8> {
-        image_of(self.lock().files.each_ref().map(|file| &file.durable[..]))
+        join_image(self.lock().files.each_ref().map(|file| &file.durable[..]))
     }
 
     /// Makes every write and sync fail from now on, including blocked syncs.
@@ -231,14 +234,14 @@ impl FaultDisk {
     }
 
     /// Sets the disk size in bytes. `None` means unlimited.
-    pub fn set_cap(&self, cap: Option<u64>) {
-        self.lock().cap = cap;
+    pub fn set_capacity(&self, capacity: Option<u64>) {
+        self.lock().capacity = capacity;
     }
 
     /// Simulates another process using up all free space.
     pub fn fill_up(&self) {
         let mut state = self.lock();
-        state.cap = Some(state.allocated_bytes());
+        state.capacity = Some(state.allocated_bytes());
     }
 
     /// Returns the number of writes rejected for lack of space.
@@ -304,7 +307,7 @@ impl FaultDisk {
 
     /// Returns the image as readers see it.
     pub fn image(&self) -> Vec<u8> {
-        image_of(self.lock().files.each_ref().map(|file| &file.cached[..]))
+        join_image(self.lock().files.each_ref().map(|file| &file.cached[..]))
     }
 
     /// Silently flips bits in one byte of the image.
@@ -332,7 +335,7 @@ impl FaultDisk {
 impl PendingOp {
     fn apply(&self, image: &mut Vec<u8>) {
         match self {
-            Self::Len(len) => image.resize(*len as usize, 0),
+            Self::SetLen(len) => image.resize(*len as usize, 0),
             Self::Write(offset, bytes) => {
                 let offset = *offset as usize;
                 let end = offset + bytes.len();
@@ -392,7 +395,7 @@ impl FileState {
             let outcome = if rng.below(100) < survival_percent { 1 } else { 2 * rng.below(2) };
             match (outcome, pending) {
                 (0, _) => {}
-                (1, _) | (_, PendingOp::Len(_)) => pending.apply(&mut image),
+                (1, _) | (_, PendingOp::SetLen(_)) => pending.apply(&mut image),
                 (_, PendingOp::Write(offset, bytes)) => {
                     for (sector, torn) in bytes.chunks(SECTOR_BYTES).enumerate() {
                         if rng.next().is_multiple_of(2) {
@@ -417,7 +420,7 @@ impl FileState {
     fn fail_sync(&mut self, seed: u64) {
         self.durable = self.after_power_loss(&mut Xorshift::new(seed), 33);
         (self.pending, self.has_lost_writes) =
-            (vec![PendingOp::Len(self.cached.len() as u64)], true);
+            (vec![PendingOp::SetLen(self.cached.len() as u64)], true);
     }
 
     /// Returns the blocks that a write would newly allocate.
@@ -427,10 +430,10 @@ impl FileState {
         (first..end).filter(|block| !self.allocated.get(*block).copied().unwrap_or(false)).collect()
     }
 
-    fn put(&mut self, pending: PendingOp) {
+    fn apply_unsynced(&mut self, pending: PendingOp) {
         let replaced = match &pending {
             PendingOp::Write(offset, bytes) => *offset..offset + bytes.len() as u64,
-            PendingOp::Len(len) => *len..u64::MAX,
+            PendingOp::SetLen(len) => *len..u64::MAX,
         };
         self.bad_sectors.retain(|offset| !replaced.contains(offset));
         pending.apply(&mut self.cached);
@@ -465,7 +468,9 @@ impl BallastFile for FaultDisk {
     fn resize(&self, bytes: u64) -> io::Result<()> {
         let mut state = self.lock();
         let growth = bytes.saturating_sub(state.ballast_bytes);
-        if growth > 0 && state.cap.is_some_and(|cap| state.allocated_bytes() + growth > cap) {
+        if growth > 0
+            && state.capacity.is_some_and(|capacity| state.allocated_bytes() + growth > capacity)
+        {
             return Err(io::ErrorKind::StorageFull.into());
         }
         state.ballast_bytes = bytes;
@@ -505,13 +510,14 @@ impl BlockFile for FaultFile {
         }
         let blocks = state.files[self.1].new_blocks(offset, bytes.len());
         let needed = (blocks.len() * BLOCK_BYTES) as u64;
-        state.is_out_of_space =
-            state.cap.is_some_and(|cap| needed > 0 && state.allocated_bytes() + needed > cap);
+        state.is_out_of_space = state
+            .capacity
+            .is_some_and(|capacity| needed > 0 && state.allocated_bytes() + needed > capacity);
         if state.is_out_of_space {
             state.rejected_writes += 1;
             return Err(io::ErrorKind::StorageFull.into());
         }
-        state.files[self.1].put(PendingOp::Write(offset, bytes.to_vec()));
+        state.files[self.1].apply_unsynced(PendingOp::Write(offset, bytes.to_vec()));
         blocks.into_iter().for_each(|block| state.files[self.1].allocated[block] = true);
         check_power(is_power_off)
     }
@@ -519,7 +525,7 @@ impl BlockFile for FaultFile {
     fn set_len(&self, len: u64) -> io::Result<()> {
         let mut state = self.0.lock();
         let is_power_off = state.count_operation()?;
-        state.release(self.1, |file| file.put(PendingOp::Len(len)));
+        state.release(self.1, |file| file.apply_unsynced(PendingOp::SetLen(len)));
         check_power(is_power_off)
     }
 
@@ -529,7 +535,7 @@ impl BlockFile for FaultFile {
         state.release(self.1, |file| {
             let (first, end) = (offset as usize, file.cached.len().min((offset + len) as usize));
             if first < end {
-                file.put(PendingOp::Write(offset, vec![0; end - first]));
+                file.apply_unsynced(PendingOp::Write(offset, vec![0; end - first]));
                 file.allocated[first.div_ceil(BLOCK_BYTES)..end / BLOCK_BYTES].fill(false);
             }
         });
@@ -574,7 +580,9 @@ impl BlockFile for FaultFile {
 
     fn free_bytes(&self) -> io::Result<u64> {
         let state = self.0.lock();
-        Ok(state.cap.map_or(1 << 50, |cap| cap.saturating_sub(state.allocated_bytes())))
+        Ok(state
+            .capacity
+            .map_or(1 << 50, |capacity| capacity.saturating_sub(state.allocated_bytes())))
     }
 }
 

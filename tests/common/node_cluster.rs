@@ -96,7 +96,7 @@ impl Cluster {
         cluster
     }
 
-    /// Waits until a node considers all members alive. It then has a connection for each call
+    /// Waits until a node considers all members alive. The node then has a connection for each call
     /// class, and a send with `durability=all` waits for all replicas.
     pub async fn wait_for_peers(&self, node: &Node) {
         let others = self.ids.iter().filter(|id| **id != node.id());

@@ -62,7 +62,7 @@ use tertulia_replication::operations::wire::{FORWARD_CALL, ForwardRequest, Forwa
 use tertulia_replication::quorum::coordinator::{Coordinator, CoordinatorDeps, StreamRef};
 use tertulia_replication::quorum::deadline::Deadline;
 use tertulia_replication::quorum::peers::{CallError, Peer, Peers, REPAIR_CALL, RemotePeer};
-use tertulia_replication::repair::{PeerCopy, RepairRequest, RepairResponse, Repairer};
+use tertulia_replication::repair::{RepairRequest, RepairResponse, Repairer, SourceCompleteness};
 use tertulia_replication::replica::corruption::CorruptionTracker;
 use tertulia_replication::replica::stream_cell::Side;
 use tertulia_replication::replica::timers::Timers;
@@ -264,7 +264,7 @@ fn single_node_registers(node: NodeId, store: &Store) -> Arc<Registers> {
     registers.unwrap()
 }
 
-fn stamp() -> RowOp {
+fn stamp_row() -> RowOp {
     RowOp::Put { table: Table::Node, key: b"stamp".to_vec(), tag: 1, bytes: vec![0] }
 }
 
@@ -388,7 +388,7 @@ impl ReplicaCluster {
         for node in nodes.clone() {
             let disk = FaultDisk::new();
             let open = Store::open(Arc::new(disk.clone()), &SMALL_STORE).unwrap();
-            let options = StoreOptions { reserve_bytes: 0, stamp: Arc::new(|_| stamp()) };
+            let options = StoreOptions { reserve_bytes: 0, stamp: Arc::new(|_| stamp_row()) };
             let store = open.start(&*spawn, options, 0);
             let registers = single_node_registers(node, &store);
             let catalog = registers.catalog().clone();
@@ -481,7 +481,7 @@ impl ReplicaCluster {
 
     /// Runs an operation and waits for its remaining in-flight requests, but not for responses that
     /// are being held.
-    async fn complete<T>(&self, operation: impl Future<Output = T>) -> T {
+    async fn run_and_wait_idle<T>(&self, operation: impl Future<Output = T>) -> T {
         let outcome = operation.await;
         self.0.in_flight.wait_idle().await;
         outcome
@@ -493,12 +493,13 @@ impl ReplicaCluster {
         members.iter().map(move |member| &member.links[node]).chain(&members[node].links)
     }
 
-    pub fn kill(&self, node: usize) {
+    /// Cuts all links to and from a node, so that its peers see it as down.
+    pub fn disconnect(&self, node: usize) {
         self.links_of(node).for_each(|link| link.is_up.store(false, Ordering::SeqCst));
     }
 
     /// Restores the links to and from a node.
-    pub async fn revive(&self, node: usize) {
+    pub async fn reconnect(&self, node: usize) {
         self.0.in_flight.wait_idle().await;
         self.links_of(node).for_each(|link| link.is_up.store(true, Ordering::SeqCst));
     }
@@ -516,8 +517,8 @@ impl ReplicaCluster {
     }
 
     /// Makes a node garbage-collect the deduplication keys that have expired on all replicas.
-    pub async fn collect_keys(&self, node: usize) {
-        self.0.members[node].maintenance.collect_keys().await;
+    pub async fn gc_dedup_keys(&self, node: usize) {
+        self.0.members[node].maintenance.gc_dedup_keys().await;
     }
 
     /// Makes a node drop its data as if it had been removed from the layout. Returns the number of
@@ -528,7 +529,7 @@ impl ReplicaCluster {
         let others = current.layout.member_ids().filter(|it| *it != NodeId(node as u64)).collect();
         let placement = Placement::new(&Layout::initial(&InitialLayout::new(others)));
         let next = ActiveLayout { placement: Arc::new(placement), ..(*current).clone() };
-        repairer.drop_moved(&next).await.unwrap()
+        repairer.drop_moved_streams(&next).await.unwrap()
     }
 
     /// Makes a node drop its data as if it were rejoining after an exclusion. Returns the number of
@@ -541,7 +542,7 @@ impl ReplicaCluster {
         (member.is_excluded, member.rejoining_since) = (true, layout.version);
         let placement = Arc::new(Placement::new(&layout));
         let next = ActiveLayout { placement, is_rejoin_cleanup_done: false, ..(*current).clone() };
-        repairer.drop_moved(&next).await.unwrap()
+        repairer.drop_moved_streams(&next).await.unwrap()
     }
 
     /// Activates the next version of the layout, with the same members, on one node only.
@@ -619,7 +620,7 @@ impl ReplicaCluster {
     /// then certain to have all messages.
     pub async fn take_over(&self, node: usize, from: &[usize]) -> bool {
         let Member { repairer, stream, .. } = &self.0.members[node];
-        let mut copies = BTreeMap::from([(NodeId(node as u64), PeerCopy::Complete)]);
+        let mut copies = BTreeMap::from([(NodeId(node as u64), SourceCompleteness::Complete)]);
         for other in from.iter().map(|other| NodeId(*other as u64)) {
             copies.insert(
                 other,
@@ -655,7 +656,7 @@ impl ReplicaCluster {
 
     /// Makes a node check all its lease grants, regardless of their age.
     pub async fn check_grants(&self, node: usize) {
-        self.complete(self.0.members[node].maintenance.check_grants(Duration::ZERO)).await;
+        self.run_and_wait_idle(self.0.members[node].maintenance.check_grants(Duration::ZERO)).await;
     }
 
     /// Truncates all message rows on a node's disk to half their length.
@@ -676,7 +677,7 @@ impl ReplicaCluster {
 
     /// Fills a node's disk completely, or removes the size limit.
     pub fn set_disk_full(&self, node: usize, is_full: bool) {
-        self.0.disks[node].set_cap(is_full.then_some(0));
+        self.0.disks[node].set_capacity(is_full.then_some(0));
     }
 
     /// Returns whether a node has detected that its disk is full.
@@ -738,7 +739,7 @@ impl ReplicaCluster {
     /// Runs the next resync step for a node's corrupt streams. Returns whether none remain.
     pub async fn resync_step(&self, node: usize) -> bool {
         let Member { repairer, replica, .. } = &self.0.members[node];
-        repairer.resync_corrupt().await;
+        repairer.resync_corrupt_streams().await;
         replica.corruption().is_empty()
     }
 
@@ -850,29 +851,37 @@ impl ReplicaCluster {
     /// Redrives dead letters, with `node` as the coordinator.
     pub async fn redrive_at(&self, node: usize, max: usize) -> RedriveResult {
         let Member { operations, stream, .. } = &self.0.members[node];
-        self.complete(operations.redrive(&stream.with_new_deadline(), SubscriptionId::QUEUE, max))
-            .await
-            .unwrap()
+        self.run_and_wait_idle(operations.redrive(
+            &stream.with_new_deadline(),
+            SubscriptionId::QUEUE,
+            max,
+        ))
+        .await
+        .unwrap()
     }
 
     /// Removes a message, with `node` as the coordinator.
     pub async fn remove_at(&self, node: usize, id: MessageId) -> SettleOutcome {
         let Member { operations, stream, .. } = &self.0.members[node];
-        self.complete(operations.remove(&stream.with_new_deadline(), SubscriptionId::QUEUE, id))
-            .await
+        self.run_and_wait_idle(operations.remove(
+            &stream.with_new_deadline(),
+            SubscriptionId::QUEUE,
+            id,
+        ))
+        .await
     }
 
     pub async fn purge_at(&self, node: usize) -> Result<Option<u64>, ReplicaError> {
-        self.purge_as(node, SubscriptionId::QUEUE).await
+        self.purge_subscription_at(node, SubscriptionId::QUEUE).await
     }
 
-    pub async fn purge_as(
+    pub async fn purge_subscription_at(
         &self,
         node: usize,
         reader: SubscriptionId,
     ) -> Result<Option<u64>, ReplicaError> {
         let Member { operations, stream, .. } = &self.0.members[node];
-        self.complete(operations.purge(&stream.with_new_deadline(), reader)).await
+        self.run_and_wait_idle(operations.purge(&stream.with_new_deadline(), reader)).await
     }
 
     /// Returns the stream's digest on each node.
@@ -897,7 +906,7 @@ impl ReplicaCluster {
     ) -> StoreOutcome {
         let sender = Sender { id: UserId([1; 16]), name: "alice".into() };
         let Member { operations, stream, .. } = &self.0.members[node];
-        self.complete(operations.store(
+        self.run_and_wait_idle(operations.store(
             &stream.with_new_deadline(),
             &sender,
             vec![message],
@@ -911,29 +920,37 @@ impl ReplicaCluster {
     /// a group.
     pub async fn coordinate_at(&self, node: usize, message: NewMessage) -> StoreOutcome {
         let sender = Sender { id: UserId([1; 16]), name: "alice".into() };
-        let (operations, stream) = (&self.0.members[node].operations, self.forwarded_to(node));
-        self.complete(operations.store(&stream, &sender, vec![message], false)).await.remove(0)
+        let (operations, stream) =
+            (&self.0.members[node].operations, self.forwarded_stream_ref(node));
+        self.run_and_wait_idle(operations.store(&stream, &sender, vec![message], false))
+            .await
+            .remove(0)
     }
 
     /// Returns a stream reference that marks an operation as already forwarded, so that `node` runs
     /// the operation itself.
-    fn forwarded_to(&self, node: usize) -> StreamRef {
+    fn forwarded_stream_ref(&self, node: usize) -> StreamRef {
         let deadline = Deadline::forwarded(Duration::from_secs(60));
         StreamRef { deadline, ..self.0.members[node].stream.clone() }
     }
 
     /// Makes node 0 coordinate a send for another user. Waits only for a majority of the replicas.
-    pub async fn send_by(&self, user: u8, message: NewMessage) -> StoreOutcome {
+    pub async fn send_as_user(&self, user: u8, message: NewMessage) -> StoreOutcome {
         let sender = Sender { id: UserId([user; 16]), name: format!("user-{user}") };
-        let (operations, stream) = (&self.0.members[0].operations, self.forwarded_to(0));
+        let (operations, stream) = (&self.0.members[0].operations, self.forwarded_stream_ref(0));
         operations.store(&stream, &sender, vec![message], false).await.remove(0)
     }
 
-    pub async fn send_all_at(&self, node: usize, messages: Vec<NewMessage>) {
+    pub async fn send_batch_at(&self, node: usize, messages: Vec<NewMessage>) {
         let sender = Sender { id: UserId([1; 16]), name: "alice".into() };
         let Member { operations, stream, .. } = &self.0.members[node];
         let outcomes = self
-            .complete(operations.store(&stream.with_new_deadline(), &sender, messages, false))
+            .run_and_wait_idle(operations.store(
+                &stream.with_new_deadline(),
+                &sender,
+                messages,
+                false,
+            ))
             .await;
         assert!(
             outcomes.iter().all(|outcome| matches!(outcome, StoreOutcome::Done { .. })),
@@ -966,7 +983,10 @@ impl ReplicaCluster {
     }
 
     /// Forwards a receive to a node after the requester has withdrawn it on all replicas.
-    pub async fn receive_withdrawn_at(&self, node: usize) -> Result<Vec<Delivery>, ReceiveError> {
+    pub async fn receive_after_withdrawal_at(
+        &self,
+        node: usize,
+    ) -> Result<Vec<Delivery>, ReceiveError> {
         let requester = RequesterId([8; 16]);
         for Member { replica, stream, .. } in &self.0.members {
             let withdraw = Request::Withdraw(stream.header(), SubscriptionId::QUEUE, requester);
@@ -988,7 +1008,11 @@ impl ReplicaCluster {
     }
 
     /// Receives for a subscription of the topic.
-    pub async fn read_at(&self, node: usize, reader: SubscriptionId) -> Vec<Delivery> {
+    pub async fn receive_subscription_at(
+        &self,
+        node: usize,
+        reader: SubscriptionId,
+    ) -> Vec<Delivery> {
         self.receive_as(node, (reader, None), 10, 5_000).await.unwrap()
     }
 
@@ -1002,7 +1026,11 @@ impl ReplicaCluster {
         let filters = readers.iter().map(|id| (*id, Filter::default())).collect();
         let Member { operations, stream, .. } = &self.0.members[node];
         let set = SubscriptionSet { version, filters, ..SubscriptionSet::default() };
-        self.complete(operations.activate_set(&stream.with_new_deadline(), &set)).await.unwrap();
+        self.run_and_wait_idle(
+            operations.activate_subscriptions(&stream.with_new_deadline(), &set),
+        )
+        .await
+        .unwrap();
     }
 
     async fn receive_as(
@@ -1023,20 +1051,20 @@ impl ReplicaCluster {
         lease_ms: u64,
     ) -> Result<LeasedBatch, ReceiveError> {
         let Member { operations, stream, .. } = &self.0.members[node];
-        self.complete(operations.try_receive(
+        self.run_and_wait_idle(operations.try_receive(
             &stream.with_new_deadline(),
             &receive_options((reader, requester), max, lease_ms),
         ))
         .await
     }
 
-    /// Receives one message with `auto_ack`, and partitions the node before the ack, so that the
+    /// Receives one message with `auto_ack`, and disconnects the node before the ack, so that the
     /// ack's outcome is unknown.
-    pub async fn receive_cut_off_at(&self, node: usize) -> Vec<Delivery> {
+    pub async fn auto_ack_and_disconnect_at(&self, node: usize) -> Vec<Delivery> {
         let reader = (SubscriptionId::QUEUE, None);
         let mut batch = self.lease_at(node, reader, 1, 5_000).await.unwrap();
         assert_eq!(batch.deliveries.len(), 1);
-        self.kill(node);
+        self.disconnect(node);
         let ack = batch.deliveries[0].lease.to_settle_item(SettleAction::Ack);
         let outcome = self.settle_at(node, ack, false).await;
         assert_eq!(outcome, SettleOutcome::Unknown);
@@ -1074,19 +1102,19 @@ impl ReplicaCluster {
 
     /// Makes a node forward all unkeyed messages over the queue's link to itself.
     pub async fn forward_at(&self, node: usize) -> Result<usize, ReplicaError> {
-        self.forward_some_at(node, |dot| matches!(dot, Dot::Sequenced { .. })).await
+        self.forward_matching_at(node, |dot| matches!(dot, Dot::Sequenced { .. })).await
     }
 
     /// Makes a node forward the messages that match `filter` over the queue's link to itself.
-    pub async fn forward_some_at(
+    pub async fn forward_matching_at(
         &self,
         node: usize,
         filter: impl Fn(Dot) -> bool,
     ) -> Result<usize, ReplicaError> {
         let (maintenance, link) = (&self.0.members[node].maintenance, self.self_link(node));
-        let (mut positions, _) = maintenance.scan_movable(&link, None, 100).await?;
+        let (mut positions, _) = maintenance.scan_movable_messages(&link, None, 100).await?;
         positions.retain(|(_, dot)| filter(*dot));
-        self.complete(maintenance.forward(&link, positions)).await
+        self.run_and_wait_idle(maintenance.forward(&link, positions)).await
     }
 
     /// Makes a node close the gaps in the sequence numbers of the forwarded messages.
@@ -1138,7 +1166,7 @@ impl ReplicaCluster {
             .unwrap();
         let wait = async {
             loop {
-                let notified = listener.notify().notified();
+                let notified = listener.signal().notified();
                 tokio::pin!(notified);
                 notified.as_mut().enable();
                 match self.receive(max, lease_ms).await {
@@ -1159,7 +1187,7 @@ impl ReplicaCluster {
 
     pub async fn settle_at(&self, node: usize, item: SettleItem, is_late: bool) -> SettleOutcome {
         let Member { operations, stream, .. } = &self.0.members[node];
-        self.complete(operations.settle(
+        self.run_and_wait_idle(operations.settle(
             &stream.with_new_deadline(),
             SubscriptionId::QUEUE,
             vec![item],
@@ -1169,15 +1197,20 @@ impl ReplicaCluster {
     }
 
     /// Settles one message for a subscription of the topic.
-    pub async fn settle_as(
+    pub async fn settle_subscription_at(
         &self,
         node: usize,
         reader: SubscriptionId,
         item: SettleItem,
     ) -> SettleOutcome {
         let Member { operations, stream, .. } = &self.0.members[node];
-        self.complete(operations.settle(&stream.with_new_deadline(), reader, vec![item], false))
-            .await[0]
+        self.run_and_wait_idle(operations.settle(
+            &stream.with_new_deadline(),
+            reader,
+            vec![item],
+            false,
+        ))
+        .await[0]
     }
 
     /// Sends each kind of repair request about the stream from `from` to `node`, and returns the
@@ -1207,22 +1240,22 @@ impl ReplicaCluster {
             let mut summary = stream.summary(0);
             let (node, incarnation) = (NodeId(origin as u64), Incarnation(incarnation));
             summary.context.insert_range(Origin { route: None, node, incarnation }, 1, up_to);
-            stream.merge_settled(&summary, 0);
+            stream.merge_settlements(&summary, 0);
         });
     }
 
     /// Increments the version of the stream's record on a node without changing its content.
     pub async fn bump_record_at(&self, node: usize) {
-        self.change_at(node, |_| ()).await;
+        self.change_record_at(node, |_| ()).await;
     }
 
     /// Changes one node's record of the queue so that all nodes are replicas.
     pub async fn replicate_everywhere_at(&self, node: usize) {
         let node_count = i32::try_from(self.0.members.len()).unwrap();
-        self.change_at(node, |queue| queue.config.replicas = node_count).await;
+        self.change_record_at(node, |queue| queue.config.replicas = node_count).await;
     }
 
-    async fn change_at(&self, node: usize, change: impl Fn(&mut Queue)) {
+    async fn change_record_at(&self, node: usize, change: impl Fn(&mut Queue)) {
         let registers = &self.0.members[node].registers;
         let key = RecordKey::new(Kind::Queue, "q");
         let record = registers.catalog().get(&key).unwrap();
@@ -1244,12 +1277,17 @@ impl ReplicaCluster {
 
     /// Sends a message through a node, which acts as if it had version `record_version` of the
     /// stream's record.
-    pub async fn send_as_of(&self, node: usize, record_version: u64, text: &str) -> StoreOutcome {
+    pub async fn send_with_record_version(
+        &self,
+        node: usize,
+        record_version: u64,
+        text: &str,
+    ) -> StoreOutcome {
         let sender = Sender { id: UserId([1; 16]), name: "alice".into() };
         let Member { operations, stream, .. } = &self.0.members[node];
         let stream = StreamRef { record_version, ..stream.with_new_deadline() };
         let messages = vec![NewMessage::new(content(text))];
-        self.complete(operations.store(&stream, &sender, messages, false)).await.remove(0)
+        self.run_and_wait_idle(operations.store(&stream, &sender, messages, false)).await.remove(0)
     }
 
     /// Sends a store request for this message id to one replica only, and returns its response.
@@ -1273,7 +1311,7 @@ impl ReplicaCluster {
 
     /// Sends a node a store request for a stream that has no record. Returns the response and the
     /// number of messages on the node's disk afterward.
-    pub async fn store_unknown_at(&self, node: usize, dot: Dot) -> (Response, usize) {
+    pub async fn store_to_unknown_stream_at(&self, node: usize, dot: Dot) -> (Response, usize) {
         let Member { replica, stream, .. } = &self.0.members[node];
         let header = OpHeader { stream: Generation([9; 16]), ..stream.header() };
         let response = self.store_with_header(node, header, dot).await;
@@ -1301,7 +1339,8 @@ impl ReplicaCluster {
         let Member { coordinator, stream, .. } = &self.0.members[node];
         let record_version = stream.header().record_version;
         let seal = Seal { record_version, scope: SealScope::Sends, name: "q".into() };
-        self.complete(coordinator.message_count(&stream.with_new_deadline(), Some(seal))).await
+        self.run_and_wait_idle(coordinator.message_count(&stream.with_new_deadline(), Some(seal)))
+            .await
     }
 
     /// Returns one replica's response to a stats request, which changes nothing.

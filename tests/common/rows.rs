@@ -1,6 +1,6 @@
 //! Locates rows in a store's files so that tests can corrupt them.
 
-use super::fault_disk::{FaultDisk, SMALL_STORE, files_of, image_of};
+use super::fault_disk::{FaultDisk, SMALL_STORE, join_image, split_image};
 use std::ops::Bound;
 use std::path::Path;
 use std::sync::Arc;
@@ -12,13 +12,13 @@ const ROWS_MAX: usize = 1_000;
 /// Reads the image of the store in a directory.
 pub fn read_store(dir: &Path) -> Vec<u8> {
     let [tables, journal] = FileDisk::FILES.map(|name| std::fs::read(dir.join(name)).unwrap());
-    image_of([&tables, &journal])
+    join_image([&tables, &journal])
 }
 
 /// Writes an image to a directory, replacing any existing store.
 pub fn write_store(dir: &Path, image: &[u8]) {
     std::fs::create_dir_all(dir).unwrap();
-    for (name, bytes) in FileDisk::FILES.iter().zip(files_of(image)) {
+    for (name, bytes) in FileDisk::FILES.iter().zip(split_image(image)) {
         std::fs::write(dir.join(name), bytes).unwrap();
     }
 }
@@ -41,7 +41,7 @@ fn encode_row(key: &[u8], Row { tag, bytes }: &Row) -> Vec<u8> {
 
 /// Returns every offset at which a row occurs. There can be several, because old copies of pages
 /// remain in the file.
-pub fn offsets_of(image: &[u8], row: &[u8]) -> Vec<usize> {
+pub fn find_row_offsets(image: &[u8], row: &[u8]) -> Vec<usize> {
     (0..image.len())
         .filter(|offset| image[*offset] == row[0] && image[*offset..].starts_with(row))
         .collect()

@@ -84,14 +84,14 @@ def pytest_runtest_makereport(item):
 def open_sandbox(pytestconfig):
     """A context manager for a `Sandbox` whose logs appear in failure reports. For fixtures of any scope."""
     @contextlib.contextmanager
-    def opened():
+    def tracked_sandbox():
         with Sandbox(pytestconfig.option.binary) as sandbox:
             pytestconfig.stash[OPEN_SANDBOXES].append(sandbox)
             try:
                 yield sandbox
             finally:
                 pytestconfig.stash[OPEN_SANDBOXES].remove(sandbox)
-    return opened
+    return tracked_sandbox
 
 
 @pytest.fixture

@@ -18,12 +18,12 @@ class Operation:
         self.pattern = re.compile(re.sub(r"\{\w+\}", "[^/]+", re.escape(path).replace("\\{", "{")
                                          .replace("\\}", "}")) + r"\Z")
 
-    def codes(self, status):
+    def problem_codes(self, status):
         content = self.responses.get(str(status), {}).get("content", {})
         return set(content.get("application/problem+json", {}).get("examples", {}))
 
     def can_return(self, code):
-        return any(code in self.codes(status) for status in self.responses)
+        return any(code in self.problem_codes(status) for status in self.responses)
 
     def has_parameter(self, location, name=None):
         return any(p["in"] == location and name in (None, p["name"]) for p in self.parameters)

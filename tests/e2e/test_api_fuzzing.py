@@ -21,7 +21,7 @@ from contract import operations
 from harness import NETWORK_ERRORS, PASSWORD, Client, basic_auth
 
 ADMIN = "zoe"
-STREAMS = ["stream_messages", "stream_subscription_messages", "stream_events"]
+STREAM_OPERATIONS = ["stream_messages", "stream_subscription_messages", "stream_events"]
 
 # A request that matches its schema may still be rejected, because OpenAPI 3.0 cannot express the rule or because the
 # outcome depends on the broker's state. Maps each such reason to the patterns of its error messages.
@@ -40,7 +40,7 @@ EXPECTED_REJECTIONS = {
     ],
     "constraints on the keys of a map": [r"is not a valid (attribute )?key; use 1 to 128"],
     "a pattern that has no syntax common to all code generators": [r"must (not contain|contain no) control characters"],
-    "a limit on the total length of several lists": [r"ack: the request must have 1 to 1000 receipts in total"],
+    "a limit on the total length of several lists": [r"ack: the request must contain 1 to 1000 receipts in total, but it has \d+"],
     "queues and topics have different permissions": [r"permission `\w+` does not apply to (a )?(queue|topic)"],
     "validity depends on another field, another object or the current time": [
         r"expires_at: API key expiry is in the past",
@@ -119,7 +119,7 @@ def run_schemathesis(sandbox, node, document, options):
     ]
     if options.fuzz_seconds:
         command += ["--max-time", str(options.fuzz_seconds)]
-    for stream in STREAMS:
+    for stream in STREAM_OPERATIONS:
         command += ["--exclude-operation-id", stream]
     sandbox.run("schemathesis", command, timeout=None)
     assert report.exists(), "Schemathesis wrote no report"
@@ -154,7 +154,7 @@ class Findings:
     """Summarizes a report: the operations that were called, those that succeeded, and the checks that failed."""
 
     def __init__(self, document):
-        self.operations = [it for it in operations(document) if it.id not in STREAMS]
+        self.operations = [it for it in operations(document) if it.id not in STREAM_OPERATIONS]
         self.called, self.succeeded = set(), set()
         self.phases, self.checks = collections.Counter(), 0
         self.ignored, self.failures = collections.Counter(), {}

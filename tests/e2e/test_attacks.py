@@ -23,14 +23,15 @@ from harness.load import add_victim_and_attacker, let_memory_settle, raise_open_
 pytestmark = pytest.mark.exclusive
 
 # The broker's memory limits: for one unauthenticated address, for one user, and for connection buffers.
-ANONYMOUS, USER, BUFFERS = (32 + 16) // 2 * MIB, 768 // 2 * MIB, 512 // 2 * MIB
-# The buffers of one connection, and the memory that the allocator and the store's caches retain for any client.
-CONNECTION, IDLE_CONNECTION, SLACK = 200 << 10, 32 << 10, 64 * MIB
-HASHES, CACHES = 2 * 32 * MIB, (64 + 64 + 64 + 32) * MIB
+ANONYMOUS_LIMIT, USER_LIMIT, BUFFER_LIMIT = (32 + 16) // 2 * MIB, 768 // 2 * MIB, 512 // 2 * MIB
+# The buffers of an active and of an idle connection, and an allowance for memory that is retained under any load.
+CONNECTION_BYTES, IDLE_CONNECTION_BYTES, SLACK_BYTES = 200 << 10, 32 << 10, 64 * MIB
+# The memory for password hashing, and the total size of the caches.
+PASSWORD_HASH_BYTES, CACHE_BYTES = 2 * 32 * MIB, (64 + 64 + 64 + 32) * MIB
 # The victim's p99 may reach ten times its baseline. A baseline below this floor, in seconds, is mostly scheduler noise.
 # On an idle machine, ATTACKS_BASELINE_P99_MIN=0 checks the bound without that floor.
 BASELINE_P99_MIN = float(os.environ.get("ATTACKS_BASELINE_P99_MIN", 0.025))
-JSON = ("content-type", "application/json")
+JSON_HEADER = ("content-type", "application/json")
 
 
 @pytest.fixture
@@ -68,7 +69,7 @@ def measure_fsync(directory, stop, results):
 
 
 @contextlib.contextmanager
-def victim_sending(node):
+def measure_victim(node):
     """Yields a list. After the block, it contains the victim's p99, its failed send count and the longest disk stall."""
     context = multiprocessing.get_context("fork")
     stop, results, stalls, measured = context.Event(), context.Queue(), context.Queue(), []
@@ -87,26 +88,26 @@ def victim_sending(node):
 
 
 @contextlib.contextmanager
-def attack(node, max_growth):
+def expect_bounded_impact(node, max_growth):
     """Checks that the node's memory grows by at most `max_growth` bytes and that the victim's sends are unaffected."""
     let_memory_settle(node)
-    with victim_sending(node) as baseline:
+    with measure_victim(node) as baseline:
         pass
     # Reset the peak resident set size.
     Path(f"/proc/{node.process.pid}/clear_refs").write_text("5")
     before = node.memory()
-    with victim_sending(node) as attacked:
+    with measure_victim(node) as attacked:
         yield
     baseline_p99, (p99, failed_sends, disk_stall), peak = baseline[0], attacked, node.memory("VmHWM")
     print(f"{before // MIB} -> {peak // MIB} MiB, p99 {baseline_p99 * 1e3:.1f} -> {p99 * 1e3:.1f} ms")
-    assert peak - before <= max_growth + SLACK
+    assert peak - before <= max_growth + SLACK_BYTES
     assert failed_sends == 0
     assert p99 <= 10 * max(baseline_p99, BASELINE_P99_MIN) + 2 * disk_stall
 
 
 def test_websocket_frames(node):
     text = b'{"op":"hello","ref":[' + b'{"":0},' * (8 * MIB // 7) + b"0]}"
-    with attack(node, max_growth=ANONYMOUS):
+    with expect_bounded_impact(node, max_growth=ANONYMOUS_LIMIT):
         def send_frame(_):
             with node.connect() as stream, contextlib.suppress(OSError):
                 stream.sendall(b"GET /v1/connect HTTP/1.1\r\nhost: localhost\r\nconnection: upgrade\r\n"
@@ -122,7 +123,7 @@ def test_parsed_values(node):
     tree = b'{"other":[' + b'{"":0},' * (8 * MIB // 7) + b"0]}"
     names = b"".join(b'"%x":"",' % n for n in range(8 * MIB // 11))
     form = [("content-type", "application/x-www-form-urlencoded")]
-    with attack(node, max_growth=6 * 8 * MIB):
+    with expect_bounded_impact(node, max_growth=6 * 8 * MIB):
         node.client("mallory").expect(400, "POST", "/publishMessage", tree)
         node.client("mallory").expect(400, "POST", "/publishMessage", b"a&" * (4 * MIB), headers=form)
         message = b'{"messages":[{"body":"","attributes":{' + names + b'"z":""}}]}'
@@ -132,20 +133,20 @@ def test_parsed_values(node):
 def test_slow_parsing(node):
     """Sends the bodies that are slowest to parse: only escape sequences, followed by an unknown field."""
     body = b'{"messages":[{"body":"' + b"\\n" * (10 * MIB) + b'","no such field":0}]}'
-    with attack(node, max_growth=USER):
+    with expect_bounded_impact(node, max_growth=USER_LIMIT):
         send = lambda: node.client("mallory").request("POST", "/v1/queues/mallory/messages", body)
         run_concurrently(6, lambda _: [send() for _ in range(4)])
 
 
 def test_bodies_that_never_arrive(node):
-    with attack(node, max_growth=ANONYMOUS + 160 * CONNECTION):
+    with expect_bounded_impact(node, max_growth=ANONYMOUS_LIMIT + 160 * CONNECTION_BYTES):
         for path in ("/loginUser?" + "a&" * 2_000, "/loginUser?a=" + "a" * 4_000):
             open_streams(node, 80, 128, "POST", path, end_stream=False, window=0)
 
 
 def test_bodies_of_one_byte(node):
-    with attack(node, max_growth=ANONYMOUS + 33 * CONNECTION + HASHES):
-        fields = [JSON, ("content-length", "65536")]
+    with expect_bounded_impact(node, max_growth=ANONYMOUS_LIMIT + 33 * CONNECTION_BYTES + PASSWORD_HASH_BYTES):
+        fields = [JSON_HEADER, ("content-length", "65536")]
         open_streams(node, 33, 128, "POST", "/v1/sessions", headers=fields, body=b"{", end_stream=False)
         node.client().expect(200, "GET", "/readyz")
         user = {"username": "victim", "password": PASSWORD}
@@ -155,7 +156,7 @@ def test_bodies_of_one_byte(node):
 def test_responses_that_are_never_read(node):
     large = {"messages": [{"body": "x" * (16_000_000)}]}
     sent = node.client("mallory").expect(201, "POST", "/v1/queues/mallory/messages", large)
-    with attack(node, max_growth=USER + CACHES):
+    with expect_bounded_impact(node, max_growth=USER_LIMIT + CACHE_BYTES):
         path = "/v1/queues/mallory/messages/" + sent["results"][0]["id"]
         open_streams(node, 1, 120, "GET", path, "mallory", window=0)
         node.wait_for_metric('tertulia_http_requests_total{method="GET",route="/v1/queues/{queue}/messages/', 120, "victim")
@@ -170,14 +171,14 @@ def test_costly_filters(node):
     for n in range(999):
         client.expect(201, "PUT", f"{path}{n}", worst)
     batch = {"messages": [{"body": "", "routing_key": "a." * 126 + f"{n}"} for n in range(100)]}
-    with attack(node, max_growth=CACHES):
+    with expect_bounded_impact(node, max_growth=CACHE_BYTES):
         publish = lambda: node.client("mallory").expect(201, "POST", "/v1/topics/t/messages", batch)
         run_concurrently(6, lambda _: [publish() for _ in range(3)])
 
 
 def test_delayed_messages(node):
     batch = json.dumps({"messages": [{"body": "", "delay_seconds": 86_400}] * 100})
-    with attack(node, max_growth=CACHES + 500_000 * 300):
+    with expect_bounded_impact(node, max_growth=CACHE_BYTES + 500_000 * 300):
         client = node.client("mallory").connect()
         for _ in range(10_100):
             if client.request("POST", "/v1/queues/mallory/messages", batch).status != 201:
@@ -187,7 +188,7 @@ def test_delayed_messages(node):
 
 def test_long_polls(node):
     node.client("victim").expect(201, "PUT", "/v1/queues/empty", {})
-    with attack(node, max_growth=USER + 160 * CONNECTION):
+    with expect_bounded_impact(node, max_growth=USER_LIMIT + 160 * CONNECTION_BYTES):
         open_streams(node, 160, 128, "POST", "/v1/queues/mallory/leases", "mallory", body=b'{"wait_seconds":30}')
         node.wait_for_metric("tertulia_consumers_waiting", 1_000, "victim")
         node.client("victim").expect(200, "POST", "/v1/queues/empty/leases", {"wait_seconds": 1})
@@ -195,7 +196,7 @@ def test_long_polls(node):
 
 def test_event_streams(node):
     node.client("victim").expect(201, "PUT", "/v1/queues/empty", {})
-    with attack(node, max_growth=USER + 41 * CONNECTION):
+    with expect_bounded_impact(node, max_growth=USER_LIMIT + 41 * CONNECTION_BYTES):
         open_streams(node, 41, 124, "GET", "/v1/queues/mallory/stream", "mallory")
         node.wait_for_metric('tertulia_http_requests_total{method="GET",route="/v1/queues/{queue}/stream"', 41 * 124, "victim")
         with contextlib.closing(node.client("victim").send("GET", "/v1/queues/empty/stream")) as connection:
@@ -203,16 +204,16 @@ def test_event_streams(node):
 
 
 def test_wrong_passwords(node):
-    with attack(node, max_growth=ANONYMOUS + HASHES):
+    with expect_bounded_impact(node, max_growth=ANONYMOUS_LIMIT + PASSWORD_HASH_BYTES):
         wrong, correct = ({"username": "victim", "password": it} for it in ("a wrong one", PASSWORD))
-        open_streams(node, 1, 34, "POST", "/v1/sessions", headers=[JSON], body=json.dumps(wrong).encode(),
+        open_streams(node, 1, 34, "POST", "/v1/sessions", headers=[JSON_HEADER], body=json.dumps(wrong).encode(),
                      source="127.0.0.2")
         for _ in range(6):
             node.client().expect(201, "POST", "/v1/sessions", correct)
 
 
 def test_idle_connections(node):
-    with attack(node, max_growth=5_000 * IDLE_CONNECTION):
+    with expect_bounded_impact(node, max_growth=5_000 * IDLE_CONNECTION_BYTES):
         for _ in range(10_500):
             node.connect(tls=False)
         node.wait_for_metric('tertulia_http_rejected_total{reason="evicted"', 1, "victim")
@@ -226,7 +227,7 @@ def test_unfinished_tls_handshakes(node):
     """Each connection sends the first 64,000 bytes of a TLS handshake, which the node buffers until the rest arrives."""
     hello = b"\x01\x00\xff\xf0" + bytes(63_996)
     records = b"".join(b"\x16\x03\x01\x3e\x80" + hello[start:start + 16_000] for start in range(0, len(hello), 16_000))
-    with attack(node, max_growth=BUFFERS):
+    with expect_bounded_impact(node, max_growth=BUFFER_LIMIT):
         for _ in range(4_900):
             stream = node.connect(tls=False)
             with contextlib.suppress(OSError):
@@ -237,7 +238,7 @@ def test_unfinished_tls_handshakes(node):
 def test_headers_that_never_end(node):
     """In the HTTP/2 variant, each byte of the header block expands to a whole header field."""
     fields = frame(HEADERS, 0, 1, b"\x93" * 3_000)
-    with attack(node, max_growth=ANONYMOUS + 1_000 * IDLE_CONNECTION):
+    with expect_bounded_impact(node, max_growth=ANONYMOUS_LIMIT + 1_000 * IDLE_CONNECTION_BYTES):
         for _ in range(500):
             with contextlib.suppress(OSError):
                 node.connect(source="127.0.0.2").sendall(b"GET /livez HTTP/1.1\r\nx: " + b"a" * 60_000)
@@ -266,7 +267,7 @@ def test_handshake_flood_on_the_cluster_port(sandbox, node):
                 break
             start_handshake()
 
-    with attack(node, max_growth=ANONYMOUS):
+    with expect_bounded_impact(node, max_growth=ANONYMOUS_LIMIT):
         for _ in range(2_000):
             start_handshake()
         flooding = threading.Thread(target=flood)
@@ -288,7 +289,7 @@ def test_http2_floods(node):
     floods = [b"".join(resets), frame(PING, 0, 0, b"8 bytes!") * 50_000, frame(SETTINGS, 0, 0) * 50_000,
               frame(HEADERS, 0, 1, head) + frame(CONTINUATION, 0, 1) * 50_000,
               frame(HEADERS, END_HEADERS, 1, head) + frame(DATA, 0, 1) * 50_000]
-    with attack(node, max_growth=ANONYMOUS):
+    with expect_bounded_impact(node, max_growth=ANONYMOUS_LIMIT):
         for flood in floods:
             stream = http2.connect(node)
             stream.settimeout(1)

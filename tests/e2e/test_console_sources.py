@@ -7,16 +7,16 @@ from pathlib import Path
 
 from harness import ROOT
 
-FILES = ROOT / "src/api/console"
-MAX_BYTES = 150_000
+CONSOLE_DIR = ROOT / "src/api/console"
+MAX_COMPRESSED_BYTES = 150_000
 
 
 def test_every_text_is_translated_and_used():
     """Each key is used and has the same placeholders in both languages. The type check catches missing keys."""
     string = r'''(?:"[^"]*"|'[^']*')'''
     text = rf"({string}(?:\s*\+\s*{string})*)"
-    source = "".join(file.read_text() for file in FILES.glob("*.js") if not file.name.startswith("texts-"))
-    tables = "".join(file.read_text() for file in FILES.glob("texts-*.js"))
+    source = "".join(file.read_text() for file in CONSOLE_DIR.glob("*.js") if not file.name.startswith("texts-"))
+    tables = "".join(file.read_text() for file in CONSOLE_DIR.glob("texts-*.js"))
     entries = re.findall(rf'^  "?([\w.-]+)"?: \[\s*{text},\s*{text},?\s*\],$', tables, re.M)
     keys = {key for key, _, _ in entries}
     assert len(keys) == len(re.findall(r"^  \S+: ", tables, re.M)), "a key is duplicated or lacks a translation"
@@ -31,19 +31,20 @@ def test_every_text_is_translated_and_used():
         placeholders = [set(re.findall(r"{(\w+)}", it)) for it in (english, spanish)]
         assert placeholders[0] == placeholders[1], f"{key}: the placeholders differ"
         assert english.count("|") == spanish.count("|"), f"{key}: the plural forms differ"
-        head, _, tail = key.partition(".")
-        by_tail = tail in values and (f"`{head}.${{" in source or f'enumLabel("{head}"' in source)
-        by_head = head in values and (f"}}.{tail}`" in source or (not tail and "t(kind)" in source))
-        assert f'"{key}"' in source or by_tail or by_head or key in choices, f"{key}: unused text"
+        prefix, _, suffix = key.partition(".")
+        has_dynamic_suffix = suffix in values and (f"`{prefix}.${{" in source or f'enumLabel("{prefix}"' in source)
+        has_dynamic_prefix = prefix in values and (f"}}.{suffix}`" in source or (not suffix and "t(kind)" in source))
+        is_dynamic = has_dynamic_suffix or has_dynamic_prefix or key in choices
+        assert f'"{key}"' in source or is_dynamic, f"{key}: unused text"
     assert keys
 
 
 def test_files_are_small():
-    files = [file for file in FILES.rglob("*") if file.suffix in (".html", ".js", ".css", ".svg")]
+    files = [file for file in CONSOLE_DIR.rglob("*") if file.suffix in (".html", ".js", ".css", ".svg")]
     size = sum(len(gzip.compress(file.read_bytes())) for file in files)
-    assert size < MAX_BYTES, f"the console is {size} bytes compressed"
+    assert size < MAX_COMPRESSED_BYTES, f"the console is {size} bytes compressed"
     for file in files:
-        name, lines = file.relative_to(FILES).as_posix(), file.read_text().splitlines()
+        name, lines = file.relative_to(CONSOLE_DIR).as_posix(), file.read_text().splitlines()
         assert name.startswith("vendor/") or (len(lines) < 500 and max(map(len, lines)) <= 120), f"{name} is too long"
     print(f"  {len(files)} files, {sum(file.stat().st_size for file in files):,} bytes, {size:,} compressed")
 

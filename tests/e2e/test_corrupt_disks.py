@@ -8,7 +8,7 @@ import pytest
 
 from harness import wait_until
 
-PAGE = 4096
+PAGE_SIZE = 4096
 
 
 def members(node):
@@ -34,7 +34,7 @@ def zero_message_page(node, position):
     """Zeroes all copies of the page holding the message at `position` (0 to 1) in a stopped node's only queue."""
     path, pages = node.data_dir / "store/tables.redb", {}
     image = bytearray(path.read_bytes())
-    for page in range(0, len(image), PAGE):
+    for page in range(0, len(image), PAGE_SIZE):
         # A redb leaf page contains its type, the row count, the end offsets of the keys and values, then the keys.
         kind, count = struct.unpack_from("<BxH", image, page)
         key = bytes(image[page + 4 + 8 * count:][:32])
@@ -42,7 +42,7 @@ def zero_message_page(node, position):
         if kind == 1 and abs(int.from_bytes(key[16:24], "big") / 1000 - time.time()) < 3600:
             pages.setdefault(key, []).append(page)
     for page in pages[sorted(pages)[int(position * len(pages))]]:
-        image[page:page + PAGE] = bytes(PAGE)
+        image[page:page + PAGE_SIZE] = bytes(PAGE_SIZE)
     path.write_bytes(image)
 
 
@@ -57,24 +57,24 @@ def test_member_with_unusable_store_is_replaced_automatically(cluster, break_sto
     client, bodies = healthy.client("alice"), [str(number) for number in range(20)]
     client.expect(201, "PUT", "/v1/queues/orders", {})
     client.expect(201, "POST", "/v1/queues/orders/messages", {"messages": [{"body": body} for body in bodies]})
-    old = wait_for_member_file(victim)
+    old_id = wait_for_member_file(victim)
     break_store(victim)
     victim.spawn().wait_until_ready(timeout=120)
-    assert (victim.data_dir / f"store.corrupt-{old}").is_dir()
+    assert (victim.data_dir / f"store.corrupt-{old_id}").is_dir()
     wait_until("the replacement is complete", lambda: len(members(healthy)) == 3 and all(
-        member["role"] == "member" and member["node"] != old for member in members(healthy)), timeout=120)
+        member["role"] == "member" and member["node"] != old_id for member in members(healthy)), timeout=120)
     other.kill()
     received = victim.client("alice").expect(200, "POST", "/v1/queues/orders/leases", {"max_messages": 100, "wait_seconds": 15})
     assert sorted(message["body"] for message in received["messages"]) == sorted(bodies)
 
 
 def test_cluster_does_not_bootstrap_again_when_all_stores_are_unusable(cluster):
-    old = [wait_for_member_file(node) for node in cluster.nodes]
+    old_ids = [wait_for_member_file(node) for node in cluster.nodes]
     for node in cluster.nodes:
         destroy_store(node)
     for node in cluster.nodes:
         node.spawn()
-    for node, member in zip(cluster.nodes, old):
+    for node, member in zip(cluster.nodes, old_ids):
         wait_until("the node reports where it moved its store", lambda: node.status("/readyz") == 503
                    and f"store.corrupt-{member}" in node.client().request("GET", "/readyz").text)
 

@@ -84,7 +84,7 @@ def curl(node, path, *flags):
     return result.stdout
 
 
-def shell(node, script, **options):
+def run_shell(node, script, **options):
     """Runs a shell script in an environment where `tertulia` is logged in."""
     env = os.environ | {"TERTULIA_ENDPOINT": f"https://localhost:{node.port}", "TERTULIA_CA": str(node.ca_file),
                         "TERTULIA_TOKEN": node.tokens["victim"], "XDG_CONFIG_HOME": f"{node.data_dir}-profile",
@@ -93,11 +93,11 @@ def shell(node, script, **options):
     return subprocess.run(["bash", "-c", script], env=env, text=True, timeout=60, **streams)
 
 
-def on_terminal(node, script, typed=""):
+def run_on_terminal(node, script, typed=""):
     """Runs a script with stdin and stderr on a pseudoterminal. Returns the exit code and the terminal's output."""
     controller, terminal = pty.openpty()
     os.write(controller, typed.encode())
-    code = shell(node, f"export TERM=xterm; {script}", stdin=terminal, stderr=terminal).returncode
+    code = run_shell(node, f"export TERM=xterm; {script}", stdin=terminal, stderr=terminal).returncode
     os.write(terminal, b".")
     return code, os.read(controller, 1 << 16).decode()
 
@@ -207,7 +207,7 @@ def test_dead_letters_are_redriven_from_a_dead_letter_queue(node, queue):
     redrive = queue.expect(200, "POST", "/redrives", {"max_messages": 1})
     assert (redrive["moved_count"], redrive["remaining_count"]) == (1, 3)
     started = time.monotonic()
-    code, output = on_terminal(node, f"tertulia redrive {queue.name} --rate 2")
+    code, output = run_on_terminal(node, f"tertulia redrive {queue.name} --rate 2")
     assert code == 0 and "3 of 3" in output and time.monotonic() - started >= 1, output
     redriven = source.receive(max_messages=5)
     assert (sorted(bodies(redriven)), {message["failure_count"] for message in redriven}) == (list("abde"), {0})
@@ -387,53 +387,53 @@ def test_the_root_page_links_to_the_documentation(node):
 
 def test_lines_are_sent_in_batches(node, queue):
     commits = node.metric_sum("tertulia_commits_total")
-    result = shell(node, f"seq 5000 | tertulia send {queue.name} --lines")
+    result = run_shell(node, f"seq 5000 | tertulia send {queue.name} --lines")
     assert (result.returncode, result.stdout, queue.stats()["ready"]) == (0, "5000 messages stored\n", 5000)
     assert 0 < node.metric_sum("tertulia_commits_total") - commits < 1000
     lines = '{"body":"a"}\n{"body":"b","delay_seconds":-1}\nnothing\n{"body":"c"}\n'
-    result = shell(node, f"tertulia send {queue.name} --json-lines", stdin=None, input=lines)
+    result = run_shell(node, f"tertulia send {queue.name} --json-lines", stdin=None, input=lines)
     assert (result.returncode, sorted(re.findall(r"line (\d)", result.stderr)), queue.stats()["ready"]) == (1, ["2", "3"], 5002)
     file = node.sandbox.directory / "lines"
-    _, output = on_terminal(node, f"seq 300 >{file}; tertulia send {queue.name} --lines --file {file}")
+    _, output = run_on_terminal(node, f"seq 300 >{file}; tertulia send {queue.name} --lines --file {file}")
     assert "#] 300 stored" in output, output
 
 
 def test_sending_many_lines_as_one_message_prints_a_hint(node, queue):
-    assert "--lines" in on_terminal(node, f"seq 500 | tertulia send {queue.name} -")[1]
+    assert "--lines" in run_on_terminal(node, f"seq 500 | tertulia send {queue.name} -")[1]
 
 
 def test_flags_may_precede_the_subcommand(node, queue):
-    result = shell(node, f"tertulia --endpoint $TERTULIA_ENDPOINT --output=json queue show {queue.name}")
+    result = run_shell(node, f"tertulia --endpoint $TERTULIA_ENDPOINT --output=json queue show {queue.name}")
     assert json.loads(result.stdout or "{}").get("name") == queue.name
 
 
 def test_a_second_broker_on_the_same_port_leaves_no_data_directory(node):
-    result = shell(node, f"cd $(mktemp -d); TERTULIA_HTTP__LISTEN=127.0.0.1:{node.port} tertulia; echo $?; ls -A; rmdir $PWD")
+    result = run_shell(node, f"cd $(mktemp -d); TERTULIA_HTTP__LISTEN=127.0.0.1:{node.port} tertulia; echo $?; ls -A; rmdir $PWD")
     assert result.stdout == "1\n" and "stop the process that is using it" in result.stderr, result
 
 
 def test_piping_into_head_acknowledges_only_what_was_read(node, queue):
     queue.send(*map(str, range(30)))
-    assert shell(node, f"tertulia receive {queue.name} --follow --ack --body | head -3").stdout == "0\n1\n2\n"
+    assert run_shell(node, f"tertulia receive {queue.name} --follow --ack --body | head -3").stdout == "0\n1\n2\n"
     assert (queue.stats()["ready"], queue.stats()["leased"]) == (27, 0)
-    _, output = on_terminal(node, f"tertulia receive {queue.name} --follow --ack --body | head -5")
+    _, output = run_on_terminal(node, f"tertulia receive {queue.name} --follow --ack --body | head -5")
     assert "messages received: 5," in output, output
 
 
 def test_purge_and_delete_need_confirmation_on_a_terminal(node, queue):
     queue.send("important")
     for command in ("purge", "queue delete"):
-        code, output = on_terminal(node, f"tertulia {command} {queue.name}", "\n")
+        code, output = run_on_terminal(node, f"tertulia {command} {queue.name}", "\n")
         assert (code, "[y/N]" in output, queue.stats()["ready"]) == (1, True, 1)
-    assert (on_terminal(node, f"tertulia purge {queue.name}", "y\n")[0], queue.stats()["ready"]) == (0, 0)
-    assert shell(node, f"tertulia queue delete {queue.name}").returncode == 0
+    assert (run_on_terminal(node, f"tertulia purge {queue.name}", "y\n")[0], queue.stats()["ready"]) == (0, 0)
+    assert run_shell(node, f"tertulia queue delete {queue.name}").returncode == 0
 
 
 def test_names_are_completed_and_suggested(node):
-    assert "did you mean victim?" in shell(node, "tertulia send vitcim x").stderr
+    assert "did you mean victim?" in run_shell(node, "tertulia send vitcim x").stderr
     script = ('. <(tertulia completions bash); COMP_WORDS=(tertulia send vic) COMP_CWORD=2;'
                   '$(complete -p tertulia | grep -o "_tertulia\\w*") tertulia vic send; echo "${COMPREPLY[@]}"')
-    assert shell(node, script).stdout == "victim\n"
+    assert run_shell(node, script).stdout == "victim\n"
 
 
 def test_login_works_after_a_restart_with_a_new_data_directory(sandbox, node):
@@ -444,7 +444,7 @@ def test_login_works_after_a_restart_with_a_new_data_directory(sandbox, node):
         other = sandbox.node(port).start()
         other.client().expect(201, "POST", "/v1/users", {"username": "alice", "password": PASSWORD})
         (directory / "tertulia-data").symlink_to(other.data_dir)
-        result = shell(node, f"unset ${{!TERTULIA_@}}; cd {directory}; XDG_CONFIG_HOME={sandbox.directory} "
+        result = run_shell(node, f"unset ${{!TERTULIA_@}}; cd {directory}; XDG_CONFIG_HOME={sandbox.directory} "
                            f"tertulia login alice {flags} --password-file - <<<'{PASSWORD}'")
         other.kill()
         assert result.returncode == 0, result.stderr
@@ -456,7 +456,7 @@ def test_ack_defaults_to_the_last_message_printed_on_this_terminal(node, queue):
 
     def run(command, args="", **options):
         script = f"tertulia {command} {queue.name} {args}"
-        return shell(node, script, stdin=terminal, stdout=terminal, **options).returncode
+        return run_shell(node, script, stdin=terminal, stdout=terminal, **options).returncode
     assert [run("receive"), run("ack", start_new_session=True), run("ack", "</dev/null"), run("ack")] == [0, 2, 2, 0]
     assert [run("receive"), run("receive", "| cat"), run("ack")] == [0, 0, 2]
     remaining = queue.browse()
@@ -469,10 +469,10 @@ def test_the_cli_uses_plain_http_only_on_loopback(sandbox, node):
     plain = sandbox.node(HTTP__TLS="false")
     flags = ["--data-dir", plain.settings.pop("DATA_DIR"), "--http-listen", plain.settings.pop("HTTP__LISTEN")]
     url = plain.spawn(args=flags).announced_url("/v1").removesuffix("/v1")
-    result = shell(node, f"""set -e; unset ${{!TERTULIA_@}}; export XDG_CONFIG_HOME={sandbox.directory}
+    result = run_shell(node, f"""set -e; unset ${{!TERTULIA_@}}; export XDG_CONFIG_HOME={sandbox.directory}
         tertulia user create alice --endpoint {url} --password-file - <<<'{PASSWORD}'
         tertulia login alice --endpoint {url} --password-file - <<<'{PASSWORD}'
         tertulia queue create q; tertulia send q hello; tertulia receive q --ack --body""")
     assert url.startswith("http://") and result.stdout.endswith("hello"), result
-    rejected = shell(node, "tertulia queue list --endpoint http://broker.example:7420")
+    rejected = run_shell(node, "tertulia queue list --endpoint http://broker.example:7420")
     assert rejected.returncode == 2 and "only for loopback hosts" in rejected.stderr, rejected

@@ -21,11 +21,11 @@ import pytest
 
 from harness import MIB, NETWORK_ERRORS, PASSWORD, ROOT, Client, basic_auth, wait_until
 
-ROUNDS = 10
+RESTART_ROUNDS = 10
 CLONE_NEWNS = 0x20000
 
 
-def with_queue(node):
+def add_admin_and_queue(node):
     """Registers the administrator `alice` and creates her queue `q`."""
     node.register("alice").expect(201, "PUT", "/v1/queues/q", {})
     return node
@@ -62,7 +62,7 @@ def disk(sandbox):
     subprocess.run(["umount", "--lazy", path], check=True)
 
 
-def fill(directory, free_bytes=0):
+def fill_disk(directory, free_bytes=0):
     """Fills a disk until only `free_bytes` are free. If that is 0, also uses up the inodes."""
     with contextlib.suppress(OSError), open(f"{directory}/filler", "ab", 0) as filler:
         while (free := shutil.disk_usage(directory).free) > free_bytes:
@@ -74,13 +74,13 @@ def fill(directory, free_bytes=0):
 
 @pytest.mark.root
 def test_a_filling_disk_is_reported_early_and_blocks_only_sends(sandbox, disk):
-    node = with_queue(sandbox.node(DATA_DIR=disk / "data", STORE__RESERVE_BYTES=32 * MIB).start())
+    node = add_admin_and_queue(sandbox.node(DATA_DIR=disk / "data", STORE__RESERVE_BYTES=32 * MIB).start())
     for _ in range(30):
         send(node, 100, "x" * 1000)
     for path in ("queues/other", "topics/t", "topics/t/subscriptions/s", "topics/t/subscriptions/stays"):
         node.admin.expect(201, "PUT", f"/v1/{path}", {})
     assert node.admin.expect(200, "GET", "/readyz") == {"ready": True}
-    fill(disk, free_bytes=200 * MIB)
+    fill_disk(disk, free_bytes=200 * MIB)
     wait_until("the metric reports low disk space", lambda: node.metrics()["tertulia_store_low"])
     wait_until("a warning is logged", lambda: re.search("WARN.*nearly full", node.log()))
     for path in ("/readyz", "/v1/cluster"):
@@ -89,15 +89,15 @@ def test_a_filling_disk_is_reported_early_and_blocks_only_sends(sandbox, disk):
 
     # Simulate another program that uses up every byte and inode, including those that the node frees.
     for stop in (node.kill, node.stop):
-        fill(disk)
+        fill_disk(disk)
         stop()
-        fill(disk)
+        fill_disk(disk)
         node.start()
         with open(f"{node.data_dir}/pid") as pid:
             assert int(pid.read()) == node.process.pid
         node.admin.expect(503, "POST", "/v1/queues/q/messages", {"messages": [{"body": "x"}]})
         for _ in range(150):
-            fill(disk)
+            fill_disk(disk)
             node.admin.expect(204, "DELETE", f"/v1/queues/q/leases/{receive(node)[0]['receipt']}")
     assert node.admin.expect(200, "DELETE", "/v1/queues/q/messages")["purged_count"] == 2701
     node.admin.expect(200, "PATCH", "/v1/queues/q", {"retention_seconds": 60})
@@ -106,9 +106,9 @@ def test_a_filling_disk_is_reported_early_and_blocks_only_sends(sandbox, disk):
         node.admin.expect(204, "DELETE", f"/v1/{path}")
     assert log_in_status(node) == 201
     node.stop()
-    fill(disk)
+    fill_disk(disk)
     subprocess.run([node.binary, "compact"], env=node.environment(), check=True, stdout=subprocess.DEVNULL)
-    fill(disk)
+    fill_disk(disk)
     assert receive(node.start()) == []
     os.truncate(f"{disk}/filler", 0)
     wait_until("/readyz reports no problems", lambda: node.admin.expect(200, "GET", "/readyz") == {"ready": True})
@@ -117,7 +117,7 @@ def test_a_filling_disk_is_reported_early_and_blocks_only_sends(sandbox, disk):
 
 def test_an_unread_log_blocks_nothing_and_reports_dropped_lines(sandbox):
     unread, output = os.pipe()
-    node = with_queue(sandbox.node().start(output=output))
+    node = add_admin_and_queue(sandbox.node().start(output=output))
     client = node.client("alice", keep_alive=True)
 
     def flood():
@@ -158,8 +158,8 @@ def test_a_killed_node_causes_one_warning_per_peer_and_shows_in_the_metrics(node
                    lambda: "dead" in [it["state"] for it in node.admin.expect(200, "GET", "/v1/cluster")["members"]])
         # The warning is logged on the next connection attempt, after a backoff.
         wait_until("a warning is logged",
-                   lambda: re.search(f"peer not connected.*:{third.port + 1}: Connection refused", node.log()))
-        lines = [line for line in node.log()[offset:].splitlines() if "peer not connected" in line]
+                   lambda: re.search(f"failed to connect to peer.*:{third.port + 1}: Connection refused", node.log()))
+        lines = [line for line in node.log()[offset:].splitlines() if "failed to connect to peer" in line]
         # An attempt made while the process is exiting fails with a different error, which is logged separately.
         refused = sum("Connection refused" in line for line in lines)
         assert refused <= 1 and len(lines) - refused <= 1, lines
@@ -246,7 +246,7 @@ def test_a_node_runs_as_any_user_on_a_group_volume_with_a_read_only_root(sandbox
     mounts = f"mount --bind {node.data_dir} {node.data_dir} && mount -o remount,bind,ro / && exec \"$@\""
     user = ["setpriv", "--reuid=1000680000", "--regid=0", "--groups=10001"]
     wrapper = [shutil.which("unshare"), "--mount", "sh", "-c", mounts, "-", shutil.which(user[0]), *user[1:]]
-    send(with_queue(node.start(wrapper=wrapper)), 1)
+    send(add_admin_and_queue(node.start(wrapper=wrapper)), 1)
     node.stop()
     assert len(receive(node.start(wrapper=wrapper))) == 1
     assert [os.stat(f"{node.data_dir}/{name}").st_mode & 0o077 for name in ("secret", "store")] == [0, 0]
@@ -257,7 +257,7 @@ def test_a_node_runs_as_any_user_on_a_group_volume_with_a_read_only_root(sandbox
 def test_concurrent_logins_and_large_sends_fit_in_a_256_mb_container(sandbox):
     # The node reads its memory limit from the cgroup file. The limit is not enforced here, so the test checks the peak.
     mounts = 'mount -t tmpfs tmpfs /sys/fs/cgroup && echo 256000000 >/sys/fs/cgroup/memory.max && exec "$@"'
-    node = with_queue(sandbox.node().start(wrapper=["unshare", "--mount", "sh", "-c", mounts, "-"]))
+    node = add_admin_and_queue(sandbox.node().start(wrapper=["unshare", "--mount", "sh", "-c", mounts, "-"]))
     post = lambda path, body: node.admin.request("POST", f"/v1/queues/q/{path}", body).status
     with ThreadPoolExecutor(40) as pool:
         produce = lambda: [post("messages", {"messages": [{"body": "x" * size}] * 100}) for size in [4_000, 10_000, 30_000] * 4]
@@ -307,7 +307,7 @@ def test_systemd_is_notified_and_requests_succeed_during_the_shutdown_delay(sand
         node = sandbox.node(SHUTDOWN__DELAY_SECONDS=4).spawn(env={"NOTIFY_SOCKET": address})
         while not (message := manager.recv(4096)).startswith(b"READY=1\n"):
             assert message.startswith(b"STATUS="), message
-        with_queue(node).process.terminate()
+        add_admin_and_queue(node).process.terminate()
         started = time.monotonic()
         while not manager.recv(4096).startswith(b"STOPPING=1\n"):
             pass
@@ -340,7 +340,7 @@ def start_haproxy(sandbox, nodes):
 @pytest.mark.timeout(600)
 def test_a_rolling_restart_behind_haproxy_fails_no_request(sandbox):
     nodes = sandbox.cluster(LOG__LEVEL="warn").start().nodes
-    alice = with_queue(nodes[0]).authorization("alice")
+    alice = add_admin_and_queue(nodes[0]).authorization("alice")
     port, certificate = start_haproxy(sandbox, nodes)
     stop, failed, sent, settled = threading.Event(), [], [], []
 
@@ -361,7 +361,7 @@ def test_a_rolling_restart_behind_haproxy_fails_no_request(sandbox):
     with ThreadPoolExecutor(4) as pool:
         futures = [pool.submit(run_client) for _ in range(4)]
         try:
-            for node in nodes * ROUNDS:
+            for node in nodes * RESTART_ROUNDS:
                 node.stop()
                 node.start()
         finally:

@@ -79,7 +79,7 @@ def post(client, path, body, status):
     return client.expect(status, "POST", f"/v1/{path}", body)
 
 
-def fill(client, path, ready=0, leased=0, delayed=0, dead=0, acked=0):
+def populate_source(client, path, ready=0, leased=0, delayed=0, dead=0, acked=0):
     """Puts the given number of messages in each state. Another `acked` messages are sent, received and acknowledged."""
     messages = [{"body": "now"}] * (ready + leased + dead + acked)
     messages += [{"body": "later", "delay_seconds": 3600}] * delayed
@@ -119,9 +119,9 @@ def test_dashboard_and_alerts_reflect_the_cluster(cluster, prometheus):
     admin, subscription = clients[0], "topics/news/subscriptions/all"
     for path in ["topics/news", subscription, *(f"queues/{name}" for name in QUEUES)]:
         admin.expect(201, "PUT", f"/v1/{path}", {})
-    fill(admin, subscription, acked=1)
+    populate_source(admin, subscription, acked=1)
     for index, (name, counts) in enumerate(QUEUES.items()):
-        fill(clients[index], f"queues/{name}", **counts, acked=2)
+        populate_source(clients[index], f"queues/{name}", **counts, acked=2)
 
     check_counts(prometheus, panels, by_queue=False)
     wait_for("per-queue metrics without an API key", lambda: values("tertulia_queue_messages", "queue"), {})
@@ -129,7 +129,7 @@ def test_dashboard_and_alerts_reflect_the_cluster(cluster, prometheus):
     check_counts(prometheus, panels, by_queue=True)
 
     # rate() needs traffic between two scrapes.
-    fill(admin, subscription, acked=1)
+    populate_source(admin, subscription, acked=1)
     wait_for("queries without series", lambda: [it for it in queries if not values(it)], [])
     assert queries
 

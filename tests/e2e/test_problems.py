@@ -1,8 +1,8 @@
 """Triggers every problem code in the OpenAPI document that a node serves, and validates each response against it.
 
 The test is one ordered scenario. Most codes come from a single node, and the rest from a three-node cluster
-(`tertulia dev`). Each code must be either triggered or listed in EXEMPT, but not both. Pass `-rP` to list the
-combinations of operation and code that were not triggered.
+(`tertulia dev`). Each code must be either triggered or listed in EXEMPT_CODES, but not both. Pass `-rP` to list
+the combinations of operation and code that were not triggered.
 """
 
 import contextlib
@@ -20,7 +20,7 @@ from contract import operations, resolve, schema_errors
 from harness import Response, basic_auth, wait_until
 
 # Codes that this test cannot trigger, and why.
-EXEMPT = {
+EXEMPT_CODES = {
     "internal": "only a bug in the broker causes it",
 }
 # How long a node waits for more of a request body.
@@ -30,20 +30,20 @@ ROUTING_CODES = {"not-found": 404, "method-not-allowed": 405}
 # Codes for an invalid request line or headers, which the node rejects before routing.
 REQUEST_HEAD_CODES = {"too-large": 431, "malformed-request": 400}
 
-TIMEOUT = 15
+TIMEOUT_SECONDS = 15
 METHODS = ["GET", "PUT", "POST", "PATCH", "DELETE", "OPTIONS"]
-OPAQUE = re.compile(r"[A-Za-z0-9_-]+")
+OPAQUE_TOKEN = re.compile(r"[A-Za-z0-9_-]+")
 
 
 def password_for(name):
     return f"a long password for {name}"
 
 
-def basic(name, password):
+def basic_header(name, password):
     return {"authorization": basic_auth(name, password)}
 
 
-def bearer(token):
+def bearer_header(token):
     return {"authorization": f"Bearer {token}"}
 
 
@@ -55,9 +55,9 @@ class CheckingClient:
         self.triggered, self.request_ids = set(), itertools.count()
 
     def connect(self, node):
-        self.http = node.client(keep_alive=True, timeout=TIMEOUT)
+        self.http = node.client(keep_alive=True, timeout=TIMEOUT_SECONDS)
 
-    def use(self, node):
+    def connect_and_load_document(self, node):
         """Connects to a node and loads its document."""
         self.connect(node)
         self.document = self.http.expect(200, "GET", "/openapi.json")
@@ -126,7 +126,7 @@ class CheckingClient:
             return
         self.triggered.add((operation.id, code))
         assert str(status) in operation.responses, response
-        assert code in operation.codes(status), response
+        assert code in operation.problem_codes(status), response
         for name in operation.responses.get(str(status), {}).get("headers", {}):
             assert name.lower() in headers, response
 
@@ -152,11 +152,13 @@ class CheckingClient:
             assert "etag" not in response.headers, f"{response}: ETag header without an `etag` field"
 
     def ok(self, status, method, path, value=None, auth=None, **options):
+        """Sends a request and asserts its status."""
         response = self.call(method, path, value, auth, **options)
         assert response.status == status, response
         return response
 
     def problem(self, code, method, path, value=None, auth=None, field=None, **options):
+        """Sends a request and asserts that it fails with `code`, and that an error names `field` if one is given."""
         response = self.call(method, path, value, auth, **options)
         assert response.code == code, response
         if field is not None:
@@ -184,7 +186,7 @@ def register(client, name, auth=None):
 def log_in(client, name):
     value = {"username": name, "password": password_for(name)}
     response = client.ok(201, "POST", "/v1/sessions", value)
-    return bearer(response.json["token"])
+    return bearer_header(response.json["token"])
 
 
 # ---- Errors that many operations share -----------------------------------------------------------
@@ -193,7 +195,7 @@ def log_in(client, name):
 def check_credentials(client, alice):
     deleted = client.ok(201, "POST", "/v1/api-keys", {"name": "deleted"}, alice).json
     client.ok(204, "DELETE", f"/v1/api-keys/{deleted['api_key_id']}", auth=alice)
-    invalid = [bearer("tts_unknown"), {"authorization": "Digest x"}, bearer(deleted["secret"]),
+    invalid = [bearer_header("tts_unknown"), {"authorization": "Digest x"}, bearer_header(deleted["secret"]),
                {"authorization": "Basic !!"}]
     secured = [o for o in client.operations if o.secured and not o.can_return("registration-closed")]
     for index, operation in enumerate(secured):
@@ -201,8 +203,8 @@ def check_credentials(client, alice):
         client.problem("unauthenticated", operation.method, path)
         auth = invalid[index % len(invalid)]
         client.problem("unauthenticated", operation.method, path, operation.example, auth)
-    client.problem("unauthenticated", "POST", "/v1/users", {}, bearer("tts_unknown"))
-    client.problem("unauthenticated", "GET", "/v1/users/me", auth=basic("missing", "wrong password"))
+    client.problem("unauthenticated", "POST", "/v1/users", {}, bearer_header("tts_unknown"))
+    client.problem("unauthenticated", "GET", "/v1/users/me", auth=basic_header("missing", "wrong password"))
 
 
 def check_bodies(client, auth):
@@ -335,11 +337,11 @@ def check_permissions(client, alice, bob, carol):
     """Bob has permissions on Alice's queue but does not own it. Carol has no permissions."""
     for operation in client.operations:
         method, value = operation.method, operation.example
-        if "{queue}" in operation.path and "queue-not-found" in operation.codes(404):
+        if "{queue}" in operation.path and "queue-not-found" in operation.problem_codes(404):
             path = path_of(operation, queue="missing")
             client.problem("queue-not-found", method, path, value, alice)
         needs_permission = operation.can_return("forbidden") and not operation.can_return("not-owner")
-        if "{topic}" in operation.path and "topic-not-found" in operation.codes(404):
+        if "{topic}" in operation.path and "topic-not-found" in operation.problem_codes(404):
             path = path_of(operation, topic="missing")
             client.problem("topic-not-found", method, path, value, alice)
         if "{subscription}" in operation.path and operation.can_return("subscription-not-found"):
@@ -374,7 +376,7 @@ def check_permissions(client, alice, bob, carol):
 def check_scopes(client, alice):
     """Alice is an administrator and owns the queue, but her API key allows only browsing."""
     created = client.ok(201, "POST", "/v1/api-keys", {"name": "k", "scopes": ["browse"]}, alice).json
-    key = bearer(created["secret"])
+    key = bearer_header(created["secret"])
     assert created["scopes"] == ["browse"], f"the API key has unexpected scopes: {created}"
     allowed = ("get_queue", "browse_messages", "get_message", "get_queue_stats_history")
     for operation in client.operations:
@@ -452,14 +454,14 @@ def check_users(client, alice, bob):
     client.problem("api-key-not-found", "DELETE", "/v1/api-keys/AAAA", auth=alice)
     key = client.ok(201, "POST", "/v1/api-keys", {"name": "one"}, bob).json
     client.problem("session-not-found", "DELETE", "/v1/sessions/current",
-                   auth=bearer(key["secret"]))
+                   auth=bearer_header(key["secret"]))
     alice_session = client.ok(200, "GET", "/v1/sessions", auth=alice).json["items"][0]["session_id"]
     client.problem("session-not-found", "DELETE", f"/v1/sessions/{alice_session}", auth=bob)
     client.problem("api-key-not-found", "DELETE", f"/v1/api-keys/{'A' * 22}", auth=bob)
     for operation, path in (("list_users", "/v1/users"), ("list_queues", "/v1/queues")):
         first = client.ok(200, "GET", f"{path}?limit=1", auth=alice).json
         cursor = first.get("next_cursor", "")
-        assert OPAQUE.fullmatch(cursor), f"{operation}: the cursor is not opaque"
+        assert OPAQUE_TOKEN.fullmatch(cursor), f"{operation}: the cursor is not opaque"
         client.ok(200, "GET", f"{path}?limit=1&cursor={cursor}", auth=alice)
         tampered = cursor[:-2] + ("A" if cursor[-2:-1] != "A" else "B") + cursor[-1:]
         client.problem("validation-failed", "GET", f"{path}?cursor={tampered}", auth=alice,
@@ -735,7 +737,7 @@ def check_successful_responses(client, alice):
     for request_id in ("a" * 65, "a b", "\t"):
         response = client.http.request("GET", "/nowhere", headers={"x-request-id": request_id})
         generated = response.headers.get("x-request-id")
-        assert generated != request_id and OPAQUE.fullmatch(generated or ""), response
+        assert generated != request_id and OPAQUE_TOKEN.fullmatch(generated or ""), response
     for name in ("/v1/users/bob", "/v1/queues/orders"):
         etag = client.ok(200, "GET", name, auth=alice).headers.get("etag", "")
         for tag in (etag, etag.strip('"'), "*"):
@@ -793,7 +795,7 @@ def check_rate_limits(client, alice, bob):
         client.http.expect(429, "POST", "/v1/sessions", bad_login)
     for operation in (o for o in client.operations if o.secured):
         client.problem("rate-limited", operation.method, path_of(operation), operation.example,
-                       basic("alice", password_for("alice")))
+                       basic_header("alice", password_for("alice")))
     client.problem("rate-limited", "POST", "/v1/sessions", existing)
     patch = {"password": "another long password", "current_password": password_for("alice")}
     client.problem("rate-limited", "PATCH", "/v1/users/alice", patch, alice)
@@ -801,7 +803,7 @@ def check_rate_limits(client, alice, bob):
 
 
 def check_open_registration_errors(client, node):
-    client.use(node)
+    client.connect_and_load_document(node)
     client.problem("unauthenticated", "GET", "/v1/users/me")
     for name in ("alice", "bob", "carol"):
         register(client, name)
@@ -837,7 +839,7 @@ MAX_BODY_BYTES = 2048
 
 
 def check_closed_registration_errors(client, node):
-    client.use(node)
+    client.connect_and_load_document(node)
     admin = log_in(client, "root")
     register(client, "eva", admin)
     eva = log_in(client, "eva")
@@ -867,7 +869,7 @@ def check_closed_registration_errors(client, node):
 
 def check_full_disk_errors(client, node, admin, receipt):
     """With only the reserve left on the disk, the node rejects new data but still settles and deletes messages."""
-    client.use(node)
+    client.connect_and_load_document(node)
     dora = {"username": "dora", "password": password_for("dora")}
     root = {"username": "root", "password": password_for("root")}
     sent = {"messages": [{"body": "a"}, {"body": "b"}]}
@@ -892,10 +894,10 @@ def check_expect_continue(client, node, auth):
     head = (f"PUT /v1/queues/orders HTTP/1.1\r\nHost: localhost\r\nExpect: 100-continue\r\n"
             f"Content-Type: application/json\r\nContent-Length: {MAX_BODY_BYTES + 1}\r\n"
             f"Authorization: {auth['authorization']}\r\n\r\n")
-    with node.connect(timeout=TIMEOUT) as stream:
+    with node.connect(timeout=TIMEOUT_SECONDS) as stream:
         stream.sendall(head.encode())
         response = Response.read_from(stream, "PUT /v1/queues/orders with Expect: 100-continue")
-    check_raw(client, response, "PUT", "/v1/queues/orders", "too-large")
+    check_raw_problem(client, response, "PUT", "/v1/queues/orders", "too-large")
 
 
 def check_early_response(client, node, auth):
@@ -904,7 +906,7 @@ def check_early_response(client, node, auth):
     head = (f"POST /v1/queues/orders/leases?nonsense=1 HTTP/1.1\r\nHost: localhost\r\n"
             f"Content-Type: application/json\r\nContent-Length: {len(body)}\r\n"
             f"Authorization: {auth['authorization']}\r\n\r\n")
-    with node.connect(timeout=TIMEOUT) as stream:
+    with node.connect(timeout=TIMEOUT_SECONDS) as stream:
         stream.sendall(head.encode())
         # Wait briefly for the response. Then send the body anyway, in case the node is waiting for it.
         select.select([stream], [], [], 2)
@@ -912,7 +914,7 @@ def check_early_response(client, node, auth):
             stream.sendall(body)
         description = "POST /v1/queues/orders/leases?nonsense=1 with the body sent after the response"
         response = Response.read_from(stream, description)
-        check_raw(client, response, "POST", "/v1/queues/orders/leases", "validation-failed")
+        check_raw_problem(client, response, "POST", "/v1/queues/orders/leases", "validation-failed")
         if response.headers.get("connection", "").lower() == "close":
             return
         with contextlib.suppress(OSError):
@@ -941,13 +943,13 @@ def check_invalid_request_heads(client, node):
         ("malformed-request", get + b"content-length: 1\r\ncontent-length: 2\r\n\r\n"),
         ("malformed-request", get + b"transfer-encoding: none\r\n\r\n"),
     ):
-        with node.connect(timeout=TIMEOUT) as stream:
+        with node.connect(timeout=TIMEOUT_SECONDS) as stream:
             stream.sendall(head)
             response = Response.read_from(stream, f"request head {head[:60]!r} ({len(head)} bytes)")
         client.check_problem(response, None, "GET")
         assert (response.code, response.status) == (code, REQUEST_HEAD_CODES[code]), response
         assert response.headers.get("connection") == "close", response
-        assert OPAQUE.fullmatch(response.headers.get("x-request-id", "")), response
+        assert OPAQUE_TOKEN.fullmatch(response.headers.get("x-request-id", "")), response
 
 
 def start_dev_cluster(sandbox):
@@ -967,13 +969,13 @@ def send_signal(node, number):
 def check_cluster_errors(client, nodes):
     """Triggers the errors that only a multi-node cluster returns."""
     eventually = functools.partial(wait_until, timeout=30, interval=0.2)
-    client.use(nodes[0])
+    client.connect_and_load_document(nodes[0])
     stalled = nodes[0].connect()
     stalled.sendall(b"POST /v1/sessions HTTP/1.1\r\nHost: localhost\r\n"
                     b"Content-Type: application/json\r\nContent-Length: 9\r\n\r\n{")
     password = password_for("zoe")
     client.ok(201, "POST", "/v1/users", {"username": "zoe", "password": password})
-    zoe, changes = basic("zoe", password), "/v1/cluster/layout/changes"
+    zoe, changes = basic_header("zoe", password), "/v1/cluster/layout/changes"
     ids = []
     for node in nodes:
         client.connect(node)
@@ -1009,12 +1011,12 @@ def check_cluster_errors(client, nodes):
     send_signal(nodes[1], signal.SIGKILL)
     eventually("the cluster has lost its quorum",
                lambda: client.call("PUT", "/v1/queues/late", {}, zoe).code == "not-enough-replicas")
-    stalled.settimeout(BODY_TIMEOUT_SECONDS + TIMEOUT)
+    stalled.settimeout(BODY_TIMEOUT_SECONDS + TIMEOUT_SECONDS)
     response = Response.read_from(stalled, "POST /v1/sessions with an incomplete body")
-    check_raw(client, response, "POST", "/v1/sessions", "body-timeout")
+    check_raw_problem(client, response, "POST", "/v1/sessions", "body-timeout")
 
 
-def check_raw(client, response, method, path, code):
+def check_raw_problem(client, response, method, path, code):
     client.check_problem(response, client.match_operation(method, path), method)
     assert response.code == code, response
 
@@ -1027,7 +1029,7 @@ def check_shutdown(client, node, auth):
             f"{auth['authorization']}\r\nContent-Type: application/json\r\n"
             f"Content-Length: {len(wait)}\r\n\r\n").encode() + wait
     partial_head = b"GET /readyz HTTP/1.1\r\nHost: localhost\r\n"
-    with node.connect(timeout=TIMEOUT) as waiting, node.connect(timeout=TIMEOUT) as probe:
+    with node.connect(timeout=TIMEOUT_SECONDS) as waiting, node.connect(timeout=TIMEOUT_SECONDS) as probe:
         waiting.sendall(poll)
         probe.sendall(partial_head)
         wait_until("the long poll is waiting", lambda: node.metrics()["tertulia_consumers_waiting"] == 1, timeout=5)
@@ -1038,8 +1040,8 @@ def check_shutdown(client, node, auth):
         assert time.monotonic() - signaled_at <= 5, "a long poll does not return early while the node stops"
         probe.sendall(b"X-Request-Id: late\r\n\r\n")
         response = Response.read_from(probe, "GET /readyz while the node stops")
-        check_raw(client, response, "GET", "/readyz", "not-ready")
-    assert node.process.wait(TIMEOUT) == 0
+        check_raw_problem(client, response, "GET", "/readyz", "not-ready")
+    assert node.process.wait(TIMEOUT_SECONDS) == 0
 
 
 def test_every_documented_problem_code_is_triggered(sandbox):
@@ -1070,10 +1072,10 @@ def test_every_documented_problem_code_is_triggered(sandbox):
     client.problem("starting", "GET", "/readyz")
     assert sandbox.panics() == []
 
-    pairs = {(it.id, code) for it in client.operations for status in it.responses for code in it.codes(status)}
+    pairs = {(it.id, code) for it in client.operations for status in it.responses for code in it.problem_codes(status)}
     documented = {code for _, code in pairs} | ROUTING_CODES.keys()
     triggered = {code for _, code in client.triggered}
     print(f"{len(triggered)} of {len(documented)} codes, {len(pairs & client.triggered)} of {len(pairs)} pairs")
     print("not triggered:", *(f"{operation}:{code}" for operation, code in sorted(pairs - client.triggered)))
-    assert EXEMPT.keys() <= documented
-    assert triggered == documented - EXEMPT.keys()
+    assert EXEMPT_CODES.keys() <= documented
+    assert triggered == documented - EXEMPT_CODES.keys()

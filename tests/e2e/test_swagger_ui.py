@@ -128,16 +128,16 @@ class SwaggerPage:
         expect(logout_button).to_have_count(1 if is_authorized else 0)
 
 
-def check_documentation(ui, screenshots):
+def check_documentation(swagger, screenshots):
     """An expanded operation shows its body fields and named examples, and its error list starts collapsed."""
-    ui.page.locator(".information-container").get_by_role("link", name="ack_message").click()
-    expect(ui.block("ack_message").locator("button.execute")).to_be_visible()
-    expect(ui.block("ack_message")).to_be_in_viewport()
-    assert len(ui.page.context.pages) == 1, "a link in the introduction opened a new tab"
-    ui.close("ack_message")
-    expect(ui.open("stream_messages").get_by_text("Execute shows no output for this operation")).to_be_visible()
-    ui.close("stream_messages")
-    block = ui.open("send_messages")
+    swagger.page.locator(".information-container").get_by_role("link", name="ack_message").click()
+    expect(swagger.block("ack_message").locator("button.execute")).to_be_visible()
+    expect(swagger.block("ack_message")).to_be_in_viewport()
+    assert len(swagger.page.context.pages) == 1, "a link in the introduction opened a new tab"
+    swagger.close("ack_message")
+    expect(swagger.open("stream_messages").get_by_text("Execute shows no output for this operation")).to_be_visible()
+    swagger.close("stream_messages")
+    block = swagger.open("send_messages")
     expect(block.get_by_role("cell", name="messages[].delay_seconds", exact=True)).to_be_visible()
     examples = block.locator(".opblock-section-request-body select.examples-select-element")
     for name, field in (("delay", "delay_seconds"), ("key", "dedup_id"), ("group", "group_id"), ("plain", "body")):
@@ -149,60 +149,60 @@ def check_documentation(ui, screenshots):
         block.screenshot(path=screenshots / "swagger-ui-send.png")
     block.locator("details summary").click()
     expect(error).to_be_visible()
-    ui.close("send_messages")
+    swagger.close("send_messages")
 
 
 @pytest.fixture
-def ui(browser, node):
-    ui = SwaggerPage(browser, node.announced_url("/docs/"))
-    yield ui
-    ui.context.close()
+def swagger(browser, node):
+    swagger = SwaggerPage(browser, node.announced_url("/docs/"))
+    yield swagger
+    swagger.context.close()
 
 
 @pytest.mark.timeout(600)
-def test_first_message_through_swagger_ui(ui, pytestconfig):
+def test_first_message_through_swagger_ui(swagger, pytestconfig):
     screenshots = pytestconfig.option.screenshots
-    title = ui.page.locator(".info .title").inner_text()
+    title = swagger.page.locator(".info .title").inner_text()
     assert title.startswith("Tertulia"), f"the title is {title}"
 
     started = time.monotonic()
-    ui.run("register_user", 201, keep_open=True)
-    registration = ui.example("register_user")
+    swagger.run("register_user", 201, keep_open=True)
+    registration = swagger.example("register_user")
     name, password = registration["username"], registration["password"]
     assert name == "alice", f"the example registers {name}"
 
-    ui.open_auth_dialog()
-    ui.expect_authorized("basic", False)
-    ui.expect_authorized("bearer", False)
-    ui.authorize("basic", username=name, password=password)
-    ui.close_auth_dialog()
+    swagger.open_auth_dialog()
+    swagger.expect_authorized("basic", False)
+    swagger.expect_authorized("bearer", False)
+    swagger.authorize("basic", username=name, password=password)
+    swagger.close_auth_dialog()
     basic = basic_auth(name, password)
 
-    ui.run("put_queue", 201, basic, keep_open=True)
-    ui.run("send_messages", 201, basic, keep_open=True)
-    received = ui.run("receive_messages", 200, basic, keep_open=True)["messages"]
+    swagger.run("put_queue", 201, basic, keep_open=True)
+    swagger.run("send_messages", 201, basic, keep_open=True)
+    received = swagger.run("receive_messages", 200, basic, keep_open=True)["messages"]
     assert len(received) == 1, f"received {len(received)} messages"
     print(f"  received the first message after {time.monotonic() - started:.1f} s")
-    ui.run("ack_message", 204, basic, receipt=received[0]["receipt"])
-    ui.close("send_messages")
-    check_documentation(ui, screenshots)
+    swagger.run("ack_message", 204, basic, receipt=received[0]["receipt"])
+    swagger.close("send_messages")
+    check_documentation(swagger, screenshots)
 
-    token = ui.run("create_session", 201)["token"]
-    ui.open_auth_dialog()
-    ui.log_out("basic")
-    ui.authorize("bearer", value=token)
-    ui.close_auth_dialog()
+    token = swagger.run("create_session", 201)["token"]
+    swagger.open_auth_dialog()
+    swagger.log_out("basic")
+    swagger.authorize("bearer", value=token)
+    swagger.close_auth_dialog()
     bearer = f"Bearer {token}"
-    me = ui.run("get_current_user", 200, bearer)
+    me = swagger.run("get_current_user", 200, bearer)
     assert me["username"] == name, f"logged in as {me['username']}"
 
     if screenshots:
-        ui.page.screenshot(path=screenshots / "swagger-ui.png", full_page=True)
-    ui.page.reload()
-    ui.wait_until_loaded()
+        swagger.page.screenshot(path=screenshots / "swagger-ui.png", full_page=True)
+    swagger.page.reload()
+    swagger.wait_until_loaded()
     print("  reload")
-    ui.open_auth_dialog()
-    ui.expect_authorized("basic", False)
-    ui.expect_authorized("bearer", False)
-    ui.close_auth_dialog()
-    assert ui.page.evaluate("localStorage.length") == 0, "the page wrote to localStorage"
+    swagger.open_auth_dialog()
+    swagger.expect_authorized("basic", False)
+    swagger.expect_authorized("bearer", False)
+    swagger.close_auth_dialog()
+    assert swagger.page.evaluate("localStorage.length") == 0, "the page wrote to localStorage"

@@ -26,7 +26,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from corruption.deployment import Deployment, interrupted
 from corruption.plan import plan_campaign, plan_round
 from corruption.report import print_report
-from corruption.rounds import ClusterRound, Result, SingleRound
+from corruption.rounds import ClusterRound, Result, SingleNodeRound
 from corruption.workload import Unavailable, Violation, Workload
 from harness import Sandbox, exit_on_sigterm
 
@@ -94,7 +94,7 @@ class Campaign:
             if not deployment.running:
                 deployment.bootstrap()
                 workload.create(deployment.victim)
-            (SingleRound if self.options.single else ClusterRound)(deployment, workload, result).run()
+            (SingleNodeRound if self.options.single else ClusterRound)(deployment, workload, result).run()
         except Violation as violation:
             result.violation = str(violation)
         except Unavailable as error:

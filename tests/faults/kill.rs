@@ -154,7 +154,7 @@ impl Load {
         max_messages: u32,
         wait_seconds: u32,
         lease_seconds: u32,
-    ) -> Vec<Leased> {
+    ) -> Vec<LeasedMessage> {
         let invoked = self.history.len();
         let request = json!({
             "max_messages": max_messages,
@@ -177,24 +177,24 @@ impl Load {
             }
             self.history.record(Event::Delivered { body: body.clone(), fence, invoked });
             let receipt = message["receipt"].as_str().unwrap();
-            Leased { lease: format!("queues/{queue}/leases/{receipt}"), body }
+            LeasedMessage { lease_path: format!("queues/{queue}/leases/{receipt}"), body }
         };
         response["messages"].as_array().unwrap().iter().map(record_delivery).collect()
     }
 
-    async fn ack(&self, leased: Leased) {
+    async fn ack(&self, leased: LeasedMessage) {
         let body = leased.body;
         self.history.record(Event::Acking { body: body.clone() });
-        match self.delete(&leased.lease).await {
+        match self.delete(&leased.lease_path).await {
             Some(204) => self.history.record(Event::Acked { body }),
             Some(409) => self.history.record(Event::AckLost { body }),
             _ => {}
         }
     }
 
-    async fn fail(&self, leased: &Leased) {
+    async fn fail(&self, leased: &LeasedMessage) {
         let request = json!({ "outcome": "failed" });
-        let response = self.post(&format!("{}/releases", leased.lease), &request, None).await;
+        let response = self.post(&format!("{}/releases", leased.lease_path), &request, None).await;
         if matches!(response, Some((204, _))) {
             increment(&self.counts.failed);
         }
@@ -312,18 +312,19 @@ impl Load {
     /// Receives and acks the ready messages, and returns their number.
     async fn ack_ready(&self, queue: &str, wait_seconds: u32) -> usize {
         let leases = self.receive(queue, 100, wait_seconds, 30).await;
-        let receipt = |leased: &Leased| leased.lease.rsplit('/').next().unwrap().to_owned();
+        let receipt =
+            |leased: &LeasedMessage| leased.lease_path.rsplit('/').next().unwrap().to_owned();
         let receipts: Vec<String> = leases.iter().map(receipt).collect();
         if receipts.is_empty() {
             return 0;
         }
-        for Leased { body, .. } in &leases {
+        for LeasedMessage { body, .. } in &leases {
             self.history.record(Event::Acking { body: body.clone() });
         }
         let path = format!("queues/{queue}/settlements");
         let (status, response) = self.post(&path, &json!({ "ack": receipts }), None).await.unwrap();
         assert_eq!((status, &response["failed_count"]), (200, &json!(0)), "{response}");
-        for Leased { body, .. } in &leases {
+        for LeasedMessage { body, .. } in &leases {
             self.history.record(Event::Acked { body: body.clone() });
         }
         leases.len()
@@ -331,8 +332,8 @@ impl Load {
 }
 
 /// A leased message.
-struct Leased {
-    lease: String,
+struct LeasedMessage {
+    lease_path: String,
     body: String,
 }
 
@@ -412,8 +413,8 @@ async fn g1_g4_g5_g8_g14_g15_guarantees_hold_across_kills_under_load() {
     load.drain().await;
     let result = history.check();
     println!(
-        "kill: {KILLS} kills, {} sends acknowledged, {} deliveries, {} acks, {} of unknown \
-         outcome delivered; {counts:?}",
+        "kill: {KILLS} kills, {} sends acknowledged, {} deliveries, {} acks, {} messages \
+         delivered after a send with an unknown outcome; {counts:?}",
         result.sent, result.delivered, result.acked, result.recovered
     );
     result.assert_clean("kill");

@@ -22,7 +22,7 @@ const SEEDS: u64 = 300;
 const QUEUE: &str = "orders";
 const TOPIC: &str = "news";
 
-fn text(body: &Body) -> String {
+fn body_text(body: &Body) -> String {
     match body {
         Body::Text(text) => text.clone(),
         Body::Binary(_) => panic!("only text was sent"),
@@ -102,10 +102,10 @@ impl Load {
     }
 
     async fn receive(&self, max_messages: i32, lease_seconds: i32) -> Vec<ReceivedMessage> {
-        self.receive_within(max_messages, lease_seconds, 0).await
+        self.receive_with_wait(max_messages, lease_seconds, 0).await
     }
 
-    async fn receive_within(
+    async fn receive_with_wait(
         &self,
         max_messages: i32,
         lease_seconds: i32,
@@ -123,14 +123,14 @@ impl Load {
             self.broker.messages.receive(&self.caller, Source::Queue(QUEUE), request, || {}).await;
         let messages = messages.unwrap_or_default();
         for message in &messages {
-            let (body, fence) = (text(&message.content.body), message.fence);
+            let (body, fence) = (body_text(&message.content.body), message.fence);
             self.history.record(Event::Delivered { body, fence, invoked });
         }
         messages
     }
 
     async fn settle(&self, message: &ReceivedMessage, action: Action) {
-        let body = text(&message.content.body);
+        let body = body_text(&message.content.body);
         if action == Action::Ack {
             self.history.record(Event::Acking { body: body.clone() });
         }
@@ -149,7 +149,7 @@ impl Load {
     }
 
     /// Runs one client, which sends, receives and settles at random until the power fails.
-    async fn client(&self, mut rng: SeededRng, name: String) {
+    async fn run_client(&self, mut rng: SeededRng, name: String) {
         for n in 0..200 {
             match rng.below(6) {
                 0 => self.send_keyed(&mut rng, format!("{name}-{n}-k")).await,
@@ -185,7 +185,7 @@ impl Load {
         let mut has_dead_letters = false;
         for _ in 0..20 {
             let should_wait = !self.history.check().lost.is_empty() || has_dead_letters;
-            let messages = self.receive_within(100, 60, i32::from(should_wait)).await;
+            let messages = self.receive_with_wait(100, 60, i32::from(should_wait)).await;
             let is_empty = messages.is_empty();
             for message in messages {
                 self.settle(&message, Action::Ack).await;
@@ -224,7 +224,7 @@ async fn authenticate(broker: &Broker, token: &str) -> Caller {
     caller
 }
 
-async fn run(seed: u64) -> CheckResult {
+async fn run_seed(seed: u64) -> CheckResult {
     let mut rng = SeededRng::new(seed);
     let (mut disk, clock) = (FaultDisk::new(), ManualClock::new());
     let history = Arc::new(History::default());
@@ -263,7 +263,7 @@ async fn run(seed: u64) -> CheckResult {
             };
             let (rng, name) =
                 (SeededRng::new(seed * 31 + round * 7 + c), format!("s{seed}l{round}c{c}"));
-            clients.spawn(async move { load.client(rng, name).await });
+            clients.spawn(async move { load.run_client(rng, name).await });
         }
         // The power fails after a few more syncs, while requests are in flight. Sometimes it fails
         // during a commit whose sync is blocked.
@@ -303,14 +303,14 @@ async fn run(seed: u64) -> CheckResult {
 async fn g1_g4_g5_g8_g15_guarantees_hold_across_power_loss() {
     let mut total = CheckResult::default();
     for seed in 0..SEEDS {
-        let result = tokio::time::timeout(Duration::from_secs(60), run(seed)).await;
+        let result = tokio::time::timeout(Duration::from_secs(60), run_seed(seed)).await;
         let result = result.unwrap_or_else(|_| panic!("seed {seed} timed out"));
         result.assert_clean(&format!("seed {seed}"));
         total.add(&result);
     }
     println!(
         "power loss: {SEEDS} seeds, {} power cuts, {} sends acknowledged, {} deliveries, {} acks, \
-         {} of unknown outcome delivered",
+         {} messages delivered after a send with an unknown outcome",
         2 * SEEDS,
         total.sent,
         total.delivered,
@@ -369,5 +369,5 @@ async fn r10_restored_data_dir_does_not_reuse_incarnation() {
     let lost = start(&disk.after_crash(), &clock).await.incarnation();
     clock.advance_ms(60_000);
     let next = start(&backup, &clock).await.incarnation();
-    assert!(next > lost, "{next:?} after {lost:?}");
+    assert!(next > lost, "the restored node started with {next:?}, which is not above {lost:?}");
 }

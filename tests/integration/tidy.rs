@@ -370,7 +370,11 @@ impl<'a> Source<'a> {
             match METRICS.iter().find(|metric| metric.name == name) {
                 None => self.report("metric", line, format!("{name} is not in telemetry::names")),
                 Some(metric) if metric.kind.as_str() != kind => {
-                    self.report("metric", line, format!("{name} is a {}", metric.kind.as_str()));
+                    self.report(
+                        "metric",
+                        line,
+                        format!("{name} is declared as a {}", metric.kind.as_str()),
+                    );
                 }
                 Some(_) => {}
             }
@@ -388,13 +392,21 @@ impl<'a> Source<'a> {
         }
         for (name, line, lines) in functions.found {
             if lines > FUNCTION_LINES_MAX {
-                self.report("function size", line, format!("`{name}` has {lines} lines"));
+                self.report(
+                    "function size",
+                    line,
+                    format!("`{name}` has {lines} lines; the limit is {FUNCTION_LINES_MAX}"),
+                );
             }
         }
         let total = self.text.lines().count();
         let lines = (1..=total).filter(|line| !self.scan.is_test(*line)).count();
         if lines > FILE_LINES_MAX {
-            self.report("file size", 1, format!("{lines} lines excluding tests"));
+            self.report(
+                "file size",
+                1,
+                format!("{lines} lines excluding tests; the limit is {FILE_LINES_MAX}"),
+            );
         }
     }
 }
@@ -611,7 +623,7 @@ fn every_rule_id_is_documented() {
         !texts.iter().any(|text| text.contains(id.as_str()) || text.contains(&in_name))
     };
     let unused: Vec<&String> = rules.iter().filter(is_unused).collect();
-    assert!(unused.is_empty(), "no code refers to {unused:?}");
+    assert!(unused.is_empty(), "no code cites these documented rule ids: {unused:?}");
     println!("tidy: {} rule ids documented", cited.len());
     assert!(cited.len() > 50);
 }

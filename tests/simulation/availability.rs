@@ -58,7 +58,7 @@ struct Clients {
 impl Clients {
     /// Sends `ATTEMPTS` requests, each built by `make_request` and sent to any live node. Returns
     /// the successful responses.
-    async fn try_all(
+    async fn send_requests(
         &self,
         method: Method,
         token: &str,
@@ -86,9 +86,9 @@ impl Clients {
         sleep(RECORD_CACHE_TTL).await;
         let token = self.shared.token.borrow().clone();
         let results = [
-            self.try_all(Method::POST, &token, |n| ("/users".to_owned(), user(n))).await,
-            self.try_all(Method::PUT, &token, |n| (format!("/queues/q{n}"), json!({}))).await,
-            self.try_all(Method::PUT, &token, |n| {
+            self.send_requests(Method::POST, &token, |n| ("/users".to_owned(), user(n))).await,
+            self.send_requests(Method::PUT, &token, |n| (format!("/queues/q{n}"), json!({}))).await,
+            self.send_requests(Method::PUT, &token, |n| {
                 (format!("/queues/q{n}/grants/*"), json!({ "permissions": ["send"] }))
             })
             .await,
@@ -103,17 +103,18 @@ impl Clients {
     /// Measures the percentages. Sends and queue creations use a session from a successful login,
     /// if there is one.
     async fn measure(&self) -> Percentages {
-        let sessions = self.try_all(Method::POST, "", |n| ("/sessions".to_owned(), user(n))).await;
+        let sessions =
+            self.send_requests(Method::POST, "", |n| ("/sessions".to_owned(), user(n))).await;
         let admin_token = self.shared.token.borrow().clone();
         let token =
             sessions.first().map_or(&*admin_token, |session| session["token"].as_str().unwrap());
         let message = json!({ "messages": [{ "body": "" }] });
         let (sent, created) = tokio::join!(
-            self.try_all(Method::POST, token, |n| (
+            self.send_requests(Method::POST, token, |n| (
                 format!("/queues/q{n}/messages"),
                 message.clone()
             )),
-            self.try_all(Method::PUT, token, |n| (
+            self.send_requests(Method::PUT, token, |n| (
                 format!("/queues/n{}-{n}", self.alive),
                 json!({})
             )),
@@ -132,13 +133,13 @@ fn measure_row(nodes: usize) -> Vec<Percentages> {
     let cluster = Cluster::new(SEED, (nodes, nodes), shared.clone());
     cluster.add_hosts(&mut sim);
     let (next_victim, row) = (Rc::new(Cell::new(None)), Rc::new(Cell::new(Vec::new())));
-    let (victim_slot, result) = (next_victim.clone(), row.clone());
+    let (victim_handle, result) = (next_victim.clone(), row.clone());
     sim.client(CLIENTS, async move {
         let (mut clients, mut row) = (Clients { shared, alive: nodes }, Vec::new());
         clients.setup().await;
         while row.len() < 3 && clients.alive > 1 {
             clients.alive -= 1;
-            victim_slot.set(Some(clients.alive));
+            victim_handle.set(Some(clients.alive));
             // Wait until the cached records that the failed node confirmed have expired.
             sleep(RECORD_CACHE_TTL + Duration::from_secs(1)).await;
             row.push(clients.measure().await);

@@ -1,5 +1,5 @@
-//! A machine's clocks. Boottime follows simulated time at its own rate. Wall time does too, but can
-//! also step.
+//! A machine's simulated clocks. Boottime follows simulated time at its own rate. Wall time does
+//! too, but can also step.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
@@ -51,15 +51,18 @@ impl State {
 }
 
 impl SimClock {
-    /// Creates a machine's clocks. Accurate clocks start a few ms apart, and inaccurate ones more
-    /// than a minute apart.
+    /// Creates a machine's clocks. The wall clocks of consecutive machines start 7 ms apart if
+    /// `is_accurate` is set, and more than a minute apart otherwise.
+    ///
+    /// Boottime starts 77,777 ms later on each machine than on the previous one, and wall time is
+    /// boottime plus an offset. For accurate clocks, the offset therefore cancels that difference.
     pub fn new(machine: u64, is_accurate: bool) -> Self {
-        let error_ms = if is_accurate { 7 - 77_777 } else { 333 };
+        let offset_per_machine_ms = if is_accurate { 7 - 77_777 } else { 333 };
         Self(Mutex::new(State {
             rebased_at_ms: 0,
             boottime_ms: 1_000_000 + machine * 77_777,
             fast_ppm: 0,
-            wall_offset_ms: WALL_START_MS + machine as i64 * error_ms,
+            wall_offset_ms: WALL_START_MS + machine as i64 * offset_per_machine_ms,
             kernel_boot_id: machine << 32,
         }))
     }

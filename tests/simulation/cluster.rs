@@ -19,8 +19,8 @@ use std::time::Duration;
 use tertulia_base::ids::NodeId;
 use tertulia_base::names::Zone;
 use tertulia_broker::RegistrationPolicy;
-use tertulia_node::config::{Advertise, Settings};
-use tertulia_node::recovery::SurvivingCopy;
+use tertulia_node::config::{HostPort, Settings};
+use tertulia_node::recovery::SurvivorData;
 use tertulia_node::{MemberState, Node, NodeDeps, StartError};
 use tertulia_security::ClusterSecret;
 use tokio::sync::Notify;
@@ -145,7 +145,7 @@ impl Cluster {
         let machine = |index: usize| Machine {
             name: format!("n{index}"),
             disk: RefCell::new(SimDisk::new()),
-            clock: Arc::new(SimClock::new(1 + index as u64, shared.has_good_clocks.get())),
+            clock: Arc::new(SimClock::new(1 + index as u64, shared.has_accurate_clocks.get())),
             latency: Arc::new(DiskLatency::new(seed ^ (index as u64) << 32)),
             process: RefCell::new(Process::Running),
             start_count: Cell::new(0),
@@ -166,7 +166,7 @@ impl Cluster {
         let has_zones = nodes >= 5 && (seed / 16) % 2 == 1;
         let zone = |index| if has_zones { format!("hall-{}", index % 3) } else { String::new() };
         *shared.zones.borrow_mut() = (0..nodes).map(zone).collect();
-        shared.may_lose_one.set(initial_members >= 3);
+        shared.may_lose_one_member.set(initial_members >= 3);
         let network_healed_ms = Cell::new(0);
         Rc::new(Self {
             seed,
@@ -180,7 +180,7 @@ impl Cluster {
     }
 
     /// Counts a new process start on a machine and returns the dependencies for its node.
-    fn next_deps(&self, index: usize) -> NodeDeps {
+    fn prepare_start(&self, index: usize) -> NodeDeps {
         let machine = &self.machines[index];
         let start_count = machine.start_count.get() + 1;
         machine.start_count.set(start_count);
@@ -218,7 +218,7 @@ impl Cluster {
         settings.store.segment_bytes = [64 << 10, 256 << 10][index % 2];
         settings.cluster.zone = Zone::parse(&self.shared.zones.borrow()[index]).ok();
         let host = address(&self.machines[index].name);
-        settings.http.advertise = Some(Advertise { host, port: HTTP_PORT });
+        settings.http.advertise = Some(HostPort { host, port: HTTP_PORT });
         settings.cluster.listen = Some((Ipv4Addr::UNSPECIFIED, PEER_PORT).into());
         // Initial members list only each other as seeds, and a sole initial member has none. Nodes
         // that join later list all machines.
@@ -253,13 +253,13 @@ impl Cluster {
     async fn run_node(&self, index: usize) -> String {
         let name = &self.machines[index].name;
         if self.machines[index].must_recover.take() {
-            let (deps, settings) = (self.next_deps(index), self.settings(index));
-            let copy =
-                SurvivingCopy::open(&deps, &settings).unwrap_or_else(|error| panic!("{error}"));
-            copy.check_peers(&deps, &settings).await.unwrap();
-            copy.recover(&deps).await.unwrap();
+            let (deps, settings) = (self.prepare_start(index), self.settings(index));
+            let surviving =
+                SurvivorData::open(&deps, &settings).unwrap_or_else(|error| panic!("{error}"));
+            surviving.check_peers(&deps, &settings).await.unwrap();
+            surviving.recover(&deps).await.unwrap();
         }
-        match Node::start(self.next_deps(index), self.settings(index)).await {
+        match Node::start(self.prepare_start(index), self.settings(index)).await {
             Ok(node) => {
                 self.shared.nodes.borrow_mut()[index] = Some(node.id().0);
                 self.shared.restarting.borrow_mut().remove(&index);
@@ -289,7 +289,7 @@ impl Cluster {
             Err(
                 error @ (StartError::StaleData { .. }
                 | StartError::Replaced { .. }
-                | StartError::Unused { .. }),
+                | StartError::UnusedStore { .. }),
             ) => {
                 // Like `tertulia serve`, set the store aside and start a new node.
                 self.machines[index].is_store_unusable.set(true);
@@ -371,12 +371,12 @@ impl Cluster {
                 .all(|machine| machine.up_since_ms.get().is_some_and(is_old_enough))
     }
 
-    /// Returns whether a machine's clock may be skewed. In runs with good clocks, only one machine
-    /// qualifies, and only if accurate clocks form a majority.
+    /// Returns whether a machine's clock may be skewed. In runs with accurate clocks, only one
+    /// machine qualifies, and only if accurate clocks form a majority.
     fn may_skew_clock(&self, index: usize) -> bool {
         let is_designated_machine =
             self.initial_members >= 3 && index == (self.seed / 8) as usize % self.initial_members;
-        is_designated_machine || !self.shared.has_good_clocks.get()
+        is_designated_machine || !self.shared.has_accurate_clocks.get()
     }
 
     /// Injects a fault.
@@ -386,8 +386,8 @@ impl Cluster {
         let clear_after =
             |ms: u64| self.active_faults.borrow_mut().push((now_ms + ms, fault.clone()));
         let is_running = |index: usize| *self.machines[index].process.borrow() == Process::Running;
-        let may_lose_one = self.shared.may_lose_one.get();
-        let may_corrupt = may_lose_one || self.machines.len() == 1;
+        let may_lose_one_member = self.shared.may_lose_one_member.get();
+        let may_corrupt = may_lose_one_member || self.machines.len() == 1;
         match *fault {
             Fault::Kill { node, down_ms } if is_running(node) => {
                 self.stop(sim, node, StopKind::Killed, down_ms);
@@ -404,15 +404,15 @@ impl Cluster {
                 }
             }
             Fault::WipeTwo { nodes, down_ms }
-                if self.shared.may_lose_two.take() && nodes.into_iter().all(is_running) =>
+                if self.shared.may_lose_two_members.take() && nodes.into_iter().all(is_running) =>
             {
                 nodes.into_iter().for_each(|node| self.stop(sim, node, StopKind::Wiped, down_ms));
             }
-            Fault::Wipe { node, down_ms } if is_running(node) && may_lose_one => {
+            Fault::Wipe { node, down_ms } if is_running(node) && may_lose_one_member => {
                 self.stop(sim, node, StopKind::Wiped, down_ms);
             }
             Fault::Restore { node, down_ms }
-                if may_lose_one
+                if may_lose_one_member
                     && self.is_progress_known(now_ms)
                     && self.machines[node].disk.borrow().has_restorable_backup(now_ms) =>
             {
@@ -434,7 +434,7 @@ impl Cluster {
             }
             Fault::DiskFull { node, free_bytes, ms } => {
                 let disk = self.machines[node].disk.borrow();
-                disk.current().set_cap(Some(disk.current().allocated_bytes() + free_bytes));
+                disk.current().set_capacity(Some(disk.current().allocated_bytes() + free_bytes));
                 clear_after(ms);
             }
             Fault::CorruptRow { node, selector, corruption, is_offline: true }
@@ -444,10 +444,10 @@ impl Cluster {
                 self.shared.restarting.borrow_mut().insert(node);
                 self.machines[node].shutdown.notify_waiters();
             }
-            Fault::CorruptRow { node, selector, corruption, .. } if may_lose_one => {
+            Fault::CorruptRow { node, selector, corruption, .. } if may_lose_one_member => {
                 self.corrupt_row(node, selector, corruption)
             }
-            Fault::FailReads { node, count } if may_lose_one => self.fail_reads(node, count),
+            Fault::FailReads { node, count } if may_lose_one_member => self.fail_reads(node, count),
             Fault::ClockStep { node, by_ms } if self.may_skew_clock(node) => {
                 self.machines[node].clock.step(by_ms)
             }
@@ -502,7 +502,7 @@ impl Cluster {
                 if disk.current().rejected_writes() > 0 {
                     self.shared.hit(sometimes::FULL_DISK_WRITE, 1);
                 }
-                disk.current().set_cap(None);
+                disk.current().set_capacity(None);
             }
             Fault::SlowSync { node, .. } => self.machines[node].latency.set(None),
             Fault::Pause { node, .. } => {
@@ -573,7 +573,7 @@ impl Cluster {
                     let ran_out_of_space = machine.disk.borrow().current().has_failed_for_space();
                     assert!(
                         !ran_out_of_space,
-                        "R9: {} exited because its disk was full: {reason}",
+                        "{} exited because its disk was full, which violates R9: {reason}",
                         machine.name
                     );
                     self.handle_unreadable_store(index, &reason);

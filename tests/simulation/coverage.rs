@@ -1,4 +1,4 @@
-//! Every API operation that changes or lists messages must have a simulated client.
+//! Checks that every API operation that changes or lists messages has a simulated client.
 
 use crate::cluster::{CLIENTS, Cluster};
 use crate::workload::{self, Shared};

@@ -1,8 +1,8 @@
-//! A node's disk across restarts, and its latency. Each process gets its own `FaultDisk`, so that a
-//! dead process cannot write.
+//! A node's simulated disk, which persists across restarts, and its latency. Each process gets its
+//! own `FaultDisk`, so that a dead process cannot write.
 
-use crate::common::fault_disk::{FaultDisk, Xorshift, files_of};
-use crate::common::rows::{offsets_of, stored_rows};
+use crate::common::fault_disk::{FaultDisk, Xorshift, split_image};
+use crate::common::rows::{find_row_offsets, stored_rows};
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 use std::sync::Mutex;
@@ -158,12 +158,12 @@ impl SimDisk {
         // Never zero a block of the journal. At the end of the journal it would look like a torn
         // write, and the guarantees do not cover that case.
         let journal_bytes =
-            if corruption == Corruption::ZeroedPage { files_of(&image)[1].len() } else { 0 };
+            if corruption == Corruption::ZeroedPage { split_image(&image)[1].len() } else { 0 };
         let image = &image[..image.len() - journal_bytes];
         // A recent row may exist only in the journal. In that case, try the next row.
         let candidates = rows.iter().cycle().skip(selector as usize % rows.len().max(1));
         for row in candidates.take(rows.len().min(CANDIDATE_ROWS_MAX)) {
-            let offsets = offsets_of(image, row);
+            let offsets = find_row_offsets(image, row);
             let (byte, mask) = ((selector >> 20) as usize % row.len(), 1 << (selector >> 56 & 7));
             for offset in offsets.iter().map(|row_offset| row_offset + byte) {
                 match corruption {
@@ -181,10 +181,10 @@ impl SimDisk {
 
     /// Returns whether a backup is old enough to be restored.
     pub fn has_restorable_backup(&self, now_ms: u64) -> bool {
-        self.restorable_backups(now_ms) > 0
+        self.restorable_backup_count(now_ms) > 0
     }
 
-    fn restorable_backups(&self, now_ms: u64) -> usize {
+    fn restorable_backup_count(&self, now_ms: u64) -> usize {
         self.backups.iter().filter(|backup| backup.at_ms + BACKUP_AGE_MIN_MS <= now_ms).count()
     }
 
@@ -196,7 +196,7 @@ impl SimDisk {
             StopKind::PowerLoss(tear_seed) => self.current.power_loss(tear_seed),
             StopKind::Restored(choice) => {
                 self.current.cut_power();
-                let backup = &self.backups[choice as usize % self.restorable_backups(now_ms)];
+                let backup = &self.backups[choice as usize % self.restorable_backup_count(now_ms)];
                 self.has_data = true;
                 FaultDisk::with_image(backup.image.clone())
             }
@@ -213,6 +213,6 @@ impl SimDisk {
         self.current.fail_next_reads(0);
         self.current.fail_sync(false);
         self.current.fail_writes(false);
-        self.current.set_cap(None);
+        self.current.set_capacity(None);
     }
 }

@@ -86,8 +86,8 @@ const KINDS: [&str; 20] = [
     "kill_two",
     "wipe_two",
 ];
-const SINGLE_NODE_KINDS: usize = 15;
-const THREE_NODE_KINDS: usize = 18;
+const SINGLE_NODE_KIND_COUNT: usize = 15;
+const THREE_NODE_KIND_COUNT: usize = 18;
 /// The minimum mean interval between `kill_two` faults.
 const KILL_TWO_INTERVAL_MIN_MS: f64 = 15_000.0;
 /// The mean interval between `wipe_two` faults. Most are skipped because the cluster cannot afford
@@ -98,8 +98,8 @@ const WIPE_TWO_INTERVAL_MS: f64 = 5_000.0;
 pub fn kinds(nodes: usize) -> Vec<&'static str> {
     let count = match nodes {
         5.. => KINDS.len(),
-        3.. => THREE_NODE_KINDS,
-        _ => SINGLE_NODE_KINDS,
+        3.. => THREE_NODE_KIND_COUNT,
+        _ => SINGLE_NODE_KIND_COUNT,
     };
     KINDS[..count].to_vec()
 }
@@ -152,7 +152,7 @@ fn exclusion_schedule(rng: &mut Xorshift) -> Schedule {
 /// Counts the operations that succeeded while one node was down and another was still catching up.
 pub fn count_successes_during_rejoin(
     schedule: &Schedule,
-    catch_up_ms: &[u64],
+    catch_up_times_ms: &[u64],
     history: &[Line],
 ) -> u64 {
     let outages = schedule.iter().filter_map(|(at_ms, fault)| match fault {
@@ -164,7 +164,7 @@ pub fn count_successes_during_rejoin(
     let completions = history.iter().filter(is_success).filter_map(|line| line.returned_ns);
     let is_during_rejoin = |at_ms: &u64| {
         let is_catching_up =
-            catch_up_ms.iter().any(|seen_ms| (*seen_ms..seen_ms + 1_000).contains(at_ms));
+            catch_up_times_ms.iter().any(|seen_ms| (*seen_ms..seen_ms + 1_000).contains(at_ms));
         is_catching_up && outages.iter().any(|outage| outage.contains(at_ms))
     };
     completions.map(|at_ns| at_ns / 1_000_000).filter(is_during_rejoin).count() as u64

@@ -1,4 +1,4 @@
-//! The nodes' own logs, with simulated timestamps. They show what clients cannot see.
+//! Prints the nodes' own logs with simulated timestamps. The logs show what clients cannot see.
 
 use crate::clock::sim_now;
 use tracing::Level;

@@ -62,9 +62,9 @@ const LATENCY_MAX_MS: u64 = 12;
 const TICK: Duration = Duration::from_millis(2);
 /// The number of seeds in the slow tier. Together they must reach every fault kind and coverage
 /// point.
-const SEEDS: u64 = 200;
+const SLOW_TIER_SEEDS: u64 = 200;
 /// The number of seeds in the fast tier, where an unoptimized run takes half a minute.
-const SAMPLE_SEEDS: u64 = 2;
+const FAST_TIER_SEEDS: u64 = 2;
 /// A run that takes longer is considered hung and is killed. The limit is generous because CI runs
 /// seeds at low priority alongside other tests.
 const RUN_TIMEOUT_SECONDS: u64 = 600;
@@ -153,7 +153,7 @@ fn initial_member_count(seed: u64, nodes: usize) -> usize {
 /// Returns whether a majority of the clocks stays accurate, which holds for three seeds in four.
 /// Timing invariants apply only to these seeds. In the other seeds, the clocks start minutes apart
 /// and any of them may step by years.
-fn has_good_clocks(seed: u64) -> bool {
+fn has_accurate_clocks(seed: u64) -> bool {
     (seed / 16 + seed) % 4 != 3
 }
 
@@ -176,7 +176,7 @@ fn run(seed: u64, schedule: &Schedule) -> Report {
     let started = Instant::now();
     let shared =
         Rc::new(Shared { prints_trace: env_number("SIM_LIVE").is_some(), ..Shared::default() });
-    shared.has_good_clocks.set(has_good_clocks(seed));
+    shared.has_accurate_clocks.set(has_accurate_clocks(seed));
     let mut sim = build_sim(seed);
     let cluster = Cluster::new(
         seed,
@@ -215,11 +215,11 @@ fn run(seed: u64, schedule: &Schedule) -> Report {
             }
         }
     }
-    let bounds = Bounds { early_per_mille: 0, drain_ns: DRAIN_TIMEOUT.as_nanos() as u64 };
+    let bounds = Bounds { early_expiry_per_mille: 0, drain_ns: DRAIN_TIMEOUT.as_nanos() as u64 };
     let mut history = shared.history.borrow().clone();
     history = dead_letters::merge_queues(history, &shared);
     history.extend(shared.topics.borrow().sends());
-    if !has_good_clocks(seed) {
+    if !has_accurate_clocks(seed) {
         // A clock step may expire a deduplication window between a send and its retry.
         history.iter_mut().for_each(|line| line.key = None);
     }
@@ -247,8 +247,11 @@ fn run(seed: u64, schedule: &Schedule) -> Report {
     *coverage.entry(sometimes::NAME_OP_WITH_TWO_DOWN.to_owned()).or_default() +=
         names::count_during_double_outage(&names_log, &shared.double_outages.borrow());
     let rejoin_hits = coverage.entry(sometimes::SERVED_DURING_REJOIN.to_owned()).or_default();
-    *rejoin_hits +=
-        faults::count_successes_during_rejoin(schedule, &shared.catch_up_ms.borrow(), &history);
+    *rejoin_hits += faults::count_successes_during_rejoin(
+        schedule,
+        &shared.catch_up_times_ms.borrow(),
+        &history,
+    );
     violations.extend(panics.lock().unwrap().drain(..));
     let trace = shared.trace.borrow();
     if let Ok(path) = std::env::var("SIM_TRACE") {
@@ -361,7 +364,7 @@ fn seeds() {
     if env_number("SIM_SEED").is_some() {
         return;
     }
-    let default = if cfg!(debug_assertions) { SAMPLE_SEEDS } else { SEEDS };
+    let default = if cfg!(debug_assertions) { FAST_TIER_SEEDS } else { SLOW_TIER_SEEDS };
     let (count, first) =
         (env_number("SIM_SEEDS").unwrap_or(default), env_number("SIM_FIRST").unwrap_or(1));
     let next_seed = AtomicU64::new(first);
@@ -435,9 +438,18 @@ fn seeds() {
     let trivial: Vec<u64> = reports.iter().filter(|r| is_trivial(r)).map(|r| r.seed).collect();
     assert!(trivial.is_empty(), "seeds with too few operations, faults or acks: {trivial:?}");
     let totals = [sum(|r| r.lease_intervals as u64), sum(|r| r.recovered as u64), simulated];
-    assert!(count < SEEDS || totals.iter().all(|total| *total > 0), "{totals:?}");
-    assert!(count < SEEDS || kinds.values().all(|hits| *hits > 0), "{kinds:?}");
-    assert!(count < SEEDS || points.values().all(|hits| *hits > 0), "{points:?}");
+    assert!(
+        count < SLOW_TIER_SEEDS || totals.iter().all(|total| *total > 0),
+        "a total is zero: {totals:?}"
+    );
+    assert!(
+        count < SLOW_TIER_SEEDS || kinds.values().all(|hits| *hits > 0),
+        "a fault kind was never injected: {kinds:?}"
+    );
+    assert!(
+        count < SLOW_TIER_SEEDS || points.values().all(|hits| *hits > 0),
+        "a coverage point was never reached: {points:?}"
+    );
 }
 
 /// Runs seeds outside the default range that exposed rare bugs: a purge that only one replica
@@ -521,7 +533,7 @@ fn shrink() {
     let fails = |schedule: &Schedule| {
         std::fs::write(&path, serde_json::to_string(schedule).unwrap()).unwrap();
         let report = run_in_subprocess(seed, &[("SIM_SCHEDULE", &path)]);
-        println!("{} faults: {}", schedule.len(), report.violations.len());
+        println!("{} faults: {} violations", schedule.len(), report.violations.len());
         !report.violations.is_empty()
     };
     let full = faults::generate(seed, node_count(seed), FAULT_PHASE_MS);

@@ -106,7 +106,7 @@ struct Client {
     connection: Connection,
     rng: Xorshift,
     token: String,
-    count: u64,
+    counter: u64,
     /// The last etag that this client saw for each name.
     last_etags: [String; 2],
 }
@@ -120,7 +120,7 @@ pub fn spawn_clients(shared: &Rc<Shared>, seed: u64, nodes: usize) -> Vec<JoinHa
         connection: Connection::new(shared, seed, process, nodes),
         rng: Xorshift::new(seed.wrapping_mul(4_001).wrapping_add(process)),
         token: String::new(),
-        count: 0,
+        counter: 0,
         last_etags: Default::default(),
     };
     let mut tasks = Vec::new();
@@ -303,8 +303,8 @@ impl Client {
     }
 
     async fn send(&mut self, index: usize) {
-        self.count += 1;
-        let body = format!("c{}-{} after {}", self.process, self.count, self.last_etags[index]);
+        self.counter += 1;
+        let body = format!("c{}-{} after {}", self.process, self.counter, self.last_etags[index]);
         let (name, started_ns) = (NAMES[index], now_ns());
         let request = json!({ "messages": [{ "body": body }] });
         let path = format!("/queues/{name}/messages");
@@ -439,9 +439,9 @@ impl Client {
             let reply = self.call_as(token, Method::GET, "/users/me", None, 0).await;
             return self.record_use(token.to_owned(), started_ns, &reply, 200);
         }
-        self.count += 1;
+        self.counter += 1;
         let request =
-            json!({ "messages": [{ "body": format!("g{}-{}", self.process, self.count) }] });
+            json!({ "messages": [{ "body": format!("g{}-{}", self.process, self.counter) }] });
         let path = format!("/queues/{SHARED_QUEUE}/messages");
         let reply = self.call_as(token, Method::POST, &path, Some(request), 2).await;
         self.record_use(token.to_owned(), started_ns, &reply, 201);

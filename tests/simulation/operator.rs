@@ -118,7 +118,7 @@ pub async fn run(shared: Rc<Shared>, seed: u64, nodes: usize, sizes: &[usize]) {
     let mut client = Client::new(&shared, seed, CLIENT_ID, nodes);
     let mut rng = Xorshift::new(seed ^ 0x1a_70_07);
     let (mut waiting_since, mut sizes) = (None, sizes.iter().copied().peekable());
-    let (is_planned, mut is_resize_done) = (sizes.peek().is_some(), false);
+    let (has_resize_plan, mut is_resize_done) = (sizes.peek().is_some(), false);
     let mut target_size = sizes.next().unwrap_or(nodes);
     // The kind of the last requested change, until it completes.
     let mut pending_kind: Option<String> = None;
@@ -141,14 +141,14 @@ pub async fn run(shared: Rc<Shared>, seed: u64, nodes: usize, sizes: &[usize]) {
             let all_active =
                 !layout["members"].as_array().is_some_and(|it| it.iter().any(is_excluded));
             if layout["change"]["kind"] == "join" && !all_active {
-                shared.catch_up_ms.borrow_mut().push(sim_now().as_millis() as u64);
+                shared.catch_up_times_ms.borrow_mut().push(sim_now().as_millis() as u64);
             }
             let count = layout["members"].as_array().map_or(0, Vec::len);
             if is_stable && count == target_size {
                 match sizes.next() {
                     // The time limit restarts for each size.
                     Some(size) => (target_size, waiting_since) = (size, None),
-                    None if is_planned && !is_resize_done => {
+                    None if has_resize_plan && !is_resize_done => {
                         shared.hit(sometimes::RESIZED, 1);
                         is_resize_done = true;
                     }
@@ -170,14 +170,14 @@ pub async fn run(shared: Rc<Shared>, seed: u64, nodes: usize, sizes: &[usize]) {
             // A cluster of two cannot lose a member. During a change, the leaving members are still
             // needed.
             if is_stable {
-                shared.may_lose_one.set(count >= 3 && target_size >= 3);
+                shared.may_lose_one_member.set(count >= 3 && target_size >= 3);
             }
             if let Some(kind) = pending_kind.take_if(|_| is_stable) {
-                shared.hit(sometimes::for_change(&kind), 1);
+                shared.hit(sometimes::point_for_change(&kind), 1);
             }
             let is_converged = is_stable && all_active && needed.is_none();
             let all_present = all_members_present(layout, &shared.nodes.borrow());
-            shared.may_lose_two.set(is_converged && all_present && count >= 5);
+            shared.may_lose_two_members.set(is_converged && all_present && count >= 5);
             let is_intact = shared.corrupt_streams.borrow().iter().all(|(node, corrupt)| {
                 *corrupt == 0 || !shared.nodes.borrow().contains(&Some(*node))
             });
@@ -192,10 +192,12 @@ pub async fn run(shared: Rc<Shared>, seed: u64, nodes: usize, sizes: &[usize]) {
             // Two members can be lost only while all nodes are members, so half of the large
             // clusters get no random changes.
             let keeps_all_members = nodes >= 5 && (seed / 8).is_multiple_of(2);
-            let may_experiment =
-                is_stable && !shared.is_healed.get() && !is_planned && !keeps_all_members;
-            let pick_random =
-                || random_change(layout, &mut rng, has_exclusion(seed)).filter(|_| may_experiment);
+            let allows_random_change =
+                is_stable && !shared.is_healed.get() && !has_resize_plan && !keeps_all_members;
+            let pick_random = || {
+                random_change(layout, &mut rng, has_exclusion(seed))
+                    .filter(|_| allows_random_change)
+            };
             if let Some(mut command) = needed.or_else(pick_random) {
                 let target_node =
                     command["new_node"].as_str().unwrap_or(text(&command["node"])).to_owned();

@@ -44,7 +44,7 @@ struct PersistenceClient {
     process: u64,
     connection: Connection,
     rng: Xorshift,
-    count: u64,
+    counter: u64,
 }
 
 /// Starts the clients. They run until the faults are cleared, and then check every object once
@@ -57,7 +57,7 @@ pub fn spawn_clients(shared: &Rc<Shared>, seed: u64, nodes: usize) -> Vec<JoinHa
             process,
             connection: Connection::new(shared, seed, process, nodes),
             rng: Xorshift::new(seed.wrapping_mul(6_007).wrapping_add(process)),
-            count: 0,
+            counter: 0,
         };
         tokio::task::spawn_local(async move { client.run().await })
     });
@@ -107,7 +107,7 @@ impl PersistenceClient {
                 // token. It is one for an API key.
                 Reply::Response(401, _) if token.starts_with("tts_") => return None,
                 Reply::Response(400..429, problem) => {
-                    self.violation(&format!("{method} {path} was rejected: {problem}"));
+                    self.record_violation(&format!("{method} {path} was rejected: {problem}"));
                     return None;
                 }
                 Reply::NotSent => {}
@@ -120,7 +120,7 @@ impl PersistenceClient {
         None
     }
 
-    fn violation(&self, message: &str) {
+    fn record_violation(&self, message: &str) {
         let now_ms = sim_now().as_millis();
         self.shared
             .persistence
@@ -148,13 +148,13 @@ impl PersistenceClient {
 
     /// Registers a new user and creates one object of each kind.
     async fn create_objects(&mut self) -> Option<()> {
-        self.count += 1;
-        let name = format!("k{}-{}", self.process, self.count);
+        self.counter += 1;
+        let name = format!("k{}-{}", self.process, self.counter);
         let credentials = json!({ "username": name, "password": PASSWORD });
         let user =
             self.call_with_retry("", Method::POST, "/users", Some(credentials.clone())).await?;
         if user["roles"].as_array().is_some_and(|roles| !roles.is_empty()) {
-            self.violation(&format!("{name} was created with extra roles: {user}"));
+            self.record_violation(&format!("{name} was created with extra roles: {user}"));
         }
         let session =
             self.call_with_retry("", Method::POST, "/sessions", Some(credentials)).await?;
@@ -209,7 +209,10 @@ impl PersistenceClient {
             Reply::Response(200, view) => Some(view),
             Reply::Response(400..429, problem) => {
                 let since_ms = object.since_ns / 1_000_000;
-                self.violation(&format!("{}, created at {since_ms} ms: {problem}", object.path));
+                self.record_violation(&format!(
+                    "{} was created at {since_ms} ms, but reading it failed: {problem}",
+                    object.path
+                ));
                 None
             }
             _ => None,
@@ -229,6 +232,6 @@ impl PersistenceClient {
                 _ => self.pause(500).await,
             }
         }
-        self.violation(&format!("{} did not become active again", object.path));
+        self.record_violation(&format!("{} did not become active again", object.path));
     }
 }

@@ -20,14 +20,14 @@ pub const TOMBSTONES_COLLECTED: &str = "tombstones were collected";
 pub const DISK_RESTORED: &str = "a disk was restored from an older backup";
 pub const STORE_REPLACED: &str = "a node that had set its store aside became a member again";
 pub const CORRUPT_MESSAGE_FOUND: &str = "a node detected a corrupt message";
-pub const CORRUPT_STREAM_REPAIRED: &str = "a stream with corrupt rows was repaired from its peers";
+pub const CORRUPT_STREAM_REPAIRED: &str = "a replica with corrupt rows was repaired from its peers";
 pub const FULL_DISK_WRITE: &str = "a node tried to write to a completely full disk";
 pub const STALE_PAGE_CACHE: &str =
     "a node started on a page cache that showed writes lost by a failed fsync";
 pub const READ_FAILED: &str = "a read failed with a transient error";
 pub const BAD_SECTOR_READ: &str = "a read hit a bad sector";
 pub const PAGE_ZEROED: &str = "an entire page was zeroed";
-const CORRUPT_ROWS: [(Table, &str); 11] = [
+const CORRUPT_ROW_POINTS: [(Table, &str); 11] = [
     (Table::Node, "a row of the node table was corrupted"),
     (Table::Records, "a metadata record was corrupted"),
     (Table::Acceptors, "a row of acceptor state was corrupted"),
@@ -45,7 +45,8 @@ pub const REPLACED: &str = "a new node replaced a lost member";
 pub const RESIZED: &str = "a cluster grew from one member to five and shrank back to one";
 pub const NAME_OP_WITH_TWO_DOWN: &str =
     "a name operation completed while two of five members were down";
-pub const LOST_TWO: &str = "two of five members were lost together and the cluster continued";
+pub const TWO_MEMBERS_LOST: &str =
+    "two of five members were lost together and the cluster continued";
 pub const RECOVERED: &str = "one of three members was recovered as a single-node cluster";
 const JOINED: &str = "a new node joined the cluster";
 const DRAINED: &str = "a member was drained";
@@ -65,12 +66,12 @@ pub const LISTED: &str = "a listing was checked for a message that must be in it
 pub const FORCE_RELEASED: &str = "a lease was force-released";
 pub const SUBSCRIPTION_PURGED: &str = "a message was purged from a subscription";
 pub const TOPIC_RECREATED: &str = "a topic was deleted with messages and created again";
-pub const BODY_RESENT: &str = "the same body was sent under a key after its window";
-pub const RACE_LOST: &str = "a body lost the race for its key";
+pub const BODY_RESENT: &str = "the same body was sent under a key after its deduplication window";
+pub const RACE_LOST: &str = "a send lost the race for its deduplication key";
 pub const MOVED_MANUALLY: &str = "a message was moved to another queue";
 pub const REDRIVEN_TO_SOURCE: &str = "a message was redriven out of a dead-letter queue";
 pub const RESCHEDULED: &str = "a delayed message was rescheduled";
-pub const IN_ORDER: &str = "the order of a published group was checked";
+pub const GROUP_ORDER_CHECKED: &str = "the order of a published group was checked";
 
 // Points that are derived from the operations on names and permissions.
 pub const CONCURRENT_CREATE: &str = "two clients created the same name concurrently";
@@ -108,7 +109,7 @@ const POINTS: &[&str] = &[
     MOVED_MANUALLY,
     REDRIVEN_TO_SOURCE,
     RESCHEDULED,
-    IN_ORDER,
+    GROUP_ORDER_CHECKED,
     FULL_DISK_WRITE,
     STALE_PAGE_CACHE,
     READ_FAILED,
@@ -132,7 +133,7 @@ const POINTS: &[&str] = &[
     REPLACED,
     RESIZED,
     NAME_OP_WITH_TWO_DOWN,
-    LOST_TWO,
+    TWO_MEMBERS_LOST,
     RECOVERED,
     JOINED,
     DRAINED,
@@ -159,7 +160,7 @@ const POINTS: &[&str] = &[
 ];
 
 /// Returns the coverage point for a completed layout change.
-pub fn for_change(kind: &str) -> &'static str {
+pub fn point_for_change(kind: &str) -> &'static str {
     match kind {
         "join" => JOINED,
         "drain" => DRAINED,
@@ -170,13 +171,13 @@ pub fn for_change(kind: &str) -> &'static str {
 }
 
 /// Returns the coverage point for a corrupted row in `table`.
-pub fn for_corrupt_row(table: Table) -> &'static str {
-    CORRUPT_ROWS.iter().find(|(candidate, _)| *candidate == table).unwrap().1
+pub fn point_for_corrupt_row(table: Table) -> &'static str {
+    CORRUPT_ROW_POINTS.iter().find(|(candidate, _)| *candidate == table).unwrap().1
 }
 
 /// Returns all coverage points, each with a count of zero.
 pub fn zero_counts() -> BTreeMap<String, u64> {
-    let corrupt_rows = CORRUPT_ROWS.iter().map(|(_, point)| point);
+    let corrupt_rows = CORRUPT_ROW_POINTS.iter().map(|(_, point)| point);
     POINTS.iter().chain(corrupt_rows).map(|point| ((*point).to_owned(), 0)).collect()
 }
 
@@ -199,7 +200,7 @@ pub fn count_hits(
         let with_op = |op: Op| lines.iter().filter(move |line| line.op == op);
         let count = |op: Op, outcome: Outcome| with_op(op).filter(|l| l.outcome == outcome).count();
         let was_delivered =
-            count(Op::Receive, Outcome::Delivered) + count(Op::Take, Outcome::Delivered) > 0;
+            count(Op::Receive, Outcome::Delivered) + count(Op::AutoAck, Outcome::Delivered) > 0;
         let sends: Vec<_> = with_op(Op::Send).collect();
         let is_unknown = !sends.is_empty() && sends.iter().all(|s| s.outcome == Outcome::Unknown);
         hit(UNKNOWN_SEND_DELIVERED, usize::from(is_unknown && was_delivered));
@@ -221,8 +222,8 @@ pub fn count_hits(
             UNKNOWN_SETTLEMENT,
             count(Op::Ack, Outcome::Unknown) + count(Op::Release, Outcome::Unknown),
         );
-        hit(AUTO_ACKED, count(Op::Take, Outcome::Delivered));
-        hit(UNKNOWN_AUTO_ACK, count(Op::Take, Outcome::Unknown));
+        hit(AUTO_ACKED, count(Op::AutoAck, Outcome::Delivered));
+        hit(UNKNOWN_AUTO_ACK, count(Op::AutoAck, Outcome::Unknown));
         hit(EXTENDED, count(Op::Extend, Outcome::Done));
         let end = |line: &Line| line.returned_ns.unwrap_or(u64::MAX);
         let has_race = sends.windows(2).any(|pair| {

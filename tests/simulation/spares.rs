@@ -18,7 +18,7 @@ const SEED: u64 = 1;
 const NODES: usize = 3;
 const MESSAGES: u64 = 200;
 /// Both the commit latency of a slow disk and the duration of the fault.
-const SLOW_MS: u64 = 1_000;
+const SLOW_DISK_MS: u64 = 1_000;
 
 /// A client that uses one queue through the first node.
 struct QueueClient {
@@ -71,7 +71,7 @@ impl QueueClient {
     }
 
     /// Returns the highest send latency while each node's disk is slowed down in turn.
-    async fn longest_send(&mut self, slow_node: &Cell<Option<usize>>) -> Duration {
+    async fn max_send_latency(&mut self, slow_node: &Cell<Option<usize>>) -> Duration {
         let mut longest = Duration::ZERO;
         for round in 0..5 * NODES {
             for sent in 0..8 {
@@ -81,7 +81,7 @@ impl QueueClient {
                 sleep(SPARE_SYNC_DELAY).await;
                 longest = longest.max(self.send().await);
             }
-            sleep(Duration::from_millis(3 * SLOW_MS)).await;
+            sleep(Duration::from_millis(3 * SLOW_DISK_MS)).await;
         }
         longest
     }
@@ -99,7 +99,7 @@ fn spare_replica_saves_commits_without_delaying_clients() {
     let cluster = Cluster::new(SEED, (NODES, NODES), shared.clone());
     cluster.add_hosts(&mut sim);
     let slow_node = Rc::new(Cell::new(None));
-    let slow_slot = slow_node.clone();
+    let slow_node_handle = slow_node.clone();
     sim.client(CLIENTS, async move {
         Client::new(&shared, SEED, 0, NODES).register().await;
         sleep(RECORD_CACHE_TTL).await;
@@ -108,11 +108,11 @@ fn spare_replica_saves_commits_without_delaying_clients() {
         client.connection.pin_to_first_node(true);
         client.call_ok(Method::PUT, "", json!({})).await;
         let commits = client.commits_per_message().await;
-        let longest = client.longest_send(&slow_slot).await;
+        let longest = client.max_send_latency(&slow_node_handle).await;
         println!("spares: {commits} commits per message, the longest send took {longest:?}");
         assert!(
             commits < 7.5,
-            "three steps should take about 6 commits (two nodes), not 9 (three nodes)"
+            "a send, lease and ack should take about 6 commits (two nodes), not 9 (three nodes)"
         );
         assert!(
             longest < SPARE_SYNC_DELAY,
@@ -122,7 +122,10 @@ fn spare_replica_saves_commits_without_delaying_clients() {
     });
     while !sim.step().unwrap() {
         if let Some(node) = slow_node.take() {
-            cluster.inject(&mut sim, &Fault::SlowSync { node, sync_ms: SLOW_MS, ms: SLOW_MS });
+            cluster.inject(
+                &mut sim,
+                &Fault::SlowSync { node, sync_ms: SLOW_DISK_MS, ms: SLOW_DISK_MS },
+            );
         }
         cluster.tick(&mut sim);
     }

@@ -117,8 +117,8 @@ pub async fn setup(client: &mut Client) {
 async fn publish(client: &mut Client) {
     let shared = client.shared.clone();
     let (mut key, mut routing_key) = (None, client.rng.below(ROUTING_KEYS));
-    client.count += 1;
-    let mut body = format!("p{}-{}", client.process, client.count);
+    client.counter += 1;
+    let mut body = format!("p{}-{}", client.process, client.counter);
     if client.rng.below(2) == 0 {
         let keyed = &mut shared.topics.borrow_mut().keyed_attempts;
         if keyed.is_empty() || client.rng.below(3) == 0 {
@@ -141,13 +141,13 @@ async fn publish(client: &mut Client) {
 }
 
 /// Publishes a new body under an earlier key, well after the key's deduplication window has
-/// expired. `round` holds the key's number and whether the key is still unused. After any outcome
-/// other than "stored", the next publish uses a new key, because some replicas may have the
+/// expired. `key_state` holds the key's number and whether the key is still unused. After any
+/// outcome other than "stored", the next publish uses a new key, because some replicas may have the
 /// message.
-async fn publish_with_reused_key(client: &mut Client, round: &mut (u64, bool)) {
-    let (key, is_first) = *round;
-    client.count += 1;
-    let body = format!("d{}-{}", client.process, client.count);
+async fn publish_with_reused_key(client: &mut Client, key_state: &mut (u64, bool)) {
+    let (key, is_first) = *key_state;
+    client.counter += 1;
+    let body = format!("d{}-{}", client.process, client.counter);
     let mut attempt = Line::pending(Op::Send, client.process, now_ns(), &body);
     let key = format!("daily-{}-{key}", client.process);
     let message = json!({ "messages": [{ "body": body, "routing_key": "none" }] });
@@ -162,8 +162,8 @@ async fn publish_with_reused_key(client: &mut Client, round: &mut (u64, bool)) {
     attempt.returned_ns = (attempt.outcome != Outcome::Unknown).then(now_ns);
     match attempt.outcome {
         Outcome::Stored if !is_first => client.shared.hit(sometimes::KEY_REUSED, 1),
-        Outcome::Stored => round.1 = false,
-        _ => *round = (round.0 + 1, true),
+        Outcome::Stored => key_state.1 = false,
+        _ => *key_state = (key_state.0 + 1, true),
     }
     let published = PublishAttempt { attempt, routing_key: UNMATCHED_ROUTING_KEY };
     client.shared.topics.borrow_mut().published.push(published);
@@ -172,8 +172,8 @@ async fn publish_with_reused_key(client: &mut Client, round: &mut (u64, bool)) {
 /// Creates a subscription, consumes from it for a while, and then usually deletes it.
 async fn run_subscription(client: &mut Client) {
     let shared = client.shared.clone();
-    client.count += 1;
-    let source = format!("{TOPIC}/subscriptions/r{}-{}", client.process, client.count);
+    client.counter += 1;
+    let source = format!("{TOPIC}/subscriptions/r{}-{}", client.process, client.counter);
     let source: &'static str = source.leak();
     let routing_key = (client.rng.below(2) == 0).then(|| client.rng.below(ROUTING_KEYS));
     let mut config = json!({ "max_failures": 3, "backoff_max_seconds": 1, "lease_seconds": 5 });
@@ -207,12 +207,12 @@ pub fn spawn_clients(shared: &Rc<Shared>, seed: u64, nodes: usize) -> Vec<JoinHa
     let tasks = (0..PUBLISHERS + SUBSCRIBERS).map(|index| {
         let mut client = Client::new(shared, seed, 40 + index, nodes);
         tokio::task::spawn_local(async move {
-            let (mut next_ns, mut round) = (0, (0, true));
+            let (mut next_ns, mut key_state) = (0, (0, true));
             while !client.shared.is_healed.get() {
                 client.log_in().await;
                 match index < PUBLISHERS {
                     true if now_ns() >= next_ns => {
-                        publish_with_reused_key(&mut client, &mut round).await;
+                        publish_with_reused_key(&mut client, &mut key_state).await;
                         next_ns = now_ns() + KEY_REUSE_INTERVAL_S * 1_000_000_000;
                     }
                     true => publish(&mut client).await,

@@ -60,9 +60,9 @@ pub struct Shared {
     /// The id of the node on each machine, once it has started.
     pub nodes: RefCell<Vec<Option<u64>>>,
     /// Whether the cluster is large enough for one member to lose its disk.
-    pub may_lose_one: Cell<bool>,
+    pub may_lose_one_member: Cell<bool>,
     /// Whether two members may lose their disks at the same time.
-    pub may_lose_two: Cell<bool>,
+    pub may_lose_two_members: Cell<bool>,
     /// The queues and topics that the cluster reported as at risk of data loss.
     pub lossy_streams: RefCell<BTreeSet<String>>,
     /// The number of corrupt streams, by node id.
@@ -74,7 +74,7 @@ pub struct Shared {
     /// The start and end, in ms, of each period in which two of five members were down.
     pub double_outages: RefCell<Vec<(u64, u64)>>,
     /// The times at which an excluded member was seen catching up.
-    pub catch_up_ms: RefCell<Vec<u64>>,
+    pub catch_up_times_ms: RefCell<Vec<u64>>,
     /// The only machine that keeps its disk in the recovery test. Setting this triggers the loss of
     /// all other disks.
     pub survivor: Cell<Option<usize>>,
@@ -83,7 +83,7 @@ pub struct Shared {
     /// The machines whose node has not restarted yet, and may find its store unusable when it does.
     pub restarting: RefCell<BTreeSet<usize>>,
     /// Whether a majority of the clocks stays accurate.
-    pub has_good_clocks: Cell<bool>,
+    pub has_accurate_clocks: Cell<bool>,
     /// Whether all scenarios run, instead of the half that the seed selects.
     pub runs_all_scenarios: bool,
     /// The invariant violations that `scenarios` found.
@@ -97,7 +97,7 @@ impl Shared {
 
     /// Records the loss of two members, and the queues and topics that it puts at risk.
     pub fn record_loss(&self, at_risk: &Value) {
-        self.hit(sometimes::LOST_TWO, 1);
+        self.hit(sometimes::TWO_MEMBERS_LOST, 1);
         let names = at_risk.as_array().into_iter().flatten().filter_map(Value::as_str);
         self.lossy_streams.borrow_mut().extend(names.map(str::to_owned));
     }
@@ -117,7 +117,7 @@ pub struct Client {
     pub process: u64,
     connection: Connection,
     pub rng: Xorshift,
-    pub count: u64,
+    pub counter: u64,
 }
 
 /// Returns whether `queue` is a subscription path rather than a queue name.
@@ -141,7 +141,7 @@ impl Client {
     pub fn new(shared: &Rc<Shared>, seed: u64, process: u64, nodes: usize) -> Self {
         let rng = Xorshift::new(seed.wrapping_mul(1_009).wrapping_add(process));
         let connection = Connection::new(shared, seed, process, nodes);
-        Self { shared: shared.clone(), process, connection, rng, count: 0 }
+        Self { shared: shared.clone(), process, connection, rng, counter: 0 }
     }
 
     /// Sends one request, using the session that all clients of this workload share.
@@ -252,8 +252,8 @@ impl Client {
         let count = 1 + self.rng.below(3);
         let (mut messages, mut lines) = (Vec::new(), Vec::new());
         for _ in 0..count {
-            self.count += 1;
-            let body = format!("c{}-{}", self.process, self.count);
+            self.counter += 1;
+            let body = format!("c{}-{}", self.process, self.counter);
             let mut message = json!({ "body": body });
             let mut line = self.new_line(Op::Send, queue, &body);
             if queue == "turns" && self.rng.below(4) > 0 {
@@ -282,8 +282,8 @@ impl Client {
     async fn send_keyed(&mut self, queue: &'static str) {
         let is_new_key = self.shared.keyed_sends.borrow().is_empty() || self.rng.below(3) == 0;
         if is_new_key {
-            self.count += 1;
-            let body = format!("k{}-{}", self.process, self.count);
+            self.counter += 1;
+            let body = format!("k{}-{}", self.process, self.counter);
             self.shared.keyed_sends.borrow_mut().push((queue, format!("key-{body}"), body));
         }
         let (queue, key, body) = {
@@ -367,7 +367,7 @@ impl Client {
     async fn receive_auto_ack(&mut self, queue: &'static str) {
         let wait_s = self.rng.below(3);
         let request = json!({ "max_messages": 1, "auto_ack": true, "wait_seconds": wait_s });
-        let mut line = self.new_line(Op::Take, queue, "");
+        let mut line = self.new_line(Op::AutoAck, queue, "");
         let path = format!("/queues/{queue}/leases");
         match self.call(Method::POST, &path, None, Some(request), wait_s).await {
             Reply::Response(200, response) => {

@@ -1,5 +1,5 @@
 // The API client. Request and response types are derived from the OpenAPI document by method and path.
-import { emitTick, setSession, state, update } from "./state.js";
+import { emitTick, setSession, state, updateState } from "./state.js";
 /** @import { Method, Options, Path, ResponseBody } from "tertulia-calls" */
 /** @import { Problem } from "tertulia-api" */
 
@@ -18,16 +18,18 @@ export class ApiError extends Error {
 }
 
 /** @param {unknown} error */
-export const codeOf = (error) => (error instanceof ApiError ? error.problem.code : undefined);
+export const errorCode = (error) => (error instanceof ApiError ? error.problem.code : undefined);
 
 /**
- * @param {string} method @param {string} pattern @param {AbortSignal} abort
+ * @param {string} method
+ * @param {string} pathTemplate
+ * @param {AbortSignal} abortSignal
  * @param {{path?: Record<string, string>, query?: object, header?: object, body?: unknown}} options
  */
-async function request(method, pattern, abort, { path = {}, query = {}, header, body }) {
+async function request(method, pathTemplate, abortSignal, { path = {}, query = {}, header, body }) {
   const { token } = state;
   const params = Object.entries(query).filter(([, value]) => value !== undefined && value !== "");
-  const url = pattern.replace(/{(\w+)}/g, (_, name) => encodeURIComponent(path[name] ?? ""));
+  const url = pathTemplate.replace(/{(\w+)}/g, (_, name) => encodeURIComponent(path[name] ?? ""));
   const response = await fetch(url + (params.length ? `?${new URLSearchParams(params)}` : ""), {
     method: method.toUpperCase(),
     headers: {
@@ -39,41 +41,44 @@ async function request(method, pattern, abort, { path = {}, query = {}, header, 
     // Omitting credentials stops the browser from showing its password prompt after a 401.
     credentials: "omit",
     cache: "no-store",
-    signal: abort,
-  }).catch(unreachable);
+    signal: abortSignal,
+  }).catch(throwUnreachable);
   if (response.ok) return response;
-  const problem = await response.json().catch(unreachable);
+  const problem = await response.json().catch(throwUnreachable);
   if (problem.code === "unauthenticated" && token && token === state.token) setSession(undefined, true);
   throw new ApiError(problem);
 }
 
 /** @returns {never} */
-function unreachable() {
+function throwUnreachable() {
   throw new ApiError({ code: "unreachable" });
 }
 
 /**
  * @template {Method} M
  * @template {Path<M>} P
- * @param {M} method @param {P} path @param {Options<M, P>} options
+ * @param {M} method
+ * @param {P} path
+ * @param {Options<M, P>} options
  * @returns {Promise<ResponseBody<M, P>>}
  */
 export async function call(method, path, options) {
   const timeout = AbortSignal.timeout(REQUEST_TIMEOUT_MS);
   const response = await request(method, path, timeout, /** @type {object} */ (options));
-  const text = await response.text().catch(unreachable);
+  const text = await response.text().catch(throwUnreachable);
   return text ? JSON.parse(text) : /** @type {any} */ (undefined);
 }
 
 /**
  * Fetches up to `pages` pages of a paginated list.
  * @template T
- * @param {(cursor?: string) => Promise<{items: T[], next_cursor?: string}>} page @param {number} pages
+ * @param {(cursor?: string) => Promise<{items: T[], next_cursor?: string}>} fetchPage
+ * @param {number} maxPages
  */
-export async function fetchPages(page, pages = 20) {
-  let { items, next_cursor: cursor } = await page();
-  while (cursor && --pages > 0) {
-    const next = await page(cursor);
+export async function fetchPages(fetchPage, maxPages = 20) {
+  let { items, next_cursor: cursor } = await fetchPage();
+  while (cursor && --maxPages > 0) {
+    const next = await fetchPage(cursor);
     [items, cursor] = [items.concat(next.items), next.next_cursor];
   }
   return { items, more: Boolean(cursor) };
@@ -81,39 +86,41 @@ export async function fetchPages(page, pages = 20) {
 
 /**
  * Resolves after `ms`, or as soon as `abort` fires.
- * @param {number} ms @param {AbortSignal} abort @returns {Promise<unknown>}
+ * @param {number} ms
+ * @param {AbortSignal} abortSignal
+ * @returns {Promise<unknown>}
  */
-export function sleep(ms, abort) {
+export function sleep(ms, abortSignal) {
   return new Promise((resolve) => {
-    const finish = () => (clearTimeout(timer), abort.removeEventListener("abort", finish), resolve(undefined));
-    const timer = setTimeout(finish, abort.aborted ? 0 : ms);
-    abort.addEventListener("abort", finish);
+    const finish = () => (clearTimeout(timer), abortSignal.removeEventListener("abort", finish), resolve(undefined));
+    const timer = setTimeout(finish, abortSignal.aborted ? 0 : ms);
+    abortSignal.addEventListener("abort", finish);
   });
 }
 
 /** @param {string} block One server-sent event. */
 function handleEvent(block) {
-  const field = (/** @type {string} */ name) =>
+  const fieldValues = (/** @type {string} */ name) =>
     block.split("\n").filter((line) => line.startsWith(`${name}:`)).map((line) => line.slice(name.length + 1).trim());
-  const [name] = field("event");
-  if (name === "cluster") update({ cluster: JSON.parse(field("data").join("\n")) });
+  const [name] = fieldValues("event");
+  if (name === "cluster") updateState({ cluster: JSON.parse(fieldValues("data").join("\n")) });
   if (name === "stats") {
-    update({ totals: JSON.parse(field("data").join("\n")), connection: "live" });
+    updateState({ totals: JSON.parse(fieldValues("data").join("\n")), connection: "live" });
     emitTick();
   }
 }
 
 /**
  * Reads the event stream until it closes. Uses `fetch` because `EventSource` cannot send the token.
- * @param {AbortSignal} abort
+ * @param {AbortSignal} abortSignal
  */
-async function readEvents(abort) {
+async function readEvents(abortSignal) {
   const idle = new AbortController();
   const startTimer = () => setTimeout(() => idle.abort(), STREAM_IDLE_TIMEOUT_MS);
   let timer = startTimer();
   try {
     const path = /** @satisfies {Path<"get">} */ ("/v1/events");
-    const { body } = await request("get", path, AbortSignal.any([abort, idle.signal]), {});
+    const { body } = await request("get", path, AbortSignal.any([abortSignal, idle.signal]), {});
     const reader = body?.pipeThrough(new TextDecoderStream()).getReader();
     let buffer = "";
     for (let chunk = await reader?.read(); chunk && !chunk.done; chunk = await reader?.read()) {
@@ -131,15 +138,15 @@ async function readEvents(abort) {
 
 /**
  * Follows the event stream until `abort` fires. Reconnects with jittered backoff to avoid a thundering herd.
- * @param {AbortSignal} abort
+ * @param {AbortSignal} abortSignal
  */
-export async function followEvents(abort) {
-  for (let failures = 0; !abort.aborted; failures += 1) {
+export async function followEvents(abortSignal) {
+  for (let failures = 0; !abortSignal.aborted; failures += 1) {
     // Whatever closed the stream, mark the connection as lost and reconnect.
-    await readEvents(abort).catch(() => {});
-    if (abort.aborted) return;
+    await readEvents(abortSignal).catch(() => {});
+    if (abortSignal.aborted) return;
     if (state.connection === "live") failures = 0;
-    update({ connection: "lost" });
-    await sleep(Math.min(500 * 2 ** failures, MAX_BACKOFF_MS) * (0.5 + Math.random() / 2), abort);
+    updateState({ connection: "lost" });
+    await sleep(Math.min(500 * 2 ** failures, MAX_BACKOFF_MS) * (0.5 + Math.random() / 2), abortSignal);
   }
 }

@@ -3,7 +3,7 @@ import { call } from "./api.js";
 import { errorAlert } from "./components.js";
 import { h, html, useState } from "./lib.js";
 import { useLoad } from "./state.js";
-import { bytes, number, rate, span, t, timeOfDay } from "./text.js";
+import { formatBytes, formatDuration, formatNumber, formatRate, formatTimeOfDay, t } from "./text.js";
 /** @import { StatsSample } from "tertulia-api" */
 /** @typedef {Exclude<keyof StatsSample, "at">} Metric */
 
@@ -11,19 +11,26 @@ const STATES = /** @type {const} */ (["ready", "leased", "delayed", "dead"]);
 const DURATION_AXIS_STEPS = [10, 30, 60, 120, 600, 1200, 3600, 7200, 21_600, 43_200];
 
 /** @param {Pick<StatsSample, (typeof STATES)[number] | "bytes" | "oldest_age_seconds"> | undefined} counts */
-export function tiles(counts) {
-  /** @param {string} label @param {string | undefined} value @param {string} [color] */
+export function statTiles(counts) {
+  /**
+   * @param {string} label
+   * @param {string | undefined} value
+   * @param {string} [color]
+   */
   const tile = (label, value, color) => html`<div>
     <dt>${color && html`<i class="swatch ${color}" />`}${label}</dt><dd>${value ?? "–"}</dd></div>`;
   const age = counts?.oldest_age_seconds;
   return html`<dl class="tiles">
-    ${STATES.map((name) => tile(t(`metric.${name}`), counts && number(counts[name]), name))}
-    ${tile(t("metric.oldest_age_seconds"), age ? span(age) : undefined)}
-    ${tile(t("metric.bytes"), counts && bytes(counts.bytes))}
+    ${STATES.map((name) => tile(t(`metric.${name}`), counts && formatNumber(counts[name]), name))}
+    ${tile(t("metric.oldest_age_seconds"), age ? formatDuration(age) : undefined)}
+    ${tile(t("metric.bytes"), counts && formatBytes(counts.bytes))}
   </dl>`;
 }
 
-/** Rounds `peak` up to an axis maximum whose midpoint is also a round number. @param {number} peak */
+/**
+ * Rounds `peak` up to an axis maximum whose midpoint is also a round number.
+ * @param {number} peak
+ */
 function roundAxisMax(peak) {
   const power = 10 ** Math.floor(Math.log10(Math.max(peak, 2)));
   return power * ([2, 4, 6, 8, 10].find((step) => step * power >= peak) ?? 10);
@@ -43,36 +50,40 @@ function Chart({ title, samples, step, metrics, format, axisMax = roundAxisMax }
   const [first = 0, last = 0] = [times[0], times.at(-1)];
   const peak = (/** @type {Metric} */ metric) => Math.max(0, ...samples.map((sample) => sample[metric]));
   const top = axisMax(Math.max(...metrics.map(peak)));
-  const x = (/** @type {number} */ at) => (((times[at] ?? 0) - first) / (last - first)) * 100;
+  const xPosition = (/** @type {number} */ index) => (((times[index] ?? 0) - first) / (last - first)) * 100;
   // Leave a gap in the line where samples are missing.
-  const isContinuous = (/** @type {number} */ at) => (times[at] ?? 0) - (times[at - 1] ?? -Infinity) < step * 3000;
-  const line = (/** @type {Metric} */ metric) => samples.map((sample, at) =>
-    `${isContinuous(at) ? "L" : "M"}${x(at).toFixed(2)} ${(100 - (sample[metric] / top) * 100).toFixed(2)}`).join("");
+  const isContinuous = (/** @type {number} */ index) =>
+    (times[index] ?? 0) - (times[index - 1] ?? -Infinity) < step * 3000;
+  const linePath = (/** @type {Metric} */ metric) => samples.map((sample, index) => {
+    const y = 100 - (sample[metric] / top) * 100;
+    return `${isContinuous(index) ? "L" : "M"}${xPosition(index).toFixed(2)} ${y.toFixed(2)}`;
+  }).join("");
   /** @param {Event} event */
   function onHover(event) {
     const box = /** @type {Element} */ (event.currentTarget).getBoundingClientRect();
     const time = first + ((/** @type {PointerEvent} */ (event).clientX - box.left) / box.width) * (last - first);
-    setHovered(times.findLastIndex((at) => at <= time + step * 500));
+    setHovered(times.findLastIndex((sampleTime) => sampleTime <= time + step * 500));
   }
   const sample = samples.at(hovered ?? -1);
   // The tiles are more recent than the last sample, so show counts only on hover to avoid conflicting numbers.
-  const showValues = hovered !== undefined || format === rate;
+  const showValues = hovered !== undefined || format === formatRate;
   const descriptions = metrics.map((metric) =>
     t("chart.peak", { name: t(`metric.${metric}`), value: format(peak(metric)) }));
   const style = last - first < 600_000 ? "medium" : "short";
   return html`<section class="card chart">
     <h2>${title}${hovered !== undefined && sample &&
-      html`<span>${timeOfDay(Date.parse(sample.at), "medium")}</span>`}</h2>
+      html`<span>${formatTimeOfDay(Date.parse(sample.at), "medium")}</span>`}</h2>
     ${samples.length < 2 ? html`<p class="waiting muted">${t("chart.waiting")}</p>` : html`<div class="plot">
-      <div class="scale" aria-hidden="true">${[top, top / 2, 0].map((at) => html`<span>${format(at)}</span>`)}</div>
+      <div class="scale" aria-hidden="true">${[top, top / 2, 0].map((tick) =>
+        html`<span>${format(tick)}</span>`)}</div>
       <svg viewBox="0 0 100 100" preserveAspectRatio="none" role="img" aria-label="${title}. ${descriptions.join(" ")}"
         onPointerMove=${onHover} onPointerLeave=${() => setHovered(undefined)}>
         <path class="grid" d="M0 0H100M0 50H100M0 100H100" />
-        ${metrics.toReversed().map((metric) => html`<path class=${metric} d=${line(metric)} />`)}
-        ${hovered !== undefined && html`<path class="pointer" d="M${x(hovered)} 0V100" />`}
+        ${metrics.toReversed().map((metric) => html`<path class=${metric} d=${linePath(metric)} />`)}
+        ${hovered !== undefined && html`<path class="pointer" d="M${xPosition(hovered)} 0V100" />`}
       </svg>
       <div class="times" aria-hidden="true">
-        <span>${timeOfDay(first, style)}</span><span>${timeOfDay(last, style)}</span>
+        <span>${formatTimeOfDay(first, style)}</span><span>${formatTimeOfDay(last, style)}</span>
       </div>
     </div>
     <ul class="legend">${metrics.map((metric) => html`<li><i class="swatch ${metric}" />
@@ -95,10 +106,13 @@ export function Charts({ queue, topic, subscription }) {
   const { data, error } = useLoad(load, [queue, topic, subscription], 5);
   const shared = { samples: data?.samples ?? [], step: data?.step_seconds ?? 10 };
   return html`${!data && errorAlert(error)}<div class="charts">
-    ${h(Chart, { ...shared, title: t("messages"), metrics: STATES, format: number })}
-    ${h(Chart, { ...shared, title: t("chart.rates"), metrics: ["in_per_second", "out_per_second"], format: rate })}
+    ${h(Chart, { ...shared, title: t("messages"), metrics: STATES, format: formatNumber })}
     ${h(Chart, {
-      ...shared, title: t("chart.age"), metrics: ["oldest_age_seconds"], format: span, axisMax: durationAxisMax,
+      ...shared, title: t("chart.rates"), metrics: ["in_per_second", "out_per_second"], format: formatRate,
+    })}
+    ${h(Chart, {
+      ...shared, title: t("chart.age"), metrics: ["oldest_age_seconds"], format: formatDuration,
+      axisMax: durationAxisMax,
     })}
   </div>`;
 }

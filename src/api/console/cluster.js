@@ -1,23 +1,29 @@
 // The cluster page: nodes, layout changes and background tasks.
 import { ApiError, call } from "./api.js";
-import { actionColumn, badge, button, card, count, errorAlert, heading, note, properties } from "./components.js";
-import { table, timestamp, whenLoaded } from "./components.js";
+import { actionColumn, badge, button, card, countCell, errorAlert, note, pageHeader } from "./components.js";
+import { propertyList, table, timestamp, whenLoaded } from "./components.js";
 import { checkField, field, showForm } from "./forms.js";
 import { h, html, useState } from "./lib.js";
 import { isAdmin, state, useLoad } from "./state.js";
-import { enumLabel, number, t } from "./text.js";
+import { enumLabel, formatNumber, t } from "./text.js";
 /** @import { ClusterView, LayoutChange, LayoutChangeKind, LayoutView, MemberView } from "tertulia-api" */
 
-/** A node's display name: its address if known, otherwise its id. @param {MemberView} member */
-export const nameOf = (member) => member.address || member.node;
+/**
+ * A node's display name: its address if known, otherwise its id.
+ * @param {MemberView} member
+ */
+export const nodeName = (member) => member.address || member.node;
 
 /** @param {ClusterView} cluster */
-export const byName = (cluster) => cluster.members.toSorted((a, b) => nameOf(a).localeCompare(nameOf(b)));
+export const membersByName = (cluster) => cluster.members.toSorted((a, b) => nodeName(a).localeCompare(nodeName(b)));
 
 /** @param {string} node */
-const nameOfId = (node) => state.cluster?.members.find((member) => member.node === node)?.address || node;
+const nodeNameById = (node) => state.cluster?.members.find((member) => member.node === node)?.address || node;
 
-/** @param {MemberView} member @param {boolean} [excluded] */
+/**
+ * @param {MemberView} member
+ * @param {boolean} [excluded]
+ */
 export function nodeBadges({ state: status, role, disk, corrupt, replicas_pending: pending, ...member }, excluded) {
   // The last status reported by a node that is down is stale, so hide it.
   const isUp = status !== "dead";
@@ -33,7 +39,7 @@ export function nodeBadges({ state: status, role, disk, corrupt, replicas_pendin
 }
 
 /** @param {LayoutChange} change */
-const atRisk = ({ at_risk_count: n, at_risk: names }) => n > 0 && note("warn", html`
+const atRiskNote = ({ at_risk_count: n, at_risk: names }) => n > 0 && note("warn", html`
   <strong>${t("change.atRisk", { n })}</strong><p>${names.slice(0, 10).join(", ")}${n > 10 && " …"}</p>`);
 
 /**
@@ -50,19 +56,19 @@ function LayoutChangeFields({ kind, member, candidates, layout }) {
   }), [newNode, weight], Infinity);
   const percent = Math.ceil((100 * (data?.slots_total ?? 0)) / layout.slots);
   const isRisky = error instanceof ApiError && error.problem.code === "would-lose-data";
-  const weights = Array.from({ length: 16 }, (_, at) => String(at + 1));
-  function impact() {
+  const weights = Array.from({ length: 16 }, (_, index) => String(index + 1));
+  function impactPreview() {
     if (isRisky || (error instanceof ApiError && error.problem.code === "validation-failed")) {
       const summary = t(isRisky ? "problem.would-lose-data" : "change.impossible");
       return note("warn", html`<strong>${summary}</strong><p lang="en">${error.message}</p>`);
     }
     if (error || !data) return errorAlert(error) ?? html`<p class="muted">${t("loading")}</p>`;
     const text = percent ? t("change.slots", { percent }) : t("change.noSlots");
-    return [note("info", html`<strong>${t("change.preview")}</strong><p>${text}</p>`), atRisk(data)];
+    return [note("info", html`<strong>${t("change.preview")}</strong><p>${text}</p>`), atRiskNote(data)];
   }
   return html`
     ${kind === "replace" && field("new_node", t("change.newNode"), {
-      options: candidates.map((candidate) => [candidate.node, `${nameOf(candidate)} (${candidate.node})`]),
+      options: candidates.map((candidate) => [candidate.node, `${nodeName(candidate)} (${candidate.node})`]),
       input: { onChange: (event) => setNewNode(event.currentTarget.value) },
     })}
     ${kind === "set_weight" && field("weight", t("weight"), {
@@ -70,17 +76,19 @@ function LayoutChangeFields({ kind, member, candidates, layout }) {
       options: weights.map((value) => [value, value]),
       input: { onChange: (event) => setWeight(Number(event.currentTarget.value)) },
     })}
-    <div class="stack" role="status">${impact()}</div>
+    <div class="stack" role="status">${impactPreview()}</div>
     ${(isRisky || (member.state !== "alive" && Boolean(data?.at_risk_count))) &&
       checkField("accept_loss", t("change.acceptLoss"))}`;
 }
 
 /**
- * @param {LayoutChangeKind} kind @param {MemberView} member
- * @param {MemberView[]} candidates @param {LayoutView} layout
+ * @param {LayoutChangeKind} kind
+ * @param {MemberView} member
+ * @param {MemberView[]} candidates
+ * @param {LayoutView} layout
  */
 const openLayoutChange = (kind, member, candidates, layout) => showForm({
-  title: t(`layoutTitle.${kind}`, { name: nameOf(member) }),
+  title: t(`layoutTitle.${kind}`, { name: nodeName(member) }),
   text: t(`layoutText.${kind}`),
   fields: h(LayoutChangeFields, { kind, member, candidates, layout }),
   confirm: t(`layoutAction.${kind}`),
@@ -95,7 +103,9 @@ const openLayoutChange = (kind, member, candidates, layout) => showForm({
 
 /**
  * Buttons for the layout changes that apply to a node.
- * @param {MemberView} member @param {ClusterView} cluster @param {LayoutView} layout
+ * @param {MemberView} member
+ * @param {ClusterView} cluster
+ * @param {LayoutView} layout
  */
 function layoutActions(member, cluster, layout) {
   const candidates = cluster.members.filter(({ role, state }) => role === "non_member" && state === "alive");
@@ -115,47 +125,50 @@ function layoutActions(member, cluster, layout) {
   return kinds.filter((kind) => kind !== false).map((kind) => {
     const style = kind === "remove" ? "small danger" : "small";
     const onClick = () => openLayoutChange(kind, member, candidates, layout);
-    return button(t(`layoutAction.${kind}`), onClick, style, nameOf(member));
+    return button(t(`layoutAction.${kind}`), onClick, style, nodeName(member));
   });
 }
 
 /** @param {LayoutChange} change */
-const progress = (change) => card(
-  { title: t("change.running"), lead: `${t(`layoutAction.${change.kind}`)}: ${nameOfId(change.node)}` },
+const changeProgressCard = (change) => card(
+  { title: t("change.running"), lead: `${t(`layoutAction.${change.kind}`)}: ${nodeNameById(change.node)}` },
   html`<div class="stack padded">
     <progress aria-label=${t("change.running")} max=${change.slots_total || 1} value=${change.slots_done} />
     <p><strong>${enumLabel("phase", change.phase)}</strong>${" "}
       ${t("change.progress", { done: change.slots_done, total: change.slots_total })}</p>
     ${change.waiting_for.length > 0 && note("info", html`<strong>${t("change.waiting")}</strong>
       ${change.waiting_for.map((text) => html`<p lang="en">${text}</p>`)}`)}
-    ${atRisk(change)}
+    ${atRiskNote(change)}
   </div>`);
 
 /** @param {MemberView} member */
-const scrubState = ({ scrubbed_at: at, scrub_remaining: n }) => html`
+const scrubCell = ({ scrubbed_at: at, scrub_remaining: n }) => html`
   ${at ? timestamp(at) : html`<span class="muted">–</span>`}
   ${n > 0 && html`<p class="hint">${t("scrubbing", { n })}</p>`}`;
 
-/** @param {ClusterView} cluster @param {LayoutView | undefined} layout */
-function members(cluster, layout) {
+/**
+ * @param {ClusterView} cluster
+ * @param {LayoutView | undefined} layout
+ */
+function membersCard(cluster, layout) {
   const placement = (/** @type {MemberView} */ member) => layout?.members.find(({ node }) => node === member.node);
   return card({ title: t("nodes"), lead: layout && t("nodes.lead") }, html`<div class="members">
-    ${table(t("nodes"), byName(cluster), (member) => member.node, [
-      { head: t("node"), cell: (member) => html`<strong>${nameOf(member)}</strong>
+    ${table(t("nodes"), membersByName(cluster), (member) => member.node, [
+      { head: t("node"), cell: (member) => html`<strong>${nodeName(member)}</strong>
         <p class="hint"><code>${member.node}</code>${member.node === cluster.node && ` · ${t("thisNode")}`}</p>` },
       { head: t("state"), cell: (member) => nodeBadges(member, placement(member)?.excluded) },
       { head: t("zone"), style: "wide", cell: (member) => member.zone || html`<span class="muted">–</span>` },
       { head: t("version"), style: "widest", cell: (member) => member.version },
-      { head: t("replicas"), style: "wide number", cell: (member) => count(member.replica_count) },
-      { head: t("lagging"), style: "wide number", cell: (member) => count(member.under_replicated, "alarm") },
-      { head: t("scrubbed"), style: "widest", cell: scrubState },
+      { head: t("replicas"), style: "wide number", cell: (member) => countCell(member.replica_count) },
+      { head: t("lagging"), style: "wide number", cell: (member) => countCell(member.under_replicated, "alarm") },
+      { head: t("scrubbed"), style: "widest", cell: scrubCell },
       layout !== undefined &&
         { head: t("weight"), style: "widest number", cell: (member) => placement(member)?.weight },
       layout !== undefined && actionColumn((member) => layoutActions(member, cluster, layout)),
     ])}</div>`);
 }
 
-function Tasks() {
+function TasksCard() {
   const loaded = useLoad(() => call("get", "/v1/cluster/tasks", {}), [], 5);
   return card({ title: t("tasks"), lead: t("tasks.lead") }, whenLoaded(loaded, ({ items }) =>
     table(t("tasks"), items, (task) => task.name, [
@@ -163,7 +176,7 @@ function Tasks() {
         ${state === "failing" && html`<p class="hint" lang="en">${error}</p>`}` },
       { head: t("state"), cell: ({ state }) =>
         badge(enumLabel("task", state), state === "failing" ? "warn" : "plain") },
-      { head: t("tasks.backlog"), style: "number", cell: (task) => count(task.backlog) },
+      { head: t("tasks.backlog"), style: "number", cell: (task) => countCell(task.backlog) },
       { head: t("tasks.lastRun"), style: "wide number", cell: ({ last_run_at: at }) => (at ? timestamp(at) : "–") },
     ])));
 }
@@ -176,17 +189,17 @@ export function ClusterPage() {
     ]);
     return { cluster, layout };
   }, []);
-  return html`${heading({ title: t("nav.cluster"), lead: t("cluster.lead") })}
+  return html`${pageHeader({ title: t("nav.cluster"), lead: t("cluster.lead") })}
     ${whenLoaded(loaded, ({ cluster, layout }) => html`
       ${cluster.problems.length > 0 && note("warn", html`<strong>${t("cluster.problems")}</strong>
         ${cluster.problems.map((problem) => html`<p lang="en">${problem}</p>`)}`)}
-      ${layout?.change && progress(layout.change)}
-      ${members(cluster, layout)}
-      ${card({ title: t("details") }, properties([
+      ${layout?.change && changeProgressCard(layout.change)}
+      ${membersCard(cluster, layout)}
+      ${card({ title: t("details") }, propertyList([
         [t("id"), html`<code>${cluster.cluster_id}</code>`],
         [t("version"), cluster.version],
-        [t("cluster.layout"), number(cluster.layout_version)],
+        [t("cluster.layout"), formatNumber(cluster.layout_version)],
         [t("setting.replicas"), layout?.replicas],
       ]))}
-      ${layout && h(Tasks, {})}`)}`;
+      ${layout && h(TasksCard, {})}`)}`;
 }

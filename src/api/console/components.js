@@ -1,7 +1,7 @@
 // UI components shared by all pages.
 import { ApiError } from "./api.js";
 import { html, useState } from "./lib.js";
-import { dateTime, enumLabel, number, relative, t } from "./text.js";
+import { enumLabel, formatDateTime, formatNumber, formatRelativeTime, t } from "./text.js";
 /** @import { View } from "./lib.js" */
 /** @import { Loaded } from "./state.js" */
 /** @typedef {"good" | "warn" | "bad" | "info" | "plain"} Tone */
@@ -25,29 +25,54 @@ const ICONS = {
 export const icon = (name) => html`<svg class="icon" viewBox="0 0 24 24" aria-hidden="true">
   <path d=${ICONS[name]} /></svg>`;
 
-/** @param {string} text @param {Tone} tone */
+/**
+ * @param {string} text
+ * @param {Tone} tone
+ */
 export const badge = (text, tone = "plain") => html`<span class="badge ${tone}">${text}</span>`;
 
-/** @param {string} text @param {() => unknown} run @param {string} style @param {string} [subject] */
-export const button = (text, run, style = "", subject) => html`<button type="button" class=${style}
-  aria-label=${subject && `${text}: ${subject}`} onClick=${() => run()}>${text}</button>`;
+/**
+ * A button. `subject` tells screen readers what it acts on.
+ * @param {string} text
+ * @param {() => unknown} onClick
+ * @param {string} style
+ * @param {string} [subject]
+ */
+export const button = (text, onClick, style = "", subject) => html`<button type="button" class=${style}
+  aria-label=${subject && `${text}: ${subject}`} onClick=${() => onClick()}>${text}</button>`;
 
 /** @param {string} time */
-export const timestamp = (time) => html`<time datetime=${time} title=${dateTime(time)}>${relative(time)}</time>`;
+export const timestamp = (time) =>
+  html`<time datetime=${time} title=${formatDateTime(time)}>${formatRelativeTime(time)}</time>`;
 
-/** A numeric table cell. Zero is muted so that other values stand out. @param {number} value @param {string} style */
-export const count = (value, style = "", format = number) =>
+/**
+ * A numeric table cell. Zero is muted so that other values stand out.
+ * @param {number} value
+ * @param {string} style
+ */
+export const countCell = (value, style = "", format = formatNumber) =>
   html`<span class=${value ? style : "muted"}>${format(value)}</span>`;
 
-/** @param {string} title @param {string} text @param {View} [action] */
-export const empty = (title, text, action) => html`<div class="empty">
+/**
+ * @param {string} title
+ * @param {string} text
+ * @param {View} [action]
+ */
+export const emptyState = (title, text, action) => html`<div class="empty">
   ${icon("plain")}<strong>${title}</strong><p>${text}</p>${action}</div>`;
 
-/** @param {Tone} tone @param {View} content @param {View} [action] */
+/**
+ * @param {Tone} tone
+ * @param {View} content
+ * @param {View} [action]
+ */
 export const note = (tone, content, action) => html`<div class="note ${tone}">
   ${icon(tone)}<div>${content}</div>${action}</div>`;
 
-/** Renders an error: a localized summary, followed by the broker's detail message. @param {unknown} error */
+/**
+ * Renders an error: a localized summary, followed by the broker's detail message.
+ * @param {unknown} error
+ */
 export function errorAlert(error) {
   if (!error) return null;
   if (!(error instanceof ApiError)) {
@@ -69,7 +94,8 @@ export function errorAlert(error) {
 /**
  * Renders data once it has loaded. If a reload fails, the previous data stays visible below the error.
  * @template T
- * @param {Loaded<T>} loaded @param {(data: T) => View} renderData
+ * @param {Loaded<T>} loaded
+ * @param {(data: T) => View} renderData
  */
 export function whenLoaded({ data, error }, renderData) {
   const placeholder = !error && html`<p class="loading">${t("loading")}</p>`;
@@ -80,7 +106,7 @@ export function whenLoaded({ data, error }, renderData) {
  * The page header. Also sets the document title.
  * @param {{title: string, lead?: View, badges?: View, breadcrumbs?: [string, string][], actions?: View}} props
  */
-export function heading({ title, lead, badges, breadcrumbs, actions }) {
+export function pageHeader({ title, lead, badges, breadcrumbs, actions }) {
   document.title = `${title} · Tertulia`;
   return html`<header class="heading">
     <div>
@@ -93,7 +119,10 @@ export function heading({ title, lead, badges, breadcrumbs, actions }) {
   </header>`;
 }
 
-/** @param {{title: string, lead?: View, actions?: View}} head @param {View} content */
+/**
+ * @param {{title: string, lead?: View, actions?: View}} head
+ * @param {View} content
+ */
 export const card = ({ title, lead, actions }, content) => html`<section class="card">
   <header>
     <div><h2>${title}</h2>${lead && html`<p class="muted">${lead}</p>`}</div>
@@ -106,27 +135,32 @@ export const card = ({ title, lead, actions }, content) => html`<section class="
 
 /**
  * Tabs, each with its own URL. The first is the default.
- * @param {string} base @param {string | undefined} activeId @param {(Tab | false)[]} entries
+ * @param {string} base
+ * @param {string | undefined} activeId
+ * @param {(Tab | false)[]} entries
  */
 export function tabs(base, activeId, entries) {
   const all = entries.filter((tab) => tab !== false);
   const current = all.find(({ id }) => id === activeId) ?? all[0];
   return html`<nav class="tabs" aria-label=${t("sections")}>
       ${all.map((tab) => html`<a key=${tab.id} href="${base}/${tab.id}" aria-current=${tab === current && "page"}>
-        ${tab.text}${tab.count ? html` <span class="badge plain">${number(tab.count)}</span>` : null}</a>`)}
+        ${tab.text}${tab.count ? html` <span class="badge plain">${formatNumber(tab.count)}</span>` : null}</a>`)}
     </nav>
     <div class="stack" key=${current?.id}>${current?.view()}</div>`;
 }
 
 /**
- * `style` can include `number`, `fit`, `wide` (hidden on mobile) and `widest` (large screens only).
+ * A table column. `style` lists CSS classes: `number`, `fit`, `wide` (hidden on mobile), `widest` (large screens only).
  * @template T
  * @typedef {{head: View, cell: (row: T) => View, style?: string, sorted?: "ascending" | "descending"}} Column
  */
 
 /**
  * @template T
- * @param {string} label @param {T[]} rows @param {(row: T) => string} key @param {(Column<T> | false)[]} entries
+ * @param {string} label
+ * @param {T[]} rows
+ * @param {(row: T) => string} key
+ * @param {(Column<T> | false)[]} entries
  */
 export function table(label, rows, key, entries) {
   const columns = entries.filter((column) => column !== false);
@@ -138,32 +172,51 @@ export function table(label, rows, key, entries) {
   </table>`;
 }
 
-/** Text that is visible only to screen readers. @param {string} text */
+/**
+ * Text that is visible only to screen readers.
+ * @param {string} text
+ */
 export const srOnly = (text) => html`<span class="sr-only">${text}</span>`;
 
-/** @template T @param {(row: T) => View} buttons @returns {Column<T>} */
+/**
+ * @template T
+ * @param {(row: T) => View} buttons
+ * @returns {Column<T>}
+ */
 export const actionColumn = (buttons) => ({
   head: srOnly(t("actions")),
   cell: (row) => html`<div class="actions">${buttons(row)}</div>`,
   style: "end",
 });
 
-/** A list of name-value pairs. Empty values are omitted. @param {[string, View][]} pairs */
-export const properties = (pairs) => html`<dl class="properties">${pairs
+/**
+ * A list of name-value pairs. Empty values are omitted.
+ * @param {[string, View][]} pairs
+ */
+export const propertyList = (pairs) => html`<dl class="properties">${pairs
   .filter(([, value]) => value || value === 0)
   .map(([name, value]) => html`<div><dt>${name}</dt><dd>${value}</dd></div>`)}</dl>`;
 
-/** Cursor pagination. Returns to the first page when `listKey` changes. @param {string} listKey */
+/**
+ * Cursor pagination. Returns to the first page when `listKey` changes.
+ * @param {string} listKey
+ */
 export function usePagination(listKey) {
   const [position, setPosition] = useState({ listKey, cursors: /** @type {string[]} */ ([]) });
   const cursors = position.listKey === listKey ? position.cursors : [];
-  /** @param {string} text @param {string[] | false} to */
+  /**
+   * @param {string} text
+   * @param {string[] | false} to
+   */
   const pageButton = (text, to) => html`<button type="button" class="small" aria-disabled=${!to}
     onClick=${() => to && setPosition({ listKey, cursors: to })}>${text}</button>`;
   return {
     cursor: cursors.at(-1),
     index: cursors.length,
-    /** @param {string | undefined} next @param {View} [summary] */
+    /**
+     * @param {string | undefined} next
+     * @param {View} [summary]
+     */
     footer(next, summary) {
       const buttons = (next || cursors.length > 0) && html`<div class="actions">
         ${pageButton(t("previous"), cursors.length > 0 && cursors.slice(0, -1))}
@@ -173,10 +226,16 @@ export function usePagination(listKey) {
   };
 }
 
-/** Row selection. Selected rows that are no longer listed are ignored. @param {string[]} visibleIds */
+/**
+ * Row selection. Selected rows that are no longer listed are ignored.
+ * @param {string[]} visibleIds
+ */
 export function useSelection(visibleIds) {
   const [selected, setSelected] = useState(/** @type {Set<string>} */ (new Set()));
-  /** @param {string} label @param {string[]} ids */
+  /**
+   * @param {string} label
+   * @param {string[]} ids
+   */
   function checkbox(label, ids) {
     const all = ids.length > 0 && ids.every((id) => selected.has(id));
     const toggled = () => new Set(all ? [...selected].filter((id) => !ids.includes(id)) : [...selected, ...ids]);
@@ -185,7 +244,10 @@ export function useSelection(visibleIds) {
   }
   return {
     ids: visibleIds.filter((id) => selected.has(id)),
-    /** @param {{id: string}[]} rows @returns {Column<{id: string}>} */
+    /**
+     * @param {{id: string}[]} rows
+     * @returns {Column<{id: string}>}
+     */
     column: (rows) => ({
       head: html`${srOnly(t("selection"))}${checkbox(t("selectAll"), rows.map(({ id }) => id))}`,
       cell: ({ id }) => checkbox(t("select", { id }), [id]),

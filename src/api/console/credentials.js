@@ -1,6 +1,6 @@
 // The current user's API keys and sessions.
 import { call, fetchPages } from "./api.js";
-import { actionColumn, badge, button, card, empty, note, table, timestamp, whenLoaded } from "./components.js";
+import { actionColumn, badge, button, card, emptyState, note, table, timestamp, whenLoaded } from "./components.js";
 import { checkField, Dialog, field, fieldset, openDialog, showForm } from "./forms.js";
 import { h, html, useState } from "./lib.js";
 import { permissionBadges, permissionFields } from "./settings.js";
@@ -11,7 +11,7 @@ import { t } from "./text.js";
 const SCOPES = /** @type {const} */ (["send", "receive", "browse", "publish", "subscribe", "manage"]);
 
 /** @param {{secret: string, close: () => void}} props */
-function Secret({ secret, close }) {
+function SecretDialog({ secret, close }) {
   const [copyStatus, setCopyStatus] = useState("");
   const copy = async () => navigator.clipboard.writeText(secret);
   return h(Dialog, { title: t("key.created"), close }, html`<div class="stack">
@@ -25,7 +25,7 @@ function Secret({ secret, close }) {
   </div>`);
 }
 
-const createKey = () => showForm({
+const openCreateKey = () => showForm({
   title: t("key.new"),
   fields: html`${field("name", t("name"), { hint: t("key.nameHint"), input: { required: true, maxlength: 128 } })}
     ${field("days", t("key.days"), { input: { type: "number", min: 1, max: 36_500, placeholder: t("noLimit") } })}
@@ -42,12 +42,12 @@ const createKey = () => showForm({
         expires_at: days ? new Date(Date.now() + days * 86_400_000).toISOString() : undefined,
       },
     });
-    openDialog((close) => h(Secret, { secret, close }));
+    openDialog((close) => h(SecretDialog, { secret, close }));
   },
 });
 
 /** @param {ApiKeyView} key */
-const revokeKey = ({ name, api_key_id }) => showForm({
+const openRevokeKey = ({ name, api_key_id }) => showForm({
   title: t("key.revokeTitle", { name }),
   text: t("key.revokeText"),
   confirm: t("revoke"),
@@ -57,9 +57,9 @@ const revokeKey = ({ name, api_key_id }) => showForm({
 
 export function ApiKeys() {
   const loaded = useLoad(() => fetchPages((cursor) => call("get", "/v1/api-keys", { query: { cursor } })), [], 10);
-  const head = { title: t("keys"), lead: t("keys.lead"), actions: button(t("key.new"), createKey, "primary") };
+  const head = { title: t("keys"), lead: t("keys.lead"), actions: button(t("key.new"), openCreateKey, "primary") };
   return card(head, whenLoaded(loaded, ({ items }) => (items.length === 0
-    ? empty(t("key.none"), t("key.noneText"))
+    ? emptyState(t("key.none"), t("key.noneText"))
     : table(t("keys"), items, (key) => key.api_key_id, [
       { head: t("name"), cell: (key) => key.name },
       { head: t("permissions"), cell: ({ scopes }) =>
@@ -67,12 +67,12 @@ export function ApiKeys() {
       { head: t("created"), style: "wide number", cell: (key) => timestamp(key.created_at) },
       { head: t("expires"), style: "wide number", cell: (key) =>
         (key.expires_at ? timestamp(key.expires_at) : t("never")) },
-      actionColumn((key) => button(t("revoke"), () => revokeKey(key), "small danger", key.name)),
+      actionColumn((key) => button(t("revoke"), () => openRevokeKey(key), "small danger", key.name)),
     ]))));
 }
 
 /** @param {SessionView} session */
-const revokeSession = ({ session_id, address }) => showForm({
+const openRevokeSession = ({ session_id, address }) => showForm({
   title: t("session.revoke"),
   text: t("session.revokeText", { address }),
   confirm: t("session.revoke"),
@@ -89,6 +89,6 @@ export function Sessions() {
       { head: t("expires"), style: "wide number", cell: (session) => timestamp(session.expires_at) },
       actionColumn((session) => (session.current
         ? badge(t("session.current"), "good")
-        : button(t("session.revoke"), () => revokeSession(session), "small danger", session.session_id))),
+        : button(t("session.revoke"), () => openRevokeSession(session), "small danger", session.session_id))),
     ])));
 }

@@ -1,12 +1,12 @@
 // The dead letters of a queue or subscription, grouped by reason.
 import { fetchPages } from "./api.js";
-import { button, empty, note, table, timestamp, useSelection, whenLoaded } from "./components.js";
+import { button, emptyState, note, table, timestamp, useSelection, whenLoaded } from "./components.js";
 import { h, html, useState } from "./lib.js";
-import { deleteMessages, preview } from "./message.js";
-import { hrefOf } from "./source.js";
+import { openDeleteMessages, previewButton } from "./message.js";
+import { sourceHref } from "./source.js";
 import { refresh, useLoad } from "./state.js";
-import { enumLabel, escapeBidi, number, t } from "./text.js";
-import { redrive } from "./transfer.js";
+import { enumLabel, escapeBidi, formatNumber, t } from "./text.js";
+import { openRedrive } from "./transfer.js";
 /** @import { BrowsedMessage } from "tertulia-api" */
 /** @import { Source } from "./source.js" */
 
@@ -15,7 +15,10 @@ const [MAX_DEAD_PAGES, DEAD_PAGE_SIZE] = [4, 250];
 /** Number of rows per group, and number of groups, shown initially. */
 const [INITIAL_ROWS, INITIAL_GROUPS] = [5, 20];
 
-/** Loads the source's own dead messages, and dead letters moved into it from other sources. @param {Source} source */
+/**
+ * Loads the source's own dead messages, and dead letters moved into it from other sources.
+ * @param {Source} source
+ */
 async function loadDeadLetters({ calls, queue, can }) {
   if (!can("browse")) return { messages: [], more: false };
   const shared = /** @type {const} */ ({ include: "body", limit: DEAD_PAGE_SIZE });
@@ -29,7 +32,10 @@ async function loadDeadLetters({ calls, queue, can }) {
   return { messages: [...collected.items, ...own.items], more: own.more || collected.more };
 }
 
-/** Groups messages by source and reason, largest group first. @param {BrowsedMessage[]} messages */
+/**
+ * Groups messages by source and reason, largest group first.
+ * @param {BrowsedMessage[]} messages
+ */
 function groupByReason(messages) {
   /** @type {Map<string, BrowsedMessage[]>} */
   const groups = new Map();
@@ -50,18 +56,19 @@ function ReasonGroup({ source, messages, selection }) {
   const rows = messages.slice(0, limit);
   const ids = messages.map(({ id }) => id);
   const origin = info && info.source_queue !== source.view.name && info.source_queue !== source.name &&
-    html`${t("dead.origin")} <a href=${hrefOf(info.source_queue)}>${info.source_queue}</a>`;
+    html`${t("dead.origin")} <a href=${sourceHref(info.source_queue)}>${info.source_queue}</a>`;
   return html`<section class="card reason">
     <header>
       <div>
-        <div class="title"><h2>${title}</h2><span class="badge bad">${number(messages.length)}</span></div>
+        <div class="title"><h2>${title}</h2><span class="badge bad">${formatNumber(messages.length)}</span></div>
         <p class="muted">${info?.detail && reason}${info?.detail && origin && " · "}${origin}</p>
       </div>
-      ${source.can("manage") && button(t("redrive.group", { n: ids.length }), () => redrive(source, ids), "", title)}
+      ${source.can("manage") &&
+        button(t("redrive.group", { n: ids.length }), () => openRedrive(source, ids), "", title)}
     </header>
     ${table(title, rows, ({ id }) => id, [
       source.can("manage") && selection.column(rows),
-      { head: t("body"), style: "grow", cell: (message) => preview(source, message) },
+      { head: t("body"), style: "grow", cell: (message) => previewButton(source, message) },
       { head: t("sender"), style: "wide fit", cell: (message) => message.sender },
       { head: t("dead.time"), style: "number", cell: ({ dead_letter: info }) =>
         info && timestamp(info.dead_lettered_at) },
@@ -83,7 +90,7 @@ export function DeadLetters({ source, total }) {
     const groups = groupByReason(messages);
     const counts = [t("dead.count", { n: messages.length }), t("dead.reasons", { n: groups.length })];
     const queueLink = config.dead_letter_queue &&
-      html`<a href="${hrefOf(config.dead_letter_queue)}/dead">
+      html`<a href="${sourceHref(config.dead_letter_queue)}/dead">
         ${t("dead.viewQueue", { name: config.dead_letter_queue })}</a>`;
     return html`
       <div class="toolbar">
@@ -91,16 +98,16 @@ export function DeadLetters({ source, total }) {
         <div class="actions">
           ${source.can("browse") && button(t("refresh"), refresh)}
           ${n > 0 && queue &&
-            button(t("delete.selected", { n }), () => deleteMessages(queue, selection.ids), "danger")}
-          ${n > 0 && button(t("redrive.selected", { n }), () => redrive(source, selection.ids))}
+            button(t("delete.selected", { n }), () => openDeleteMessages(queue, selection.ids), "danger")}
+          ${n > 0 && button(t("redrive.selected", { n }), () => openRedrive(source, selection.ids))}
           ${source.can("manage") && total + messages.length > 0 &&
-            button(t("redrive.all"), () => redrive(source), "primary")}
+            button(t("redrive.all"), () => openRedrive(source), "primary")}
         </div>
       </div>
       ${more && note("info", t("dead.more", { n: messages.length }))}
       ${messages.length === 0 && html`<div class="card">${total > 0
-        ? empty(t("dead.count", { n: total }), t(source.can("browse") ? "dead.unlisted" : "dead.hidden"))
-        : empty(t("dead.none"), t("dead.noneText"), queueLink)}</div>`}
+        ? emptyState(t("dead.count", { n: total }), t(source.can("browse") ? "dead.unlisted" : "dead.hidden"))
+        : emptyState(t("dead.none"), t("dead.noneText"), queueLink)}</div>`}
       ${groups.slice(0, limit).map(([key, messages]) => h(ReasonGroup, { key, source, messages, selection }))}
       ${groups.length > limit &&
         html`<div>${button(t("dead.moreReasons"), () => setLimit(limit + INITIAL_GROUPS))}</div>`}`;

@@ -1,7 +1,7 @@
 // Form fields, form handling and dialogs.
 import { button, errorAlert, icon } from "./components.js";
 import { h, html, useId, useLayoutEffect, useRef, useState } from "./lib.js";
-import { notify, refresh, state, update } from "./state.js";
+import { notify, refresh, state, updateState } from "./state.js";
 import { t } from "./text.js";
 /** @import { View } from "./lib.js" */
 
@@ -34,22 +34,34 @@ function Field({ name, label, hint, value, options, rows, input }) {
   </div>`;
 }
 
-/** @param {string} name @param {string} label @param {FieldOptions} options */
+/**
+ * @param {string} name
+ * @param {string} label
+ * @param {FieldOptions} options
+ */
 export const field = (name, label, options = {}) => h(Field, { key: name, name, label, ...options });
 
-/** An input for a queue, topic or user name. @param {string} name @param {string} label */
+/**
+ * An input for a queue, topic or user name.
+ * @param {string} name
+ * @param {string} label
+ */
 export const nameField = (name, label, hint = t("nameHint")) =>
   field(name, label, { hint, input: { required: true, pattern: NAME_PATTERN, title: t("nameHint") } });
 
 /**
- * @param {string} name @param {string} label
+ * @param {string} name
+ * @param {string} label
  * @param {{hint?: string, value?: string, checked?: boolean, radio?: boolean}} options
  */
 export const checkField = (name, label, { hint, value = "on", checked, radio } = {}) => html`<label class="check">
   <input type=${radio ? "radio" : "checkbox"} name=${name} value=${value} defaultChecked=${checked} />
   <span>${label}${hint && html` <span class="hint">${hint}</span>`}</span></label>`;
 
-/** @param {string} legend @param {View} content */
+/**
+ * @param {string} legend
+ * @param {View} content
+ */
 export const fieldset = (legend, content) => html`<fieldset><legend>${legend}</legend>${content}</fieldset>`;
 
 /** Typed access to a submitted form's values. */
@@ -71,16 +83,23 @@ export class FormValues {
   /** @param {string} name */
   number = (name) => (this.optional(name) === undefined ? undefined : Number(this.text(name)));
 
-  /** @template {string} T @param {string} name @param {readonly T[]} allowed */
+  /**
+   * @template {string} T
+   * @param {string} name
+   * @param {readonly T[]} allowed
+   */
   selected = (name, allowed) => allowed.filter((value) => this.data.getAll(name).includes(value));
 
-  /** Parses one `name=value` pair per line. @param {string} name */
+  /**
+   * Parses one `name=value` pair per line.
+   * @param {string} name
+   */
   pairs(name) {
     const lines = this.text(name).split("\n").filter((line) => line.trim());
     const pairs = lines.map((line) => {
-      const at = line.indexOf("=");
-      if (at < 1) throw new Error(t("invalidPair", { line }));
-      return /** @type {const} */ ([line.slice(0, at).trim(), line.slice(at + 1).trim()]);
+      const separator = line.indexOf("=");
+      if (separator < 1) throw new Error(t("invalidPair", { line }));
+      return /** @type {const} */ ([line.slice(0, separator).trim(), line.slice(separator + 1).trim()]);
     });
     return pairs.length ? Object.fromEntries(pairs) : undefined;
   }
@@ -108,11 +127,14 @@ export function useSubmit(run) {
 
 let dialogCount = 0;
 
-/** Opens a modal dialog. The page behind it keeps refreshing. @param {(close: () => void) => View} renderDialog */
+/**
+ * Opens a modal dialog. The page behind it keeps refreshing.
+ * @param {(close: () => void) => View} renderDialog
+ */
 export function openDialog(renderDialog) {
   const id = ++dialogCount;
-  const close = () => update({ dialogs: state.dialogs.filter((dialog) => dialog.id !== id) });
-  update({ dialogs: [...state.dialogs, { id, view: renderDialog(close) }] });
+  const close = () => updateState({ dialogs: state.dialogs.filter((dialog) => dialog.id !== id) });
+  updateState({ dialogs: [...state.dialogs, { id, view: renderDialog(close) }] });
 }
 
 /** @param {{title: string, close: () => void, wide?: boolean, children?: View}} props */
@@ -135,7 +157,11 @@ export function Dialog({ title, close, wide, children }) {
   </dialog>`;
 }
 
-/** @param {string} text @param {boolean | undefined} busy @param {boolean} [danger] */
+/**
+ * @param {string} text
+ * @param {boolean | undefined} busy
+ * @param {boolean} [danger]
+ */
 export const submitButton = (text, busy, danger) =>
   html`<button class=${danger ? "destroy" : "primary"} aria-disabled=${Boolean(busy)}>${text}</button>`;
 
@@ -167,12 +193,16 @@ function FormDialog({ title, text, fields, confirm, danger, wide, run, close }) 
   </form>`);
 }
 
-/** Opens a form in a dialog. On error, the dialog stays open and keeps its input. @param {FormOptions} options */
+/**
+ * Opens a form in a dialog. On error, the dialog stays open and keeps its input.
+ * @param {FormOptions} options
+ */
 export const showForm = (options) => openDialog((close) => h(FormDialog, { ...options, close }));
 
 /**
  * Runs an easily reversible action without confirmation.
- * @param {Promise<unknown>} action @param {string} successMessage
+ * @param {Promise<unknown>} action
+ * @param {string} successMessage
  */
 export async function runAction(action, successMessage) {
   await action.then(() => notify(successMessage), (error) => notify("", error));

@@ -1,13 +1,13 @@
 // The application shell: routing, navigation, connection status, notifications and dialogs.
 import { call, followEvents } from "./api.js";
 import { ClusterPage } from "./cluster.js";
-import { badge, button, empty, errorAlert, heading, icon, note } from "./components.js";
+import { badge, button, emptyState, errorAlert, icon, note, pageHeader } from "./components.js";
 import { NAME_PATTERN } from "./forms.js";
 import { h, html, render, useLayoutEffect, useRef, useState } from "./lib.js";
 import { OverviewPage } from "./overview.js";
 import { QueuePage } from "./queue.js";
 import { SignInPage } from "./sign-in.js";
-import { browserStorage, notify, on, route, setSession, state, update, useLoad } from "./state.js";
+import { addListener, browserStorage, currentRoute, notify, setSession, state, updateState, useLoad } from "./state.js";
 import { DeadLettersPage, ResourceListPage } from "./stats.js";
 import { t } from "./text.js";
 import { TopicPage } from "./topic.js";
@@ -15,8 +15,11 @@ import { AccessPage, UserPage } from "./users.js";
 
 const SECTIONS = /** @type {const} */ (["overview", "queues", "topics", "dead", "access", "cluster"]);
 
-/** Returns the page for a route. Its key does not change when switching tabs. @param {string[]} segments */
-function page([section = "overview", name, tab, subscription, subscriptionTab]) {
+/**
+ * Returns the page for a route. Its key does not change when switching tabs.
+ * @param {string[]} segments
+ */
+function pageForRoute([section = "overview", name, tab, subscription, subscriptionTab]) {
   if (section === "overview") return h(OverviewPage, { key: section });
   if (section === "queues" && !name) return h(ResourceListPage, { key: section, kind: "queue" });
   if (section === "topics" && !name) return h(ResourceListPage, { key: section, kind: "topic" });
@@ -33,15 +36,18 @@ function page([section = "overview", name, tab, subscription, subscriptionTab]) 
   if (section === "access" && name === "users" && username) return h(UserPage, { key: `user ${tab}`, username });
   if (section === "access") return h(AccessPage, { key: section, tab: name });
   const homeLink = html`<a href="#/">${t("nav.overview")}</a>`;
-  return html`${heading({ title: t("notFound") })}
-    <div class="card">${empty(t("notFound.title"), t("notFound.text"), homeLink)}</div>`;
+  return html`${pageHeader({ title: t("notFound") })}
+    <div class="card">${emptyState(t("notFound.title"), t("notFound.text"), homeLink)}</div>`;
 }
 
-function footer() {
-  /** @param {"language" | "theme"} name @param {[string, string][]} options */
+function pageFooter() {
+  /**
+   * @param {"language" | "theme"} name
+   * @param {[string, string][]} options
+   */
   const select = (name, options) => html`<select aria-label=${t(name)} value=${state[name]} onChange=${(event) => {
     browserStorage.set("localStorage", name, event.currentTarget.value);
-    update({ [name]: event.currentTarget.value });
+    updateState({ [name]: event.currentTarget.value });
   }}>${options.map(([value, text]) => html`<option value=${value}>${text}</option>`)}</select>`;
   return html`<footer class="footer">
     <nav aria-label=${t("links")}>
@@ -62,8 +68,8 @@ async function signOut() {
   if (error) notify(t("signOut.failed"));
 }
 
-/** @param {string} current */
-function sidebar(current) {
+/** @param {string} currentSection */
+function sidebar(currentSection) {
   const tone = /** @type {const} */ ({ connecting: "plain", live: "good", lost: "bad" })[state.connection];
   return html`<header class="sidebar">
     <div class="brand">
@@ -71,7 +77,8 @@ function sidebar(current) {
       <span class="connection">${badge(t(`connection.${state.connection}`), tone)}</span>
     </div>
     <nav aria-label=${t("navigation")}>${SECTIONS.map((name) => html`
-      <a href="#/${name}" aria-current=${name === current && "page"}>${icon(name)}${t(`nav.${name}`)}</a>`)}</nav>
+      <a href="#/${name}"
+        aria-current=${name === currentSection && "page"}>${icon(name)}${t(`nav.${name}`)}</a>`)}</nav>
     <div class="account">
       ${state.me && html`<a href="#/access/account">${state.me.username}</a>`}${button(t("signOut"), signOut, "small")}
     </div>
@@ -116,10 +123,11 @@ function useFocusRecovery(main) {
 }
 
 function Console() {
-  const { segments } = route();
+  const { segments } = currentRoute();
   const main = useRef(/** @type {HTMLElement | null} */ (null));
   // Keep segments such as `..` out of request paths.
-  const view = page(segments.every((part) => new RegExp(`^${NAME_PATTERN}$`).test(part)) ? segments : ["nowhere"]);
+  const isValidRoute = segments.every((part) => new RegExp(`^${NAME_PATTERN}$`).test(part));
+  const view = pageForRoute(isValidRoute ? segments : ["nowhere"]);
   // These pages do not depend on the user's role, so they can render before the user has loaded.
   const isUserIndependent = segments.length < 2 && segments[0] !== "access" && segments[0] !== "cluster";
   const renderedKey = useRef(view.key);
@@ -128,7 +136,7 @@ function Console() {
   const { error } = useLoad(async () => {
     const { token } = state;
     const me = await call("get", "/v1/users/me", {});
-    if (token === state.token) update({ me });
+    if (token === state.token) updateState({ me });
   }, [], 10);
   useLayoutEffect(() => {
     // After navigation, move focus and scroll position to the top of the new page.
@@ -145,26 +153,27 @@ function Console() {
         <div class="banner" role="status">${state.connection === "lost" && note("warn", t("connectionLost"))}</div>
         ${state.me || isUserIndependent ? view : errorAlert(error)}
       </main>
-      ${footer()}
+      ${pageFooter()}
     </div>
   </div>`;
 }
 
 function App() {
   const [, rerender] = useState({});
-  useLayoutEffect(() => on("state", () => rerender({})), []);
+  useLayoutEffect(() => addListener("state", () => rerender({})), []);
   document.documentElement.lang = state.language;
   document.documentElement.dataset.theme = state.theme;
   const { notice, dialogs, token } = state;
-  const dismiss = html`<button type="button" class="quiet" aria-label=${t("dismiss")}
-    onClick=${() => update({ notice: undefined })}>${icon("close")}</button>`;
+  const dismissButton = html`<button type="button" class="quiet" aria-label=${t("dismiss")}
+    onClick=${() => updateState({ notice: undefined })}>${icon("close")}</button>`;
   return html`
-    ${token ? h(Console, { key: token }) : html`<div class="sign-in">${h(SignInPage, {})}${footer()}</div>`}
+    ${token ? h(Console, { key: token }) : html`<div class="sign-in">${h(SignInPage, {})}${pageFooter()}</div>`}
     <div class="notice" role="status">
-      ${notice && html`<div>${notice.error ? errorAlert(notice.error) : html`<p>${notice.text}</p>`}${dismiss}</div>`}
+      ${notice &&
+        html`<div>${notice.error ? errorAlert(notice.error) : html`<p>${notice.text}</p>`}${dismissButton}</div>`}
     </div>
     ${dialogs.map(({ id, view }) => html`<div key=${id}>${view}</div>`)}`;
 }
 
-addEventListener("hashchange", () => update({ dialogs: [] }));
+addEventListener("hashchange", () => updateState({ dialogs: [] }));
 render(h(App, {}), /** @type {HTMLElement} */ (document.getElementById("console")));

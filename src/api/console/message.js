@@ -1,12 +1,12 @@
 // The message dialog: body, delivery status and actions.
 // Bodies are untrusted. They are only ever rendered as text and downloaded as raw bytes.
 import { call } from "./api.js";
-import { badge, button, note, properties, whenLoaded } from "./components.js";
+import { badge, button, note, propertyList, whenLoaded } from "./components.js";
 import { checkField, Dialog, field, fieldset, openDialog, showForm } from "./forms.js";
 import { h, html, useState } from "./lib.js";
 import { useLoad } from "./state.js";
-import { bytes, dateTime, enumLabel, escapeBidi, relative, t } from "./text.js";
-import { move, redrive } from "./transfer.js";
+import { enumLabel, escapeBidi, formatBytes, formatDateTime, formatRelativeTime, t } from "./text.js";
+import { openMove, openRedrive } from "./transfer.js";
 /** @import { BrowsedMessage } from "tertulia-api" */
 /** @import { Source } from "./source.js" */
 
@@ -16,13 +16,16 @@ const MAX_PREVIEW_BYTES = 4096;
 const MAX_PREVIEW_TOKENS = 10_000;
 
 /** @param {BrowsedMessage} message */
-function bytesOf({ body, body_base64: encoded }) {
+function bodyBytes({ body, body_base64: encoded }) {
   if (encoded === undefined) return new TextEncoder().encode(body);
   return Uint8Array.from(atob(encoded), (character) => character.charCodeAt(0));
 }
 
-/** @param {Uint8Array} data */
-function textOf(data) {
+/**
+ * Decodes UTF-8 text, or returns undefined for binary data.
+ * @param {Uint8Array} data
+ */
+function decodeText(data) {
   try {
     const text = new TextDecoder("utf-8", { fatal: true }).decode(data);
     return /[\0-\x08\x0e-\x1f]/.test(text) ? undefined : text;
@@ -46,13 +49,13 @@ function jsonView(text) {
   }
   const tokens = text.match(/"(?:[^"\\]|\\.)*"|\{\s*\}|\[\s*\]|[{}[\],:]|[^\s{}[\],:]+/g) ?? [];
   let depth = 0;
-  const line = () => `\n${"  ".repeat(Math.min(depth, 20))}`;
-  return tokens.slice(0, MAX_PREVIEW_TOKENS + 1).map((token, at) => {
-    if (at === MAX_PREVIEW_TOKENS) return "…";
-    if (token === "{" || token === "[") return (depth += 1), token + line();
-    if (token === "}" || token === "]") return (depth -= 1), line() + token;
-    if (token === "," || token === ":") return token + (token === "," ? line() : " ");
-    const kind = tokens[at + 1] === ":" ? "key" : token.startsWith('"') ? "string" : "literal";
+  const newline = () => `\n${"  ".repeat(Math.min(depth, 20))}`;
+  return tokens.slice(0, MAX_PREVIEW_TOKENS + 1).map((token, index) => {
+    if (index === MAX_PREVIEW_TOKENS) return "…";
+    if (token === "{" || token === "[") return (depth += 1), token + newline();
+    if (token === "}" || token === "]") return (depth -= 1), newline() + token;
+    if (token === "," || token === ":") return token + (token === "," ? newline() : " ");
+    const kind = tokens[index + 1] === ":" ? "key" : token.startsWith('"') ? "string" : "literal";
     return html`<span class=${kind}>${escapeBidi(token)}</span>`;
   });
 }
@@ -62,15 +65,18 @@ function hexView(data) {
   const width = matchMedia("(max-width: 760px)").matches ? 8 : 16;
   const hex = (/** @type {number} */ value, digits = 2) => value.toString(16).padStart(digits, "0");
   const lines = [];
-  for (let at = 0; at < Math.min(data.length, MAX_PREVIEW_BYTES); at += width) {
-    const row = [...data.subarray(at, at + width)];
+  for (let offset = 0; offset < Math.min(data.length, MAX_PREVIEW_BYTES); offset += width) {
+    const row = [...data.subarray(offset, offset + width)];
     const ascii = row.map((byte) => (byte >= 32 && byte < 127 ? String.fromCharCode(byte) : "·")).join("");
-    lines.push(`${hex(at, 4)}  ${row.map((byte) => hex(byte)).join(" ").padEnd(width * 3)} ${ascii}`);
+    lines.push(`${hex(offset, 4)}  ${row.map((byte) => hex(byte)).join(" ").padEnd(width * 3)} ${ascii}`);
   }
   return lines.join("\n");
 }
 
-/** @param {string} id @param {Uint8Array<ArrayBuffer>} data */
+/**
+ * @param {string} id
+ * @param {Uint8Array<ArrayBuffer>} data
+ */
 function download(id, data) {
   const href = URL.createObjectURL(new Blob([data], { type: "application/octet-stream" }));
   Object.assign(document.createElement("a"), { href, download: `${id}.bin` }).click();
@@ -79,8 +85,8 @@ function download(id, data) {
 
 /** @param {BrowsedMessage} message */
 function bodyViews(message) {
-  const data = bytesOf(message);
-  const text = message.body ?? textOf(data);
+  const data = bodyBytes(message);
+  const text = message.body ?? decodeText(data);
   const views = {
     json: jsonView(text),
     text: text && escapeBidi(text.slice(0, MAX_PREVIEW_CHARS)),
@@ -95,7 +101,7 @@ function bodyViews(message) {
 }
 
 /** @param {{message: BrowsedMessage}} props */
-function Body({ message }) {
+function MessageBody({ message }) {
   const [{ data, views, isTruncated }] = useState(() => bodyViews(message));
   const formats = /** @type {const} */ (["json", "text", "bytes"]).filter((name) => views[name] !== undefined);
   const [format, setFormat] = useState(formats[0] ?? "bytes");
@@ -105,7 +111,7 @@ function Body({ message }) {
         type="button" aria-pressed=${name === format} onClick=${() => setFormat(name)}>
         ${t(`format.${name}`)}</button>`)}
       </div>
-      <p class="muted">${bytes(data.length)}</p>
+      <p class="muted">${formatBytes(data.length)}</p>
       ${button(t("body.download"), () => download(message.id, data), "small")}
     </div>
     <pre class=${format} tabindex="0" role="region" aria-label=${t("body")}>
@@ -114,14 +120,19 @@ function Body({ message }) {
   </div>`;
 }
 
-/** Explains why a message is not being delivered. @param {BrowsedMessage} message @param {Source} source */
+/**
+ * Explains why a message is not being delivered.
+ * @param {BrowsedMessage} message
+ * @param {Source} source
+ */
 function deliveryStatus(message, { view }) {
   const { state, dead_letter: deadLetter, lease_expires_at: expiresAt, ready_at: readyAt, failure_count: n } = message;
   if (state === "leased") {
-    return t("delivery.leased", { name: message.leased_by ?? "?", when: expiresAt ? relative(expiresAt) : "" });
+    const when = expiresAt ? formatRelativeTime(expiresAt) : "";
+    return t("delivery.leased", { name: message.leased_by ?? "?", when });
   }
   if (state === "delayed") {
-    return t(n ? "delivery.backoff" : "delivery.delayed", { n, when: readyAt ? relative(readyAt) : "" });
+    return t(n ? "delivery.backoff" : "delivery.delayed", { n, when: readyAt ? formatRelativeTime(readyAt) : "" });
   }
   if (state === "dead") {
     return t("delivery.dead", { reason: enumLabel("deadReason", deadLetter?.reason ?? "max_failures") });
@@ -134,8 +145,12 @@ function deliveryStatus(message, { view }) {
   return t(view.stats?.consumers_waiting || view.stats?.leased ? "delivery.ready" : "delivery.noConsumers");
 }
 
-/** @param {Source} source @param {string} id @param {() => void} [done] */
-export function forceRelease({ calls }, id, done) {
+/**
+ * @param {Source} source
+ * @param {string} id
+ * @param {() => void} [onDone]
+ */
+export function openForceRelease({ calls }, id, onDone) {
   const outcomes = /** @type {const} */ (["requeue", "failed", "poison"]);
   showForm({
     title: t("lease.forceRelease"),
@@ -147,14 +162,18 @@ export function forceRelease({ calls }, id, done) {
     async run(values) {
       const [outcome] = values.selected("outcome", outcomes);
       await calls.forceRelease(id, { outcome, reason: values.optional("reason") });
-      done?.();
+      onDone?.();
       return t("lease.done");
     },
   });
 }
 
-/** @param {string} queue @param {string[]} ids @param {() => void} [done] */
-export const deleteMessages = (queue, ids, done) => showForm({
+/**
+ * @param {string} queue
+ * @param {string[]} ids
+ * @param {() => void} [onDone]
+ */
+export const openDeleteMessages = (queue, ids, onDone) => showForm({
   title: t("message.deleteTitle", { n: ids.length }),
   text: t("message.deleteText"),
   confirm: t("delete"),
@@ -163,13 +182,17 @@ export const deleteMessages = (queue, ids, done) => showForm({
     for (const message_id of ids) {
       await call("delete", "/v1/queues/{queue}/messages/{message_id}", { path: { queue, message_id } });
     }
-    done?.();
+    onDone?.();
     return t("purge.done", { n: ids.length });
   },
 });
 
-/** @param {string} queue @param {string} message_id @param {() => void} done */
-const reschedule = (queue, message_id, done) => showForm({
+/**
+ * @param {string} queue
+ * @param {string} message_id
+ * @param {() => void} onDone
+ */
+const openReschedule = (queue, message_id, onDone) => showForm({
   title: t("reschedule"),
   text: t("reschedule.text"),
   fields: field("delay", t("reschedule.delay"), { value: 0, input: { type: "number", min: 0, required: true } }),
@@ -178,22 +201,26 @@ const reschedule = (queue, message_id, done) => showForm({
     const body = { delay_seconds: values.number("delay") };
     const path = { queue, message_id };
     const { ready_at } = await call("patch", "/v1/queues/{queue}/messages/{message_id}", { path, body });
-    done();
-    return t("reschedule.done", { time: dateTime(ready_at) });
+    onDone();
+    return t("reschedule.done", { time: formatDateTime(ready_at) });
   },
 });
 
-/** @param {BrowsedMessage} message @param {Source} source @param {() => void} close */
-function actions({ id, state, dead_letter: deadLetter, receive_count: received }, source, close) {
+/**
+ * @param {BrowsedMessage} message
+ * @param {Source} source
+ * @param {() => void} close
+ */
+function messageActions({ id, state, dead_letter: deadLetter, receive_count: received }, source, close) {
   const { queue } = source;
   return html`<div class="bottom"><div class="actions">
-    ${queue && button(t("delete"), () => deleteMessages(queue, [id], close), "danger")}
+    ${queue && button(t("delete"), () => openDeleteMessages(queue, [id], close), "danger")}
     ${queue && source.can("receive") && state !== "leased" &&
-      button(t("move"), () => (close(), move(queue, [id])))}
-    ${queue && state === "delayed" && !received && button(t("reschedule"), () => reschedule(queue, id, close))}
-    ${state === "leased" && button(t("lease.forceRelease"), () => forceRelease(source, id, close), "primary")}
+      button(t("move"), () => (close(), openMove(queue, [id])))}
+    ${queue && state === "delayed" && !received && button(t("reschedule"), () => openReschedule(queue, id, close))}
+    ${state === "leased" && button(t("lease.forceRelease"), () => openForceRelease(source, id, close), "primary")}
     ${state !== "leased" && (deadLetter || state === "dead") &&
-      button(t("redrive"), () => (close(), redrive(source, [id])), "primary")}
+      button(t("redrive"), () => (close(), openRedrive(source, [id])), "primary")}
   </div></div>`;
 }
 
@@ -212,11 +239,11 @@ function MessageDialog({ source, id, close }) {
     return html`
       ${note("info", html`<strong>${t("delivery")}</strong><p>${deliveryStatus(message, source)}</p>
         <p class="hint">${t("delivery.details")} <span lang="en">${message.explanation}</span></p>`)}
-      ${h(Body, { message })}
-      ${properties([
+      ${h(MessageBody, { message })}
+      ${propertyList([
         [t("state"), stateBadge(message.state)],
         [t("sender"), message.sender],
-        [t("sent"), dateTime(message.sent_at)],
+        [t("sent"), formatDateTime(message.sent_at)],
         [t("contentType"), message.content_type],
         [t("receiveCount"), message.receive_count],
         [t("failures"), message.failure_count],
@@ -224,24 +251,25 @@ function MessageDialog({ source, id, close }) {
         [t("routingKey"), message.routing_key],
         [t("topic"), message.topic],
         [t("dead.origin"), deadLetter?.source_queue],
-        [t("dead.time"), deadLetter && dateTime(deadLetter.dead_lettered_at)],
+        [t("dead.time"), deadLetter && formatDateTime(deadLetter.dead_lettered_at)],
         [t("reason"), deadLetter &&
           escapeBidi([enumLabel("deadReason", deadLetter.reason), deadLetter.detail].filter(Boolean).join(": "))],
         [t("attributes"), pairs.length > 0 && html`<div class="inline-list">${pairs}</div>`],
         ["traceparent", message.traceparent],
         [t("id"), html`<code>${message.id}</code>`],
       ])}
-      ${source.can("manage") && actions(message, source, close)}`;
+      ${source.can("manage") && messageActions(message, source, close)}`;
   })}</div>`);
 }
 
 /**
  * A button that shows the start of the body and opens the message.
- * @param {Source} source @param {BrowsedMessage} message
+ * @param {Source} source
+ * @param {BrowsedMessage} message
  */
-export function preview(source, { id, body, body_base64: encoded, content_type: type }) {
+export function previewButton(source, { id, body, body_base64: encoded, content_type: type }) {
   const size = encoded && Math.floor((encoded.replace(/=+$/, "").length * 3) / 4);
-  const text = size ? `${type} · ${bytes(size)}` : body?.slice(0, 200).trim() || t("body.empty");
+  const text = size ? `${type} · ${formatBytes(size)}` : body?.slice(0, 200).trim() || t("body.empty");
   const openMessage = () => openDialog((close) => h(MessageDialog, { source, id, close }));
   return button(escapeBidi(text), openMessage, "link preview");
 }

@@ -1,20 +1,21 @@
 // The Messages and Consumers tabs, which browse a queue or subscription without consuming from it.
-import { actionColumn, button, card, count, empty, properties, table, timestamp, usePagination } from "./components.js";
-import { useSelection, whenLoaded } from "./components.js";
+import { actionColumn, button, card, countCell, emptyState, propertyList, table, timestamp } from "./components.js";
+import { usePagination, useSelection, whenLoaded } from "./components.js";
 import { html, useState } from "./lib.js";
-import { deleteMessages, forceRelease, preview, stateBadge } from "./message.js";
+import { openDeleteMessages, openForceRelease, previewButton, stateBadge } from "./message.js";
 import { refresh, useLoad } from "./state.js";
-import { number, t } from "./text.js";
-import { move } from "./transfer.js";
+import { formatNumber, t } from "./text.js";
+import { openMove } from "./transfer.js";
 /** @import { BrowsedMessage, MessageState } from "tertulia-api" */
 /** @import { Source } from "./source.js" */
 
 const MESSAGE_PAGE_SIZE = 50;
-const FILTERS = /** @type {const} */ ([undefined, "ready", "leased", "delayed", "dead"]);
+const STATE_FILTERS = /** @type {const} */ ([undefined, "ready", "leased", "delayed", "dead"]);
 
 /**
  * Loads a page of messages. There is no auto-refresh: bodies are large, and rows would move under the pointer.
- * @param {Source} source @param {MessageState | undefined} state
+ * @param {Source} source
+ * @param {MessageState | undefined} state
  */
 function useMessages(source, state) {
   const { cursor, footer } = usePagination(state ?? "");
@@ -31,26 +32,27 @@ export function Messages({ source }) {
   const n = selection.ids.length;
   return html`<div class="card">
     <div class="toolbar">
-      <div class="segments" role="group" aria-label=${t("state")}>${FILTERS.map((name) => html`<button type="button"
-        aria-pressed=${name === state} onClick=${() => setState(name)}>
+      <div class="segments" role="group" aria-label=${t("state")}>${STATE_FILTERS.map((name) => html`<button
+        type="button" aria-pressed=${name === state} onClick=${() => setState(name)}>
         ${t(name ? `metric.${name}` : "all")}</button>`)}
       </div>
       <div class="actions">
         ${queue && n > 0 && [
-          source.can("receive") && button(t("move.selected", { n }), () => move(queue, selection.ids), "small"),
-          button(t("delete.selected", { n }), () => deleteMessages(queue, selection.ids), "small danger"),
+          source.can("receive") && button(t("move.selected", { n }), () => openMove(queue, selection.ids), "small"),
+          button(t("delete.selected", { n }), () => openDeleteMessages(queue, selection.ids), "small danger"),
         ]}
         ${button(t("refresh"), refresh, "small")}
       </div>
     </div>
     ${whenLoaded(loaded, ({ items, next_cursor }) => html`
-      ${items.length === 0 ? empty(t("messages.none"), t(next_cursor ? "messages.tryNextPage" : "messages.noneText"))
+      ${items.length === 0
+        ? emptyState(t("messages.none"), t(next_cursor ? "messages.tryNextPage" : "messages.noneText"))
         : table(t("messages"), items, ({ id }) => id, [
           queue !== undefined && selection.column(items),
-          { head: t("body"), style: "grow", cell: (message) => preview(source, message) },
+          { head: t("body"), style: "grow", cell: (message) => previewButton(source, message) },
           { head: t("state"), style: "fit", cell: (message) => stateBadge(message.state) },
           { head: t("sender"), style: "wide fit", cell: (message) => message.sender },
-          { head: t("failures"), style: "wide number", cell: (message) => count(message.failure_count) },
+          { head: t("failures"), style: "wide number", cell: (message) => countCell(message.failure_count) },
           { head: t("sent"), style: "wide number", cell: (message) => timestamp(message.sent_at) },
         ])}
       ${footer(next_cursor, items.length > 0 && t("messages.readOnly"))}`)}
@@ -58,10 +60,10 @@ export function Messages({ source }) {
 }
 
 /** @param {BrowsedMessage[]} messages */
-function leaseHolders(messages) {
+function formatLeaseHolders(messages) {
   const counts = new Map();
   for (const { leased_by: name = "?" } of messages) counts.set(name, (counts.get(name) ?? 0) + 1);
-  return [...counts].map(([name, n]) => `${name} (${number(n)})`).join(", ");
+  return [...counts].map(([name, n]) => `${name} (${formatNumber(n)})`).join(", ");
 }
 
 /** @param {{source: Source}} props */
@@ -70,24 +72,24 @@ export function Consumers({ source }) {
   const { stats } = source.view;
   const actions = button(t("refresh"), refresh, "small");
   return card({ title: t("consumers"), lead: t("consumers.lead"), actions }, html`
-    ${properties([
-      [t("consumersWaiting"), stats && number(stats.consumers_waiting)],
-      [t("metric.leased"), stats && loaded.data?.next_cursor && number(stats.leased)],
+    ${propertyList([
+      [t("consumersWaiting"), stats && formatNumber(stats.consumers_waiting)],
+      [t("metric.leased"), stats && loaded.data?.next_cursor && formatNumber(stats.leased)],
       [
         t(loaded.data?.next_cursor ? "consumers.holdersOnPage" : "consumers.holders"),
-        leaseHolders(loaded.data?.items ?? []),
+        formatLeaseHolders(loaded.data?.items ?? []),
       ],
     ])}
     ${whenLoaded(loaded, ({ items, next_cursor }) => html`
-      ${items.length === 0 ? empty(t("consumers.none"), t("consumers.noneText"))
+      ${items.length === 0 ? emptyState(t("consumers.none"), t("consumers.noneText"))
         : table(t("consumers"), items, ({ id }) => id, [
-          { head: t("body"), style: "grow", cell: (message) => preview(source, message) },
+          { head: t("body"), style: "grow", cell: (message) => previewButton(source, message) },
           { head: t("consumers.leasedBy"), style: "fit", cell: (message) => message.leased_by },
-          { head: t("receiveCount"), style: "wide number", cell: (message) => count(message.receive_count) },
+          { head: t("receiveCount"), style: "wide number", cell: (message) => countCell(message.receive_count) },
           { head: t("lease.expires"), style: "wide number", cell: ({ lease_expires_at: expiresAt }) =>
             expiresAt && timestamp(expiresAt) },
           source.can("manage") &&
-            actionColumn(({ id }) => button(t("lease.forceRelease"), () => forceRelease(source, id), "small", id)),
+            actionColumn(({ id }) => button(t("lease.forceRelease"), () => openForceRelease(source, id), "small", id)),
         ])}
       ${footer(next_cursor)}`)}`);
 }

@@ -1,13 +1,13 @@
 // The overview page: issues that need attention, totals and nodes.
 import { call } from "./api.js";
-import { Charts, tiles } from "./charts.js";
-import { byName, nameOf, nodeBadges } from "./cluster.js";
-import { card, empty, heading, icon, note, table, whenLoaded } from "./components.js";
+import { Charts, statTiles } from "./charts.js";
+import { membersByName, nodeBadges, nodeName } from "./cluster.js";
+import { card, emptyState, icon, note, pageHeader, table, whenLoaded } from "./components.js";
 import { h, html } from "./lib.js";
-import { deadLetterCount, hrefOf, STUCK_SECONDS } from "./source.js";
+import { deadLetterCount, sourceHref, STUCK_SECONDS } from "./source.js";
 import { state, useLoad } from "./state.js";
-import { statsColumns, updatedAgo } from "./stats.js";
-import { span, t } from "./text.js";
+import { formatStatsAge, statsColumns } from "./stats.js";
+import { formatDuration, t } from "./text.js";
 /** @import { ClusterView, MemberView, ResourceStats } from "tertulia-api" */
 /** @typedef {{tone: "bad" | "warn" | "info", title: string, remedy: string, href: string, link: string}} Issue */
 
@@ -18,17 +18,21 @@ const [STUCK_SCAN_ROWS, BACKLOG_ROWS] = [50, 5];
 /** Brief replica lag is normal, so only longer lag is reported. */
 const REPLICA_LAG_SECONDS = 30;
 
-/** @param {MemberView} member @returns {Issue[]} */
+/**
+ * @param {MemberView} member
+ * @returns {Issue[]}
+ */
 function nodeIssues(member) {
   const { state: status, disk, clock_offset_seconds: offset, replicas_pending: pending } = member;
   /**
    * @param {"down" | "suspect" | "diskFull" | "diskLow" | "corrupt" | "clockAhead" | "clockBehind" | "lagging"
    *   | "replicating" | "changing" | "nonMember"} kind
-   * @param {Issue["tone"]} tone @param {number} n
+   * @param {Issue["tone"]} tone
+   * @param {number} n
    */
   const issue = (kind, tone, n = 0) => ({
     tone,
-    title: t(`issue.${kind}`, { name: nameOf(member), n, span: span(Math.abs(offset)) }),
+    title: t(`issue.${kind}`, { name: nodeName(member), n, span: formatDuration(Math.abs(offset)) }),
     remedy: t(`remedy.${kind}`),
     href: "#/cluster",
     link: t("open.cluster"),
@@ -48,7 +52,10 @@ function nodeIssues(member) {
   ].filter((found) => found !== false);
 }
 
-/** @param {ClusterView | undefined} cluster @returns {Issue[]} */
+/**
+ * @param {ClusterView | undefined} cluster
+ * @returns {Issue[]}
+ */
 function clusterIssues(cluster) {
   const found = cluster?.members.flatMap(nodeIssues) ?? [];
   if (!cluster || cluster.healthy || found.length > 0) return found;
@@ -58,92 +65,112 @@ function clusterIssues(cluster) {
   return [{ tone: "info", title, remedy, href: "#/cluster", link }];
 }
 
-/** @param {ResourceStats[]} oldest @param {ResourceStats[]} mostDead @returns {Issue[]} */
+/**
+ * @param {ResourceStats[]} oldest
+ * @param {ResourceStats[]} mostDead
+ * @returns {Issue[]}
+ */
 function backlogIssues(oldest, mostDead) {
   const waiting = oldest.filter((row) => row.ready > 0 && !row.is_dead_letter_queue)
     .filter((row) => row.paused || row.oldest_age_seconds >= STUCK_SECONDS);
   const dead = mostDead.filter((row) => deadLetterCount(row) > 0);
-  /** @param {ResourceStats} row @returns {Issue} */
-  function stuck(row) {
+  /**
+   * @param {ResourceStats} row
+   * @returns {Issue}
+   */
+  function stuckIssue(row) {
     const kind = row.paused ? "paused" : row.leased || row.consumers_waiting || row.out_per_second ? "slow" : "idle";
-    const title = t(`issue.${kind}`, { name: row.name, n: row.ready, span: span(row.oldest_age_seconds) });
-    const href = hrefOf(row.name) + (kind === "slow" ? "/consumers" : "");
+    const title = t(`issue.${kind}`, { name: row.name, n: row.ready, span: formatDuration(row.oldest_age_seconds) });
+    const href = sourceHref(row.name) + (kind === "slow" ? "/consumers" : "");
     return { tone: "warn", title, remedy: t(`remedy.${kind}`), href, link: t("open") };
   }
-  /** @param {ResourceStats} row @returns {Issue} */
-  const deadLetters = (row) => ({
+  /**
+   * @param {ResourceStats} row
+   * @returns {Issue}
+   */
+  const deadLetterIssue = (row) => ({
     tone: "warn",
     title: t("issue.deadLetters", { name: row.name, n: deadLetterCount(row) }),
     remedy: t("remedy.deadLetters"),
-    href: `${hrefOf(row.name)}/dead`,
+    href: `${sourceHref(row.name)}/dead`,
     link: t("dead.review"),
   });
   /**
-   * @param {ResourceStats[]} rows @param {"moreWaiting" | "moreDeadLetters"} kind @param {string} href
+   * @param {ResourceStats[]} rows
+   * @param {"moreWaiting" | "moreDeadLetters"} kind
+   * @param {string} href
    * @returns {Issue[]}
    */
-  const overflow = (rows, kind, href) =>
+  const overflowIssue = (rows, kind, href) =>
     (rows.length > MAX_LISTED_ISSUES
       ? [{ tone: "info", title: t(`issue.${kind}`), remedy: "", href, link: t("showAll") }]
       : []);
   return [
-    ...waiting.slice(0, MAX_LISTED_ISSUES).map(stuck), ...dead.slice(0, MAX_LISTED_ISSUES).map(deadLetters),
-    ...overflow(waiting, "moreWaiting", "#/queues?sort=oldest_age"), ...overflow(dead, "moreDeadLetters", "#/dead"),
+    ...waiting.slice(0, MAX_LISTED_ISSUES).map(stuckIssue),
+    ...dead.slice(0, MAX_LISTED_ISSUES).map(deadLetterIssue),
+    ...overflowIssue(waiting, "moreWaiting", "#/queues?sort=oldest_age"),
+    ...overflowIssue(dead, "moreDeadLetters", "#/dead"),
   ];
 }
 
-/** Lists issues, most severe first. @param {Issue[]} issues */
+/**
+ * Lists issues, most severe first.
+ * @param {Issue[]} issues
+ */
 function issuesCard(issues) {
   if (issues.length === 0) return note("good", html`<strong>${t("noIssues")}</strong><p>${t("noIssues.text")}</p>`);
   const ordered = ["bad", "warn", "info"].flatMap((tone) => issues.filter((issue) => issue.tone === tone));
   return card({ title: t("attention") }, html`<ul class="rows issues">
-    ${ordered.map(({ tone, title, remedy, href, link }, at) => html`<li key=${href + at} class=${tone}>
+    ${ordered.map(({ tone, title, remedy, href, link }, index) => html`<li key=${href + index} class=${tone}>
       ${icon(tone)}<div><strong>${title}</strong><p class="muted">${remedy}</p></div>
       <a class="button small" href=${href} aria-label="${link}: ${title}">${link}</a></li>`)}</ul>`);
 }
 
 /** @param {ClusterView} cluster */
-const nodes = (cluster) => card({ title: t("nodes") }, html`<ul class="rows">
-  ${byName(cluster).map((member) => html`<li key=${member.node}>
-    <div>${nameOf(member)}${member.zone && html`<p class="hint">${t("zone")} ${member.zone}</p>`}</div>
+const nodesCard = (cluster) => card({ title: t("nodes") }, html`<ul class="rows">
+  ${membersByName(cluster).map((member) => html`<li key=${member.node}>
+    <div>${nodeName(member)}${member.zone && html`<p class="hint">${t("zone")} ${member.zone}</p>`}</div>
     ${nodeBadges(member)}</li>`)}</ul>`);
 
-/** @param {"oldest_age" | "dead_letters" | "ready"} sort @param {number} limit */
-const topBy = (sort, limit) => call("get", "/v1/stats", { query: { sort, limit } });
+/**
+ * @param {"oldest_age" | "dead_letters" | "ready"} sort
+ * @param {number} limit
+ */
+const fetchTopStats = (sort, limit) => call("get", "/v1/stats", { query: { sort, limit } });
 
 /** @param {ResourceStats[]} rows Sorted by ready messages, descending. */
 function largestBacklogsCard(rows) {
   const columns = statsColumns().filter(({ style }) => !style?.includes("widest")).slice(0, 5);
-  const all = html`<a href="#/queues?sort=ready">${t("showAll")}</a>`;
+  const showAllLink = html`<a href="#/queues?sort=ready">${t("showAll")}</a>`;
   const queuesLink = html`<a href="#/queues">${t("open.queues")}</a>`;
   const waiting = rows.filter((row) => row.ready > 0);
-  const emptyState = rows[0]
-    ? empty(t("largestBacklogs.none"), t("largestBacklogs.noneText"))
-    : empty(t("queue.none"), t("queue.noneText"), queuesLink);
-  return card({ title: t("largestBacklogs"), actions: rows[0] && all },
-    waiting.length ? table(t("largestBacklogs"), waiting, (row) => row.name, columns) : emptyState);
+  const placeholder = rows[0]
+    ? emptyState(t("largestBacklogs.none"), t("largestBacklogs.noneText"))
+    : emptyState(t("queue.none"), t("queue.noneText"), queuesLink);
+  return card({ title: t("largestBacklogs"), actions: rows[0] && showAllLink },
+    waiting.length ? table(t("largestBacklogs"), waiting, (row) => row.name, columns) : placeholder);
 }
 
-const loadLists = () => Promise.all([
-  topBy("oldest_age", STUCK_SCAN_ROWS),
-  topBy("dead_letters", MAX_LISTED_ISSUES + 1),
-  topBy("ready", BACKLOG_ROWS),
+const loadOverviewStats = () => Promise.all([
+  fetchTopStats("oldest_age", STUCK_SCAN_ROWS),
+  fetchTopStats("dead_letters", MAX_LISTED_ISSUES + 1),
+  fetchTopStats("ready", BACKLOG_ROWS),
 ]);
 
 export function OverviewPage() {
-  const loaded = useLoad(loadLists, []);
+  const loaded = useLoad(loadOverviewStats, []);
   const { cluster, totals } = state;
   const [oldest, , largest] = loaded.data ?? [];
-  return html`${heading({ title: t("nav.overview"), lead: oldest?.items[0] && updatedAgo(oldest.stats_age_ms) })}
+  return html`${pageHeader({ title: t("nav.overview"), lead: oldest?.items[0] && formatStatsAge(oldest.stats_age_ms) })}
     ${whenLoaded(loaded, ([oldest, mostDead]) => {
       const issues = [...clusterIssues(cluster), ...backlogIssues(oldest.items, mostDead.items)];
       // Report "no issues" only while the cluster state is live.
       return (issues.length > 0 || (cluster && state.connection === "live")) && issuesCard(issues);
     })}
-    ${tiles(totals)}
+    ${statTiles(totals)}
     ${h(Charts, null)}
     <div class="split">
       ${largest && largestBacklogsCard(largest.items)}
-      ${cluster && nodes(cluster)}
+      ${cluster && nodesCard(cluster)}
     </div>`;
 }

@@ -1,19 +1,19 @@
 // The detail page for a queue or subscription.
-import { call, codeOf } from "./api.js";
-import { Charts, tiles } from "./charts.js";
-import { badge, button, card, errorAlert, heading, note, properties, tabs, timestamp } from "./components.js";
+import { call, errorCode } from "./api.js";
+import { Charts, statTiles } from "./charts.js";
+import { badge, button, card, errorAlert, note, pageHeader, propertyList, tabs, timestamp } from "./components.js";
 import { whenLoaded } from "./components.js";
 import { DeadLetters } from "./dead-letters.js";
 import { checkField, fieldset, runAction, showForm } from "./forms.js";
 import { h, html } from "./lib.js";
 import { Consumers, Messages } from "./messages.js";
-import { send } from "./send.js";
+import { openSendMessage } from "./send.js";
 import { dangerCard, Grants, permissionBadges, QUEUE_SETTINGS, settingsCard } from "./settings.js";
 import { SUBSCRIPTION_SETTINGS } from "./settings.js";
-import { hrefOf, loadSource, STUCK_SECONDS, targetQueue } from "./source.js";
+import { loadSource, sourceHref, STUCK_SECONDS, targetQueue } from "./source.js";
 import { isOwner, state, useLoad } from "./state.js";
-import { enumLabel, span, t } from "./text.js";
-import { move } from "./transfer.js";
+import { enumLabel, formatDuration, t } from "./text.js";
+import { openMove } from "./transfer.js";
 /** @import { ResourceStats, SubscriptionFilter } from "tertulia-api" */
 /** @import { Source } from "./source.js" */
 
@@ -25,12 +25,15 @@ export function filterView({ routing_key: key, attributes = {} } = {}) {
   return html`<div class="inline-list">${chips}</div>`;
 }
 
-/** @param {Source} source @param {boolean} paused */
+/**
+ * @param {Source} source
+ * @param {boolean} paused
+ */
 const setPaused = ({ name, calls }, paused) =>
   runAction(calls.update({ paused }), t(paused ? "pause.done" : "resume.done", { name }));
 
 /** @param {Source} source */
-const purge = ({ name, calls }) => showForm({
+const openPurge = ({ name, calls }) => showForm({
   title: t("purge.title", { name }),
   text: t("purge.text"),
   confirm: t("purge"),
@@ -39,7 +42,7 @@ const purge = ({ name, calls }) => showForm({
 });
 
 /** @param {string} queue */
-function deleteQueue(queue) {
+function openDeleteQueue(queue) {
   const modes = /** @type {const} */ (["if_empty", "drain", "discard"]);
   showForm({
     title: t("delete.title", { name: queue }),
@@ -56,8 +59,11 @@ function deleteQueue(queue) {
   });
 }
 
-/** @param {string} topic @param {string} subscription */
-const deleteSubscription = (topic, subscription) => showForm({
+/**
+ * @param {string} topic
+ * @param {string} subscription
+ */
+const openDeleteSubscription = (topic, subscription) => showForm({
   title: t("delete.title", { name: subscription }),
   text: t("subscription.deleteText"),
   confirm: t("delete"),
@@ -69,28 +75,38 @@ const deleteSubscription = (topic, subscription) => showForm({
   },
 });
 
-/** Warnings about anything that is blocking delivery. @param {Source} source @param {number} deadLetters */
+/**
+ * Warnings about anything that is blocking delivery.
+ * @param {Source} source
+ * @param {number} deadLetters
+ */
 function deliveryWarnings({ name, view, can }, deadLetters) {
   const { stats, config } = view;
   const isIdle = stats && stats.ready > 0 && !stats.leased && !stats.consumers_waiting && deadLetters <= stats.dead;
-  const review = can("browse") && html`<a class="button small" href="${hrefOf(name)}/dead">${t("dead.review")}</a>`;
+  const reviewLink = can("browse") &&
+    html`<a class="button small" href="${sourceHref(name)}/dead">${t("dead.review")}</a>`;
   return [
     config.paused && note("warn", t("warning.paused")),
     "state" in view && view.state === "draining" && note("info", t("warning.draining")),
     "status" in view && view.status !== "active" &&
       note("bad", html`${t("warning.suspended")}<p lang="en">${view.status_detail}</p>`),
     !config.paused && isIdle && stats.oldest_age_seconds >= STUCK_SECONDS &&
-      note("warn", t(targetQueue(view) ? "warning.link" : "warning.idle", { span: span(stats.oldest_age_seconds) })),
+      note("warn", t(targetQueue(view) ? "warning.link" : "warning.idle", {
+        span: formatDuration(stats.oldest_age_seconds),
+      })),
     stats && stats.leased >= (config.max_in_flight ?? Infinity) && note("warn", t("warning.inFlight")),
     stats && config.dead_letter_queue !== name && deadLetters > 0 &&
-      note("warn", t("warning.dead", { n: deadLetters }), review),
+      note("warn", t("warning.dead", { n: deadLetters }), reviewLink),
   ];
 }
 
-/** @param {Source} source @param {number} deadLetters */
+/**
+ * @param {Source} source
+ * @param {number} deadLetters
+ */
 function queueSummaryTab(source, deadLetters) {
   const { view, queue } = source;
-  const link = (/** @type {string} */ name) => html`<a href=${hrefOf(name)}>${name}</a>`;
+  const link = (/** @type {string} */ name) => html`<a href=${sourceHref(name)}>${name}</a>`;
   const replicas = view.stats?.replicas.map(({ node, state: status }) => {
     const address = state.cluster?.members.find((member) => member.node === node)?.address || node;
     return badge(`${address} · ${enumLabel("replica", status)}`, status === "in_sync" ? "plain" : "warn");
@@ -98,9 +114,9 @@ function queueSummaryTab(source, deadLetters) {
   const links = "source_subscriptions" in view &&
     view.source_subscriptions?.map((from) => link(`${from.topic}/${from.subscription}`));
   const resource = "topic" in view ? { topic: view.topic, subscription: view.name } : { queue };
-  return html`${deliveryWarnings(source, deadLetters)}${tiles(view.stats)}
+  return html`${deliveryWarnings(source, deadLetters)}${statTiles(view.stats)}
     ${h(Charts, resource)}
-    ${card({ title: t("details") }, properties([
+    ${card({ title: t("details") }, propertyList([
       [t("owner"), view.owner],
       [t("created"), timestamp(view.created_at)],
       [t("consumersWaiting"), view.stats?.consumers_waiting],
@@ -118,12 +134,14 @@ function queueSummaryTab(source, deadLetters) {
 function queueSettingsTab(source) {
   const { view, queue, calls, can } = source;
   const save = can("manage") && calls.update;
-  const remove = "topic" in view ? () => deleteSubscription(view.topic, view.name) : () => deleteQueue(view.name);
+  const remove = "topic" in view
+    ? () => openDeleteSubscription(view.topic, view.name)
+    : () => openDeleteQueue(view.name);
   // A subscription is visible only to its creator and the topic's owner, and both can delete it.
   const canDelete = !queue || isOwner(view);
   return html`${settingsCard(queue ? QUEUE_SETTINGS : SUBSCRIPTION_SETTINGS, view, save)}
     ${dangerCard([
-      can("manage") && !targetQueue(view) && [t("purge.lead"), button(t("purge"), () => purge(source), "danger")],
+      can("manage") && !targetQueue(view) && [t("purge.lead"), button(t("purge"), () => openPurge(source), "danger")],
       canDelete && [
         t(queue ? "queue.deleteLead" : "subscription.deleteText"),
         button(t(queue ? "queue.delete" : "subscription.delete"), remove, "danger"),
@@ -141,12 +159,16 @@ async function loadListStats(name) {
   return (await call("get", "/v1/stats", { query })).items.find((row) => row.name === name);
 }
 
-/** @param {Source} source @param {ResourceStats | undefined} listStats @param {string | undefined} tab */
-function sections(source, listStats, tab) {
+/**
+ * @param {Source} source
+ * @param {ResourceStats | undefined} listStats
+ * @param {string | undefined} tab
+ */
+function sourceTabs(source, listStats, tab) {
   const { name, view, queue, can } = source;
   const { ready = 0, leased = 0, delayed = 0, dead = 0 } = view.stats ?? {};
   const deadLetters = dead + (listStats?.is_dead_letter_queue ? ready + leased + delayed : 0);
-  return tabs(hrefOf(name), tab, [
+  return tabs(sourceHref(name), tab, [
     { id: "summary", text: t("summary"), view: () => queueSummaryTab(source, deadLetters) },
     can("browse") && { id: "messages", text: t("messages"), view: () => h(Messages, { source }) },
     can("browse") && { id: "consumers", text: t("consumers"), count: leased, view: () => h(Consumers, { source }) },
@@ -171,18 +193,20 @@ export function QueuePage({ name, tab }) {
   const breadcrumbs = subscription
     ? [[t("nav.topics"), "#/topics"], [first, `#/topics/${first}`]]
     : [[t("nav.queues"), "#/queues"]];
-  const isUnavailable = /not-found|forbidden|not-owner/.test(codeOf(loaded.error) ?? "");
+  const isUnavailable = /not-found|forbidden|not-owner/.test(errorCode(loaded.error) ?? "");
   const source = isUnavailable ? undefined : loaded.data;
   const paused = Boolean(source?.view.config.paused);
-  return html`${heading({
+  return html`${pageHeader({
     title: subscription ?? first,
     breadcrumbs,
     badges: paused && badge(t("paused"), "warn"),
     actions: source && [
       source.can("manage") && button(t(paused ? "resume" : "pause"), () => setPaused(source, !paused)),
-      source.can("manage") && source.can("receive") && source.queue && button(t("move.all"), () => move(name)),
-      source.can("send") && button(t("send"), () => send("queue", name), "primary"),
+      source.can("manage") && source.can("receive") && source.queue && button(t("move.all"), () => openMove(name)),
+      source.can("send") && button(t("send"), () => openSendMessage("queue", name), "primary"),
     ],
   })}
-  ${isUnavailable ? errorAlert(loaded.error) : whenLoaded(loaded, (source) => sections(source, listStats.data, tab))}`;
+  ${isUnavailable
+    ? errorAlert(loaded.error)
+    : whenLoaded(loaded, (source) => sourceTabs(source, listStats.data, tab))}`;
 }

@@ -6,11 +6,14 @@ import { t } from "./text.js";
 /** @import { OutgoingMessage } from "tertulia-api" */
 /** @import { FormValues } from "./forms.js" */
 
-const FORMATS = /** @type {const} */ (["text", "json", "base64"]);
+const BODY_FORMATS = /** @type {const} */ (["text", "json", "base64"]);
 
-/** @param {FormValues} values @returns {OutgoingMessage} */
+/**
+ * @param {FormValues} values
+ * @returns {OutgoingMessage}
+ */
 function readMessage(values) {
-  const [format] = values.selected("format", FORMATS);
+  const [format] = values.selected("format", BODY_FORMATS);
   const body = values.text("body");
   try {
     if (format === "json") JSON.parse(body);
@@ -28,24 +31,27 @@ function readMessage(values) {
   };
 }
 
-/** @param {"queue" | "topic"} kind @param {string} name */
-export function send(kind, name) {
-  const routingKey = field("routing_key", t("routingKey"));
-  const seconds = { input: { type: "number", min: 0 } };
+/**
+ * @param {"queue" | "topic"} kind
+ * @param {string} name
+ */
+export function openSendMessage(kind, name) {
+  const routingKeyField = field("routing_key", t("routingKey"));
+  const secondsOptions = { input: { type: "number", min: 0 } };
   showForm({
     title: t(kind === "queue" ? "send.title" : "publish.title", { name }),
     wide: true,
     fields: html`${field("body", t("body"), { rows: 6 })}
       <div class="pairs">
-        ${field("format", t("send.format"), { options: FORMATS.map((format) => [format, t(`format.${format}`)]) })}
-        ${kind === "topic" && routingKey}
+        ${field("format", t("send.format"), { options: BODY_FORMATS.map((format) => [format, t(`format.${format}`)]) })}
+        ${kind === "topic" && routingKeyField}
       </div>
       <details><summary>${t("send.more")}</summary><div class="pairs">
         ${field("content_type", t("contentType"))}${field("group_id", t("groupId"))}
-        ${field("delay", t("in.seconds", { label: t("setting.delay_seconds") }), seconds)}
-        ${field("ttl", t("in.seconds", { label: t("send.ttl") }), seconds)}
+        ${field("delay", t("in.seconds", { label: t("setting.delay_seconds") }), secondsOptions)}
+        ${field("ttl", t("in.seconds", { label: t("send.ttl") }), secondsOptions)}
         ${field("attributes", t("attributes"), { rows: 3, hint: t("attributes.hint") })}
-        ${kind === "queue" && routingKey}
+        ${kind === "queue" && routingKeyField}
       </div></details>`,
     confirm: t(kind === "queue" ? "send.confirm" : "publish.confirm"),
     async run(values) {

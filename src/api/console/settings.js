@@ -1,10 +1,10 @@
 // Settings and access grants for queues, topics and subscriptions.
 import { call, fetchPages } from "./api.js";
-import { actionColumn, badge, button, card, empty, table, timestamp, whenLoaded } from "./components.js";
+import { actionColumn, badge, button, card, emptyState, table, timestamp, whenLoaded } from "./components.js";
 import { checkField, field, fieldset, NAME_PATTERN, showForm } from "./forms.js";
 import { html } from "./lib.js";
 import { useLoad } from "./state.js";
-import { bytes, enumLabel, number, span, t } from "./text.js";
+import { enumLabel, formatBytes, formatDuration, formatNumber, t } from "./text.js";
 /** @import { GrantView, Permission, QueueConfig, SubscriptionConfig, TopicConfig } from "tertulia-api" */
 /** @import { FormValues } from "./forms.js" */
 /** @import { View } from "./lib.js" */
@@ -15,7 +15,7 @@ import { bytes, enumLabel, number, span, t } from "./text.js";
 /**
  * A row of the broker's settings table.
  * @template {Setting} [S=Setting]
- * @typedef {object} Row
+ * @typedef {object} SettingRow
  * @property {S} name
  * @property {"seconds" | "bytes" | "count" | "flag" | "queue" | "choice"} kind
  * @property {boolean} immutable
@@ -24,20 +24,26 @@ import { bytes, enumLabel, number, span, t } from "./text.js";
  * @property {string[]} [values] The allowed values, if `kind` is "choice".
  */
 
-/** The node fills in the table when it serves this file. */
+/** The node replaces the placeholder with its settings tables when it serves this file (see console.rs). */
 const SETTING_TABLES = JSON.parse("$SETTINGS");
-/** Pausing has a button instead of a form field. @param {string} schema */
-const formRows = (schema) =>
+/**
+ * The settings of a schema that appear in forms. `paused` is left out because it has its own button.
+ * @param {string} schema
+ */
+const formSettings = (schema) =>
   SETTING_TABLES[schema].filter((/** @type {{name: string}} */ row) => row.name !== "paused");
 
-/** @type {Row<Setting & keyof QueueConfig>[]} */
-export const QUEUE_SETTINGS = formRows("QueueConfig");
-/** @type {Row<Setting & keyof TopicConfig>[]} */
-export const TOPIC_SETTINGS = formRows("TopicConfig");
-/** @type {Row<Setting & keyof SubscriptionConfig>[]} */
-export const SUBSCRIPTION_SETTINGS = formRows("SubscriptionConfig");
+/** @type {SettingRow<Setting & keyof QueueConfig>[]} */
+export const QUEUE_SETTINGS = formSettings("QueueConfig");
+/** @type {SettingRow<Setting & keyof TopicConfig>[]} */
+export const TOPIC_SETTINGS = formSettings("TopicConfig");
+/** @type {SettingRow<Setting & keyof SubscriptionConfig>[]} */
+export const SUBSCRIPTION_SETTINGS = formSettings("SubscriptionConfig");
 
-/** @param {Row} row @param {Config} config */
+/**
+ * @param {SettingRow} row
+ * @param {Config} config
+ */
 function settingField({ name, kind, min = 0, max = 0, values = [] }, config) {
   const [value, label, hint] = [config[name], t(`setting.${name}`), t(`hint.${name}`)];
   if (typeof value === "boolean" || kind === "flag") return checkField(name, label, { hint, checked: value === true });
@@ -46,13 +52,15 @@ function settingField({ name, kind, min = 0, max = 0, values = [] }, config) {
     return field(name, label, { hint, value, options: values.map((option) => [option, enumLabel(name, option)]) });
   }
   // The broker checks the range, and its error names the field.
-  const input = { type: "number", min: 0, placeholder: t("default"), title: `${number(min)} – ${number(max)}` };
+  const range = `${formatNumber(min)} – ${formatNumber(max)}`;
+  const input = { type: "number", min: 0, placeholder: t("default"), title: range };
   return field(name, kind === "count" ? label : t(`in.${kind}`, { label }), { hint, value, input });
 }
 
 /**
  * The form fields for a new object or, with `config`, for the mutable settings of an existing one.
- * @param {readonly Row[]} rows @param {Config} [config]
+ * @param {readonly SettingRow[]} rows
+ * @param {Config} [config]
  */
 export const settingsFields = (rows, config) => html`<div class="pairs">
   ${rows.filter((row) => !config || !row.immutable).map((row) => settingField(row, config ?? {}))}</div>`;
@@ -60,11 +68,13 @@ export const settingsFields = (rows, config) => html`<div class="pairs">
 /**
  * The settings in a form that differ from `config`.
  * @template {Setting} S
- * @param {readonly Row<S>[]} rows @param {FormValues} values @param {Config} config
+ * @param {readonly SettingRow<S>[]} rows
+ * @param {FormValues} values
+ * @param {Config} config
  * @returns {Pick<Config, S>}
  */
 export function readSettings(rows, values, config = {}) {
-  /** @param {Row} row */
+  /** @param {SettingRow} row */
   function read({ name, kind }) {
     if (kind === "flag") return values.has(name) === Boolean(config[name]) ? undefined : values.has(name);
     // An empty string clears the setting.
@@ -75,7 +85,10 @@ export function readSettings(rows, values, config = {}) {
   return /** @type {Pick<Config, S>} */ (Object.fromEntries(changed.map((row) => [row.name, read(row)])));
 }
 
-/** @param {Row} row @param {Config} config */
+/**
+ * @param {SettingRow} row
+ * @param {Config} config
+ */
 function settingValue({ name, kind }, config) {
   const value = config[name];
   if (kind === "flag") return t(value ? "yes" : "no");
@@ -83,12 +96,13 @@ function settingValue({ name, kind }, config) {
   if (kind === "choice") return enumLabel(name, String(value));
   // A size or a count of 0 turns a limit off; a duration of 0 turns the feature off.
   if (!value) return t(kind === "seconds" ? "none" : "noLimit");
-  return { seconds: span, bytes, count: number }[kind](Number(value));
+  return { seconds: formatDuration, bytes: formatBytes, count: formatNumber }[kind](Number(value));
 }
 
 /**
  * @template {Setting} S
- * @param {readonly Row<S>[]} rows @param {{name: string, config: Config, etag: string}} view
+ * @param {readonly SettingRow<S>[]} rows
+ * @param {{name: string, config: Config, etag: string}} view
  * @param {false | ((body: Pick<Config, S>, etag: string) => Promise<unknown>)} save
  */
 export function settingsCard(rows, { name, config, etag }, save) {
@@ -105,14 +119,20 @@ export function settingsCard(rows, { name, config, etag }, save) {
       <dd>${settingValue(row, config)}</dd></div>`)}</dl>`);
 }
 
-/** A card of irreversible actions, each with a description. @param {([string, View] | false)[]} available */
+/**
+ * A card of irreversible actions, each with a description.
+ * @param {([string, View] | false)[]} available
+ */
 export function dangerCard(available) {
   const rows = available.filter((row) => row !== false);
   return rows.length > 0 && card({ title: t("danger") }, html`<ul class="rows">
     ${rows.map(([text, action]) => html`<li><p>${text}</p>${action}</li>`)}</ul>`);
 }
 
-/** @param {"queue" | "topic"} kind @param {string} name */
+/**
+ * @param {"queue" | "topic"} kind
+ * @param {string} name
+ */
 function grantCalls(kind, name) {
   const [queue, topic, isQueue] = [name, name, kind === "queue"];
   return {
@@ -120,7 +140,10 @@ function grantCalls(kind, name) {
     list: (cursor) => isQueue
       ? call("get", "/v1/queues/{queue}/grants", { path: { queue }, query: { cursor, limit: 500 } })
       : call("get", "/v1/topics/{topic}/grants", { path: { topic }, query: { cursor, limit: 500 } }),
-    /** @param {string} username @param {Permission[]} permissions */
+    /**
+     * @param {string} username
+     * @param {Permission[]} permissions
+     */
     put: (username, permissions) => isQueue
       ? call("put", "/v1/queues/{queue}/grants/{username}", { path: { queue, username }, body: { permissions } })
       : call("put", "/v1/topics/{topic}/grants/{username}", { path: { topic, username }, body: { permissions } }),
@@ -131,7 +154,10 @@ function grantCalls(kind, name) {
   };
 }
 
-/** @param {readonly Permission[]} available @param {Permission[]} granted */
+/**
+ * @param {readonly Permission[]} available
+ * @param {Permission[]} granted
+ */
 export const permissionFields = (available, granted = []) => available.map((permission) =>
   checkField("permissions", t(`permission.${permission}`), {
     value: permission,
@@ -172,7 +198,7 @@ export function Grants({ kind, name, owner }) {
   });
   const head = { title: t("access"), lead: t("grant.lead", { owner }), actions: button(t("grant.new"), edit) };
   return card(head, whenLoaded(loaded, ({ items }) => (items.length === 0
-    ? empty(t("grant.none"), t("grant.noneText"))
+    ? emptyState(t("grant.none"), t("grant.noneText"))
     : table(t("access"), items, (grant) => grant.username, [
       { head: t("user"), cell: grantee },
       { head: t("permissions"), cell: (grant) => permissionBadges(grant.permissions) },

@@ -24,13 +24,19 @@ function queueCalls(queue) {
   const path = { queue };
   return {
     view: () => call("get", "/v1/queues/{queue}", { path }),
-    /** @param {QueueConfig} body @param {string} etag */
+    /**
+     * @param {QueueConfig} body
+     * @param {string} etag
+     */
     update: (body, etag = "*") => call("patch", "/v1/queues/{queue}", { path, body, header: { "If-Match": etag } }),
     /** @param {BrowseQuery} query */
     browse: (query) => call("get", "/v1/queues/{queue}/messages", { path, query }),
     /** @param {string} message_id */
     message: (message_id) => call("get", "/v1/queues/{queue}/messages/{message_id}", { path: { queue, message_id } }),
-    /** @param {string} message_id @param {ReleaseRequest} body */
+    /**
+     * @param {string} message_id
+     * @param {ReleaseRequest} body
+     */
     forceRelease: (message_id, body) =>
       call("post", "/v1/queues/{queue}/messages/{message_id}/releases", { path: { queue, message_id }, body }),
     /** @param {RedriveRequest} body */
@@ -39,19 +45,28 @@ function queueCalls(queue) {
   };
 }
 
-/** @param {string} topic @param {string} subscription */
+/**
+ * @param {string} topic
+ * @param {string} subscription
+ */
 function subscriptionCalls(topic, subscription) {
   const path = { topic, subscription };
   const base = "/v1/topics/{topic}/subscriptions/{subscription}";
   return {
     view: () => call("get", base, { path }),
-    /** @param {SubscriptionConfig} body @param {string} etag */
+    /**
+     * @param {SubscriptionConfig} body
+     * @param {string} etag
+     */
     update: (body, etag = "*") => call("patch", base, { path, body, header: { "If-Match": etag } }),
     /** @param {BrowseQuery} query */
     browse: (query) => call("get", `${base}/messages`, { path, query }),
     /** @param {string} message_id */
     message: (message_id) => call("get", `${base}/messages/{message_id}`, { path: { ...path, message_id } }),
-    /** @param {string} message_id @param {ReleaseRequest} body */
+    /**
+     * @param {string} message_id
+     * @param {ReleaseRequest} body
+     */
     forceRelease: (message_id, body) =>
       call("post", `${base}/messages/{message_id}/releases`, { path: { ...path, message_id }, body }),
     /** @param {RedriveRequest} body */
@@ -60,14 +75,23 @@ function subscriptionCalls(topic, subscription) {
   };
 }
 
-/** The target queue of a subscription, if any. Its messages are browsed in that queue. @param {SourceView} view */
+/**
+ * The target queue of a subscription, if any. Its messages are browsed in that queue.
+ * @param {SourceView} view
+ */
 export const targetQueue = (view) => ("topic" in view ? view.config.deliver_to : undefined);
 
-/** Includes every message in a dead-letter queue, whatever its state. @param {ResourceStats} stats */
+/**
+ * Counts dead letters. In a dead-letter queue, every message counts, whatever its state.
+ * @param {ResourceStats} stats
+ */
 export const deadLetterCount = ({ ready, leased, delayed, dead, is_dead_letter_queue }) =>
   dead + (is_dead_letter_queue ? ready + leased + delayed : 0);
 
-/** @param {string} name `queue`, or `topic/subscription`. @returns {Promise<Source>} */
+/**
+ * @param {string} name `queue`, or `topic/subscription`.
+ * @returns {Promise<Source>}
+ */
 export async function loadSource(name) {
   const [first = "", subscription] = name.split("/");
   const calls = subscription ? subscriptionCalls(first, subscription) : queueCalls(first);
@@ -80,6 +104,9 @@ export async function loadSource(name) {
   return { name, queue: subscription ? undefined : name, view, calls, can };
 }
 
-/** The console URL of a queue or subscription. @param {string} name */
-export const hrefOf = (name) =>
+/**
+ * The console URL of a queue or subscription.
+ * @param {string} name
+ */
+export const sourceHref = (name) =>
   name.includes("/") ? `#/topics/${name.replace("/", "/subscriptions/")}` : `#/queues/${name}`;

@@ -5,7 +5,10 @@ import { useLayoutEffect, useState } from "./lib.js";
 
 /** Web storage that ignores errors. If the browser blocks storage, values are lost on reload. */
 export const browserStorage = {
-  /** @param {"sessionStorage" | "localStorage"} store @param {string} key */
+  /**
+   * @param {"sessionStorage" | "localStorage"} store
+   * @param {string} key
+   */
   get(store, key) {
     try {
       return window[store].getItem(`tertulia.${key}`) ?? undefined;
@@ -13,7 +16,11 @@ export const browserStorage = {
       return undefined;
     }
   },
-  /** @param {"sessionStorage" | "localStorage"} store @param {string} key @param {string | undefined} value */
+  /**
+   * @param {"sessionStorage" | "localStorage"} store
+   * @param {string} key
+   * @param {string | undefined} value
+   */
   set(store, key, value) {
     try {
       if (value === undefined) window[store].removeItem(`tertulia.${key}`);
@@ -44,11 +51,12 @@ const signals = new EventTarget();
 
 /**
  * Adds a listener and returns a function that removes it.
- * @param {"state" | "tick" | "change"} name @param {() => void} run
+ * @param {"state" | "tick" | "change"} name
+ * @param {() => void} listener
  */
-export function on(name, run) {
-  signals.addEventListener(name, run);
-  return () => signals.removeEventListener(name, run);
+export function addListener(name, listener) {
+  signals.addEventListener(name, listener);
+  return () => signals.removeEventListener(name, listener);
 }
 
 /** Signals that new stats have arrived, so live views reload. */
@@ -58,16 +66,19 @@ export const emitTick = () => signals.dispatchEvent(new Event("tick"));
 export const refresh = () => signals.dispatchEvent(new Event("change"));
 
 /** @param {Partial<typeof state>} patch */
-export function update(patch) {
+export function updateState(patch) {
   Object.assign(state, patch);
   signals.dispatchEvent(new Event("state"));
 }
 
-/** @param {string | undefined} token @param {boolean} expired */
+/**
+ * @param {string | undefined} token
+ * @param {boolean} expired
+ */
 export function setSession(token, expired = false) {
   browserStorage.set("sessionStorage", "token", token);
-  const noresource = { me: undefined, cluster: undefined, totals: undefined, notice: undefined };
-  update({ ...noresource, token, expired, dialogs: [], connection: "connecting" });
+  const cleared = { me: undefined, cluster: undefined, totals: undefined, notice: undefined };
+  updateState({ ...cleared, token, expired, dialogs: [], connection: "connecting" });
 }
 
 export const isAdmin = () => Boolean(state.me?.roles.includes("admin"));
@@ -77,11 +88,15 @@ export const isOwner = (resource) => isAdmin() || resource.owner === state.me?.u
 
 let noticeTimer = 0;
 
-/** Shows the result of an action. Errors stay visible until dismissed. @param {string} text @param {unknown} [error] */
+/**
+ * Shows the result of an action. Errors stay visible until dismissed.
+ * @param {string} text
+ * @param {unknown} [error]
+ */
 export function notify(text, error) {
   clearTimeout(noticeTimer);
-  update({ notice: { text, error } });
-  if (!error) noticeTimer = setTimeout(() => update({ notice: undefined }), 8000);
+  updateState({ notice: { text, error } });
+  if (!error) noticeTimer = setTimeout(() => updateState({ notice: undefined }), 8000);
 }
 
 /**
@@ -93,7 +108,9 @@ export function notify(text, error) {
  * Loads on mount, after each user action, and on stats events (at most once every `seconds`).
  * Loads never overlap. When `inputs` change, the previous data stays visible to avoid flicker.
  * @template T
- * @param {() => Promise<T>} load @param {unknown[]} inputs @param {number} seconds
+ * @param {() => Promise<T>} load
+ * @param {unknown[]} inputs
+ * @param {number} seconds
  * @returns {Loaded<T>}
  */
 export function useLoad(load, inputs, seconds = 1) {
@@ -114,7 +131,7 @@ export function useLoad(load, inputs, seconds = 1) {
       if (queued && active) run();
     }
     const isDue = () => !running && !document.hidden && performance.now() - startedAt >= seconds * 1000;
-    const listeners = [on("change", run), on("tick", () => isDue() && run())];
+    const listeners = [addListener("change", run), addListener("tick", () => isDue() && run())];
     run();
     return () => {
       active = false;
@@ -125,16 +142,19 @@ export function useLoad(load, inputs, seconds = 1) {
 }
 
 /** Parses the URL hash into path segments and query parameters. */
-export function route() {
+export function currentRoute() {
   const [path = "", query] = location.hash.replace(/^#\/?/, "").split("?");
   // Valid names never need escaping, so segments are not decoded.
   return { segments: path.split("/").filter(Boolean), query: new URLSearchParams(query) };
 }
 
-/** Updates the query parameters without adding a history entry. @param {Record<string, string>} values */
+/**
+ * Updates the query parameters without adding a history entry.
+ * @param {Record<string, string>} values
+ */
 export function setQuery(values) {
-  const { segments, query } = route();
+  const { segments, query } = currentRoute();
   for (const [name, value] of Object.entries(values)) value ? query.set(name, value) : query.delete(name);
   history.replaceState(null, "", `#/${segments.join("/")}${query.size ? `?${query}` : ""}`);
-  update({});
+  updateState({});
 }

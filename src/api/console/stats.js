@@ -1,12 +1,12 @@
 // The queue, topic and dead letter lists. Search, sorting and pagination run on the server.
 import { call } from "./api.js";
-import { badge, button, count, empty, heading, table, usePagination, whenLoaded } from "./components.js";
+import { badge, button, countCell, emptyState, pageHeader, table, usePagination, whenLoaded } from "./components.js";
 import { nameField, showForm } from "./forms.js";
 import { html, useEffect, useState } from "./lib.js";
 import { QUEUE_SETTINGS, readSettings, settingsFields, TOPIC_SETTINGS } from "./settings.js";
-import { deadLetterCount, hrefOf } from "./source.js";
-import { route, setQuery, state, useLoad } from "./state.js";
-import { bytes, rate, span, t } from "./text.js";
+import { deadLetterCount, sourceHref } from "./source.js";
+import { currentRoute, setQuery, state, useLoad } from "./state.js";
+import { formatBytes, formatDuration, formatRate, t } from "./text.js";
 /** @import { ResourceStats } from "tertulia-api" */
 /** @import { Column } from "./components.js" */
 
@@ -16,18 +16,22 @@ const SORTS = /** @type {const} */ (["name", "ready", "leased", "delayed", "dead
 
 /** @param {ResourceStats} row */
 const nameCell = (row) => html`<div class="inline-list">
-  <a href=${row.kind === "topic" ? `#/topics/${row.name}` : hrefOf(row.name)}>${row.name}</a>
+  <a href=${row.kind === "topic" ? `#/topics/${row.name}` : sourceHref(row.name)}>${row.name}</a>
   ${deadLetterCount(row) > row.dead && badge(t("nav.dead"), "bad")}
   ${row.paused && badge(t("paused"), "warn")}${row.replicas_behind > 0 && badge(t("replicaLagging"), "warn")}</div>`;
 
 /**
  * The stats columns. If `sort` is given, their headers sort the table.
- * @param {Sort} [sort] @returns {Column<ResourceStats>[]}
+ * @param {Sort} [sort]
+ * @returns {Column<ResourceStats>[]}
  */
 export function statsColumns(sort) {
   const noStats = () => html`<span class="muted" title=${t("noStats")}>–</span>`;
   /**
-   * @param {Sort | undefined} by @param {string} text @param {string} style @param {Column<ResourceStats>["cell"]} cell
+   * @param {Sort | undefined} by
+   * @param {string} text
+   * @param {string} style
+   * @param {Column<ResourceStats>["cell"]} cell
    * @returns {Column<ResourceStats>}
    */
   const column = (by, text, style, cell) => ({
@@ -39,24 +43,27 @@ export function statsColumns(sort) {
   });
   return [
     column("name", t("name"), "", nameCell),
-    column("ready", t("metric.ready"), "number", (row) => count(row.ready)),
-    column("leased", t("metric.leased"), "number wide", (row) => count(row.leased)),
-    column("delayed", t("metric.delayed"), "number widest", (row) => count(row.delayed)),
-    column("dead", t("metric.dead"), "number", (row) => count(row.dead, "alarm")),
+    column("ready", t("metric.ready"), "number", (row) => countCell(row.ready)),
+    column("leased", t("metric.leased"), "number wide", (row) => countCell(row.leased)),
+    column("delayed", t("metric.delayed"), "number widest", (row) => countCell(row.delayed)),
+    column("dead", t("metric.dead"), "number", (row) => countCell(row.dead, "alarm")),
     column("oldest_age", t("metric.oldest_age_seconds"), "number wide", ({ oldest_age_seconds: age }) =>
-      count(age, "", () => (age ? span(age) : "–"))),
-    column(undefined, t("inPerSecond"), "number widest", (row) => count(row.in_per_second, "", rate)),
-    column(undefined, t("outPerSecond"), "number widest", (row) => count(row.out_per_second, "", rate)),
-    column("bytes", t("metric.bytes"), "number wide", (row) => count(row.bytes, "", bytes)),
+      countCell(age, "", () => (age ? formatDuration(age) : "–"))),
+    column(undefined, t("inPerSecond"), "number widest", (row) => countCell(row.in_per_second, "", formatRate)),
+    column(undefined, t("outPerSecond"), "number widest", (row) => countCell(row.out_per_second, "", formatRate)),
+    column("bytes", t("metric.bytes"), "number wide", (row) => countCell(row.bytes, "", formatBytes)),
   ];
 }
 
-/** Formats the age of the stats, which is unknown while disconnected. @param {number} ms */
-export const updatedAgo = (ms) =>
-  state.connection !== "lost" && t("updatedAgo", { span: span(Math.max(1, ms / 1000)) });
+/**
+ * Formats the age of the stats, which is unknown while disconnected.
+ * @param {number} ms
+ */
+export const formatStatsAge = (ms) =>
+  state.connection !== "lost" && t("updatedAgo", { span: formatDuration(Math.max(1, ms / 1000)) });
 
 /** @param {"queue" | "topic"} kind */
-function create(kind) {
+function openCreateResource(kind) {
   const settings = kind === "queue" ? QUEUE_SETTINGS : TOPIC_SETTINGS;
   showForm({
     title: t(`${kind}.new`),
@@ -77,9 +84,12 @@ function create(kind) {
   });
 }
 
-/** Returns a search input and its debounced value. @param {string} label */
+/**
+ * Returns a search input and its debounced value.
+ * @param {string} label
+ */
 export function useSearch(label) {
-  const typed = route().query.get("search") ?? "";
+  const typed = currentRoute().query.get("search") ?? "";
   const [search, setSearch] = useState(typed);
   useEffect(() => {
     const timer = setTimeout(() => setSearch(typed), 150);
@@ -93,7 +103,7 @@ export function useSearch(label) {
 
 /** @param {{kind: "queue" | "topic"}} props */
 export function ResourceListPage({ kind }) {
-  const sort = SORTS.find((name) => name === route().query.get("sort")) ?? "name";
+  const sort = SORTS.find((name) => name === currentRoute().query.get("sort")) ?? "name";
   const { input, search, isValid } = useSearch(t(`${kind}.search`));
   const { cursor, index, footer } = usePagination(`${sort} ${search}`);
   const loaded = useLoad(async () => ({
@@ -103,17 +113,21 @@ export function ResourceListPage({ kind }) {
   }), [sort, search, cursor]);
   const title = t(`nav.${kind}s`);
   return html`
-    ${heading({ title, lead: t(`${kind}.lead`), actions: button(t(`${kind}.new`), () => create(kind), "primary") })}
+    ${pageHeader({
+      title,
+      lead: t(`${kind}.lead`),
+      actions: button(t(`${kind}.new`), () => openCreateResource(kind), "primary"),
+    })}
     <div class="card">
       <div class="toolbar">${input}
         <select class="narrow" aria-label=${t("sortBy")} value=${sort}
           onChange=${(event) => setQuery({ sort: event.currentTarget.value })}>
           ${SORTS.map((by) => html`<option value=${by}>${t(`sort.${by}`)}</option>`)}</select>
-        ${loaded.data?.page?.items[0] && html`<p class="muted">${updatedAgo(loaded.data.page.stats_age_ms)}</p>`}
+        ${loaded.data?.page?.items[0] && html`<p class="muted">${formatStatsAge(loaded.data.page.stats_age_ms)}</p>`}
       </div>
       ${whenLoaded(loaded, ({ page, search, from }) => {
-        if (!page?.total_count && search) return empty(t("noMatch"), t("noMatch.text", { search }));
-        if (!page?.total_count) return empty(t(`${kind}.none`), t(`${kind}.noneText`));
+        if (!page?.total_count && search) return emptyState(t("noMatch"), t("noMatch.text", { search }));
+        if (!page?.total_count) return emptyState(t(`${kind}.none`), t(`${kind}.noneText`));
         const hasGaps = page.items.some((row) => row.stats_age_ms === undefined);
         const range = { from: from + 1, to: from + page.items.length, total: page.total_count };
         return html`${table(title, page.items, (row) => row.name, statsColumns(sort))}
@@ -126,17 +140,18 @@ export function DeadLettersPage() {
   const { cursor, footer } = usePagination("");
   const loaded = useLoad(
     () => call("get", "/v1/stats", { query: { sort: "dead_letters", cursor, limit: PAGE_SIZE } }), [cursor]);
-  return html`${heading({ title: t("nav.dead"), lead: t("dead.lead") })}
+  return html`${pageHeader({ title: t("nav.dead"), lead: t("dead.lead") })}
     <div class="card">${whenLoaded(loaded, ({ items, next_cursor, stats_age_ms }) => {
       const rows = items.filter((row) => deadLetterCount(row) > 0);
       const list = table(t("nav.dead"), rows, (row) => row.name, [
-        { head: t("dead.resource"), cell: (row) => html`<a href="${hrefOf(row.name)}/dead">${row.name}</a>` },
+        { head: t("dead.resource"), cell: (row) => html`<a href="${sourceHref(row.name)}/dead">${row.name}</a>` },
         { head: t("dead.kind"), style: "wide", cell: (row) =>
           t(deadLetterCount(row) > row.dead ? "dead.collected" : "dead.own") },
         { head: t("owner"), style: "wide", cell: (row) => row.owner },
-        { head: t("nav.dead"), style: "number", cell: (row) => count(deadLetterCount(row), "alarm") },
+        { head: t("nav.dead"), style: "number", cell: (row) => countCell(deadLetterCount(row), "alarm") },
       ]);
-      return html`${rows.length ? list : empty(t("dead.none"), t("dead.noneText"))}
-        ${footer(rows.length === items.length ? next_cursor : undefined, rows.length > 0 && updatedAgo(stats_age_ms))}`;
+      return html`${rows.length ? list : emptyState(t("dead.none"), t("dead.noneText"))}
+        ${footer(rows.length === items.length ? next_cursor : undefined,
+          rows.length > 0 && formatStatsAge(stats_age_ms))}`;
     })}</div>`;
 }

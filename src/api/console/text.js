@@ -5,30 +5,36 @@ import { COMMON_TEXTS } from "./texts-common.js";
 import { MESSAGES_TEXTS } from "./texts-messages.js";
 
 const TEXTS = { ...COMMON_TEXTS, ...MESSAGES_TEXTS, ...ADMIN_TEXTS };
-/** @typedef {keyof typeof TEXTS} Key */
+/** @typedef {keyof typeof TEXTS} TextKey */
 
 /**
  * Translates `key` and fills in its `{placeholders}`. `n` selects between `singular|plural` forms.
- * @param {Key} key @param {Record<string, string | number>} values
+ * @param {TextKey} key
+ * @param {Record<string, string | number>} values
  */
 export function t(key, values = {}) {
   const forms = (TEXTS[key][state.language === "es" ? 1 : 0] ?? key).split("|");
   return (forms.at(values.n === 1 ? 0 : -1) ?? "").replace(/{(\w+)}/g, (_, name) => {
     const value = values[name] ?? "";
-    return typeof value === "number" ? number(value) : value;
+    return typeof value === "number" ? formatNumber(value) : value;
   });
 }
 
 /**
  * Translates an API enum value. Unknown values, which a newer server may send, are shown as is.
- * @param {string} prefix @param {string} value @param {string} fallback
+ * @param {string} prefix
+ * @param {string} value
+ * @param {string} fallback
  */
 export function enumLabel(prefix, value, fallback = value) {
   const key = `${prefix}.${value}`;
-  return key in TEXTS ? t(/** @type {Key} */ (key)) : fallback;
+  return key in TEXTS ? t(/** @type {TextKey} */ (key)) : fallback;
 }
 
-/** Escapes bidirectional control characters in untrusted text. @param {string} text */
+/**
+ * Escapes bidirectional control characters in untrusted text.
+ * @param {string} text
+ */
 export const escapeBidi = (text) =>
   text.replace(/[\u202a-\u202e\u2066-\u2069]/g, (char) => `\\u${char.charCodeAt(0).toString(16)}`);
 
@@ -39,28 +45,34 @@ const locale = () => navigator.language.match(`^${state.language}-[A-Z]{2}\\b`)?
  * Cached because formatters are slow to create and a table formats hundreds of numbers.
  * @type {Map<string, Intl.NumberFormat>}
  */
-const formats = new Map();
+const numberFormats = new Map();
 
-/** @param {number} value @param {number} decimals */
-export function number(value, decimals = 0) {
+/**
+ * @param {number} value
+ * @param {number} decimals
+ */
+export function formatNumber(value, decimals = 0) {
   const key = state.language + decimals;
-  const format = formats.get(key) ?? new Intl.NumberFormat(locale(), { maximumFractionDigits: decimals });
-  formats.set(key, format);
+  const format = numberFormats.get(key) ?? new Intl.NumberFormat(locale(), { maximumFractionDigits: decimals });
+  numberFormats.set(key, format);
   return format.format(value);
 }
 
 /** @param {number} value */
-export const rate = (value) => number(value, value < 1 ? 2 : value < 100 ? 1 : 0);
+export const formatRate = (value) => formatNumber(value, value < 1 ? 2 : value < 100 ? 1 : 0);
 
 /** @param {number} value */
-export function bytes(value) {
+export function formatBytes(value) {
   const power = Math.min(Math.floor(Math.log2(Math.max(value, 1)) / 10), 4);
   const scaled = value / 1024 ** power;
-  return `${number(scaled, scaled < 100 ? 1 : 0)}\u00a0${["B", "KiB", "MiB", "GiB", "TiB"][power]}`;
+  return `${formatNumber(scaled, scaled < 100 ? 1 : 0)}\u00a0${["B", "KiB", "MiB", "GiB", "TiB"][power]}`;
 }
 
-/** Formats a duration using its two largest units. @param {number} seconds */
-export function span(seconds) {
+/**
+ * Formats a duration using its two largest units.
+ * @param {number} seconds
+ */
+export function formatDuration(seconds) {
   const total = Math.max(0, Math.round(seconds));
   const counts = [total / 86_400, (total / 3600) % 24, (total / 60) % 60, total % 60].map(Math.floor);
   const first = counts.findIndex(Boolean);
@@ -69,16 +81,22 @@ export function span(seconds) {
 }
 
 /** @param {string} time */
-export const dateTime = (time) =>
+export const formatDateTime = (time) =>
   new Date(time).toLocaleString(locale(), { dateStyle: "medium", timeStyle: "medium" });
 
-/** @param {number} ms @param {"short" | "medium"} timeStyle */
-export const timeOfDay = (ms, timeStyle) => new Date(ms).toLocaleTimeString(locale(), { timeStyle });
+/**
+ * @param {number} ms
+ * @param {"short" | "medium"} timeStyle
+ */
+export const formatTimeOfDay = (ms, timeStyle) => new Date(ms).toLocaleTimeString(locale(), { timeStyle });
 
-/** "5 min ago" or "in 5 min". @param {string} time */
-export function relative(time) {
+/**
+ * Formats a time relative to now, such as "5 min ago" or "in 5 min".
+ * @param {string} time
+ */
+export function formatRelativeTime(time) {
   const seconds = (Date.parse(time) - Date.now()) / 1000;
   const unit = [86_400, 3600, 60].find((length) => Math.abs(seconds) >= length) ?? 1;
-  const rounded = span(Math.round(Math.abs(seconds) / unit) * unit);
+  const rounded = formatDuration(Math.round(Math.abs(seconds) / unit) * unit);
   return t(seconds > 0.5 ? "time.in" : "time.ago", { span: rounded });
 }

@@ -1,16 +1,16 @@
 // The detail page for a topic: subscriptions, filter tests, settings and access.
-import { call, codeOf, fetchPages } from "./api.js";
+import { call, errorCode, fetchPages } from "./api.js";
 import { Charts } from "./charts.js";
-import { badge, button, card, count, empty, errorAlert, heading, note, properties, table, tabs } from "./components.js";
-import { timestamp, usePagination, whenLoaded } from "./components.js";
+import { badge, button, card, countCell, emptyState, errorAlert, note, pageHeader } from "./components.js";
+import { propertyList, table, tabs, timestamp, usePagination, whenLoaded } from "./components.js";
 import { checkField, field, fieldset, NAME_PATTERN, nameField, showForm, submitButton, useSubmit } from "./forms.js";
 import { h, html, useState } from "./lib.js";
 import { filterView } from "./queue.js";
-import { send } from "./send.js";
+import { openSendMessage } from "./send.js";
 import { dangerCard, Grants, permissionBadges, settingsCard, TOPIC_SETTINGS } from "./settings.js";
-import { hrefOf } from "./source.js";
+import { sourceHref } from "./source.js";
 import { isOwner, useLoad } from "./state.js";
-import { bytes, number, t } from "./text.js";
+import { formatBytes, formatNumber, t } from "./text.js";
 /** @import { FilterTestResult, SubscriptionView, TopicView } from "tertulia-api" */
 /** @import { FormValues } from "./forms.js" */
 
@@ -25,7 +25,7 @@ function readFilter(values) {
 }
 
 /** @param {string} topic */
-const subscribe = (topic) => showForm({
+const openCreateSubscription = (topic) => showForm({
   title: t("subscription.new"),
   wide: true,
   fields: html`${nameField("name", t("name"))}${filterFields()}
@@ -43,7 +43,10 @@ const subscribe = (topic) => showForm({
   },
 });
 
-/** @param {string} topic @param {string | undefined} cursor */
+/**
+ * @param {string} topic
+ * @param {string | undefined} cursor
+ */
 async function loadSubscriptions(topic, cursor) {
   const query = /** @type {const} */ ({ kind: "subscription", search: `${topic}/`, limit: 500 });
   const [page, stats] = await Promise.all([
@@ -57,27 +60,31 @@ async function loadSubscriptions(topic, cursor) {
 function Subscriptions({ view: { name: topic, my_permissions: permissions, subscription_count: total } }) {
   const { cursor, footer } = usePagination("");
   const loaded = useLoad(() => loadSubscriptions(topic, cursor), [cursor]);
-  const actions = permissions.includes("subscribe") && button(t("subscription.new"), () => subscribe(topic));
+  const actions = permissions.includes("subscribe") &&
+    button(t("subscription.new"), () => openCreateSubscription(topic));
   return card({ title: t("subscriptions"), actions }, whenLoaded(loaded, ({ items, next_cursor, stats }) => {
-    /** @param {"ready" | "leased" | "dead"} name @param {string} style */
+    /**
+     * @param {"ready" | "leased" | "dead"} name
+     * @param {string} style
+     */
     const column = (name, style) => ({
       head: t(`metric.${name}`),
       style,
       cell(/** @type {SubscriptionView} */ row) {
         const rowStats = stats.get(`${topic}/${row.name}`);
-        return rowStats?.stats_age_ms === undefined ? "–" : count(rowStats[name], name === "dead" ? "alarm" : "");
+        return rowStats?.stats_age_ms === undefined ? "–" : countCell(rowStats[name], name === "dead" ? "alarm" : "");
       },
     });
     const emptyTitle = t(total ? "subscription.hidden" : "subscription.none");
-    if (items.length === 0) return [empty(emptyTitle, t("subscription.noneText")), footer(next_cursor)];
+    if (items.length === 0) return [emptyState(emptyTitle, t("subscription.noneText")), footer(next_cursor)];
     return html`${table(t("subscriptions"), items, (row) => row.name, [
       { head: t("name"), cell: (row) => html`<div class="inline-list">
-        <a href=${hrefOf(`${topic}/${row.name}`)}>${row.name}</a>
+        <a href=${sourceHref(`${topic}/${row.name}`)}>${row.name}</a>
         ${row.config.paused && badge(t("paused"), "warn")}
         ${row.status !== "active" && badge(t("suspended"), "bad")}</div>` },
       { head: t("filter"), style: "wide", cell: (row) => filterView(row.config.filter) },
       { head: t("deliversTo"), style: "wide", cell: ({ config: { deliver_to: to } }) =>
-        (to ? html`<a href=${hrefOf(to)}>${to}</a>` : html`<span class="muted">–</span>`) },
+        (to ? html`<a href=${sourceHref(to)}>${to}</a>` : html`<span class="muted">–</span>`) },
       column("ready", "number"), column("leased", "number wide"), column("dead", "number"),
     ])}${footer(next_cursor)}`;
   }));
@@ -107,13 +114,13 @@ function FilterTest({ topic }) {
         ${result && (names.length === 0 ? note("warn", t("filterTest.noSubscriptions")) : note("good", html`
           <strong>${t("filterTest.subscriptions", { n: names.length })}</strong>
           <div class="inline-list">${names.map((name) =>
-            html`<a href=${hrefOf(`${topic}/${name}`)}>${name}</a>`)}</div>`))}
+            html`<a href=${sourceHref(`${topic}/${name}`)}>${name}</a>`)}</div>`))}
       </div>
     </form>`);
 }
 
 /** @param {string} topic */
-const deleteTopic = (topic) => showForm({
+const openDeleteTopic = (topic) => showForm({
   title: t("delete.title", { name: topic }),
   text: t("topic.deleteLead"),
   fields: checkField("discard", t("topic.discard")),
@@ -129,32 +136,32 @@ const deleteTopic = (topic) => showForm({
 
 /** @param {TopicView} view */
 const topicSummaryTab = (view) => html`${h(Subscriptions, { view })}${h(Charts, { topic: view.name })}
-  ${card({ title: t("details") }, properties([
+  ${card({ title: t("details") }, propertyList([
     [t("owner"), view.owner],
     [t("created"), timestamp(view.created_at)],
-    [t("subscriptions"), number(view.subscription_count)],
-    [t("topic.stored"), view.stats && `${number(view.stats.messages)} · ${bytes(view.stats.bytes)}`],
+    [t("subscriptions"), formatNumber(view.subscription_count)],
+    [t("topic.stored"), view.stats && `${formatNumber(view.stats.messages)} · ${formatBytes(view.stats.bytes)}`],
     [t("myPermissions"), permissionBadges(view.my_permissions)],
   ]))}`;
 
 /** @param {TopicView} view */
 function topicSettingsTab(view) {
   const topic = view.name;
-  const remove = button(t("topic.delete"), () => deleteTopic(topic), "danger");
+  const deleteButton = button(t("topic.delete"), () => openDeleteTopic(topic), "danger");
   return html`${settingsCard(TOPIC_SETTINGS, view, view.my_permissions.includes("manage") && ((body, etag) =>
     call("patch", "/v1/topics/{topic}", { path: { topic }, body, header: { "If-Match": etag } })))}
-  ${dangerCard([isOwner(view) && [t("topic.deleteLead"), remove]])}`;
+  ${dangerCard([isOwner(view) && [t("topic.deleteLead"), deleteButton]])}`;
 }
 
 /** @param {{topic: string, tab?: string}} props */
 export function TopicPage({ topic, tab }) {
   const loaded = useLoad(() => call("get", "/v1/topics/{topic}", { path: { topic } }), []);
-  const isUnavailable = /not-found|forbidden/.test(codeOf(loaded.error) ?? "");
+  const isUnavailable = /not-found|forbidden/.test(errorCode(loaded.error) ?? "");
   const canPublish = !isUnavailable && loaded.data?.my_permissions.includes("publish");
-  return html`${heading({
+  return html`${pageHeader({
     title: topic,
     breadcrumbs: [[t("nav.topics"), "#/topics"]],
-    actions: canPublish && button(t("publish"), () => send("topic", topic), "primary"),
+    actions: canPublish && button(t("publish"), () => openSendMessage("topic", topic), "primary"),
   })}
   ${isUnavailable ? errorAlert(loaded.error) : whenLoaded(loaded, (view) => tabs(`#/topics/${topic}`, tab, [
     { id: "summary", text: t("summary"), view: () => topicSummaryTab(view) },

@@ -16,25 +16,27 @@ const BATCH_SIZE = 100;
 
 /**
  * Transfers the given messages, or all of them if `ids` is undefined. Reports progress after each request.
- * @param {(body: RedriveRequest) => Promise<RedriveResult>} sendBatch @param {string[] | undefined} ids
+ * @param {(body: RedriveRequest) => Promise<RedriveResult>} sendBatch
+ * @param {string[] | undefined} ids
  * @param {number} rateLimit Messages per second.
- * @param {AbortSignal} stop @param {(progress: Progress) => void} onProgress
+ * @param {AbortSignal} stop
+ * @param {(progress: Progress) => void} onProgress
  */
 async function transfer(sendBatch, ids, rateLimit, stop, onProgress) {
-  const batch = Math.min(Math.ceil(rateLimit / 10), BATCH_SIZE);
+  const batchSize = Math.min(Math.ceil(rateLimit / 10), BATCH_SIZE);
   const startedAt = performance.now();
   let [moved, skipped, total] = [0, 0, ids?.length ?? Infinity];
-  for (let at = 0; !stop.aborted; at += batch) {
+  for (let offset = 0; !stop.aborted; offset += batchSize) {
     const body = ids
-      ? { message_ids: ids.slice(at, at + batch) }
-      : { max_messages: Math.min(batch, total - moved) };
+      ? { message_ids: ids.slice(offset, offset + batchSize) }
+      : { max_messages: Math.min(batchSize, total - moved) };
     const result = await sendBatch(body);
     moved += result.moved_count;
     skipped = result.skipped_count + (ids ? skipped : 0);
     // Never raise the total, or newly arriving messages could keep the loop running forever.
     if (!ids) total = Math.min(total, moved + result.remaining_count);
     onProgress({ moved, skipped, total });
-    if (ids ? at + batch >= ids.length : moved >= total || result.moved_count === 0) return;
+    if (ids ? offset + batchSize >= ids.length : moved >= total || result.moved_count === 0) return;
     await sleep(startedAt + (moved * 1000) / rateLimit - performance.now(), stop);
   }
 }
@@ -43,7 +45,7 @@ async function transfer(sendBatch, ids, rateLimit, stop, onProgress) {
  * @param {{kind: "redrive" | "move", title: string, ids?: string[], fields?: View, close: () => void,
  *   sendBatch: (body: RedriveRequest, values: FormValues) => Promise<RedriveResult>}} props
  */
-function Transfer({ kind, title, ids, fields, sendBatch, close }) {
+function TransferDialog({ kind, title, ids, fields, sendBatch, close }) {
   const [progress, setProgress] = useState(/** @type {Progress | undefined} */ (undefined));
   const stop = useRef(new AbortController());
   const form = useRef(/** @type {HTMLFormElement | null} */ (null));
@@ -83,15 +85,23 @@ function Transfer({ kind, title, ids, fields, sendBatch, close }) {
   </form>`);
 }
 
-/** Redrives the given dead letters, or all of them, to their source. @param {Source} source @param {string[]} [ids] */
-export function redrive({ name, calls }, ids) {
+/**
+ * Redrives the given dead letters, or all of them, to their source.
+ * @param {Source} source
+ * @param {string[]} [ids]
+ */
+export function openRedrive({ name, calls }, ids) {
   const title = ids ? t("redrive.title", { n: ids.length }) : t("redrive.titleAll", { name });
-  openDialog((close) => h(Transfer, { kind: "redrive", title, ids, sendBatch: calls.redrive, close }));
+  openDialog((close) => h(TransferDialog, { kind: "redrive", title, ids, sendBatch: calls.redrive, close }));
 }
 
-/** Moves the given messages, or all of them, to another queue. @param {string} queue @param {string[]} [ids] */
-export function move(queue, ids) {
-  openDialog((close) => h(Transfer, {
+/**
+ * Moves the given messages, or all of them, to another queue.
+ * @param {string} queue
+ * @param {string[]} [ids]
+ */
+export function openMove(queue, ids) {
+  openDialog((close) => h(TransferDialog, {
     kind: "move",
     title: ids ? t("move.title", { n: ids.length }) : t("move.titleAll", { name: queue }),
     ids,

@@ -1,14 +1,14 @@
 // User administration, quotas and the current user's account.
-import { call, codeOf } from "./api.js";
-import { badge, button, card, empty, errorAlert, heading, properties, table, tabs, timestamp } from "./components.js";
-import { usePagination, whenLoaded } from "./components.js";
+import { call, errorCode } from "./api.js";
+import { badge, button, card, emptyState, errorAlert, pageHeader, propertyList, table, tabs } from "./components.js";
+import { timestamp, usePagination, whenLoaded } from "./components.js";
 import { ApiKeys, Sessions } from "./credentials.js";
 import { checkField, field, fieldset, NAME_PATTERN, nameField, showForm } from "./forms.js";
 import { h, html } from "./lib.js";
 import { dangerCard } from "./settings.js";
 import { isAdmin, setSession, state, useLoad } from "./state.js";
 import { useSearch } from "./stats.js";
-import { bytes, number, t } from "./text.js";
+import { formatBytes, formatNumber, t } from "./text.js";
 /** @import { UserPatch, UserView } from "tertulia-api" */
 
 const QUOTAS = /** @type {const} */ (["messages", "bytes", "queues", "requests_per_second"]);
@@ -16,19 +16,22 @@ const QUOTAS = /** @type {const} */ (["messages", "bytes", "queues", "requests_p
 /** @param {UserView} user */
 const isMe = (user) => user.username === state.me?.username;
 
-/** @param {UserView} user @param {UserPatch} body */
+/**
+ * @param {UserView} user
+ * @param {UserPatch} body
+ */
 const updateUser = ({ username }, body) =>
   call("patch", "/v1/users/{username}", { path: { username }, body }).then(() => t("saved"));
 
 /** @param {string} label */
-const newPassword = (label) => field("password", label, {
+const newPasswordField = (label) => field("password", label, {
   hint: t("passwordHint"),
   input: { type: "password", required: true, autocomplete: "new-password" },
 });
 
-const createUser = () => showForm({
+const openCreateUser = () => showForm({
   title: t("user.new"),
-  fields: html`${nameField("username", t("username"))}${newPassword(t("password"))}`,
+  fields: html`${nameField("username", t("username"))}${newPasswordField(t("password"))}`,
   confirm: t("create"),
   async run(values) {
     const body = { username: values.text("username"), password: values.text("password") };
@@ -39,12 +42,12 @@ const createUser = () => showForm({
 });
 
 /** @param {UserView} user */
-const changePassword = (user) => showForm({
+const openChangePassword = (user) => showForm({
   title: t("password.change"),
   text: t("password.text"),
   fields: html`${isMe(user) && field("current", t("password.current"), {
     input: { type: "password", required: true, autocomplete: "current-password" },
-  })}${newPassword(t("password.new"))}${checkField("keep", t("password.keepKeys"))}`,
+  })}${newPasswordField(t("password.new"))}${checkField("keep", t("password.keepKeys"))}`,
   confirm: t("save"),
   run: (values) => updateUser(user, {
     password: values.text("password"),
@@ -54,7 +57,7 @@ const changePassword = (user) => showForm({
 });
 
 /** @param {UserView} user */
-const changeRole = (user) => showForm({
+const openChangeRole = (user) => showForm({
   title: t("user.roleOf", { name: user.username }),
   fields: [
     checkField("admin", t("administrator"), { hint: t("administrator.hint"), checked: user.roles.includes("admin") }),
@@ -65,7 +68,7 @@ const changeRole = (user) => showForm({
 });
 
 /** @param {UserView} user */
-const changeQuotas = (user) => showForm({
+const openChangeQuotas = (user) => showForm({
   title: t("quotas.of", { name: user.username }),
   fields: QUOTAS.map((name) => field(name, t(`quota.${name}`), {
     value: user.quotas?.[name] || undefined,
@@ -77,7 +80,7 @@ const changeQuotas = (user) => showForm({
 });
 
 /** @param {UserView} user */
-function deleteUser(user) {
+function openDeleteUser(user) {
   const { username } = user;
   const modes = /** @type {const} */ (["fail", "delete", "transfer"])
     .filter((mode) => mode !== "transfer" || isAdmin());
@@ -106,11 +109,11 @@ const roleBadges = (user) => html`<div class="inline-list">
   ${user.disabled && badge(t("disabled"), "bad")}</div>`;
 
 /** @param {UserView} user */
-function quotas(user) {
-  const actions = isAdmin() && button(t("quotas.edit"), () => changeQuotas(user));
+function quotasCard(user) {
+  const actions = isAdmin() && button(t("quotas.edit"), () => openChangeQuotas(user));
   const head = { title: t("quotas"), lead: t("quotas.lead"), actions };
   return card(head, html`<dl class="properties">${QUOTAS.map((name) => {
-    const format = name === "bytes" ? bytes : number;
+    const format = name === "bytes" ? formatBytes : formatNumber;
     const [used, limit] = [name === "requests_per_second" ? undefined : user.usage?.[name], user.quotas?.[name]];
     const limitText = limit ? format(limit) : t("noLimit");
     const text = used === undefined
@@ -126,18 +129,18 @@ function quotas(user) {
 /** @param {{username: string}} props */
 function Account({ username }) {
   const loaded = useLoad(() => call("get", "/v1/users/{username}", { path: { username } }), [], 5);
-  if (/not-found|forbidden/.test(codeOf(loaded.error) ?? "")) return errorAlert(loaded.error);
+  if (/not-found|forbidden/.test(errorCode(loaded.error) ?? "")) return errorAlert(loaded.error);
   return whenLoaded(loaded, (user) => html`
     ${card({ title: t("account"), actions: [
-      isAdmin() && button(t("user.changeRole"), () => changeRole(user)),
-      button(t("password.change"), () => changePassword(user)),
-    ] }, properties([
+      isAdmin() && button(t("user.changeRole"), () => openChangeRole(user)),
+      button(t("password.change"), () => openChangePassword(user)),
+    ] }, propertyList([
       [t("username"), username],
       [t("user.role"), roleBadges(user)],
       [t("created"), timestamp(user.created_at)],
     ]))}
-    ${quotas(user)}
-    ${dangerCard([[t("user.deleteLead"), button(t("user.delete"), () => deleteUser(user), "danger")]])}`);
+    ${quotasCard(user)}
+    ${dangerCard([[t("user.deleteLead"), button(t("user.delete"), () => openDeleteUser(user), "danger")]])}`);
 }
 
 function Users() {
@@ -147,9 +150,9 @@ function Users() {
     ? call("get", "/v1/users", { query: { prefix: search, cursor, limit: 50 } })
     : { items: [], next_cursor: undefined }), [search, cursor], 10);
   return html`<div class="card">
-    <div class="toolbar">${input}${button(t("user.new"), createUser, "primary")}</div>
+    <div class="toolbar">${input}${button(t("user.new"), openCreateUser, "primary")}</div>
     ${whenLoaded(loaded, ({ items, next_cursor }) => html`${items.length === 0
-      ? empty(t("noMatch"), t("user.noMatch"))
+      ? emptyState(t("noMatch"), t("user.noMatch"))
       : table(t("users"), items, (user) => user.username, [
         { head: t("name"), cell: ({ username }) => html`<a href="#/access/users/${username}">${username}</a>` },
         { head: t("user.role"), cell: roleBadges },
@@ -162,11 +165,11 @@ function Users() {
 
 /** @param {{username: string}} props */
 export const UserPage = ({ username }) => html`
-  ${heading({ title: username, breadcrumbs: [[t("nav.access"), "#/access"]], lead: t("user.permissionsLead") })}
+  ${pageHeader({ title: username, breadcrumbs: [[t("nav.access"), "#/access"]], lead: t("user.permissionsLead") })}
   ${h(Account, { username })}`;
 
 /** @param {{tab?: string}} props */
-export const AccessPage = ({ tab }) => html`${heading({ title: t("nav.access"), lead: t("access.lead") })}
+export const AccessPage = ({ tab }) => html`${pageHeader({ title: t("nav.access"), lead: t("access.lead") })}
   ${tabs("#/access", tab, [
     isAdmin() && { id: "users", text: t("users"), view: () => h(Users, {}) },
     { id: "account", text: t("account.mine"), view: () => h(Account, { username: state.me?.username ?? "" }) },

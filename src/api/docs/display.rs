@@ -1,5 +1,5 @@
-//! Adapts the OpenAPI document for Swagger UI, so that request fields are visible while trying an
-//! operation and errors are collapsed. Code generators get the unmodified document.
+//! Adapts the OpenAPI document for Swagger UI. Request fields stay visible while the user tries an
+//! operation, and error responses are collapsed. Code generators get the unmodified document.
 
 use serde_yaml_ng::{Mapping, Value};
 

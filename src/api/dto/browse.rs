@@ -173,7 +173,7 @@ pub struct RedriveRequest {
 const MESSAGE_IDS_MAX: usize = 100;
 
 impl Validate for RedriveRequest {
-    const MAY_BE_ABSENT: bool = true;
+    const IS_BODY_OPTIONAL: bool = true;
     const BOUNDS: &'static [Bound] = &[
         bound("max_messages", Constraint::Number(1, limits::REDRIVE_BATCH_MAX as i64)),
         bound("message_ids", Constraint::Distinct(1, MESSAGE_IDS_MAX)),

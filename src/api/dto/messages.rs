@@ -282,7 +282,7 @@ pub enum ReceiveFrom {
 }
 
 impl Validate for ReceiveRequest {
-    const MAY_BE_ABSENT: bool = true;
+    const IS_BODY_OPTIONAL: bool = true;
     const BOUNDS: &'static [Bound] = &[
         bound("max_messages", Constraint::Number(1, limits::RECEIVE_BATCH_MAX as i64)),
         bound("wait_seconds", Constraint::Number(0, limits::WAIT_SECONDS_MAX as i64)),

@@ -22,7 +22,7 @@ pub struct QueueConfig {
 }
 
 impl Validate for QueueConfig {
-    const MAY_BE_ABSENT: bool = true;
+    const IS_BODY_OPTIONAL: bool = true;
 
     fn validate(&self, violations: &mut Violations) {
         self.settings.validate(violations);

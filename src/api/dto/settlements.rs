@@ -97,7 +97,7 @@ pub struct ReleaseRequest {
 }
 
 impl Validate for ReleaseRequest {
-    const MAY_BE_ABSENT: bool = true;
+    const IS_BODY_OPTIONAL: bool = true;
     const BOUNDS: &'static [Bound] =
         &[bound("delay_seconds", DELAY_SECONDS), bound("reason", REASON)];
 
@@ -198,21 +198,21 @@ impl Validate for ReleaseItem {
     }
 }
 
-const BATCH: Constraint = Constraint::Items(0, limits::SETTLEMENT_BATCH_MAX);
+const BATCH_SIZE: Constraint = Constraint::Items(0, limits::SETTLEMENT_BATCH_MAX);
 
 impl Validate for SettlementRequest {
-    const MAY_BE_ABSENT: bool = true;
+    const IS_BODY_OPTIONAL: bool = true;
     const BOUNDS: &'static [Bound] = &[
         bound("ack", Constraint::TextList(limits::SETTLEMENT_BATCH_MAX, limits::RECEIPT_CHARS_MAX)),
-        bound("extend", BATCH),
-        bound("release", BATCH),
+        bound("extend", BATCH_SIZE),
+        bound("release", BATCH_SIZE),
     ];
 
     fn validate(&self, violations: &mut Violations) {
         let count = self.receipts().count();
         if !(1..=limits::SETTLEMENT_BATCH_MAX).contains(&count) {
             let message = format!(
-                "the request must have 1 to {} receipts in total",
+                "the request must contain 1 to {} receipts in total, but it has {count}",
                 limits::SETTLEMENT_BATCH_MAX
             );
             let field = if self.ack.is_some() || count == 0 { "ack" } else { "extend" };
@@ -220,7 +220,7 @@ impl Validate for SettlementRequest {
         }
         for (index, receipt) in self.ack.iter().flatten().enumerate() {
             if !(1..=limits::RECEIPT_CHARS_MAX).contains(&receipt.len()) {
-                let message = format!("must have 1 to {} characters", limits::RECEIPT_CHARS_MAX);
+                let message = format!("must be 1 to {} characters long", limits::RECEIPT_CHARS_MAX);
                 violations.add(&format!("ack[{index}]"), message, "length");
             }
         }
@@ -341,7 +341,9 @@ pub struct SettlementResult {
 ///
 /// # Errors
 /// Returns the status string and the error for any outcome other than `done`.
-pub fn classify(outcome: SettleStatus) -> Result<Option<ExtendedLease>, (&'static str, Problem)> {
+pub fn to_settle_result(
+    outcome: SettleStatus,
+) -> Result<Option<ExtendedLease>, (&'static str, Problem)> {
     match outcome {
         SettleStatus::Done { lease } => Ok(lease),
         SettleStatus::Lost => Err(("lost", BrokerError::LeaseLost.into())),
@@ -358,7 +360,7 @@ impl SettlementResult {
     /// succeed.
     #[must_use]
     pub fn new(position: ReceiptPosition, outcome: SettleStatus) -> (Self, Option<Problem>) {
-        let (status, lease, problem) = match classify(outcome) {
+        let (status, lease, problem) = match to_settle_result(outcome) {
             Ok(lease) => ("done", lease, None),
             Err((status, problem)) => (status, None, Some(problem)),
         };

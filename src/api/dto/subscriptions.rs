@@ -73,7 +73,7 @@ impl<'de> Visitor<'de> for SubscriptionConfig {
 }
 
 impl Validate for SubscriptionConfig {
-    const MAY_BE_ABSENT: bool = true;
+    const IS_BODY_OPTIONAL: bool = true;
     const BOUNDS: &'static [Bound] = &[bound("deliver_to", Constraint::QueueName)];
 
     fn validate(&self, violations: &mut Violations) {
@@ -136,7 +136,7 @@ pub struct FilterTestRequest {
 }
 
 impl Validate for FilterTestRequest {
-    const MAY_BE_ABSENT: bool = true;
+    const IS_BODY_OPTIONAL: bool = true;
     const BOUNDS: &'static [Bound] = &[
         bound("routing_key", Constraint::RoutingKey(limits::ROUTING_KEY_CHARS_MAX)),
         bound(

@@ -21,7 +21,7 @@ pub struct TopicConfig {
 }
 
 impl Validate for TopicConfig {
-    const MAY_BE_ABSENT: bool = true;
+    const IS_BODY_OPTIONAL: bool = true;
 
     fn validate(&self, violations: &mut Violations) {
         self.settings.validate(violations);

@@ -11,9 +11,9 @@ use tertulia_broker::{self as broker, Entry, Quota, QuotaChange};
 use tertulia_protocol::record::{Quotas, User};
 
 /// The valid length of a password, in characters.
-const PASSWORD: Constraint = Constraint::Text(8, 128);
+const PASSWORD_LENGTH: Constraint = Constraint::Text(8, 128);
 /// The valid range of a quota.
-const QUOTA: Constraint = Constraint::Number(0, QUOTA_MAX);
+const QUOTA_RANGE: Constraint = Constraint::Number(0, QUOTA_MAX);
 
 /// A role that gives a user additional privileges.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Enum, Serialize, Deserialize)]
@@ -41,7 +41,7 @@ pub struct Registration {
 
 impl Validate for Registration {
     const BOUNDS: &'static [Bound] =
-        &[bound("username", Constraint::UserName), bound("password", PASSWORD)];
+        &[bound("username", Constraint::UserName), bound("password", PASSWORD_LENGTH)];
 
     fn validate(&self, violations: &mut Violations) {
         violations.check_text::<Self>("username", Some(&self.username));
@@ -113,10 +113,10 @@ impl UserQuotas {
 
 impl Validate for UserQuotas {
     const BOUNDS: &'static [Bound] = &[
-        bound("messages", QUOTA),
-        bound("bytes", QUOTA),
-        bound("queues", QUOTA),
-        bound("requests_per_second", QUOTA),
+        bound("messages", QUOTA_RANGE),
+        bound("bytes", QUOTA_RANGE),
+        bound("queues", QUOTA_RANGE),
+        bound("requests_per_second", QUOTA_RANGE),
     ];
 
     fn validate(&self, violations: &mut Violations) {
@@ -148,9 +148,9 @@ fn to_i64(number: u64) -> i64 {
 }
 
 impl Validate for UserPatch {
-    const MAY_BE_ABSENT: bool = true;
+    const IS_BODY_OPTIONAL: bool = true;
     const BOUNDS: &'static [Bound] = &[
-        bound("password", PASSWORD),
+        bound("password", PASSWORD_LENGTH),
         bound("current_password", Constraint::Text(1, 128)),
         bound("roles", Constraint::Items(0, 1)),
     ];

@@ -74,7 +74,7 @@ pub const fn bound(field: &'static str, constraint: Constraint) -> Bound {
 /// A request type that can validate its fields.
 pub trait Validate: Sized + Send {
     /// Whether the request body is optional. A missing body is treated as `{}`.
-    const MAY_BE_ABSENT: bool = false;
+    const IS_BODY_OPTIONAL: bool = false;
     /// The constraints on the type's fields.
     const BOUNDS: &'static [Bound] = &[];
 
@@ -193,7 +193,7 @@ impl Violations {
 
     fn check_length(&mut self, field: &str, length: usize, min: usize, max: usize) {
         if !(min..=max).contains(&length) {
-            self.add(field, format!("must have {min} to {max} characters"), "length");
+            self.add(field, format!("must be {min} to {max} characters long"), "length");
         }
     }
 
@@ -205,7 +205,7 @@ impl Violations {
             return;
         };
         if !(min..=max).contains(&count) {
-            self.add(field, format!("must have {min} to {max} items"), "length");
+            self.add(field, format!("must contain {min} to {max} items"), "length");
         }
     }
 
@@ -230,7 +230,7 @@ impl Violations {
             return;
         };
         if map.len() > max_entries {
-            self.add(field, format!("must have at most {max_entries} entries"), "length");
+            self.add(field, format!("must contain at most {max_entries} entries"), "length");
         }
         for (key, value) in map {
             if !is_valid_key(key) {
@@ -242,7 +242,7 @@ impl Violations {
             } else if value.len() > max_bytes {
                 self.add(
                     &format!("{field}.{key}"),
-                    format!("must have at most {max_bytes} bytes"),
+                    format!("must be at most {max_bytes} bytes long"),
                     "length",
                 );
             }

@@ -1,10 +1,11 @@
-//! Request bodies, which are buffered before the handler runs, subject to size, time and memory
-//! limits. A rejected body gets an immediate response. The rest of it is then read and discarded
-//! for a while, because closing a socket with unread data resets the connection and the client
-//! loses the response.
+//! Buffers request bodies before the handler runs, subject to size, time and memory limits.
+//!
+//! A rejected body gets an immediate response. The rest of the body is then read and discarded for
+//! a while, because closing a socket with unread data resets the connection and the client loses
+//! the response.
 
 use super::gzip;
-use super::upgrade::Upgrades;
+use super::upgrade::ConnectionTasks;
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _};
 use poem::error::ResponseError;
@@ -120,7 +121,9 @@ impl BodyReader {
         route_limit: Option<usize>,
     ) -> poem::Result<Option<Reservation>> {
         let body = request.take_body();
-        let Some(mut reservation) = account.filter(|_| !body.is_empty()).map(Account::empty) else {
+        let Some(mut reservation) =
+            account.filter(|_| !body.is_empty()).map(Account::empty_reservation)
+        else {
             return Ok(None);
         };
         let limit = self.options.body_bytes_max.min(route_limit.unwrap_or(usize::MAX));
@@ -170,9 +173,9 @@ impl BodyReader {
     /// the response.
     fn discard(&self, request: &Request, frames: BodyFrames) {
         let drain_body = drain(frames, self.options);
-        match request.data::<Upgrades>() {
+        match request.data::<ConnectionTasks>() {
             // An HTTP/1.1 connection must not mistake these bytes for the next request head.
-            Some(connection) => connection.serve(drain_body),
+            Some(tasks) => tasks.serve(drain_body),
             None => self.spawn.task(Box::pin(drain_body)),
         }
     }

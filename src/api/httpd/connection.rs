@@ -3,7 +3,7 @@
 use super::http2::Http2Connection;
 use super::io::{GuardedStream, HeadErrorHandler, RequestTracker};
 use super::response::ResponseBody;
-use super::upgrade::Upgrades;
+use super::upgrade::ConnectionTasks;
 use super::{App, Options, head_error, tls};
 use bytes::Bytes;
 use futures_util::FutureExt as _;
@@ -106,7 +106,7 @@ impl ListenerState {
             }
         };
         if let Err(error) = result {
-            tracing::debug!(%peer, error, "connection failed");
+            tracing::debug!(%peer, error, "client connection failed");
         }
     }
 
@@ -138,7 +138,7 @@ impl ListenerState {
         let app = self.app.clone();
         let on_head_error: HeadErrorHandler =
             Box::new(move |builtin| Box::pin(head_error::render_response(app.clone(), builtin)));
-        stream.watch_headers(self.options.header_timeout, tracker.clone(), on_head_error);
+        stream.enable_http1_checks(self.options.header_timeout, tracker.clone(), on_head_error);
         let mut builder = http1::Builder::new();
         builder
             .timer(TokioTimer::new())
@@ -150,10 +150,10 @@ impl ListenerState {
             // head of the next request.
             let response_guard = Arc::new(tracker.start());
             let guards = Arc::new((guard.clone(), guard.0.start_request(), response_guard.clone()));
-            let (upgrades, request_guard) =
-                (Upgrades { state: state.clone(), guards }, guard.0.start_request());
+            let (connection_tasks, request_guard) =
+                (ConnectionTasks { state: state.clone(), guards }, guard.0.start_request());
             let request = request.map(|body| body.map_err(io::Error::other).boxed().into());
-            let response = state.clone().handle_request(request, peer, Some(upgrades));
+            let response = state.clone().handle_request(request, peer, Some(connection_tasks));
             response.map(|response| {
                 Ok::<_, Infallible>(
                     response
@@ -171,7 +171,7 @@ impl ListenerState {
         peer: SocketAddr,
         guard: &Arc<ConnectionGuard>,
     ) -> ConnectionResult {
-        stream.watch_frames();
+        stream.enable_http2_checks();
         let state = self.clone();
         let handler = move |request| {
             let (response, request_guard) =
@@ -226,7 +226,7 @@ impl ListenerState {
         self: Arc<Self>,
         request: hyper::Request<Body>,
         peer: SocketAddr,
-        upgrades: Option<Upgrades>,
+        connection_tasks: Option<ConnectionTasks>,
     ) -> impl Future<Output = hyper::Response<BoxBody<Bytes, io::Error>>> {
         let is_http2 = request.version() == Version::HTTP_2;
         let local_addr = LocalAddr(Addr::SocketAddr(self.local_addr));
@@ -234,8 +234,8 @@ impl ListenerState {
         let scheme = if self.tls.is_some() { Scheme::HTTPS } else { Scheme::HTTP };
         let (head, body) = request.into_parts();
         let mut request = Request::from_parts((head, local_addr, remote, scheme).into(), body);
-        if let Some(upgrades) = upgrades {
-            request.set_data(upgrades);
+        if let Some(connection_tasks) = connection_tasks {
+            request.set_data(connection_tasks);
         }
         if let Some(error) = head_error::validate(&request, self.options.header_bytes_max) {
             request.set_data(error);

@@ -64,7 +64,7 @@ mod tests {
     #[tokio::test]
     async fn gzip_bomb_and_corrupt_input_are_rejected() {
         let memory = Memory::default();
-        let mut reservation = memory.anonymous_account([192, 0, 2, 1].into()).empty();
+        let mut reservation = memory.anonymous_account([192, 0, 2, 1].into()).empty_reservation();
         let bomb = decompress(&compress(&vec![0; 8 << 20]), 1 << 16, &mut reservation).await;
         assert!(matches!(bomb, Err(BodyError::TooLarge(_))));
         assert!(memory.used_bytes() <= DECODER_BYTES + (BODY_COST_FACTOR << 16));

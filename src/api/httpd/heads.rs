@@ -1,8 +1,8 @@
-//! Memory accounting for large, incomplete request heads. Until a head is complete there is no
-//! request to charge and the client is unauthenticated, so its anonymous account is charged.
+//! Memory accounting for large, incomplete request heads. Until a head is complete, the client
+//! cannot be authenticated, so the memory is charged to the anonymous account of its address.
 
 use std::io;
-use tertulia_base::limits::LARGE_HEAD_BYTES;
+use tertulia_base::limits::LARGE_HEAD_CHARGE_BYTES;
 use tertulia_base::memory::{Account, Reservation};
 
 /// The memory charged for one connection's incomplete request head.
@@ -26,11 +26,12 @@ impl HeadCharge {
         if !is_large {
             self.reservation = None;
         } else if self.reservation.is_none() {
-            self.reservation = Some(self.account.reserve(LARGE_HEAD_BYTES).map_err(|error| {
-                metrics::counter!("tertulia_http_rejected_total", "reason" => "memory_full")
-                    .increment(1);
-                io::Error::other(error)
-            })?);
+            self.reservation =
+                Some(self.account.reserve(LARGE_HEAD_CHARGE_BYTES).map_err(|error| {
+                    metrics::counter!("tertulia_http_rejected_total", "reason" => "memory_full")
+                        .increment(1);
+                    io::Error::other(error)
+                })?);
         }
         Ok(())
     }

@@ -93,7 +93,7 @@ where
             let abort = self.state.abort.clone();
             let task = async move {
                 if let Some(Err(error)) = abort.run_until_cancelled(exchange).await {
-                    tracing::debug!(%error, "request failed");
+                    tracing::debug!(%error, "failed to send an HTTP/2 response");
                 }
             };
             self.state.spawn.task(Box::pin(self.state.tasks.track_future(task)));

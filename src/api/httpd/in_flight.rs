@@ -32,8 +32,8 @@ impl RequestSlots {
         Self(FairPool::new(slots_max))
     }
 
-    /// Acquires a slot for a request and attaches an [`InFlight`] to the request for its handler. A
-    /// request without an account does not use a slot.
+    /// Acquires a slot for a request and attaches a [`SlotHandle`] to the request for its handler.
+    /// A request without an account does not use a slot.
     ///
     /// # Errors
     /// Returns [`TooManyRequests`] if the account's user has used up their share.
@@ -43,9 +43,9 @@ impl RequestSlots {
         account: Option<&Account>,
     ) -> Result<SlotGuard, TooManyRequests> {
         let permit = account.map(|account| self.acquire_permit(account.user())).transpose()?;
-        let in_flight = InFlight { slots: self.clone(), slot: Arc::new(Mutex::new(permit)) };
-        request.set_data(in_flight.clone());
-        Ok(SlotGuard(in_flight))
+        let slot_handle = SlotHandle { slots: self.clone(), slot: Arc::new(Mutex::new(permit)) };
+        request.set_data(slot_handle.clone());
+        Ok(SlotGuard(slot_handle))
     }
 
     fn acquire_permit(&self, user: Option<UserId>) -> Result<SlotPermit, TooManyRequests> {
@@ -65,14 +65,14 @@ impl Default for RequestSlots {
     }
 }
 
-/// A handler's handle to its request slot. Extract it with `Data<&InFlight>` or `request.data()`.
+/// A handler's handle to its request slot. Extract it with `Data<&SlotHandle>` or `request.data()`.
 #[derive(Clone)]
-pub struct InFlight {
+pub struct SlotHandle {
     slots: RequestSlots,
     slot: Arc<Mutex<Option<SlotPermit>>>,
 }
 
-impl InFlight {
+impl SlotHandle {
     /// Releases the slot when the request starts to wait. Waiting requests are limited separately.
     pub fn release(&self) {
         self.slot.lock().unwrap_or_else(PoisonError::into_inner).take();
@@ -99,9 +99,9 @@ impl Drop for SlotPermit {
     }
 }
 
-/// Releases the slot when the request finishes or is dropped, even if its [`InFlight`] handle still
+/// Releases the slot when the request finishes or is dropped, even if its [`SlotHandle`] still
 /// exists.
-pub struct SlotGuard(InFlight);
+pub struct SlotGuard(SlotHandle);
 
 impl Drop for SlotGuard {
     fn drop(&mut self) {
@@ -116,11 +116,11 @@ mod tests {
     use tertulia_base::memory::Memory;
 
     /// Acquires a slot for a request by `user`, and returns the guard and the handler's handle.
-    fn acquire(slots: &RequestSlots, user: u8) -> Result<(SlotGuard, InFlight), TooManyRequests> {
+    fn acquire(slots: &RequestSlots, user: u8) -> Result<(SlotGuard, SlotHandle), TooManyRequests> {
         let account = Memory::default().user_account(UserId([user; 16]), [192, 0, 2, 1].into());
         let mut request = Request::default();
         let slot = slots.acquire(&mut request, Some(&account))?;
-        Ok((slot, request.data::<InFlight>().unwrap().clone()))
+        Ok((slot, request.data::<SlotHandle>().unwrap().clone()))
     }
 
     #[test]
@@ -144,7 +144,7 @@ mod tests {
     #[test]
     fn slot_does_not_outlive_its_request() {
         let slots = RequestSlots::new(1);
-        let (slot, _in_flight) = acquire(&slots, 1).unwrap();
+        let (slot, _handle) = acquire(&slots, 1).unwrap();
         drop(slot);
         assert!(acquire(&slots, 1).is_ok());
     }

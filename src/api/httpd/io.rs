@@ -49,7 +49,8 @@ impl RequestTracker {
     }
 }
 
-/// Marks a request as in progress until dropped.
+/// Marks a request as in progress until dropped. The number is the request's sequence number on its
+/// connection.
 pub(super) struct ResponseGuard(RequestTracker, usize);
 
 impl Drop for ResponseGuard {
@@ -65,7 +66,7 @@ struct HeaderTimer {
     tracker: RequestTracker,
     /// The number of requests that had started at the last read. Comparing it with the current
     /// count reveals a request that started and finished between two reads.
-    requests: usize,
+    started_at_last_read: usize,
     /// Runs while a head is incomplete.
     timer: Option<Pin<Box<Sleep>>>,
     /// Bytes read since the current head started.
@@ -76,14 +77,15 @@ impl HeaderTimer {
     /// Returns whether more than a small head's worth of bytes has been read without a request
     /// starting.
     fn is_in_large_head(&self) -> bool {
-        self.bytes > SMALL_HEAD_BYTES_MAX && self.requests == self.tracker.started_count()
+        self.bytes > SMALL_HEAD_BYTES_MAX
+            && self.started_at_last_read == self.tracker.started_count()
     }
 
     /// Records a read of `bytes` bytes. Returns `Ready` if the header timeout has expired.
     fn observe(&mut self, cx: &mut Context<'_>, bytes: usize) -> Poll<()> {
         let requests = self.tracker.started_count();
-        if requests != self.requests {
-            (self.requests, self.timer, self.bytes) = (requests, None, 0);
+        if requests != self.started_at_last_read {
+            (self.started_at_last_read, self.timer, self.bytes) = (requests, None, 0);
         }
         if self.tracker.is_busy() {
             return Poll::Pending;
@@ -136,19 +138,20 @@ impl<S> GuardedStream<S> {
     }
 
     /// Starts tracking HTTP/2 frames. The prefix must be the HTTP/2 preface.
-    pub(super) fn watch_frames(&mut self) {
+    pub(super) fn enable_http2_checks(&mut self) {
         self.frames = Some(FrameTracker::new(self.prefix.len()));
     }
 
     /// Enables the timeout for each HTTP/1.1 head, and custom responses to heads that hyper
     /// rejects.
-    pub(super) fn watch_headers(
+    pub(super) fn enable_http1_checks(
         &mut self,
         timeout: Duration,
         tracker: RequestTracker,
         on_head_error: HeadErrorHandler,
     ) {
-        self.headers = Some(HeaderTimer { timeout, tracker, requests: 0, timer: None, bytes: 0 });
+        self.headers =
+            Some(HeaderTimer { timeout, tracker, started_at_last_read: 0, timer: None, bytes: 0 });
         self.on_head_error = Some(on_head_error);
     }
 
@@ -334,7 +337,7 @@ mod tests {
             GuardedStream::new(Bytes::from_static(b"a"), server, Duration::from_secs(1), account());
         let tracker = RequestTracker::default();
         let on_head_error: HeadErrorHandler = Box::new(|_| Box::pin(async { Bytes::new() }));
-        server.watch_headers(Duration::from_millis(20), tracker.clone(), on_head_error);
+        server.enable_http1_checks(Duration::from_millis(20), tracker.clone(), on_head_error);
         let mut bytes = [0; 8];
         assert_eq!(server.read(&mut bytes).await.unwrap(), 1);
         // The request starts and finishes between two reads, so the next bytes belong to a new

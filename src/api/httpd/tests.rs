@@ -264,7 +264,8 @@ async fn connection_limit_evicts_only_idle_connections() {
 }
 
 /// An HTTP/2 preface, followed by settings that give every stream a flow-control window of zero.
-const NO_WINDOW: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\x06\x04\0\0\0\0\0\0\x04\0\0\0\0";
+const ZERO_WINDOW_PREFACE: &[u8] =
+    b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\x06\x04\0\0\0\0\0\0\x04\0\0\0\0";
 
 /// Returns the types of the received frames, up to the first frame of type `last` or the end of the
 /// connection.
@@ -288,7 +289,7 @@ async fn http2_resets_stalled_stream_and_closes_idle_connection() {
     let mut tcp = TcpStream::connect(server.addr).await.unwrap();
     // GET http://x/ on stream 1.
     let get = b"\0\0\x06\x01\x05\0\0\0\x01\x82\x86\x84\x01\x01x";
-    tcp.write_all(&[NO_WINDOW, get].concat()).await.unwrap();
+    tcp.write_all(&[ZERO_WINDOW_PREFACE, get].concat()).await.unwrap();
     let first = frames_until(&mut tcp, RESET).await;
     assert!(first.ends_with(&[RESET]) && !first.contains(&GO_AWAY), "{first:?}");
     assert!(frames_until(&mut tcp, u8::MAX).await.contains(&GO_AWAY));

@@ -10,7 +10,7 @@ const HTTPS_REQUIRED_RESPONSE: &str = "HTTP/1.1 400 Bad Request\r\ncontent-type:
     connection: close\r\n\r\nThis port requires HTTPS. Use an https:// URL.\n";
 /// The maximum number of bytes to read and discard from a plain HTTP request. Closing the socket
 /// with unread data would make the client lose the response.
-const PLAIN_BYTES_MAX: u64 = 64 << 10;
+const DISCARD_BYTES_MAX: u64 = 64 << 10;
 
 /// Performs the TLS handshake. A client that sends plain HTTP gets a plain-text error response.
 ///
@@ -27,7 +27,7 @@ pub(super) async fn handshake(
         if first_byte.is_ascii_uppercase() {
             stream.write_all(HTTPS_REQUIRED_RESPONSE.as_bytes()).await?;
             stream.shutdown().await?;
-            tokio::io::copy(&mut stream.take(PLAIN_BYTES_MAX), &mut tokio::io::sink()).await?;
+            tokio::io::copy(&mut stream.take(DISCARD_BYTES_MAX), &mut tokio::io::sink()).await?;
             return Err(io::Error::other("received plain HTTP on the HTTPS port"));
         }
         // The TLS buffer is empty, so it always accepts one byte.

@@ -5,17 +5,17 @@ use super::connection::ListenerState;
 use std::future::Future;
 use std::sync::Arc;
 
-/// Attached to every HTTP/1.1 request. A handler that upgrades the connection uses it to run that
-/// connection.
+/// Spawns tasks on behalf of an HTTP/1.1 connection. It is attached to every HTTP/1.1 request, and
+/// is used to serve an upgraded connection or to discard a rejected body.
 #[derive(Clone)]
-pub struct Upgrades {
+pub struct ConnectionTasks {
     pub(super) state: Arc<ListenerState>,
     /// Holds the connection's permit and keeps its bytes from being treated as a request head.
     pub(super) guards: Arc<dyn Send + Sync>,
 }
 
-impl Upgrades {
-    /// Serves the upgraded connection in its own task.
+impl ConnectionTasks {
+    /// Runs `connection` in its own task. The connection counts as busy until that task finishes.
     pub fn serve(&self, connection: impl Future<Output = ()> + Send + 'static) {
         let (abort, guards) = (self.state.abort.clone(), self.guards.clone());
         let task = async move {

@@ -1,5 +1,7 @@
-//! Associations. An association is a subscription that has the same name as a queue and delivers
-//! into it. A queue has at most one association. Each exchange is backed by its own topic.
+//! Connects queues to topics and exchanges. The legacy API calls such a connection an association.
+//!
+//! An association is a subscription that has the same name as a queue and delivers into it. A queue
+//! has at most one association. Each exchange is backed by its own topic.
 
 use super::responses::MomError;
 use tertulia_broker::error::BrokerError;

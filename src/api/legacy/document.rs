@@ -1,7 +1,7 @@
 //! The OpenAPI document of the legacy routes, generated from the route table.
 
 use super::schemas;
-use super::table::{MomOperation, ROWS, Schema};
+use super::table::{MOM_OPERATIONS, MomOperation, Schema};
 use crate::spec;
 use crate::spec::assemble::{info, map, to_value};
 use serde_json::json;
@@ -36,9 +36,9 @@ pub fn yaml() -> String {
 
 fn document() -> Value {
     let mut paths = Mapping::new();
-    for row in ROWS {
-        let method = row.method.to_lowercase();
-        paths.insert(row.path.into(), map([(method.as_str(), operation(row))]));
+    for op in MOM_OPERATIONS {
+        let method = op.method.to_lowercase();
+        paths.insert(op.path.into(), map([(method.as_str(), operation(op))]));
     }
     map([
         ("openapi", "3.0.3".into()),
@@ -58,24 +58,24 @@ fn document() -> Value {
     ])
 }
 
-fn operation(row: &MomOperation) -> Value {
+fn operation(op: &MomOperation) -> Value {
     let mut operation = Mapping::new();
     operation.insert("tags".into(), to_value(&["mom"]));
-    operation.insert("summary".into(), row.summary.into());
+    operation.insert("summary".into(), op.summary.into());
     let requirement =
-        if row.requires_auth() { "Requires a session." } else { "Public: no session required." };
+        if op.requires_auth() { "Requires a session." } else { "Public: no session required." };
     operation
-        .insert("description".into(), [row.description, requirement].join("\n\n").trim().into());
-    operation.insert("operationId".into(), row.name.into());
-    let security = if row.requires_auth() {
+        .insert("description".into(), [op.description, requirement].join("\n\n").trim().into());
+    operation.insert("operationId".into(), op.name.into());
+    let security = if op.requires_auth() {
         json!([{ "bearer": [] }, { "cookie": [] }, { "basic": [] }])
     } else {
         json!([])
     };
     operation.insert("security".into(), to_value(&security));
-    let is_post = row.method == "POST";
-    if !row.parameters.is_empty() {
-        let parameters = row.parameters.iter().map(|parameter| {
+    let is_post = op.method == "POST";
+    if !op.parameters.is_empty() {
+        let parameters = op.parameters.iter().map(|parameter| {
             // Secrets get no example, because the documentation page would put it in the URL.
             let is_secret = parameter.name == "password";
             let mut fields = json!({
@@ -89,19 +89,19 @@ fn operation(row: &MomOperation) -> Value {
         });
         operation.insert("parameters".into(), Value::Sequence(parameters.collect()));
     }
-    if is_post && !row.parameters.is_empty() {
-        operation.insert("requestBody".into(), request_body(row));
+    if is_post && !op.parameters.is_empty() {
+        operation.insert("requestBody".into(), request_body(op));
     }
-    operation.insert("responses".into(), responses(row));
+    operation.insert("responses".into(), responses(op));
     Value::Mapping(operation)
 }
 
 /// Describes the request body. It is optional because the parameters can also be in the query
 /// string.
-fn request_body(row: &MomOperation) -> Value {
+fn request_body(op: &MomOperation) -> Value {
     let content = map([
-        ("schema", map([("$ref", format!("#/components/schemas/{}", request_name(row)).into())])),
-        ("example", to_value(&request_example(row))),
+        ("schema", map([("$ref", format!("#/components/schemas/{}", request_name(op)).into())])),
+        ("example", to_value(&request_example(op))),
     ]);
     map([
         ("description", "The parameters, if they are not in the query string.".into()),
@@ -116,17 +116,17 @@ fn request_body(row: &MomOperation) -> Value {
     ])
 }
 
-pub(super) fn request_name(row: &MomOperation) -> String {
-    let (first, rest) = row.name.split_at(1);
+pub(super) fn request_name(op: &MomOperation) -> String {
+    let (first, rest) = op.name.split_at(1);
     format!("{}{rest}Request", first.to_uppercase())
 }
 
-fn request_example(row: &MomOperation) -> serde_json::Map<String, serde_json::Value> {
-    row.parameters.iter().map(|p| (p.name.to_owned(), p.example.into())).collect()
+fn request_example(op: &MomOperation) -> serde_json::Map<String, serde_json::Value> {
+    op.parameters.iter().map(|p| (p.name.to_owned(), p.example.into())).collect()
 }
 
-fn responses(row: &MomOperation) -> Value {
-    let (success, schema) = row.success;
+fn responses(op: &MomOperation) -> Value {
+    let (success, schema) = op.success;
     let mut responses = Mapping::new();
     let mut add = |status: u16, description: &str, schema: Schema, example: serde_json::Value| {
         let schema_ref = format!("#/components/schemas/Mom{schema:?}");
@@ -147,22 +147,22 @@ fn responses(row: &MomOperation) -> Value {
         responses.insert(status.to_string().into(), to_value(&response));
     };
     add(success, "Success.", schema, example(schema));
-    let mut statuses = row.errors.to_vec();
-    if row.requires_auth() {
+    let mut statuses = op.errors.to_vec();
+    if op.requires_auth() {
         statuses.push((401, "There is no active session."));
     }
-    if row.method == "POST" {
+    if op.method == "POST" {
         statuses.push((413, "The request or the message is too large."));
         statuses.push((415, "The body is neither a form nor JSON."));
-        if !row.errors.iter().any(|(status, _)| *status == 400) {
+        if !op.errors.iter().any(|(status, _)| *status == 400) {
             statuses.push((400, "The body could not be read."));
         }
         statuses.push((408, "The body did not arrive in time."));
     }
-    if row.requires_auth() && !row.errors.iter().any(|(status, _)| *status == 403) {
+    if op.requires_auth() && !op.errors.iter().any(|(status, _)| *status == 403) {
         statuses.push((403, "API keys with scopes cannot be used on this route."));
     }
-    if matches!(row.name, "createTopic" | "vinculateQueue" | "sendMessage" | "publishMessage") {
+    if matches!(op.name, "createTopic" | "vinculateQueue" | "sendMessage" | "publishMessage") {
         // These routes can conflict with an existing resource, such as one whose name starts with
         // `exchange.`.
         statuses.push((409, "The current state of the resource does not allow this operation."));

@@ -28,14 +28,14 @@ const PAGE_SIZE: i32 = 500;
 /// # Errors
 /// Returns a [`MomError`], which is sent to the client as the response.
 pub async fn handle(
-    row: &'static MomOperation,
+    op: &'static MomOperation,
     request: &Request,
     body: &mut RequestBody,
     context: &RequestContext,
 ) -> RouteResult {
-    let MomRoute::User(route) = row.route else {
-        let params = parameters::read(row, request, body, context).await?;
-        return match row.route {
+    let MomRoute::User(route) = op.route else {
+        let params = parameters::read(op, request, body, context).await?;
+        return match op.route {
             MomRoute::RegisterUser => register(request, &params, context).await,
             MomRoute::LoginUser => {
                 Ok(log_in(&params, context).await?.to_response("Bienvenido de nuevo"))
@@ -46,7 +46,7 @@ pub async fn handle(
     // Authenticate the caller before reading any parameters.
     let caller = session::identify_caller(request, context).await?;
     let caller = caller.ok_or_else(|| MomError::from(problem::no_credentials()))?;
-    let params = parameters::read(row, request, body, context).await?;
+    let params = parameters::read(op, request, body, context).await?;
     UserCall { caller: &caller, params, broker: &context.app.broker }.run(route).await
 }
 
@@ -61,7 +61,7 @@ impl Login {
         let token = self.session.token.as_str();
         MomResponse::new(format!("{welcome}, {}.", self.user))
             .with("token", token)
-            .with_cookie(session::set_cookie(token))
+            .with_cookie(session::set_cookie_header(token))
     }
 }
 
@@ -111,7 +111,7 @@ async fn log_out(request: &Request, context: &RequestContext) -> RouteResult {
         }
         None => MomResponse::new("No había una sesión abierta."),
     };
-    Ok(response.with_cookie(session::set_cookie("")))
+    Ok(response.with_cookie(session::set_cookie_header("")))
 }
 
 /// A request from an authenticated user.

@@ -2,7 +2,7 @@
 //! over the same broker. The routes are served at the root, take their parameters in the query
 //! string and have their own OpenAPI document.
 //!
-//! `table` has one row per route and drives routing, responses and the document. Every response
+//! `table` has one entry per route and drives routing, responses and the document. Every response
 //! carries a message in Spanish. Errors use that format too, instead of problem details, because
 //! old clients display the message.
 
@@ -17,7 +17,7 @@ mod table;
 
 pub use document::{json, yaml};
 pub use parameters::{read_form, read_json};
-pub use table::{MomOperation, ROWS, find_row};
+pub use table::{MOM_OPERATIONS, MomOperation, find_operation};
 
 pub(super) use responses::problem_response;
 pub(super) use session::authenticate_cookie;
@@ -31,10 +31,10 @@ use poem::{Endpoint, Request, Response, Route, delete, get, post};
 /// Describes a request to a legacy route.
 #[derive(Clone, Copy, Debug)]
 pub struct MomCall {
-    /// The matching row of the route table, or `None` if the route does not support the method.
-    pub row: Option<&'static MomOperation>,
+    /// The matching entry of the route table, or `None` if the route does not support the method.
+    pub op: Option<&'static MomOperation>,
     /// Whether the client requested plain text instead of JSON.
-    pub is_plain: bool,
+    pub is_plain_text: bool,
 }
 
 impl MomCall {
@@ -42,32 +42,32 @@ impl MomCall {
     #[must_use]
     pub fn from_request(request: &Request) -> Option<Self> {
         let path = request.uri().path();
-        if !ROWS.iter().any(|row| row.path == path) {
+        if !MOM_OPERATIONS.iter().any(|op| op.path == path) {
             return None;
         }
         let accept = request.headers().get(ACCEPT).and_then(|value| value.to_str().ok());
-        let is_plain = accept.is_some_and(|types| {
+        let is_plain_text = accept.is_some_and(|types| {
             let first = types.split(',').next().unwrap_or_default();
             first.split(';').next().is_some_and(|t| t.trim().eq_ignore_ascii_case("text/plain"))
         });
-        Some(Self { row: find_row(request.method().as_str(), path), is_plain })
+        Some(Self { op: find_operation(request.method().as_str(), path), is_plain_text })
     }
 
     /// Returns whether the route uses a method other than GET.
     #[must_use]
     pub fn is_write(self) -> bool {
-        self.row.is_some_and(|row| row.method != "GET")
+        self.op.is_some_and(|op| op.method != "GET")
     }
 }
 
 /// Adds the legacy routes to a router.
 pub(super) fn routes(route: Route) -> Route {
-    ROWS.iter().fold(route, |route, row| match row.method {
-        "GET" if row.is_safe() => route.at(row.path, get(MomEndpoint(row))),
+    MOM_OPERATIONS.iter().fold(route, |route, op| match op.method {
+        "GET" if op.is_safe() => route.at(op.path, get(MomEndpoint(op))),
         // Reject HEAD, which would consume a message without returning it to the client.
-        "GET" => route.at(row.path, get(MomEndpoint(row)).head(make(reject_head))),
-        "DELETE" => route.at(row.path, delete(MomEndpoint(row))),
-        _ => route.at(row.path, post(MomEndpoint(row))),
+        "GET" => route.at(op.path, get(MomEndpoint(op)).head(make(reject_head))),
+        "DELETE" => route.at(op.path, delete(MomEndpoint(op))),
+        _ => route.at(op.path, post(MomEndpoint(op))),
     })
 }
 
@@ -75,7 +75,7 @@ async fn reject_head(_: Request) -> poem::Result<Response> {
     Err(MethodNotAllowedError.into())
 }
 
-/// The endpoint for one row of the route table.
+/// The endpoint for one entry of the route table.
 struct MomEndpoint(&'static MomOperation);
 
 impl Endpoint for MomEndpoint {
@@ -84,10 +84,10 @@ impl Endpoint for MomEndpoint {
     async fn call(&self, request: Request) -> poem::Result<Response> {
         let (request, mut body) = request.split();
         let context = RequestContext::from_extensions(&request);
-        let is_plain = context.mom.is_some_and(|call| call.is_plain);
+        let is_plain_text = context.mom.is_some_and(|call| call.is_plain_text);
         Ok(match Box::pin(handlers::handle(self.0, &request, &mut body, &context)).await {
-            Ok(response) => response.into_http(is_plain),
-            Err(error) => error.into_http(is_plain),
+            Ok(response) => response.into_http(is_plain_text),
+            Err(error) => error.into_http(is_plain_text),
         })
     }
 }

@@ -37,19 +37,19 @@ impl Parameters {
 /// Returns 400 if a parameter is missing or repeated with different values, or if the body cannot
 /// be read.
 pub async fn read(
-    row: &'static MomOperation,
+    op: &'static MomOperation,
     request: &Request,
     body: &mut RequestBody,
     context: &RequestContext,
 ) -> Result<Parameters, MomError> {
     let mut pairs = context.query.clone();
     if request.method() == Method::POST {
-        pairs.extend(read_body(row, request, body, context).await?);
+        pairs.extend(read_body(op, request, body, context).await?);
     }
     let mut values: BTreeMap<&'static str, Zeroizing<String>> = BTreeMap::new();
     for (name, value) in pairs {
         let value = Zeroizing::new(value);
-        let Some(parameter) = row.parameters.iter().find(|parameter| parameter.name == name) else {
+        let Some(parameter) = op.parameters.iter().find(|parameter| parameter.name == name) else {
             continue;
         };
         if values.get(parameter.name).is_some_and(|previous| *previous != value) {
@@ -57,7 +57,7 @@ pub async fn read(
         }
         values.insert(parameter.name, value);
     }
-    for Parameter { name, .. } in row.parameters {
+    for Parameter { name, .. } in op.parameters {
         if values.get(name).is_none_or(|value| value.is_empty()) {
             return Err(MomError::new(400, format!("Falta el parámetro {name}.")));
         }
@@ -66,7 +66,7 @@ pub async fn read(
 }
 
 async fn read_body(
-    row: &'static MomOperation,
+    op: &'static MomOperation,
     request: &Request,
     body: &mut RequestBody,
     context: &RequestContext,
@@ -90,7 +90,7 @@ async fn read_body(
     context
         .app
         .parsers
-        .run(bytes.len(), move || read_json(row, &bytes))
+        .run(bytes.len(), move || read_json(op, &bytes))
         .await
         .ok_or_else(invalid_json)
 }
@@ -107,9 +107,9 @@ pub fn read_form(bytes: &[u8]) -> Option<Pairs> {
 /// them. Returns `None` if the body is not an object, a parameter is not a string, or there are
 /// more than [`PARAMETERS_MAX`] parameters.
 #[must_use]
-pub fn read_json(row: &MomOperation, bytes: &[u8]) -> Option<Pairs> {
+pub fn read_json(op: &MomOperation, bytes: &[u8]) -> Option<Pairs> {
     let mut reader = serde_json::Deserializer::from_slice(bytes);
-    let pairs = reader.deserialize_map(FieldsVisitor(row)).ok()?;
+    let pairs = reader.deserialize_map(FieldsVisitor(op)).ok()?;
     reader.end().ok().map(|()| pairs)
 }
 

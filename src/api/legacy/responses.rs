@@ -38,9 +38,9 @@ impl MomResponse {
         Self { status: StatusCode::CREATED, ..self }
     }
 
-    /// Builds the HTTP response: only the message text if `is_plain`, otherwise JSON.
-    pub fn into_http(self, is_plain: bool) -> Response {
-        let mut response = build_response(self.status, self.fields, is_plain);
+    /// Builds the HTTP response: only the message text if `is_plain_text`, otherwise JSON.
+    pub fn into_http(self, is_plain_text: bool) -> Response {
+        let mut response = build_response(self.status, self.fields, is_plain_text);
         if let Some(cookie) = self.cookie {
             response.headers_mut().insert(SET_COOKIE, cookie);
         }
@@ -48,8 +48,8 @@ impl MomResponse {
     }
 }
 
-fn build_response(status: StatusCode, fields: Map<String, Value>, is_plain: bool) -> Response {
-    let (content_type, text) = if is_plain {
+fn build_response(status: StatusCode, fields: Map<String, Value>, is_plain_text: bool) -> Response {
+    let (content_type, text) = if is_plain_text {
         let message = fields.get("message").and_then(Value::as_str).unwrap_or_default();
         ("text/plain; charset=utf-8", message.to_owned())
     } else {
@@ -82,12 +82,12 @@ impl MomError {
         problem::from_error(error).into()
     }
 
-    /// Builds the HTTP response: only the message text if `is_plain`, otherwise JSON.
-    pub fn into_http(self, is_plain: bool) -> Response {
+    /// Builds the HTTP response: only the message text if `is_plain_text`, otherwise JSON.
+    pub fn into_http(self, is_plain_text: bool) -> Response {
         let status = StatusCode::from_u16(self.status);
         let status = status.unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
         let mut response =
-            MomResponse { status, ..MomResponse::new(self.message) }.into_http(is_plain);
+            MomResponse { status, ..MomResponse::new(self.message) }.into_http(is_plain_text);
         if let Some(seconds) = self.retry_after {
             response.headers_mut().insert(RETRY_AFTER, seconds.into());
         }
@@ -163,7 +163,7 @@ fn problem_message(code: &str) -> &'static str {
 /// Converts a problem to the legacy response format. It is used for errors that occur before the
 /// handler runs.
 pub fn problem_response(problem: Problem, call: MomCall, mut original: Response) -> Response {
-    let mut response = MomError::from(problem).into_http(call.is_plain).into_response();
+    let mut response = MomError::from(problem).into_http(call.is_plain_text).into_response();
     // Preserve headers such as `Allow`.
     let should_copy = |name: &HeaderName| *name != CONTENT_TYPE && *name != RETRY_AFTER;
     for (name, value) in original.headers_mut().drain() {

@@ -2,7 +2,7 @@
 
 use super::bindings::EXCHANGE_PREFIX;
 use super::document::request_name;
-use super::table::{Parameter, ROWS};
+use super::table::{MOM_OPERATIONS, Parameter};
 use crate::spec::assemble::to_value;
 use serde_json::{Value as Json, json};
 use serde_yaml_ng::{Mapping, Value};
@@ -108,18 +108,18 @@ fn list_schemas() -> Vec<(String, Json)> {
 /// Returns the schemas of `POST` bodies. No field is required, because each can be in the query
 /// string instead.
 fn request_schemas() -> Vec<(String, Json)> {
-    let rows = ROWS.iter().filter(|row| row.method == "POST" && !row.parameters.is_empty());
-    let request = |row: &super::MomOperation| {
+    let ops = MOM_OPERATIONS.iter().filter(|op| op.method == "POST" && !op.parameters.is_empty());
+    let request = |op: &super::MomOperation| {
         let property = |parameter: &Parameter| {
             let mut property = parameter_schema(parameter);
             property["description"] = parameter.description.into();
             (parameter.name.to_owned(), property)
         };
-        let properties: serde_json::Map<_, _> = row.parameters.iter().map(property).collect();
-        let description = format!("The parameters of `{}`.", row.name);
+        let properties: serde_json::Map<_, _> = op.parameters.iter().map(property).collect();
+        let description = format!("The parameters of `{}`.", op.name);
         let schema =
             json!({ "type": "object", "description": description, "properties": properties });
-        (request_name(row), schema)
+        (request_name(op), schema)
     };
-    rows.map(request).collect()
+    ops.map(request).collect()
 }

@@ -1,5 +1,5 @@
-//! Authentication for the legacy routes, with the standard credentials or with the cookie that is
-//! set at login. No other routes read the cookie.
+//! Authentication for the legacy routes. They accept the standard credentials and also the cookie
+//! that is set at login. No other routes read the cookie.
 
 use super::responses::MomError;
 use crate::context::RequestContext;
@@ -18,7 +18,7 @@ const COOKIE_NAME: &str = "__Host-tertulia_session";
 ///
 /// # Panics
 /// Never panics, because tokens consist of visible ASCII characters.
-pub fn set_cookie(token: &str) -> HeaderValue {
+pub fn set_cookie_header(token: &str) -> HeaderValue {
     let max_age = if token.is_empty() { 0 } else { limits::SESSION_SECONDS_DEFAULT };
     let text = Zeroizing::new(format!(
         "{COOKIE_NAME}={token}; Path=/; Max-Age={max_age}; Secure; HttpOnly; SameSite=Strict"

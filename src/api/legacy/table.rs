@@ -120,7 +120,7 @@ const MESSAGE: Parameter = parameter("message", "The message text.", "hello");
 const INVALID_PARAMETER: (u16, &str) = (400, "A parameter is missing or invalid.");
 
 /// The routes, in the order in which they appear in the OpenAPI document.
-pub static ROWS: &[MomOperation] = &[
+pub static MOM_OPERATIONS: &[MomOperation] = &[
     MomOperation {
         name: "registerUser",
         method: "POST",
@@ -300,9 +300,9 @@ pub static ROWS: &[MomOperation] = &[
     },
 ];
 
-/// Returns the row for a method and path. HEAD is treated as GET.
+/// Returns the operation for a method and path. HEAD is treated as GET.
 #[must_use]
-pub fn find_row(method: &str, path: &str) -> Option<&'static MomOperation> {
+pub fn find_operation(method: &str, path: &str) -> Option<&'static MomOperation> {
     let method = if method == "HEAD" { "GET" } else { method };
-    ROWS.iter().find(|row| row.path == path && row.method == method)
+    MOM_OPERATIONS.iter().find(|op| op.path == path && op.method == method)
 }

@@ -122,7 +122,7 @@ async fn legacy_client_workflow_succeeds() {
     assert_eq!(
         topics["topics"][0]["subscribers"].as_array().unwrap().len(),
         0,
-        "association deleted"
+        "deleting the queue also deletes its association"
     );
     assert_eq!(alice.delete("/deleteTopic?nameTopic=news").await.0, 200);
     // A new queue with the same name has no association and can be bound again.
@@ -228,7 +228,11 @@ async fn all_parameter_and_credential_formats_are_accepted() {
     let conflicting = node.request(Method::POST, "/loginUser?username=bob");
     let conflicting = conflicting.content_type("application/json");
     let conflicting = conflicting.body(r#"{"username":"alice","password":"correct-horse"}"#);
-    assert_eq!(node.send_json(conflicting).await.0, 400, "conflicting usernames");
+    assert_eq!(
+        node.send_json(conflicting).await.0,
+        400,
+        "the query and the body have different usernames"
+    );
 
     let pair = cookie.split(';').next().unwrap().to_owned();
     let browser = Client { api: node.api.clone(), credentials: Some(("cookie", pair)) };
@@ -237,9 +241,11 @@ async fn all_parameter_and_credential_formats_are_accepted() {
     let main = browser.send(browser.request(Method::GET, "/v1/queues").finish()).await;
     assert_eq!(main.0, 401);
     let basic = "Basic YWxpY2U6Y29ycmVjdC1ob3JzZQ==".to_owned();
-    let plain = Client { api: node.api.clone(), credentials: Some(("authorization", basic)) };
-    let request = plain.request(Method::GET, "/getQueues").header("accept", "text/plain");
-    let (status, mut response) = plain.send(request.finish()).await;
+    let plain_text_client =
+        Client { api: node.api.clone(), credentials: Some(("authorization", basic)) };
+    let request =
+        plain_text_client.request(Method::GET, "/getQueues").header("accept", "text/plain");
+    let (status, mut response) = plain_text_client.send(request.finish()).await;
     assert_eq!(
         (status, response.header("content-type").unwrap()),
         (200, "text/plain; charset=utf-8")
@@ -255,12 +261,12 @@ async fn all_parameter_and_credential_formats_are_accepted() {
 #[test]
 fn document_lists_every_route_once() {
     let document: Value = serde_json::from_str(&json()).unwrap();
-    for row in ROWS {
-        let operation = &document["paths"][row.path][row.method.to_lowercase()];
-        assert_eq!(operation["operationId"], row.name);
-        assert!(operation["responses"][row.success.0.to_string()].is_object(), "{}", row.name);
+    for op in MOM_OPERATIONS {
+        let operation = &document["paths"][op.path][op.method.to_lowercase()];
+        assert_eq!(operation["operationId"], op.name);
+        assert!(operation["responses"][op.success.0.to_string()].is_object(), "{}", op.name);
     }
-    assert_eq!(document["paths"].as_object().unwrap().len(), ROWS.len());
+    assert_eq!(document["paths"].as_object().unwrap().len(), MOM_OPERATIONS.len());
     // An example would put the password in a URL.
     let login = &document["paths"]["/loginUser"]["post"];
     assert!(login["parameters"].as_array().unwrap().iter().all(|p| p.get("example").is_none()));

@@ -21,10 +21,10 @@ use tertulia_broker::messages::consumers::ConsumerOptions;
 use tertulia_broker::{CloseMode, Consumer, FlowControl, SourceName, StopReason};
 
 /// The handlers for the `…/stream` routes.
-pub struct Streams;
+pub struct MessageStreamRoutes;
 
 #[OpenApi(prefix_path = "/v1")]
-impl Streams {
+impl MessageStreamRoutes {
     /// Stream messages from a queue
     #[oai(path = "/queues/:queue/stream", method = "get", operation_id = "stream_messages")]
     async fn stream(

@@ -16,10 +16,10 @@ use tertulia_broker::StopReason;
 use tertulia_broker::stats::Watcher;
 
 /// The handler for `/events`.
-pub struct Events;
+pub struct EventRoutes;
 
 #[OpenApi(prefix_path = "/v1")]
-impl Events {
+impl EventRoutes {
     /// Stream statistics and cluster state
     #[oai(path = "/events", method = "get", operation_id = "stream_events")]
     async fn stream(&self, auth: Auth) -> Result<EventStream, Problem> {

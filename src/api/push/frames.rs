@@ -105,7 +105,7 @@ pub(super) fn parse(text: &str) -> (Option<Reference>, Result<Op, Problem>) {
         Some("ack") => decode_op(text, Op::Ack),
         Some("extend") => decode_op(text, Op::Extend),
         Some("release") => decode_op(text, Op::Release),
-        Some(_) => Err(Problem::invalid("op", "unknown operation", "unknown")),
+        Some(_) => Err(Problem::invalid("op", "unknown operation; see /docs/websocket", "unknown")),
         None => Err(Problem::invalid("op", "this field is required", "required")),
     };
     (Some(envelope.reference), op)
@@ -145,10 +145,10 @@ macro_rules! frame {
 
 const RECEIPT: Bound = bound("receipt", Constraint::Text(1, limits::RECEIPT_CHARS_MAX));
 const CREDIT: Bound = bound("credit", Constraint::Number(1, limits::CREDIT_MAX as i64));
-const LEASE: Bound =
+const LEASE_SECONDS: Bound =
     bound("lease_seconds", Constraint::Number(1, limits::LEASE_SECONDS_MAX as i64));
 
-const DELAY: Bound =
+const DELAY_SECONDS: Bound =
     bound("delay_seconds", Constraint::Number(0, limits::DELAY_SECONDS_MAX as i64));
 
 fn validate_queue(violations: &mut Violations, name: &str) {
@@ -251,7 +251,7 @@ frame! {
         credit: i32,
         #[serde(default, deserialize_with = "non_null")]
         lease_seconds: Option<i32>,
-    } [CREDIT, LEASE] |it, violations| {
+    } [CREDIT, LEASE_SECONDS] |it, violations| {
         validate_source(violations, it);
         violations.check_number::<Self>("credit", Some(it.credit));
         violations.check_number::<Self>("lease_seconds", it.lease_seconds);
@@ -271,7 +271,7 @@ frame! {
     }
 }
 frame! {
-    Extend { receipt: String, lease_seconds: i32 } [RECEIPT, LEASE] |it, violations| {
+    Extend { receipt: String, lease_seconds: i32 } [RECEIPT, LEASE_SECONDS] |it, violations| {
         violations.check_text::<Self>("receipt", Some(&it.receipt));
         violations.check_number::<Self>("lease_seconds", Some(it.lease_seconds));
     }
@@ -285,7 +285,7 @@ frame! {
         delay_seconds: Option<i32>,
         #[serde(default, deserialize_with = "non_null")]
         reason: Option<String>,
-    } [RECEIPT, DELAY, bound("reason", REASON)] |it, violations| {
+    } [RECEIPT, DELAY_SECONDS, bound("reason", REASON)] |it, violations| {
         violations.check_text::<Self>("receipt", Some(&it.receipt));
         violations.check_number::<Self>("delay_seconds", it.delay_seconds);
         violations.check_text::<Self>("reason", it.reason.as_deref());
@@ -307,13 +307,13 @@ pub(super) enum FrameResult {
     NoContent,
     Sent(crate::dto::messages::SendResponse),
     Published(crate::dto::publish::PublishResponse),
-    Consumer(ConsumerName),
+    Consumer(SubscribeResponse),
     Lease(crate::dto::settlements::LeaseView),
 }
 
 /// The response body for `subscribe`.
 #[derive(Serialize)]
-pub(super) struct ConsumerName {
+pub(super) struct SubscribeResponse {
     pub(super) consumer: String,
 }
 
@@ -374,13 +374,17 @@ pub(super) fn encode_ended(consumer: &str, problem: &Problem) -> String {
 pub(super) const CLOSING: &str = r#"{"event":"closing"}"#;
 
 /// Returns the problem for an operation that timed out and may or may not have taken effect.
-pub(super) fn operation_timeout() -> Problem {
+pub(super) fn timeout_problem() -> Problem {
     Problem::not_enough_replicas(Some(tertulia_broker::error::Outcome::Unknown))
 }
 
 /// Returns the problem for a consumer name that does not exist on this connection.
 pub(super) fn unknown_consumer() -> Problem {
-    Problem::invalid("consumer", "no such consumer on this connection", "unknown")
+    Problem::invalid(
+        "consumer",
+        "no such consumer on this connection; use the name returned by `subscribe`",
+        "unknown",
+    )
 }
 
 /// Returns the problem for an internal error.

@@ -50,12 +50,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin> MeteredStream<S> {
     /// small messages. A socket's size limit cannot be raised, so a new socket replaces this one
     /// after the `hello`. Any buffered bytes would be lost at that point, so this socket never
     /// reads past the end of a message.
-    pub(super) async fn anonymous(self) -> WebSocketStream<Self> {
+    pub(super) async fn into_anonymous_socket(self) -> WebSocketStream<Self> {
         Self { can_read_ahead: false, ..self }.into_socket(limits::PUBLIC_BODY_BYTES_MAX, 128).await
     }
 
     /// Creates the socket for an authenticated caller.
-    pub(super) async fn authenticated(self, max_message_bytes: usize) -> WebSocketStream<Self> {
+    pub(super) async fn into_authenticated_socket(
+        self,
+        max_message_bytes: usize,
+    ) -> WebSocketStream<Self> {
         Self { can_read_ahead: true, ..self }.into_socket(max_message_bytes, BUFFER_BYTES).await
     }
 
@@ -84,7 +87,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> MeteredStream<S> {
             // memory.
             self.message_bytes =
                 self.message_bytes.saturating_sub(CONTROL_HEADER_BYTES + payload.len());
-            return Ok(self.account.empty());
+            return Ok(self.account.empty_reservation());
         }
         self.message_bytes = 0;
         self.account.reserve(limits::RESPONSE_OVERHEAD_BYTES + message.len())
@@ -195,7 +198,7 @@ mod tests {
     async fn large_message_is_rejected_before_authentication() {
         let (mut client, stream, _) = connect().await;
         client.send(large_message()).await.unwrap();
-        let result = next(&mut stream.anonymous().await).await;
+        let result = next(&mut stream.into_anonymous_socket().await).await;
         assert!(matches!(result, Some(Err(tungstenite::Error::Capacity(_)))));
     }
 
@@ -205,16 +208,16 @@ mod tests {
         client.send(Message::text("hello")).await.unwrap();
         client.send(large_message()).await.unwrap();
         drop(client);
-        let mut socket = stream.anonymous().await;
+        let mut socket = stream.into_anonymous_socket().await;
         assert_eq!(next(&mut socket).await.unwrap().unwrap().0, Message::text("hello"));
-        let mut socket = socket.into_inner().authenticated(MESSAGE_BYTES_MAX).await;
+        let mut socket = socket.into_inner().into_authenticated_socket(MESSAGE_BYTES_MAX).await;
         assert_eq!(next(&mut socket).await.unwrap().unwrap().0, large_message());
     }
 
     #[tokio::test]
     async fn ping_between_fragments_does_not_affect_accounting() {
         let (mut client, stream, memory) = connect().await;
-        let mut socket = stream.authenticated(MESSAGE_BYTES_MAX).await;
+        let mut socket = stream.into_authenticated_socket(MESSAGE_BYTES_MAX).await;
         for (opcode, is_final) in [(Data::Text, false), (Data::Continue, true)] {
             let fragment =
                 Frame::message(vec![b'x'; MESSAGE_BYTES_MAX / 4], OpCode::Data(opcode), is_final);
@@ -244,7 +247,9 @@ mod tests {
         let (mut client, stream, _) = connect().await;
         // Fragment boundaries fall inside these multi-byte characters.
         let text = Message::text("€".repeat(limits::RESPONSE_CHUNK_BYTES));
-        write(&mut stream.authenticated(MESSAGE_BYTES_MAX).await, text.clone()).await.unwrap();
+        write(&mut stream.into_authenticated_socket(MESSAGE_BYTES_MAX).await, text.clone())
+            .await
+            .unwrap();
         assert!(client.next().await.unwrap().unwrap() == text);
     }
 }

@@ -1,4 +1,4 @@
-//! The socket of a WebSocket connection, and why and how it is closed.
+//! The WebSocket type, the reasons for closing a connection, and the closing handshake.
 
 use super::frames;
 use super::metered::{self, MeteredStream};
@@ -53,10 +53,10 @@ pub(super) async fn close(socket: &mut Socket, reason: CloseReason) {
         CloseReason::TimedOut => Some((1008, "idle timeout")),
         CloseReason::ShuttingDown => Some((1001, "the node is shutting down")),
         CloseReason::Unauthenticated => Some((4401, "missing or invalid credentials")),
-        CloseReason::TooLarge => Some((1009, "the frame is too large")),
+        CloseReason::TooLarge => Some((1009, "the frame exceeds the maximum message size")),
         CloseReason::NotText => Some((1003, "expected a JSON text frame")),
         CloseReason::Overloaded => {
-            Some((1013, "your connection or memory limit on this node was reached"))
+            Some((1013, "you have reached your connection or memory limit on this node"))
         }
     };
     let close_handshake = async {

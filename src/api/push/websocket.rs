@@ -1,7 +1,7 @@
 //! The WebSocket API at `/v1/connect`, which uses the subprotocol `tertulia.v1`.
 
 use super::PushSlot;
-use super::frames::{self, ConsumerName, FrameResult, Op, Reference};
+use super::frames::{self, FrameResult, Op, Reference, SubscribeResponse};
 use super::groups::GroupSequencer;
 use super::handshake::{PROTOCOL, invalid_handshake, validate_handshake};
 use super::metered::{self, Incoming, MeteredStream};
@@ -9,8 +9,8 @@ use super::operations::execute;
 use super::socket::{CloseReason, Socket, close, close_reason};
 use crate::auth::identify;
 use crate::context::RequestContext;
-use crate::httpd::in_flight::{InFlight, SlotPermit, TooManyRequests};
-use crate::httpd::upgrade::Upgrades;
+use crate::httpd::in_flight::{SlotHandle, SlotPermit, TooManyRequests};
+use crate::httpd::upgrade::ConnectionTasks;
 use crate::problem::{Problem, from_error};
 use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream::FuturesUnordered;
@@ -46,14 +46,14 @@ pub async fn connect(request: Request) -> poem::Result<Response> {
             NewClient::Anonymous(account, reservation)
         }
     };
-    let (Some(upgrades), Some(in_flight)) =
-        (request.data::<Upgrades>(), request.data::<InFlight>())
+    let (Some(connection_tasks), Some(slot_handle)) =
+        (request.data::<ConnectionTasks>(), request.data::<SlotHandle>())
     else {
         return Err(invalid_handshake("header.Upgrade").into());
     };
     let upgrade = request.take_upgrade().map_err(|_| invalid_handshake("header.Upgrade"))?;
-    let pending = PendingUpgrade { context, upgrade, in_flight: in_flight.clone() };
-    upgrades.serve(pending.serve(client, upgrades.clone()));
+    let pending = PendingUpgrade { context, upgrade, slot_handle: slot_handle.clone() };
+    connection_tasks.serve(pending.serve(client, connection_tasks.clone()));
     Ok(Response::builder()
         .status(StatusCode::SWITCHING_PROTOCOLS)
         .header(CONNECTION, "upgrade")
@@ -91,16 +91,17 @@ enum NewClient {
 struct PendingUpgrade {
     context: RequestContext,
     upgrade: OnUpgrade,
-    in_flight: InFlight,
+    slot_handle: SlotHandle,
 }
 
 impl PendingUpgrade {
-    async fn serve(self, client: NewClient, tasks: Upgrades) {
+    async fn serve(self, client: NewClient, tasks: ConnectionTasks) {
         let Ok(Ok(stream)) = timeout(limits::HANDSHAKE_TIMEOUT, self.upgrade).await else { return };
         let (AdmittedCaller { caller, slot, account, reservation }, stream) = match client {
             NewClient::Authenticated(admitted) => (admitted, stream),
             NewClient::Anonymous(account, reservation) => {
-                let mut socket = MeteredStream::new(stream, account, reservation).anonymous().await;
+                let mut socket =
+                    MeteredStream::new(stream, account, reservation).into_anonymous_socket().await;
                 match authenticate(&mut socket, &self.context).await {
                     Ok(admitted) => (admitted, socket.into_inner().into_inner()),
                     Err(reason) => return close(&mut socket, reason).await,
@@ -108,17 +109,17 @@ impl PendingUpgrade {
             }
         };
         let stream = MeteredStream::new(stream, account, reservation);
-        let socket = stream.authenticated(self.context.app.max_body_bytes).await;
+        let socket = stream.into_authenticated_socket(self.context.app.max_body_bytes).await;
         let connection = WebSocketSession {
             context: self.context,
             tasks,
-            in_flight: self.in_flight,
+            slot_handle: self.slot_handle,
             socket,
             caller,
             consumers: BTreeMap::new(),
             last_consumer_id: 0,
             pulls: FuturesUnordered::new(),
-            retired: Vec::new(),
+            stopped_consumers: Vec::new(),
             operations: FuturesUnordered::new(),
             groups: GroupSequencer::default(),
             last_received: Instant::now(),
@@ -161,7 +162,7 @@ async fn authenticate(
         Ok(_) => Err(crate::problem::no_credentials()),
         Err(problem) => Err(problem),
     };
-    let reason =
+    let reason_if_rejected =
         if caller.is_ok() { CloseReason::Overloaded } else { CloseReason::Unauthenticated };
     let admitted = caller.and_then(|caller| AdmittedCaller::admit(caller, context));
     let outcome = admitted
@@ -171,7 +172,7 @@ async fn authenticate(
     let response = frames::encode_response(reference.as_ref(), &outcome);
     let sent = timeout(limits::HELLO_TIMEOUT, socket.send(Message::text(response))).await;
     sent.map_err(|_| CloseReason::TimedOut)?.map_err(|_| CloseReason::Failed)?;
-    admitted.map_err(|_| reason)
+    admitted.map_err(|_| reason_if_rejected)
 }
 
 fn with_request_info(mut problem: Problem, context: &RequestContext) -> Problem {
@@ -185,8 +186,8 @@ type PullResult = (u32, Consumer, Result<ReceivedMessage, StopReason>);
 /// The state of an authenticated WebSocket connection.
 struct WebSocketSession {
     context: RequestContext,
-    tasks: Upgrades,
-    in_flight: InFlight,
+    tasks: ConnectionTasks,
+    slot_handle: SlotHandle,
     socket: Socket,
     caller: Caller,
     consumers: BTreeMap<u32, Handle>,
@@ -194,7 +195,7 @@ struct WebSocketSession {
     /// Consumers that are waiting for a message.
     pulls: FuturesUnordered<BoxFuture<'static, PullResult>>,
     /// Consumers that receive no more messages but may still have unsettled ones.
-    retired: Vec<Consumer>,
+    stopped_consumers: Vec<Consumer>,
     /// The responses of in-flight operations.
     operations: FuturesUnordered<BoxFuture<'static, String>>,
     groups: GroupSequencer,
@@ -222,7 +223,7 @@ impl WebSocketSession {
         };
         // A consumer that is waiting for a message is owned by its future in `pulls`. Cancel it
         // through its handle, so that the future completes and returns it.
-        let mut consumers = std::mem::take(&mut self.retired);
+        let mut consumers = std::mem::take(&mut self.stopped_consumers);
         for handle in self.consumers.values() {
             handle.cancel();
         }
@@ -252,7 +253,7 @@ impl WebSocketSession {
             tokio::select! {
                 () = broker.messages.stopping() => return Err(CloseReason::ShuttingDown),
                 _ = ticks.tick() => {
-                    self.run_checks()?;
+                    self.run_periodic_checks()?;
                     if last_ping.elapsed() >= limits::PING_INTERVAL {
                         last_ping = Instant::now();
                         self.write(Message::Ping(bytes::Bytes::new())).await?;
@@ -265,16 +266,16 @@ impl WebSocketSession {
         }
     }
 
-    /// Checks the credentials and the idle timeout, and drops retired consumers that have no
+    /// Checks the credentials and the idle timeout, and drops stopped consumers that have no
     /// unsettled messages.
-    fn run_checks(&mut self) -> Result<(), CloseReason> {
+    fn run_periodic_checks(&mut self) -> Result<(), CloseReason> {
         if !self.context.app.broker.access.is_credential_valid(&self.caller) {
             return Err(CloseReason::Unauthenticated);
         }
         if self.last_received.elapsed() >= limits::WEBSOCKET_IDLE_TIMEOUT {
             return Err(CloseReason::TimedOut);
         }
-        self.retired.retain(|consumer| consumer.handle().unsettled() > 0);
+        self.stopped_consumers.retain(|consumer| consumer.handle().unsettled() > 0);
         Ok(())
     }
 
@@ -303,7 +304,7 @@ impl WebSocketSession {
             }
             Err(stop_reason) => {
                 self.consumers.remove(&id);
-                self.retired.push(consumer);
+                self.stopped_consumers.push(consumer);
                 match stop_reason {
                     StopReason::Stopping => return Err(CloseReason::ShuttingDown),
                     StopReason::Cancelled => return Ok(()),
@@ -356,7 +357,7 @@ impl WebSocketSession {
         let rate_check = self.context.app.broker.access.count_request(&self.caller);
         let outcome = match rate_check.map_err(Problem::from).and(op) {
             Ok(Op::Subscribe(request)) => self.subscribe(request).await,
-            Ok(Op::Credit(request)) => self.credit(&request.consumer, request.credit),
+            Ok(Op::Credit(request)) => self.add_credit(&request.consumer, request.credit),
             Ok(Op::Unsubscribe(request)) => self.find_consumer(&request.consumer).map(|handle| {
                 handle.cancel();
                 FrameResult::NoContent
@@ -364,7 +365,7 @@ impl WebSocketSession {
             Ok(Op::Hello(_)) => {
                 Err(Problem::invalid("op", "this connection is already authenticated", "repeated"))
             }
-            Ok(op) => match self.in_flight.acquire_another(self.caller.user) {
+            Ok(op) => match self.slot_handle.acquire_another(self.caller.user) {
                 Ok(permit) => {
                     self.spawn_operation(reference, op, (reservation, permit));
                     return Ok(());
@@ -404,7 +405,7 @@ impl WebSocketSession {
             let outcome = match timeout(limits::OPERATION_TIMEOUT, result_rx).await {
                 Ok(Ok(outcome)) => outcome,
                 Ok(Err(_)) => Err(frames::internal_error()),
-                Err(_) => Err(frames::operation_timeout()),
+                Err(_) => Err(frames::timeout_problem()),
             };
             let outcome = outcome.map_err(|problem| with_request_info(problem, &context));
             frames::encode_response(reference.as_ref(), &outcome)
@@ -413,7 +414,7 @@ impl WebSocketSession {
 
     async fn subscribe(&mut self, request: frames::Subscribe) -> Result<FrameResult, Problem> {
         let limit = limits::CONSUMERS_PER_CONNECTION_MAX;
-        if self.pulls.len() + self.retired.len() >= limit {
+        if self.pulls.len() + self.stopped_consumers.len() >= limit {
             return Err(
                 BrokerError::QuotaExceeded { resource: "consumers per connection", limit }.into()
             );
@@ -430,7 +431,7 @@ impl WebSocketSession {
         let id = self.last_consumer_id;
         self.consumers.insert(id, consumer.handle());
         self.pulls.push(pull(id, consumer));
-        Ok(FrameResult::Consumer(ConsumerName { consumer: format!("c{id}") }))
+        Ok(FrameResult::Consumer(SubscribeResponse { consumer: format!("c{id}") }))
     }
 
     fn find_consumer(&self, name: &str) -> Result<&Handle, Problem> {
@@ -439,7 +440,7 @@ impl WebSocketSession {
         found.ok_or_else(frames::unknown_consumer)
     }
 
-    fn credit(&self, consumer: &str, credit: i32) -> Result<FrameResult, Problem> {
+    fn add_credit(&self, consumer: &str, credit: i32) -> Result<FrameResult, Problem> {
         self.find_consumer(consumer)?.add_credit(usize::try_from(credit).unwrap_or(0))?;
         Ok(FrameResult::NoContent)
     }

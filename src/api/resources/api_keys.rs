@@ -1,7 +1,7 @@
 //! Creating, listing and deleting API keys.
 
 use crate::auth::Auth;
-use crate::body::{Empty, JsonBody, JsonResponse};
+use crate::body::{EmptyResponse, JsonBody, JsonResponse};
 use crate::dto::api_keys::{ApiKeyCreated, ApiKeyPage, ApiKeyRequest, ApiKeyView};
 use crate::dto::scalars::Secret;
 use crate::params::{ApiKeySegment, Cursor, Limit, Path, Query};
@@ -52,8 +52,8 @@ impl ApiKeyRoutes {
         auth: Auth,
         /// The API key id, as returned by `list_api_keys`.
         api_key_id: Path<ApiKeySegment>,
-    ) -> Result<Empty, Problem> {
+    ) -> Result<EmptyResponse, Problem> {
         auth.app.broker.access.delete_api_key(&auth.caller, &api_key_id.0.0).await?;
-        Ok(Empty::no_content())
+        Ok(EmptyResponse::no_content())
     }
 }

@@ -3,7 +3,7 @@
 
 use super::settlements::force_release;
 use crate::auth::Auth;
-use crate::body::{Empty, JsonBody, JsonResponse};
+use crate::body::{EmptyResponse, JsonBody, JsonResponse};
 use crate::dto::browse::{
     BrowsedMessage, MessageInclude, MessagePage, MoveRequest, RedriveRequest, RedriveResult,
     RescheduleRequest, RescheduleResult,
@@ -53,10 +53,10 @@ impl BrowseRoutes {
         queue: Path<QueueSegment>,
         /// The message id. Replace the example with your own.
         message_id: Path<MessageSegment>,
-    ) -> Result<Empty, Problem> {
+    ) -> Result<EmptyResponse, Problem> {
         let (broker, source) = (&auth.app.broker, Source::Queue(&queue.0.0));
         broker.messages.delete_message(&auth.caller, source, &message_id.0.0).await?;
-        Ok(Empty::no_content())
+        Ok(EmptyResponse::no_content())
     }
 
     /// Reschedule a delayed message
@@ -97,7 +97,7 @@ impl BrowseRoutes {
         /// The message id. Replace the example with your own.
         message_id: Path<MessageSegment>,
         body: JsonBody<ReleaseRequest>,
-    ) -> Result<Empty, Problem> {
+    ) -> Result<EmptyResponse, Problem> {
         force_release(&auth, Source::Queue(&queue.0.0), &message_id.0.0, body.0).await
     }
 

@@ -1,7 +1,7 @@
 //! Grants, which give other users permissions on a queue.
 
 use crate::auth::Auth;
-use crate::body::{Empty, JsonBody, JsonResponse};
+use crate::body::{EmptyResponse, JsonBody, JsonResponse};
 use crate::dto::grants::{GrantPage, GrantRequest, GrantView};
 use crate::params::{Cursor, GranteeSegment, Limit, Path, Query, QueueSegment};
 use crate::problem::Problem;
@@ -66,8 +66,8 @@ impl QueueGrantRoutes {
         queue: Path<QueueSegment>,
         /// The username, or `*` for all users.
         username: Path<GranteeSegment>,
-    ) -> Result<Empty, Problem> {
+    ) -> Result<EmptyResponse, Problem> {
         auth.app.broker.objects.delete_grant(&auth.caller, &queue.0.0, &username.0.0).await?;
-        Ok(Empty::no_content())
+        Ok(EmptyResponse::no_content())
     }
 }

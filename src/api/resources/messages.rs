@@ -8,7 +8,7 @@ use crate::dto::messages::{
     Durability, ReceiveRequest, ReceiveResponse, ReceivedMessage, SendRequest, SendResponse,
     SendResult,
 };
-use crate::httpd::in_flight::InFlight;
+use crate::httpd::in_flight::SlotHandle;
 use crate::params::{Cursor, IdempotencyKey, Limit, Path, Query, QueueSegment};
 use crate::problem::{FieldError, Problem};
 use crate::trace::with_traceparent;
@@ -121,7 +121,7 @@ pub(super) async fn receive_from(
     // The long-poll wait does not count toward the operation timeout.
     auth.deadline.set(limits::OPERATION_TIMEOUT + Duration::from_secs(wait));
     // A waiting request releases its slot, so that other requests can use it.
-    let on_idle = || auth.slot.iter().for_each(InFlight::release);
+    let on_idle = || auth.slot.iter().for_each(SlotHandle::release);
     let broker = &auth.app.broker;
     let messages = broker.messages.receive(&auth.caller, source, request, on_idle).await?;
     let bytes = messages.iter().map(|message| message.content.size()).sum();

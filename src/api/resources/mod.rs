@@ -15,8 +15,8 @@ pub mod topic_messages;
 pub mod topics;
 pub mod users;
 
-use super::push::event_stream::Streams;
-use super::push::events::Events;
+use super::push::event_stream::MessageStreamRoutes;
+use super::push::events::EventRoutes;
 
 /// The tuple of all handler groups, from which the OpenAPI document is generated.
 pub type Resources = (
@@ -27,15 +27,15 @@ pub type Resources = (
     grants::QueueGrantRoutes,
     messages::MessageRoutes,
     browse::BrowseRoutes,
-    Streams,
+    MessageStreamRoutes,
     settlements::SettlementRoutes,
     topics::TopicRoutes,
     topics::TopicGrantRoutes,
     subscriptions::SubscriptionRoutes,
     topic_messages::TopicMessageRoutes,
     stats::StatsRoutes,
-    Events,
-    operations::OperationRoutes,
+    EventRoutes,
+    operations::OperatorRoutes,
 );
 
 pub const RESOURCES: Resources = (
@@ -46,13 +46,13 @@ pub const RESOURCES: Resources = (
     grants::QueueGrantRoutes,
     messages::MessageRoutes,
     browse::BrowseRoutes,
-    Streams,
+    MessageStreamRoutes,
     settlements::SettlementRoutes,
     topics::TopicRoutes,
     topics::TopicGrantRoutes,
     subscriptions::SubscriptionRoutes,
     topic_messages::TopicMessageRoutes,
     stats::StatsRoutes,
-    Events,
-    operations::OperationRoutes,
+    EventRoutes,
+    operations::OperatorRoutes,
 );

@@ -9,10 +9,10 @@ use crate::problem::Problem;
 use poem_openapi::OpenApi;
 
 /// Handlers for `/v1/cluster`, the probes and `/metrics`.
-pub struct OperationRoutes;
+pub struct OperatorRoutes;
 
 #[OpenApi]
-impl OperationRoutes {
+impl OperatorRoutes {
     /// Get the cluster's nodes and their health
     #[oai(path = "/v1/cluster", method = "get", operation_id = "get_cluster")]
     async fn cluster(&self, auth: Auth) -> JsonResponse<ClusterView> {

@@ -1,7 +1,7 @@
 //! Creating, listing, getting, updating and deleting queues.
 
 use crate::auth::Auth;
-use crate::body::{Empty, JsonBody, JsonResponse};
+use crate::body::{EmptyResponse, JsonBody, JsonResponse};
 use crate::dto::queues::{DeletionMode, QueueConfig, QueueInclude, QueuePage, QueueView};
 use crate::params::{Cursor, IfMatch, Limit, Owner, Path, Prefix, Query, QueueSegment};
 use crate::problem::Problem;
@@ -119,7 +119,7 @@ impl QueueRoutes {
         /// Perform the operation only if the current etag matches this value.
         #[oai(name = "If-Match")]
         if_match: IfMatch,
-    ) -> Result<Empty, Problem> {
+    ) -> Result<EmptyResponse, Problem> {
         let policy = match messages.0.unwrap_or(DeletionMode::Discard) {
             DeletionMode::Discard => MessagePolicy::Discard,
             DeletionMode::Drain => MessagePolicy::Drain,
@@ -127,8 +127,8 @@ impl QueueRoutes {
         };
         let (broker, name) = (&auth.app.broker, &queue.0.0);
         match broker.objects.delete_queue(&auth.caller, name, policy, if_match.etag()).await? {
-            DeletionOutcome::Deleted => Ok(Empty::no_content()),
-            DeletionOutcome::Draining => Ok(Empty::accepted()),
+            DeletionOutcome::Deleted => Ok(EmptyResponse::no_content()),
+            DeletionOutcome::Draining => Ok(EmptyResponse::accepted()),
         }
     }
 }

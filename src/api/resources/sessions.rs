@@ -1,7 +1,7 @@
 //! Logging in and out, and listing and revoking sessions.
 
 use crate::auth::Auth;
-use crate::body::{Empty, JsonBody, JsonResponse};
+use crate::body::{EmptyResponse, JsonBody, JsonResponse};
 use crate::context::RequestContext;
 use crate::dto::sessions::{SessionCreated, SessionPage, SessionRequest, SessionView};
 use crate::params::{Cursor, Limit, Path, Query, SessionSegment};
@@ -55,9 +55,9 @@ impl SessionRoutes {
 
     /// Log out
     #[oai(path = "/sessions/current", method = "delete", operation_id = "delete_current_session")]
-    async fn delete_current(&self, auth: Auth) -> Result<Empty, Problem> {
+    async fn delete_current(&self, auth: Auth) -> Result<EmptyResponse, Problem> {
         auth.app.broker.access.log_out_current(&auth.caller).await?;
-        Ok(Empty::no_content())
+        Ok(EmptyResponse::no_content())
     }
 
     /// Revoke a session
@@ -67,8 +67,8 @@ impl SessionRoutes {
         auth: Auth,
         /// The session id, as returned by `list_sessions`.
         session_id: Path<SessionSegment>,
-    ) -> Result<Empty, Problem> {
+    ) -> Result<EmptyResponse, Problem> {
         auth.app.broker.access.delete_session(&auth.caller, &session_id.0.0).await?;
-        Ok(Empty::no_content())
+        Ok(EmptyResponse::no_content())
     }
 }

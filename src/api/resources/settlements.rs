@@ -2,11 +2,11 @@
 
 use super::messages::batch_problem;
 use crate::auth::Auth;
-use crate::body::{Empty, JsonBody, JsonResponse};
+use crate::body::{EmptyResponse, JsonBody, JsonResponse};
 use crate::codes;
 use crate::dto::settlements::{
     LeaseExtension, LeaseView, ReleaseRequest, SettlementRequest, SettlementResponse,
-    SettlementResult, classify, release_settlement,
+    SettlementResult, release_settlement, to_settle_result,
 };
 use crate::params::{Path, QueueSegment, ReceiptSegment};
 use crate::problem::Problem;
@@ -29,7 +29,7 @@ impl SettlementRoutes {
         queue: Path<QueueSegment>,
         /// The receipt returned by `receive_messages`. Replace the example with your own.
         receipt: Path<ReceiptSegment>,
-    ) -> Result<Empty, Problem> {
+    ) -> Result<EmptyResponse, Problem> {
         settle_one(
             &auth.app.broker,
             &auth.caller,
@@ -37,7 +37,7 @@ impl SettlementRoutes {
             Settlement::new(receipt.0.0, Action::Ack),
         )
         .await?;
-        Ok(Empty::no_content())
+        Ok(EmptyResponse::no_content())
     }
 
     /// Extend a lease
@@ -68,12 +68,12 @@ impl SettlementRoutes {
         /// The receipt returned by `receive_messages`. Replace the example with your own.
         receipt: Path<ReceiptSegment>,
         body: JsonBody<ReleaseRequest>,
-    ) -> Result<Empty, Problem> {
+    ) -> Result<EmptyResponse, Problem> {
         let source = Source::Queue(&queue.0.0);
         let ReleaseRequest { outcome, delay_seconds, reason } = body.0;
         let release = release_settlement(receipt.0.0, outcome, delay_seconds, reason);
         settle_one(&auth.app.broker, &auth.caller, source, release).await?;
-        Ok(Empty::no_content())
+        Ok(EmptyResponse::no_content())
     }
 
     /// Settle a batch of leases
@@ -116,15 +116,15 @@ pub(super) async fn settle_all(
     let (positions, settlements) = body.into_parts();
     let locations: Vec<_> = positions.iter().map(|p| (p.action.as_str(), p.index)).collect();
     let future = auth.app.broker.messages.settle(&auth.caller, source, settlements);
-    let decisions = future.await.map_err(|error| match error {
+    let statuses = future.await.map_err(|error| match error {
         BrokerError::Invalid(violations) => {
             Problem::from_violations(map_field_paths(violations, &locations))
         }
         other => other.into(),
     })?;
-    let outcomes = positions.into_iter().zip(decisions);
+    let outcomes = positions.into_iter().zip(statuses);
     let outcomes: Vec<_> =
-        outcomes.map(|(p, decision)| SettlementResult::new(p, decision)).collect();
+        outcomes.map(|(position, status)| SettlementResult::new(position, status)).collect();
     let is_unresolved =
         |result: &SettlementResult| matches!(result.status.as_str(), "unknown" | "rejected");
     if outcomes.iter().all(|(result, _)| is_unresolved(result)) {
@@ -159,10 +159,10 @@ pub(crate) async fn settle_one(
     settlement: Settlement,
 ) -> Result<Option<ExtendedLease>, Problem> {
     let future = broker.messages.settle(caller, source, vec![settlement]);
-    let decisions = future.await.map_err(single_settlement_problem)?;
-    let decision = decisions.into_iter().next();
-    let decision = decision.ok_or_else(|| Problem::new(codes::INTERNAL, "internal error"))?;
-    classify(decision).map_err(|(_, problem)| problem)
+    let statuses = future.await.map_err(single_settlement_problem)?;
+    let status = statuses.into_iter().next();
+    let status = status.ok_or_else(|| Problem::new(codes::INTERNAL, "internal error"))?;
+    to_settle_result(status).map_err(|(_, problem)| problem)
 }
 
 /// Releases a leased message without a receipt, regardless of which consumer holds the lease.
@@ -171,11 +171,11 @@ pub(super) async fn force_release(
     source: Source<'_>,
     id: &str,
     body: ReleaseRequest,
-) -> Result<Empty, Problem> {
+) -> Result<EmptyResponse, Problem> {
     let release = release_settlement(String::new(), body.outcome, body.delay_seconds, body.reason);
     let future =
         Box::pin(auth.app.broker.messages.force_release(&auth.caller, source, id, release));
-    future.await.map(|()| Empty::no_content()).map_err(single_settlement_problem)
+    future.await.map(|()| EmptyResponse::no_content()).map_err(single_settlement_problem)
 }
 
 /// Converts an error for a request with a single settlement, removing the `settlements[0].` prefix

@@ -1,7 +1,7 @@
 //! Creating, listing, getting, updating and deleting subscriptions, and testing filters.
 
 use crate::auth::Auth;
-use crate::body::{Empty, JsonBody, JsonResponse};
+use crate::body::{EmptyResponse, JsonBody, JsonResponse};
 use crate::dto::subscriptions::{
     FilterTestRequest, FilterTestResult, SubscriptionConfig, SubscriptionPage, SubscriptionView,
 };
@@ -50,7 +50,7 @@ impl SubscriptionRoutes {
         let broker = &auth.app.broker;
         let (created, entry) =
             broker.objects.put_subscription(&auth.caller, topic, name, &config).await?;
-        Ok(to_response(
+        Ok(subscription_response(
             if created { JsonResponse::created } else { JsonResponse::ok },
             &auth,
             topic,
@@ -129,7 +129,7 @@ impl SubscriptionRoutes {
             .objects
             .update_subscription(caller, topic, name, &change, if_match.etag())
             .await?;
-        Ok(to_response(JsonResponse::ok, &auth, topic, entry))
+        Ok(subscription_response(JsonResponse::ok, &auth, topic, entry))
     }
 
     /// Delete a subscription
@@ -148,16 +148,16 @@ impl SubscriptionRoutes {
         /// Perform the operation only if the current etag matches this value.
         #[oai(name = "If-Match")]
         if_match: IfMatch,
-    ) -> Result<Empty, Problem> {
+    ) -> Result<EmptyResponse, Problem> {
         let (topic, name) = (&topic.0.0, &subscription.0.0);
         let broker = &auth.app.broker;
         broker.objects.delete_subscription(&auth.caller, topic, name, if_match.etag()).await?;
-        Ok(Empty::no_content())
+        Ok(EmptyResponse::no_content())
     }
 }
 
 /// Builds the response for a subscription, with its `ETag` header.
-fn to_response(
+fn subscription_response(
     respond: fn(SubscriptionView) -> JsonResponse<SubscriptionView>,
     auth: &Auth,
     topic: &str,

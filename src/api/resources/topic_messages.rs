@@ -4,7 +4,7 @@ use super::browse::{message_response, page_response};
 use super::messages::{receive_from, send_response};
 use super::settlements::{extend_one, force_release, settle_all, settle_one};
 use crate::auth::Auth;
-use crate::body::{Empty, JsonBody, JsonResponse};
+use crate::body::{EmptyResponse, JsonBody, JsonResponse};
 use crate::dto::browse::{
     BrowsedMessage, MessageInclude, MessagePage, MessageState, PurgeResult, RedriveRequest,
     RedriveResult,
@@ -182,7 +182,7 @@ impl TopicMessageRoutes {
         /// The message id. Replace the example with your own.
         message_id: Path<MessageSegment>,
         body: JsonBody<ReleaseRequest>,
-    ) -> Result<Empty, Problem> {
+    ) -> Result<EmptyResponse, Problem> {
         force_release(&auth, source(&topic, &subscription), &message_id.0.0, body.0).await
     }
 
@@ -225,7 +225,7 @@ impl TopicMessageRoutes {
         /// The receipt returned by `receive_subscription_messages`. Replace the example with your
         /// own.
         receipt: Path<ReceiptSegment>,
-    ) -> Result<Empty, Problem> {
+    ) -> Result<EmptyResponse, Problem> {
         settle_one(
             &auth.app.broker,
             &auth.caller,
@@ -233,7 +233,7 @@ impl TopicMessageRoutes {
             Settlement::new(receipt.0.0, Action::Ack),
         )
         .await?;
-        Ok(Empty::no_content())
+        Ok(EmptyResponse::no_content())
     }
 
     /// Extend the lease on a subscription message
@@ -274,12 +274,12 @@ impl TopicMessageRoutes {
         /// own.
         receipt: Path<ReceiptSegment>,
         body: JsonBody<ReleaseRequest>,
-    ) -> Result<Empty, Problem> {
+    ) -> Result<EmptyResponse, Problem> {
         let source = source(&topic, &subscription);
         let ReleaseRequest { outcome, delay_seconds, reason } = body.0;
         let release = release_settlement(receipt.0.0, outcome, delay_seconds, reason);
         settle_one(&auth.app.broker, &auth.caller, source, release).await?;
-        Ok(Empty::no_content())
+        Ok(EmptyResponse::no_content())
     }
 
     /// Settle a batch of subscription leases

@@ -1,7 +1,7 @@
 //! Creating, listing, getting, updating and deleting topics, and managing their grants.
 
 use crate::auth::Auth;
-use crate::body::{Empty, JsonBody, JsonResponse};
+use crate::body::{EmptyResponse, JsonBody, JsonResponse};
 use crate::dto::grants::{GrantPage, GrantRequest, GrantView};
 use crate::dto::topics::{TopicConfig, TopicDeletionMode, TopicInclude, TopicPage, TopicView};
 use crate::params::{
@@ -122,11 +122,11 @@ impl TopicRoutes {
         /// Perform the operation only if the current etag matches this value.
         #[oai(name = "If-Match")]
         if_match: IfMatch,
-    ) -> Result<Empty, Problem> {
+    ) -> Result<EmptyResponse, Problem> {
         let only_empty = messages.0 == Some(TopicDeletionMode::IfEmpty);
         let (broker, name) = (&auth.app.broker, &topic.0.0);
         broker.objects.delete_topic(&auth.caller, name, only_empty, if_match.etag()).await?;
-        Ok(Empty::no_content())
+        Ok(EmptyResponse::no_content())
     }
 }
 
@@ -190,10 +190,10 @@ impl TopicGrantRoutes {
         topic: Path<TopicSegment>,
         /// The username, or `*` for all users.
         username: Path<GranteeSegment>,
-    ) -> Result<Empty, Problem> {
+    ) -> Result<EmptyResponse, Problem> {
         let (broker, caller) = (&auth.app.broker, &auth.caller);
         broker.objects.delete_topic_grant(caller, &topic.0.0, &username.0.0).await?;
-        Ok(Empty::no_content())
+        Ok(EmptyResponse::no_content())
     }
 }
 

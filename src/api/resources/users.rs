@@ -1,7 +1,7 @@
 //! Registering, listing, getting, updating and deleting users.
 
 use crate::auth::{Auth, OptionalAuth};
-use crate::body::{Empty, JsonBody, JsonResponse};
+use crate::body::{EmptyResponse, JsonBody, JsonResponse};
 use crate::dto::scalars::Secret;
 use crate::dto::users::{OwnedResources, Registration, UserPage, UserPatch, UserView};
 use crate::params::{Cursor, IfMatch, Limit, NewOwner, Path, Prefix, Query, UserSegment};
@@ -28,7 +28,7 @@ impl UserRoutes {
         let (token, origin) = (setup_token.as_ref().map(Secret::as_str), auth.origin());
         let user = broker
             .access
-            .register_with(token, caller, origin, &username, password.as_str())
+            .register_with_token(token, caller, origin, &username, password.as_str())
             .await?;
         Ok(user_response(JsonResponse::created, user))
     }
@@ -61,7 +61,7 @@ impl UserRoutes {
         if user.value.quotas == Quotas::default() {
             return Ok(user_response(JsonResponse::ok, user));
         }
-        Ok(with_usage(&auth, user).await)
+        Ok(user_response_with_usage(&auth, user).await)
     }
 
     /// Get a user
@@ -73,7 +73,7 @@ impl UserRoutes {
         username: Path<UserSegment>,
     ) -> Result<JsonResponse<UserView>, Problem> {
         let user = auth.app.broker.access.get_user(&auth.caller, &username.0.0).await?;
-        Ok(with_usage(&auth, user).await)
+        Ok(user_response_with_usage(&auth, user).await)
     }
 
     /// Update a user
@@ -109,11 +109,12 @@ impl UserRoutes {
         /// Perform the operation only if the current etag matches this value.
         #[oai(name = "If-Match")]
         if_match: IfMatch,
-    ) -> Result<Empty, Problem> {
-        let owned = parse_owned(owned.0.unwrap_or(OwnedResources::Fail), new_owner.text())?;
+    ) -> Result<EmptyResponse, Problem> {
+        let owned =
+            parse_ownership_policy(owned.0.unwrap_or(OwnedResources::Fail), new_owner.text())?;
         let broker = &auth.app.broker;
         broker.objects.delete_user(&auth.caller, &username.0.0, owned, if_match.etag()).await?;
-        Ok(Empty::no_content())
+        Ok(EmptyResponse::no_content())
     }
 }
 
@@ -128,14 +129,17 @@ fn user_response(
 }
 
 /// Builds the response for a user, including the usage of their queues and topics.
-async fn with_usage(auth: &Auth, user: broker::Entry<User>) -> JsonResponse<UserView> {
+async fn user_response_with_usage(
+    auth: &Auth,
+    user: broker::Entry<User>,
+) -> JsonResponse<UserView> {
     let usage = Some(auth.app.broker.messages.user_usage(user.value.id).await.into());
     let etag = broker::etag(&user.record);
     JsonResponse::ok(UserView { usage, ..user.into() }).etag(&etag)
 }
 
 /// Combines the `owned` and `new_owner` parameters, and checks that they are consistent.
-fn parse_owned(
+fn parse_ownership_policy(
     owned: OwnedResources,
     new_owner: Option<&str>,
 ) -> Result<broker::OwnershipPolicy, Problem> {

@@ -144,7 +144,8 @@ fn paths(generated: &mut Value) -> Value {
     for op in OPERATIONS {
         let method = op.method.to_lowercase();
         let handler = generated.get_mut(op.path).and_then(|path| path.get_mut(&method));
-        let handler = handler.unwrap_or_else(|| panic!("`{}` has no handler", op.id)).take();
+        let handler =
+            handler.unwrap_or_else(|| panic!("operation `{}` has no handler", op.id)).take();
         let path = paths.entry(op.path.into()).or_insert_with(|| Value::Mapping(Mapping::new()));
         path[method.as_str()] = operation(op, handler);
     }
@@ -166,9 +167,10 @@ fn operation(op: &Operation, mut generated: Value) -> Value {
     }
     if let Some(mut body) = generated.get_mut("requestBody").map(Take::take) {
         let example = examples::request(op.id);
-        let example = example.unwrap_or_else(|| panic!("`{}` has no example", op.id));
+        let example =
+            example.unwrap_or_else(|| panic!("operation `{}` has no request example", op.id));
         let media = &mut body["content"]["application/json"];
-        match examples::variants(op.id) {
+        match examples::request_variants(op.id) {
             [] => media["example"] = parse_json(example),
             extra => {
                 let variants = [("plain", "Minimal example", example)]
@@ -207,7 +209,7 @@ fn with_example(op: &Operation, mut parameter: Value) -> Value {
     let name = parameter["name"].as_str().unwrap_or_default().to_owned();
     if parameter["in"] == "path" {
         let example = examples::path_parameter(op.id, &name);
-        let example = example.unwrap_or_else(|| panic!("`{name}` has no example"));
+        let example = example.unwrap_or_else(|| panic!("path parameter `{name}` has no example"));
         parameter["example"] = example.into();
     }
     if let Some(fields) = parameter.as_mapping_mut() {
@@ -250,7 +252,7 @@ fn content_with_example(mut content: Value) -> Value {
         let name = name.or(kind.as_str()).unwrap_or_default();
         let example = examples::response(name);
         media["example"] =
-            parse_json(&example.unwrap_or_else(|| panic!("`{name}` has no example")));
+            parse_json(&example.unwrap_or_else(|| panic!("response `{name}` has no example")));
     }
     content
 }
@@ -313,7 +315,7 @@ fn components(mut schemas: Value) -> Value {
         schemas[name.as_str()] = to_value(&schema);
     }
     add_settings(&mut schemas);
-    add_bounds(&mut schemas);
+    add_constraints(&mut schemas);
     let string_header = |description: &str| {
         to_value(&json!({ "description": description, "schema": { "type": "string" } }))
     };
@@ -372,11 +374,11 @@ fn add_settings(schemas: &mut Value) {
 }
 
 /// Adds the validation constraints to the schemas.
-fn add_bounds(schemas: &mut Value) {
+fn add_constraints(schemas: &mut Value) {
     for (name, bounds) in dto::bounds() {
         for bound in bounds {
             let property = &mut schemas[name.as_str()]["properties"][bound.field];
-            assert!(property.is_mapping(), "{name} has no field {}", bound.field);
+            assert!(property.is_mapping(), "schema `{name}` has no field `{}`", bound.field);
             for (keyword, value) in bound.constraint.keywords() {
                 property[keyword] = to_value(&value);
             }

@@ -61,7 +61,7 @@ pub fn request(operation: &str) -> Option<&'static str> {
 /// Returns additional example request bodies for an operation id, each as a name, a summary and the
 /// JSON text.
 #[must_use]
-pub fn variants(operation: &str) -> &'static [(&'static str, &'static str, &'static str)] {
+pub fn request_variants(operation: &str) -> &'static [(&'static str, &'static str, &'static str)] {
     match operation {
         "send_messages" | "publish_messages" => &[
             (
@@ -203,12 +203,12 @@ pub fn response(schema: &str) -> Option<String> {
         "MessagePage" => page(MESSAGE),
         "GrantView" => GRANT.to_owned(),
         "GrantPage" => page(GRANT),
-        other => return message_response(other),
+        other => return message_or_status_response(other),
     })
 }
 
 /// Returns the example response body for the message and node status schemas.
-fn message_response(schema: &str) -> Option<String> {
+fn message_or_status_response(schema: &str) -> Option<String> {
     let text = match schema {
         "SendResponse" => {
             r#"{"results": [{"index": 0, "status": "stored", "id": "Xk2abcdefgh", "replicas": 1,

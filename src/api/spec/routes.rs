@@ -26,12 +26,12 @@ struct Template {
 static TEMPLATES: LazyLock<Vec<Vec<Template>>> = LazyLock::new(|| {
     let mut by_segments: Vec<Vec<Template>> = Vec::new();
     let paths = OPERATIONS.iter().map(|operation| operation.path);
-    let legacy_routes = legacy::ROWS.iter().map(|row| row.path);
+    let legacy_routes = legacy::MOM_OPERATIONS.iter().map(|op| op.path);
     for path in EXTRA_PATHS.iter().copied().chain(paths).chain(legacy_routes) {
         let index = segment_count(path);
         by_segments.resize_with(by_segments.len().max(index + 1), Vec::new);
         if by_segments[index].iter().all(|template| template.path != path) {
-            let operations = OPERATIONS.iter().filter(|row| row.path == path).collect();
+            let operations = OPERATIONS.iter().filter(|op| op.path == path).collect();
             by_segments[index].push(Template {
                 path,
                 has_parameters: path.contains('{'),
@@ -66,7 +66,7 @@ pub fn route(method: &str, path: &str) -> Option<MatchedPath> {
     let template =
         TEMPLATES.get(segment_count(path))?.iter().find(|t| matches_template(t, path))?;
     let method = if method == "HEAD" { "GET" } else { method };
-    let operation = template.operations.iter().copied().find(|row| row.method == method);
+    let operation = template.operations.iter().copied().find(|op| op.method == method);
     Some(MatchedPath { template: template.path, operation })
 }
 
@@ -96,15 +96,15 @@ pub fn parameter<'a>(template: &str, path: &'a str, index: usize) -> Option<Cow<
 /// Returns the methods that a template supports, formatted for the `Allow` header.
 #[must_use]
 pub fn allowed_methods(template: &str) -> String {
-    let operations = OPERATIONS.iter().filter(|row| row.path == template);
+    let operations = OPERATIONS.iter().filter(|op| op.path == template);
     let legacy_routes =
-        legacy::ROWS.iter().filter(|row| row.path == template).map(|row| row.method);
-    let mut methods: Vec<&str> = operations.map(|row| row.method).chain(legacy_routes).collect();
+        legacy::MOM_OPERATIONS.iter().filter(|op| op.path == template).map(|op| op.method);
+    let mut methods: Vec<&str> = operations.map(|op| op.method).chain(legacy_routes).collect();
     if methods.is_empty() {
         methods.push("GET");
     }
-    let is_unsafe = legacy::find_row("GET", template).is_some_and(|row| !row.is_safe());
-    if methods.contains(&"GET") && !is_unsafe {
+    let has_side_effects = legacy::find_operation("GET", template).is_some_and(|op| !op.is_safe());
+    if methods.contains(&"GET") && !has_side_effects {
         methods.push("HEAD");
     }
     methods.sort_unstable();

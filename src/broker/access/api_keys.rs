@@ -110,13 +110,14 @@ impl Access {
         let now_ms = self.clock.wall_ms();
         let records = self.catalog.api_keys_of(caller.user);
         let api_keys = records.iter().filter_map(|(_, record)| record.api_key());
-        let is_valid =
-            |key: &&ApiKey| self.with_caller(caller, |user| user.is_key_valid(key)) == Some(true);
+        let is_valid = |key: &&ApiKey| {
+            self.with_caller(caller, |user| user.is_api_key_valid(key)) == Some(true)
+        };
         let active =
             api_keys.filter(|key| key.expires_ms.is_none_or(|expiry_ms| expiry_ms > now_ms));
         let active = active.filter(is_valid).cloned();
         let sort_key = |key: &ApiKey| credential_sort_key(key.created_ms, &key.id.0);
-        self.paginate_owned(b"api-keys", caller, cursor, limit, active.collect(), sort_key)
+        self.paginate_credentials(b"api-keys", caller, cursor, limit, active.collect(), sort_key)
     }
 
     /// Deletes one of the caller's API keys. Once this returns, no node accepts the key.
@@ -143,7 +144,7 @@ fn check_name(name: &str) -> BrokerResult<()> {
         return Err(BrokerError::invalid("name", "length", message));
     }
     if name.chars().any(char::is_control) {
-        let message = "API key name must contain no control characters; remove them";
+        let message = "API key name must not contain control characters; remove them";
         return Err(BrokerError::invalid("name", "pattern", message));
     }
     Ok(())
@@ -277,11 +278,12 @@ mod tests {
         let (ana, expiry_ms) = (user(&broker, "ana").await, clock.wall_ms() + 1_000);
         let (token, _) =
             broker.access.create_api_key(&ana, "ci", Some(expiry_ms), None).await.unwrap();
-        let key = broker.access.authenticate_bearer(token.as_str(), CLIENT_IP).await.unwrap();
+        let key_caller =
+            broker.access.authenticate_bearer(token.as_str(), CLIENT_IP).await.unwrap();
         for later_ms in [None, Some(expiry_ms + 1)] {
-            let result = broker.access.create_api_key(&key, "more", later_ms, None).await;
+            let result = broker.access.create_api_key(&key_caller, "more", later_ms, None).await;
             assert_eq!(invalid_field(&result.err().unwrap()), "expires_at");
         }
-        broker.access.create_api_key(&key, "more", Some(expiry_ms), None).await.unwrap();
+        broker.access.create_api_key(&key_caller, "more", Some(expiry_ms), None).await.unwrap();
     }
 }

@@ -22,7 +22,7 @@ pub(crate) struct MissingUsers(Mutex<BTreeMap<UserId, u64>>);
 impl Access {
     /// Returns whether a user has definitely been deleted. `false` may become `true` later, so
     /// callers must check again.
-    pub(crate) fn is_deleted(&self, user: UserId) -> bool {
+    pub(crate) fn is_user_deleted(&self, user: UserId) -> bool {
         if self.catalog.user_by_id(user).is_some() || self.catalog.is_partial() {
             return false;
         }

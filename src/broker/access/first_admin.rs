@@ -41,14 +41,15 @@ impl Access {
 
     /// Removes the newly registered user if another user won the race to become the first
     /// administrator. The setup token is valid for only one user.
-    pub(super) async fn remove_unless_first(&self, name: &UserName) -> BrokerResult<()> {
+    pub(super) async fn remove_unless_first_admin(&self, name: &UserName) -> BrokerResult<()> {
         let id = self.catalog.user(name).and_then(|record| Some(record.user()?.id));
         let first = self.catalog.get(&RecordKey::new(Kind::FirstAdmin, Vec::new()));
         match (first.as_ref().map(|record| &record.value), id) {
             (Some(Value::FirstAdmin(first)), Some(id))
                 if *first != id && self.catalog.user_by_id(*first).is_some() =>
             {
-                self.retire_user(&user_key(name), id, |latest, _| Ok(free_draft(latest))).await?;
+                self.demote_or_remove_user(&user_key(name), id, |latest, _| Ok(free_draft(latest)))
+                    .await?;
                 Err(BrokerError::SetupTokenRejected)
             }
             _ => Ok(()),
@@ -120,9 +121,9 @@ impl Access {
             return Ok(());
         };
         let is_overdue = missing_ms >= MISSING_GRACE_MS;
-        let (rng, mut is_first) = (&*self.rng, false);
+        let (rng, mut is_first_choice) = (&*self.rng, false);
         let rule = |latest: Option<&Arc<Record>>| {
-            is_first = latest.is_none();
+            is_first_choice = latest.is_none();
             if let Some(latest) = latest
                 && let Value::FirstAdmin(first) = &latest.value
                 && (!is_overdue || self.catalog.user_by_id(*first).is_some())
@@ -135,7 +136,7 @@ impl Access {
         };
         let first =
             self.records.update(&RecordKey::new(Kind::FirstAdmin, Vec::new()), rule).await?;
-        if (is_first || is_overdue)
+        if (is_first_choice || is_overdue)
             && let Value::FirstAdmin(first) = first.value
             && let Some((name, _)) = self.catalog.user_by_id(first)
             && self.promote_to_admin(&name).await?

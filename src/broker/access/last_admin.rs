@@ -60,7 +60,7 @@ impl Access {
         }
         self.restore_user(key, before, updated).await?;
         tracing::warn!(
-            "rolled back a user change because the last administrators removed each other concurrently"
+            "rolled back a change to a user because concurrent changes left the cluster with no administrator"
         );
         Err(BrokerError::LastAdmin)
     }
@@ -96,7 +96,7 @@ impl Access {
 
     /// Replaces a user's record with the result of `next_draft`, provided that another
     /// administrator remains. Returns the previous user and the new record.
-    pub(crate) async fn retire_user(
+    pub(crate) async fn demote_or_remove_user(
         &self,
         key: &RecordKey,
         id: UserId,

@@ -29,9 +29,9 @@ struct LoginCounts {
     clock: Arc<dyn Clock>,
     failed_by_network: RateLimiter<(UserName, IpAddr)>,
     failed_by_name: RateLimiter<UserName>,
-    /// Tracks successful logins. The limit is 1, so a key has reached its limit if and only if the
-    /// user has logged in from that network.
-    succeeded: RateLimiter<(UserName, IpAddr)>,
+    /// Tracks the networks from which each user has logged in. The limiter serves as a set with
+    /// expiring entries: its limit is 1, so a key that has reached the limit is in the set.
+    known_networks: RateLimiter<(UserName, IpAddr)>,
 }
 
 impl LoginCounts {
@@ -39,7 +39,7 @@ impl LoginCounts {
     fn add(&self, name: &UserName, network: IpAddr, is_success: bool) -> bool {
         let (key, now_ms) = ((name.clone(), network), self.clock.boottime_ms());
         if is_success {
-            return self.succeeded.acquire(&key, now_ms).is_ok();
+            return self.known_networks.acquire(&key, now_ms).is_ok();
         }
         let is_counted = self.failed_by_network.acquire(&key, now_ms).is_ok();
         if is_counted {
@@ -62,7 +62,7 @@ impl LoginLimiter {
             clock,
             failed_by_network: RateLimiter::per_minute(limits::FAILED_LOGINS_PER_MINUTE),
             failed_by_name: RateLimiter::per_minute(limits::FAILED_LOGINS_TOTAL_PER_MINUTE),
-            succeeded: RateLimiter::new(limits::KNOWN_ADDRESS_TTL_MS, 1),
+            known_networks: RateLimiter::new(limits::KNOWN_ADDRESS_TTL_MS, 1),
         });
         let remote_counts = counts.clone();
         registers.listen(move |bytes| {
@@ -82,11 +82,13 @@ impl LoginLimiter {
     /// # Errors
     /// `RateLimited`.
     pub(super) fn check(&self, name: &UserName, address: IpAddr) -> BrokerResult<()> {
-        let LoginCounts { clock, failed_by_network, failed_by_name, succeeded } = &*self.counts;
+        let LoginCounts { clock, failed_by_network, failed_by_name, known_networks } =
+            &*self.counts;
         let (key, now_ms) = ((name.clone(), network_of(address)), clock.boottime_ms());
         failed_by_network.check(&key, now_ms)?;
         failed_by_name.check(name, now_ms).or_else(|error| {
-            let is_known_network = succeeded.check(&key, now_ms).is_err() || self.has_session(&key);
+            let is_known_network =
+                known_networks.check(&key, now_ms).is_err() || self.has_session(&key);
             if is_known_network { Ok(()) } else { Err(error) }
         })
     }

@@ -38,7 +38,7 @@ pub struct Access {
     rng: Arc<dyn Rng>,
     settings: BrokerSettings,
     password_cache: PasswordCache,
-    over_limit: sessions::OverLimitUsers,
+    over_limit_users: sessions::OverLimitUsers,
     login_limiter: logins::LoginLimiter,
     hash_limiter: logins::HashLimiter,
     /// Counts the requests of users that have a request quota.
@@ -70,7 +70,7 @@ impl Access {
             rng: deps.rng.clone(),
             settings: deps.settings.clone(),
             password_cache: PasswordCache::new(&*deps.rng),
-            over_limit: sessions::OverLimitUsers::default(),
+            over_limit_users: sessions::OverLimitUsers::default(),
             login_limiter: logins::LoginLimiter::new(&deps.registers, deps.clock.clone()),
             hash_limiter: logins::HashLimiter::default(),
             request_rate: RateLimiter::new(1_000, u32::MAX),

@@ -11,7 +11,7 @@ use std::net::IpAddr;
 use std::sync::{Mutex, PoisonError};
 use tertulia_base::env::Rng;
 use tertulia_base::ids::UserId;
-use tertulia_base::limits::BASIC_CACHE_ENTRIES_MAX;
+use tertulia_base::limits::PASSWORD_CACHE_ENTRIES_MAX;
 use tertulia_base::rules::{Rule, rule_on};
 use zeroize::Zeroizing;
 
@@ -68,7 +68,7 @@ impl PasswordCache {
             return;
         }
         entries.by_age.push_back(entry);
-        if entries.by_age.len() > BASIC_CACHE_ENTRIES_MAX
+        if entries.by_age.len() > PASSWORD_CACHE_ENTRIES_MAX
             && let Some(oldest) = entries.by_age.pop_front()
         {
             entries.set.remove(&oldest);
@@ -106,12 +106,12 @@ mod tests {
             entry[..8].copy_from_slice(&n.to_le_bytes());
             entry
         };
-        for n in 0..=BASIC_CACHE_ENTRIES_MAX {
+        for n in 0..=PASSWORD_CACHE_ENTRIES_MAX {
             cache.insert(entry(n));
             cache.insert(entry(n));
         }
         assert!(!cache.contains(&entry(0)));
         assert!(cache.contains(&entry(1)));
-        assert!(cache.contains(&entry(BASIC_CACHE_ENTRIES_MAX)));
+        assert!(cache.contains(&entry(PASSWORD_CACHE_ENTRIES_MAX)));
     }
 }

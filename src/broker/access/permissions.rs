@@ -104,7 +104,7 @@ impl Access {
                 let key = record.as_ref().and_then(|record| record.api_key());
                 key.is_some_and(|key| {
                     key.expires_ms.is_none_or(|expiry_ms| expiry_ms > now_ms)
-                        && self.with_caller(caller, |user| user.is_key_valid(key)) == Some(true)
+                        && self.with_caller(caller, |user| user.is_api_key_valid(key)) == Some(true)
                 })
             }
             Credential::Password { version } => {
@@ -168,7 +168,11 @@ impl Access {
     }
 
     /// Fails if the caller has no permission at all on a queue or topic.
-    pub(crate) fn require_any<T: Object>(&self, caller: &Caller, object: &T) -> BrokerResult<()> {
+    pub(crate) fn require_any_permission<T: Object>(
+        &self,
+        caller: &Caller,
+        object: &T,
+    ) -> BrokerResult<()> {
         match self.access_filter(caller)(object) {
             true => Ok(()),
             false => Err(BrokerError::Forbidden { required: T::ANY_PERMISSION }),

@@ -128,13 +128,13 @@ impl Access {
     }
 
     /// Returns the number of queues and topics that a user owns.
-    pub(crate) fn count_owned(&self, user: UserId) -> u64 {
+    pub(crate) fn count_queues_and_topics(&self, user: UserId) -> u64 {
         (self.catalog.count_queues_of(user) + self.catalog.count_topics_of(user)) as u64
     }
 
     /// Fails if one more queue or topic would exceed the user's quota.
     pub(crate) fn check_queue_quota(&self, user: UserId) -> BrokerResult<()> {
         self.user_quotas(user)
-            .map_or(Ok(()), |it| it.check(Quota::Queues, self.count_owned(user) + 1))
+            .map_or(Ok(()), |it| it.check(Quota::Queues, self.count_queues_and_topics(user) + 1))
     }
 }

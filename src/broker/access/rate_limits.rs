@@ -53,7 +53,7 @@ impl<K: Ord + Clone> RateLimiter<K> {
     pub(crate) fn acquire_with_limit(&self, key: &K, limit: u32, now_ms: u64) -> BrokerResult<()> {
         let mut windows = self.lock();
         windows.check(key, now_ms, limit)?;
-        windows.count(key, now_ms);
+        windows.record_attempt(key, now_ms);
         Ok(())
     }
 }
@@ -69,7 +69,7 @@ impl<K: Ord + Clone> Windows<K> {
         Err(BrokerError::RateLimited { retry_after_seconds })
     }
 
-    fn count(&mut self, key: &K, now_ms: u64) {
+    fn record_attempt(&mut self, key: &K, now_ms: u64) {
         while let Some((start_ms, _)) = self.by_age.first()
             && start_ms + self.window_ms <= now_ms
         {
@@ -116,12 +116,12 @@ mod tests {
     fn oldest_and_expired_windows_are_evicted() {
         let limiter = RateLimiter::per_minute(1);
         for n in 0..=RATE_LIMIT_ENTRIES_MAX {
-            limiter.lock().count(&n, 5);
+            limiter.lock().record_attempt(&n, 5);
         }
         assert_eq!(limiter.lock().by_key.len(), RATE_LIMIT_ENTRIES_MAX);
         assert_eq!(limiter.check(&0, 6), Ok(()));
         assert!(limiter.check(&1, 6).is_err());
-        limiter.lock().count(&7, 60_005);
+        limiter.lock().record_attempt(&7, 60_005);
         assert_eq!(limiter.lock().by_key.len(), 1);
         assert_eq!(limiter.lock().by_age.len(), 1);
     }

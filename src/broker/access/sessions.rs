@@ -92,18 +92,21 @@ impl Access {
             _ => return Err(BrokerError::Unauthenticated),
         };
         let session = record.session();
-        let owner = || {
+        let check_user = || {
             let (name, owner) =
                 self.catalog.user_by_id(user).ok_or(BrokerError::Unauthenticated)?;
-            let accepts = |it: &&User| {
+            let accepts_credential = |it: &&User| {
                 let is_valid = session.is_some_and(|cred| it.is_session_valid(cred))
-                    || record.api_key().is_some_and(|cred| it.is_key_valid(cred));
+                    || record.api_key().is_some_and(|cred| it.is_api_key_valid(cred));
                 is_valid && !it.disabled
             };
-            Ok((name, owner.user().filter(accepts).ok_or(BrokerError::Unauthenticated)?.admin))
+            Ok((
+                name,
+                owner.user().filter(accepts_credential).ok_or(BrokerError::Unauthenticated)?.admin,
+            ))
         };
         let keys = [RecordKey::new(Kind::User, user_name.as_str())];
-        let (name, is_admin) = self.records.look_up(&keys, owner).await?;
+        let (name, is_admin) = self.records.look_up(&keys, check_user).await?;
         if let Some(session) = session
             && session.is_address_bound
             && session.address != format_address(origin.address)
@@ -207,7 +210,7 @@ impl Access {
         let caller = password_caller(name.clone(), &user, &origin);
         caller.audit("login", ("session", &session.id.to_string()), "");
         if self.catalog.sessions_of(user.id).len() > SESSIONS_PER_USER_MAX {
-            self.over_limit.insert(user.id);
+            self.over_limit_users.insert(user.id);
         }
         Ok(NewSession { token, session, user_name: name.to_string() })
     }
@@ -232,7 +235,7 @@ impl Access {
         };
         let active = sessions.filter(is_active).cloned();
         let sort_key = |session: &Session| credential_sort_key(session.created_ms, &session.id.0);
-        self.paginate_owned(b"sessions", caller, cursor, limit, active.collect(), sort_key)
+        self.paginate_credentials(b"sessions", caller, cursor, limit, active.collect(), sort_key)
     }
 
     /// Revokes the caller's current session. Once this returns, no node accepts it.
@@ -284,9 +287,9 @@ impl Access {
     /// Returns whether a session or API key has expired or its user was deleted [R40].
     fn is_obsolete(&self, key: &RecordKey, now_ms: u64) -> bool {
         self.catalog.live(key).is_some_and(|record| match &record.value {
-            Value::Session(it) => self.has_expired(it, now_ms) || self.is_deleted(it.user),
+            Value::Session(it) => self.has_expired(it, now_ms) || self.is_user_deleted(it.user),
             Value::ApiKey(it) => {
-                it.expires_ms.is_some_and(|ms| ms <= now_ms) || self.is_deleted(it.user)
+                it.expires_ms.is_some_and(|ms| ms <= now_ms) || self.is_user_deleted(it.user)
             }
             _ => false,
         })
@@ -377,7 +380,7 @@ impl Access {
 
     /// Waits until some user has too many sessions.
     pub async fn wait_for_excess_sessions(&self) {
-        self.over_limit.notify.notified().await;
+        self.over_limit_users.notify.notified().await;
     }
 
     /// Revokes the oldest sessions of users that have too many, and returns how many. Runs in the
@@ -387,7 +390,7 @@ impl Access {
     /// `Overloaded`, `NotEnoughReplicas`.
     pub async fn revoke_excess_sessions(&self) -> BrokerResult<usize> {
         let (mut excess, now_ms) = (Vec::new(), self.clock.wall_ms());
-        for user in self.over_limit.take() {
+        for user in self.over_limit_users.take() {
             let mut sessions = self.catalog.sessions_of(user);
             // Revoke invalid and future-dated sessions first. A future-dated session comes from a
             // clock that was ahead, and would otherwise outlive every new session.
@@ -424,7 +427,7 @@ impl Access {
     }
 
     /// Returns one page of a short list that belongs to the caller, ordered by `sort_key`.
-    pub(crate) fn paginate_owned<T>(
+    pub(crate) fn paginate_credentials<T>(
         &self,
         kind: &[u8],
         caller: &Caller,

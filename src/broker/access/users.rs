@@ -22,7 +22,7 @@ use tertulia_protocol::record::{Kind, Quotas, Record, RecordKey, RecordState, Us
 use tokio::time::timeout;
 
 /// The minimum and maximum length of a password, in characters.
-const PASSWORD_CHARS: (usize, usize) = (8, 128);
+const PASSWORD_LENGTH_RANGE: (usize, usize) = (8, 128);
 /// How long a request waits for the records of revoked credentials to be freed.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(1);
 /// The error returned when too many passwords are waiting to be hashed.
@@ -73,7 +73,7 @@ impl Access {
         name: &str,
         password: &str,
     ) -> BrokerResult<Entry<User>> {
-        self.register_with(None, caller, origin.into(), name, password).await
+        self.register_with_token(None, caller, origin.into(), name, password).await
     }
 
     /// Like [`Self::register`], but accepts a setup token, which lets the first administrator
@@ -81,7 +81,7 @@ impl Access {
     ///
     /// # Errors
     /// The errors of [`Self::register`], and `SetupTokenRejected`.
-    pub async fn register_with(
+    pub async fn register_with_token(
         &self,
         setup_token: Option<&str>,
         caller: Option<&Caller>,
@@ -128,7 +128,7 @@ impl Access {
         AuditEntry { event: "register", actor, object, outcome: OK, detail: "" }.log(origin);
         self.appoint_first_admin().await?;
         if !is_open && !is_admin {
-            self.remove_unless_first(&name).await?;
+            self.remove_unless_first_admin(&name).await?;
         }
         let record = self.catalog.user(&name).ok_or(BrokerError::UserNotFound)?;
         user_entry(&name, record)
@@ -247,11 +247,11 @@ impl Access {
     async fn free_revoked_credentials(&self, user: &User) {
         let is_revoked = |record: &Record| {
             record.session().is_some_and(|session| !user.is_session_valid(session))
-                || record.api_key().is_some_and(|key| !user.is_key_valid(key))
+                || record.api_key().is_some_and(|key| !user.is_api_key_valid(key))
         };
         let credentials =
             self.catalog.sessions_of(user.id).into_iter().chain(self.catalog.api_keys_of(user.id));
-        self.free_best_effort(
+        self.try_free_credentials(
             credentials.filter(|(_, it)| is_revoked(it)).map(|(key, _)| key).collect(),
         )
         .await;
@@ -261,15 +261,15 @@ impl Access {
     pub(crate) async fn free_credentials(&self, user: UserId) {
         let credentials =
             self.catalog.sessions_of(user).into_iter().chain(self.catalog.api_keys_of(user));
-        self.free_best_effort(credentials.map(|(key, _)| key).collect()).await;
+        self.try_free_credentials(credentials.map(|(key, _)| key).collect()).await;
     }
 
     /// Frees the records of credentials that are no longer accepted. This is slow while a node is
     /// offline [R42], so it gives up after a timeout. The remaining records are swept later, or
     /// freed when the user has too many sessions.
-    async fn free_best_effort(&self, keys: Vec<RecordKey>) {
+    async fn try_free_credentials(&self, keys: Vec<RecordKey>) {
         if !matches!(timeout(CLEANUP_TIMEOUT, self.records.free_all(keys)).await, Ok(Ok(_))) {
-            tracing::debug!("deferred the cleanup of revoked credentials to the sweep");
+            tracing::debug!("failed to delete revoked credentials in time; will retry later");
         }
     }
 
@@ -464,7 +464,7 @@ pub(crate) fn validate_new_user(name: &str, password: &str) -> BrokerResult<User
 }
 
 fn validate_password(name: &str, password: &str) -> Result<(), FieldViolation> {
-    let (min, max) = PASSWORD_CHARS;
+    let (min, max) = PASSWORD_LENGTH_RANGE;
     if !(min..=max).contains(&password.chars().count()) {
         let message = format!("password is too short or too long; use {min} to {max} characters");
         return Err(FieldViolation::new("password", "length", message));

@@ -58,7 +58,9 @@ impl ClusterControl {
             };
             for node in tracker.update(offline, Instant::now()) {
                 match self.request_change(LayoutCommand::Exclude(node)).await {
-                    Ok(()) => tracing::warn!(%node, "excluded offline member from placement"),
+                    Ok(()) => {
+                        tracing::warn!(%node, "excluded a member that has been offline for too long; other members will take over its replicas")
+                    }
                     Err(reason) => error = Some(reason),
                 }
             }

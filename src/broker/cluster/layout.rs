@@ -187,7 +187,7 @@ impl ClusterControl {
             // The new node's zone has only just become known.
             return Ok(None);
         }
-        self.check_loss(&active, (&next, &placement), command)?;
+        self.check_data_loss(&active, (&next, &placement), command)?;
         if is_dry_run {
             return Ok(Some((state, false)));
         }
@@ -219,7 +219,7 @@ impl ClusterControl {
     }
 
     /// Rejects a command that would lose data, unless the loss is accepted.
-    fn check_loss(
+    fn check_data_loss(
         &self,
         active: &ActiveLayout,
         (next, placement): (&Layout, &Placement),
@@ -241,7 +241,7 @@ impl ClusterControl {
         if command.kind() == ChangeKind::Exclude
             && !self.at_risk(placement, &next.member_ids().filter(is_excluded).collect()).is_empty()
         {
-            let message = "the node cannot be excluded because other replicas may lack its messages; restart it instead";
+            let message = "the node cannot be excluded because it may store messages that the other replicas lack; restart it instead";
             return Err(BrokerError::invalid("node", "last-replica", message));
         }
         Ok(())
@@ -260,12 +260,12 @@ impl ClusterControl {
             !is_read_quorum(&old_view, &remaining)
         };
         let streams = self.catalog.replication_factors().into_iter().filter(is_at_risk);
-        let name = |(stream, _)| {
+        let to_path = |(stream, _)| {
             let (key, _) = self.catalog.stream_by_generation(stream)?;
             let kind = if key.kind == RecordKind::Topic { "topics" } else { "queues" };
             Some(format!("{kind}/{}", String::from_utf8_lossy(&key.name)))
         };
-        let mut at_risk: BTreeSet<String> = streams.filter_map(name).collect();
+        let mut at_risk: BTreeSet<String> = streams.filter_map(to_path).collect();
         let lacks_quorum = |view: View| {
             let acceptors = view.old_set_only();
             let remaining = acceptors
@@ -335,7 +335,7 @@ impl ClusterControl {
     /// Returns the leaving members that block a change: they are unreachable, other replicas may
     /// lack their data, and that loss has not been accepted. This can happen if a member still
     /// appeared to be alive when its removal was requested.
-    fn blocking_leavers(&self, layout: &Layout, placement: &Placement) -> Vec<NodeId> {
+    fn members_blocking_change(&self, layout: &Layout, placement: &Placement) -> Vec<NodeId> {
         let Some(change) = &layout.change else { return Vec::new() };
         let offline: BTreeSet<NodeId> =
             layout.leaving_nodes().filter(|node| !self.coordinator.is_up(*node)).collect();
@@ -375,9 +375,9 @@ impl ClusterControl {
             }
             true => None,
         });
-        let leavers = self.blocking_leavers(layout, placement).into_iter().map(|node| {
+        let blockers = self.members_blocking_change(layout, placement).into_iter().map(|node| {
             format!(
-                "node {node} is unreachable and other replicas may lack its data; restart it, or \
+                "node {node} is unreachable and may store data that the other replicas lack; restart it, or \
                  remove it with accept_loss"
             )
         });
@@ -395,7 +395,7 @@ impl ClusterControl {
             joining: layout.joining_nodes().collect(),
             leaving: layout.leaving_nodes().collect(),
             slots: (moving.iter().filter(is_copied).count(), moving.len()),
-            waiting_for: leavers.chain(waiting_for).collect(),
+            waiting_for: blockers.chain(waiting_for).collect(),
             at_risk: AtRisk::new(self.at_risk(placement, &departing).into_iter().collect()),
             ..completed_state(layout, command)
         }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tertulia_base::ids::{Generation, NodeId};
 use tertulia_base::limits::{
-    ACCEPTORS, HANDOFF_BACKOFF, HANDOFF_CONCURRENCY, HANDOFF_IDLE_BATCH_MAX, REVOCATION_TIMEOUT,
+    ACCEPTORS, HANDOFF_BACKOFF, HANDOFF_CONCURRENCY, HANDOFF_IDLE_STREAMS_MAX, REVOCATION_TIMEOUT,
 };
 use tertulia_base::tasks::Task;
 use tertulia_metadata::layouts::ActiveLayout;
@@ -19,7 +19,7 @@ use tertulia_protocol::layout::changes::ChangePhase;
 use tertulia_protocol::layout::versions::Layout;
 use tertulia_protocol::record::{RecordKey, RecordState, Value};
 use tertulia_replication::quorum::coordinator::StreamRef;
-use tertulia_replication::repair::PeerCopy;
+use tertulia_replication::repair::SourceCompleteness;
 use tokio::time::Instant;
 
 /// The maximum number of attempts to update the layout when it is changed concurrently.
@@ -58,13 +58,13 @@ impl ClusterControl {
                 // drop nothing.
                 return self.rejoin(active).await;
             }
-            self.drop_unassigned(active).await?;
+            self.drop_unassigned_data(active).await?;
             return self.update_zone(active).await;
         };
         if !active.is_rejoin_cleanup_done {
             let rejoin_version =
                 active.layout.member(self.cluster.node).map_or(0, |member| member.rejoining_since);
-            self.drop_unassigned(active).await?;
+            self.drop_unassigned_data(active).await?;
             let marked = self.registers.mark_rejoin_cleanup_done(layouts, rejoin_version).await;
             marked.map_err(|error| error.to_string())?;
             // From now on, this node votes on the replicas that it regains, so it must not drop any
@@ -85,7 +85,7 @@ impl ClusterControl {
         }
         if !layouts.has_copied(version) {
             if !active.is_change_cleanup_done {
-                self.drop_unassigned(active).await?;
+                self.drop_unassigned_data(active).await?;
                 let marked =
                     self.registers.mark_change_cleanup_done(layouts, change.start_version).await;
                 marked.map_err(|error| error.to_string())?;
@@ -94,11 +94,11 @@ impl ClusterControl {
             let marked = self.registers.mark_copied(layouts, version).await;
             marked.map_err(|error| error.to_string())?;
         }
-        self.report_copied(version).await
+        self.report_copy_complete(version).await
     }
 
     /// Drops data that is assigned to other nodes, once no in-flight operation needs it.
-    async fn drop_unassigned(&self, active: &ActiveLayout) -> Result<(), String> {
+    async fn drop_unassigned_data(&self, active: &ActiveLayout) -> Result<(), String> {
         // A queue whose local record is corrupt may also have to be dropped, so first fetch such
         // records from the acceptors.
         let is_single_node = self.coordinator.layouts().is_single_node();
@@ -111,7 +111,7 @@ impl ClusterControl {
                 "operations that started under an earlier layout are still in flight".to_owned()
             );
         }
-        let streams = self.repairer.drop_moved(active).await?;
+        let streams = self.repairer.drop_moved_streams(active).await?;
         self.registers.remove_stale_votes().await.map_err(|error| error.to_string())?;
         tracing::debug!(
             version = active.layout.version,
@@ -147,19 +147,19 @@ impl ClusterControl {
             .all(|view| self.repairer.is_covered_by(&view, &responding))
         {
             return Err(
-                "too few members responded with their decided records; check for offline nodes"
+                "failed to copy metadata because too few members responded; check for offline nodes"
                     .to_owned(),
             );
         }
         // Verify cached pages separately, because reading a stream back skips them [R2].
-        if !is_joining && !self.repairer.verify_cached(None).await {
-            return Err("this node's tables are corrupt; check its log and its disk".to_owned());
+        if !is_joining && !self.repairer.verify_cached_pages(None).await {
+            return Err("this node's local store is corrupt; check its log and its disk".to_owned());
         }
-        let is_copied = self.copy_all(&responding).await;
+        let is_copied = self.copy_assigned_streams(&responding).await;
         self.coordinator.replica().corruption().set_replicas_pending(0);
         if !is_copied {
             return Err(
-                "a queue or topic has too few reachable replicas or is being repaired".to_owned()
+                "failed to copy a queue or topic: too few of its replicas are reachable, or it is being repaired".to_owned()
             );
         }
         if phase == ChangePhase::Joint {
@@ -173,7 +173,7 @@ impl ClusterControl {
 
     /// Copies all streams assigned to this node, and reports how many remain as it goes. Returns
     /// whether all were copied.
-    async fn copy_all(&self, responding: &BTreeSet<NodeId>) -> bool {
+    async fn copy_assigned_streams(&self, responding: &BTreeSet<NodeId>) -> bool {
         let has_to_copy = |stream: &Generation| {
             let stream = self.coordinator.find_stream(*stream);
             stream.is_some_and(|it| it.view.must_copy(self.cluster.node))
@@ -182,7 +182,7 @@ impl ClusterControl {
         remaining.retain(has_to_copy);
         while !remaining.is_empty() {
             self.coordinator.replica().corruption().set_replicas_pending(remaining.len());
-            let tail = remaining.split_off(remaining.len().min(HANDOFF_IDLE_BATCH_MAX));
+            let tail = remaining.split_off(remaining.len().min(HANDOFF_IDLE_STREAMS_MAX));
             if !self.copy_streams(&remaining, responding).await {
                 return false;
             }
@@ -191,14 +191,15 @@ impl ClusterControl {
         true
     }
 
-    /// Copies those of `streams` that are assigned to this node, and returns whether the copy is
-    /// complete. Most queues are empty most of the time, so each replica is first queried for many
-    /// streams in one request.
+    /// Copies those of `streams` that are assigned to this node, and returns whether all of them
+    /// were copied. Most queues are empty most of the time, so each replica is first queried for
+    /// many streams in one request.
     async fn copy_streams(&self, streams: &[Generation], responding: &BTreeSet<NodeId>) -> bool {
         let local = self.cluster.node;
         let streams = streams.iter().filter_map(|stream| self.coordinator.find_stream(*stream));
         let streams: Vec<StreamRef> = streams.filter(|it| it.view.must_copy(local)).collect();
-        let mut peer_copies: BTreeMap<Generation, BTreeMap<NodeId, PeerCopy>> = BTreeMap::new();
+        let mut peer_copies: BTreeMap<Generation, BTreeMap<NodeId, SourceCompleteness>> =
+            BTreeMap::new();
         for node in responding.iter().copied() {
             let shared = streams.iter().filter(|stream| stream.view.old_set_only().contains(node));
             let shared: Vec<Generation> = shared.map(|stream| stream.generation).collect();
@@ -206,10 +207,12 @@ impl ClusterControl {
                 // This node already has its own data.
                 true => shared,
                 // If this request fails, the replica is queried again for each stream.
-                false => self.repairer.take_over_idle(shared, node).await.unwrap_or_default(),
+                false => {
+                    self.repairer.take_over_idle_streams(shared, node).await.unwrap_or_default()
+                }
             };
             for stream in copied {
-                peer_copies.entry(stream).or_default().insert(node, PeerCopy::Complete);
+                peer_copies.entry(stream).or_default().insert(node, SourceCompleteness::Complete);
             }
         }
         let copied = stream::iter(streams)
@@ -227,7 +230,7 @@ impl ClusterControl {
         &self,
         stream: StreamRef,
         responding: &BTreeSet<NodeId>,
-        mut copies: BTreeMap<NodeId, PeerCopy>,
+        mut copies: BTreeMap<NodeId, SourceCompleteness>,
     ) -> bool {
         let is_pending = |node: &NodeId| responding.contains(node) && !copies.contains_key(node);
         let pending: Vec<NodeId> =
@@ -239,7 +242,7 @@ impl ClusterControl {
             && stream.view.old_set_only().contains(self.cluster.node)
             && let Err(error) = self.repairer.verify_stream(stream.generation).await
         {
-            tracing::info!(?error, stream = %stream.generation, "failed to verify stream");
+            tracing::info!(?error, stream = %stream.generation, "failed to verify the local replica of a queue or topic");
             return self.coordinator.find_stream(stream.generation).is_none();
         }
         for node in pending {
@@ -247,7 +250,7 @@ impl ClusterControl {
                 Ok(copy) => drop(copies.insert(node, copy)),
                 Err(error) => {
                     let stream = stream.generation;
-                    tracing::info!(%error, %node, %stream, "failed to copy stream; will retry");
+                    tracing::info!(%error, %node, %stream, "failed to copy a queue or topic; will retry");
                 }
             }
         }
@@ -260,7 +263,11 @@ impl ClusterControl {
 
     /// Returns whether this node's replica is corrupt and can be repaired before the replica set
     /// shrinks [R2].
-    fn needs_repair(&self, stream: &StreamRef, copies: &BTreeMap<NodeId, PeerCopy>) -> bool {
+    fn needs_repair(
+        &self,
+        stream: &StreamRef,
+        copies: &BTreeMap<NodeId, SourceCompleteness>,
+    ) -> bool {
         let [old, new] = stream.view.sets() else { return false };
         new.len() < old.len()
             && old.iter().all(|node| copies.contains_key(node))
@@ -289,7 +296,7 @@ impl ClusterControl {
 
     /// Records in the layout that this node has finished copying. The last node to do so completes
     /// the phase.
-    async fn report_copied(&self, version: u64) -> Result<(), String> {
+    async fn report_copy_complete(&self, version: u64) -> Result<(), String> {
         let local = self.cluster.node;
         let mark_copied = |layout: &Layout| {
             let is_reported =
@@ -327,6 +334,6 @@ impl ClusterControl {
                 Err(error) => return Err(error.to_string()),
             }
         }
-        Err("too many concurrent layout updates".to_owned())
+        Err("failed to update the layout: too many concurrent updates".to_owned())
     }
 }

@@ -1,6 +1,7 @@
-//! Replaces members whose entire store is corrupt. Such a member restarts as a new node and
-//! announces its former id. The other members then replace the old node with the new one, as an
-//! operator would after a disk failure [R59].
+//! Replaces members whose entire store is corrupt.
+//!
+//! Such a member restarts as a new node and announces its former id. The other members then replace
+//! the old node with the new one, as an operator would after a disk failure [R59].
 
 use super::ClusterControl;
 use std::sync::Arc;

@@ -29,12 +29,12 @@ impl ClusterControl {
                 layouts.wait_for_newer(version).await;
                 continue;
             }
-            let was_blocked = self.is_blocked(&active);
+            let was_blocked = self.change_blocks_quorum(&active);
             // Add jitter, because only one member needs to roll back.
             let jitter = Duration::from_millis(self.rng.below(500));
             let newer =
                 tokio::time::timeout(ROLLBACK_AFTER + jitter, layouts.wait_for_newer(version));
-            if newer.await.is_ok() || !was_blocked || !self.is_blocked(&active) {
+            if newer.await.is_ok() || !was_blocked || !self.change_blocks_quorum(&active) {
                 continue;
             }
             task.start_run();
@@ -42,7 +42,7 @@ impl ClusterControl {
             if result.is_ok() {
                 tracing::warn!(
                     version,
-                    "rolled layout change back to the copy phase because a node went offline"
+                    "rolled back the layout change to its copy phase because an offline node was blocking requests"
                 );
             }
             task.finish_run(0, result.err());
@@ -50,7 +50,7 @@ impl ClusterControl {
     }
 
     /// Returns whether some quorum is unreachable only because of the change.
-    fn is_blocked(&self, active: &ActiveLayout) -> bool {
+    fn change_blocks_quorum(&self, active: &ActiveLayout) -> bool {
         let is_up = |node: &NodeId| *node == self.cluster.node || self.coordinator.is_up(*node);
         let up_nodes: BTreeSet<NodeId> =
             active.layout.participants().into_iter().filter(is_up).collect();
@@ -59,9 +59,9 @@ impl ClusterControl {
         }
         let factors = self.catalog.replication_factors().into_iter().map(|(_, factor)| factor);
         let factors: BTreeSet<usize> = factors.collect();
-        let streams = factors.into_iter().flat_map(|factor| active.placement.views(factor));
+        let stream_views = factors.into_iter().flat_map(|factor| active.placement.views(factor));
         let is_view_blocked =
             |view: View| !is_quorum(&view, &up_nodes) && is_quorum(&view.old_set_only(), &up_nodes);
-        active.placement.acceptors().chain(streams).any(is_view_blocked)
+        active.placement.acceptors().chain(stream_views).any(is_view_blocked)
     }
 }

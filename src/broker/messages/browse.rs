@@ -1,4 +1,5 @@
-//! Read-only browsing, and the manual operations that delete one message or purge a source.
+//! Browses messages without changing them, deletes single messages, and purges queues and
+//! subscriptions.
 
 use super::Messaging;
 use super::sources::{Source, SourceInfo};

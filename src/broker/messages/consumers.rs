@@ -146,7 +146,7 @@ impl Messaging {
             FlowControl::Unsettled(_) => 0,
         };
         let (prefetched, unsettled) = (VecDeque::new(), BTreeMap::new());
-        let shared = Arc::new(ConsumerState {
+        let consumer = Arc::new(ConsumerState {
             _memory: self.account(&caller).reserve(limits::REQUEST_OVERHEAD_BYTES)?,
             messaging: self.clone(),
             caller,
@@ -158,11 +158,11 @@ impl Messaging {
             wake_renewal: Arc::default(),
             stop_token: CancellationToken::new(),
         });
-        let weak = Arc::downgrade(&shared);
+        let weak = Arc::downgrade(&consumer);
         let spawn = self.coordinator.replica().spawn();
-        spawn.task(Box::pin(renewal::run(weak.clone(), shared.wake_renewal.clone())));
-        spawn.task(Box::pin(monitor(weak)));
-        Ok(Consumer(shared))
+        spawn.task(Box::pin(renewal::run(weak.clone(), consumer.wake_renewal.clone())));
+        spawn.task(Box::pin(run_maintenance(weak)));
+        Ok(Consumer(consumer))
     }
 
     /// Waits until the broker starts shutting down.
@@ -229,7 +229,7 @@ impl Messaging {
 }
 
 /// Runs periodic maintenance on a consumer until it stops.
-async fn monitor(consumer: Weak<ConsumerState>) {
+async fn run_maintenance(consumer: Weak<ConsumerState>) {
     loop {
         tokio::time::sleep(limits::CONSUMER_CHECK_INTERVAL).await;
         let Some(consumer) = consumer.upgrade() else { return };

@@ -1,4 +1,4 @@
-//! Queue and subscription depths for metrics.
+//! Reports queue and subscription depths for metrics.
 //!
 //! Depths are read from this node's in-memory replicas. A scrape therefore needs no disk or network
 //! access, and works while the cluster is unhealthy. The maintenance task (see `expiry`) loads the
@@ -33,7 +33,7 @@ impl Messaging {
     /// Updates the aggregate gauges, which have no queue label. Each stream is counted only by its
     /// dispatcher, so a sum over all nodes counts each message once.
     pub fn update_total_metrics(&self) {
-        let readers = self.operations.count_loaded();
+        let readers = self.operations.loaded_reader_stats();
         let locally_dispatched = || readers.iter().filter(|stats| stats.is_dispatcher);
         for (index, state) in STATES.into_iter().enumerate() {
             let count: u64 = locally_dispatched().map(|stats| stats.messages[index]).sum();
@@ -68,7 +68,7 @@ impl Messaging {
                 replicas_behind: stats.replicas_behind,
             })
         };
-        let readers = self.operations.count_loaded();
+        let readers = self.operations.loaded_reader_stats();
         let mut depths = readers.iter().filter_map(to_depth);
         (depths.by_ref().take(METRICS_QUEUES_MAX).collect(), depths.count())
     }

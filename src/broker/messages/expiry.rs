@@ -43,7 +43,7 @@ impl Messaging {
                 () = queue.signal.notified() => task.start_run(),
                 _ = scan_timer.tick() => {
                     task.start_run();
-                    cursor = self.scan_heads(cursor).await;
+                    cursor = self.scan_for_expired_messages(cursor).await;
                 }
                 () = self.stopping.cancelled() => return,
             }
@@ -52,7 +52,7 @@ impl Messaging {
                 let result = self.maintain_stream(generation).await;
                 has_remaining |= result.as_ref().is_ok_and(|remaining| *remaining);
                 if let Err(error) = result {
-                    tracing::warn!(stream = %generation, %error, "deferred stream maintenance");
+                    tracing::warn!(stream = %generation, %error, "maintenance of a queue or topic failed; will retry");
                     metrics::counter!("tertulia_maintenance_errors_total").increment(1);
                     (deferred_count, last_error) = (deferred_count + 1, Some(error.to_string()));
                     self.retry_later(&retries, generation);
@@ -92,9 +92,9 @@ impl Messaging {
         let Some(stream) = self.objects.live_stream(&record) else { return Ok(false) };
         let mut has_remaining = false;
         let to_error = |error| {
-            tracing::debug!(%error, stream = %generation, "replica rejected maintenance");
+            tracing::debug!(%error, stream = %generation, "replica rejected a maintenance request");
             BrokerError::Overloaded {
-                reason: "a replica rejected maintenance of a queue or topic; \
+                reason: "a replica rejected a maintenance request for a queue or topic; \
                       the broker will retry automatically",
             }
         };
@@ -111,12 +111,12 @@ impl Messaging {
                     .increment(report.dead_lettered);
             }
             if report.expired + report.dead_lettered > 0 {
-                tracing::debug!(stream = %generation, ?report, "expired or dead-lettered messages");
+                tracing::debug!(stream = %generation, ?report, "finished expiring and dead-lettering messages");
             }
         }
         has_remaining |= self.move_dead_letters(&key, &record, &stream).await;
         if let Value::Topic(topic) = &record.value {
-            self.forward_pending(&record, topic).await.map_err(to_error)?;
+            self.forward_pending_messages(&record, topic).await.map_err(to_error)?;
         }
         Ok(has_remaining)
     }
@@ -124,7 +124,7 @@ impl Messaging {
     /// Scans the next page of streams after the cursor `after`, and drops the expired messages at
     /// the head of each stream. Scans queues first, then topics. Returns the next cursor, or `None`
     /// at the end.
-    pub(crate) async fn scan_heads(
+    pub(crate) async fn scan_for_expired_messages(
         &self,
         after: Option<(Kind, Vec<u8>)>,
     ) -> Option<(Kind, Vec<u8>)> {
@@ -144,14 +144,15 @@ impl Messaging {
             match &record.value {
                 Value::Queue(queue) => {
                     let retention_ms = settings::queue_rules(&queue.config).retention_ms;
-                    self.drop_expired(&stream, SubscriptionId::QUEUE, retention_ms).await;
+                    self.drop_expired_messages(&stream, SubscriptionId::QUEUE, retention_ms).await;
                 }
                 Value::Topic(topic) => {
                     let retention_ms =
                         u64::try_from(topic.config.retention_seconds).unwrap_or(0) * 1_000;
                     for (_, reader) in self.catalog.subscriptions_of(record.generation) {
                         let id = SubscriptionId::from_generation(reader.generation);
-                        self.drop_expired(&stream.with_new_deadline(), id, retention_ms).await;
+                        self.drop_expired_messages(&stream.with_new_deadline(), id, retention_ms)
+                            .await;
                     }
                 }
                 _ => {}
@@ -164,7 +165,12 @@ impl Messaging {
         }
     }
 
-    async fn drop_expired(&self, stream: &StreamRef, reader: SubscriptionId, retention_ms: u64) {
+    async fn drop_expired_messages(
+        &self,
+        stream: &StreamRef,
+        reader: SubscriptionId,
+        retention_ms: u64,
+    ) {
         let maintenance = &self.maintenance;
         let is_expired = maintenance.is_head_expired(stream, reader, retention_ms).await;
         if !matches!(is_expired, Ok(true)) {

@@ -1,4 +1,4 @@
-//! Links: subscriptions that the broker itself consumes [F17].
+//! Forwards messages over links, which are subscriptions that the broker itself consumes [F17].
 //!
 //! The coordinator of a publish forwards the messages as soon as they are durable, and the
 //! maintenance task forwards any that remain. The permissions of the subscription's creator are
@@ -66,7 +66,7 @@ impl Messaging {
 
     /// Forwards newly published messages over all links of their topic. Messages that cannot be
     /// forwarded now are left to the maintenance task.
-    pub(crate) async fn forward_published(
+    pub(crate) async fn forward_published_messages(
         &self,
         record: &Record,
         topic: &Topic,
@@ -100,7 +100,7 @@ impl Messaging {
 
     /// Forwards the pending messages on a topic's links. An error on one link does not block the
     /// others. Returns the first error.
-    pub(crate) async fn forward_pending(
+    pub(crate) async fn forward_pending_messages(
         &self,
         record: &Record,
         topic: &Topic,
@@ -115,15 +115,15 @@ impl Messaging {
         &self,
         moves: Vec<(&Link, impl Future<Output = Result<T, op::ReplicaError>>)>,
     ) -> Result<(), op::ReplicaError> {
-        let (mut unlimited, mut limited) = (Vec::new(), Vec::new());
+        let (mut concurrent_moves, mut sequential_moves) = (Vec::new(), Vec::new());
         for (link, future) in moves {
             match self.owner_storage_quotas(&link.target) {
-                Some(_) => limited.push(Box::pin(future)),
-                None => unlimited.push(future),
+                Some(_) => sequential_moves.push(Box::pin(future)),
+                None => concurrent_moves.push(future),
             }
         }
-        let mut results = join_all(unlimited).await;
-        for future in limited {
+        let mut results = join_all(concurrent_moves).await;
+        for future in sequential_moves {
             results.push(future.await);
         }
         results.into_iter().try_for_each(|result| result.map(drop))
@@ -140,7 +140,8 @@ impl Messaging {
         let (mut after, mut has_remaining, mut stalled_batches) = (None, false, 0);
         let mut is_retry = false;
         loop {
-            let (positions, next) = self.maintenance.scan_movable(link, after, BATCH_SIZE).await?;
+            let (positions, next) =
+                self.maintenance.scan_movable_messages(link, after, BATCH_SIZE).await?;
             if !positions.is_empty() {
                 let count = positions.len();
                 let link = link.with_new_deadline();

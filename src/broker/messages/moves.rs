@@ -126,7 +126,7 @@ impl Messaging {
         }
         if report.moved == 0 {
             return Err(BrokerError::Overloaded {
-                reason: "the move timed out while skipping the oldest messages, which are leased, \
+                reason: "the move timed out without finding a movable message: the oldest are leased, \
                          exceed the target queue's max_message_bytes or retention_seconds, or \
                          follow a skipped message in their group; retry later, raise the \
                          target's limits, or select other messages with message_ids",

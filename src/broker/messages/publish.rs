@@ -53,14 +53,14 @@ impl Messaging {
             let wait_for_all = durability == Durability::All;
             self.operations.store(&stream, &sender, accepted, wait_for_all).await
         };
-        self.forward_published(&record, value, &outcomes).await;
+        self.forward_published_messages(&record, value, &outcomes).await;
         // Messages that failed validation have no entry in `outcomes`.
         let mut match_counts = outcomes.iter().map(match_count);
         let matched: Vec<i32> = errors
             .iter()
             .map(|error| if error.is_none() { match_counts.next().unwrap_or(0) } else { 0 })
             .collect();
-        let mut results = self.to_results(&target, outcomes, errors).await;
+        let mut results = self.build_send_results(&target, outcomes, errors).await;
         // The replicas store nothing for an unmatched message, not even its deduplication key.
         for (result, _) in results.iter_mut().zip(&matched).filter(|(_, count)| **count == 0) {
             if require_route && matches!(result.status, SendStatus::Stored { .. }) {

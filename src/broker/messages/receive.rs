@@ -28,7 +28,7 @@ const CONTENDED: BrokerError = BrokerError::Overloaded {
 
 /// Returned when a receive would have to wait and the user has no long-poll permit left.
 const TOO_MANY_WAITERS: BrokerError = BrokerError::Overloaded {
-    reason: "your user has too many consumers waiting for messages on this node; \
+    reason: "this user has too many consumers waiting for messages on this node; \
           run fewer concurrent long polls, or retry later",
 };
 
@@ -130,7 +130,7 @@ impl Messaging {
         }
         let mut permit = None;
         loop {
-            let mut wakeup = Box::pin(listener.notify().notified());
+            let mut wakeup = Box::pin(listener.signal().notified());
             // No notification is missed after this point.
             wakeup.as_mut().enable();
             let info = match cached.take() {
@@ -178,7 +178,7 @@ impl Messaging {
         request: &ReceiveRequest,
         listener: &MessageListener,
     ) -> bool {
-        let mut wakeup = std::pin::pin!(listener.notify().notified());
+        let mut wakeup = std::pin::pin!(listener.signal().notified());
         wakeup.as_mut().enable();
         let can_wait = request.wait_seconds > 0 && request.key.is_none();
         if !can_wait || !listener.is_locally_empty() {
@@ -199,14 +199,14 @@ impl Messaging {
         let seconds = request.lease_seconds.unwrap_or(info.delivery.lease_seconds);
         // A caller that lost its permission gets no messages, not even those it has leased. A
         // paused source still serves idempotent retries and dead letters.
-        let is_forbidden = self.require_visible(caller, info).is_err();
+        let is_forbidden = self.require_not_suspended(caller, info).is_err();
         let key = request.key.as_deref().filter(|_| !is_forbidden);
         let is_blocked = is_forbidden || (info.is_paused && !request.from_dead);
         let max = if is_blocked { 0 } else { usize::try_from(request.max_messages).unwrap_or(1) };
         let options = ReceiveOptions {
             reader: info.reader,
             holder: caller.name.to_string(),
-            requester: key.map(|key| keyed_requester(info, caller, key)),
+            requester: key.map(|key| idempotent_requester_id(info, caller, key)),
             from_dead: request.from_dead,
             max,
             bytes_max,
@@ -236,7 +236,7 @@ impl Messaging {
         auto_ack: bool,
     ) -> BrokerResult<Vec<ReceivedMessage>> {
         // Authorize again, because the replicas may have been slow to respond [R45].
-        self.require_visible(caller, &self.authorize_consumer(caller, source).await?)?;
+        self.require_not_suspended(caller, &self.authorize_consumer(caller, source).await?)?;
         batch.retain_active();
         if batch.deliveries.is_empty() {
             return Err(BrokerError::Overloaded {
@@ -259,7 +259,7 @@ impl Messaging {
             }
             let access = self
                 .recheck_consumer(caller, source)
-                .and_then(|it| self.require_visible(caller, &it));
+                .and_then(|it| self.require_not_suspended(caller, &it));
             self.objects.notify_if_drained(info.stream.generation);
             // A caller that lost its permission meanwhile gets no messages. They are already
             // settled, so report an unknown outcome: a rejection would imply that nothing changed.
@@ -324,7 +324,7 @@ impl Messaging {
 }
 
 /// Derives the requester id of an idempotent receive. Every coordinator derives the same id [F26].
-fn keyed_requester(info: &SourceInfo, caller: &Caller, key: &str) -> RequesterId {
+fn idempotent_requester_id(info: &SourceInfo, caller: &Caller, key: &str) -> RequesterId {
     let hash = Sha256::new()
         .chain_update(b"tertulia/1 receive")
         .chain_update(info.stream.generation.0)

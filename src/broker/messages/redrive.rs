@@ -96,14 +96,14 @@ impl Messaging {
         // Move the dead letters from other sources first. A message that was dead-lettered again in
         // this queue then goes straight back to its origin, and is not redriven twice.
         let scan_result = self.move_oldest_to_origin(caller, from, max, report).await;
-        let capacity = max.saturating_sub(report.moved as usize);
-        if capacity > 0 && scan_result.is_ok() {
-            let request = self.operations.redrive(&from.stream, from.reader, capacity);
+        let moves_left = max.saturating_sub(report.moved as usize);
+        if moves_left > 0 && scan_result.is_ok() {
+            let request = self.operations.redrive(&from.stream, from.reader, moves_left);
             let in_place = self.translate_result(&from.address, request.await).await?;
             report.moved += saturating_i64(in_place.moved);
             report.remaining = saturating_i64(in_place.remaining);
         }
-        if capacity == 0 || scan_result != Ok(true) {
+        if moves_left == 0 || scan_result != Ok(true) {
             let stats_query = self.operations.stats(&from.stream, from.reader);
             let stats = self.translate_result(&from.address, stats_query.await).await?;
             let QueueStats { ready, delayed, leased, dead, .. } =
@@ -261,9 +261,9 @@ impl Messaging {
                 messages[*index].state != MessageState::Leased
                     && origin_for(&messages[*index]).is_some()
             };
-            let capacity = max.saturating_sub(report.moved as usize);
+            let moves_left = max.saturating_sub(report.moved as usize);
             let end =
-                (0..messages.len()).filter(is_movable).nth(capacity).unwrap_or(messages.len());
+                (0..messages.len()).filter(is_movable).nth(moves_left).unwrap_or(messages.len());
             if end == 0 {
                 return Ok(messages.is_empty());
             }

@@ -40,15 +40,18 @@ impl Messaging {
         address: &'a Address,
         has_sealed: bool,
     ) -> impl Fn(op::ReplicaError) -> BrokerError + 'a {
-        let sealed_error =
-            if has_sealed { self.translate_sealed(address).await } else { CHANGED_CONCURRENTLY };
+        let sealed_error = if has_sealed {
+            self.translate_sealed_error(address).await
+        } else {
+            CHANGED_CONCURRENTLY
+        };
         move |error| match error {
             op::ReplicaError::Sealed => sealed_error.clone(),
-            error => self.translate_other(address, error),
+            error => self.translate_without_lookup(address, error),
         }
     }
 
-    fn translate_other(&self, address: &Address, error: op::ReplicaError) -> BrokerError {
+    fn translate_without_lookup(&self, address: &Address, error: op::ReplicaError) -> BrokerError {
         match error {
             op::ReplicaError::DiskFull => BrokerError::Overloaded {
                 reason: "a node that stores this queue or topic is out of disk space; \
@@ -74,8 +77,8 @@ impl Messaging {
                 reason: "the owner of this queue or topic has too many messages with a delay, \
                       time to live or group id; retry after some of them are consumed",
             },
-            op::ReplicaError::StaleSet => BrokerError::Overloaded {
-                reason: "the topic's subscriptions kept changing during the request; retry it",
+            op::ReplicaError::StaleSubscriptions => BrokerError::Overloaded {
+                reason: "the topic's subscriptions kept changing during the request; retry later",
             },
             // A replica that was offline may not have the subscription yet.
             op::ReplicaError::NoReader if self.has_subscription(address) => CHANGED_CONCURRENTLY,
@@ -95,7 +98,7 @@ impl Messaging {
             | op::ReplicaError::NotMember
             | op::ReplicaError::StaleIncarnation
             | op::ReplicaError::ClockAhead => {
-                tracing::error!(%error, "replica rejected an operation from this node");
+                tracing::error!(%error, "replica rejected a request from this node");
                 BrokerError::NotEnoughReplicas { outcome: Outcome::NotStored }
             }
         }
@@ -126,7 +129,7 @@ impl Messaging {
     /// Translates `Sealed`, which means that the object was deleted and possibly recreated. This
     /// node may know of the deletion but not yet of the new object, so it queries the acceptors
     /// before returning "not found" [R41].
-    async fn translate_sealed(&self, address: &Address) -> BrokerError {
+    async fn translate_sealed_error(&self, address: &Address) -> BrokerError {
         let exists = match address {
             Address::Queue(name) => {
                 if self.records.confirm(&RecordKey::new(Kind::Queue, name.as_str())).await.is_err()

@@ -1,4 +1,4 @@
-//! Rescheduling, and the steps shared by a move and a redrive from a dead-letter queue.
+//! Reschedules delayed messages. Also contains the code shared by the move and redrive operations.
 
 use super::Messaging;
 use super::redrive::RedriveReport;

@@ -138,7 +138,7 @@ impl Messaging {
             let wait_for_all = durability == Durability::All;
             self.operations.store(&stream, &sender, accepted, wait_for_all).await
         };
-        let results = self.to_results(&target, outcomes, errors).await;
+        let results = self.build_send_results(&target, outcomes, errors).await;
         let count =
             results.iter().filter(|r| matches!(r.status, SendStatus::Stored { .. })).count();
         metrics::counter!("tertulia_messages_sent_total").increment(count as u64);
@@ -156,9 +156,9 @@ impl Messaging {
     ) -> BrokerResult<(Vec<NewMessage>, Vec<Option<BrokerError>>)> {
         check_batch(messages.len())?;
         if target.config.dedup_window_seconds == 0 {
-            check_no_keys(&messages, key)?;
+            reject_dedup_keys(&messages, key)?;
         }
-        check_times(&messages, target, self.clock.wall_ms())?;
+        check_delays_and_ttls(&messages, target, self.clock.wall_ms())?;
         check_unique_dedup_ids(&messages)?;
         let limit = target.config.max_message_bytes;
         let max = usize::try_from(limit).unwrap_or(0);
@@ -214,7 +214,7 @@ impl Messaging {
         }
     }
 
-    pub(crate) async fn to_results(
+    pub(crate) async fn build_send_results(
         &self,
         target: &SendTarget,
         outcomes: Vec<StoreOutcome>,
@@ -272,20 +272,24 @@ fn check_batch(count: usize) -> BrokerResult<()> {
 
 /// Rejects idempotency keys and deduplication ids. Called when the stream has no deduplication
 /// window, so that clients do not assume that retries are safe.
-fn check_no_keys(messages: &[OutgoingMessage], key: Option<&str>) -> BrokerResult<()> {
+fn reject_dedup_keys(messages: &[OutgoingMessage], key: Option<&str>) -> BrokerResult<()> {
     let field = match (key, messages.iter().position(|m| m.dedup_id.is_some())) {
         (Some(_), _) => "header.Idempotency-Key".to_owned(),
         (None, Some(index)) => format!("messages[{index}].dedup_id"),
         (None, None) => return Ok(()),
     };
     let message = "deduplication is disabled on this queue or topic; \
-                   omit the key, or set dedup_window_seconds above 0"
+                   omit the Idempotency-Key and dedup_id, or set dedup_window_seconds above 0"
         .to_owned();
     Err(BrokerError::Invalid(vec![FieldViolation { field, message, code: "no-dedup" }]))
 }
 
 /// Rejects times beyond the stream's retention, and messages that would expire before they are due.
-fn check_times(messages: &[OutgoingMessage], target: &SendTarget, now_ms: u64) -> BrokerResult<()> {
+fn check_delays_and_ttls(
+    messages: &[OutgoingMessage],
+    target: &SendTarget,
+    now_ms: u64,
+) -> BrokerResult<()> {
     let retention_seconds = target.config.retention_seconds;
     let ms = |seconds: i32| u64::try_from(seconds).unwrap_or(0) * 1_000;
     let latest_ms = now_ms + ms(retention_seconds);
@@ -340,7 +344,7 @@ fn check_unique_dedup_ids(messages: &[OutgoingMessage]) -> BrokerResult<()> {
         {
             let field = format!("messages[{index}].dedup_id");
             let message = "an earlier message in this request has the same dedup_id; \
-                           give each message its own"
+                           give each message a unique dedup_id"
                 .to_owned();
             return Err(BrokerError::Invalid(vec![FieldViolation {
                 field,

@@ -144,7 +144,7 @@ impl Messaging {
             Ok(receipt) => {
                 let action = settlements[i].action;
                 let outcome = results[i].unwrap_or(SettleOutcome::Unknown);
-                record_metric(action, outcome);
+                count_settlement(action, outcome);
                 self.notify_consumer(&receipt, action, outcome);
                 match outcome {
                     SettleOutcome::Done => self.success_status(&receipt, action, elapsed_ms),
@@ -251,7 +251,7 @@ fn check_batch(settlements: &[Settlement]) -> BrokerResult<()> {
         "size",
         format!(
             "the request has {} receipts; \
-             send between 1 and {max} across all lists",
+             send between 1 and {max} in total",
             settlements.len()
         ),
     ))
@@ -276,7 +276,7 @@ fn check_delays(settlements: &[Settlement], retention_ms: u64) -> BrokerResult<(
     }
 }
 
-fn record_metric(action: Action, outcome: SettleOutcome) {
+fn count_settlement(action: Action, outcome: SettleOutcome) {
     let action = match action {
         Action::Ack => "ack",
         Action::Extend { .. } => "extend",

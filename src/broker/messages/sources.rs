@@ -154,14 +154,18 @@ impl Messaging {
             }
         };
         if permission == Permission::Browse {
-            self.require_visible(caller, &info)?;
+            self.require_not_suspended(caller, &info)?;
         }
         Ok(info)
     }
 
     /// Fails if the subscription is suspended because its creator lost the subscribe permission.
     /// Administrators are exempt.
-    pub(super) fn require_visible(&self, caller: &Caller, info: &SourceInfo) -> BrokerResult<()> {
+    pub(super) fn require_not_suspended(
+        &self,
+        caller: &Caller,
+        info: &SourceInfo,
+    ) -> BrokerResult<()> {
         match info.is_suspended && !self.access.is_admin(caller) {
             true => {
                 Err(BrokerError::Forbidden { required: permission_name(Permission::Subscribe) })
@@ -170,7 +174,8 @@ impl Messaging {
         }
     }
 
-    /// Subscriptions have no grants: the caller must be the creator or an administrator.
+    /// Resolves a subscription. Subscriptions have no grants, so the caller must be the creator or
+    /// an administrator.
     fn resolve_subscription(
         &self,
         caller: &Caller,

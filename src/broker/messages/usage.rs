@@ -94,7 +94,7 @@ impl Messaging {
     /// Returns a user's usage. The count is cached, so it may be slightly stale.
     pub async fn user_usage(&self, user: UserId) -> Usage {
         let (messages, bytes) = self.current_meter(user).await.borrow().total;
-        Usage { messages, bytes, queues: self.access.count_owned(user) }
+        Usage { messages, bytes, queues: self.access.count_queues_and_topics(user) }
     }
 
     /// Charges messages to the quotas of the owner of their queue or topic.

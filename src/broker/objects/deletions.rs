@@ -80,7 +80,7 @@ impl Objects {
         for _ in 0..ATTEMPTS_MAX {
             let (key, record) = self.find_object(name, authorize).await?;
             let object = T::from_value(&record.value).ok_or(T::NOT_FOUND)?.clone();
-            match self.delete_version(&key, &record, object, policy).await {
+            match self.try_delete_object(&key, &record, object, policy).await {
                 // Another request changed the record concurrently. Retry unless the caller
                 // specified a version.
                 Err(BrokerError::PreconditionFailed) if if_match.is_none() => {}
@@ -103,7 +103,7 @@ impl Objects {
         Err(CONTENDED)
     }
 
-    async fn delete_version<T: Object>(
+    async fn try_delete_object<T: Object>(
         &self,
         key: &RecordKey,
         record: &Record,
@@ -128,7 +128,7 @@ impl Objects {
     }
 
     /// Deletes an object whose owner is being deleted or no longer exists.
-    pub(crate) async fn delete_owned<T: Object>(
+    pub(crate) async fn delete_owned_object<T: Object>(
         &self,
         key: &RecordKey,
         record: &Record,
@@ -173,7 +173,7 @@ impl Objects {
         let result = match key.kind {
             Kind::Queue => self.complete_deletion::<Queue>(key, &record).await,
             Kind::Topic => self.complete_deletion::<Topic>(key, &record).await,
-            Kind::Subscription => self.finish_removal(key, &record).await,
+            Kind::Subscription => self.finish_subscription_removal(key, &record).await,
             _ => Ok(()),
         };
         if result == Err(BrokerError::NotEmpty) { Ok(()) } else { result }
@@ -229,7 +229,7 @@ impl Objects {
             // concurrently may find a message, in which case the object and all its subscriptions
             // must survive.
             let value = object.clone().with_deletion(DeletionState::Discard).into_value();
-            return match self.advance(key, sealed, RecordState::Sealed, value).await {
+            return match self.write_next_step(key, sealed, RecordState::Sealed, value).await {
                 Ok(discarding) => Box::pin(self.complete_deletion::<T>(key, &discarding)).await,
                 Err(BrokerError::PreconditionFailed) => {
                     self.resume_from_latest::<T>(key, sealed).await
@@ -240,12 +240,12 @@ impl Objects {
         self.seal_data::<T>(key, sealed, SealScope::All).await?;
         self.delete_dependents(sealed.generation).await?;
         if T::KIND == Kind::Topic {
-            self.free_readers(sealed.generation).await?;
+            self.free_subscription_set(sealed.generation).await?;
         }
         // Schedule the drop before freeing the name, so that the deletion task removes the data
         // even if another node frees the name or this request is canceled.
         self.pending_drops.lock().unwrap_or_else(PoisonError::into_inner).insert(sealed.generation);
-        let result = self.advance(key, sealed, RecordState::Free, Value::Empty).await;
+        let result = self.write_next_step(key, sealed, RecordState::Free, Value::Empty).await;
         self.deletion_signal.notify_one();
         match result {
             Err(BrokerError::PreconditionFailed) => self.resume_from_latest::<T>(key, sealed).await,
@@ -297,7 +297,7 @@ impl Objects {
         object: T,
     ) -> BrokerResult<()> {
         let value = object.with_deletion(DeletionState::NotRequested).into_value();
-        match self.advance(key, sealed, RecordState::Live, value).await {
+        match self.write_next_step(key, sealed, RecordState::Live, value).await {
             Ok(_) => Err(BrokerError::NotEmpty),
             Err(BrokerError::PreconditionFailed) => self.resume_from_latest::<T>(key, sealed).await,
             Err(error) => Err(error),
@@ -336,7 +336,7 @@ impl Objects {
     /// Writes the next step of a deletion that other nodes may also be completing. If the proposal
     /// is superseded, it is unknown which node's step was committed. That case is reported as a
     /// version conflict, so that the caller rereads the record.
-    async fn advance(
+    async fn write_next_step(
         &self,
         key: &RecordKey,
         from: &Record,

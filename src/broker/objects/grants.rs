@@ -165,9 +165,11 @@ impl Objects {
                     limit,
                 });
             }
-            Ok(Step::Write(self.update_draft(latest, next)))
+            Ok(Step::Write(self.next_version_draft(latest, next)))
         };
-        self.records.update_with(&key, grantee_key(&grant.grantee_name).as_slice(), rule).await?;
+        self.records
+            .update_with_related(&key, grantee_key(&grant.grantee_name).as_slice(), rule)
+            .await?;
         let detail = format!("user={} permissions={permission_names}", grant.grantee_name);
         caller.audit("grant", (T::KIND_NAME, &record_name(&key)), &detail);
         Ok(grant)
@@ -193,9 +195,9 @@ impl Objects {
             let mut next = self.without_stale_grants(object);
             next.grants_mut().remove(&grantee);
             had_grant = true;
-            Ok(Step::Write(self.update_draft(latest, next)))
+            Ok(Step::Write(self.next_version_draft(latest, next)))
         };
-        self.records.update_with(&key, grantee_key(&username).as_slice(), rule).await?;
+        self.records.update_with_related(&key, grantee_key(&username).as_slice(), rule).await?;
         if !had_grant {
             // Another request may have just deleted the grant. Wait until no node still honors
             // it [R42].
@@ -220,7 +222,7 @@ impl Objects {
         let mut next = object.clone();
         next.grants_mut().retain(|grantee, _| match grantee {
             Grantee::Everyone => true,
-            Grantee::User(id) => !self.access.is_deleted(*id),
+            Grantee::User(id) => !self.access.is_user_deleted(*id),
         });
         next
     }
@@ -446,7 +448,7 @@ mod tests {
             queue.grants.insert(Grantee::User(id), grant.clone());
         }
         queue.grants.insert(Grantee::Everyone, grant);
-        let full = broker.objects.update_draft(&record, queue);
+        let full = broker.objects.next_version_draft(&record, queue);
         broker
             .records
             .registers

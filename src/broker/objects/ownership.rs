@@ -12,7 +12,8 @@ use tertulia_base::limits::{PROPOSAL_TIMEOUT, QUEUES_PER_USER_MAX, TOPICS_PER_US
 use tertulia_base::names::UserName;
 use tertulia_protocol::record::{Queue, Record, RecordKey, Topic, User};
 
-/// The maximum number of failed acceptor queries before counting a user's objects is aborted.
+/// The maximum number of failed acceptor queries while counting a user's objects. The count is
+/// aborted when it is reached.
 const CONFIRM_FAILURES_MAX: usize = 3;
 
 /// How deleting a user treats the user's queues and topics. The user's subscriptions are always
@@ -32,9 +33,9 @@ impl Objects {
     /// invalid because they refer to its id.
     ///
     /// # Errors
-    /// `LastAdmin`, `Forbidden` (also when a non-administrator requests
-    /// a transfer), `UserNotFound`, `UserOwnsResources`, `Invalid`, `QuotaExceeded` (for the new
-    /// owner), `PreconditionFailed`, `Overloaded`, `NotEnoughReplicas`.
+    /// `LastAdmin`, `Forbidden` (also when a non-administrator requests a transfer),
+    /// `UserNotFound`, `UserOwnsResources`, `Invalid`, `QuotaExceeded` (for the new owner),
+    /// `PreconditionFailed`, `Overloaded`, `NotEnoughReplicas`.
     pub async fn delete_user(
         &self,
         caller: &Caller,
@@ -76,7 +77,8 @@ impl Objects {
                     User { admin: false, updated_ms, ..current.clone() },
                 ))
             };
-            let (previous, demoted) = self.access.retire_user(&key, user.id, demote).await?;
+            let (previous, demoted) =
+                self.access.demote_or_remove_user(&key, user.id, demote).await?;
             self.dispose_or_restore(&key, &previous, &demoted, &policy).await?;
         } else {
             self.dispose_of_objects(user.id, &policy).await.map_err(map_error)?;
@@ -88,7 +90,7 @@ impl Objects {
             false => check_request(latest).map(|()| free_draft(latest)),
         };
         let (previous, removed) =
-            self.access.retire_user(&key, user.id, remove).await.map_err(map_error)?;
+            self.access.demote_or_remove_user(&key, user.id, remove).await.map_err(map_error)?;
         // The user may have acquired objects in the meantime. Now that it is deleted, it cannot
         // acquire more.
         self.dispose_or_restore(&key, &previous, &removed, &policy).await?;
@@ -125,12 +127,12 @@ impl Objects {
     async fn dispose_of_objects(&self, user: UserId, policy: &OwnershipPolicy) -> BrokerResult<()> {
         match policy {
             OwnershipPolicy::Fail => {
-                let count = self.count_owned(user).await?;
+                let count = self.count_owned_objects(user).await?;
                 if count == 0 { Ok(()) } else { Err(BrokerError::UserOwnsResources { count }) }
             }
             OwnershipPolicy::Delete => {
-                self.delete_all_owned::<Topic>(user).await?;
-                self.delete_all_owned::<Queue>(user).await
+                self.delete_owned_objects::<Topic>(user).await?;
+                self.delete_owned_objects::<Queue>(user).await
             }
             OwnershipPolicy::Transfer(to) => {
                 let new_owner = self.resolve_new_owner(user, to).await?;
@@ -148,7 +150,7 @@ impl Objects {
     /// Returns the number of queues and topics that a user owns. The local catalog may list objects
     /// that other nodes have already deleted or transferred. This therefore confirms the objects
     /// with their acceptors one by one, until it finds one that still exists [R41].
-    async fn count_owned(&self, user: UserId) -> BrokerResult<usize> {
+    async fn count_owned_objects(&self, user: UserId) -> BrokerResult<usize> {
         let (queues, topics) =
             (Queue::owned_by(&self.catalog, user), Topic::owned_by(&self.catalog, user));
         let (mut result, mut failures) = (Ok(()), 0);
@@ -206,9 +208,9 @@ impl Objects {
         Ok(())
     }
 
-    async fn delete_all_owned<T: Object>(&self, user: UserId) -> BrokerResult<()> {
+    async fn delete_owned_objects<T: Object>(&self, user: UserId) -> BrokerResult<()> {
         for (key, record) in T::owned_by(&self.catalog, user) {
-            self.delete_owned::<T>(&key, &record).await?;
+            self.delete_owned_object::<T>(&key, &record).await?;
         }
         Ok(())
     }

@@ -42,8 +42,8 @@ impl Objects {
         };
         let draft = |previous: Option<&Arc<Record>>| {
             self.check_dead_letter_queue(&name, caller.user, dead_letter_queue)?;
-            self.require_send(caller, dead_letter_queue)?;
-            self.new_queue(caller, &change, previous)
+            self.require_send_permission(caller, dead_letter_queue)?;
+            self.new_queue_draft(caller, &change, previous)
         };
         let (key, related) = (queue_key(&name), optional_queue_key(dead_letter_queue));
         self.put_object(caller, &key, related.as_slice(), compare, draft).await
@@ -97,16 +97,16 @@ impl Objects {
             let config = change.update(&queue.config)?;
             self.check_dead_letter_queue(&name, queue.owner, change.dead_letter_queue.as_deref())?;
             if config.dead_letter_queue != queue.config.dead_letter_queue {
-                self.require_send(caller, config.dead_letter_queue.as_deref())?;
+                self.require_send_permission(caller, config.dead_letter_queue.as_deref())?;
             }
             is_changed = config != queue.config;
             if !is_changed {
                 return Ok(Step::Keep(Arc::clone(latest)));
             }
             let next = Queue { config, ..queue.clone() };
-            Ok(Step::Write(self.update_draft(latest, next)))
+            Ok(Step::Write(self.next_version_draft(latest, next)))
         };
-        let record = self.records.update_with(&key, related.as_slice(), rule).await?;
+        let record = self.records.update_with_related(&key, related.as_slice(), rule).await?;
         if is_changed {
             caller.audit("update_queue", ("queue", name.as_str()), "");
             self.wake_consumers(record.generation, SubscriptionId::QUEUE).await;
@@ -148,8 +148,8 @@ impl Objects {
             let Some(name) = next else { return Ok(()) };
             if name == source.as_str() {
                 return reject(
-                    "the dead-letter queue leads back to this queue; \
-                     choose one that does not form a cycle",
+                    "the chain of dead-letter queues leads back to this queue; \
+                     choose a different dead-letter queue",
                 );
             }
             let record = QueueName::parse(&name).ok().and_then(|name| self.catalog.queue(&name));
@@ -169,7 +169,7 @@ impl Objects {
 
     /// Requires the `send` permission on the dead-letter queue. Otherwise the caller could send to
     /// that queue by dead-lettering messages [G6].
-    pub(super) fn require_send(
+    pub(super) fn require_send_permission(
         &self,
         caller: &Caller,
         dead_letter_queue: Option<&str>,
@@ -190,7 +190,7 @@ impl Objects {
         }
     }
 
-    fn new_queue(
+    fn new_queue_draft(
         &self,
         caller: &Caller,
         change: &QueueChange,

@@ -64,9 +64,9 @@ impl Objects {
         // The name may be held by a subscription of another generation of the topic. It may be
         // replaced only if that generation is older, so confirm the topic after reading the
         // subscription.
-        let used_generation =
+        let generation_in_use =
             |it: &Arc<Record>| (it.state != RecordState::Free).then_some(it.generation);
-        let observed = self.catalog.get(&key).as_ref().and_then(used_generation);
+        let observed = self.catalog.get(&key).as_ref().and_then(generation_in_use);
         if observed.is_some() {
             self.records.confirm(&topic_key).await?;
         }
@@ -80,16 +80,20 @@ impl Objects {
                     self.compare_subscription(caller, topic, latest, change)?;
                     Ok(Step::Keep(Arc::clone(latest)))
                 }
-                None if latest.and_then(used_generation).is_some_and(|it| Some(it) != observed) => {
+                None if latest
+                    .and_then(generation_in_use)
+                    .is_some_and(|it| Some(it) != observed) =>
+                {
                     Err(CHANGED_CONCURRENTLY)
                 }
                 None => {
                     is_created = true;
-                    self.new_subscription(caller, topic_record, topic, change).map(Step::Write)
+                    self.new_subscription_draft(caller, topic_record, topic, change)
+                        .map(Step::Write)
                 }
             }
         };
-        let record = self.records.update_with(&key, &related, rule).await?;
+        let record = self.records.update_with_related(&key, &related, rule).await?;
         if is_created {
             self.require_dependencies(&key, &record).await?;
         }
@@ -222,7 +226,8 @@ impl Objects {
             Ok(Step::Write(subscription_draft(latest.generation, RecordState::Live, next)))
         };
         let related = optional_queue_key(change.delivery.dead_letter_queue.as_deref());
-        let record = self.records.update_with(&resolved.key, related.as_slice(), rule).await?;
+        let record =
+            self.records.update_with_related(&resolved.key, related.as_slice(), rule).await?;
         if is_changed {
             caller.audit("update_subscription", ("subscription", &record_name(&resolved.key)), "");
             let reader = SubscriptionId::from_generation(record.generation);
@@ -261,7 +266,7 @@ impl Objects {
             )))
         };
         let sealed = self.records.update(&resolved.key, rule).await?;
-        self.finish_removal(&resolved.key, &sealed).await?;
+        self.finish_subscription_removal(&resolved.key, &sealed).await?;
         caller.audit("delete_subscription", ("subscription", &record_name(&resolved.key)), "");
         Ok(())
     }
@@ -322,7 +327,7 @@ impl Objects {
         }
     }
 
-    fn new_subscription(
+    fn new_subscription_draft(
         &self,
         caller: &Caller,
         topic_record: &Record,

@@ -50,7 +50,7 @@ impl Objects {
         change.validate()?;
         let compare = |topic: &Topic| Ok(change.differences(&topic.config));
         self.put_object(caller, &key, &[], compare, |_| {
-            self.new_topic(caller, &change, public_permissions)
+            self.new_topic_draft(caller, &change, public_permissions)
         })
         .await
     }
@@ -103,7 +103,7 @@ impl Objects {
             if !is_changed {
                 return Ok(Step::Keep(Arc::clone(latest)));
             }
-            Ok(Step::Write(self.update_draft(latest, Topic { config, ..topic.clone() })))
+            Ok(Step::Write(self.next_version_draft(latest, Topic { config, ..topic.clone() })))
         };
         let record = self.records.update(&key, rule).await?;
         if is_changed {
@@ -136,7 +136,7 @@ impl Objects {
         subscriptions.iter().filter(|(_, record)| record.state == RecordState::Live).count()
     }
 
-    fn new_topic(
+    fn new_topic_draft(
         &self,
         caller: &Caller,
         change: &TopicChange,

@@ -147,7 +147,7 @@ impl Series {
     }
 
     /// Merges the points before `end` that fall in the same block of `block_steps` steps.
-    fn coarsen(&mut self, block_steps: u64, end: u64) {
+    fn downsample(&mut self, block_steps: u64, end: u64) {
         self.points.dedup_by(|next, point| {
             let is_merged = next.last < end && next.last / block_steps == point.last / block_steps;
             if is_merged {
@@ -168,11 +168,11 @@ pub(super) fn sums<'a>(
     let mut sums = vec![Sum::default(); steps.count()];
     // For each step, the total level of the series whose last point is in the previous step.
     let mut final_levels = sums.clone();
-    for series in series {
-        series.add_to(first, &mut sums);
-        let next_step = series.points.last().map_or(0, |point| point.last + 1);
+    for item in series {
+        item.add_to(first, &mut sums);
+        let next_step = item.points.last().map_or(0, |point| point.last + 1);
         if let Some(sum) = final_levels.get_mut(next_step.saturating_sub(first) as usize) {
-            sum.add(&Sum { level: series.level(), ..Sum::default() });
+            sum.add(&Sum { level: item.level(), ..Sum::default() });
         }
     }
     let mut carried_level = Sum::default();
@@ -249,7 +249,7 @@ impl StatsHistory {
             // The last two steps are never merged, because the current rates are computed from
             // them.
             let end = step.saturating_sub(1);
-            self.series.values_mut().for_each(|series| series.coarsen(block_steps, end));
+            self.series.values_mut().for_each(|series| series.downsample(block_steps, end));
         }
     }
 

@@ -198,7 +198,7 @@ impl StatsCollector {
         }
         let (dead_letter_queues, built_ms) = (self.dead_letter_queues(), self.uptime_ms());
         let mut rows = Vec::new();
-        self.for_each_visible(caller, kind, &mut |key, record, generations| {
+        self.for_each_visible_record(caller, kind, &mut |key, record, generations| {
             rows.extend(build_row(
                 stats,
                 (key, record),
@@ -215,7 +215,7 @@ impl StatsCollector {
     pub(super) fn visible_generations(&self, caller: &Caller) -> Option<Vec<Generation>> {
         (!self.access.is_admin(caller)).then(|| {
             let mut visible = Vec::new();
-            self.for_each_visible(caller, None, &mut |_, record, _| {
+            self.for_each_visible_record(caller, None, &mut |_, record, _| {
                 visible.push(record.generation)
             });
             visible
@@ -224,7 +224,7 @@ impl StatsCollector {
 
     /// Calls `visit` with each record visible to the caller, and with the generations whose stats
     /// make up its row. `visit` must not read the catalog.
-    fn for_each_visible(
+    fn for_each_visible_record(
         &self,
         caller: &Caller,
         kind: Option<ResourceKind>,
@@ -260,8 +260,8 @@ impl StatsCollector {
         for kind in [Kind::Queue, Kind::Subscription] {
             self.catalog.for_each_live(kind, |_, record| {
                 let (owner, target) = match &record.value {
-                    Value::Queue(reader) => (reader.owner, &reader.config.dead_letter_queue),
-                    Value::Subscription(reader) => (reader.owner, &reader.config.dead_letter_queue),
+                    Value::Queue(queue) => (queue.owner, &queue.config.dead_letter_queue),
+                    Value::Subscription(sub) => (sub.owner, &sub.config.dead_letter_queue),
                     _ => return,
                 };
                 if let Some(name) = target {

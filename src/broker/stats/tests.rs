@@ -27,7 +27,7 @@ async fn create_queue(broker: &Broker, caller: &Caller, name: &str, count: usize
 /// Runs a polling round with fresh stats, bypassing the members' short-lived stats cache.
 async fn run_round(broker: &Broker, round_ms: u64) {
     broker.stats.operations.clear_stats_cache();
-    broker.stats.collect(round_ms).await;
+    broker.stats.poll_members(round_ms).await;
 }
 
 /// Lists all pages, two rows at a time, and formats each row as `name=ready`.

@@ -47,7 +47,8 @@ impl Children {
         let (event_tx, events) = mpsc::channel(EVENTS_MAX);
         let mut running = BTreeMap::new();
         for (index, node) in nodes.iter().enumerate() {
-            let mut child = spawn_node(binary, node).with_context(|| node.name.clone())?;
+            let mut child =
+                spawn_node(binary, node).with_context(|| format!("cannot start {}", node.name))?;
             let pid = i32::try_from(child.id()).ok().and_then(Pid::from_raw);
             let (stdin, stdout) = (child.stdin.take(), child.stdout.take());
             running.insert(index, ChildNode { pid, stdin });

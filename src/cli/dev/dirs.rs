@@ -71,7 +71,7 @@ pub(super) fn prepare(
     }
     let name = Settings::default().cluster.name;
     let ca = ClientCa::derive(&Keys::derive(&secret, &name), &name, &Default::default()).pem();
-    data_dir::replace(&dir.join(data_dir::CA), ca.as_bytes(), 0o644)?;
+    data_dir::replace_file(&dir.join(data_dir::CA_FILE), ca.as_bytes(), 0o644)?;
     Ok(nodes)
 }
 
@@ -88,7 +88,7 @@ fn existing_node_dirs(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
         // Only directories that this command created may be deleted.
         match node_number(&path) {
             Some(_) if path.join(CONFIG_FILE).is_file() => existing.push(path),
-            _ => has_other_files |= path.file_name().is_none_or(|name| name != data_dir::CA),
+            _ => has_other_files |= path.file_name().is_none_or(|name| name != data_dir::CA_FILE),
         }
     }
     if existing.is_empty() && has_other_files {
@@ -104,7 +104,7 @@ fn node_number(node_dir: &Path) -> Option<u16> {
 /// Returns the secret of the existing nodes, or generates one if there are none.
 fn load_or_generate_secret(nodes: &[NodeDir]) -> anyhow::Result<ClusterSecret> {
     for node in nodes {
-        let path = node.path.join(data_dir::SECRET);
+        let path = node.path.join(data_dir::SECRET_FILE);
         if path.is_file() {
             let text = zeroize::Zeroizing::new(fs::read_to_string(&path)?);
             return ClusterSecret::parse(&text).with_context(|| path.display().to_string());
@@ -121,11 +121,11 @@ fn write_node_files(
     secret: &ClusterSecret,
 ) -> anyhow::Result<()> {
     data_dir::prepare(&node.path)?;
-    let path = node.path.join(data_dir::SECRET);
+    let path = node.path.join(data_dir::SECRET_FILE);
     if !path.exists() {
         let mut text = secret.to_base64();
         text.push('\n');
-        data_dir::replace(&path, text.as_bytes(), 0o600)?;
+        data_dir::replace_file(&path, text.as_bytes(), 0o600)?;
     }
     let path = node.path.join(CONFIG_FILE);
     if !path.exists() {
@@ -139,7 +139,7 @@ fn write_node_files(
             http_port + 1,
             seeds.join(", ")
         );
-        data_dir::replace(&path, text.as_bytes(), 0o644)?;
+        data_dir::replace_file(&path, text.as_bytes(), 0o644)?;
     }
     Ok(())
 }
@@ -164,7 +164,7 @@ mod tests {
         assert_eq!(configs[2].advertised_peer_addr(), "127.0.0.1:7441");
         assert!(configs.iter().all(|config| config.cluster.seeds == configs[0].cluster.seeds));
         let secrets: Vec<_> =
-            nodes.iter().map(|n| fs::read(n.path.join(data_dir::SECRET)).unwrap()).collect();
+            nodes.iter().map(|n| fs::read(n.path.join(data_dir::SECRET_FILE)).unwrap()).collect();
         assert!(secrets.iter().all(|secret| *secret == secrets[0]));
     }
 
@@ -172,7 +172,7 @@ mod tests {
     fn only_missing_dirs_are_recreated_unless_reset() {
         let dir = tempfile::tempdir().unwrap();
         let nodes = prepare(dir.path(), 3, 7420, false).unwrap();
-        let secret = |node: &NodeDir| fs::read(node.path.join(data_dir::SECRET)).unwrap();
+        let secret = |node: &NodeDir| fs::read(node.path.join(data_dir::SECRET_FILE)).unwrap();
         let first_secret = secret(&nodes[0]);
         fs::remove_dir_all(&nodes[0].path).unwrap();
         fs::write(nodes[1].path.join("mine"), "x").unwrap();

@@ -42,7 +42,7 @@ fn parse_node_count(text: &str) -> Result<u16, String> {
 /// Runs `tertulia dev`.
 pub(super) fn dev(flags: &DevFlags) -> Result<(), CliError> {
     let fail = |error: anyhow::Error| CliError::new(FAILURE, error);
-    let dir = std::path::absolute(&flags.dir).context("--dir").map_err(fail)?;
+    let dir = std::path::absolute(&flags.dir).context("invalid --dir").map_err(fail)?;
     let nodes = dirs::prepare(&dir, flags.nodes, flags.port, flags.reset).map_err(fail)?;
     // One thread is enough to handle signals and watch a few processes.
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -121,7 +121,7 @@ fn banner(dir: &Path, nodes: &[NodeDir]) -> String {
         let url = node.url.get().map_or("", String::as_str);
         text += &format!("  {}  {url}  log {}\n", node.name, node.log_path().display());
     }
-    let ca = dir.join(data_dir::CA);
+    let ca = dir.join(data_dir::CA_FILE);
     text += &format!("\n  CA file {}  (for clients to trust)\n", ca.display());
     let url = nodes.first().and_then(|node| node.url.get()).map_or("", String::as_str);
     text += &format!(

@@ -13,9 +13,9 @@ use zeroize::Zeroizing;
 
 const DEFAULT_ENDPOINT: &str = "https://localhost:7420";
 /// The CA files that `serve` and `dev` write, relative to the current directory.
-const LOCAL_CAS: [&str; 2] = ["tertulia-data/ca.pem", "tertulia-dev/ca.pem"];
+const LOCAL_CA_PATHS: [&str; 2] = ["tertulia-data/ca.pem", "tertulia-dev/ca.pem"];
 /// The system CA bundles of Debian, Fedora, SUSE and Alpine.
-const SYSTEM_CAS: [&str; 4] = [
+const SYSTEM_CA_PATHS: [&str; 4] = [
     "/etc/ssl/certs/ca-certificates.crt",
     "/etc/pki/tls/certs/ca-bundle.crt",
     "/etc/ssl/ca-bundle.pem",
@@ -110,9 +110,10 @@ impl AccessFlags {
         };
         // A broker that was recreated in the current directory has a new CA. Use that CA instead of
         // the saved one, but only if all saved endpoints are loopback addresses.
-        let is_local = |it: &Profile| it.endpoints.iter().all(Endpoint::is_loopback);
+        let is_local = |saved: &Profile| saved.endpoints.iter().all(Endpoint::is_loopback);
         let local = local_ca()?;
-        let is_outdated = |it: &&Profile| is_local(it) && local.is_some() && local != it.ca;
+        let is_outdated =
+            |saved: &&Profile| is_local(saved) && local.is_some() && local != saved.ca;
         if let (Some(old), None) = (profile.as_ref().filter(is_outdated), &explicit.ca) {
             let (endpoints, username) = (old.endpoints.clone(), Some(old.username.clone()));
             return Ok(RemoteAccess { endpoints, ca: local, username, token: None });
@@ -137,7 +138,7 @@ fn merge(explicit: AccessOptions, profile: Option<Profile>) -> anyhow::Result<Re
     // Send the session token only to the saved endpoints, or to endpoints that are verified by the
     // saved cluster CA.
     let is_known = endpoints.iter().all(|endpoint| profile.endpoints.contains(endpoint));
-    let is_verified = ca.is_some() && !endpoints.iter().any(Endpoint::is_plain);
+    let is_verified = ca.is_some() && !endpoints.iter().any(Endpoint::is_plain_http);
     let is_same_cluster = ca == profile.ca && (is_known || is_verified);
     let (username, token) = match explicit.token {
         Some(token) => (None, Some(token)),
@@ -148,14 +149,14 @@ fn merge(explicit: AccessOptions, profile: Option<Profile>) -> anyhow::Result<Re
 
 /// Returns the CA certificates of the brokers that were started in the current directory.
 fn local_ca() -> anyhow::Result<Option<String>> {
-    let paths = LOCAL_CAS.iter().map(Path::new).filter(|path| path.exists());
+    let paths = LOCAL_CA_PATHS.iter().map(Path::new).filter(|path| path.exists());
     let certificates = paths.map(read_pem).collect::<anyhow::Result<Vec<_>>>()?;
     Ok((!certificates.is_empty()).then(|| certificates.concat()))
 }
 
 /// Returns the system's CA bundle.
 pub(super) fn system_ca() -> anyhow::Result<String> {
-    let path = SYSTEM_CAS.iter().map(Path::new).find(|path| path.exists());
+    let path = SYSTEM_CA_PATHS.iter().map(Path::new).find(|path| path.exists());
     let path =
         path.ok_or_else(|| anyhow!("no system CA bundle found; specify a certificate with --ca"))?;
     read_pem(path)

@@ -30,7 +30,7 @@ pub(super) struct RemoteBroker {
     endpoint_count: usize,
     username: Option<String>,
     has_token: bool,
-    /// The path of the last request.
+    /// The path of the last request, from which a "not found" hint takes the queue or topic name.
     last_path: String,
     pub output: Output,
 }
@@ -101,7 +101,7 @@ impl RequestError {
 /// Returns whether a request with this result may have taken effect.
 fn may_have_applied(result: &Result<Response, TransportError>) -> bool {
     match result {
-        Ok(response) if response.status == 503 => Problem::parse(response).is_unknown(),
+        Ok(response) if response.status == 503 => Problem::parse(response).is_outcome_unknown(),
         Ok(response) => response.status >= 500,
         Err(error) => !matches!(error, TransportError::Connect(_)),
     }
@@ -118,7 +118,7 @@ impl fmt::Display for RequestError {
             }
             Cause::Rejected(response) => {
                 fmt_rejected(f, response)?;
-                self.is_outcome_unknown && !Problem::parse(response).is_unknown()
+                self.is_outcome_unknown && !Problem::parse(response).is_outcome_unknown()
             }
         };
         if needs_warning {
@@ -178,7 +178,7 @@ impl From<RequestError> for CliError {
 impl RemoteBroker {
     pub(super) fn new(access: RemoteAccess, output: Output) -> anyhow::Result<Self> {
         let RemoteAccess { endpoints, ca, username, token, .. } = access;
-        let is_plain = endpoints.iter().all(Endpoint::is_plain);
+        let is_plain = endpoints.iter().all(Endpoint::is_plain_http);
         let ca = if is_plain { String::new() } else { ca.map_or_else(system_ca, Ok)? };
         let count = endpoints.len();
         let client =
@@ -251,7 +251,7 @@ impl RemoteBroker {
                     }
                     Ok(response) => {
                         unavailable = Some(response);
-                        self.connection.next_endpoint();
+                        self.connection.switch_to_next_endpoint();
                     }
                     Err(error) => unreachable.push((endpoint, error)),
                 }

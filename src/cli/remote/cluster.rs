@@ -203,7 +203,10 @@ fn format_change(change: &Value) -> String {
     if let Some(count) = change["at_risk_count"].as_u64().filter(|count| *count > 0) {
         let names = change["at_risk"].as_array().map_or(&[][..], Vec::as_slice);
         let names: Vec<String> = names.iter().map(format_value).collect();
-        text += &format!("{count} at risk if the leaving members are lost: {}\n", names.join(", "));
+        text += &format!(
+            "{count} queues or topics are at risk if the leaving members are lost: {}\n",
+            names.join(", ")
+        );
     }
     let waiting = change["waiting_for"].as_array().map_or(&[][..], Vec::as_slice);
     waiting.iter().for_each(|reason| text += &format!("waiting: {}\n", format_value(reason)));

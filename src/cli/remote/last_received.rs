@@ -50,7 +50,8 @@ impl LastReceived {
         let saved = SavedReceipts { session: session_id(), source: source.to_string(), receipts };
         let _ =
             std::fs::DirBuilder::new().recursive(true).mode(0o700).create(path.with_file_name(""));
-        let _ = data_dir::replace(path, &serde_json::to_vec(&saved).unwrap_or_default(), 0o600);
+        let _ =
+            data_dir::replace_file(path, &serde_json::to_vec(&saved).unwrap_or_default(), 0o600);
     }
 
     /// Returns the receipts last printed in this terminal session, if they belong to `source`.

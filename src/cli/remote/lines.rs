@@ -60,21 +60,21 @@ pub(super) async fn send(
         stored: 0,
         failed: 0,
     };
-    let (mut number, mut read_bytes) = (0, 0);
+    let (mut line_number, mut read_bytes) = (0, 0);
     // Batch only the lines that are already available, so that slow input is not delayed.
     while let Some(first) = lines.recv().await {
         let (mut batch, mut bytes, mut next) = (Vec::new(), 0, Some(first));
         while let Some(line) = next {
             let line = line.context("cannot read the input")?;
-            (number, bytes) = (number + 1, bytes + line.len());
-            match format.to_message(number, line) {
-                Ok(message) => batch.extend(message.map(|message| (number, message))),
-                Err(reason) => sender.fail(number, &reason),
+            (line_number, bytes) = (line_number + 1, bytes + line.len());
+            match format.to_message(line_number, line) {
+                Ok(message) => batch.extend(message.map(|message| (line_number, message))),
+                Err(reason) => sender.record_failure(line_number, &reason),
             }
             let has_capacity = batch.len() < SEND_BATCH_MAX && bytes < BATCH_BYTES;
             next = has_capacity.then(|| lines.try_recv().ok()).flatten();
         }
-        sender.store(&batch).await?;
+        sender.send_batch(&batch).await?;
         read_bytes += bytes as u64;
         sender.bar.set_position(read_bytes);
         sender.bar.set_message(format!("{} stored", sender.stored));
@@ -140,16 +140,16 @@ impl LineFormat {
 }
 
 impl LineSender<'_> {
-    fn fail(&mut self, number: u64, reason: &str) {
+    fn record_failure(&mut self, line_number: u64, reason: &str) {
         self.failed += 1;
         if self.failed <= REPORTED_FAILURES_MAX {
-            self.bar.suspend(|| eprintln!("line {number}: {reason}"));
+            self.bar.suspend(|| eprintln!("line {line_number}: {reason}"));
         }
     }
 
     /// Sends a batch. If it is rejected because of an invalid message, it is bisected to isolate
     /// that line.
-    async fn store(&mut self, batch: &[NumberedMessage]) -> Result<(), CliError> {
+    async fn send_batch(&mut self, batch: &[NumberedMessage]) -> Result<(), CliError> {
         let mut chunks = vec![batch];
         while let Some(chunk) = chunks.pop().filter(|chunk| !chunk.is_empty()) {
             let messages: Vec<&Value> = chunk.iter().map(|(_, message)| message).collect();
@@ -159,7 +159,9 @@ impl LineSender<'_> {
                     let (first, second) = chunk.split_at(chunk.len() / 2);
                     chunks.extend([second, first]);
                 }
-                Err(error) if error.is_invalid_message() => self.fail(chunk[0].0, &error.detail()),
+                Err(error) if error.is_invalid_message() => {
+                    self.record_failure(chunk[0].0, &error.detail())
+                }
                 Err(error) => {
                     let failure = self.broker.explain(error).await;
                     let position = format!(
@@ -177,7 +179,8 @@ impl LineSender<'_> {
         for (index, (number, _)) in chunk.iter().enumerate() {
             match results[index]["status"].as_str() {
                 Some("stored" | "duplicate") => self.stored += 1,
-                _ => self.fail(*number, results[index]["detail"].as_str().unwrap_or_default()),
+                _ => self
+                    .record_failure(*number, results[index]["detail"].as_str().unwrap_or_default()),
             }
         }
     }

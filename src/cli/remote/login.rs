@@ -19,8 +19,7 @@ use std::time::Duration;
 use tertulia_client::{Call, Endpoint};
 use zeroize::Zeroizing;
 
-/// The number of endpoints at which discovery stops adding more to the profile. This many are
-/// enough for failover.
+/// Discovery stops once the profile has this many endpoints, which is enough for failover.
 const ENDPOINTS_MAX: usize = 5;
 
 #[derive(Debug, Args)]

@@ -1,6 +1,6 @@
-//! Writes to standard output and detects when the reader has consumed the output.
+//! Writes to standard output and detects when the process at the other end of a pipe has read it.
 //!
-//! A pipe accepts data even if nobody ever reads it. A message therefore counts as printed only
+//! A pipe accepts data even if it is never read. A message therefore counts as printed only
 //! once the pipe is empty again, and only then is the next one written. This way, `head -3`
 //! consumes exactly three messages.
 
@@ -16,7 +16,7 @@ use tokio::sync::mpsc;
 /// How often `--follow` checks whether standard output has been closed.
 const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The initial and the maximum delay between two checks of a pipe. The delay doubles each time.
-const BACKOFF_NS: (i64, i64) = (20_000, 20_000_000);
+const BACKOFF_RANGE_NS: (i64, i64) = (20_000, 20_000_000);
 
 /// Returns whether the reader has closed its end, waiting up to `timeout_ns` for that. Always false
 /// for a file.
@@ -42,12 +42,12 @@ pub(super) fn print_and_drain(text: &[u8]) -> Result<(), CliError> {
     let is_pipe =
         fstat(&stdout).is_ok_and(|it| FileType::from_raw_mode(it.st_mode) == FileType::Fifo);
     let has_unread = || rustix::io::ioctl_fionread(&stdout).is_ok_and(|bytes| bytes > 0);
-    let mut backoff_ns = BACKOFF_NS.0;
+    let mut backoff_ns = BACKOFF_RANGE_NS.0;
     while is_pipe && has_unread() {
         if is_closed(backoff_ns) && has_unread() {
             return Err(CliError::new(FAILURE, io::Error::from(ErrorKind::BrokenPipe)));
         }
-        backoff_ns = (2 * backoff_ns).min(BACKOFF_NS.1);
+        backoff_ns = (2 * backoff_ns).min(BACKOFF_RANGE_NS.1);
     }
     Ok(())
 }

@@ -93,7 +93,7 @@ impl Profile {
         }
         let mut text = Zeroizing::new(serde_json::to_vec_pretty(self)?);
         text.push(b'\n');
-        Ok(data_dir::replace(path, &text, 0o600)?)
+        Ok(data_dir::replace_file(path, &text, 0o600)?)
     }
 }
 

@@ -218,7 +218,7 @@ async fn follow(broker: &mut RemoteBroker, flags: &ReceiveFlags) -> Result<(), C
         let release_result = requeue(broker, &flags.source, &leases.receipts).await;
         if std::io::stderr().is_terminal() {
             eprintln!(
-                "\nmessages received: {}, in {:.1?}",
+                "\nmessages received: {}, elapsed: {:.1?}",
                 leases.printed_count,
                 started_at.elapsed()
             );
@@ -242,8 +242,8 @@ async fn follow(broker: &mut RemoteBroker, flags: &ReceiveFlags) -> Result<(), C
 }
 
 /// The leases of messages that `--follow` has printed and that are still unsettled. They are
-/// extended so that each message is printed only once. There are never more of them than one
-/// request can extend.
+/// extended so that each message is printed only once. Their number is capped so that one request
+/// can extend them all.
 struct ActiveLeases {
     receipts: Vec<String>,
     printed_count: usize,
@@ -262,11 +262,11 @@ impl ActiveLeases {
             lease_seconds,
             extend_at: Instant::now(),
         };
-        leases.extend_at += leases.period();
+        leases.extend_at += leases.extend_interval();
         leases
     }
 
-    fn period(&self) -> Duration {
+    fn extend_interval(&self) -> Duration {
         Duration::from_secs(u64::from((self.lease_seconds / 3).max(1).unsigned_abs()))
     }
 
@@ -371,7 +371,7 @@ impl ActiveLeases {
 
     /// Extends all leases and drops the ones that are no longer valid.
     async fn extend(&mut self, broker: &mut RemoteBroker, flags: &ReceiveFlags) {
-        self.extend_at = Instant::now() + self.period();
+        self.extend_at = Instant::now() + self.extend_interval();
         if self.receipts.is_empty() {
             return;
         }

@@ -57,7 +57,7 @@ pub(super) async fn redrive(
         let (_, response) = result.map_err(|failure| match moved {
             0 => failure,
             _ => CliError {
-                error: failure.error.context(format!("stopped after {moved} messages")),
+                error: failure.error.context(format!("stopped after redriving {moved} messages")),
                 ..failure
             },
         })?;
@@ -82,7 +82,7 @@ pub(super) async fn redrive(
     broker.print(&response, |response| {
         let skipped = match response["skipped_count"].as_u64().unwrap_or_default() {
             0 => String::new(),
-            count => format!("{count} skipped: leased, not dead-lettered, or without a source that you may send to\n"),
+            count => format!("{count} skipped because they are leased, are not dead letters, or have no source you can send to\n"),
         };
         format!("{moved} dead letters redriven, {} remaining\n{skipped}", response["remaining_count"])
     })

@@ -88,7 +88,7 @@ pub(super) async fn send(broker: &mut RemoteBroker, flags: SendFlags) -> Result<
     let path = format!("/v1/queues/{queue}/messages");
     // With a generated key, a duplicate can only come from a retry after a lost response.
     let has_key = message.idempotency_key.is_some();
-    store(broker, &path, message, |result| {
+    send_message(broker, &path, message, |result| {
         let id = result["id"].as_str().unwrap_or_default();
         match result["status"].as_str() {
             Some("duplicate") if has_key => format!("message {id} already sent to {queue}\n"),
@@ -105,7 +105,7 @@ pub(super) async fn publish(
 ) -> Result<(), CliError> {
     let PublishFlags { topic, message } = flags;
     let path = format!("/v1/topics/{topic}/messages");
-    store(broker, &path, message, |result| {
+    send_message(broker, &path, message, |result| {
         let count = result["matched_subscriptions"].as_i64().unwrap_or_default();
         match (count, result["id"].as_str().unwrap_or_default()) {
             (0, _) => "message published; no subscriptions matched\n".to_owned(),
@@ -116,7 +116,7 @@ pub(super) async fn publish(
     .await
 }
 
-async fn store(
+async fn send_message(
     broker: &mut RemoteBroker,
     path: &str,
     flags: MessageFlags,
@@ -192,7 +192,7 @@ fn read_body(body: Option<String>, file: Option<PathBuf>) -> anyhow::Result<Vec<
             let name = path.display().to_string();
             File::open(path).map_err(anyhow::Error::from).and_then(read_limited).context(name)
         }
-        _ => read_limited(std::io::stdin()).context("standard input"),
+        _ => read_limited(std::io::stdin()).context("cannot read the message from standard input"),
     }
 }
 

@@ -36,7 +36,7 @@ impl ListFlags {
 #[derive(Debug)]
 pub(super) struct SettingFlags<C, const CREATE: bool> {
     values: Map<String, Value>,
-    object: PhantomData<C>,
+    change_type: PhantomData<C>,
 }
 
 impl<C: Change, const CREATE: bool> SettingFlags<C, CREATE> {
@@ -64,7 +64,7 @@ impl<C: Change, const CREATE: bool> FromArgMatches for SettingFlags<C, CREATE> {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
         let entry =
             |it: &Setting| Some((it.name.to_owned(), matches.get_one::<Value>(it.name)?.clone()));
-        Ok(Self { values: Self::settings().filter_map(entry).collect(), object: PhantomData })
+        Ok(Self { values: Self::settings().filter_map(entry).collect(), change_type: PhantomData })
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {

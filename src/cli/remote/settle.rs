@@ -148,7 +148,7 @@ impl Receipts {
             return Ok((self.source, self.receipts));
         }
         let text = std::io::read_to_string(std::io::stdin());
-        let text = text.context("standard input")?;
+        let text = text.context("cannot read receipts from standard input")?;
         let receipts: Vec<String> = text.split_whitespace().map(str::to_owned).collect();
         if receipts.is_empty() {
             return Err(anyhow!("no receipts on standard input").into());

@@ -12,7 +12,7 @@ const PRODUCER_RANGE: Range<usize> = RUN_CHARS + 1..RUN_CHARS + 1 + PRODUCER_CHA
 const SEQ_RANGE: Range<usize> = PRODUCER_RANGE.end + 1..PRODUCER_RANGE.end + 1 + SEQ_CHARS;
 const TIME_RANGE: Range<usize> = SEQ_RANGE.end + 1..SEQ_RANGE.end + 1 + TIME_CHARS;
 
-/// The size of the smallest body: `run.producer.number time`.
+/// The size of a body without padding. Its format is `<run>.<producer>.<seq> <time>`.
 pub const SIZE_BYTES_MIN: usize = TIME_RANGE.end;
 /// The maximum number of producers.
 pub const PRODUCERS_MAX: usize = 10_000;
@@ -73,9 +73,9 @@ fn write_digits(out: &mut [u8], mut number: u64) {
     }
 }
 
-/// Returns the label that identifies a message in the history: `run.producer.number`.
+/// Returns the label that identifies a message in the history: `<run>.<producer>.<seq>`.
 #[must_use]
-pub fn message_name(run: &str, number: MessageNumber) -> String {
+pub fn message_label(run: &str, number: MessageNumber) -> String {
     format!("{run}.{:05}.{:012}", number.producer, number.seq)
 }
 
@@ -119,7 +119,7 @@ mod tests {
                 let number = MessageNumber { producer, seq };
                 prop_assert_eq!(body.len(), size);
                 prop_assert_eq!(parse(&run, body), Some((number, due_ns)));
-                prop_assert!(body.starts_with(&message_name(&run, number)));
+                prop_assert!(body.starts_with(&message_label(&run, number)));
                 prop_assert_eq!(parse("00000000", body), None);
             }
         }

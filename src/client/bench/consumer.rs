@@ -1,8 +1,8 @@
 //! A consumer, which alternates between receiving and acknowledging on one connection.
 
-use super::body::{message_name, parse};
+use super::body::{message_label, parse};
 use super::history::{HistoryOp, Span};
-use super::ledger::{Arrival, MessageNumber};
+use super::ledger::{DeliveryKind, MessageNumber};
 use super::shared::{ERROR_BACKOFF, RequestKind, Run, call_with_retries, error_label};
 use crate::{Authorization, Call, Connection, REQUEST_TIMEOUT, Response, TransportError};
 use bytes::Bytes;
@@ -13,11 +13,11 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// The long-poll time of a receive.
+/// How long a receive request waits for messages (long polling).
 const WAIT_SECONDS: u64 = 5;
-/// The maximum length of the label that identifies a foreign message in the history. The label is
+/// The maximum length of the history label for a message that this run did not send. The label is
 /// the start of the message's body.
-const NAME_CHARS_MAX: usize = 64;
+const LABEL_CHARS_MAX: usize = 64;
 
 #[derive(Deserialize)]
 struct ReceiveResponse<'a> {
@@ -100,16 +100,16 @@ fn record_deliveries<'a>(
     let mut stats = run.stats();
     for message in messages {
         let parsed = parse(&run.name, &message.body);
-        let arrival =
-            parsed.map_or(Arrival::Unexpected, |(number, _)| run.ledger.record_delivery(number));
-        match (arrival, parsed) {
-            (Arrival::First, Some((number, due_ns))) => {
+        let kind = parsed
+            .map_or(DeliveryKind::Unexpected, |(number, _)| run.ledger.record_delivery(number));
+        match (kind, parsed) {
+            (DeliveryKind::First, Some((number, due_ns))) => {
                 stats.received += 1;
                 stats.end_to_end.record(span.returned_ns.saturating_sub(due_ns));
                 stats.last_received_ns = stats.last_received_ns.max(span.returned_ns);
                 to_ack.push((number, message.receipt));
             }
-            (Arrival::Duplicate, Some((number, _))) => {
+            (DeliveryKind::Duplicate, Some((number, _))) => {
                 stats.duplicates += 1;
                 to_ack.push((number, message.receipt));
             }
@@ -118,11 +118,11 @@ fn record_deliveries<'a>(
     }
     drop(stats);
     let ops = messages.iter().map(|message| {
-        let name = match parse(&run.name, &message.body) {
-            Some((number, _)) => message_name(&run.name, number),
-            None => message.body.chars().take(NAME_CHARS_MAX).collect(),
+        let label = match parse(&run.name, &message.body) {
+            Some((number, _)) => message_label(&run.name, number),
+            None => message.body.chars().take(LABEL_CHARS_MAX).collect(),
         };
-        (HistoryOp::Receive(message.fencing_token), name)
+        (HistoryOp::Receive(message.fencing_token), label)
     });
     run.history.record(span, ops);
     to_ack
@@ -164,7 +164,7 @@ async fn acknowledge(
     let ops = to_ack
         .iter()
         .zip(outcomes)
-        .map(|((number, _), outcome)| (HistoryOp::Ack(outcome), message_name(&run.name, *number)));
+        .map(|((number, _), outcome)| (HistoryOp::Ack(outcome), message_label(&run.name, *number)));
     run.history.record(span, ops);
 }
 

@@ -115,9 +115,9 @@ mod tests {
     use std::sync::Arc;
 
     #[derive(Clone, Default)]
-    struct HistoryFile(Arc<Mutex<Vec<u8>>>);
+    struct SharedBuffer(Arc<Mutex<Vec<u8>>>);
 
-    impl Write for HistoryFile {
+    impl Write for SharedBuffer {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
             self.0.lock().unwrap().write(bytes)
         }
@@ -128,7 +128,7 @@ mod tests {
 
     #[test]
     fn line_has_client_operation_and_times() {
-        let file = HistoryFile::default();
+        let file = SharedBuffer::default();
         let history = History::new(Some(Box::new(file.clone())));
         let span = Span { process: 3, invoked_ns: 5, returned_ns: 8 };
         let ops = [
@@ -153,8 +153,8 @@ mod tests {
 
     #[test]
     fn write_error_is_returned_by_finish() {
-        struct Full;
-        impl Write for Full {
+        struct FullDisk;
+        impl Write for FullDisk {
             fn write(&mut self, _: &[u8]) -> io::Result<usize> {
                 Err(io::ErrorKind::StorageFull.into())
             }
@@ -162,7 +162,7 @@ mod tests {
                 Ok(())
             }
         }
-        let history = History::new(Some(Box::new(Full)));
+        let history = History::new(Some(Box::new(FullDisk)));
         let span = Span { process: 0, invoked_ns: 0, returned_ns: 0 };
         history.record(span, [(HistoryOp::Ack("done"), String::new())].into_iter());
         assert_eq!(history.finish().unwrap_err().kind(), io::ErrorKind::StorageFull);

@@ -41,7 +41,7 @@ impl SendOutcome {
 
 /// The classification of a delivery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Arrival {
+pub enum DeliveryKind {
     /// The first delivery of the message.
     First,
     /// The message was delivered before.
@@ -50,7 +50,7 @@ pub enum Arrival {
     Unexpected,
 }
 
-/// A set of numbers that are dense and start at 0.
+/// A set of integers with one bit per value. It is compact if the values are dense and start at 0.
 #[derive(Debug, Default)]
 struct BitSet(Vec<u64>);
 
@@ -78,7 +78,7 @@ impl BitSet {
 
     /// Returns the size of the intersection with `other` if `is_in_other` is set, and of the
     /// difference otherwise.
-    fn count_with(&self, other: &Self, is_in_other: bool) -> u64 {
+    fn count_by_membership(&self, other: &Self, is_in_other: bool) -> u64 {
         let other = other.0.iter().copied().chain(std::iter::repeat(0));
         let select = |(bits, other): (&u64, u64)| bits & if is_in_other { other } else { !other };
         self.0.iter().zip(other).map(|pair| u64::from(select(pair).count_ones())).sum()
@@ -120,7 +120,7 @@ pub struct MessageLedger {
     /// The number of messages that are stored but not yet received.
     missing: AtomicI64,
     /// Notified when `missing` drops to 0.
-    complete: Notify,
+    all_received: Notify,
 }
 
 impl MessageLedger {
@@ -128,7 +128,7 @@ impl MessageLedger {
     #[must_use]
     pub fn new(producer_count: usize) -> Self {
         let producers = (0..producer_count).map(|_| Mutex::default()).collect();
-        Self { producers, missing: AtomicI64::new(0), complete: Notify::new() }
+        Self { producers, missing: AtomicI64::new(0), all_received: Notify::new() }
     }
 
     fn state(&self, producer: usize) -> MutexGuard<'_, ProducerState> {
@@ -161,21 +161,21 @@ impl MessageLedger {
     }
 
     /// Records and classifies a delivery.
-    pub fn record_delivery(&self, number: MessageNumber) -> Arrival {
+    pub fn record_delivery(&self, number: MessageNumber) -> DeliveryKind {
         if number.producer >= self.producers.len() {
-            return Arrival::Unexpected;
+            return DeliveryKind::Unexpected;
         }
         let mut state = self.state(number.producer);
         if number.seq >= state.attempted {
-            return Arrival::Unexpected;
+            return DeliveryKind::Unexpected;
         }
         if !state.received.insert(number.seq) {
-            return Arrival::Duplicate;
+            return DeliveryKind::Duplicate;
         }
         if state.stored.contains(number.seq) && self.missing.fetch_sub(1, Ordering::AcqRel) == 1 {
-            self.complete.notify_waiters();
+            self.all_received.notify_waiters();
         }
-        Arrival::First
+        DeliveryKind::First
     }
 
     /// Returns the number of messages that are stored but not yet received.
@@ -186,9 +186,9 @@ impl MessageLedger {
 
     /// Waits until every stored message has been received. Call this only after sending has
     /// stopped.
-    pub async fn completed(&self) {
+    pub async fn wait_until_all_received(&self) {
         loop {
-            let notified = self.complete.notified();
+            let notified = self.all_received.notified();
             if self.missing() == 0 {
                 return;
             }
@@ -206,11 +206,12 @@ impl MessageLedger {
             sum.stored += state.stored.len();
             sum.not_stored += state.rejected.len();
             sum.received += state.received.len();
-            sum.lost += state.stored.count_with(&state.received, false);
-            let delivered_after_rejection = state.received.count_with(&state.rejected, true);
+            sum.lost += state.stored.count_by_membership(&state.received, false);
+            let delivered_after_rejection =
+                state.received.count_by_membership(&state.rejected, true);
             sum.delivered_after_rejection += delivered_after_rejection;
-            let unstored = state.received.count_with(&state.stored, false);
-            sum.recovered += unstored.saturating_sub(delivered_after_rejection);
+            let unconfirmed = state.received.count_by_membership(&state.stored, false);
+            sum.recovered += unconfirmed.saturating_sub(delivered_after_rejection);
         }
         sum
     }
@@ -287,15 +288,15 @@ mod tests {
                         };
                     }
                     MessageEvent::Arrive { producer, seq } => {
-                        let arrival = ledger.record_delivery(MessageNumber { producer, seq });
+                        let kind = ledger.record_delivery(MessageNumber { producer, seq });
                         let expected = if !attempted.contains(&(producer, seq)) {
-                            Arrival::Unexpected
+                            DeliveryKind::Unexpected
                         } else if received.insert((producer, seq)) {
-                            Arrival::First
+                            DeliveryKind::First
                         } else {
-                            Arrival::Duplicate
+                            DeliveryKind::Duplicate
                         };
-                        prop_assert_eq!(arrival, expected);
+                        prop_assert_eq!(kind, expected);
                     }
                 }
                 prop_assert_eq!(ledger.missing(), stored.difference(&received).count() as u64);
@@ -321,7 +322,7 @@ mod tests {
         ledger.record_send(number(0), SendOutcome::Stored);
         ledger.record_send(number(1), SendOutcome::Stored);
         ledger.record_delivery(number(0));
-        let mut waiter = Box::pin(ledger.completed());
+        let mut waiter = Box::pin(ledger.wait_until_all_received());
         assert!(futures_util::poll!(&mut waiter).is_pending());
         ledger.record_delivery(number(1));
         waiter.await;

@@ -6,7 +6,7 @@
 //!
 //! The generator often shares a two-core machine with the broker, so it has to be cheap: request
 //! bodies are built once, responses are parsed without copying, and each message takes three bits
-//! to track. HTTP/1.1 allows one request at a time per connection, so *in flight* is the number of
+//! to track. HTTP/1.1 allows one request at a time per connection, so `in_flight` is the number of
 //! sending connections.
 
 pub mod body;

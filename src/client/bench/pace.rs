@@ -11,10 +11,10 @@ const SLEEP_MIN: Duration = Duration::from_micros(50);
 const SLEEP_MAX: Duration = Duration::from_millis(50);
 /// The maximum time by which a request is released early. Threads wake up late on an idle machine,
 /// and that delay would count as broker latency. A request is therefore released early, and its
-/// producer spins until it is due.
+/// producer spins until the request is due.
 const LEAD_NS_MAX: u64 = 400_000;
-/// Limits the lead time to this fraction of the request interval, because spinning takes CPU time
-/// away from the broker.
+/// The request interval divided by this number is a further limit on the lead time. The limit
+/// exists because spinning takes CPU time away from the broker.
 const LEAD_DIVISOR: u64 = 25;
 
 /// The scheduled times of requests, in nanoseconds since the start of the run.

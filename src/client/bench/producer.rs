@@ -1,6 +1,6 @@
 //! A producer, which sends one request at a time on one connection.
 
-use super::body::{BodyTemplate, message_name};
+use super::body::{BodyTemplate, message_label};
 use super::history::{HistoryOp, Span};
 use super::ledger::{MessageNumber, SendOutcome};
 use super::pace::Pacer;
@@ -66,7 +66,7 @@ pub(super) async fn produce(
             run.ledger.record_send(number, *outcome);
         }
         let ops = numbers.zip(&outcomes).map(|(number, outcome)| {
-            (HistoryOp::Send(outcome.as_str()), message_name(&run.name, number))
+            (HistoryOp::Send(outcome.as_str()), message_label(&run.name, number))
         });
         run.history.record(span, ops);
         if !record_send(&mut run.stats(), &outcomes, due_ns, span.returned_ns) {
@@ -123,7 +123,7 @@ fn classify(
     }
     stats.record_error(error_label(RequestKind::Send, result), 1);
     let outcome = match result {
-        Ok(response) if Problem::parse(response).is_unknown() => SendOutcome::Unknown,
+        Ok(response) if Problem::parse(response).is_outcome_unknown() => SendOutcome::Unknown,
         // These statuses mean that nothing was stored. Other server errors leave the outcome
         // unknown.
         Ok(response) if (400..500).contains(&response.status) || response.status == 503 => {

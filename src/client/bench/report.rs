@@ -129,7 +129,7 @@ impl ConsumerReport {
 
     fn format_end_to_end(&self) -> String {
         let (p50, p99) = (self.end_to_end_p50_ms, self.end_to_end_p99_ms);
-        fmt_latency(p50, p99, self.end_to_end_p999_ms, self.end_to_end_max_ms)
+        format_latency(p50, p99, self.end_to_end_p999_ms, self.end_to_end_max_ms)
     }
 
     /// Sets the end-to-end latencies.
@@ -208,7 +208,7 @@ impl Report {
             ),
         );
         let send =
-            fmt_latency(self.send_p50_ms, self.send_p99_ms, self.send_p999_ms, self.send_max_ms);
+            format_latency(self.send_p50_ms, self.send_p99_ms, self.send_p999_ms, self.send_max_ms);
         row("send", send);
         if let Some(r) = &self.received {
             let rate =
@@ -230,7 +230,7 @@ impl Report {
             row("lost", "not checked: no consumers".to_owned());
         }
         if self.unsent_requests > 0 {
-            row("unsent", format!("{} scheduled requests", self.unsent_requests));
+            row("unsent", format!("{} scheduled requests never started", self.unsent_requests));
         }
         row("errors", format_counts(self.errors_total, &self.errors));
         if self.retries_total > 0 {
@@ -240,7 +240,7 @@ impl Report {
     }
 }
 
-fn fmt_latency(p50: f64, p99: f64, p999: f64, max: f64) -> String {
+fn format_latency(p50: f64, p99: f64, p999: f64, max: f64) -> String {
     format!("p50 {p50:.3} ms, p99 {p99:.3} ms, p99.9 {p999:.3} ms, max {max:.3} ms")
 }
 

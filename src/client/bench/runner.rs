@@ -144,7 +144,7 @@ async fn generate_load(
         }
     }
     if plan.consumers > 0 {
-        drain(run, &mut ticker, interrupts).await;
+        wait_for_deliveries(run, &mut ticker, interrupts).await;
     }
     stop.send_replace(true);
     // Wait for each consumer to finish its last acknowledgment. The request timeout bounds this
@@ -155,11 +155,11 @@ async fn generate_load(
 
 /// Waits until all acknowledged messages have been delivered, the drain time expires, or an
 /// interrupt arrives.
-async fn drain(run: &Run, ticker: &mut Ticker, interrupts: &mut mpsc::Receiver<()>) {
+async fn wait_for_deliveries(run: &Run, ticker: &mut Ticker, interrupts: &mut mpsc::Receiver<()>) {
     let deadline = Instant::now() + run.plan.drain;
     loop {
         tokio::select! {
-            () = run.ledger.completed() => return,
+            () = run.ledger.wait_until_all_received() => return,
             () = sleep_until(deadline) => return,
             Some(()) = interrupts.recv() => return,
             () = ticker.tick() => {}
@@ -204,7 +204,7 @@ impl Ticker {
         };
         if let Some(print) = &self.progress {
             print(&format!(
-                "{:>4} s  sent {}/s  received {}/s  waiting {}  errors {errors}",
+                "{:>4} s  sent {}/s  received {}/s  backlog {}  errors {errors}",
                 self.seconds,
                 sent - self.sent,
                 received - self.received,

@@ -22,20 +22,22 @@ pub enum BenchError {
     #[error(transparent)]
     Client(#[from] ClientError),
     /// The token is not a valid header value.
-    #[error("the token contains invalid characters")]
-    Token,
+    #[error("the token contains characters that are not allowed in an HTTP header")]
+    InvalidToken,
     /// The broker did not respond.
-    #[error("{action}: {error}; check that the broker is running and that --ca matches it")]
+    #[error(
+        "failed to {action}: {error}; check that the broker is running and that --ca matches its certificate"
+    )]
     Unreachable {
-        /// The step that failed.
+        /// The step that failed, such as "log in".
         action: &'static str,
         /// The cause of the failure.
         error: TransportError,
     },
     /// The broker returned an error response.
-    #[error("{action}: {status} {code}: {detail}")]
+    #[error("failed to {action}: {status} {code}: {detail}")]
     Rejected {
-        /// The step that failed.
+        /// The step that failed, such as "log in".
         action: &'static str,
         /// The HTTP status code.
         status: u16,
@@ -80,7 +82,7 @@ async fn call_with_retries(
     }
 }
 
-fn rejection(action: &'static str, response: &Response) -> BenchError {
+fn rejection_error(action: &'static str, response: &Response) -> BenchError {
     let problem = Problem::parse(response);
     let (code, detail) = (problem.code.into_owned(), problem.detail.into_owned());
     BenchError::Rejected { action, status: response.status, code, detail }
@@ -92,7 +94,7 @@ fn expect_status(
     status: u16,
 ) -> Result<Value, BenchError> {
     if response.status != status {
-        return Err(rejection(action, &response));
+        return Err(rejection_error(action, &response));
     }
     Ok(serde_json::from_slice(&response.body).unwrap_or_default())
 }
@@ -117,7 +119,7 @@ impl Fixture {
                 QueueName::parse(&temp_name).expect("a prefixed run name is a valid queue name")
             }
         };
-        let anonymous = Authorization::bearer("").ok_or(BenchError::Token)?;
+        let anonymous = Authorization::bearer("").ok_or(BenchError::InvalidToken)?;
         let mut fixture = Self {
             connection,
             authorization: anonymous,
@@ -165,13 +167,13 @@ impl Fixture {
     }
 
     fn authorize(&mut self, token: &str) -> Result<(), BenchError> {
-        self.authorization = Authorization::bearer(token).ok_or(BenchError::Token)?;
+        self.authorization = Authorization::bearer(token).ok_or(BenchError::InvalidToken)?;
         self.connection.authorize(&self.authorization);
         Ok(())
     }
 
     async fn register(&mut self, username: &str, password: &str) -> Result<(), BenchError> {
-        let action = "registering a temporary user (use --username or --token-file to skip this)";
+        let action = "register a temporary user (use --username or --token-file to skip this)";
         let body = json!({ "username": username, "password": password });
         let response =
             call_with_retries(&mut self.connection, action, Method::POST, "/v1/users", &body)
@@ -191,7 +193,7 @@ impl Fixture {
     }
 
     async fn open_session(&mut self, username: &str, password: &str) -> Result<(), BenchError> {
-        let action = "logging in";
+        let action = "log in";
         let body = json!({ "username": username, "password": password });
         let response =
             call_with_retries(&mut self.connection, action, Method::POST, "/v1/sessions", &body)
@@ -203,7 +205,7 @@ impl Fixture {
 
     async fn ensure_queue(&mut self) -> Result<(), BenchError> {
         let path = format!("/v1/queues/{}", self.queue.as_str());
-        let action = "creating the queue";
+        let action = "create the queue";
         let response =
             call_with_retries(&mut self.connection, action, Method::PUT, &path, &json!({})).await?;
         match response.status {
@@ -211,7 +213,7 @@ impl Fixture {
             200 => {}
             409 => {
                 // The queue belongs to another user, which is fine if it is shared with this one.
-                let shared = call_with_retries(
+                let existing = call_with_retries(
                     &mut self.connection,
                     action,
                     Method::GET,
@@ -219,9 +221,9 @@ impl Fixture {
                     &Value::Null,
                 )
                 .await?;
-                expect_status(action, shared, 200)?;
+                expect_status(action, existing, 200)?;
             }
-            _ => return Err(rejection(action, &response)),
+            _ => return Err(rejection_error(action, &response)),
         }
         Ok(())
     }
@@ -230,13 +232,13 @@ impl Fixture {
     pub async fn tear_down(&mut self) {
         if self.created_queue {
             let path = format!("/v1/queues/{}", self.queue.as_str());
-            self.delete("deleting the queue", &path).await;
+            self.delete("delete the queue", &path).await;
         }
         if let Some(username) = self.created_user.take() {
             // Deleting the user also revokes its session.
-            self.delete("deleting the user", &format!("/v1/users/{username}")).await;
+            self.delete("delete the user", &format!("/v1/users/{username}")).await;
         } else if self.created_session {
-            self.delete("logging out", "/v1/sessions/current").await;
+            self.delete("log out", "/v1/sessions/current").await;
         }
     }
 
@@ -247,7 +249,7 @@ impl Fixture {
         match result {
             // A 404 means that the resource is already deleted.
             Ok(response) if matches!(response.status, 204 | 404) => {}
-            Ok(response) => self.warnings.push(rejection(action, &response).to_string()),
+            Ok(response) => self.warnings.push(rejection_error(action, &response).to_string()),
             Err(error) => self.warnings.push(error.to_string()),
         }
     }

@@ -67,20 +67,20 @@ async fn gossiped_digest_mismatch_finds_missed_record() {
 #[tokio::test(start_paused = true)]
 async fn persistent_mismatch_triggers_one_comparison() {
     let (mut mismatch, digests) = (DigestMismatch::default(), Some((1, 2)));
-    assert!(!mismatch.is_due(None) && !mismatch.is_due(digests));
+    assert!(!mismatch.update_and_check(None) && !mismatch.update_and_check(digests));
     tokio::time::advance(DIGEST_MISMATCH_GRACE / 2).await;
     assert!(
-        !mismatch.is_due(digests) && !mismatch.is_due(Some((1, 3))),
+        !mismatch.update_and_check(digests) && !mismatch.update_and_check(Some((1, 3))),
         "the digests are still changing"
     );
     tokio::time::advance(DIGEST_MISMATCH_GRACE).await;
-    assert!(mismatch.is_due(Some((1, 3))));
+    assert!(mismatch.update_and_check(Some((1, 3))));
     tokio::time::advance(DIGEST_MISMATCH_GRACE).await;
     assert!(
-        !mismatch.is_due(Some((1, 3))),
+        !mismatch.update_and_check(Some((1, 3))),
         "the same mismatch must not trigger a second comparison"
     );
-    assert!(!mismatch.is_due(None));
+    assert!(!mismatch.update_and_check(None));
 }
 
 /// The new node was not a member when the user was deleted, so it did not take part in collecting

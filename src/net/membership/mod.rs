@@ -29,14 +29,14 @@ use tertulia_security::DatagramCipher;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-const RPC: &str = "rpc";
-const HTTP: &str = "http";
-const ZONE: &str = "zone";
-const VERSION: &str = "version";
-const LAYOUT: &str = "layout";
-const RECORDS: &str = "records";
-const REPLACES: &str = "replaces";
-const HEALTH: &str = "health";
+const RPC_KEY: &str = "rpc";
+const HTTP_KEY: &str = "http";
+const ZONE_KEY: &str = "zone";
+const VERSION_KEY: &str = "version";
+const LAYOUT_KEY: &str = "layout";
+const RECORDS_KEY: &str = "records";
+const REPLACES_KEY: &str = "replaces";
+const HEALTH_KEY: &str = "health";
 
 /// A node's self-reported health.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -84,8 +84,8 @@ pub struct Member {
     pub layout: Option<ViewId>,
     /// A recent digest of all the node's records, or `None` if the entry is missing or malformed.
     pub records: Option<u64>,
-    /// The member that this node wants to replace. A node sets this after it has moved that
-    /// member's corrupt store aside.
+    /// The member that this node wants to replace. After a node has moved its corrupt store aside
+    /// and restarted under a new id, this is its previous id.
     pub replaces: Option<NodeId>,
     pub health: Health,
     /// Whether the failure detector considers the node alive.
@@ -157,7 +157,7 @@ impl Membership {
         let id = ChitchatId::new(deps.node.to_string(), local.incarnation.0, addr);
         let listen = deps.socket.local_addr();
         let transport = EncryptedTransport::new(deps.socket, deps.cipher);
-        let config = config(id, deps.cluster_name, deps.seeds, listen);
+        let config = chitchat_config(id, deps.cluster_name, deps.seeds, listen);
         let handle =
             chitchat::spawn_chitchat(config, entries, &transport).await.map_err(to_error)?;
         let (members_tx, failed) = (self.members_tx.clone(), self.failed.clone());
@@ -180,7 +180,7 @@ impl Membership {
     }
 }
 
-fn config(
+fn chitchat_config(
     chitchat_id: ChitchatId,
     cluster_id: String,
     seed_nodes: Vec<String>,
@@ -221,7 +221,7 @@ impl GossipMonitor {
     async fn run(self) {
         let reason = tokio::select! {
             result = self.handle.termination_watcher() => {
-                result.err().map_or_else(|| "shutdown requested".to_owned(), |error| error.to_string())
+                result.err().map_or_else(|| "the gossip task exited".to_owned(), |error| error.to_string())
             }
             () = self.publish_loop() => "the gossip task is unresponsive".to_owned(),
         };
@@ -236,7 +236,7 @@ impl GossipMonitor {
         loop {
             ticker.tick().await;
             let (records, health) = (self.status)();
-            let entries = [(RECORDS, to_hex(records)), (HEALTH, format_health(health))];
+            let entries = [(RECORDS_KEY, to_hex(records)), (HEALTH_KEY, format_health(health))];
             let update = self.handle.with_chitchat(|chitchat| {
                 for (key, value) in &entries {
                     if chitchat.self_node_state().get(key) != Some(value) {
@@ -282,14 +282,14 @@ fn parse_member(id: &ChitchatId, state: &NodeState, is_alive: bool) -> Option<(N
     let get_string = |key| state.get(key).unwrap_or_default().to_owned();
     let member = Member {
         incarnation: Incarnation(id.generation_id),
-        rpc: state.get(RPC).and_then(|addr| addr.parse().ok()),
-        http: get_string(HTTP),
-        zone: state.get(ZONE).and_then(|zone| Zone::parse(zone).ok()),
-        version: get_string(VERSION),
-        layout: state.get(LAYOUT).and_then(parse_layout),
-        records: state.get(RECORDS).and_then(|hex| u64::from_str_radix(hex, 16).ok()),
-        replaces: state.get(REPLACES).and_then(NodeId::parse),
-        health: state.get(HEALTH).and_then(parse_health).unwrap_or_default(),
+        rpc: state.get(RPC_KEY).and_then(|addr| addr.parse().ok()),
+        http: get_string(HTTP_KEY),
+        zone: state.get(ZONE_KEY).and_then(|zone| Zone::parse(zone).ok()),
+        version: get_string(VERSION_KEY),
+        layout: state.get(LAYOUT_KEY).and_then(parse_layout),
+        records: state.get(RECORDS_KEY).and_then(|hex| u64::from_str_radix(hex, 16).ok()),
+        replaces: state.get(REPLACES_KEY).and_then(NodeId::parse),
+        health: state.get(HEALTH_KEY).and_then(parse_health).unwrap_or_default(),
         is_alive,
     };
     Some((node, member))
@@ -341,14 +341,14 @@ fn to_hex(digest: u64) -> String {
 fn gossip_entries(local: &Member) -> Vec<(String, String)> {
     let layout = local.layout.map(|ViewId { version, hash }| format!("{version}/{hash:016x}"));
     let entries = [
-        (RPC, local.rpc.map(|addr| addr.to_string())),
-        (HTTP, Some(local.http.clone())),
-        (ZONE, local.zone.map(|zone| zone.to_string())),
-        (VERSION, Some(local.version.clone())),
-        (LAYOUT, layout),
-        (RECORDS, local.records.map(to_hex)),
-        (REPLACES, local.replaces.map(|node| node.to_string())),
-        (HEALTH, Some(format_health(local.health))),
+        (RPC_KEY, local.rpc.map(|addr| addr.to_string())),
+        (HTTP_KEY, Some(local.http.clone())),
+        (ZONE_KEY, local.zone.map(|zone| zone.to_string())),
+        (VERSION_KEY, Some(local.version.clone())),
+        (LAYOUT_KEY, layout),
+        (RECORDS_KEY, local.records.map(to_hex)),
+        (REPLACES_KEY, local.replaces.map(|node| node.to_string())),
+        (HEALTH_KEY, Some(format_health(local.health))),
     ];
     entries.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?))).collect()
 }

@@ -27,7 +27,8 @@ type ReplySender = oneshot::Sender<Result<Bytes, RpcError>>;
 #[derive(Default)]
 struct InFlightCalls {
     calls: BTreeMap<u64, ReplySender>,
-    /// When calls started waiting without any frame being received.
+    /// When the peer last sent a frame, or when the first call started waiting if that is later.
+    /// Reset to `None` when a frame arrives and no call is waiting.
     silent_since: Option<Instant>,
 }
 

@@ -16,7 +16,7 @@ use tokio::sync::watch;
 /// The ways in which connecting to a node can fail.
 #[derive(Debug, thiserror::Error)]
 pub enum DialError {
-    #[error("the node's address is unknown")]
+    #[error("the peer's address is not known yet")]
     NoAddress,
     /// The connection or the TLS handshake failed.
     #[error("{addr}: {error}")]

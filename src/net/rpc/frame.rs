@@ -121,7 +121,7 @@ pub enum CallRejection {
     #[error("the peer does not support this kind of call")]
     UnknownKind,
     /// The handler started but did not finish. The call may or may not have taken effect.
-    #[error("the call failed on the peer")]
+    #[error("the peer started the call but did not complete it")]
     Failed,
     /// The call arrived after its deadline and was not executed.
     #[error("the call arrived after its deadline")]

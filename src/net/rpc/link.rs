@@ -150,7 +150,7 @@ impl ClassConnection {
         let expires_at = now + deadline;
         let connect_by = expires_at.min(now + limits::PEER_WAIT_TIMEOUT);
         loop {
-            let client = self.client(connect_by).await.ok_or(RpcError::NotSent)?;
+            let client = self.wait_for_client(connect_by).await.ok_or(RpcError::NotSent)?;
             let remaining = expires_at.saturating_duration_since(Instant::now());
             match client.call(kind, body.clone(), remaining).await {
                 // The connection just broke, so wait for the reconnect.
@@ -166,7 +166,7 @@ impl ClassConnection {
     }
 
     /// Waits for an open connection. Returns `None` if none is available by `until`.
-    async fn client(&self, until: Instant) -> Option<Arc<PeerClient>> {
+    async fn wait_for_client(&self, until: Instant) -> Option<Arc<PeerClient>> {
         let mut state = self.state.subscribe();
         let ready = state.wait_for(|state| match state {
             LinkState::Dialing { .. } => false,
@@ -219,9 +219,9 @@ impl ClassConnection {
                     if last_error.as_ref() != Some(&reason) {
                         // Warn once per peer, not once per connection.
                         if self.class == Class::Control {
-                            tracing::warn!(%node, error = reason, "peer not connected");
+                            tracing::warn!(%node, error = reason, "failed to connect to peer");
                         } else {
-                            tracing::debug!(%node, class = ?self.class, error = reason, "peer not connected");
+                            tracing::debug!(%node, class = ?self.class, error = reason, "failed to connect to peer");
                         }
                         last_error = Some(reason);
                     }

@@ -41,9 +41,9 @@ enum AcceptError {
     Tls(#[from] io::Error),
     #[error(transparent)]
     Handshake(#[from] HandshakeError),
-    #[error("too many connections")]
+    #[error("too many peer connections or pending handshakes")]
     Full,
-    #[error("a newer incarnation of the same node is already connected")]
+    #[error("the peer has restarted, and its new process is already connected")]
     Outdated,
 }
 
@@ -58,11 +58,11 @@ impl AcceptError {
     }
 }
 
-/// One connection per node and class. A new connection replaces the old one, which the peer has
-/// abandoned even if this side has not noticed yet.
+/// The inbound connections, one per node and class. A new connection replaces the old one, which
+/// the peer has abandoned even if this side has not noticed yet.
 type InboundConnections = BTreeMap<ConnectionKey, (Incarnation, CancellationToken)>;
-/// The peer, the class, and whether the peer is in the cluster. The flag keeps a node's pre-join
-/// queries from replacing its connection as a member.
+/// The peer, the class, and whether the peer is in the cluster. Without the flag, a connection that
+/// a node opened before it joined could replace the one that it uses as a member.
 type ConnectionKey = (NodeId, Class, bool);
 
 struct ServerState {
@@ -110,10 +110,13 @@ impl PeerServer {
         loop {
             match listener.accept().await {
                 Ok((stream, from)) => {
-                    let handshakes =
-                        if state.is_known(from.ip()) { &member_slots } else { &non_member_slots };
+                    let slot_pool = if state.is_known_address(from.ip()) {
+                        &member_slots
+                    } else {
+                        &non_member_slots
+                    };
                     // Handshakes are never marked busy, so the oldest one can always be evicted.
-                    let Some(slot) = handshakes.admit(from.ip(), false) else { continue };
+                    let Some(slot) = slot_pool.admit(from.ip(), false) else { continue };
                     state
                         .server
                         .spawn
@@ -130,7 +133,7 @@ impl PeerServer {
 
 impl ServerState {
     /// Returns whether a known node has this IP address.
-    fn is_known(&self, address: IpAddr) -> bool {
+    fn is_known_address(&self, address: IpAddr) -> bool {
         let has_address =
             |node: &PeerAddress| node.addr.ip().to_canonical() == address.to_canonical();
         self.server.addresses.borrow().values().any(has_address)
@@ -272,18 +275,18 @@ mod tests {
         }
     }
 
-    const MEMBER: [u8; 4] = [192, 0, 2, 1];
+    const MEMBER_IP: [u8; 4] = [192, 0, 2, 1];
 
     fn identity(node: u64) -> LocalIdentity {
         LocalIdentity { cluster: [7; 32], node: NodeId(node), incarnation: Incarnation(1) }
     }
 
-    /// Starts a server as node 1, with node 2 known at `MEMBER`. Returns a function that connects
-    /// from a given address.
+    /// Starts a server as node 1, with node 2 known at `MEMBER_IP`. Returns a function that
+    /// connects from a given address.
     fn start_server() -> impl AsyncFn([u8; 4]) -> Box<dyn ByteStream> {
         let echo: Handler = Arc::new(|body, _| Box::pin(async move { Some(body) }));
         let (handlers, spawn) = (Arc::new(BTreeMap::from([(1, echo)])), Arc::new(SystemSpawn));
-        let member = PeerAddress { addr: (MEMBER, 7421).into(), incarnation: Incarnation(1) };
+        let member = PeerAddress { addr: (MEMBER_IP, 7421).into(), incarnation: Incarnation(1) };
         let addresses = watch::channel(BTreeMap::from([(NodeId(2), member)])).1;
         let non_member_handlers = Arc::default();
         let server = PeerServer {
@@ -310,10 +313,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn idle_connections_do_not_block_other_nodes() {
         let (connect, started) = (start_server(), Instant::now());
-        let mut slow_member = connect(MEMBER).await;
-        let mut silent = Vec::new();
+        let mut slow_member = connect(MEMBER_IP).await;
+        let mut idle_connections = Vec::new();
         for n in 0..4 * limits::PEER_HANDSHAKES_MAX {
-            silent.push(connect([10, 0, (n / 256) as u8, n as u8]).await);
+            idle_connections.push(connect([10, 0, (n / 256) as u8, n as u8]).await);
         }
         let mut new_node = connect([10, 9, 9, 9]).await;
         for (node, stream) in [(2, &mut slow_member), (3, &mut new_node)] {
@@ -326,7 +329,7 @@ mod tests {
     async fn misdirected_connection_does_not_replace_existing_one() {
         let connect = start_server();
         let dial = async |target| {
-            let mut stream = connect(MEMBER).await;
+            let mut stream = connect(MEMBER_IP).await;
             let result = identity(2)
                 .initiate_handshake(&mut stream, Class::Data, Some(NodeId(target)))
                 .await;

@@ -107,7 +107,7 @@ pub trait RpcClient: Send + Sync {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RpcError {
     /// The call was never sent, so it was not executed.
-    #[error("the call was not sent")]
+    #[error("the call was not sent: the peer is unreachable or busy")]
     NotSent,
     /// The call was sent but got no response. It may or may not have been executed.
     #[error("no response from the peer")]

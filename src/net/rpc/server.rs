@@ -43,14 +43,14 @@ pub async fn serve(
         let frame = tokio::select! {
             biased;
             _ = heartbeats.tick() => {
-                // Skip the heartbeat if the outbox is full. This is safe, since calls only look
-                // older.
+                // Skip the heartbeat if the outbox is full. This is safe, because a missed
+                // heartbeat can only make calls look older than they are.
                 let _ = outbox.try_send(Frame::Heartbeat { at_ms: millis(started.elapsed()) });
                 continue;
             }
             read = tokio::time::timeout_at(idle_deadline, frames.next()) => match read {
                 Ok(Some(Ok(frame))) => frame,
-                // The connection is closed, sent a malformed frame, or timed out [R54].
+                // The peer closed the connection, sent a malformed frame or timed out [R54].
                 _ => break,
             },
         };

@@ -1,8 +1,6 @@
 //! The `cluster.*` settings, which control cluster membership and peer addresses.
 
-use super::settings::{
-    Advertise, HttpSettings, InvalidSetting, Settings, check_advertise, invalid,
-};
+use super::settings::{HostPort, HttpSettings, InvalidSetting, Settings, check_advertise, invalid};
 use super::sources::RawCluster;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -18,7 +16,7 @@ pub struct ClusterSettings {
     /// `cluster.listen`: see [`Settings::cluster_listen`].
     pub listen: Option<SocketAddr>,
     /// `cluster.advertise`: see [`Settings::advertised_peer_addr`].
-    pub advertise: Option<Advertise>,
+    pub advertise: Option<HostPort>,
     /// `cluster.seeds`: lowercase addresses of cluster nodes. To bootstrap, it must list all
     /// initial members.
     pub seeds: BTreeSet<String>,
@@ -63,8 +61,8 @@ impl Settings {
         let listen = self.cluster_listen();
         let address = match (&self.cluster.advertise, &self.http.advertise) {
             (Some(advertise), _) => advertise.to_string(),
-            (None, Some(Advertise { host, .. })) if listen.ip().is_unspecified() => {
-                Advertise { host: host.clone(), port: listen.port() }.to_string()
+            (None, Some(HostPort { host, .. })) if listen.ip().is_unspecified() => {
+                HostPort { host: host.clone(), port: listen.port() }.to_string()
             }
             _ => listen.to_string(),
         };
@@ -164,7 +162,7 @@ fn check_seeds(raw: &[String]) -> Result<BTreeSet<String>, InvalidSetting> {
     }
     let mut seeds = BTreeSet::new();
     for seed in raw {
-        let Some(address) = Advertise::parse(seed) else {
+        let Some(address) = HostPort::parse(seed) else {
             let problem = format!("`{seed}` is not a host and port");
             return invalid(
                 "cluster.seeds",

@@ -11,7 +11,7 @@ mod sources;
 
 pub use cluster::ClusterSettings;
 pub use settings::{
-    Advertise, AuthSettings, CertificateFiles, FirstAdmin, HttpSettings, LogFormat, LogSettings,
+    AuthSettings, CertificateFiles, FirstAdmin, HostPort, HttpSettings, LogFormat, LogSettings,
     Settings, ShutdownSettings,
 };
 pub use sources::{
@@ -60,7 +60,7 @@ pub fn load(
     environment: impl IntoIterator<Item = (OsString, OsString)>,
     overrides: &Overrides,
 ) -> Result<Settings, SettingsError> {
-    let figment = sources::layers(config_file, environment, overrides)?;
+    let figment = sources::merge_layers(config_file, environment, overrides)?;
     let raw = sources::extract(&figment)?;
     Settings::check(&raw).map_err(|error| sources::with_origin(&figment, error))
 }

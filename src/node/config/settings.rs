@@ -39,7 +39,7 @@ pub struct HttpSettings {
     pub listen: SocketAddr,
     /// `http.advertise`: the address advertised to clients. Always set if `listen` is a wildcard
     /// address.
-    pub advertise: Option<Advertise>,
+    pub advertise: Option<HostPort>,
     /// `http.max_body_bytes`: the maximum request body size, from 1 KiB to 28 MiB.
     pub max_body_bytes: usize,
     /// `http.idle_timeout_seconds`: how long a connection may be idle between requests, from 1
@@ -69,14 +69,14 @@ impl HttpSettings {
 
 /// An advertised host and port.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Advertise {
+pub struct HostPort {
     /// A host name, or an IP address without brackets.
     pub host: String,
     /// Never 0.
     pub port: u16,
 }
 
-impl Advertise {
+impl HostPort {
     pub(super) fn parse(text: &str) -> Option<Self> {
         let (host, port) = text.rsplit_once(':')?;
         let port = port.parse().ok().filter(|port| *port != 0)?;
@@ -92,7 +92,7 @@ impl Advertise {
     }
 }
 
-impl fmt::Display for Advertise {
+impl fmt::Display for HostPort {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.host.contains(':') {
             return write!(f, "[{}]:{}", self.host, self.port);
@@ -300,7 +300,7 @@ fn check_http(raw: &RawHttp) -> Result<HttpSettings, InvalidSetting> {
     for origin in &raw.cors_origins {
         check_origin(origin)?;
     }
-    let trusted_proxies = raw.trusted_proxies.iter().map(|text| check_proxy(text));
+    let trusted_proxies = raw.trusted_proxies.iter().map(|text| parse_proxy(text));
     let trusted_proxies = trusted_proxies.collect::<Result<_, _>>()?;
     let max = limits::BODY_BYTES_HARD_MAX;
     Ok(HttpSettings {
@@ -350,7 +350,7 @@ pub(super) fn check_advertise(
     text: Option<&str>,
     listen: IpAddr,
     audience: &str,
-) -> Result<Option<Advertise>, InvalidSetting> {
+) -> Result<Option<HostPort>, InvalidSetting> {
     match text {
         None if listen.is_unspecified() => {
             let listen_key = key.replace("advertise", "listen");
@@ -363,7 +363,7 @@ pub(super) fn check_advertise(
             )
         }
         None => Ok(None),
-        Some(text) => match Advertise::parse(text) {
+        Some(text) => match HostPort::parse(text) {
             Some(advertise) => Ok(Some(advertise)),
             None => {
                 let problem =
@@ -392,7 +392,7 @@ fn check_origin(origin: &str) -> Result<(), InvalidSetting> {
 }
 
 /// Parses an IP address or a CIDR network.
-fn check_proxy(text: &str) -> Result<IpNet, InvalidSetting> {
+fn parse_proxy(text: &str) -> Result<IpNet, InvalidSetting> {
     let net = text.parse().or_else(|_| text.parse::<IpAddr>().map(IpNet::from));
     net.or_else(|_| {
         let problem = format!("`{text}` is neither an IP address nor a network");

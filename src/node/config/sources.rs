@@ -224,7 +224,7 @@ impl Layer {
 
     fn check_keys(&self) -> Result<(), SettingsError> {
         let mut keys = Vec::new();
-        flatten("", &self.dict, &mut keys);
+        collect_keys("", &self.dict, &mut keys);
         match keys.into_iter().find(|key| type_of(key).is_none()) {
             Some(key) => Err(SettingsError::UnknownKey { key, origin: self.origin.clone() }),
             None => Ok(()),
@@ -234,12 +234,12 @@ impl Layer {
 
 /// Collects the dotted keys in `dict`. An unknown table is listed by its own name, even if it is
 /// empty.
-fn flatten(prefix: &str, dict: &Dict, keys: &mut Vec<String>) {
+fn collect_keys(prefix: &str, dict: &Dict, keys: &mut Vec<String>) {
     for (name, value) in dict {
         let key = if prefix.is_empty() { name.clone() } else { format!("{prefix}.{name}") };
         match value {
             Value::Dict(_, inner) if KEYS.iter().any(|(k, _)| is_in_table(k, &key)) => {
-                flatten(&key, inner, keys);
+                collect_keys(&key, inner, keys);
             }
             _ => keys.push(key),
         }
@@ -261,7 +261,7 @@ impl Provider for Layer {
 }
 
 /// Merges all sources in increasing order of precedence: defaults, file, environment, flags.
-pub(super) fn layers(
+pub(super) fn merge_layers(
     config_file: Option<&Path>,
     environment: impl IntoIterator<Item = (OsString, OsString)>,
     overrides: &Overrides,
@@ -279,9 +279,9 @@ pub(super) fn layers(
     // sources first.
     let data_dir = merge_with(None).extract_inner::<PathBuf>("data_dir");
     let file = match (config_file, data_dir) {
-        (Some(path), _) => file_layer(path, true)?,
+        (Some(path), _) => read_file_layer(path, true)?,
         (None, Ok(dir)) => {
-            let file = file_layer(&dir.join("tertulia.toml"), false)?;
+            let file = read_file_layer(&dir.join("tertulia.toml"), false)?;
             if let Some(file) = &file {
                 check_data_dir(file, &dir)?;
             }
@@ -307,7 +307,7 @@ fn check_data_dir(file: &Layer, dir: &Path) -> Result<(), SettingsError> {
     })
 }
 
-fn file_layer(path: &Path, must_exist: bool) -> Result<Option<Layer>, SettingsError> {
+fn read_file_layer(path: &Path, must_exist: bool) -> Result<Option<Layer>, SettingsError> {
     let unreadable = |reason| SettingsError::Unreadable { file: path.to_owned(), reason };
     let text = match std::fs::read_to_string(path) {
         Ok(text) => text,

@@ -26,7 +26,7 @@ fn load_error(file: &str, variables: &[(&str, &str)]) -> String {
 #[test]
 fn embedded_file_matches_defaults() {
     let raw: RawSettings = {
-        let figment = sources::layers(None, [], &Overrides::default()).unwrap();
+        let figment = sources::merge_layers(None, [], &Overrides::default()).unwrap();
         sources::extract(&figment).unwrap()
     };
     assert!(Settings::check(&raw).is_ok_and(|settings| settings == Settings::default()));

@@ -1,3 +1,6 @@
+//! Logging. A dedicated thread writes the log lines, so that a slow or blocked standard error never
+//! stalls the node.
+//!
 //! `tracing-appender` works the same way, but is not used because it prints an error when its final
 //! flush fails. That would hang if standard error is blocked.
 
@@ -83,7 +86,7 @@ pub fn flush_log(exit_message: &str) {
         let _ = io::stderr().write_all(exit_message.as_bytes());
         return;
     }
-    REPEATS.report(Duration::ZERO);
+    REPEATS.log_counts(Duration::ZERO);
     QUEUE.push(exit_message.as_bytes());
     QUEUE.flush_within(FLUSH_TIMEOUT);
 }
@@ -112,7 +115,7 @@ fn write_lines() {
         }
         if last_check.elapsed() >= REPEAT_CHECK_INTERVAL {
             last_check = tokio::time::Instant::now();
-            REPEATS.report(LOG_DEDUP_WINDOW);
+            REPEATS.log_counts(LOG_DEDUP_WINDOW);
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Collapses repeated rejections, warnings and errors into one log line per minute, with a count.
 //!
-//! A client in a retry loop can cause thousands of them per second, which would fill the disk.
+//! Without this, a client in a retry loop could cause thousands of log lines per second and fill
+//! the disk.
 
 use std::collections::BTreeMap;
 use std::fmt::{Debug, Write as _};
@@ -34,8 +35,9 @@ impl Repeats {
         Self(Mutex::new(BTreeMap::new()))
     }
 
-    /// Returns whether a line should be logged. If not, counts it as a repeat.
-    fn should_log(&self, metadata: &'static Metadata<'static>, line: LineText) -> bool {
+    /// Records an occurrence of a line, and returns whether to log it. A line that is not logged is
+    /// counted as a repeat.
+    fn admit(&self, metadata: &'static Metadata<'static>, line: LineText) -> bool {
         let LineText { mut text, failure, address } = line;
         text.truncate(text.floor_char_boundary(TEXT_BYTES_MAX));
         let mut by_kind = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -45,9 +47,10 @@ impl Repeats {
         if !is_known && !should_log {
             // Too many distinct lines: count them together, but per address. Otherwise a client
             // could hide its address by using a different name on each attempt.
-            text = format!("(various lines from {}) {failure} {address}", metadata.target());
+            text =
+                format!("(multiple distinct lines from {}) {failure} {address}", metadata.target());
             if !variants.contains_key(&text) && variants.len() >= 2 * LOG_VARIANTS_MAX {
-                text = format!("(various lines from {}) {failure}", metadata.target());
+                text = format!("(multiple distinct lines from {}) {failure}", metadata.target());
             }
         }
         let new_repeat = || Repeat { metadata, logged_at: Instant::now(), count: 0 };
@@ -57,7 +60,7 @@ impl Repeats {
 
     /// Logs the repeat counts of lines last logged at least `age` ago, and evicts those that have
     /// not recurred.
-    pub(super) fn report(&self, age: Duration) {
+    pub(super) fn log_counts(&self, age: Duration) {
         let mut due = Vec::new();
         let mut by_kind = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         for variants in by_kind.values_mut() {
@@ -76,9 +79,13 @@ impl Repeats {
                 ("audit", _) => {
                     tracing::info!(target: "audit", event = "repeated", repeats, seconds, line)
                 }
-                (_, Level::ERROR) => tracing::error!(repeats, seconds, line, "repeated"),
-                (_, Level::WARN) => tracing::warn!(repeats, seconds, line, "repeated"),
-                _ => tracing::info!(repeats, seconds, line, "repeated"),
+                (_, Level::ERROR) => {
+                    tracing::error!(repeats, seconds, line, "suppressed repeated log lines")
+                }
+                (_, Level::WARN) => {
+                    tracing::warn!(repeats, seconds, line, "suppressed repeated log lines")
+                }
+                _ => tracing::info!(repeats, seconds, line, "suppressed repeated log lines"),
             }
         }
     }
@@ -96,7 +103,7 @@ impl<S: Subscriber> Layer<S> for RepeatFilter {
         let mut line = LineText::default();
         event.record(&mut line);
         let is_routine = *metadata.level() == Level::INFO && line.failure.is_empty();
-        is_routine || self.0.should_log(metadata, line)
+        is_routine || self.0.admit(metadata, line)
     }
 }
 
@@ -167,8 +174,8 @@ mod tests {
             for (id, status) in (1..).zip([401, 401, 201, 201, 403, 401]) {
                 request(status, id);
             }
-            repeats.report(LOG_DEDUP_WINDOW);
-            repeats.report(Duration::ZERO);
+            repeats.log_counts(LOG_DEDUP_WINDOW);
+            repeats.log_counts(Duration::ZERO);
             // The 401 recurred, so it is still suppressed. The 403 did not, so it was evicted.
             request(401, 7);
             request(403, 8);
@@ -178,7 +185,7 @@ mod tests {
             "INFO request status=201 request_id=3",
             "INFO request status=201 request_id=4",
             "INFO request status=403 request_id=5",
-            "INFO repeated repeats=2 seconds=0 line=\"request status=401\"",
+            "INFO suppressed repeated log lines repeats=2 seconds=0 line=\"request status=401\"",
             "INFO request status=403 request_id=8",
         ];
         assert_eq!(lines, expected);
@@ -190,7 +197,7 @@ mod tests {
             let reject = |name: u64, outcome: &str| tracing::info!(target: "audit", name, outcome, address = 7);
             (0..1_000).for_each(|name| reject(name, "bad_credentials"));
             reject(0, "unknown");
-            repeats.report(Duration::ZERO);
+            repeats.log_counts(Duration::ZERO);
         });
         assert_eq!(lines.len(), LOG_VARIANTS_MAX + 2);
         let count = &lines[LOG_VARIANTS_MAX + 1];

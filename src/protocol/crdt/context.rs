@@ -184,7 +184,7 @@ impl DotSet {
     /// Returns the number of dots, excluding those of retired origins.
     #[must_use]
     pub fn len(&self) -> u64 {
-        self.numbered.values().map(count).sum::<u64>() + self.keyed.len() as u64
+        self.numbered.values().map(dot_count).sum::<u64>() + self.keyed.len() as u64
     }
 
     /// Returns whether the set is empty.
@@ -202,7 +202,7 @@ impl DotSet {
                 let retired: Vec<Origin> =
                     self.incarnations(*origin).map(|(key, _)| *key).collect();
                 for key in retired {
-                    removed += self.numbered.remove(&key).as_ref().map_or(0, count);
+                    removed += self.numbered.remove(&key).as_ref().map_or(0, dot_count);
                 }
             } else if let Some(numbers) =
                 self.numbered.get_mut(origin).filter(|numbers| !numbers.is_all())
@@ -273,7 +273,7 @@ impl DotSet {
     }
 }
 
-fn count(set: &IntervalSet) -> u64 {
+fn dot_count(set: &IntervalSet) -> u64 {
     if set.is_all() { 0 } else { set.len() }
 }
 
@@ -288,7 +288,7 @@ fn deserialize_canonical<'de, D: Deserializer<'de>>(
         let is_first = previous.is_none_or(|it| (it.route, it.node) != (origin.route, origin.node));
         if set.is_empty() || (set.contains(0) && !(set.is_all() && is_first)) {
             return Err(D::Error::custom(
-                "an origin is empty, contains sequence number 0, or is retired twice",
+                "invalid dot set: an origin is empty, has sequence number 0, or is retired twice",
             ));
         }
         previous = Some(*origin);
@@ -372,7 +372,7 @@ mod tests {
         fn union_is_a_join(a in prop::collection::vec(0..102u64, 0..40),
                            b in prop::collection::vec(0..102u64, 0..40),
                            c in prop::collection::vec(0..102u64, 0..40)) {
-            let join = |x: &DotSet, y: &DotSet| { let mut x = x.clone(); x.merge(y); x };
+            let join = |left: &DotSet, right: &DotSet| { let mut left = left.clone(); left.merge(right); left };
             let (a, b, c) = (set(&a), set(&b), set(&c));
             prop_assert_eq!(join(&a, &b), join(&b, &a));
             prop_assert_eq!(join(&join(&a, &b), &c), join(&a, &join(&b, &c)));

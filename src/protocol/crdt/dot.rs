@@ -172,7 +172,7 @@ impl Dot {
         ))
     }
 
-    /// Returns the hash of a keyed dot, or `None` for a numbered dot.
+    /// Returns the id of a keyed dot, or `None` for a sequenced or derived dot.
     #[must_use]
     pub fn key(self) -> Option<KeyedId> {
         match self {

@@ -183,9 +183,9 @@ impl IntervalSet {
     }
 }
 
-/// The highest sequence number accepted from another node: enough for a million messages per second
-/// over nine years of one incarnation. An interval beyond it could mark all future sequence numbers
-/// of an origin as seen [R14].
+/// The highest sequence number accepted from another node. It is enough for a million messages per
+/// second over nine years of one incarnation. Without a limit, a single corrupt interval could mark
+/// all future sequence numbers of an origin as seen [R14].
 const SEQ_MAX: u64 = 1 << 48;
 
 /// Deserializes intervals and rejects any that violate the invariant, since set operations would
@@ -198,7 +198,7 @@ fn deserialize_disjoint<'de, D: Deserializer<'de>>(
     for (&first, &last) in &intervals {
         if last < first || prev_last.is_some_and(|prev_last| prev_last.saturating_add(1) >= first) {
             return Err(D::Error::custom(
-                "intervals overlap, are adjacent, or end before they start",
+                "invalid interval set: intervals overlap, are adjacent, or end before they start",
             ));
         }
         prev_last = Some(last);
@@ -220,7 +220,7 @@ mod tests {
         intervals.iter().all(|(f, l)| f <= l) && intervals.windows(2).all(|w| w[0].1 + 1 < w[1].0)
     }
 
-    fn build(steps: &[(u8, u64, u64)]) -> (IntervalSet, BTreeSet<u64>) {
+    fn build_set_and_model(steps: &[(u8, u64, u64)]) -> (IntervalSet, BTreeSet<u64>) {
         let (mut set, mut model) = (IntervalSet::new(), BTreeSet::new());
         for &(op, a, b) in steps {
             match op % 3 {
@@ -238,7 +238,7 @@ mod tests {
     proptest! {
         #[test]
         fn behaves_like_a_btree_set(steps in prop::collection::vec((any::<u8>(), 0..60u64, any::<u64>()), 0..80)) {
-            let (set, model) = build(&steps);
+            let (set, model) = build_set_and_model(&steps);
             prop_assert!(is_canonical(&set));
             prop_assert_eq!(set.len(), model.len() as u64);
             prop_assert_eq!(set.max(), model.last().copied());
@@ -253,7 +253,7 @@ mod tests {
             b in prop::collection::vec((0..2u8, 0..60u64, any::<u64>()), 0..30),
             c in prop::collection::vec((0..2u8, 0..60u64, any::<u64>()), 0..30),
         ) {
-            let (a, b, c) = (build(&a).0, build(&b).0, build(&c).0);
+            let (a, b, c) = (build_set_and_model(&a).0, build_set_and_model(&b).0, build_set_and_model(&c).0);
             let join = |x: &IntervalSet, y: &IntervalSet| { let mut x = x.clone(); x.merge(y); x };
             prop_assert_eq!(join(&a, &b), join(&b, &a));
             prop_assert_eq!(join(&join(&a, &b), &c), join(&a, &join(&b, &c)));

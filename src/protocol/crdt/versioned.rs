@@ -1,6 +1,6 @@
-//! A register whose versions are decided elsewhere by compare-and-swap. A join keeps the higher
-//! version [F8]. This is an `LWWReg` with the version as its marker, which is valid because a
-//! majority decides each version exactly once.
+//! A versioned value that merges by keeping the higher version [F8]. The versions are decided
+//! elsewhere, by compare-and-swap. This is an `LWWReg` with the version as its marker, which is
+//! valid because a majority decides each version exactly once.
 
 use crdts::{CvRDT, LWWReg};
 

@@ -127,14 +127,14 @@ pub enum Blocker {
 impl fmt::Display for Blocker {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Unreachable { seed, reason } => write!(f, "{seed} does not respond: {reason}"),
+            Self::Unreachable { seed, reason } => write!(f, "{seed} is not responding: {reason}"),
             Self::SeedMismatch { seed, extra, missing } => {
                 write!(f, "{seed} has different cluster.seeds")?;
                 if !extra.is_empty() {
-                    write!(f, ", with extra {}", extra.join(", "))?;
+                    write!(f, "; only that node lists {}", extra.join(", "))?;
                 }
                 if !missing.is_empty() {
-                    write!(f, ", missing {}", missing.join(", "))?;
+                    write!(f, "; only this node lists {}", missing.join(", "))?;
                 }
                 write!(f, "; use the same list on every node")
             }
@@ -149,7 +149,9 @@ impl fmt::Display for Blocker {
                 "{seed} voted for a cluster with a node that no longer exists; no data has been \
                  stored yet, so empty the data directories of all seeds and restart them"
             ),
-            Self::NotVoted { seed } => write!(f, "{seed} has not voted yet"),
+            Self::NotVoted { seed } => {
+                write!(f, "{seed} has not yet voted for the initial cluster members")
+            }
             Self::ReplacedNode { seed } => write!(
                 f,
                 "{seed} is not the node that this node voted for (was its data directory emptied?); \
@@ -173,14 +175,14 @@ impl fmt::Display for Blocker {
                 )
             }
             Self::NoMembers { replaces } => {
-                write!(f, "no member responds. {}", replacement_hint(*replaces))
+                write!(f, "no cluster member is responding. {}", replacement_hint(*replaces))
             }
         }
     }
 }
 
-/// Returns the message that a node reports at `/readyz` while it waits to replace the member whose
-/// corrupt store it has quarantined.
+/// Returns the message that a node reports at `/readyz` after it has quarantined the corrupt store
+/// of member `old`, while it waits to replace that member.
 #[must_use]
 pub fn replacement_hint(old: NodeId) -> String {
     format!(

@@ -148,7 +148,7 @@ impl World {
                 ),
                 false => assert!(
                     self.bootstrapped.contains(&members),
-                    "joined a cluster that never bootstrapped"
+                    "a node joined a cluster that never bootstrapped"
                 ),
             }
             self.bootstrapped.insert(members);
@@ -178,7 +178,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 1_000, ..ProptestConfig::default() })]
 
     #[test]
-    fn f13_overlapping_sets_never_both_bootstrap(
+    fn f13_overlapping_layouts_never_both_bootstrap(
         masks in prop_oneof![
             prop::collection::vec(any::<u8>(), HOSTS),
             any::<u8>().prop_map(|mask| vec![mask; HOSTS]),
@@ -252,13 +252,13 @@ fn f13_blockers_have_readable_messages() {
     use BootstrapState::{Active, Voted, Waiting};
     let offline = || Err("connection refused".to_owned());
     let step = step_after(Waiting, response_from(2, Waiting), offline());
-    assert_eq!(blocker_text(step), "n2:1 does not respond: connection refused");
+    assert_eq!(blocker_text(step), "n2:1 is not responding: connection refused");
     let mut other = response_from(3, Waiting).unwrap();
     other.seeds = [address(0), address(2), address(7)].into();
     let step = step_after(Waiting, response_from(2, Waiting), Ok(other));
     assert!(
         blocker_text(step)
-            .contains("with extra n7:1, missing n1:1; use the same list on every node")
+            .contains("only that node lists n7:1; only this node lists n1:1; use the same list")
     );
     assert!(
         blocker_text(step_after(Waiting, response_from(2, Waiting), response_from(2, Waiting)))

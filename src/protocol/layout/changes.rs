@@ -57,7 +57,7 @@ pub struct LayoutTransition {
     pub start_version: u64,
     /// Whether a node's share has shrunk since `start_version`. The node may still have rows of
     /// streams that it no longer replicates.
-    pub has_narrowed: bool,
+    pub has_shrunk: bool,
     pub phase: ChangePhase,
     /// The nodes that have finished copying in this phase.
     pub copied: BTreeSet<NodeId>,
@@ -115,12 +115,12 @@ pub enum InvalidChange {
     /// is being copied.
     #[error("another layout change is in progress; wait for it to complete")]
     InProgress,
-    #[error("the node is not a member")]
+    #[error("the node is not a member of the cluster")]
     NotMember,
-    #[error("the new node is already a member")]
+    #[error("the new node is already a member of the cluster")]
     AlreadyMember,
     /// At least one member must replicate the streams.
-    #[error("the node is the last member that stores replicas")]
+    #[error("the node is the last member that stores replicas; add another member first")]
     LastMember,
     /// The node would return with outdated data.
     #[error(
@@ -206,7 +206,7 @@ impl Layout {
                 members,
                 lost,
                 start_version,
-                has_narrowed: false,
+                has_shrunk: false,
                 phase,
                 copied,
             };
@@ -221,40 +221,40 @@ impl Layout {
                     .filter(is_rejoining)
                     .for_each(|member| member.rejoining_since = next.version);
             }
-            let (start_version, has_narrowed) = self.copy_progress(&next);
+            let (start_version, has_shrunk) = self.copy_state_after(&next);
             let restarts = current.is_some_and(|current| current.start_version != start_version);
-            if (has_narrowed || restarts) && !self.may_narrow(command) {
+            if (has_shrunk || restarts) && !self.may_shrink_share(command) {
                 return Err(InvalidChange::InProgress);
             }
             next.change
                 .iter_mut()
-                .for_each(|it| (it.start_version, it.has_narrowed) = (start_version, has_narrowed));
+                .for_each(|it| (it.start_version, it.has_shrunk) = (start_version, has_shrunk));
         }
         // The phase completes immediately if no node has anything to copy.
         Ok(next.advance().unwrap_or(next))
     }
 
-    /// Returns the values of `start_version` and `has_narrowed` for the change in `next`. Nodes
-    /// retain the data that they have copied so far, because it may now be the only copy. They
-    /// start over only if a share grows after one has shrunk: a node may then regain data that it
-    /// did not replicate for a while, and the other replicas may have garbage-collected the updates
-    /// that it missed [R15].
-    fn copy_progress(&self, next: &Self) -> (u64, bool) {
+    /// Returns the values of `start_version` and `has_shrunk` for the change in `next`. Nodes
+    /// retain the data that they have copied so far, because no other node may have it anymore.
+    /// They start over only if a share grows after one has shrunk: a node may then regain data that
+    /// it did not replicate for a while, and the other replicas may have garbage-collected the
+    /// updates that it missed [R15].
+    fn copy_state_after(&self, next: &Self) -> (u64, bool) {
         let Some(current) = &self.change else { return (next.version, false) };
         let [before, after] = [self, next].map(|layout| Placement::new(layout).new_replicas());
-        let is_within = |left: &[BTreeSet<NodeId>], right: &[BTreeSet<NodeId>]| {
+        let is_subset_per_slot = |left: &[BTreeSet<NodeId>], right: &[BTreeSet<NodeId>]| {
             left.iter().zip(right).all(|(left, right)| left.is_subset(right))
         };
-        if current.has_narrowed && !is_within(&after, &before) {
+        if current.has_shrunk && !is_subset_per_slot(&after, &before) {
             return (next.version, false);
         }
-        (current.start_version, current.has_narrowed || !is_within(&before, &after))
+        (current.start_version, current.has_shrunk || !is_subset_per_slot(&before, &after))
     }
 
-    /// Returns whether `command` may shrink a node's target share. A join or weight change may not
-    /// while lost members are leaving: the node may have the only copy of data that it got from one
-    /// of them, and other nodes copy only from the old replicas.
-    fn may_narrow(&self, command: LayoutCommand) -> bool {
+    /// Returns whether `command` may shrink a node's target share. A join or weight change must not
+    /// do so while lost members are leaving. The node may be the only one with data from a lost
+    /// member, and other nodes copy only from the old replicas, so that data would be lost.
+    fn may_shrink_share(&self, command: LayoutCommand) -> bool {
         let has_lost = self.change.as_ref().is_some_and(|change| !change.lost.is_empty());
         let is_growth = match command {
             LayoutCommand::Join { node, .. } => !self.is_member(node),
@@ -472,8 +472,8 @@ mod tests {
         Layout::initial(&InitialLayout::new(members.into_iter().map(NodeId).collect()))
     }
 
-    const INTACT: fn(NodeId) -> bool = |_| false;
-    const LOST: fn(NodeId) -> bool = |_| true;
+    const NONE_LOST: fn(NodeId) -> bool = |_| false;
+    const ALL_LOST: fn(NodeId) -> bool = |_| true;
 
     fn replace(old: u64, new: u64) -> LayoutCommand {
         LayoutCommand::Replace { old: NodeId(old), new: NodeId(new), zone: None }
@@ -520,7 +520,7 @@ mod tests {
     fn first_version_has_the_initial_layout_id() {
         let layout = InitialLayout::new([1, 2, 3].map(NodeId).into());
         assert_eq!(Layout::initial(&layout).id(), layout.id());
-        let next = Layout::initial(&layout).apply(replace(3, 9), INTACT).unwrap();
+        let next = Layout::initial(&layout).apply(replace(3, 9), NONE_LOST).unwrap();
         assert_eq!(next.id().version, 2);
         assert_ne!(next.id().hash, layout.id().hash);
     }
@@ -528,13 +528,13 @@ mod tests {
     #[test]
     fn replacement_inherits_exact_placement() {
         let (before, new) = (layout(1..8), NodeId(99));
-        let joint = before.apply(replace(3, 99), INTACT).unwrap();
-        let after = complete(&joint);
+        let changing = before.apply(replace(3, 99), NONE_LOST).unwrap();
+        let after = complete(&changing);
         assert_eq!(
             (after.version, after.is_member(new), after.is_member(NodeId(3))),
             (4, true, false)
         );
-        let placements = [&before, &joint, &after].map(Placement::new);
+        let placements = [&before, &changing, &after].map(Placement::new);
         assert_eq!(placements[1].copiers(), BTreeSet::from([new]));
         let mut moved = 0;
         for slot in 0..before.slots {
@@ -567,13 +567,13 @@ mod tests {
     /// member may then be the only copy.
     #[test]
     fn member_lost_during_a_join_leaves_in_the_same_change() {
-        let joining = layout(1..5).apply(join(9), INTACT).unwrap();
+        let joining = layout(1..5).apply(join(9), NONE_LOST).unwrap();
         assert!(Placement::new(&joining).copiers().contains(&NodeId(4)));
-        let removed = joining.apply(remove(4), LOST).unwrap();
+        let removed = joining.apply(remove(4), ALL_LOST).unwrap();
         assert_eq!((start_version(&joining), start_version(&removed)), (Some(2), Some(2)));
         assert_eq!(member_ids(&complete(&removed)), [1, 2, 3, 9]);
         // The joining node may also replace the lost member.
-        let replaced = joining.apply(replace(4, 9), LOST).unwrap();
+        let replaced = joining.apply(replace(4, 9), ALL_LOST).unwrap();
         assert_eq!(replaced.change.as_ref().unwrap().members.len(), 4);
         assert!(complete(&replaced).is_member(NodeId(9)));
     }
@@ -583,7 +583,7 @@ mod tests {
     #[test]
     fn members_lost_together_leave_together() {
         let before = layout(1..6);
-        let second = before.apply(remove(4), LOST).unwrap().apply(remove(5), LOST).unwrap();
+        let second = before.apply(remove(4), ALL_LOST).unwrap().apply(remove(5), ALL_LOST).unwrap();
         let lost = |layout: &Layout| layout.change.as_ref().unwrap().lost.clone();
         assert_eq!(lost(&second), [4, 5].map(NodeId).into());
         assert_eq!(second.leaving_nodes().collect::<Vec<_>>(), [4, 5].map(NodeId));
@@ -591,13 +591,13 @@ mod tests {
         let after = complete(&second);
         assert_eq!((member_ids(&after), after.last_loss_version), (vec![1, 2, 3], after.version));
         assert!(after.min_counter() > 1 << 32, "the lost members may have granted leases");
-        let first = before.apply(replace(4, 8), LOST).unwrap();
-        let second = first.apply(replace(5, 9), INTACT).unwrap();
+        let first = before.apply(replace(4, 8), ALL_LOST).unwrap();
+        let second = first.apply(replace(5, 9), NONE_LOST).unwrap();
         assert_eq!(lost(&second), [NodeId(4)].into(), "the other leaving member is not lost");
         let after = complete(&second);
         assert_eq!(after.members.values().map(|it| it.node.0).collect::<Vec<_>>(), [1, 2, 3, 8, 9]);
         // One of the two members turns out not to be lost.
-        let first = second.apply(join(4), INTACT).unwrap();
+        let first = second.apply(join(4), NONE_LOST).unwrap();
         assert_eq!(
             (first.leaving_nodes().collect::<Vec<_>>(), lost(&first)),
             (vec![NodeId(5)], [].into())
@@ -609,7 +609,7 @@ mod tests {
     fn concurrent_commands_merge_into_one_change() {
         let commands =
             [join(8), LayoutCommand::Drain(NodeId(2)), set_weight(3, 4), remove(5), replace(1, 9)];
-        let change = |layout: Layout, command| layout.apply(command, INTACT).unwrap();
+        let change = |layout: Layout, command| layout.apply(command, NONE_LOST).unwrap();
         let after = complete(&commands.into_iter().fold(layout(1..6), change));
         let summary = |(id, member): (&NodeId, &LayoutMember)| (id.0, member.node.0, member.weight);
         let summary: Vec<_> = after.members.iter().map(summary).collect();
@@ -621,31 +621,32 @@ mod tests {
     /// made in the meantime.
     #[test]
     fn r15_regained_share_is_copied_from_scratch() {
-        let first = layout(1..5).apply(join(8), INTACT).unwrap();
-        let second = first.apply(join(9), INTACT).unwrap();
+        let first = layout(1..5).apply(join(8), NONE_LOST).unwrap();
+        let second = first.apply(join(9), NONE_LOST).unwrap();
         assert_eq!(
             (start_version(&first), start_version(&second)),
             (Some(2), Some(2)),
             "the first node's share has shrunk"
         );
-        assert!(second.change.as_ref().unwrap().has_narrowed);
-        let restarted = second.apply(remove(9), INTACT).unwrap();
+        assert!(second.change.as_ref().unwrap().has_shrunk);
+        let restarted = second.apply(remove(9), NONE_LOST).unwrap();
         assert_eq!(
             start_version(&restarted),
             Some(restarted.version),
             "the first node regains that share"
         );
-        assert!(!restarted.change.as_ref().unwrap().has_narrowed);
+        assert!(!restarted.change.as_ref().unwrap().has_shrunk);
     }
 
     #[test]
     fn join_moves_only_the_new_share() {
         let before = layout(1..8);
-        let joint = before.apply(join(99), INTACT).unwrap();
-        assert_eq!(Placement::new(&joint).copiers(), BTreeSet::from([NodeId(99)]));
-        let after = complete(&joint);
+        let changing = before.apply(join(99), NONE_LOST).unwrap();
+        assert_eq!(Placement::new(&changing).copiers(), BTreeSet::from([NodeId(99)]));
+        let after = complete(&changing);
         assert_eq!(after.len(), 8);
-        let changed = Placement::new(&joint).views(3).filter(|view| view.sets().len() > 1).count();
+        let changed =
+            Placement::new(&changing).views(3).filter(|view| view.sets().len() > 1).count();
         // Three replicas of 256 slots are spread over eight nodes.
         assert!((60..140).contains(&changed), "{changed}");
     }
@@ -653,7 +654,7 @@ mod tests {
     #[test]
     fn old_replicas_decide_alone_during_copy_phase() {
         let before = layout([1]);
-        let copying = before.apply(join(8), INTACT).unwrap();
+        let copying = before.apply(join(8), NONE_LOST).unwrap();
         let joint = finish_phase(&copying);
         let deciding =
             |layout: &Layout| Placement::new(layout).view_of_slot(0, 3).deciding_sets().to_vec();
@@ -686,72 +687,76 @@ mod tests {
 
     #[test]
     fn concurrent_joins_complete_together() {
-        let first = layout([1]).apply(join(8), INTACT).unwrap();
-        let second = finish_phase(&first).apply(join(9), INTACT).unwrap();
+        let first = layout([1]).apply(join(8), NONE_LOST).unwrap();
+        let second = finish_phase(&first).apply(join(9), NONE_LOST).unwrap();
         assert_eq!(second.joining_nodes().collect::<Vec<_>>(), [8, 9].map(NodeId));
         let change = second.change.as_ref().unwrap();
         assert_eq!((change.phase, change.start_version), (ChangePhase::Copy, 2));
-        assert_eq!(second.apply(join(8), INTACT).unwrap(), second, "the node is already joining");
+        assert_eq!(
+            second.apply(join(8), NONE_LOST).unwrap(),
+            second,
+            "the node is already joining"
+        );
         assert!(complete(&second).member_ids().eq([1, 8, 9].map(NodeId)));
         // One joining node is lost. The other inherits its share and restarts copying.
-        let one_left = second.apply(remove(8), INTACT).unwrap();
+        let one_left = second.apply(remove(8), NONE_LOST).unwrap();
         assert_eq!(one_left.change.as_ref().unwrap().start_version, one_left.version);
-        assert_eq!(one_left.apply(remove(8), INTACT).unwrap(), one_left);
+        assert_eq!(one_left.apply(remove(8), NONE_LOST).unwrap(), one_left);
         assert!(complete(&one_left).member_ids().eq([1, 9].map(NodeId)));
-        let none_left = one_left.apply(remove(9), INTACT).unwrap();
+        let none_left = one_left.apply(remove(9), NONE_LOST).unwrap();
         assert_eq!((none_left.change, none_left.former_members), (None, [8, 9].map(NodeId).into()));
     }
 
     #[test]
-    fn leaving_share_goes_to_remaining_members() {
+    fn leaving_members_data_moves_to_remaining_members() {
         let before = layout(1..8);
-        let joint = before.apply(LayoutCommand::Drain(NodeId(3)), INTACT).unwrap();
-        let copiers = Placement::new(&joint).copiers();
+        let changing = before.apply(LayoutCommand::Drain(NodeId(3)), NONE_LOST).unwrap();
+        let copiers = Placement::new(&changing).copiers();
         assert_eq!(
             copiers,
             [1, 2, 4, 5, 6, 7].map(NodeId).into(),
-            "every remaining member gets a part"
+            "every remaining member takes over some of the data"
         );
-        let after = complete(&joint);
+        let after = complete(&changing);
         assert!(after.former_members.contains(&NodeId(3)) && after.len() == 6);
         assert!(Placement::new(&after).views(3).all(|view| !view.contains(NodeId(3))));
         // When three replicas shrink to two, each remaining replica copies the data that it missed
         // and that the other two stored.
-        let joint = layout(1..4).apply(remove(3), INTACT).unwrap();
-        assert_eq!(Placement::new(&joint).copiers(), [1, 2].map(NodeId).into());
+        let changing = layout(1..4).apply(remove(3), NONE_LOST).unwrap();
+        assert_eq!(Placement::new(&changing).copiers(), [1, 2].map(NodeId).into());
     }
 
     #[test]
     fn weight_change_moves_data_only_if_needed() {
         let before = layout(1..8);
-        let joint = before.apply(set_weight(3, 4), INTACT).unwrap();
-        assert!(Placement::new(&joint).copiers().contains(&NodeId(3)));
-        let after = complete(&joint);
+        let changing = before.apply(set_weight(3, 4), NONE_LOST).unwrap();
+        assert!(Placement::new(&changing).copiers().contains(&NodeId(3)));
+        let after = complete(&changing);
         assert_eq!(after.members[&NodeId(3)].weight, 4);
-        assert_eq!(after.apply(set_weight(3, 4), INTACT).unwrap(), after);
+        assert_eq!(after.apply(set_weight(3, 4), NONE_LOST).unwrap(), after);
         // A single member stores everything, whatever its weight.
-        let single_node = layout([1]).apply(set_weight(1, 2), INTACT).unwrap();
+        let single_node = layout([1]).apply(set_weight(1, 2), NONE_LOST).unwrap();
         assert_eq!((single_node.version, single_node.change), (3, None));
     }
 
     #[test]
     fn excluded_member_stays_a_member_but_replicates_nothing() {
         let before = layout(1..5);
-        let joint = before.apply(exclude(3), INTACT).unwrap();
-        assert!(!Placement::new(&joint).copiers().contains(&NodeId(3)), "the member is offline");
-        let excluded = complete(&joint);
+        let changing = before.apply(exclude(3), NONE_LOST).unwrap();
+        assert!(!Placement::new(&changing).copiers().contains(&NodeId(3)), "the member is offline");
+        let excluded = complete(&changing);
         assert_eq!((excluded.len(), excluded.excluded()), (4, [NodeId(3)].into()));
         let [old, new] = [&before, &excluded].map(Placement::new);
         assert!(new.views(3).all(|view| !view.contains(NodeId(3)) && view.replicas().len() == 3));
         let acceptors = |it: &Placement| it.acceptors().map(|it| it.replicas()).collect::<Vec<_>>();
         assert_eq!(acceptors(&old), acceptors(&new), "records do not move");
         // A rejoining member gets its old share back and copies all of it.
-        let joint = excluded.apply(LayoutCommand::Rejoin(NodeId(3)), INTACT).unwrap();
-        assert_eq!(Placement::new(&joint).copiers(), [NodeId(3)].into());
-        let after = complete(&joint);
+        let changing = excluded.apply(LayoutCommand::Rejoin(NodeId(3)), NONE_LOST).unwrap();
+        assert_eq!(Placement::new(&changing).copiers(), [NodeId(3)].into());
+        let after = complete(&changing);
         assert_eq!((&after.members, after.excluded()), (&before.members, BTreeSet::new()));
         // The replacement of an excluded member is not excluded.
-        assert!(complete(&excluded.apply(replace(3, 9), INTACT).unwrap()).excluded().is_empty());
+        assert!(complete(&excluded.apply(replace(3, 9), NONE_LOST).unwrap()).excluded().is_empty());
     }
 
     /// Two replicas are both needed for a quorum, so losing one during the rejoin would make the
@@ -759,8 +764,8 @@ mod tests {
     #[test]
     fn g19_rejoining_member_is_immediately_the_third_replica() {
         let [a, b, c] = [1, 2, 3].map(NodeId);
-        let excluded = complete(&layout(1..4).apply(exclude(3), INTACT).unwrap());
-        let rejoining = excluded.apply(LayoutCommand::Rejoin(c), INTACT).unwrap();
+        let excluded = complete(&layout(1..4).apply(exclude(3), NONE_LOST).unwrap());
+        let rejoining = excluded.apply(LayoutCommand::Rejoin(c), NONE_LOST).unwrap();
         let sets = |layout: &Layout, replicas| -> Vec<BTreeSet<NodeId>> {
             let view = Placement::new(layout).view_of_slot(0, replicas);
             view.sets().iter().map(|set| set.iter().copied().collect()).collect()
@@ -778,7 +783,7 @@ mod tests {
         let after = complete(&rejoining);
         assert_eq!((after.rejoining(), after.excluded()), (None, BTreeSet::new()));
         // If the member goes offline again, each of the other two copies the data that it lacks.
-        let excluded_again = rejoining.apply(exclude(3), INTACT).unwrap();
+        let excluded_again = rejoining.apply(exclude(3), NONE_LOST).unwrap();
         assert_eq!(sets(&excluded_again, 3), [[a, b, c].into(), [a, b].into()]);
         assert_eq!(Placement::new(&excluded_again).copiers(), [a, b].into());
         assert_eq!(
@@ -791,27 +796,27 @@ mod tests {
     /// from the target of the change.
     #[test]
     fn canceled_rejoin_excludes_the_member_again() {
-        let excluded = complete(&layout(1..4).apply(exclude(3), INTACT).unwrap());
-        let rejoining = excluded.apply(LayoutCommand::Rejoin(NodeId(3)), INTACT).unwrap();
+        let excluded = complete(&layout(1..4).apply(exclude(3), NONE_LOST).unwrap());
+        let rejoining = excluded.apply(LayoutCommand::Rejoin(NodeId(3)), NONE_LOST).unwrap();
         assert_eq!(
             rejoining.member(NodeId(3)).map(|member| member.rejoining_since),
             Some(rejoining.version)
         );
-        let replacing = rejoining.apply(replace(3, 9), INTACT).unwrap();
-        let canceled = replacing.apply(remove(9), INTACT).unwrap();
+        let replacing = rejoining.apply(replace(3, 9), NONE_LOST).unwrap();
+        let canceled = replacing.apply(remove(9), NONE_LOST).unwrap();
         assert!(canceled.change.is_some() && canceled.may_rejoin(NodeId(3)));
         let after = complete(&canceled);
         assert_eq!((after.rejoining(), after.excluded()), (None, [NodeId(3)].into()));
         // When the member rejoins again, it continues with the data that it has.
-        let rejoining_again = canceled.apply(LayoutCommand::Rejoin(NodeId(3)), INTACT).unwrap();
+        let rejoining_again = canceled.apply(LayoutCommand::Rejoin(NodeId(3)), NONE_LOST).unwrap();
         assert_eq!(rejoining_again.member(NodeId(3)), rejoining.member(NodeId(3)));
         assert!(complete(&rejoining_again).excluded().is_empty());
     }
 
     #[test]
     fn f22_declaring_a_member_lost_preserves_copied_data() {
-        let replacing = layout(1..4).apply(replace(3, 9), INTACT).unwrap();
-        let with_loss = replacing.apply(replace(3, 9), LOST).unwrap();
+        let replacing = layout(1..4).apply(replace(3, 9), NONE_LOST).unwrap();
+        let with_loss = replacing.apply(replace(3, 9), ALL_LOST).unwrap();
         let lost = with_loss.change.as_ref().unwrap().lost.clone();
         assert_eq!(
             (start_version(&replacing), start_version(&with_loss), lost),
@@ -821,33 +826,33 @@ mod tests {
 
     #[test]
     fn rejoining_member_cancels_its_exclusion() {
-        let joint = layout(1..5).apply(exclude(3), INTACT).unwrap();
+        let changing = layout(1..5).apply(exclude(3), NONE_LOST).unwrap();
         let may_rejoin = |it: &Layout| [2, 3].map(|node| it.may_rejoin(NodeId(node)));
-        assert_eq!(may_rejoin(&joint), [false, true]);
-        let excluded = complete(&joint);
+        assert_eq!(may_rejoin(&changing), [false, true]);
+        let excluded = complete(&changing);
         assert_eq!(may_rejoin(&excluded), [false, true]);
-        let rejoining = excluded.apply(LayoutCommand::Rejoin(NodeId(3)), INTACT).unwrap();
+        let rejoining = excluded.apply(LayoutCommand::Rejoin(NodeId(3)), NONE_LOST).unwrap();
         assert_eq!(may_rejoin(&rejoining), [false, false]);
     }
 
     /// Two offline members must not repeatedly cancel each other's exclusion.
     #[test]
     fn exclusion_blocks_neither_exclusions_nor_operator_commands() {
-        let first = layout(1..5).apply(exclude(3), INTACT).unwrap();
-        let second = first.apply(exclude(2), INTACT).unwrap();
+        let first = layout(1..5).apply(exclude(3), NONE_LOST).unwrap();
+        let second = first.apply(exclude(2), NONE_LOST).unwrap();
         assert_eq!(complete(&second).excluded(), [2, 3].map(NodeId).into());
-        let rejoining = second.apply(LayoutCommand::Rejoin(NodeId(3)), INTACT).unwrap();
+        let rejoining = second.apply(LayoutCommand::Rejoin(NodeId(3)), NONE_LOST).unwrap();
         assert_eq!(complete(&rejoining).excluded(), [NodeId(2)].into());
         for command in [replace(1, 8), join(8), remove(2), set_weight(1, 3)] {
-            let next = first.apply(command, INTACT).unwrap();
+            let next = first.apply(command, NONE_LOST).unwrap();
             assert_eq!(next.change.as_ref().unwrap().command, command);
-            assert_eq!(next.apply(exclude(4), INTACT), Err(InvalidChange::InProgress));
+            assert_eq!(next.apply(exclude(4), NONE_LOST), Err(InvalidChange::InProgress));
             assert_eq!(complete(&next).excluded(), [NodeId(3)].into());
         }
         let one_left = [1, 2].into_iter().fold(layout(1..4), |layout, node| {
-            complete(&layout.apply(exclude(node), INTACT).unwrap())
+            complete(&layout.apply(exclude(node), NONE_LOST).unwrap())
         });
-        assert_eq!(one_left.apply(exclude(3), INTACT), Err(InvalidChange::LastMember));
+        assert_eq!(one_left.apply(exclude(3), NONE_LOST), Err(InvalidChange::LastMember));
     }
 
     #[test]
@@ -858,33 +863,39 @@ mod tests {
         };
         let (first, second) = (set_zone(1, "hall-1"), set_zone(2, "hall-1"));
         let before = layout(1..5);
-        let change = |layout: Layout, command| layout.apply(command, INTACT).unwrap();
+        let change = |layout: Layout, command| layout.apply(command, NONE_LOST).unwrap();
         let after = complete(&[first, second].into_iter().fold(before.clone(), change));
         let zones = after.members.values().map(|it| it.zone.map(|zone| zone.to_string()));
         let hall_1 = || Some("hall-1".to_owned());
         assert_eq!(zones.collect::<Vec<_>>(), [hall_1(), hall_1(), None, None]);
-        assert_eq!(after.apply(first, INTACT).unwrap(), after);
-        let joining = before.apply(join(8), INTACT).unwrap();
+        assert_eq!(after.apply(first, NONE_LOST).unwrap(), after);
+        let joining = before.apply(join(8), NONE_LOST).unwrap();
         assert_eq!(
-            joining.apply(first, INTACT),
+            joining.apply(first, NONE_LOST),
             Err(InvalidChange::InProgress),
             "operator commands take priority"
         );
-        assert_eq!(before.apply(first, INTACT).unwrap().apply(join(8), INTACT).unwrap().len(), 4);
+        assert_eq!(
+            before.apply(first, NONE_LOST).unwrap().apply(join(8), NONE_LOST).unwrap().len(),
+            4
+        );
     }
 
     #[test]
     fn invalid_command_is_rejected_with_a_reason() {
         let before = layout(1..4);
-        let error_of = |layout: &Layout, command| layout.apply(command, INTACT).err();
+        let error_of = |layout: &Layout, command| layout.apply(command, NONE_LOST).err();
         assert_eq!(error_of(&before, replace(7, 8)), Some(InvalidChange::NotMember));
         assert_eq!(error_of(&before, replace(1, 2)), Some(InvalidChange::AlreadyMember));
         assert_eq!(error_of(&before, remove(7)), Some(InvalidChange::NotMember));
         assert_eq!(error_of(&before, set_weight(7, 2)), Some(InvalidChange::NotMember));
         assert_eq!(error_of(&layout([1]), remove(1)), Some(InvalidChange::LastMember));
-        let joint = before.apply(replace(1, 8), INTACT).unwrap();
-        assert_eq!(error_of(&joint, exclude(2)), Some(InvalidChange::InProgress));
-        assert_eq!(error_of(&complete(&joint), replace(2, 1)), Some(InvalidChange::FormerMember));
+        let changing = before.apply(replace(1, 8), NONE_LOST).unwrap();
+        assert_eq!(error_of(&changing, exclude(2)), Some(InvalidChange::InProgress));
+        assert_eq!(
+            error_of(&complete(&changing), replace(2, 1)),
+            Some(InvalidChange::FormerMember)
+        );
     }
 
     #[test]
@@ -893,10 +904,10 @@ mod tests {
         for command in
             [replace(1, 8), join(8), remove(1), LayoutCommand::Drain(NodeId(1)), set_weight(1, 3)]
         {
-            let joint = before.apply(command, INTACT).unwrap();
-            assert_eq!(joint.apply(command, INTACT).unwrap(), joint, "{command:?}");
-            let after = complete(&joint);
-            assert_eq!(after.apply(command, INTACT).unwrap(), after, "{command:?}");
+            let changing = before.apply(command, NONE_LOST).unwrap();
+            assert_eq!(changing.apply(command, NONE_LOST).unwrap(), changing, "{command:?}");
+            let after = complete(&changing);
+            assert_eq!(after.apply(command, NONE_LOST).unwrap(), after, "{command:?}");
         }
     }
 
@@ -904,12 +915,12 @@ mod tests {
     /// block the change forever.
     #[test]
     fn leaving_member_can_be_declared_lost_later() {
-        let joint = layout(1..4).apply(replace(1, 8), INTACT).unwrap();
-        let with_loss = joint.apply(replace(1, 8), LOST).unwrap();
+        let changing = layout(1..4).apply(replace(1, 8), NONE_LOST).unwrap();
+        let with_loss = changing.apply(replace(1, 8), ALL_LOST).unwrap();
         let lost = with_loss.change.as_ref().unwrap().lost.clone();
         assert_eq!((with_loss.version, lost), (3, [NodeId(1)].into()));
         assert_eq!(
-            with_loss.apply(replace(1, 8), INTACT).unwrap(),
+            with_loss.apply(replace(1, 8), NONE_LOST).unwrap(),
             with_loss,
             "the member remains lost"
         );
@@ -918,15 +929,19 @@ mod tests {
     #[test]
     fn change_survives_loss_of_joining_or_leaving_node() {
         let before = layout(1..4);
-        let joint = before.apply(replace(1, 8), INTACT).unwrap();
+        let changing = before.apply(replace(1, 8), NONE_LOST).unwrap();
         // The joining node is lost. Another node takes over, and the lost one can never return.
-        let retried = joint.apply(replace(1, 9), INTACT).unwrap();
-        assert_eq!(retried.apply(replace(1, 8), INTACT).err(), Some(InvalidChange::FormerMember));
+        let retried = changing.apply(replace(1, 9), NONE_LOST).unwrap();
+        assert_eq!(
+            retried.apply(replace(1, 8), NONE_LOST).err(),
+            Some(InvalidChange::FormerMember)
+        );
         assert!(complete(&retried).is_member(NodeId(9)));
         for (command, undo) in
             [(join(8), remove(8)), (remove(1), join(1)), (replace(1, 8), join(1))]
         {
-            let canceled = before.apply(command, INTACT).unwrap().apply(undo, INTACT).unwrap();
+            let canceled =
+                before.apply(command, NONE_LOST).unwrap().apply(undo, NONE_LOST).unwrap();
             assert_eq!(
                 (canceled.version, &canceled.change, &canceled.members),
                 (3, &None, &before.members)
@@ -937,9 +952,9 @@ mod tests {
             );
         }
         let canceled = before
-            .apply(set_weight(1, 9), INTACT)
+            .apply(set_weight(1, 9), NONE_LOST)
             .unwrap()
-            .apply(set_weight(1, 1), INTACT)
+            .apply(set_weight(1, 1), NONE_LOST)
             .unwrap();
         assert_eq!((canceled.change, canceled.members), (None, before.members));
     }

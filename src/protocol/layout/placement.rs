@@ -38,8 +38,8 @@ pub struct Placement {
     members: View,
     /// The nodes that are about to become members.
     joining_nodes: BTreeSet<NodeId>,
-    /// The member that is rejoining after exclusion, if any, and whether it is still a replica in
-    /// the target layout.
+    /// The member that is rejoining after exclusion, if any. The flag is true if the member is
+    /// still a replica in the target layout.
     rejoining: Option<(NodeId, bool)>,
 }
 
@@ -66,7 +66,8 @@ impl Placement {
         let nodes =
             |members: &BTreeMap<NodeId, LayoutMember>| members.values().map(|it| it.node).collect();
         let mut sets: Vec<ReplicaOrder> = vec![nodes(&layout.members)];
-        let next: Option<ReplicaOrder> = next.map(nodes).filter(|next| differs(next, &sets[0]));
+        let next: Option<ReplicaOrder> =
+            next.map(nodes).filter(|next| has_different_nodes(next, &sets[0]));
         sets.extend(next);
         let members = View::new(id, sets);
         let members = if old_set_decides { members.decided_by_old_set() } else { members };
@@ -90,7 +91,7 @@ impl Placement {
             rejoining,
         };
         let group = |set: &ReplicaOrder| set.iter().copied().collect::<BTreeSet<NodeId>>();
-        let acceptors = placement.slots().map(|slot| placement.acceptors_in(slot));
+        let acceptors = placement.slots().map(|slot| placement.acceptors_of_slot(slot));
         let acceptors: BTreeMap<Vec<BTreeSet<NodeId>>, View> =
             acceptors.map(|view| (view.sets().iter().map(group).collect(), view)).collect();
         placement.acceptors = acceptors.into_values().collect();
@@ -122,10 +123,10 @@ impl Placement {
     /// Returns the acceptors of the record whose name hashes to `name`.
     #[must_use]
     pub fn acceptors_of(&self, name: Generation) -> View {
-        self.acceptors_in(self.slot_of(name))
+        self.acceptors_of_slot(self.slot_of(name))
     }
 
-    fn acceptors_in(&self, slot: u16) -> View {
+    fn acceptors_of_slot(&self, slot: u16) -> View {
         let replica_count =
             |members: usize| if members < ACCEPTORS_MAX { ACCEPTORS } else { ACCEPTORS_MAX };
         self.build_view((&self.record_orders, None), slot, replica_count)
@@ -162,7 +163,8 @@ impl Placement {
             sets[0].len() < replica_count(current.len()) && sets[0].len().is_multiple_of(2);
         let rejoining = rejoining.filter(|_| has_vacancy);
         sets[0].extend(rejoining.map(|(node, _)| node));
-        let next = next.as_ref().map(take_replicas).filter(|next| differs(next, &sets[0]));
+        let next =
+            next.as_ref().map(take_replicas).filter(|next| has_different_nodes(next, &sets[0]));
         sets.extend(next);
         let view = View::new(self.id, sets);
         let view = if self.old_set_decides { view.decided_by_old_set() } else { view };
@@ -187,7 +189,7 @@ impl Placement {
     pub(super) fn new_replicas(&self) -> Vec<BTreeSet<NodeId>> {
         let max_replicas = usize::try_from(REPLICAS_MAX).expect("the replica limit is small");
         let streams = (1..=max_replicas).flat_map(|replica_count| self.views(replica_count));
-        let views = streams.chain(self.slots().map(|slot| self.acceptors_in(slot)));
+        let views = streams.chain(self.slots().map(|slot| self.acceptors_of_slot(slot)));
         let new_nodes = |view: View| {
             let replicas = view.replicas().into_iter();
             replicas.filter(|node| view.is_new(*node)).collect()
@@ -213,7 +215,7 @@ impl Placement {
 }
 
 /// Returns whether two lists contain different nodes, ignoring order.
-fn differs(next: &ReplicaOrder, current: &ReplicaOrder) -> bool {
+fn has_different_nodes(next: &ReplicaOrder, current: &ReplicaOrder) -> bool {
     next.len() != current.len() || next.iter().any(|node| !current.contains(node))
 }
 
@@ -321,7 +323,7 @@ mod tests {
         }
         let placement = placement(1..=count.into());
         let mask = |view: View| view.sets()[0].iter().fold(0_u64, |bits, node| bits | 1 << node.0);
-        let acceptors = placement.slots().map(|slot| mask(placement.acceptors_in(slot)));
+        let acceptors = placement.slots().map(|slot| mask(placement.acceptors_of_slot(slot)));
         let groups = [placement.views(3).map(mask).collect::<Vec<_>>(), acceptors.collect()];
         // Only add nodes after the last offline node, so that each combination occurs once.
         let add_offline_node = |offline: Vec<u64>| -> Vec<u64> {
@@ -358,7 +360,7 @@ mod tests {
     }
 
     /// Returns a layout whose members are assigned round-robin to `zones` zones.
-    fn in_zones(members: impl IntoIterator<Item = u64>, zones: u64) -> Layout {
+    fn layout_in_zones(members: impl IntoIterator<Item = u64>, zones: u64) -> Layout {
         let mut layout =
             Layout::initial(&InitialLayout::new(members.into_iter().map(NodeId).collect()));
         let zone = |node: NodeId| Zone::parse(&format!("hall-{}", node.0 % zones)).ok();
@@ -376,7 +378,7 @@ mod tests {
     #[test]
     fn replicas_and_acceptors_are_spread_over_zones() {
         for count in 3..13 {
-            let mut layout = in_zones(1..=count, 3);
+            let mut layout = layout_in_zones(1..=count, 3);
             for has_excluded in [false, true] {
                 let placement = Placement::new(&layout);
                 let largest_group = |view: View| max_per_zone(&view.sets()[0], 3);
@@ -411,7 +413,7 @@ mod tests {
         fn only_the_joining_node_copies(
             count in 5..12u64, zones in 1..5u64, new in 100..200u64,
         ) {
-            let before = in_zones(1..=count, zones);
+            let before = layout_in_zones(1..=count, zones);
             let zone = before.members[&NodeId(1)].zone;
             let command = LayoutCommand::Join { node: NodeId(new), weight: 2, zone };
             let joining = before.apply(command, |_| false).expect("the node is new");

@@ -30,7 +30,7 @@ pub struct NodeStart {
 impl NodeStart {
     /// Returns whether both values describe the same start, regardless of their commit counts.
     #[must_use]
-    pub fn is_same(&self, other: &Self) -> bool {
+    pub fn is_same_start(&self, other: &Self) -> bool {
         (self.incarnation, self.nonce) == (other.incarnation, other.nonce)
     }
 
@@ -40,7 +40,7 @@ impl NodeStart {
     #[must_use]
     pub fn merge(known: Option<Self>, reported: Self) -> Self {
         match known {
-            Some(known) if known.is_same(&reported) => {
+            Some(known) if known.is_same_start(&reported) => {
                 Self { commit: known.commit.max(reported.commit), ..known }
             }
             Some(known) if known.incarnation >= reported.incarnation => known,
@@ -59,7 +59,8 @@ impl StartHistory {
     pub fn record_last_commit(&mut self, incarnation: Incarnation, commit: u64) {
         match self.0.last_mut() {
             Some(last) if last.incarnation == incarnation => last.commit = commit,
-            // That start was never reported, or the data directory is older than this history.
+            // There is nothing to update: that start was never reported, or the data directory is
+            // older than this history.
             Some(_) => {}
             None => self.0.push(NodeStart { incarnation, nonce: 0, commit }),
         }
@@ -88,7 +89,7 @@ impl StartHistory {
     /// Returns whether `start` is in the history, in which case other members may know about it.
     #[must_use]
     pub fn contains(&self, start: &NodeStart) -> bool {
-        self.0.iter().any(|known| known.is_same(start))
+        self.0.iter().any(|known| known.is_same_start(start))
     }
 
     /// Returns whether another member has observed a start or commit of this node that is missing
@@ -96,9 +97,9 @@ impl StartHistory {
     #[must_use]
     pub fn is_behind(&self, observed: &NodeStart) -> bool {
         match self.0.iter().find(|start| start.incarnation == observed.incarnation) {
-            Some(start) => !start.is_same(observed) || observed.commit > start.commit,
-            // A start that predates the history proves nothing: the member that recorded it was
-            // offline for a long time.
+            Some(start) => !start.is_same_start(observed) || observed.commit > start.commit,
+            // Ignore a start that predates the history. It only shows that the member that recorded
+            // it was offline for a long time.
             None => self.0.first().is_none_or(|first| observed.incarnation > first.incarnation),
         }
     }

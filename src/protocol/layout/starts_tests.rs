@@ -64,7 +64,7 @@ impl World {
         for index in 0..2 {
             if reached[index] && notified[index] {
                 let merged = NodeStart::merge(self.peers[index], start);
-                assert!(merged.is_same(&start), "no other copy of this node has started");
+                assert!(merged.is_same_start(&start), "the peer should record the latest start");
                 self.peers[index] = Some(merged);
                 self.ahead[index] = true;
                 has_voted = true;
@@ -93,7 +93,7 @@ proptest! {
     /// H4: every member that knows more than the restored backup detects the restore. A node whose
     /// data directory was never restored is never rejected, however many of its starts failed.
     #[test]
-    fn h4_older_copy_is_detected_without_false_positives(events in events(), isolated_starts in 0..4_u64) {
+    fn h4_restored_backup_is_detected_without_false_positives(events in events(), isolated_starts in 0..4_u64) {
         let mut world = World::default();
         let first = NodeStart { incarnation: Incarnation(1), nonce: 0, commit: 1 };
         world.dir.incarnation = 1;

@@ -114,9 +114,9 @@ impl Layout {
         ViewId { version: self.version, hash }
     }
 
-    /// Returns the lowest counter (fencing token) that a new lease may get. It jumps after members
-    /// are lost, because they may have granted counters that no other replica knows of, and fencing
-    /// tokens must only increase [R24].
+    /// Returns the lowest counter (fencing token) that a new lease may get. The minimum jumps after
+    /// members are lost, because they may have granted counters that no other replica knows of, and
+    /// fencing tokens must only increase [R24].
     #[must_use]
     pub fn min_counter(&self) -> u64 {
         self.last_loss_version.saturating_mul(COUNTERS_PER_VERSION).max(1)

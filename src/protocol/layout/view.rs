@@ -44,7 +44,7 @@ impl View {
     pub fn new(id: ViewId, sets: Vec<Vec<NodeId>>) -> Self {
         assert!(
             !sets.is_empty() && sets.iter().all(|s| !s.is_empty()),
-            "a view must have replicas"
+            "a view needs at least one replica set, and no set may be empty"
         );
         Self { id, deciding_count: sets.len(), sets: sets.into(), rejoining: None }
     }
@@ -125,8 +125,8 @@ impl View {
     }
 
     /// Returns whether `node` must copy data before the change in progress can complete. That is
-    /// the case if the node is new or rejoining, or if it remains in a replica set that shrinks.
-    /// Without that copy, a message could be left on a single replica once the others have left.
+    /// the case if the node is new or rejoining, or if it remains in a replica set that shrinks. If
+    /// the remaining nodes did not copy, a message could end up on a single replica.
     #[must_use]
     pub fn must_copy(&self, node: NodeId) -> bool {
         let next = self.sets.last().filter(|_| self.sets.len() > 1);

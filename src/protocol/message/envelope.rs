@@ -146,8 +146,8 @@ impl Content {
         }
     }
 
-    /// Returns the prefix of the encoded content that deduplication compares. It omits the trace
-    /// context, which differs for each retry [F2].
+    /// Returns the prefix of `bytes`, the encoded content, that deduplication compares. It omits
+    /// the trace context, which differs for each retry [F2].
     #[must_use]
     pub fn dedup_bytes<'a>(&self, bytes: &'a [u8]) -> &'a [u8] {
         &bytes[..bytes.len() - encode(&self.traceparent, CONTENT_BYTES).len()]

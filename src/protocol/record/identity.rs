@@ -61,7 +61,7 @@ impl User {
 
     /// Returns whether the API key belongs to this user and was not revoked by a password change.
     #[must_use]
-    pub fn is_key_valid(&self, key: &ApiKey) -> bool {
+    pub fn is_api_key_valid(&self, key: &ApiKey) -> bool {
         key.user == self.id && key.epoch >= self.keys_epoch
     }
 }

@@ -49,9 +49,10 @@ struct World {
 
 #[derive(Clone, Copy, Debug)]
 enum Step {
-    /// A proposer starts a new ballot.
+    /// The proposer with this index starts a new ballot.
     Start(usize),
-    /// A proposer's request reaches an acceptor. The flag is set if the response arrives.
+    /// A request reaches an acceptor. The fields are the proposer, the acceptor, and whether the
+    /// response arrives.
     Call(usize, usize, bool),
     /// A node restarts. Its acceptor state is durable and does not change, but its proposer loses
     /// its ballot and progress.
@@ -99,24 +100,24 @@ impl World {
 
     fn step(&mut self, step: Step) {
         match step {
-            Step::Start(p) => {
-                let proposer = &mut self.proposers[p];
+            Step::Start(index) => {
+                let proposer = &mut self.proposers[index];
                 proposer.ballot = proposer.ballot.next(proposer.id);
                 proposer.stage = Stage::Preparing(BTreeMap::new());
                 proposer.tag = proposer.tag.wrapping_add(1);
             }
-            Step::Restart(p) => {
-                let proposer = &mut self.proposers[p];
+            Step::Restart(index) => {
+                let proposer = &mut self.proposers[index];
                 proposer.stage = Stage::Idle;
                 proposer.ballot = Ballot::default();
             }
-            Step::Call(p, acceptor, has_response) => self.call(p, acceptor, has_response),
+            Step::Call(index, acceptor, has_response) => self.call(index, acceptor, has_response),
         }
     }
 
-    fn call(&mut self, p: usize, acceptor: usize, has_response: bool) {
+    fn call(&mut self, index: usize, acceptor: usize, has_response: bool) {
         let majority = self.majority();
-        let Proposer { ballot, stage, known_version, tag, .. } = self.proposers[p].clone();
+        let Proposer { ballot, stage, known_version, tag, .. } = self.proposers[index].clone();
         let next = match stage {
             Stage::Idle => return,
             Stage::Preparing(mut promises) => match self.acceptors[acceptor].prepare(ballot) {
@@ -125,7 +126,7 @@ impl World {
                     // An acceptor rejects a repeated prepare for the same ballot, which does not
                     // count as another promise.
                     let is_preempted = promised > ballot;
-                    self.proposers[p].ballot = ballot.max(promised);
+                    self.proposers[index].ballot = ballot.max(promised);
                     if is_preempted { Stage::Idle } else { return }
                 }
                 Ok(accepted) => {
@@ -150,7 +151,7 @@ impl World {
             Stage::Accepting(record, mut voters) => {
                 match self.acceptors[acceptor].accept(ballot, record.clone()) {
                     Err(Preempted(promised)) if has_response => {
-                        self.proposers[p].ballot = ballot.max(promised);
+                        self.proposers[index].ballot = ballot.max(promised);
                         Stage::Idle
                     }
                     Err(_) => return,
@@ -163,7 +164,7 @@ impl World {
                             voters.push(acceptor);
                         }
                         if voters.len() >= majority {
-                            self.proposers[p].known_version = record.version;
+                            self.proposers[index].known_version = record.version;
                             Stage::Idle
                         } else {
                             Stage::Accepting(record, voters)
@@ -172,7 +173,7 @@ impl World {
                 }
             }
         };
-        self.proposers[p].stage = next;
+        self.proposers[index].stage = next;
     }
 }
 

@@ -90,7 +90,9 @@ pub trait Change: Default {
     /// # Errors
     /// Returns one violation for each out-of-range number and each invalid name.
     fn validate(&self) -> Result<(), Vec<Violation>> {
-        reject(self.values().iter().filter_map(|(setting, value)| setting.validate(value)))
+        check_violations(
+            self.values().iter().filter_map(|(setting, value)| setting.validate(value)),
+        )
     }
 
     /// Returns the specified settings whose value differs from that in `config`.
@@ -127,7 +129,7 @@ pub trait Change: Default {
         let changed = self.values().into_iter().filter(|(setting, value)| {
             setting.immutable && config.get(setting.tag).as_ref() != Some(value)
         });
-        reject(changed.map(|(Setting { name, .. }, _)| Violation {
+        check_violations(changed.map(|(Setting { name, .. }, _)| Violation {
             field: name,
             code: "immutable",
             message: format!("`{name}` cannot be changed after the {} is created", Self::OBJECT),
@@ -146,21 +148,23 @@ fn apply<C: Change>(change: &C, mut config: C::Config) -> Result<C::Config, Vec<
     for (setting, value) in change.values() {
         config.set(setting.tag, value);
     }
-    reject(limits::<C>().filter_map(|(Limit { lower, upper, .. }, lower_tag, upper_tag)| {
-        match (config.get(lower_tag)?, config.get(upper_tag)?) {
-            (Value::Integer(low), Value::Integer(high)) if low > high => Some(Violation {
-                // The error names a field that the request contains.
-                field: if change.get(lower_tag).is_some() { lower } else { upper },
-                code: "range",
-                message: format!("`{lower}` ({low}) must not exceed `{upper}` ({high})"),
-            }),
-            _ => None,
-        }
-    }))?;
+    check_violations(limits::<C>().filter_map(
+        |(Limit { lower, upper, .. }, lower_tag, upper_tag)| {
+            match (config.get(lower_tag)?, config.get(upper_tag)?) {
+                (Value::Integer(low), Value::Integer(high)) if low > high => Some(Violation {
+                    // The error names a field that the request contains.
+                    field: if change.get(lower_tag).is_some() { lower } else { upper },
+                    code: "range",
+                    message: format!("`{lower}` ({low}) must not exceed `{upper}` ({high})"),
+                }),
+                _ => None,
+            }
+        },
+    ))?;
     Ok(config)
 }
 
-fn reject(violations: impl Iterator<Item = Violation>) -> Result<(), Vec<Violation>> {
+fn check_violations(violations: impl Iterator<Item = Violation>) -> Result<(), Vec<Violation>> {
     let violations: Vec<_> = violations.collect();
     if violations.is_empty() { Ok(()) } else { Err(violations) }
 }
@@ -188,7 +192,9 @@ pub(super) fn deserialize<'de, C: Config, D: Deserializer<'de>>(
     for (tag, value) in Vec::<(u16, Value)>::deserialize(deserializer)? {
         config.tags_mut().missing.remove(&tag);
         if !config.set(tag, value) {
-            return Err(D::Error::custom(format_args!("invalid value for setting {tag}")));
+            return Err(D::Error::custom(format_args!(
+                "the stored setting with tag {tag} has a value of the wrong type"
+            )));
         }
     }
     Ok(config)

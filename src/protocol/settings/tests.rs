@@ -101,7 +101,7 @@ fn every_row_is_consistent() {
 }
 
 #[test]
-fn queues_and_subscriptions_reject_an_inverted_backoff_alike() {
+fn queues_and_subscriptions_reject_min_backoff_above_max() {
     for (min, max, field) in
         [(Some(601), None, "backoff_min_seconds"), (None, Some(0), "backoff_max_seconds")]
     {

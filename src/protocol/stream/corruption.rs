@@ -1,4 +1,4 @@
-//! Corrupt messages, and the context that a replica may keep after losing rows [R13].
+//! Tracks corrupt messages, and resets the context of a replica that has lost rows [R13].
 
 use super::settle::SettleContext;
 use super::{Position, Stream, StreamMeta};
@@ -38,7 +38,7 @@ impl Stream {
     /// number. `lost` must contain only messages that no other replica has pending. Each one was
     /// therefore either settled already, or stored only on this replica and never acknowledged to
     /// its sender.
-    pub fn discard_corrupt(&mut self, lost: &DotSet, now_ms: u64) -> (usize, Vec<Change>) {
+    pub fn discard_corrupt_messages(&mut self, lost: &DotSet, now_ms: u64) -> (usize, Vec<Change>) {
         let mut changes = Vec::new();
         let lost: Vec<_> =
             self.corrupt.iter().filter(|(_, dot)| lost.contains(*dot)).copied().collect();

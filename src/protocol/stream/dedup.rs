@@ -43,12 +43,17 @@ impl Stream {
 
     /// Returns whether a keyed message's window has expired and no reader has it pending. A purged
     /// message may still be stored until it is swept.
-    pub(super) fn is_finished(&self, id: KeyedId, entry: &DedupEntry, now_ms: u64) -> bool {
-        entry.window.is_expired(self.offset.wall_ms(now_ms)) && !self.is_pending_keyed(id)
+    pub(super) fn is_expired_and_settled(
+        &self,
+        id: KeyedId,
+        entry: &DedupEntry,
+        now_ms: u64,
+    ) -> bool {
+        entry.window.is_expired(self.offset.wall_ms(now_ms)) && !self.is_keyed_id_pending(id)
     }
 
     /// Returns whether a keyed message is pending for any reader.
-    pub(super) fn is_pending_keyed(&self, id: KeyedId) -> bool {
+    pub(super) fn is_keyed_id_pending(&self, id: KeyedId) -> bool {
         let dot = Dot::Keyed(id);
         self.sizes.contains(dot) && self.readers.values().any(|reader| reader.pending.contains(dot))
     }
@@ -59,7 +64,7 @@ impl Stream {
     pub fn keyed_digests(&self, now_ms: u64) -> BTreeMap<u8, u64> {
         let mut buckets: BTreeMap<u8, u64> = BTreeMap::new();
         for (id, entry) in self.dedup_keys.iter() {
-            if !self.is_finished(id, entry, now_ms) {
+            if !self.is_expired_and_settled(id, entry, now_ms) {
                 let bucket = buckets.entry(id.0[0]).or_default();
                 *bucket = bucket.wrapping_add(self.keyed_digest(id, entry));
             }
@@ -95,9 +100,9 @@ impl Stream {
         self.dedup_keys.get(dot.key()?).map(|entry| entry.matched_count)
     }
 
-    /// Returns up to `max` keyed messages of a bucket after the given id, in ascending order. A
-    /// message lost with a corrupt row looks settled, so a replica that has lost rows must not
-    /// report its settled messages [R13].
+    /// Returns up to `max` keyed messages of a bucket after the given id, in ascending order. Must
+    /// not be called on a replica that has lost rows, because a message that was lost with a
+    /// corrupt row would be reported as settled [R13].
     #[must_use]
     pub fn keyed_summaries(
         &self,
@@ -116,7 +121,7 @@ impl Stream {
 
     /// Returns the keyed messages in `summaries` that this replica is missing and may store.
     #[must_use]
-    pub fn missing_keyed(&self, summaries: &[KeyedSummary]) -> Vec<KeyedId> {
+    pub fn missing_keyed_ids(&self, summaries: &[KeyedSummary]) -> Vec<KeyedId> {
         let is_missing = |summary: &&KeyedSummary| {
             !summary.pending.is_empty()
                 && !self.dedup_keys.contains(summary.id)
@@ -140,7 +145,7 @@ impl Stream {
 
     /// Merges another replica's settlements of keyed messages, per reader. Does nothing if the
     /// subscription sets differ [R36].
-    pub fn merge_keyed(
+    pub fn merge_keyed_summaries(
         &mut self,
         fingerprint: SetFingerprint,
         summaries: &[KeyedSummary],
@@ -215,9 +220,12 @@ impl Stream {
                 self.sizes.contains(Dot::Keyed(*id))
             } else {
                 self.deny_list.insert(*id, now_ms);
-                // Repair can drop a send that lost its key to this message only while the winner is
-                // still known, so the winner is needed while such a send is pending.
-                self.dedup_keys.overlapping(*window).any(|(other, _)| self.is_pending_keyed(other))
+                // Repair can drop the loser of a key conflict only while the winner is still known.
+                // This message may be the winner, so it is needed while a conflicting one is
+                // pending.
+                self.dedup_keys
+                    .overlapping(*window)
+                    .any(|(other, _)| self.is_keyed_id_pending(other))
             };
             window.is_expired(wall_ms) && !(is_needed && rule_on(Rule::KeyGcRequiresAllReplicas))
         };
@@ -241,7 +249,7 @@ impl Stream {
             let has_rows = self.sizes.contains(dot)
                 || self.readers.values().any(|reader| reader.purged.contains(dot));
             let is_retirable =
-                |entry: &DedupEntry| !has_rows && self.is_finished(*id, entry, now_ms);
+                |entry: &DedupEntry| !has_rows && self.is_expired_and_settled(*id, entry, now_ms);
             if self.dedup_keys.get(*id).is_some_and(is_retirable) && self.dedup_keys.remove(*id) {
                 changes.push(Change::DeleteDedupEntry(*id));
             }

@@ -17,7 +17,7 @@ use tertulia_base::ids::{Incarnation, NodeId, SubscriptionId};
 
 /// A reader's progress through the messages sequenced by one node incarnation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LinkProgress {
+pub struct OriginProgress {
     /// The highest sequence number seen.
     pub max_seen: u64,
     /// The lowest sequence number that is pending for the reader.
@@ -25,7 +25,7 @@ pub struct LinkProgress {
 }
 
 /// A reader's progress for each incarnation of each node.
-pub type ReaderProgress = BTreeMap<(NodeId, Incarnation), LinkProgress>;
+pub type ReaderProgress = BTreeMap<(NodeId, Incarnation), OriginProgress>;
 
 /// Returns, for each origin, the sequence number up to which the reader has settled everything,
 /// given the reports of all replicas. A number counts only after the node that allocated it has
@@ -65,7 +65,7 @@ impl Stream {
             let max_seen = self.context.max_seq(origin.node, origin.incarnation);
             (
                 (origin.node, origin.incarnation),
-                LinkProgress { max_seen, first_pending: reader.pending.min_seq(origin) },
+                OriginProgress { max_seen, first_pending: reader.pending.min_seq(origin) },
             )
         };
         Some(sequenced.map(progress).collect())
@@ -91,15 +91,15 @@ impl Stream {
 mod tests {
     use super::*;
 
-    const ONE: NodeId = NodeId(1);
-    const TWO: NodeId = NodeId(2);
-    const REMOVED: NodeId = NodeId(9);
+    const NODE_1: NodeId = NodeId(1);
+    const NODE_2: NodeId = NodeId(2);
+    const REMOVED_NODE: NodeId = NodeId(9);
 
     fn report(entries: &[(NodeId, u64, Option<u64>)]) -> ReaderProgress {
         let entry = |(node, max_seen, first_pending): &(NodeId, u64, Option<u64>)| {
             (
                 (*node, Incarnation(1)),
-                LinkProgress { max_seen: *max_seen, first_pending: *first_pending },
+                OriginProgress { max_seen: *max_seen, first_pending: *first_pending },
             )
         };
         entries.iter().map(entry).collect()
@@ -111,13 +111,16 @@ mod tests {
 
     #[test]
     fn f16_watermark_stops_below_first_pending_message() {
-        let first = report(&[(ONE, 9, None), (REMOVED, 5, Some(3))]);
+        let first = report(&[(NODE_1, 9, None), (REMOVED_NODE, 5, Some(3))]);
         // This replica missed the last messages.
-        let second = report(&[(ONE, 7, Some(4)), (REMOVED, 8, None)]);
-        assert_eq!(watermarks(&[(ONE, first.clone()), (TWO, second)]), [(ONE, 3), (REMOVED, 2)]);
+        let second = report(&[(NODE_1, 7, Some(4)), (REMOVED_NODE, 8, None)]);
         assert_eq!(
-            watermarks(&[(ONE, first), (TWO, ReaderProgress::new())]),
-            [(ONE, 9), (REMOVED, 2)]
+            watermarks(&[(NODE_1, first.clone()), (NODE_2, second)]),
+            [(NODE_1, 3), (REMOVED_NODE, 2)]
+        );
+        assert_eq!(
+            watermarks(&[(NODE_1, first), (NODE_2, ReaderProgress::new())]),
+            [(NODE_1, 9), (REMOVED_NODE, 2)]
         );
     }
 
@@ -125,11 +128,14 @@ mod tests {
     /// latest.
     #[test]
     fn f16_watermark_stops_at_sequence_reported_by_origin() {
-        let reports = [(ONE, report(&[(ONE, 10, None)])), (TWO, report(&[(ONE, 12, None)]))];
-        assert_eq!(watermarks(&reports), [(ONE, 10)]);
-        // A node that has lost its own sequence numbers reports none until repair restores them.
         let reports =
-            [(ONE, ReaderProgress::new()), (TWO, report(&[(ONE, 12, None), (REMOVED, 4, None)]))];
-        assert_eq!(watermarks(&reports), [(ONE, 0), (REMOVED, 4)]);
+            [(NODE_1, report(&[(NODE_1, 10, None)])), (NODE_2, report(&[(NODE_1, 12, None)]))];
+        assert_eq!(watermarks(&reports), [(NODE_1, 10)]);
+        // A node that has lost its own sequence numbers reports none until repair restores them.
+        let reports = [
+            (NODE_1, ReaderProgress::new()),
+            (NODE_2, report(&[(NODE_1, 12, None), (REMOVED_NODE, 4, None)])),
+        ];
+        assert_eq!(watermarks(&reports), [(NODE_1, 0), (REMOVED_NODE, 4)]);
     }
 }

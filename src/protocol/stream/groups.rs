@@ -32,7 +32,7 @@ impl Stream {
     /// Returns whether the reader enforces group order and any of these messages belongs to a
     /// group.
     #[must_use]
-    pub fn is_any_ordered(&self, id: SubscriptionId, positions: &[Position]) -> bool {
+    pub fn needs_group_order(&self, id: SubscriptionId, positions: &[Position]) -> bool {
         let has_group = |position: &Position| {
             self.delivery_meta.get(&position.1).is_some_and(|it| it.group.is_some())
         };

@@ -39,7 +39,7 @@ pub struct LeaseSnapshot {
     /// The highest counter that the replica has granted or rejected.
     pub max_counter: u64,
     /// The highest counter under which a message was moved [R58].
-    pub max_move: u64,
+    pub max_move_counter: u64,
     /// The replica's service clock at the time of the response, in ms. Times in `attempts` are
     /// meaningful only relative to it [R22].
     pub now_ms: u64,
@@ -72,15 +72,19 @@ impl Stream {
 
     /// Merges the snapshot of an idle stream from another replica. Returns `None` if this replica
     /// is not idle or has a different subscription set.
-    pub fn merge_idle(&mut self, snapshot: &IdleSnapshot, now_ms: u64) -> Option<Vec<Change>> {
+    pub fn merge_idle_snapshot(
+        &mut self,
+        snapshot: &IdleSnapshot,
+        now_ms: u64,
+    ) -> Option<Vec<Change>> {
         if !self.is_idle() || snapshot.summary.subscriptions != self.subscriptions.fingerprint() {
             return None;
         }
-        let mut changes = self.merge_settled(&snapshot.summary, now_ms);
-        for (id, (max_counter, max_move)) in &snapshot.max_counters {
+        let mut changes = self.merge_settlements(&snapshot.summary, now_ms);
+        for (id, (max_counter, max_move_counter)) in &snapshot.max_counters {
             if let Some(reader) = self.readers.get_mut(id) {
                 reader.raise_floor(*max_counter, &mut changes);
-                reader.forget_moves_up_to(*max_move, &mut changes);
+                reader.forget_moves_up_to(*max_move_counter, &mut changes);
             }
         }
         Some(changes)
@@ -102,7 +106,7 @@ impl Stream {
         let attempts = attempts.map(|(_, entry)| reader.export_attempt(entry.attempt)).collect();
         LeaseSnapshot {
             max_counter: reader.max_counter.max(reader.floor),
-            max_move: reader.moves.max_fence(),
+            max_move_counter: reader.moves.max_fence(),
             now_ms,
             attempts,
         }
@@ -120,7 +124,7 @@ impl Stream {
         let mut changes = Vec::new();
         let Some(reader) = self.readers.get_mut(&id) else { return changes };
         reader.raise_floor(snapshot.max_counter, &mut changes);
-        reader.forget_moves_up_to(snapshot.max_move, &mut changes);
+        reader.forget_moves_up_to(snapshot.max_move_counter, &mut changes);
         for remote in &snapshot.attempts {
             let remote = Attempt {
                 position: self.local_position(remote.position),
@@ -211,7 +215,7 @@ impl Stream {
             })
             .collect();
         let Some(reader) = self.readers.get_mut(&id) else { return };
-        reader.prune_deferred(now_ms);
+        reader.prune_deferrals(now_ms);
         for (position, until_ms) in blocked {
             if let Some(payload) = reader.window.remove(position) {
                 reader.deferred.insert(position.1, (until_ms, position));
@@ -264,8 +268,12 @@ mod tests {
 
     #[test]
     fn r22_lease_times_are_transferred_as_durations() {
-        let snapshot =
-            LeaseSnapshot { max_counter: 0, max_move: 0, now_ms: 1_000, attempts: Vec::new() };
+        let snapshot = LeaseSnapshot {
+            max_counter: 0,
+            max_move_counter: 0,
+            now_ms: 1_000,
+            attempts: Vec::new(),
+        };
         let until = |until_ms| LeaseState::Leased { until_ms };
         assert_eq!(
             snapshot.to_local_clock(&attempt(1, 1, until(1_500)), 7_000).state,

@@ -6,7 +6,7 @@
 //! rejects messages from this one [R17], and *no* replica has one pending.
 //!
 //! Repair may still bring such a message to a replica that has already reported. This is harmless:
-//! the replica that sent it reported nothing pending either, so it has since settled the message.
+//! the sending replica also reported nothing pending, so it must have settled the message since.
 
 use super::Stream;
 use crate::crdt::context::DotSet;
@@ -45,7 +45,7 @@ pub fn retirable_incarnations(reports: &[IncarnationRanges]) -> BTreeMap<NodeId,
         let bounds = node_ranges?
             .into_iter()
             .map(|it| it.first_pending.map_or(it.last, |first_pending| first_pending.min(it.last)));
-        Some((node, previous(bounds.min()?)?))
+        Some((node, previous_incarnation(bounds.min()?)?))
     };
     nodes.into_iter().filter_map(last_retirable).collect()
 }
@@ -62,14 +62,14 @@ pub fn retirable_copy_incarnations(
         let first_pending =
             reports.iter().filter_map(|ranges| ranges.get(node)?.first_pending).min();
         let last_retirable = first_pending.map_or(Some(*incarnation), |first_pending| {
-            Some(previous(first_pending)?.min(*incarnation))
+            Some(previous_incarnation(first_pending)?.min(*incarnation))
         })?;
         Some((*node, last_retirable))
     };
     retired.iter().filter_map(last_retirable).collect()
 }
 
-fn previous(incarnation: Incarnation) -> Option<Incarnation> {
+fn previous_incarnation(incarnation: Incarnation) -> Option<Incarnation> {
     incarnation.0.checked_sub(1).filter(|incarnation| *incarnation > 0).map(Incarnation)
 }
 
@@ -153,16 +153,19 @@ mod tests {
         BTreeMap::from([(NodeId(1), range)])
     }
 
-    fn number(incarnations: &BTreeMap<NodeId, Incarnation>) -> Option<u64> {
+    fn node_1_incarnation(incarnations: &BTreeMap<NodeId, Incarnation>) -> Option<u64> {
         incarnations.get(&NodeId(1)).map(|incarnation| incarnation.0)
     }
 
     #[test]
     fn f16_incarnation_retires_when_superseded_and_settled_everywhere() {
         let (current, lagging) = (ranges(1, 9, None), ranges(3, 7, None));
-        assert_eq!(number(&retirable_incarnations(&[current.clone(), lagging.clone()])), Some(6));
         assert_eq!(
-            number(&retirable_incarnations(&[
+            node_1_incarnation(&retirable_incarnations(&[current.clone(), lagging.clone()])),
+            Some(6)
+        );
+        assert_eq!(
+            node_1_incarnation(&retirable_incarnations(&[
                 current.clone(),
                 ranges(1, 9, Some(4)),
                 lagging.clone()
@@ -170,15 +173,18 @@ mod tests {
             Some(3)
         );
         assert_eq!(
-            number(&retirable_incarnations(&[current.clone(), ranges(1, 9, Some(1))])),
+            node_1_incarnation(&retirable_incarnations(&[current.clone(), ranges(1, 9, Some(1))])),
             None
         );
         // A replica that has not seen the node would accept late messages from it.
         assert_eq!(
-            number(&retirable_incarnations(&[current.clone(), IncarnationRanges::new()])),
+            node_1_incarnation(&retirable_incarnations(&[
+                current.clone(),
+                IncarnationRanges::new()
+            ])),
             None
         );
-        assert_eq!(number(&retirable_incarnations(&[ranges(1, 1, None)])), None);
+        assert_eq!(node_1_incarnation(&retirable_incarnations(&[ranges(1, 1, None)])), None);
         let reports = [lagging, current];
         let retired_dots =
             incarnations_to_forget(None, &retirable_incarnations(&reports), &reports);
@@ -189,7 +195,7 @@ mod tests {
         }));
         // All replicas have already forgotten these incarnations.
         let reports = [ranges(7, 9, None), ranges(7, 8, None)];
-        assert_eq!(number(&retirable_incarnations(&reports)), Some(7));
+        assert_eq!(node_1_incarnation(&retirable_incarnations(&reports)), Some(7));
         assert!(
             incarnations_to_forget(None, &BTreeMap::from([(NodeId(1), Incarnation(6))]), &reports)
                 .is_empty()
@@ -200,23 +206,26 @@ mod tests {
     fn f16_copies_retire_when_source_is_retired_and_none_is_pending() {
         let source = BTreeMap::from([(NodeId(1), Incarnation(6))]);
         assert_eq!(
-            number(&retirable_copy_incarnations(&source, &[IncarnationRanges::new()])),
+            node_1_incarnation(&retirable_copy_incarnations(&source, &[IncarnationRanges::new()])),
             Some(6)
         );
         assert_eq!(
-            number(&retirable_copy_incarnations(
+            node_1_incarnation(&retirable_copy_incarnations(
                 &source,
                 &[ranges(1, 9, Some(8)), IncarnationRanges::new()]
             )),
             Some(6)
         );
         assert_eq!(
-            number(&retirable_copy_incarnations(
+            node_1_incarnation(&retirable_copy_incarnations(
                 &source,
                 &[ranges(1, 9, None), ranges(2, 9, Some(4))]
             )),
             Some(3)
         );
-        assert_eq!(number(&retirable_copy_incarnations(&source, &[ranges(1, 2, Some(1))])), None);
+        assert_eq!(
+            node_1_incarnation(&retirable_copy_incarnations(&source, &[ranges(1, 2, Some(1))])),
+            None
+        );
     }
 }

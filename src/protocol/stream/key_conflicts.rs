@@ -1,4 +1,5 @@
-//! Key conflicts: two messages with the same key and overlapping deduplication windows [F2].
+//! Resolves key conflicts, in which two messages have the same key and overlapping deduplication
+//! windows [F2].
 //!
 //! A replica stores the first message that it receives and rejects the other, so at most one of
 //! them reaches a majority. Replicas store different messages only if two nodes coordinated sends
@@ -9,7 +10,7 @@
 //! | --- | --- |
 //! | a majority stores the local message | keep it |
 //! | a majority stores the remote message | drop the local one, which was never acknowledged |
-//! | no majority, and the key is free on some replica | wait until that replica has stored a message |
+//! | no majority, and the key is free on some replica | wait until that replica has stored one |
 //! | no majority, and the contents differ | store both, since either may have been acknowledged |
 //! | no majority, and the contents are equal | keep the delivered one, or else the earlier one |
 //!
@@ -216,13 +217,13 @@ impl Stream {
         changes
     }
 
-    /// Defers the delivery of a ready message until `until_ms`. A lease request for it would fail
-    /// because other replicas store a conflicting message, have leased it, or do not consider it
-    /// due.
+    /// Defers the delivery of a ready message until `until_ms`. Use this when a lease request would
+    /// fail because other replicas store a conflicting message, have leased this one, or do not
+    /// consider it due.
     pub fn defer(&mut self, id: SubscriptionId, position: Position, until_ms: u64, now_ms: u64) {
         let position = self.local_position(position);
         if let Some(reader) = self.readers.get_mut(&id) {
-            reader.prune_deferred(now_ms);
+            reader.prune_deferrals(now_ms);
             reader.deferred.insert(position.1, (until_ms, position));
         }
     }

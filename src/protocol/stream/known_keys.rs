@@ -9,8 +9,8 @@ use std::sync::Arc;
 use tertulia_base::hlc::Hlc;
 
 /// The minimum time for which a forwarded or moved message is remembered, in ms. Repair ignores
-/// older ones, because replicas forget them at different times.
-const COPY_WINDOW_MS: u64 = 60_000;
+/// settled messages that are older, because replicas forget them at different times.
+const FORWARDED_DEDUP_WINDOW_MS: u64 = 60_000;
 
 /// The deduplication state of a keyed message.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,7 +32,8 @@ impl DedupEntry {
     #[must_use]
     pub fn from_envelope(id: KeyedId, envelope: &Envelope) -> Self {
         let header = &envelope.header;
-        let copy_window = || DedupWindow::new(DedupKey(id.0), header.entered_ms(), COPY_WINDOW_MS);
+        let copy_window =
+            || DedupWindow::new(DedupKey(id.0), header.entered_ms(), FORWARDED_DEDUP_WINDOW_MS);
         Self {
             content_mac: header.content_mac,
             hlc: header.hlc,

@@ -26,9 +26,9 @@ impl Stream {
         }
     }
 
-    /// Adopts a higher failure count from another replica, unless the redrive counts differ. The
-    /// other replica rejects every delivery of the message, and this replica requests
-    /// dead-lettering only once its own count has reached the limit.
+    /// Adopts a higher failure count from another replica, unless the redrive counts differ.
+    /// Otherwise the message could get stuck: the other replica would reject every delivery, while
+    /// this replica's count would be too low for it to request dead-lettering.
     pub fn raise_failures(&mut self, id: SubscriptionId, dot: Dot, (redrives, count): Failures) {
         let reader = self.readers.get_mut(&id);
         if let Some(entry) = reader.and_then(|reader| reader.attempts.get_mut(&dot))
@@ -195,14 +195,14 @@ impl Stream {
         }
     }
 
-    /// Returns whether a message in `state` may be leased for the request's purpose. `reported` is
-    /// the failure count that the requester knows of.
+    /// Returns whether a message in `state` may be leased for the request's purpose.
+    /// `reported_failures` is the failure count that the requester knows of.
     fn is_eligible_for_lease(
         &self,
         op: &LeaseOp,
         state: MessageState,
         is_retry: bool,
-        reported: u32,
+        reported_failures: u32,
     ) -> bool {
         match (op.purpose, state) {
             // Any state is eligible: the delivery metadata does not show whether retention has
@@ -217,7 +217,7 @@ impl Stream {
             (
                 Purpose::DeadLetter,
                 MessageState::Ready | MessageState::Delayed | MessageState::Blocked,
-            ) => is_retry || self.readers[&op.reader].rules.is_exhausted(reported),
+            ) => is_retry || self.readers[&op.reader].rules.is_exhausted(reported_failures),
             (Purpose::Deliver, MessageState::Delayed)
                 if !rule_on(Rule::DeadlinesRequireMajority) =>
             {
@@ -277,7 +277,7 @@ impl Stream {
         let (position, dot) = (attempt.position, attempt.position.1);
         let Some(reader) = self.readers.get_mut(&id) else { return };
         let has_payload = reader.pending.contains(dot) || !rule_on(Rule::GrantsRequirePayload);
-        invariant!(has_payload, "R27", "granted {dot} without having its payload");
+        invariant!(has_payload, "R27", "granted a lease on message {dot} without its payload");
         reader.unindex(position);
         let old = reader.attempts.get(&dot);
         let has_reason = old.is_some_and(|old| old.has_reason);
@@ -288,7 +288,7 @@ impl Stream {
         if let Some(old) = reader.attempts.insert(dot, entry) {
             let is_increasing =
                 !rule_on(Rule::FencingTokensIncrease) || old.attempt.counter < attempt.counter;
-            invariant!(is_increasing, "R24", "the fencing token of {dot} did not increase");
+            invariant!(is_increasing, "R24", "the fencing token of message {dot} did not increase");
             if old.has_row && grant.is_some() {
                 changes.push(Change::DeleteAttempt(id, dot));
             }

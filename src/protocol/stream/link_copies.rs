@@ -1,5 +1,5 @@
-//! Garbage collection of message copies whose ids are hashes. A move creates such a copy, and so
-//! does a link that forwards a keyed or already forwarded message.
+//! Garbage collection of forwarded and moved messages ("copies") whose ids are hashes. A move
+//! creates such a copy, and so does a link that forwards a keyed or already forwarded message.
 //!
 //! A copy is remembered until its original can no longer be copied [F17]. A timeout is not enough,
 //! because an original that is blocked, or is on an offline node, may be copied again long after
@@ -40,7 +40,7 @@ impl Stream {
             let is_due =
                 *settled_at_ms == 0 || settled_at_ms.saturating_add(RECHECK_DELAY_MS) <= now_ms;
             if let Some(original) = entry.original.as_ref().filter(|_| is_due)
-                && self.is_finished(*id, entry, now_ms)
+                && self.is_expired_and_settled(*id, entry, now_ms)
             {
                 due.push((*id, original.clone()));
             }
@@ -50,7 +50,11 @@ impl Stream {
 
     /// Records which originals are settled on all their replicas. Returns the copies that can be
     /// forgotten because their originals were also settled at an earlier check.
-    pub fn record_originals(&mut self, reports: &[(KeyedId, bool)], now_ms: u64) -> Vec<KeyedId> {
+    pub fn record_original_checks(
+        &mut self,
+        reports: &[(KeyedId, bool)],
+        now_ms: u64,
+    ) -> Vec<KeyedId> {
         let mut retirable = Vec::new();
         for (id, is_settled) in reports {
             let Some(settled_at_ms) = self.dedup_keys.copies.get_mut(id) else { continue };

@@ -6,7 +6,7 @@ use super::sizes::Sizes;
 use super::{Position, ReaderMeta, Stream, StreamKind, StreamMeta, SubscriptionSet};
 use crate::crdt::context::DotSet;
 use crate::crdt::dot::{Dot, KeyedId};
-use crate::lease::{Attempt, GrantRow, Rules};
+use crate::lease::{Attempt, DeliveryRules, GrantRow};
 use crate::time::ClockOffset;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -57,7 +57,7 @@ impl Stream {
         kind: StreamKind,
         loaded: LoadedStream,
         now_ms: u64,
-        rules: &dyn Fn(SubscriptionId) -> Rules,
+        rules: &dyn Fn(SubscriptionId) -> DeliveryRules,
     ) -> Self {
         let LoadedStream {
             offset,
@@ -94,7 +94,11 @@ impl Stream {
         let mut unknown = present.clone();
         unknown.subtract(&stream.context);
         for dot in unknown.iter() {
-            invariant!(stream.is_known(dot), "R12", "{dot} is stored but missing from the context");
+            invariant!(
+                stream.is_known(dot),
+                "R12",
+                "message {dot} is stored but missing from the causal context"
+            );
         }
         if kind == StreamKind::Queue {
             readers.entry(SubscriptionId::QUEUE).or_default().pending = present;
@@ -114,7 +118,7 @@ impl Stream {
         id: SubscriptionId,
         loaded: LoadedReader,
         now_ms: u64,
-        rules: Rules,
+        rules: DeliveryRules,
     ) -> Reader {
         let mut reader = Reader::new(id, rules, self.timers_offset);
         let LoadedReader { meta, mut pending, head, read_to, grants, attempts, reasons } = loaded;
@@ -122,8 +126,10 @@ impl Stream {
         reader.moves.max_forgotten = meta.max_forgotten_move;
         pending.subtract(&reader.purged);
         reader.pending_count = pending.len();
-        let has_all = id == SubscriptionId::QUEUE && reader.pending_count == self.sizes.len();
-        reader.bytes = if has_all { self.sizes.total() } else { self.sizes.total_of(&pending) };
+        let has_all_messages =
+            id == SubscriptionId::QUEUE && reader.pending_count == self.sizes.len();
+        reader.bytes =
+            if has_all_messages { self.sizes.total() } else { self.sizes.total_of(&pending) };
         reader.pending = pending;
         let with_meta = self.pending_delivery_meta(&reader);
         for (dot, delivery) in &with_meta {

@@ -36,7 +36,7 @@ mod tombstones;
 mod window;
 
 pub use dedup::KeyedSummary;
-pub use gaps::{LinkProgress, ReaderProgress, settled_watermarks};
+pub use gaps::{OriginProgress, ReaderProgress, settled_watermarks};
 pub use handoff::{IdleSnapshot, LeaseSnapshot};
 pub use incarnations::{
     CopyPath, IncarnationRanges, incarnations_to_forget, retirable_copy_incarnations,
@@ -53,7 +53,7 @@ pub use repair::{RepairMessage, Summary};
 pub use sizes::Sizes;
 pub use store::StoreLimits;
 
-use super::lease::{Attempt, Rules};
+use super::lease::{Attempt, DeliveryRules};
 use super::op::{Change, ReplicaError, Seal, SealScope};
 use super::record::Filter;
 use crate::crdt::context::DotSet;
@@ -259,7 +259,7 @@ impl Stream {
     /// Returns the number of messages stored for a reader since the stream was loaded. A call with
     /// `is_dispatcher` false resets the count, so a replica that becomes the dispatcher does not
     /// report earlier arrivals again.
-    pub fn arrivals(&mut self, id: SubscriptionId, is_dispatcher: bool) -> u64 {
+    pub fn sample_arrivals(&mut self, id: SubscriptionId, is_dispatcher: bool) -> u64 {
         let Some(reader) = self.readers.get_mut(&id) else { return 0 };
         if !is_dispatcher {
             reader.arrivals = 0;
@@ -400,7 +400,7 @@ impl Stream {
     /// Applies a reader's current settings. A message keeps its state until it is next evaluated.
     /// Messages that had reached the failure limit are re-evaluated immediately, because the broker
     /// would otherwise dead-letter them.
-    pub fn apply_rules(&mut self, id: SubscriptionId, rules: Rules, now_ms: u64) {
+    pub fn apply_rules(&mut self, id: SubscriptionId, rules: DeliveryRules, now_ms: u64) {
         let Some(reader) = self.readers.get_mut(&id) else { return };
         let previous = std::mem::replace(&mut reader.rules, rules);
         if previous.max_failures != rules.max_failures {
@@ -462,7 +462,7 @@ impl Stream {
 
     /// Seals the stream. A seal applies to record versions up to its own. A seal with an older
     /// version than the current one is ignored, and for equal versions the stricter seal wins [F5].
-    pub fn close(&mut self, seal: Seal) -> Vec<Change> {
+    pub fn apply_seal(&mut self, seal: Seal) -> Vec<Change> {
         let is_superseded = self.seal.as_ref().is_some_and(|old| {
             old.record_version > seal.record_version
                 || (old.record_version == seal.record_version && old.scope >= seal.scope)

@@ -1,8 +1,10 @@
-//! Orphaned grants: the requester crashed, or a response was lost, before a majority granted the
-//! lease. Such a grant hides its messages on this replica until it expires. Old grants are checked
-//! against the other replicas. Each replica that has no lease for the request durably rejects its
-//! ballot and then reports that. The grant is dropped once so many replicas have rejected it that
-//! it cannot have a majority [F10].
+//! Detects and drops orphaned grants [F10].
+//!
+//! A grant is orphaned if the requester crashed, or a response was lost, before a majority granted
+//! the lease. Such a grant hides its messages on this replica until it expires, so old grants are
+//! checked against the other replicas. Each replica that has no lease for the request durably
+//! rejects its ballot and then reports that. The grant is dropped once so many replicas have
+//! rejected it that it cannot have a majority.
 
 use super::reader::{AttemptEntry, GrantEntry, Reader};
 use super::settle::SettleContext;

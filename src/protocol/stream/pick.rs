@@ -87,7 +87,7 @@ impl Stream {
 
     /// Picks up to `max` dead messages that no other request has picked, oldest first. They remain
     /// dead, but other requests cannot get them until they are granted or unpicked.
-    pub fn pick_dead(&mut self, id: SubscriptionId, max: usize) -> Vec<PickedMessage> {
+    pub fn pick_dead_letters(&mut self, id: SubscriptionId, max: usize) -> Vec<PickedMessage> {
         let Some(reader) = self.readers.get_mut(&id) else { return Vec::new() };
         let available = reader.dead.difference(&reader.picked_dead).take(max).copied();
         let positions: Vec<Position> = available.collect();

@@ -4,7 +4,7 @@ use super::reader::Reader;
 use super::{Position, Stream, SubscriptionSet, push_unique};
 use crate::crdt::context::DotSet;
 use crate::crdt::dot::Dot;
-use crate::lease::Rules;
+use crate::lease::DeliveryRules;
 use crate::op::{Change, ReplicaError, SealScope};
 use std::sync::Arc;
 use tertulia_base::ids::SubscriptionId;
@@ -71,7 +71,7 @@ impl Stream {
         reader.pending_count -= count;
         reader.bytes -= self.sizes.total_of(&settled);
         reader.purged.merge(&settled);
-        reader.forget_settled(changes);
+        reader.forget_settled_messages(changes);
         push_unique(changes, Change::PutReader(id));
         let heads: Vec<Position> =
             reader.groups.values().filter_map(|positions| positions.first().copied()).collect();
@@ -132,22 +132,22 @@ impl Stream {
 
     /// Installs a newer subscription set. New readers receive messages stored from now on, and
     /// removed readers are purged. An older version is ignored without an error, because the
-    /// current set was derived from it.
+    /// current subscription set was derived from it.
     ///
     /// # Errors
     /// Returns [`ReplicaError::Sealed`] if the stream is being deleted, and
-    /// [`ReplicaError::StaleSet`] if a different set has the same version, which should never
-    /// happen.
+    /// [`ReplicaError::StaleSubscriptions`] if a different subscription set has the same version,
+    /// which should never happen.
     pub fn put_subscriptions(
         &mut self,
         record_version: u64,
         set: &SubscriptionSet,
-        rules: &dyn Fn(SubscriptionId) -> Rules,
+        rules: &dyn Fn(SubscriptionId) -> DeliveryRules,
         now_ms: u64,
     ) -> Result<Vec<Change>, ReplicaError> {
         self.check_seal(SealScope::All, record_version)?;
         if set.version == self.subscriptions.version && *set != *self.subscriptions {
-            return Err(ReplicaError::StaleSet);
+            return Err(ReplicaError::StaleSubscriptions);
         }
         Ok(self.merge_subscriptions(set, rules, now_ms))
     }
@@ -157,7 +157,7 @@ impl Stream {
     pub fn merge_subscriptions(
         &mut self,
         set: &SubscriptionSet,
-        rules: &dyn Fn(SubscriptionId) -> Rules,
+        rules: &dyn Fn(SubscriptionId) -> DeliveryRules,
         now_ms: u64,
     ) -> Vec<Change> {
         if set.version <= self.subscriptions.version {
@@ -166,7 +166,7 @@ impl Stream {
         let removed: Vec<SubscriptionId> =
             self.readers.keys().filter(|id| !set.filters.contains_key(id)).copied().collect();
         self.subscriptions = Arc::new(set.clone());
-        let mut changes = vec![Change::PutSet];
+        let mut changes = vec![Change::PutSubscriptions];
         for id in set.filters.keys() {
             self.readers
                 .entry(*id)
@@ -229,7 +229,7 @@ impl Stream {
 
 impl Reader {
     /// Removes all state of messages that are no longer pending.
-    fn forget_settled(&mut self, changes: &mut Vec<Change>) {
+    fn forget_settled_messages(&mut self, changes: &mut Vec<Change>) {
         let pending = &self.pending;
         self.window.retain(|position| pending.contains(position.1));
         self.delays.retain(|dot| pending.contains(dot));

@@ -1,4 +1,4 @@
-//! The state of one reader: its pending messages and the state of each.
+//! The state of one reader: its pending messages and their leases, timers and groups.
 
 use super::delay_queue::DelayQueue;
 use super::tombstones::{MoveTombstones, SettledLeases};
@@ -6,7 +6,7 @@ use super::window::Window;
 use super::{Counts, Position, push_unique};
 use crate::crdt::context::DotSet;
 use crate::crdt::dot::Dot;
-use crate::lease::{Attempt, GrantRow, LeaseState, Rules};
+use crate::lease::{Attempt, DeliveryRules, GrantRow, LeaseState};
 use crate::message::envelope::{GroupHash, StoredMessage};
 use crate::op::Change;
 use crate::time::{ClockOffset, Moment};
@@ -107,7 +107,7 @@ pub(super) struct GrantEntry {
 #[derive(Debug)]
 pub(super) struct Reader {
     pub(super) id: SubscriptionId,
-    pub(super) rules: Rules,
+    pub(super) rules: DeliveryRules,
     /// The offset with which `delays` and `expiries` were computed.
     pub(super) offset: ClockOffset,
     /// The unsettled messages. For a queue, these are the stored messages [F29].
@@ -116,8 +116,9 @@ pub(super) struct Reader {
     pub(super) pending_count: u64,
     pub(super) bytes: u64,
     /// The number of messages stored for this reader, used for rates. Not persisted; see
-    /// [`super::Stream::arrivals`].
+    /// [`super::Stream::sample_arrivals`].
     pub(super) arrivals: u64,
+    /// Lease counters at or below this value are rejected [R24].
     pub(super) floor: u64,
     /// The highest counter that this replica has granted or rejected.
     pub(super) max_counter: u64,
@@ -162,7 +163,7 @@ pub(super) struct Reader {
 }
 
 impl Reader {
-    pub(super) fn new(id: SubscriptionId, rules: Rules, offset: ClockOffset) -> Self {
+    pub(super) fn new(id: SubscriptionId, rules: DeliveryRules, offset: ClockOffset) -> Self {
         Self {
             id,
             rules,
@@ -418,7 +419,7 @@ impl Reader {
 
     /// Removes expired deferrals, except for messages in `delays`, whose positions are still
     /// needed.
-    pub(super) fn prune_deferred(&mut self, now_ms: u64) {
+    pub(super) fn prune_deferrals(&mut self, now_ms: u64) {
         let delays = &self.delays;
         self.deferred.retain(|dot, (until_ms, _)| *until_ms > now_ms || delays.contains(*dot));
     }

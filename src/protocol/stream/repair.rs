@@ -137,10 +137,10 @@ impl Stream {
 
     /// Merges another replica's settlements and seal, regardless of local leases. A message that is
     /// settled on one replica is settled everywhere [F4].
-    pub fn merge_settled(&mut self, remote: &Summary, now_ms: u64) -> Vec<Change> {
+    pub fn merge_settlements(&mut self, remote: &Summary, now_ms: u64) -> Vec<Change> {
         let mut changes = Vec::new();
         if let Some(seal) = &remote.seal {
-            changes.extend(self.close(seal.clone()));
+            changes.extend(self.apply_seal(seal.clone()));
         }
         // Replicas with different subscription sets cannot compare settlements [R36].
         if remote.subscriptions != self.subscriptions.fingerprint() {
@@ -244,7 +244,7 @@ impl Stream {
 
     /// Restores the payload of a corrupt message at its local position, without resetting its age.
     /// Returns whether the message was corrupt.
-    pub(super) fn restore_corrupt(
+    pub(super) fn restore_corrupt_message(
         &mut self,
         envelope: &Arc<Envelope>,
         enqueued_at: Moment,
@@ -299,18 +299,18 @@ impl Stream {
         &self,
         remote: &Summary,
     ) -> BTreeMap<SubscriptionId, DotSet> {
-        let mut missing: BTreeMap<SubscriptionId, DotSet> = BTreeMap::new();
+        let mut outdated: BTreeMap<SubscriptionId, DotSet> = BTreeMap::new();
         for (id, states) in &remote.dead_letter_states {
             let Some(reader) = self.readers.get(id) else { continue };
             for (state, dots) in states {
                 for dot in dots.iter().filter(|dot| reader.pending.contains(*dot)) {
                     if reader.dead_letter_state(dot) < *state {
-                        missing.entry(*id).or_default().insert(dot);
+                        outdated.entry(*id).or_default().insert(dot);
                     }
                 }
             }
         }
-        missing
+        outdated
     }
 
     /// Returns up to `max` attempts of the given messages, converted for sending to another

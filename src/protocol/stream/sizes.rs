@@ -15,6 +15,7 @@ const BLOCK_LEN: u64 = 256;
 /// A block of sizes. A size of 0 means that there is no message.
 #[derive(Debug)]
 struct Block {
+    /// The number of non-zero entries in `sizes`.
     used: usize,
     sizes: Box<[u32; BLOCK_LEN as usize]>,
 }

@@ -15,7 +15,7 @@ use tertulia_base::rules::{Rule, rule_on};
 #[derive(Clone, Copy, Debug)]
 pub struct StoreLimits {
     /// The length of the deduplication window, in ms.
-    pub dedup_ms: u64,
+    pub dedup_window_ms: u64,
     /// The maximum total size of all messages, or 0 for no limit.
     pub bytes_max: u64,
     /// The maximum number of keyed messages remembered at a time.
@@ -93,7 +93,7 @@ impl Stream {
 
     /// Returns whether a message was evaluated against a subscription set that this replica does
     /// not have yet.
-    pub(super) fn is_ahead(&self, envelope: &Envelope) -> bool {
+    pub(super) fn needs_newer_subscriptions(&self, envelope: &Envelope) -> bool {
         self.kind == StreamKind::Topic && envelope.header.set_version > self.subscriptions.version
     }
 
@@ -105,11 +105,11 @@ impl Stream {
             // The message was matched against an older subscription set, so it may have missed a
             // subscription [R36].
             if self.kind == StreamKind::Topic && header.set_version < self.subscriptions.version {
-                return Err(ReplicaError::StaleSet);
+                return Err(ReplicaError::StaleSubscriptions);
             }
             // The message was matched against a newer subscription set. If it were stored now, a
             // reader that this replica does not know yet would appear to have settled it.
-            if self.is_ahead(envelope) {
+            if self.needs_newer_subscriptions(envelope) {
                 return Err(ReplicaError::Behind);
             }
             self.check_incarnation(header.dot)?;
@@ -164,7 +164,7 @@ impl Stream {
         let (header, dot) = (&envelope.header, envelope.header.dot);
         // A known message must still be stored if its payload was lost [F23].
         let sent_at = Moment::from_past(header.entered_ms(), now_ms, self.offset);
-        if self.restore_corrupt(envelope, sent_at, now_ms, changes) {
+        if self.restore_corrupt_message(envelope, sent_at, now_ms, changes) {
             return StoreVote::Stored;
         }
         if self.is_known(dot) {
@@ -190,8 +190,8 @@ impl Stream {
         let header = &envelope.header;
         let enqueued_at =
             Moment::from_replica(header.entered_ms(), retained_from_ms, now_ms, self.offset);
-        if self.is_ahead(envelope)
-            || self.restore_corrupt(envelope, enqueued_at, now_ms, changes)
+        if self.needs_newer_subscriptions(envelope)
+            || self.restore_corrupt_message(envelope, enqueued_at, now_ms, changes)
             || self.is_known(header.dot)
         {
             return false;

@@ -86,11 +86,7 @@ fn failed_and_expired_leases_requeue_at_the_back_in_order() {
         [dots[2], dots[1], dots[0]]
     );
     let counts: Vec<_> = redelivered.iter().map(|i| (i.receive_count, i.failure_count)).collect();
-    assert_eq!(
-        counts,
-        [(1, 0), (2, 1), (2, 1)],
-        "an expired lease and a failure each count once [F19]"
-    );
+    assert_eq!(counts, [(1, 0), (2, 1), (2, 1)], "an expired lease and a failure each count once");
 }
 
 #[test]
@@ -118,7 +114,7 @@ fn g5_fencing_tokens_always_increase() {
     replica.send(2);
     assert!(
         replica.receive(1, 1_000, 90_001)[0].counter > item.counter,
-        "the highest fencing token should survive a restart [F9]"
+        "the highest fencing token should survive a restart"
     );
 }
 
@@ -212,16 +208,16 @@ fn f5_seal_blocks_writes_until_newer_version() {
     let mut replica = TestReplica::new();
     replica.send(1);
     let seal = |record_version, scope| Seal { record_version, scope, name: "q".into() };
-    let changes = replica.stream.close(seal(4, SealScope::Sends));
+    let changes = replica.stream.apply_seal(seal(4, SealScope::Sends));
     replica.commit(changes);
     assert_eq!(replica.stream.check_writable(4), Err(ReplicaError::Sealed));
     assert!(!replica.receive(1, 1_000, 0).is_empty(), "receives should still work during a drain");
     assert_eq!(
-        replica.stream.close(seal(3, SealScope::All)),
+        replica.stream.apply_seal(seal(3, SealScope::All)),
         [],
         "an older seal should be ignored"
     );
-    replica.stream.close(seal(6, SealScope::All));
+    replica.stream.apply_seal(seal(6, SealScope::All));
     let op = SettleOp {
         header: op_header(6),
         reader: Q,
@@ -253,7 +249,7 @@ fn long_queue_caches_head_and_reads_tail_in_order() {
     assert_eq!(
         replica.receive(1, 1_000, 0)[0].position.0.wall_ms,
         0,
-        "the message should return to its position [F34]"
+        "the message should return to its position"
     );
 }
 
@@ -332,14 +328,14 @@ proptest! {
                 Step::Receive { max, duration_ms } => {
                     for item in replica.receive(max, duration_ms, now) {
                         let dot = item.position.1;
-                        prop_assert!(!acked.contains(&dot), "delivered after its ack");
+                        prop_assert!(!acked.contains(&dot), "a message was delivered after its ack");
                         let fence = fences.entry(dot).or_default();
                         prop_assert!(item.counter > *fence, "the fencing token did not increase");
                         *fence = item.counter;
                         let is_leased = leases.iter().any(|(other, until, is_active)| {
                             *is_active && other.position == item.position && *until > now
                         });
-                        prop_assert!(!is_leased, "two concurrent lease holders");
+                        prop_assert!(!is_leased, "a message has two concurrent lease holders");
                         leases.push((item, now + duration_ms, true));
                     }
                 }
@@ -377,7 +373,7 @@ proptest! {
             prop_assert!(unsettled.remove(&item.position.1));
             prop_assert_eq!(replica.settle(item, SettleAction::Ack, now), SettleVote::Accepted);
         }
-        prop_assert!(unsettled.is_empty(), "lost: {:?}", unsettled);
+        prop_assert!(unsettled.is_empty(), "unacknowledged messages were lost: {:?}", unsettled);
         prop_assert!(replica.is_clean(), "{:?} {:?}", replica.attempts, replica.grants);
     }
 }

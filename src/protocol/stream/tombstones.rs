@@ -107,8 +107,8 @@ impl Reader {
     /// Returns whether a settled message may have been moved to another queue after this lease.
     pub(super) fn may_have_moved_after(&self, lease: &SettleItem) -> bool {
         let dot = lease.position.1;
-        let is_last = self.settled_leases.get(dot).is_some_and(|it| it.matches(lease));
+        let is_last_lease = self.settled_leases.get(dot).is_some_and(|it| it.matches(lease));
         let fence = self.moves.fences.get(&dot).copied().unwrap_or(self.moves.max_forgotten);
-        rule_on(Rule::MovesInvalidateOldLeases) && !is_last && lease.counter < fence
+        rule_on(Rule::MovesInvalidateOldLeases) && !is_last_lease && lease.counter < fence
     }
 }

@@ -1,4 +1,5 @@
-//! The messages waiting for dispatch. The head of the queue is in memory and the rest is on disk.
+//! The in-memory window of messages that are waiting for dispatch. It holds the head of the queue,
+//! and the rest is on disk.
 
 use super::Position;
 use crate::message::envelope::StoredMessage;
@@ -55,12 +56,12 @@ impl Window {
     /// Returns `true` if no message can be taken without reading the disk.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.ready.is_empty() && !self.is_requeued_next()
+        self.ready.is_empty() && !self.is_next_message_requeued()
     }
 
     /// Returns whether a requeued message is next, because it has waited long enough or no other
     /// message is left.
-    fn is_requeued_next(&self) -> bool {
+    fn is_next_message_requeued(&self) -> bool {
         let is_last = self.ready.is_empty() && self.scanned.is_none();
         self.requeued
             .first_key_value()
@@ -158,7 +159,7 @@ impl Window {
 
     /// Takes the message at the head.
     pub(super) fn take(&mut self) -> Option<(Position, Option<StoredMessage>)> {
-        let (position, payload) = match self.is_requeued_next() {
+        let (position, payload) = match self.is_next_message_requeued() {
             true => (self.requeued.pop_first()?.1, None),
             false => self.ready.pop_first()?,
         };

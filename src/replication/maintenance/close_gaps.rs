@@ -1,5 +1,7 @@
-//! Keeps contexts small [F16]. Closes the gaps between the sequence numbers of messages forwarded
-//! over a link, and forgets past incarnations of a node once all their messages are settled.
+//! Compacts a stream's context, the set of message ids that it has seen [F16].
+//!
+//! This closes the gaps between the sequence numbers of messages forwarded over a link, and forgets
+//! past incarnations of a node once all their messages are settled.
 
 use super::Maintenance;
 use super::links::Link;
@@ -20,12 +22,18 @@ use tertulia_protocol::stream::{
 impl Maintenance {
     /// Counts the messages forwarded over a link. Once enough have accumulated, closes the gaps
     /// between their sequence numbers in the background.
-    pub(crate) fn record_copies(self: &Arc<Self>, cell: &StreamCell, link: &Link, copies: usize) {
-        let (should_close, should_prune) = cell.compaction.record_copies(link.id, copies);
+    pub(crate) fn record_forwarded_messages(
+        self: &Arc<Self>,
+        cell: &StreamCell,
+        link: &Link,
+        count: usize,
+    ) {
+        let (should_close, should_prune) =
+            cell.compaction.record_forwarded_messages(link.id, count);
         if should_close {
             let (maintenance, link) = (self.clone(), link.with_new_deadline());
             self.replica.spawn().task(Box::pin(async move {
-                // If a replica does not respond, the next batch of copies triggers a retry.
+                // If a replica does not respond, the next batch of messages triggers a retry.
                 let _ = maintenance.close_gaps(&link).await;
                 if should_prune {
                     let _ = maintenance.prune_copy_incarnations(&link).await;
@@ -45,7 +53,7 @@ impl Maintenance {
             || stream.view.replicas().into_iter().all(|node| self.coordinator.is_up(node));
         if !self.coordinator.is_dispatcher(&stream)
             || !are_all_up()
-            || !cell.compaction.should_prune_incarnations()
+            || !cell.compaction.start_pruning_if_due()
         {
             return false;
         }
@@ -68,16 +76,12 @@ impl Maintenance {
     /// Forgets past incarnations among the messages that a link has forwarded to its target.
     pub async fn prune_copy_incarnations(&self, link: &Link) -> Option<()> {
         let source = retirable_incarnations(&self.query_incarnations(&link.source, None).await?);
-        // Query the target after the source, so that all earlier copies have arrived.
-        let route = Some((link.id, 1));
-        let reports = self.query_incarnations(&link.target, route).await?;
+        // Query the target after the source, so that all messages forwarded earlier have arrived.
+        let path = Some((link.id, 1));
+        let reports = self.query_incarnations(&link.target, path).await?;
         self.mark_seen(
             &link.target,
-            incarnations_to_forget(
-                route,
-                &retirable_copy_incarnations(&source, &reports),
-                &reports,
-            ),
+            incarnations_to_forget(path, &retirable_copy_incarnations(&source, &reports), &reports),
         )
         .await;
         Some(())
@@ -86,11 +90,11 @@ impl Maintenance {
     async fn query_incarnations(
         &self,
         stream: &StreamRef,
-        route: CopyPath,
+        path: CopyPath,
     ) -> Option<Vec<IncarnationRanges>> {
         let responses = self
             .repairer
-            .query_all_strict(stream, RepairRequest::Incarnations(stream.generation, route))
+            .query_all_strict(stream, RepairRequest::Incarnations(stream.generation, path))
             .await?;
         let report = |(_, response)| match response {
             RepairResponse::Incarnations(report) => Some(report),
@@ -118,11 +122,12 @@ impl Maintenance {
             let RepairResponse::Progress(progress) = response else { return None };
             reports.push((node, progress));
         }
-        // Query the target after the source, so that all earlier copies have arrived.
+        // Query the target after the source, so that all messages forwarded earlier have arrived.
         let route = Some((link.id, 1));
-        let origin = |((node, incarnation), below)| (Origin { route, node, incarnation }, below);
+        let with_origin =
+            |((node, incarnation), below)| (Origin { route, node, incarnation }, below);
         let watermarks: Vec<(Origin, u64)> =
-            settled_watermarks(&reports).into_iter().map(origin).collect();
+            settled_watermarks(&reports).into_iter().map(with_origin).collect();
         let request = RepairRequest::Gaps(link.target.generation, watermarks.clone());
         let responses = self.repairer.query_all_strict(&link.target, request).await?;
         let required =

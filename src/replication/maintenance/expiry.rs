@@ -4,7 +4,7 @@
 //! The broker follows the same steps as a consumer: lease on a majority, act, settle [F18].
 
 use super::Maintenance;
-use crate::operations::internal_leases::{BATCH_MESSAGES, with_purpose};
+use crate::operations::internal_leases::{BATCH_MESSAGES, positions_with_purpose};
 use crate::operations::payloads::Payload;
 use crate::operations::settle::SettleOutcome;
 use crate::quorum::coordinator::StreamRef;
@@ -52,12 +52,13 @@ impl Maintenance {
         while matches!(self.coordinator.route_to_dispatcher(stream), Route::Local) {
             let stream = &stream.with_new_deadline();
             let dead_lettered =
-                self.operations.dead_letter_exhausted(&cell, stream, reader).await?;
+                self.operations.dead_letter_exhausted_messages(&cell, stream, reader).await?;
             let due = replica.decide(&cell, reader, |state, _| {
                 state.due_for_maintenance(reader, BATCH_MESSAGES)
             });
-            let expired =
-                self.expire(&cell, stream, reader, with_purpose(&due, Purpose::Expire)).await?;
+            let expired = self
+                .expire(&cell, stream, reader, positions_with_purpose(&due, Purpose::Expire))
+                .await?;
             report.dead_lettered += dead_lettered;
             report.expired += expired;
             // Messages that could not be leased are retried in the next pass if they are still due.
@@ -70,7 +71,7 @@ impl Maintenance {
                 break;
             }
         }
-        self.sweep_purged(&cell, stream).await?;
+        self.sweep_purged_rows(&cell, stream).await?;
         Ok(report)
     }
 
@@ -106,10 +107,11 @@ impl Maintenance {
                             .is_none_or(|until_ms| until_ms <= now_ms)
                 });
             });
-            let (expired_now, read_count) =
-                self.find_expired((stream, &cell), &positions, (reader, retention_ms)).await;
+            let (expired_now, read_count) = self
+                .find_expired_messages((stream, &cell), &positions, (reader, retention_ms))
+                .await;
             // One unexpired message does not end the scan, because a delayed message expires later
-            // than those around it. If a whole chunk is unexpired, so is the rest.
+            // than those around it. The scan stops once a full chunk contains no expired message.
             if expired_now.is_empty() && !positions.is_empty() && limit == BATCH_MESSAGES {
                 return Ok(expired);
             }
@@ -131,7 +133,7 @@ impl Maintenance {
     }
 
     /// Returns the expired messages among `positions`, and the number of messages that were read.
-    async fn find_expired(
+    async fn find_expired_messages(
         &self,
         (stream, cell): (&StreamRef, &StreamCell),
         positions: &[Position],
@@ -139,7 +141,7 @@ impl Maintenance {
     ) -> (Vec<Position>, usize) {
         let payloads =
             self.operations.read_payloads(stream, positions.to_vec(), RECEIVE_BYTES_MAX).await;
-        let if_expired = |(position, payload): (&Position, Payload)| match payload {
+        let position_if_expired = |(position, payload): (&Position, Payload)| match payload {
             Payload::Found(message) => {
                 self.replica.has_expired(cell, retention, &message).then_some(*position)
             }
@@ -150,7 +152,7 @@ impl Maintenance {
             Payload::Skipped => None,
         };
         let read_count = payloads.len();
-        (positions.iter().zip(payloads).filter_map(if_expired).collect(), read_count)
+        (positions.iter().zip(payloads).filter_map(position_if_expired).collect(), read_count)
     }
 
     /// Drops expired messages, or dead-letters them if the queue is configured to. Returns how many
@@ -163,7 +165,7 @@ impl Maintenance {
         mut positions: Vec<Position>,
     ) -> Result<u64, ReplicaError> {
         let mut dead_lettered = 0;
-        if settings::dead_letters_expired(self.replica.catalog(), stream.generation) {
+        if settings::should_dead_letter_expired(self.replica.catalog(), stream.generation) {
             let live = cell.decide(|state| {
                 let is_live = |at: &mut Position| {
                     state.attempt(reader, at.1).is_none_or(|it| it.dead_letter.is_none())
@@ -187,7 +189,7 @@ impl Maintenance {
     }
 
     /// Deletes the rows of purged messages and removed readers, in chunks.
-    async fn sweep_purged(
+    async fn sweep_purged_rows(
         &self,
         cell: &Arc<StreamCell>,
         stream: &StreamRef,

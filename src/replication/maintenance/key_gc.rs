@@ -1,7 +1,9 @@
-//! Garbage collection of deduplication keys. A keyed message is forgotten once its deduplication
-//! window has expired and *every* replica has settled it. Otherwise a replica that missed the ack
-//! would restore the message on the replicas that forgot it [F1]. A message forwarded over a link
-//! is forgotten only once its original is settled too [F17].
+//! Garbage collection of deduplication keys.
+//!
+//! A keyed message is forgotten once its deduplication window has expired and *every* replica has
+//! settled it. Otherwise a replica that missed the ack would restore the message on the replicas
+//! that forgot it [F1]. A message forwarded over a link is forgotten only once its original is
+//! settled too [F17].
 
 use super::Maintenance;
 use crate::quorum::coordinator::StreamRef;
@@ -34,37 +36,37 @@ impl Maintenance {
                 continue;
             }
             task.start_run();
-            self.collect_keys().await;
+            self.gc_dedup_keys().await;
             task.finish_run(0, None);
         }
     }
 
     /// Forgets the keyed messages that are expired and settled on every replica, in all loaded
     /// streams.
-    pub async fn collect_keys(&self) {
+    pub async fn gc_dedup_keys(&self) {
         for cell in self.replica.cells_needing_maintenance() {
             if let Some(stream) = self.coordinator.find_stream(cell.generation) {
-                self.collect_stream_keys(&stream, &cell).await;
-                self.collect_copy_keys(&stream, &cell).await;
+                self.gc_sender_keys(&stream, &cell).await;
+                self.gc_forwarded_message_keys(&stream, &cell).await;
             }
         }
     }
 
-    async fn collect_stream_keys(&self, stream: &StreamRef, cell: &Arc<StreamCell>) {
+    async fn gc_sender_keys(&self, stream: &StreamRef, cell: &Arc<StreamCell>) {
         // Scan only once per round. Many of the messages may still be unsettled, so a second scan
         // would return them again.
         let ids = self.replica.with_state(cell, |state, now_ms| {
             state.retirable_keys(now_ms, GRACE_MS, KEYS_PER_STREAM_MAX)
         });
         for chunk in ids.chunks(KEYS_PER_REQUEST) {
-            if self.collect_chunk(stream, cell, chunk).await.is_none() {
+            if self.forget_expired_keys(stream, cell, chunk).await.is_none() {
                 return;
             }
         }
     }
 
     /// Forgets forwarded messages whose originals are settled on every replica of the source [F17].
-    async fn collect_copy_keys(&self, stream: &StreamRef, cell: &Arc<StreamCell>) {
+    async fn gc_forwarded_message_keys(&self, stream: &StreamRef, cell: &Arc<StreamCell>) {
         let replica = &self.replica;
         // Skip an unresponsive source until the next round, so that it does not delay the other
         // sources.
@@ -88,10 +90,11 @@ impl Maintenance {
                         unresponsive.insert(source.0);
                         break;
                     };
-                    let expired = replica
-                        .with_state(cell, |state, now_ms| state.record_originals(&reports, now_ms));
+                    let expired = replica.with_state(cell, |state, now_ms| {
+                        state.record_original_checks(&reports, now_ms)
+                    });
                     if !expired.is_empty()
-                        && self.collect_chunk(stream, cell, &expired).await.is_none()
+                        && self.forget_expired_keys(stream, cell, &expired).await.is_none()
                     {
                         return;
                     }
@@ -117,7 +120,7 @@ impl Maintenance {
                 let request = RepairRequest::NotPending(stream, reader, dots);
                 self.confirm_on_all(&source, request, copies.len()).await?
             }
-            // A deleted source sends no more copies.
+            // A deleted source cannot forward the messages again.
             None => vec![true; copies.len()],
         };
         Some(copies.iter().map(|(id, _)| *id).zip(are_settled).collect())
@@ -144,7 +147,7 @@ impl Maintenance {
 
     /// Forgets those of `ids` that are expired and settled on every replica. Returns `None` if that
     /// could not be determined or the write failed.
-    async fn collect_chunk(
+    async fn forget_expired_keys(
         &self,
         stream: &StreamRef,
         cell: &Arc<StreamCell>,

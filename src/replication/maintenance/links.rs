@@ -70,9 +70,9 @@ struct LinkCopy {
 }
 
 impl Maintenance {
-    /// Forwards messages that were left behind in the source, like [`Maintenance::forward`]. Skips
-    /// a keyed message until a majority stores it, because it may still lose its key to another
-    /// message.
+    /// Like [`Maintenance::forward`], but for messages that an earlier attempt left in the source.
+    /// A keyed message is skipped until a majority stores it, because a conflicting message may
+    /// still win its deduplication key.
     ///
     /// # Errors
     /// See [`Maintenance::forward`].
@@ -103,7 +103,7 @@ impl Maintenance {
         positions: Vec<Position>,
     ) -> Result<usize, ReplicaError> {
         let cell = self.replica.cell(link.source.generation).await?;
-        let eligible = self.filter_movable(link, &cell, &positions).await?;
+        let eligible = self.filter_movable_messages(link, &cell, &positions).await?;
         let positions: Vec<Position> = eligible.iter().map(|(position, _)| *position).collect();
         let reasons = match link.provenance {
             Provenance::DeadLetter(_) => {
@@ -146,14 +146,14 @@ impl Maintenance {
             pending = rest;
         }
         if moved > 0 {
-            self.record_copies(&cell, link, moved);
+            self.record_forwarded_messages(&cell, link, moved);
         }
         result.map(|()| moved)
     }
 
     /// Returns the messages among `positions` that the link may move now, in order, each with its
     /// dead-letter record if it is dead.
-    async fn filter_movable(
+    async fn filter_movable_messages(
         &self,
         link: &Link,
         cell: &Arc<StreamCell>,
@@ -172,7 +172,7 @@ impl Maintenance {
         // Sync before forwarding ordered messages, because this replica may have missed an older
         // message of the same group [F25].
         let is_ordered =
-            replica.decide(cell, reader, |state, _| state.is_any_ordered(reader, positions));
+            replica.decide(cell, reader, |state, _| state.needs_group_order(reader, positions));
         if is_ordered && !self.repairer.sync_with_quorum(&link.source, Instant::now()).await {
             return Err(ReplicaError::Behind);
         }
@@ -221,7 +221,7 @@ impl Maintenance {
             }
             if copies.len() == count
                 && cell.decide(|state| {
-                    state.is_any_ordered(link.reader, &[position])
+                    state.needs_group_order(link.reader, &[position])
                         && state.is_pending(link.reader, position.1)
                 })
             {
@@ -230,7 +230,7 @@ impl Maintenance {
         }
         if has_loop {
             let stream = link.source.generation;
-            tracing::warn!(%stream, "skipped messages that exceeded the link hop limit");
+            tracing::warn!(%stream, limit = LINK_HOPS_MAX, "skipped messages that exceeded the link hop limit; check for a forwarding loop");
         }
         copies
     }
@@ -368,12 +368,12 @@ impl Maintenance {
             }
         };
         let plaintext = content.to_bytes();
-        let route = if rule_on(Rule::CopyIdsDeriveFromSource) {
+        let link_id = if rule_on(Rule::ForwardedIdsDeriveFromSource) {
             link.id
         } else {
             LinkId(self.coordinator.rng().bytes())
         };
-        let dot = source.dot.derive_copy(route, hop);
+        let dot = source.dot.derive_copy(link_id, hop);
         let is_dead_letter = matches!(link.provenance, Provenance::DeadLetter(_));
         // Only a keyed copy references its original. A sequenced copy's dot already identifies it.
         let original = dot.key().map(|_| {
@@ -408,7 +408,7 @@ impl Maintenance {
     ///
     /// # Errors
     /// Returns [`ReplicaError`] if the stream is deleted or unreadable.
-    pub async fn scan_movable(
+    pub async fn scan_movable_messages(
         &self,
         link: &Link,
         mut after: Option<Position>,

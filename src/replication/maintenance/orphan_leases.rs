@@ -1,5 +1,5 @@
-//! Checks old grants against the other replicas. A grant that never reached a majority would
-//! otherwise hide its messages until it expires [F10].
+//! Finds and drops orphaned grants, which are leases that this replica granted but a majority did
+//! not. Such a grant would otherwise hide its messages until it expires [F10].
 
 use super::Maintenance;
 use crate::quorum::coordinator::StreamRef;
@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tertulia_base::ids::{NodeId, RequesterId, SubscriptionId};
-use tertulia_base::limits::ORPHAN_CHECK_AGE;
+use tertulia_base::limits::GRANT_CHECK_AGE;
 use tertulia_base::tasks::Task;
 use tertulia_protocol::lease::LeaseState;
 use tertulia_protocol::op::{OpHeader, ReplicaError, Request, Response};
@@ -68,12 +68,12 @@ impl Maintenance {
     /// Runs the background task that periodically checks old grants. Never returns.
     pub async fn run_grant_checks(self: Arc<Self>, task: Task) {
         loop {
-            tokio::time::sleep(ORPHAN_CHECK_AGE / 2).await;
+            tokio::time::sleep(GRANT_CHECK_AGE / 2).await;
             if !self.coordinator.layouts().is_voter() {
                 continue;
             }
             task.start_run();
-            self.check_grants(ORPHAN_CHECK_AGE).await;
+            self.check_grants(GRANT_CHECK_AGE).await;
             task.finish_run(0, None);
         }
     }
@@ -173,12 +173,13 @@ impl Maintenance {
             .filter_map(parse)
             .collect();
         for (i, ballot) in ballots.iter().enumerate() {
-            let if_rejected = |(node, flags): &(NodeId, Vec<bool>)| {
+            let node_if_rejected = |(node, flags): &(NodeId, Vec<bool>)| {
                 (flags.get(i) == Some(&true)).then_some(*node)
             };
-            let rejected_by: BTreeSet<NodeId> = responses.iter().filter_map(if_rejected).collect();
+            let rejected_by: BTreeSet<NodeId> =
+                responses.iter().filter_map(node_if_rejected).collect();
             if is_read_quorum(&stream.view, &rejected_by) {
-                self.drop_orphan(cell, reader, *ballot);
+                self.drop_orphaned_grant(cell, reader, *ballot);
             } else {
                 // The grant stays, because another replica may have the lease too. If a replica did
                 // not respond, the grant is checked again later.
@@ -189,7 +190,7 @@ impl Maintenance {
         }
     }
 
-    fn drop_orphan(
+    fn drop_orphaned_grant(
         &self,
         cell: &Arc<StreamCell>,
         reader: SubscriptionId,
@@ -200,7 +201,7 @@ impl Maintenance {
             return;
         };
         metrics::counter!("tertulia_orphan_leases_total").increment(1);
-        tracing::info!(stream = %cell.generation, "dropped orphan lease [F10]");
+        tracing::info!(stream = %cell.generation, "released a lease that was never granted by a majority of replicas");
         // No need to await the ticket, because any dependent change is committed after this one.
         let _ticket = replica.decide(cell, reader, |stream, now_ms| {
             let changes = stream.drop_grant(reader, ballot, now_ms);

@@ -78,6 +78,7 @@ pub struct BrowsePage {
 struct MessageStatus {
     position: Position,
     state: MessageState,
+    /// The receive count and the failure count.
     counts: (u32, u32),
     lease_expires_at_ms: Option<u64>,
     due_ms: Option<u64>,
@@ -119,7 +120,7 @@ fn read_statuses(
 }
 
 impl MessageStatus {
-    fn into_message(
+    fn into_snapshot(
         self,
         stored: &StoredMessage,
         content: Content,
@@ -313,7 +314,8 @@ impl Operations {
         let positions: Vec<Position> = found.iter().map(|status| status.position).collect();
         let (payloads, _permit) = self.read_with_permit(stream, positions, options.bytes_max).await;
         if payloads.is_empty() && !found.is_empty() {
-            // The first read failed. An empty page without a cursor would look like the end of the queue.
+            // The first read failed. Return an error, because an empty page without a cursor would
+            // look like the end of the queue.
             self.replica.check_healthy(stream.generation)?;
             return Err(ReplicaError::Stopping);
         }
@@ -338,7 +340,7 @@ impl Operations {
             if let Some((stored, content)) = decrypted {
                 let expires_at_ms =
                     cell.decide(|state| state.expires_at_ms(reader, &stored, retention_ms));
-                page.items.push(status.into_message(&stored, content, now_ms, expires_at_ms));
+                page.items.push(status.into_snapshot(&stored, content, now_ms, expires_at_ms));
             } else {
                 self.replica.mark_message_corrupt(cell, position);
                 has_corrupt |= cell.decide(|state| state.is_corrupt(position));
@@ -398,7 +400,7 @@ impl Operations {
             return if is_unsettled { Err(ReplicaError::Behind) } else { Ok(None) };
         };
         let expires_at_ms = cell.decide(|state| state.expires_at_ms(reader, &stored, retention_ms));
-        let mut messages = vec![status.into_message(&stored, content, now_ms, expires_at_ms)];
+        let mut messages = vec![status.into_snapshot(&stored, content, now_ms, expires_at_ms)];
         self.add_reasons(&cell, stream, reader, &mut messages).await;
         Ok(messages.pop())
     }

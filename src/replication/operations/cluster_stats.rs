@@ -13,7 +13,7 @@ use std::cmp::Reverse;
 use std::sync::{Arc, Mutex, PoisonError};
 use tertulia_base::env::blocking;
 use tertulia_base::ids::{Generation, NodeId, SubscriptionId};
-use tertulia_base::limits::{PEER_STATS_TIMEOUT, STATS_READERS_MAX};
+use tertulia_base::limits::{PEER_STATS_TIMEOUT, STATS_ENTRIES_MAX};
 use tokio::time::Instant;
 
 /// The stats of a queue or subscription on one replica.
@@ -46,12 +46,12 @@ impl Operations {
     /// Returns the stats of all loaded readers, largest backlog first. The result is cached long
     /// enough that counting uses at most 5% of a core.
     #[must_use]
-    pub fn count_loaded(&self) -> Arc<[ReaderStats]> {
+    pub fn loaded_reader_stats(&self) -> Arc<[ReaderStats]> {
         let mut cache = self.stats_cache.0.lock().unwrap_or_else(PoisonError::into_inner);
         let started_at = Instant::now();
         cache.take_if(|(expires_at, _)| *expires_at <= started_at);
         let count = || {
-            let counts = self.count_uncached().into();
+            let counts = self.compute_reader_stats().into();
             (started_at + 20 * started_at.elapsed(), counts)
         };
         cache.get_or_insert_with(count).1.clone()
@@ -63,7 +63,7 @@ impl Operations {
         self.stats_cache.0.lock().unwrap_or_else(PoisonError::into_inner).take();
     }
 
-    fn count_uncached(&self) -> Vec<ReaderStats> {
+    fn compute_reader_stats(&self) -> Vec<ReaderStats> {
         let mut readers = Vec::new();
         for cell in self.replica.loaded_cells() {
             let stream = self.coordinator.find_stream(cell.generation);
@@ -78,7 +78,7 @@ impl Operations {
             for id in cell.inspect(|state| state.readers()) {
                 let (counts, oldest_sent_ms, arrivals) = cell.inspect(|state| {
                     let oldest_sent_ms = state.oldest_sent_ms(id, is_dispatcher);
-                    (state.counts(id), oldest_sent_ms, state.arrivals(id, is_dispatcher))
+                    (state.counts(id), oldest_sent_ms, state.sample_arrivals(id, is_dispatcher))
                 });
                 let dead = counts.dead + counts.failed;
                 readers.push(ReaderStats {
@@ -102,12 +102,12 @@ impl Operations {
     }
 
     /// Returns the stats that this node reports to its peers. They cover the readers that it
-    /// dispatches, limited to the [`STATS_READERS_MAX`] with the largest backlogs.
-    pub(crate) async fn count_dispatched(self: &Arc<Self>) -> Vec<ReaderStats> {
+    /// dispatches, limited to the [`STATS_ENTRIES_MAX`] with the largest backlogs.
+    pub(crate) async fn dispatched_reader_stats(self: &Arc<Self>) -> Vec<ReaderStats> {
         let operations = self.clone();
         let count = move || {
-            let readers = operations.count_loaded();
-            readers.iter().filter(|it| it.is_dispatcher).take(STATS_READERS_MAX).copied().collect()
+            let readers = operations.loaded_reader_stats();
+            readers.iter().filter(|it| it.is_dispatcher).take(STATS_ENTRIES_MAX).copied().collect()
         };
         blocking(&**self.replica.spawn(), count).await
     }
@@ -125,7 +125,7 @@ impl Operations {
         let mut peers: Vec<NodeId> = self.coordinator.layouts().peers().into_iter().collect();
         peers.retain(|node| self.coordinator.is_up(*node));
         let (local, remote) =
-            tokio::join!(self.count_dispatched(), join_all(peers.into_iter().map(query)));
+            tokio::join!(self.dispatched_reader_stats(), join_all(peers.into_iter().map(query)));
         remote.into_iter().flatten().chain([(self.replica.node(), local)]).collect()
     }
 }

@@ -92,8 +92,8 @@ impl CoalescedSend {
 }
 
 impl Coalesce for CoalescedSend {
-    /// The stream, and whether the send has keys. Sends with keys get their own lane, because a
-    /// replica with too many keys rejects an entire request.
+    /// The stream, and whether the send has deduplication keys. Such sends get their own lane,
+    /// because a replica that has reached its limit on keys rejects an entire request.
     type Lane = (Generation, bool);
     type Outcome = Vec<StoreOutcome>;
 
@@ -186,8 +186,8 @@ impl Coalesce for CoalescedSettlement {
     }
 }
 
-/// A receive without a key, running on the client's node. Several are merged into one receive,
-/// whose messages are then distributed among them.
+/// A receive without an idempotency key, running on the client's node. Several are merged into one
+/// receive, whose messages are then distributed among them.
 pub(super) struct CoalescedReceive {
     pub(super) operations: Arc<Operations>,
     pub(super) stream: StreamRef,

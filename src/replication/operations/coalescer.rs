@@ -111,10 +111,10 @@ impl<R: Coalesce> Coalescer<R> {
 /// view [F20, R3], and their remaining times must be within a factor of two. If the request joins,
 /// the batch takes the earlier deadline [R54].
 fn try_join(batch: &mut StreamRef, next: &StreamRef) -> bool {
-    let (batch_left, next_left) = (batch.deadline.remaining(), next.deadline.remaining());
+    let (batch_remaining, next_remaining) = (batch.deadline.remaining(), next.deadline.remaining());
     let fits = batch.header() == next.header()
-        && batch_left.min(next_left) >= batch_left.max(next_left) / 2;
-    if fits && next_left < batch_left {
+        && batch_remaining.min(next_remaining) >= batch_remaining.max(next_remaining) / 2;
+    if fits && next_remaining < batch_remaining {
         batch.deadline = next.deadline;
     }
     fits

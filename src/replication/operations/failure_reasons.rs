@@ -70,7 +70,7 @@ impl Operations {
         let decrypt = |(dot, ciphertext): (&Dot, Option<Bytes>)| {
             let plaintext = decrypt_reason(&stream.key, dot, &aad, &ciphertext?);
             if plaintext.is_none() {
-                tracing::error!(stream = %generation, %dot, "failed to decrypt failure reason");
+                tracing::error!(stream = %generation, internal_id = %dot, "failed to decrypt the failure reason of a dead letter; omitting the reason");
             }
             String::from_utf8(plaintext?).ok().map(Reason)
         };

@@ -53,8 +53,9 @@ impl Operations {
     }
 
     /// Forwards a send to the first of `nodes` that can run it. If a node does not respond, the
-    /// next one is tried only if all messages have keys and their deduplication window outlasts the
-    /// operation. In that case `may_be_stored` is set.
+    /// next one is tried only if all messages have deduplication keys that stay valid for the whole
+    /// operation. In that case `may_be_stored` is set, because the first node may have run the
+    /// send.
     ///
     /// # Errors
     /// Fails if none of the nodes could run the send. Another replica may still run it.
@@ -67,7 +68,8 @@ impl Operations {
         may_be_stored: &mut bool,
     ) -> Result<Vec<StoreOutcome>, ReplicaError> {
         let same_for_all = |outcome: StoreOutcome| Ok(vec![outcome; messages.len()]);
-        let window_ms = self.replica.bounds(stream.generation).map_or(0, |(_, it)| it.dedup_ms);
+        let window_ms =
+            self.replica.bounds(stream.generation).map_or(0, |(_, it)| it.dedup_window_ms);
         let is_repeatable = messages.iter().all(NewMessage::has_key)
             && Duration::from_millis(window_ms) >= 2 * OPERATION_TIMEOUT;
         let timeout = if is_repeatable && !all_replicas { DISPATCH_TIMEOUT } else { Duration::MAX };

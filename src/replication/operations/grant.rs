@@ -50,8 +50,9 @@ impl Operations {
             return Err(ReceiveError::Contended);
         }
         let mut records = dead_letter_records(&cell, options, &op).into_iter();
-        // Return the messages that this replica does not grant to the queue, regardless of the
-        // other votes. They have no local lease, so no lease expiry would requeue them.
+        // Leave only the messages that this replica did not grant in `picked`, which requeues them
+        // on drop. They have no local lease, so no lease expiry would requeue them, regardless of
+        // the other votes.
         let mut is_granted = votes.iter().map(|vote| matches!(vote, LeaseVote::Granted { .. }));
         decrypted.picked.messages.retain(|_| is_granted.next() != Some(true));
         let lease = |m: &DecryptedMessage| Lease {
@@ -120,8 +121,8 @@ impl Operations {
                         tallies.iter_mut().for_each(|tally| tally.record_lost(node));
                     }
                 }
-                // The tallies may be final before a majority has responded, but the result also
-                // depends on whether one does.
+                // Also wait until it is known whether a majority has responded. The tallies may be
+                // final earlier, but the receive fails without a majority.
                 voters.outcome().is_some() && tallies.iter().all(|tally| tally.outcome().is_some())
             })
             .await;

@@ -35,7 +35,7 @@ struct LeaseRound {
 
 impl Operations {
     /// Dead-letters messages that have failed too often, and returns how many.
-    pub(crate) async fn dead_letter_exhausted(
+    pub(crate) async fn dead_letter_exhausted_messages(
         self: &Arc<Self>,
         cell: &Arc<StreamCell>,
         stream: &StreamRef,
@@ -49,7 +49,7 @@ impl Operations {
             .lease_internal(
                 stream,
                 reader,
-                with_purpose(&due, Purpose::DeadLetter),
+                positions_with_purpose(&due, Purpose::DeadLetter),
                 Purpose::DeadLetter,
             )
             .await?;
@@ -150,13 +150,13 @@ impl Operations {
         };
         let mut leases: Vec<_> =
             positions.iter().map(|position| (ack(position), voters.clone())).collect();
-        let (mut error, mut highest) = (None, 0);
+        let (mut error, mut highest_counter) = (None, 0);
         let local = self.coordinator.local_vote(request.clone());
         self.coordinator
             .broadcast(stream, QuorumRequest::new(request), local, |node, response| {
                 if let Ok(Response::Leased(votes)) = response {
                     voters.record_yes(node);
-                    highest = highest.max(count_votes(&mut leases, node, &votes));
+                    highest_counter = highest_counter.max(count_votes(&mut leases, node, &votes));
                 } else {
                     if let Ok(Response::Rejected(rejection)) = response {
                         error = Some(rejection);
@@ -169,7 +169,7 @@ impl Operations {
             })
             .await;
         // The next ballot must exceed the highest that other replicas have seen.
-        cell.decide(|state| state.raise_counter(reader, highest));
+        cell.decide(|state| state.raise_counter(reader, highest_counter));
         let (won, lost): (Vec<_>, Vec<_>) =
             leases.into_iter().partition(|(_, tally)| tally.has_quorum());
         let won = won.into_iter().map(|(ack, _)| ack).collect();
@@ -177,12 +177,21 @@ impl Operations {
             .into_iter()
             .map(|(ack, _)| SettleItem { action: SettleAction::Withdraw, ..ack })
             .collect();
-        Ok(LeaseRound { won, lost, error, is_outbid: highest > 0, has_quorum: voters.has_quorum() })
+        Ok(LeaseRound {
+            won,
+            lost,
+            error,
+            is_outbid: highest_counter > 0,
+            has_quorum: voters.has_quorum(),
+        })
     }
 }
 
 /// Returns the positions of the due messages that have the given purpose.
-pub(crate) fn with_purpose(due: &[(Position, Purpose)], filter: Purpose) -> Vec<Position> {
+pub(crate) fn positions_with_purpose(
+    due: &[(Position, Purpose)],
+    filter: Purpose,
+) -> Vec<Position> {
     due.iter().filter(|(_, purpose)| *purpose == filter).map(|(position, _)| *position).collect()
 }
 

@@ -1,8 +1,9 @@
-//! A repeated keyed receive returns the messages that its first attempt leased [F26]. A lost
-//! response therefore wastes no lease, even if the node that served the first attempt is down.
+//! Makes a receive with an idempotency key safe to retry [F26].
 //!
-//! The retry queries a majority, which overlaps the majority that granted the leases. The leases it
-//! finds are then extended, again by a majority.
+//! A retry returns the messages that the first attempt leased. A lost response therefore wastes no
+//! lease, even if the node that served the first attempt is down. The retry queries a majority,
+//! which overlaps the majority that granted the leases. The leases it finds are then extended,
+//! again by a majority.
 
 use super::Operations;
 use super::payloads::Payload;
@@ -54,7 +55,7 @@ impl Operations {
             return Ok(None);
         };
         let leased = self.query_leases(stream, reader, requester).await?;
-        self.fetch_missing(cell, stream, &leased).await;
+        self.fetch_missing_messages(cell, stream, &leased).await;
         // Each replica may store a keyed message under a different timestamp, so use the local
         // position.
         let localize = |attempt: Attempt| {
@@ -131,7 +132,12 @@ impl Operations {
     }
 
     /// Pulls the leased messages that this replica is missing.
-    async fn fetch_missing(&self, cell: &Arc<StreamCell>, stream: &StreamRef, leased: &[Attempt]) {
+    async fn fetch_missing_messages(
+        &self,
+        cell: &Arc<StreamCell>,
+        stream: &StreamRef,
+        leased: &[Attempt],
+    ) {
         let has_missing = || {
             cell.decide(|state| leased.iter().any(|attempt| !state.is_known(attempt.position.1)))
         };

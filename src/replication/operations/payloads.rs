@@ -24,9 +24,9 @@ impl Operations {
         let (bytes_max, count) = (options.bytes_max, picked.messages.len());
         let (now_ms, retention) =
             (self.replica.service_clock().now_ms(), (options.reader, options.retention_ms));
-        let missing: Vec<Position> =
+        let uncached: Vec<Position> =
             picked.messages.iter().filter(|(_, e)| e.is_none()).map(|(p, _)| *p).collect();
-        let (payloads, _permit) = self.read_with_permit(stream, missing, bytes_max).await;
+        let (payloads, _permit) = self.read_with_permit(stream, uncached, bytes_max).await;
         let mut payloads = payloads.into_iter();
         let (mut messages, mut bytes) = (Vec::with_capacity(picked.messages.len()), 0);
         let mut rest = Vec::new();

@@ -206,7 +206,7 @@ impl Operations {
         // dead-letter them now.
         let mut dead_lettered = 0;
         loop {
-            match self.dead_letter_exhausted(&cell, stream, reader).await? {
+            match self.dead_letter_exhausted_messages(&cell, stream, reader).await? {
                 0 => break,
                 count => dead_lettered += count,
             }

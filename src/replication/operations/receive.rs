@@ -190,8 +190,8 @@ impl Operations {
         stream: &StreamRef,
         options: &ReceiveOptions,
     ) -> Result<LeasedBatch, ReceiveError> {
-        let renewed = self.coordinator.with_current_view(stream);
-        let stream = &*renewed;
+        let current = self.coordinator.with_current_view(stream);
+        let stream = &*current;
         self.coordinator.preload(stream).await;
         if let Route::Remote(nodes) = self.coordinator.route_to_dispatcher(stream) {
             if let Some(received) = self.forward_receive(nodes, stream, options).await {
@@ -212,8 +212,8 @@ impl Operations {
         received
     }
 
-    /// Returns the id for one attempt of a receive [F9]. All attempts of a keyed request share part
-    /// of the id.
+    /// Returns the id for one attempt of a receive [F9]. All attempts with the same idempotency key
+    /// share part of the id.
     pub(crate) fn requester_id(&self, options: &ReceiveOptions) -> RequesterId {
         match options.requester {
             Some(request) => request.new_attempt(self.coordinator.rng()),
@@ -236,7 +236,7 @@ impl Operations {
             return Ok(batch);
         }
         let mut checked_at = tokio::time::Instant::now();
-        let (mut is_confirmed, mut losses) = (false, 0);
+        let (mut is_confirmed, mut lost_attempts) = (false, 0);
         if options.max == 0 {
             // Delivery is paused, so skip the search.
             return Ok(self.empty_batch(stream, options));
@@ -245,8 +245,8 @@ impl Operations {
             if stream.deadline.remaining().is_zero() {
                 return Err(ReceiveError::NoQuorum);
             }
-            let renewed = self.coordinator.with_current_view(stream);
-            let stream = &*renewed;
+            let current = self.coordinator.with_current_view(stream);
+            let stream = &*current;
             let picked = self.pick(&cell, stream, options).await?;
             let has_picked = !picked.messages.is_empty();
             let decrypted = self.decrypt_batch(picked, stream, options).await;
@@ -260,11 +260,11 @@ impl Operations {
                 }
                 // Back off, because other replicas have newer state for these messages or other
                 // receives are competing for them [R25, F27].
-                losses += 1;
-                if losses == CONTENDED_ATTEMPTS_MAX {
+                lost_attempts += 1;
+                if lost_attempts == CONTENDED_ATTEMPTS_MAX {
                     return Err(ReceiveError::Contended);
                 }
-                let backoff_ms = (BACKOFF_MS << losses).min(BACKOFF_MAX_MS);
+                let backoff_ms = (BACKOFF_MS << lost_attempts).min(BACKOFF_MAX_MS);
                 let jitter = self.coordinator.rng().below(backoff_ms);
                 tokio::time::sleep(Duration::from_millis(jitter)).await;
                 (is_confirmed, checked_at) = (false, tokio::time::Instant::now());
@@ -308,7 +308,7 @@ impl Operations {
                 }
                 let max = options.max.min(capacity);
                 if side == Side::Dead {
-                    return Ok((state.pick_dead(reader, max), false));
+                    return Ok((state.pick_dead_letters(reader, max), false));
                 }
                 let messages = state.pick(reader, max, now_ms);
                 let needs_refill = messages.is_empty() && state.unread_after(reader).is_some();

@@ -26,7 +26,7 @@ const LEASE_QUERY_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Default)]
 pub(crate) struct VoteHints {
     /// The highest counter that other replicas have seen.
-    highest: u64,
+    highest_counter: u64,
     /// Messages that have failed too often according to other replicas.
     exhausted: BTreeMap<Dot, Failures>,
     /// Messages whose keys other replicas have assigned to a conflicting message [F2].
@@ -43,7 +43,9 @@ pub(crate) struct VoteHints {
 impl VoteHints {
     pub(crate) fn record(&mut self, node: NodeId, position: Position, vote: LeaseVote) {
         match vote {
-            LeaseVote::LowBallot { above } => self.highest = self.highest.max(above),
+            LeaseVote::LowBallot { above } => {
+                self.highest_counter = self.highest_counter.max(above)
+            }
             LeaseVote::Exhausted { failures } => {
                 let known = self.exhausted.entry(position.1).or_default();
                 *known = failures.max(*known);
@@ -64,15 +66,21 @@ impl VoteHints {
 
 impl Operations {
     /// Applies the hints from rejected votes. The next ballot will exceed the highest that other
-    /// replicas have seen. Messages that they report as exhausted will be dead-lettered. Messages
-    /// whose content differs on another replica are scheduled for repair. Unless they were leased,
-    /// they are skipped until then.
+    /// replicas have seen, and messages reported as exhausted will be dead-lettered. A message
+    /// whose content differs on another replica is scheduled for repair. If this receive did not
+    /// lease it, it is also skipped until repair has had time to run.
     ///
     /// If nothing was leased, this replica first catches up with its peers. After being offline, it
     /// would otherwise pick the same messages repeatedly and never reach those behind them.
     pub(crate) async fn apply_hints(&self, batch: &LeasedBatch, hints: VoteHints) {
-        let VoteHints { highest, exhausted, mut contested, mut leased, mut delayed, is_behind } =
-            hints;
+        let VoteHints {
+            highest_counter,
+            exhausted,
+            mut contested,
+            mut leased,
+            mut delayed,
+            is_behind,
+        } = hints;
         let (replica, reader) = (&self.replica, batch.reader);
         if !contested.is_empty() {
             replica.repair_queue().mark_changed(batch.stream.generation);
@@ -85,7 +93,7 @@ impl Operations {
         let Ok(cell) = replica.cell(batch.stream.generation).await else { return };
         let now_ms = replica.service_clock().now_ms();
         cell.decide(|state| {
-            state.raise_counter(reader, highest);
+            state.raise_counter(reader, highest_counter);
             for (dot, failures) in exhausted {
                 state.raise_failures(reader, dot, failures);
             }

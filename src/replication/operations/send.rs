@@ -36,7 +36,7 @@ pub struct Sender {
 /// Identifies repeated attempts to store the same message.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Dedup {
-    /// The sender's key, valid for the stream's deduplication window [F1].
+    /// The sender's idempotency key, valid for the stream's deduplication window [F1].
     Key(DedupKey),
     /// The id of a message copied from another stream, valid as long as its original may be copied
     /// again [F17].
@@ -135,10 +135,10 @@ impl Operations {
                 .map(|_| StoreOutcome::NotStored(ReplicaError::DiskFull))
                 .collect();
         }
-        // The dispatcher preserves the order within a group [F25], and resolves races for a
-        // key [F2].
-        let is_ordered = messages.iter().any(|it| it.content.group.is_some() || it.has_key());
-        let route = match is_ordered {
+        // Send grouped and keyed messages through the dispatcher, which preserves the order within
+        // a group [F25] and resolves races for a deduplication key [F2].
+        let needs_dispatcher = messages.iter().any(|it| it.content.group.is_some() || it.has_key());
+        let route = match needs_dispatcher {
             true => self.coordinator.route_to_dispatcher(stream),
             false => self.coordinator.route_to_replica(stream),
         };
@@ -232,7 +232,7 @@ impl Operations {
         for _ in 0..FILTER_ATTEMPTS_MAX {
             match self.originate(stream, messages).await {
                 // The subscriptions have changed, so evaluate the filters again.
-                Err(ReplicaError::StaleSet) => {}
+                Err(ReplicaError::StaleSubscriptions) => {}
                 Err(error) => return Err(error),
                 Ok(local_vote) => {
                     let mut outcomes =
@@ -242,7 +242,7 @@ impl Operations {
                 }
             }
         }
-        Err(ReplicaError::StaleSet)
+        Err(ReplicaError::StaleSubscriptions)
     }
 
     /// Sets each duplicate's `matched` to the number of subscriptions that received the first
@@ -277,7 +277,9 @@ impl Operations {
             return Err(ReplicaError::Overloaded);
         }
         let (set_version, matched) = match is_topic.then(|| cell.routes()) {
-            Some(routes) => (routes.set().version, match_readers(&routes, &messages).await),
+            Some(routes) => {
+                (routes.subscriptions().version, match_readers(&routes, &messages).await)
+            }
             None => (0, vec![Vec::new(); messages.len()]),
         };
         let plaintexts: Vec<Vec<u8>> = messages.iter().map(|m| m.content.to_bytes()).collect();
@@ -309,7 +311,7 @@ impl Operations {
     }
 
     /// Chooses how a message gets its id. A publish that matches no subscription does not occupy
-    /// its key, because a retry may match one.
+    /// its deduplication key, because a retry may match a subscription.
     fn choose_id_source(
         &self,
         cell: &StreamCell,

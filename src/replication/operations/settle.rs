@@ -51,10 +51,10 @@ impl Operations {
         is_late: bool,
         reasons: Reasons,
     ) -> Vec<SettleOutcome> {
-        let renewed = self.coordinator.with_current_view(stream);
-        let stream = &*renewed;
-        let is_single = stream.view.replicas().len() == 1;
-        if !is_late || is_single {
+        let current = self.coordinator.with_current_view(stream);
+        let stream = &*current;
+        let has_single_replica = stream.view.replicas().len() == 1;
+        if !is_late || has_single_replica {
             let (operations, count) = (self.clone(), items.len());
             let request =
                 CoalescedSettlement { operations, stream: stream.clone(), reader, items, reasons };

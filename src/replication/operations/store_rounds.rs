@@ -105,8 +105,9 @@ impl Operations {
         votes.iter().map(outcome).collect()
     }
 
-    /// Drops messages that lost their keys from the local replica. If such a message remained and a
-    /// node failed, repair could no longer determine that it lost, and it would be delivered [G7].
+    /// Drops the messages whose deduplication key went to a conflicting message from the local
+    /// replica. If such a message remained and a node failed, repair could no longer determine that
+    /// it lost the conflict, and it would be delivered [G7].
     async fn discard_losers(
         &self,
         stream: &StreamRef,
@@ -128,8 +129,8 @@ impl Operations {
         }
     }
 
-    /// Returns those conflicting messages in the local votes that are stored on a majority. Retries
-    /// for a while, because they may still be in flight.
+    /// Waits for a majority to store the conflicting messages named in the local votes, because
+    /// they may still be in flight. Returns those that reached a majority in time.
     async fn await_conflicts(&self, stream: &StreamRef, votes: &[StoreVote]) -> BTreeSet<KeyedId> {
         let conflict = |vote: &StoreVote| match vote {
             StoreVote::KeyInUse { by, .. } => Some(*by),
@@ -191,8 +192,8 @@ impl Operations {
                 local,
                 (all_replicas, &mut *on_early),
             );
-            let (next, is_changed) = round.await;
-            is_stale = is_changed;
+            let (next, is_still_stale) = round.await;
+            is_stale = is_still_stale;
             stored =
                 stored.into_iter().zip(next).map(|(first, next)| first.followed_by(next)).collect();
         }
@@ -227,9 +228,9 @@ impl Operations {
                     Ok(Response::Stored(votes)) => match votes.get(i) {
                         Some(StoreVote::KnownUpTo(number)) if is_unallocated(*number) => {
                             max_unallocated = max_unallocated.max(*number);
-                            tally.no_response(node);
+                            tally.record_no_response(node);
                         }
-                        vote => tally.count(node, vote),
+                        vote => tally.record_vote(node, vote),
                     },
                     Ok(Response::Rejected(error)) => {
                         is_stale |= *error == ReplicaError::ViewChanged;
@@ -238,7 +239,7 @@ impl Operations {
                     Err(CallError::NotSent) => {
                         tally.reject(node, ReplicaError::Overloaded);
                     }
-                    Ok(_) | Err(CallError::Lost) => tally.no_response(node),
+                    Ok(_) | Err(CallError::Lost) => tally.record_no_response(node),
                 }
             }
             let is_final = tallies.iter().all(StoreTally::is_final);
@@ -262,16 +263,17 @@ impl Operations {
         (outcomes, is_stale && !is_done)
     }
 
-    async fn skip_sequences(&self, stream: &StreamRef, number: u64) {
-        tracing::error!(stream = %stream.generation, number, "peer reported sequence numbers that this node never allocated");
+    async fn skip_sequences(&self, stream: &StreamRef, max_sequence: u64) {
+        tracing::error!(stream = %stream.generation, max_sequence, "a peer reported message sequence numbers that this node never allocated; skipping them");
         metrics::counter!("tertulia_invariant_violations_total", "kind" => "unallocated_sequence")
             .increment(1);
         let replica = &self.replica;
         let Ok(cell) = replica.cell(stream.generation).await else { return };
         let size = (WriteClass::Reserve, ROW_BYTES);
         // If the write fails, the next send detects the problem again.
-        let _ =
-            replica.apply_repair(&cell, size, |state, _| ((), state.skip_sequence(number))).await;
+        let _ = replica
+            .apply_repair(&cell, size, |state, _| ((), state.skip_sequence(max_sequence)))
+            .await;
     }
 }
 

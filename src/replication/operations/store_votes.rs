@@ -35,7 +35,7 @@ impl StoreTally<'_> {
         self.tally.record_no(node);
     }
 
-    pub(super) fn count(&mut self, node: NodeId, vote: Option<&StoreVote>) {
+    pub(super) fn record_vote(&mut self, node: NodeId, vote: Option<&StoreVote>) {
         match vote {
             Some(vote @ (StoreVote::Stored | StoreVote::Known | StoreVote::KnownUpTo(_))) => {
                 // Another replica has an earlier send of the message, which this node may have
@@ -51,11 +51,11 @@ impl StoreTally<'_> {
                     .1
                     .insert(node);
             }
-            None => self.no_response(node),
+            None => self.record_no_response(node),
         }
     }
 
-    pub(super) fn no_response(&mut self, node: NodeId) {
+    pub(super) fn record_no_response(&mut self, node: NodeId) {
         self.tally.record_lost(node);
     }
 

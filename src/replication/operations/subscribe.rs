@@ -1,5 +1,7 @@
-//! Manages the readers of a topic. Its subscription set is a register that the broker decides on
-//! its acceptors. This module activates the decided set on the topic's replicas [R36].
+//! Manages the readers of a topic.
+//!
+//! The broker decides a topic's subscription set by consensus, in a metadata register. This module
+//! activates the decided set on the topic's replicas [R36].
 
 use super::Operations;
 use super::payloads::Payload;
@@ -30,7 +32,7 @@ impl Operations {
     /// # Errors
     /// Returns [`ReplicaError::Overloaded`] if there is no majority, or another [`ReplicaError`] if
     /// the replicas reject the set.
-    pub async fn activate_set(
+    pub async fn activate_subscriptions(
         &self,
         stream: &StreamRef,
         set: &SubscriptionSet,
@@ -49,7 +51,7 @@ impl Operations {
     /// # Errors
     /// Returns [`ReplicaError::Overloaded`] if a replica does not respond, or another
     /// [`ReplicaError`] if the replicas reject the set.
-    pub async fn activate_set_on_all(
+    pub async fn activate_subscriptions_on_all(
         &self,
         stream: &StreamRef,
         set: &SubscriptionSet,
@@ -101,7 +103,7 @@ impl Operations {
                 .await?;
             let payloads = self.read_payloads(stream, positions.clone(), RECEIVE_BYTES_MAX).await;
             let (matching, read_count) =
-                self.select_matching(stream, &cell, (id, filter), &positions, payloads)?;
+                self.select_matching_messages(stream, &cell, (id, filter), &positions, payloads)?;
             if !matching.is_empty() {
                 has_any = true;
                 self.backfill_on_all(stream, id, matching).await?;
@@ -120,7 +122,7 @@ impl Operations {
 
     /// Returns the messages among `positions` that a new reader should get, and the number of
     /// messages that were read.
-    fn select_matching(
+    fn select_matching_messages(
         &self,
         stream: &StreamRef,
         cell: &StreamCell,
@@ -134,9 +136,10 @@ impl Operations {
         };
         // A corrupt message is recorded, so that repair can fetch it from a reachable replica
         // before the next attempt. If it is still corrupt then, it is skipped.
-        let is_single = stream.view.replicas().len() == 1;
+        let has_single_replica = stream.view.replicas().len() == 1;
         let is_newly_corrupt = |position: &Position| {
-            !is_single && cell.decide(|s| s.is_present(position.1) && !s.is_corrupt(*position))
+            !has_single_replica
+                && cell.decide(|s| s.is_present(position.1) && !s.is_corrupt(*position))
         };
         let (mut matching, mut read_count, mut has_corrupt) = (Vec::new(), 0, false);
         for (position, payload) in positions.iter().zip(payloads) {
@@ -175,7 +178,7 @@ impl Operations {
         mut positions: Vec<Position>,
     ) -> Result<(), ReplicaError> {
         loop {
-            let op = SubscriptionOp::Adopt(id, positions.clone());
+            let op = SubscriptionOp::Backfill(id, positions.clone());
             let request = Request::Subscription(stream.header(), op);
             match self.apply_on_all(stream, request).await {
                 Ok(true) => return Ok(()),

@@ -34,7 +34,7 @@ pub struct MessageListener {
 impl MessageListener {
     /// Returns the `Notify` that is signaled when messages become ready.
     #[must_use]
-    pub fn notify(&self) -> &tokio::sync::Notify {
+    pub fn signal(&self) -> &tokio::sync::Notify {
         &self.notifier.signal
     }
 
@@ -95,8 +95,8 @@ impl Operations {
             }
         };
         notifier.waiters.fetch_add(1, Ordering::Relaxed);
-        // Run an empty decision to flag the stream for maintenance, which then sees the waiting
-        // consumer.
+        // Lock the state without changing it. This marks the cell as active, so that maintenance
+        // sees the waiting consumer.
         cell.iter().for_each(|cell| cell.decide(|_| ()));
         metrics::gauge!("tertulia_consumers_waiting").increment(1.0);
         let operations = self.clone();

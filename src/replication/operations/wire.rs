@@ -31,18 +31,18 @@ pub struct StreamVersion {
 /// A forwarded operation. Encoded with postcard, so variants may only be appended.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum ForwardRequest {
-    /// Store messages.
+    /// Store messages. If the flag is set, wait for all replicas instead of a majority.
     Store(StreamVersion, Sender, Vec<NewMessage>, bool),
     /// Lease the available messages to this request. The caller withdraws the leases if it gets no
     /// response [R25].
     Receive(StreamVersion, ReceiveOptions, RequesterId),
     /// Respond when a message may have become ready, or after [`WATCH_TIMEOUT`].
     Watch(StreamVersion, SubscriptionId, Side),
-    /// Return a page of messages.
+    /// Return a page of messages. The last field is the retention period in ms.
     Browse(StreamVersion, SubscriptionId, BrowseOptions, u64),
-    /// Return one message.
+    /// Return one message. The last field is the retention period in ms.
     Find(StreamVersion, SubscriptionId, MessageId, u64),
-    /// Make dead messages ready again.
+    /// Make dead messages ready again. The last field is the maximum number of messages.
     Redrive(StreamVersion, SubscriptionId, usize),
     /// Count messages.
     Stats(StreamVersion, SubscriptionId),
@@ -82,7 +82,7 @@ pub enum ForwardResult {
     Found(Option<Box<MessageSnapshot>>),
     Redriven(RedriveResult),
     Stats(Stats),
-    /// The backfill is complete. Contains whether any messages matched.
+    /// The backfill is complete. The flag is set if any message matched the filter.
     Backfilled(bool),
     Totals(Totals),
     /// The stats of the streams that the node dispatches.

@@ -41,12 +41,12 @@ impl PeerCall {
     pub(crate) fn is_batchable(request: &Request) -> bool {
         match request {
             Request::Store(_) | Request::Settle(_) => true,
-            Request::Lease(op) => !op.purpose.needs_expiry(),
+            Request::Lease(op) => !op.purpose.needs_expiry_check(),
             _ => false,
         }
     }
 
-    fn store(&self) -> Option<&StoreOp> {
+    fn as_store(&self) -> Option<&StoreOp> {
         match &*self.request {
             Request::Store(op) => Some(op),
             _ => None,
@@ -80,15 +80,17 @@ impl PeerCall {
     /// replica's decisions can differ only because of their messages. The call uses the earlier
     /// deadline, so the remaining times must be within a factor of two.
     fn can_share_call(&self, other: &Self) -> bool {
-        let (own_left, other_left) = (self.deadline.remaining(), other.deadline.remaining());
-        let is_compatible = match (self.store(), other.store()) {
+        let (own_remaining, other_remaining) =
+            (self.deadline.remaining(), other.deadline.remaining());
+        let is_compatible = match (self.as_store(), other.as_store()) {
             (Some(first), Some(second)) => {
                 first.header == second.header && first.closed.is_empty() && second.closed.is_empty()
             }
             (None, None) => true,
             _ => false,
         };
-        is_compatible && own_left.min(other_left) >= own_left.max(other_left) / 2
+        is_compatible
+            && own_remaining.min(other_remaining) >= own_remaining.max(other_remaining) / 2
     }
 
     fn respond(&self, node: NodeId, response: Result<Response, CallError>) {
@@ -293,7 +295,7 @@ fn is_per_request(error: ReplicaError) -> bool {
 
 /// Merges a batch into one request. Either all are Stores with equal headers, or none is a Store.
 fn merge(calls: &[PeerCall]) -> Arc<Request> {
-    let stores = || calls.iter().filter_map(PeerCall::store);
+    let stores = || calls.iter().filter_map(PeerCall::as_store);
     let Some(first) = stores().next() else {
         return Arc::new(Request::Batch(calls.iter().map(|it| (*it.request).clone()).collect()));
     };
@@ -479,7 +481,7 @@ mod tests {
             tokio::task::yield_now().await;
         }
         let waiting = batcher.lock().waiting_bytes[&PEER];
-        assert!((1..=SEND_QUEUE_BYTES_MAX).contains(&waiting), "{waiting}");
+        assert!((1..=SEND_QUEUE_BYTES_MAX).contains(&waiting), "{waiting} bytes are queued");
         let last = receivers.last_mut().expect("requests were sent").next().await;
         assert!(matches!(last[..], [(PEER, Err(CallError::NotSent))]));
     }

@@ -108,7 +108,7 @@ pub struct CoordinatorDeps {
     pub layouts: Arc<Layouts>,
     /// The state that other nodes advertise through gossip.
     pub members: watch::Receiver<Members>,
-    /// Unwraps the streams' keys.
+    /// Unwraps the streams' encryption keys.
     pub keys: Arc<Keys>,
     /// Provides the message timestamps shown to users, and times leases for their holders.
     pub clock: Arc<ClusterClock>,
@@ -437,8 +437,8 @@ impl Coordinator {
     }
 
     /// Returns the highest message count among a majority of the replicas, or `None` if no majority
-    /// responds. If `seal` is given, each replica seals the stream before counting. Otherwise it
-    /// could still help to store a message after the other replicas have counted zero [F5].
+    /// responds. If `seal` is given, each replica seals the stream before counting. An unsealed
+    /// replica could still accept a message after the other replicas have counted zero [F5].
     ///
     /// If one replica has messages and another has none, the first may have missed their
     /// settlement. The count is then repeated after a delay, so that repair can catch up.

@@ -22,7 +22,7 @@ pub const SPARE_CALL: u16 = 5;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CallError {
     /// The request was not sent, or was rejected before it was processed. Nothing was written.
-    #[error("the request was not delivered to the replica")]
+    #[error("the request did not reach the replica or was rejected unprocessed")]
     NotSent,
     /// The replica may or may not have processed the request.
     #[error("the replica did not respond")]
@@ -84,8 +84,8 @@ pub trait Peer: Send + Sync {
 #[derive(Clone, Default)]
 pub struct Peers {
     cache: Arc<RwLock<BTreeMap<NodeId, Arc<dyn Peer>>>>,
-    /// Provides callers for nodes that are not in `cache` yet.
-    callers: Option<ClientPool>,
+    /// Provides clients for nodes that are not in `cache` yet.
+    clients: Option<ClientPool>,
 }
 
 impl Peers {
@@ -95,10 +95,10 @@ impl Peers {
         Self::default()
     }
 
-    /// Creates a set that contains every node reachable through `callers`.
+    /// Creates a set that contains every node reachable through `clients`.
     #[must_use]
-    pub fn with_callers(callers: ClientPool) -> Self {
-        Self { cache: Arc::default(), callers: Some(callers) }
+    pub fn with_clients(clients: ClientPool) -> Self {
+        Self { cache: Arc::default(), clients: Some(clients) }
     }
 
     /// Adds a peer.
@@ -114,9 +114,9 @@ impl Peers {
             return Some(peer.clone());
         }
         drop(cache);
-        let caller = self.callers.as_ref()?.get(node);
+        let client = self.clients.as_ref()?.get(node);
         let mut cache = self.cache.write().unwrap_or_else(PoisonError::into_inner);
-        Some(cache.entry(node).or_insert_with(|| Arc::new(RemotePeer::from_arc(caller))).clone())
+        Some(cache.entry(node).or_insert_with(|| Arc::new(RemotePeer::from_arc(client))).clone())
     }
 
     /// Returns whether a node appears to be up. Used to choose among the nodes that can run an
@@ -129,20 +129,20 @@ impl Peers {
 
 /// A replica reached over RPC, through a connection or a link that connects on demand.
 pub struct RemotePeer {
-    caller: Arc<dyn RpcClient>,
+    client: Arc<dyn RpcClient>,
 }
 
 impl RemotePeer {
-    /// Creates a peer that sends its requests through `caller`.
+    /// Creates a peer that sends its requests through `client`.
     #[must_use]
-    pub fn new(caller: impl RpcClient + 'static) -> Self {
-        Self::from_arc(Arc::new(caller))
+    pub fn new(client: impl RpcClient + 'static) -> Self {
+        Self::from_arc(Arc::new(client))
     }
 
-    /// Creates a peer from a caller that is shared with other components.
+    /// Creates a peer from a client that is shared with other components.
     #[must_use]
-    pub fn from_arc(caller: Arc<dyn RpcClient>) -> Self {
-        Self { caller }
+    pub fn from_arc(client: Arc<dyn RpcClient>) -> Self {
+        Self { client }
     }
 
     fn vote(
@@ -151,10 +151,10 @@ impl RemotePeer {
         request: Arc<Request>,
         timeout: Duration,
     ) -> BoxFuture<'static, Result<VoterResponse, CallError>> {
-        let caller = self.caller.clone();
+        let client = self.client.clone();
         Box::pin(async move {
             let body = encode(&*request, request.size_hint());
-            match caller.call(Class::Data, kind, body.into(), timeout).await {
+            match client.call(Class::Data, kind, body.into(), timeout).await {
                 Ok(bytes) => postcard::from_bytes(&bytes).map_err(|_| CallError::Lost),
                 Err(error) => Err(CallError::from_rpc(error)),
             }
@@ -190,15 +190,15 @@ impl Peer for RemotePeer {
         body: Bytes,
         timeout: Duration,
     ) -> BoxFuture<'static, Result<Bytes, CallError>> {
-        let caller = self.caller.clone();
+        let client = self.client.clone();
         // Repair must not delay client requests.
         let class = if kind == REPAIR_CALL { Class::Repair } else { Class::Data };
         Box::pin(async move {
-            caller.call(class, kind, body, timeout).await.map_err(CallError::from_rpc)
+            client.call(class, kind, body, timeout).await.map_err(CallError::from_rpc)
         })
     }
 
     fn is_up(&self) -> bool {
-        self.caller.is_up()
+        self.client.is_up()
     }
 }

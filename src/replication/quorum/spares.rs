@@ -19,8 +19,9 @@ use tokio::time::Instant;
 
 /// How long a spare may defer its fsync.
 pub const SPARE_SYNC_DELAY: Duration = Duration::from_millis(50);
-/// How long a selection of spares stays valid after a round without spares.
-const SELECTION_PERIOD: Duration = Duration::from_secs(1);
+/// How often the spares are reselected. Once this much time has passed since the last round without
+/// spares, another such round runs to measure which replicas are slowest.
+const RESELECTION_INTERVAL: Duration = Duration::from_secs(1);
 /// The largest request whose fsync a spare may defer, in bytes. A larger one justifies its own
 /// fsync.
 const REQUEST_BYTES_MAX: usize = 16 << 10;
@@ -29,7 +30,7 @@ const REQUEST_BYTES_MAX: usize = 16 << 10;
 const CALLS_MAX: usize = 64;
 /// Spares are flushed when a round takes this many times the average duration.
 const FLUSH_LATENCY_FACTOR: u32 = 2;
-/// The minimum time between two flushes.
+/// The minimum time between two flushes of the same spare.
 const FLUSH_INTERVAL_MIN: Duration = Duration::from_millis(5);
 
 /// Statistics from the recent rounds of one replica set.
@@ -44,7 +45,7 @@ struct RoundStats {
 
 /// Selects the spares for one coordinator.
 pub(super) struct Spares {
-    /// Keyed by replica set. Sets without a recent round are removed when a new set is added.
+    /// Keyed by replica set. Adding an entry removes those that have had no recent round.
     stats: Mutex<BTreeMap<Vec<NodeId>, RoundStats>>,
     calls: Arc<Semaphore>,
 }
@@ -101,7 +102,7 @@ impl Spares {
     pub(super) fn start_round(&self, replicas: &[NodeId]) -> SpareRound {
         let (started_at, stats) = (Instant::now(), self.stats());
         let recent =
-            stats.get(replicas).filter(|it| started_at < it.measured_at + SELECTION_PERIOD);
+            stats.get(replicas).filter(|it| started_at < it.measured_at + RESELECTION_INTERVAL);
         let (slowest, average) =
             recent.map(|it| (it.slowest.clone(), it.average)).unwrap_or_default();
         let flush_at = started_at + average * FLUSH_LATENCY_FACTOR;
@@ -135,7 +136,7 @@ impl Spares {
         let elapsed = (now - round.started_at).min(SPARE_SYNC_DELAY);
         let slowest = if 2 * pending.len() < replicas.len() { pending } else { Vec::new() };
         let Some(entry) = stats.get_mut(replicas) else {
-            stats.retain(|_, it| now < it.measured_at + 2 * SELECTION_PERIOD);
+            stats.retain(|_, it| now < it.measured_at + 2 * RESELECTION_INTERVAL);
             stats.insert(
                 replicas.to_vec(),
                 RoundStats { slowest, average: elapsed, measured_at: now },
@@ -199,7 +200,7 @@ mod tests {
         assert_eq!(run_round(&spares, &[third]).await, []);
         assert_eq!(spares.start_round(&NODES).flush_at, Instant::now() + 2 * ROUND_TIME);
         assert_eq!(run_round(&spares, &[second]).await, [third]);
-        advance(SELECTION_PERIOD - 2 * ROUND_TIME).await;
+        advance(RESELECTION_INTERVAL - 2 * ROUND_TIME).await;
         assert_eq!(run_round(&spares, &[second]).await, [second]);
         assert_eq!(run_round(&spares, &[second]).await, []);
         assert_eq!(run_round(&spares, &[second, third]).await, [second]);
@@ -213,7 +214,7 @@ mod tests {
         let try_assign = |_| spares.try_assign(&mut spares.start_round(&NODES), NODES[2]);
         let permits: Vec<_> = (0..2 * CALLS_MAX).filter_map(try_assign).collect();
         assert_eq!(permits.len(), CALLS_MAX);
-        advance(2 * SELECTION_PERIOD).await;
+        advance(2 * RESELECTION_INTERVAL).await;
         spares.finish_round(&spares.start_round(&NODES[1..]), &NODES[1..], Vec::new());
         assert_eq!(spares.stats().len(), 1);
     }

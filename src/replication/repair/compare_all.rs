@@ -1,11 +1,11 @@
 //! Compares slot digests, so that two replicas can detect in one call whether any of their streams
 //! differ.
 //!
-//! A stream is compared right after it changes ([`super::schedule`]). If a peer could not take part
-//! then, because it did not know the queue yet or was not a member, it would not be queried again
-//! until the next change. All slots are therefore compared periodically, using each stream's digest
-//! from its last comparison. Such a digest may be stale, so it is only a hint: streams that appear
-//! to differ are compared as if they had changed.
+//! A stream is compared right after it changes ([`super::schedule`]). A peer may be unable to take
+//! part at that time, because it does not know the queue yet or is not a member. To avoid waiting
+//! for the next change, all slots are also compared periodically, using each stream's digest from
+//! its last comparison. Such a digest may be stale, so it is only a hint: streams that appear to
+//! differ are compared as if they had changed.
 
 use super::Repairer;
 use super::{RepairRequest, RepairResponse};

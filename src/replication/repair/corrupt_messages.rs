@@ -12,25 +12,26 @@ use tertulia_protocol::crdt::dot::{Dot, KeyedId};
 use tertulia_store::WriteClass;
 
 /// Maximum messages checked per call.
-const IDS_MAX: usize = 1_000;
+const MESSAGES_PER_CALL_MAX: usize = 1_000;
 
 impl Repairer {
     /// Queries the other replicas about corrupt messages that repair has failed to restore for a
     /// while.
     pub(crate) async fn check_corrupt_messages(&self) {
         for cell in self.replica.cells_needing_maintenance() {
-            let corrupt = cell.persistently_corrupt();
+            let corrupt = cell.check_persistent_corruption();
             if !corrupt.is_empty()
                 && let Some(stream) = self.coordinator.find_stream(cell.generation)
             {
-                self.discard_unrecoverable(&stream, &cell, corrupt).await;
+                self.discard_unrecoverable_messages(&stream, &cell, corrupt).await;
             }
         }
     }
 
-    /// Discards corrupt messages that no other replica still has unsettled, because they would
-    /// block their groups forever. Repair pulls the remaining ones from a replica that has them.
-    async fn discard_unrecoverable(
+    /// Discards the corrupt messages that are not unsettled on any other replica. They cannot be
+    /// restored and would block their groups forever. Repair pulls the other corrupt messages from
+    /// a replica that has them.
+    async fn discard_unrecoverable_messages(
         &self,
         stream: &StreamRef,
         cell: &Arc<StreamCell>,
@@ -42,25 +43,26 @@ impl Repairer {
         if peers.is_empty() {
             // This is the only replica, so an operator must decide what to do about the lost
             // messages.
-            return self.reread_corrupt(stream, cell).await;
+            return self.reread_corrupt_messages(stream, cell).await;
         }
         for node in peers {
             let Some(unsettled) = self.unsettled_on(node, cell, &candidates).await else { return };
             lost.subtract(&unsettled);
         }
         let size = (WriteClass::Reserve, 16 * ROW_BYTES);
-        let discarded =
-            replica.apply_repair(cell, size, |state, now_ms| state.discard_corrupt(&lost, now_ms));
+        let discarded = replica.apply_repair(cell, size, |state, now_ms| {
+            state.discard_corrupt_messages(&lost, now_ms)
+        });
         if let Ok(discarded @ 1..) = discarded.await {
             tracing::warn!(discarded, stream = %cell.generation,
-                "discarded corrupt messages that no other replica has [R13]");
+                "discarded corrupt messages because no other replica can restore them");
         }
     }
 
     /// Reads corrupt messages again, and restores those whose read error was transient.
-    async fn reread_corrupt(&self, stream: &StreamRef, cell: &Arc<StreamCell>) {
+    async fn reread_corrupt_messages(&self, stream: &StreamRef, cell: &Arc<StreamCell>) {
         let positions: Vec<_> =
-            cell.decide(|state| state.corrupt_positions().take(IDS_MAX).collect());
+            cell.decide(|state| state.corrupt_positions().take(MESSAGES_PER_CALL_MAX).collect());
         let mut after = None;
         loop {
             let mut remaining: Vec<_> =
@@ -92,7 +94,7 @@ impl Repairer {
         }
         let mut unsettled = peer_summary.all_pending().intersection(dots);
         let keyed: Vec<KeyedId> = dots.keyed().collect();
-        for ids in keyed.chunks(IDS_MAX) {
+        for ids in keyed.chunks(MESSAGES_PER_CALL_MAX) {
             let call = self.call_peer(node, RepairRequest::Settled(generation, ids.to_vec()));
             let RepairResponse::Settled(flags) = call.await.ok()? else { return None };
             for (id, is_settled) in ids.iter().zip(flags) {

@@ -9,19 +9,20 @@ use tertulia_store::{RowOp, WriteClass};
 
 /// The error for unreadable pages that no other replica can restore. The disk may recover, so such
 /// pages are discarded only when an operator restarts the node.
-const ONLY_REPLICA_ERROR: &str = "cannot read disk pages that have no other copy; fix the disk first, because a restart discards their rows";
+const ONLY_REPLICA_ERROR: &str = "cannot read disk pages whose data is not replicated on another node; fix the disk before restarting, because a restart discards that data";
 
 impl Repairer {
     /// Rebuilds the tables if a corrupt page was found. `last_attempt` holds the counts of corrupt
     /// and unreadable pages at the previous attempt. An attempt reads all tables, so it is repeated
     /// only when these counts change.
     ///
-    /// Must not run concurrently with [`Repairer::resync_corrupt`], which could clear a marker too
+    /// Must not run concurrently with [`Repairer::resync_corrupt_streams`], which could clear a marker too
     /// early.
     pub(super) async fn rebuild_tables(&self, last_attempt: &mut Option<(usize, usize)>) {
         let store = self.replica.store().clone();
         let Some(corrupt) = store.pending_corruption() else { return };
-        let unreadable = blocking(&**self.replica.spawn(), move || store.retry_unreadable()).await;
+        let unreadable =
+            blocking(&**self.replica.spawn(), move || store.retry_unreadable_pages()).await;
         if last_attempt.replace((corrupt, unreadable)) == Some((corrupt, unreadable)) {
             return;
         }
@@ -31,7 +32,7 @@ impl Repairer {
             Err(reason) => {
                 tracing::error!(
                     reason,
-                    "failed to rebuild tables with corrupt pages; only a restart can repair them now"
+                    "failed to rebuild tables with corrupt disk pages while running; repairing them requires a restart"
                 );
             }
         }
@@ -62,7 +63,7 @@ impl Repairer {
             return Err(ONLY_REPLICA_ERROR.to_owned());
         }
         for stream in &streams {
-            replica.mark_corrupt(*stream, &"the stream may have rows in a corrupt page");
+            replica.mark_corrupt(*stream, &"some of its data may be in a corrupt disk page");
         }
         let markers: Vec<RowOp> = streams.into_iter().map(marker_op).collect();
         let store = replica.store();

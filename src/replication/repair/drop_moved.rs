@@ -1,11 +1,12 @@
-//! Deletes this node's rows of streams that it no longer replicates. This frees space and removes
-//! stale data: if the node became a replica again, it would resurrect messages that the other
-//! replicas have forgotten.
+//! Deletes this node's rows of streams that it no longer replicates.
+//!
+//! This frees space and removes stale data: if the node became a replica again, it would resurrect
+//! messages that the other replicas have forgotten.
 //!
 //! When the node replicates a queue again, some of its rows can stay. Replicas remember permanently
-//! which sequenced messages are settled, so the node learns that and copies only what it lacks. No
-//! rows are retained for keyed messages, which replicas eventually forget, or for topics, which
-//! also deliver their messages to later readers.
+//! which sequenced messages are settled, so the node learns of those settlements from its peers and
+//! copies only what it lacks. No rows are retained for keyed messages, which replicas eventually
+//! forget, or for topics, which also deliver their messages to later readers.
 
 use super::Repairer;
 use crate::replica::corruption;
@@ -36,7 +37,7 @@ impl Repairer {
     ///
     /// # Errors
     /// Returns a message for operators. Rows that were already deleted stay deleted.
-    pub async fn drop_moved(&self, layout: &ActiveLayout) -> Result<usize, &'static str> {
+    pub async fn drop_moved_streams(&self, layout: &ActiveLayout) -> Result<usize, &'static str> {
         let (replica, mut count) = (&self.replica, 0);
         for (stream, replicas) in replica.catalog().replication_factors() {
             let view = layout.placement.view_of(stream, replicas);
@@ -47,7 +48,7 @@ impl Repairer {
                 continue;
             }
             if self.coordinator.layouts().current().id != layout.id {
-                return Err("the layout changed during the operation");
+                return Err("the layout changed while moved queues and topics were being deleted");
             }
             // Waiting consumers must move to a replica, even if this node never stored a message.
             if let Ok(Some(cell)) = replica.cell_if_loaded(stream).await {
@@ -62,7 +63,7 @@ impl Repairer {
                 }
                 continue;
             }
-            if !view.contains(replica.node()) || !self.retain_sequenced(stream).await? {
+            if !view.contains(replica.node()) || !self.retain_sequenced_messages(stream).await? {
                 self.clear(stream).await?;
                 replica.clear_corruption_marker(stream).await?;
             }
@@ -76,7 +77,7 @@ impl Repairer {
     ///
     /// # Errors
     /// Returns a message for operators.
-    async fn retain_sequenced(&self, stream: Generation) -> Result<bool, &'static str> {
+    async fn retain_sequenced_messages(&self, stream: Generation) -> Result<bool, &'static str> {
         let (replica, _exclusive) = (&self.replica, self.rewrite_lock.lock().await);
         let is_queue = replica.bounds(stream).is_some_and(|(kind, _)| kind == StreamKind::Queue);
         if !is_queue || replica.has_corruption_marker(stream) {
@@ -84,7 +85,11 @@ impl Repairer {
         }
         let mut cursor: Option<ScanCursor> = Some((0, None));
         while let Some(from) = cursor {
-            replica.store().barrier().await.map_err(|_| "the store has failed")?;
+            replica
+                .store()
+                .barrier()
+                .await
+                .map_err(|_| "failed to delete stale data: the local store has stopped")?;
             let store = replica.store().clone();
             let read = move || scan::short_lived_deletions(&store, stream, from, DROP_BATCH_ROWS);
             let Ok((ops, next)) = blocking(&**replica.spawn(), read).await else {
@@ -93,7 +98,10 @@ impl Repairer {
             self.delete_rows(ops).await?;
             cursor = next;
         }
-        replica.reload(stream).await.map_err(|_| "cannot read the stream's rows")?;
+        replica
+            .reload(stream)
+            .await
+            .map_err(|_| "failed to reload a queue after deleting its stale data")?;
         Ok(true)
     }
 
@@ -106,7 +114,10 @@ impl Repairer {
         let (replica, _exclusive) = (&self.replica, self.rewrite_lock.lock().await);
         replica.loaded.save_last_sequence(stream);
         self.remove_rows(stream, true).await?;
-        replica.reload(stream).await.map_err(|_| "cannot read the stream's rows")
+        replica
+            .reload(stream)
+            .await
+            .map_err(|_| "failed to reload a queue or topic after deleting its data")
     }
 
     /// Deletes all rows of a stream in bounded batches.
@@ -130,11 +141,15 @@ impl Repairer {
         // old rows are deleted.
         let pause = if needs_marker { Duration::ZERO } else { SWEEP_PAUSE };
         loop {
-            store.barrier().await.map_err(|_| "the store has failed")?;
-            let reader = store.clone();
-            let read = move || scan::deletions(&reader, stream, DROP_BATCH_ROWS);
+            store
+                .barrier()
+                .await
+                .map_err(|_| "failed to delete data: the local store has stopped")?;
+            let store_handle = store.clone();
+            let read = move || scan::deletions(&store_handle, stream, DROP_BATCH_ROWS);
             let ops = blocking(&**replica.spawn(), read).await;
-            let mut ops = ops.map_err(|_| "cannot read the stream's rows")?;
+            let mut ops =
+                ops.map_err(|_| "failed to delete data: cannot read the queue or topic from disk")?;
             if ops.is_empty() {
                 return Ok(());
             }
@@ -146,7 +161,9 @@ impl Repairer {
             // Sweep only now that the marker is durable. For a few rows, a commit is cheaper than a
             // table transaction.
             if is_large && !std::mem::replace(&mut is_swept, true) {
-                scan::sweep(&store, stream, pause).await.map_err(|_| "the store has failed")?;
+                scan::sweep(&store, stream, pause)
+                    .await
+                    .map_err(|_| "failed to delete data: the local store has stopped")?;
             }
         }
     }
@@ -154,7 +171,12 @@ impl Repairer {
     async fn delete_rows(&self, ops: Vec<RowOp>) -> Result<(), &'static str> {
         let store = self.replica.store();
         let admission = store.admit(WriteClass::Reserve, ops.len() * KEY_BYTES);
-        let admission = admission.map_err(|_| "too many pending writes")?;
-        store.submit(admission, ops).await.map(drop).map_err(|_| "the store has failed")
+        let admission = admission
+            .map_err(|_| "failed to delete data: too many writes are waiting for the disk")?;
+        store
+            .submit(admission, ops)
+            .await
+            .map(drop)
+            .map_err(|_| "failed to delete data: the local store has stopped")
     }
 }

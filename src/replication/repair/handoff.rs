@@ -1,7 +1,7 @@
 //! Handoff: copies a stream to a node that becomes its replica in a new layout [R2, R49].
 
 use super::Repairer;
-use super::{ATTEMPTS_MAX, PeerCopy, RepairError, RepairRequest, RepairResponse};
+use super::{ATTEMPTS_MAX, RepairError, RepairRequest, RepairResponse, SourceCompleteness};
 use crate::quorum::coordinator::StreamRef;
 use crate::replica::Replica;
 use crate::replica::rows::ROW_BYTES;
@@ -23,7 +23,7 @@ const CONCURRENT_LOADS_MAX: usize = 32;
 impl Replica {
     /// Responds with this replica's state of each stream that has no unsettled messages. Everything
     /// in the response is durable on this node.
-    pub(crate) async fn handle_idle(
+    pub(crate) async fn serve_idle_snapshots(
         &self,
         streams: Vec<Generation>,
     ) -> Result<RepairResponse, ReplicaError> {
@@ -42,8 +42,8 @@ impl Replica {
 }
 
 impl Repairer {
-    /// Returns whether `nodes` together hold everything that the replicas before a layout change
-    /// have decided. Replicas that were declared lost do not count as missing.
+    /// Returns whether `nodes` together hold everything that the stream's old replicas decided
+    /// before a layout change. Replicas that were declared lost are not required.
     #[must_use]
     pub fn is_covered_by(&self, view: &View, nodes: &BTreeSet<NodeId>) -> bool {
         is_read_quorum(&view.old_set_only(), nodes)
@@ -51,17 +51,17 @@ impl Repairer {
     }
 
     /// Returns whether this node, having copied from `sources`, holds everything that the stream's
-    /// replicas before a layout change have decided. A corrupt replica may lack data that it voted
+    /// old replicas decided before a layout change. A corrupt replica may lack data that it voted
     /// for, so it counts only if no other replica is left to query [R13].
     #[must_use]
     pub fn is_fully_copied(
         &self,
         stream: &StreamRef,
-        sources: &BTreeMap<NodeId, PeerCopy>,
+        sources: &BTreeMap<NodeId, SourceCompleteness>,
     ) -> bool {
         let is_complete = |node: &NodeId| match *node == self.replica.node() {
             true => self.is_locally_intact(stream.generation),
-            false => sources[node] == PeerCopy::Complete,
+            false => sources[node] == SourceCompleteness::Complete,
         };
         is_read_quorum(
             &stream.view.old_set_only(),
@@ -69,8 +69,8 @@ impl Repairer {
         ) || self.all_queried_or_lost(&stream.view, |node| sources.contains_key(node))
     }
 
-    /// Returns whether every replica before a layout change was either queried, or is down and
-    /// declared lost.
+    /// Returns whether each of the old replicas in a layout change was either queried, or is down
+    /// and declared lost.
     fn all_queried_or_lost(&self, view: &View, was_queried: impl Fn(&NodeId) -> bool) -> bool {
         let layout = self.coordinator.layouts().current();
         let is_lost = |node: &NodeId| {
@@ -98,10 +98,10 @@ impl Repairer {
         &self,
         stream: &StreamRef,
         from: NodeId,
-    ) -> Result<PeerCopy, RepairError> {
+    ) -> Result<SourceCompleteness, RepairError> {
         let cell = self.replica.cell(stream.generation).await?;
-        let (completeness, is_same_set) = self.sync_from(stream, from, false).await?;
-        if !is_same_set {
+        let (completeness, has_same_subscriptions) = self.sync_from(stream, from, false).await?;
+        if !has_same_subscriptions {
             // Settlements cannot be compared across different subscription sets [R36]. Repair will
             // soon bring the newer set to the peer.
             return Err(RepairError::NoResponse);
@@ -118,7 +118,7 @@ impl Repairer {
     /// # Errors
     /// Returns [`RepairError`] if the call fails. Data copied so far is retained, and retrying is
     /// safe.
-    pub async fn take_over_idle(
+    pub async fn take_over_idle_streams(
         &self,
         streams: Vec<Generation>,
         from: NodeId,
@@ -132,12 +132,12 @@ impl Repairer {
         };
         let merges = streams.into_iter().zip(states).filter_map(|(stream, idle)| {
             let idle = idle?;
-            Some(async move { self.apply_idle(stream, &idle).await.then_some(stream) })
+            Some(async move { self.apply_idle_snapshot(stream, &idle).await.then_some(stream) })
         });
         Ok(join_all(merges).await.into_iter().flatten().collect())
     }
 
-    async fn apply_idle(&self, stream: Generation, idle: &IdleSnapshot) -> bool {
+    async fn apply_idle_snapshot(&self, stream: Generation, idle: &IdleSnapshot) -> bool {
         let replica = &self.replica;
         if idle.is_unused() && matches!(replica.cell_if_loaded(stream).await, Ok(None)) {
             // Neither side needs to compare a stream that was never used.
@@ -148,7 +148,7 @@ impl Repairer {
         }
         let Ok(cell) = replica.cell(stream).await else { return false };
         let size = (WriteClass::Reserve, (2 + idle.max_counters.len()) * ROW_BYTES);
-        let merge = |state: &mut Stream, now_ms| match state.merge_idle(idle, now_ms) {
+        let merge = |state: &mut Stream, now_ms| match state.merge_idle_snapshot(idle, now_ms) {
             Some(changes) => (true, changes),
             None => (false, Vec::new()),
         };

@@ -1,5 +1,5 @@
-//! Determines which of two messages with the same key the replicas hold [F2]. The rules are in the
-//! protocol crate's `key_conflicts` module.
+//! Resolves conflicts between two messages that have the same deduplication key [F2]. The rules are
+//! in the protocol crate's `key_conflicts` module.
 
 use super::{RepairError, RepairRequest, RepairResponse, Repairer};
 use crate::quorum::coordinator::StreamRef;
@@ -36,8 +36,8 @@ impl Repairer {
         stream.view.replicas().into_iter().map(query).collect()
     }
 
-    /// Returns the keyed messages among `ids` that a majority stores. These messages have won their
-    /// keys.
+    /// Returns the keyed messages among `ids` that a majority stores. No conflicting message can
+    /// replace them.
     pub(crate) async fn stored_on_majority(
         &self,
         stream: &StreamRef,
@@ -65,9 +65,9 @@ impl Repairer {
         &self,
         stream: &StreamRef,
         cell: &Arc<StreamCell>,
-        facts: &[KeyedSummary],
+        summaries: &[KeyedSummary],
     ) -> Result<(), RepairError> {
-        let conflicts = cell.decide(|state| state.find_conflicts(facts));
+        let conflicts = cell.decide(|state| state.find_conflicts(summaries));
         if conflicts.is_empty() {
             return Ok(());
         }
@@ -76,13 +76,13 @@ impl Repairer {
         let resolve = |state: &mut Stream, now_ms| {
             let mut changes = Vec::new();
             for (i, conflict) in conflicts.iter().enumerate() {
-                let holding = |(node, response): &(NodeId, RepairResponse)| match response {
+                let occupant = |(node, response): &(NodeId, RepairResponse)| match response {
                     RepairResponse::Holdings(held) => Some((*node, *held.get(i)?)),
                     _ => None,
                 };
-                let holders: KeyOccupants =
-                    responses.iter().flatten().filter_map(holding).collect();
-                let resolution = conflict.resolve(&stream.view, &holders);
+                let occupants: KeyOccupants =
+                    responses.iter().flatten().filter_map(occupant).collect();
+                let resolution = conflict.resolve(&stream.view, &occupants);
                 if resolution != Resolution::KeepLocal {
                     metrics::counter!("tertulia_dedup_conflicts_total").increment(1);
                 }

@@ -42,12 +42,12 @@ impl Drop for Claim {
 struct PullPlan {
     messages: DotSet,
     buckets: Vec<u8>,
-    is_same_set: bool,
+    has_same_subscriptions: bool,
 }
 
 /// Whether a peer could provide all of its messages during a catch-up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PeerCopy {
+pub enum SourceCompleteness {
     /// The peer has no corrupt message that this replica lacks.
     Complete,
     /// The peer has corrupt messages that this replica also lacks. Other replicas may still have
@@ -79,23 +79,23 @@ impl Repairer {
     }
 
     /// Merges a peer's state into this replica. Returns whether the peer could provide all of its
-    /// messages, and whether it has the same subscription set. If the sets differ, its settlements
-    /// were not merged.
+    /// messages, and whether it has the same subscription set. If the subscription sets differ, the
+    /// peer's settlements are not merged.
     pub(super) async fn sync_from(
         &self,
         stream: &StreamRef,
         peer: NodeId,
         skip_in_flight: bool,
-    ) -> Result<(PeerCopy, bool), RepairError> {
+    ) -> Result<(SourceCompleteness, bool), RepairError> {
         let replica = &self.replica;
         let generation = stream.generation;
         let cell = replica.cell(generation).await?;
         let mut summary = self.summary_from(peer, generation).await?;
-        self.compare_subscriptions(&cell, peer, summary.subscriptions).await?;
+        self.sync_subscriptions(&cell, peer, summary.subscriptions).await?;
         let size = (WriteClass::Reserve, 16 * ROW_BYTES);
         let plan = replica
             .apply_repair(&cell, size, |state, now_ms| {
-                let changes = state.merge_settled(&summary, now_ms);
+                let changes = state.merge_settlements(&summary, now_ms);
                 let local_digests = state.keyed_digests(now_ms);
                 // Also request buckets that only this replica has, because a message that is
                 // settled on the peer may still be unsettled locally.
@@ -103,9 +103,14 @@ impl Repairer {
                     local_digests.keys().chain(summary.keyed.keys()).copied().collect();
                 let differs = |bucket: &u8| local_digests.get(bucket) != summary.keyed.get(bucket);
                 let buckets = all_buckets.into_iter().filter(differs).collect();
-                let is_same_set = summary.subscriptions == state.subscriptions().fingerprint();
+                let has_same_subscriptions =
+                    summary.subscriptions == state.subscriptions().fingerprint();
                 (
-                    PullPlan { messages: state.missing_messages(&summary), buckets, is_same_set },
+                    PullPlan {
+                        messages: state.missing_messages(&summary),
+                        buckets,
+                        has_same_subscriptions,
+                    },
                     changes,
                 )
             })
@@ -119,15 +124,18 @@ impl Repairer {
         let mut deferred = None;
         for bucket in plan.buckets {
             let result =
-                self.fetch_keyed_facts(stream, &cell, (peer, bucket), &mut missing_ids).await;
+                self.fetch_keyed_summaries(stream, &cell, (peer, bucket), &mut missing_ids).await;
             defer_rejection(result, &mut deferred)?;
         }
-        defer_rejection(self.pull_keyed(stream, &cell, peer, &missing_ids).await, &mut deferred)?;
+        defer_rejection(
+            self.pull_keyed_messages(stream, &cell, peer, &missing_ids).await,
+            &mut deferred,
+        )?;
         let sequenced = plan.messages.numbered();
         if skip_in_flight {
             let overdue = {
                 let mut missing = cell.missing.lock().unwrap_or_else(PoisonError::into_inner);
-                missing.still_missing(peer, sequenced, Instant::now())
+                missing.record_comparison(peer, sequenced, Instant::now())
             };
             let claim = Claim::acquire(&cell, overdue);
             defer_rejection(self.pull(stream, &cell, peer, &claim.messages).await, &mut deferred)?;
@@ -148,11 +156,14 @@ impl Repairer {
         }
         let is_complete =
             cell.decide(|state| summary.corrupt.iter().all(|dot| state.is_known(dot)));
-        Ok((if is_complete { PeerCopy::Complete } else { PeerCopy::Partial }, plan.is_same_set))
+        Ok((
+            if is_complete { SourceCompleteness::Complete } else { SourceCompleteness::Partial },
+            plan.has_same_subscriptions,
+        ))
     }
 
     /// Adopts a peer's subscription set if it is newer.
-    async fn compare_subscriptions(
+    async fn sync_subscriptions(
         &self,
         cell: &Arc<StreamCell>,
         peer: NodeId,
@@ -164,7 +175,7 @@ impl Repairer {
         } else if peer_fingerprint.0 == local_fingerprint.0 && peer_fingerprint != local_fingerprint
         {
             let version = local_fingerprint.0;
-            tracing::error!(%peer, stream = %cell.generation, version, "found two different subscription sets with the same version");
+            tracing::error!(%peer, stream = %cell.generation, version, "this node and a peer have different subscriptions for the same version of a topic");
             metrics::counter!("tertulia_invariant_violations_total", "kind" => "subscription_set_conflict").increment(1);
         }
         Ok(())

@@ -2,7 +2,7 @@
 //! replicas, and only then votes again [R8].
 
 use super::salvage::Redundancy;
-use super::{PeerCopy, RepairRequest, RepairResponse, Repairer};
+use super::{RepairRequest, RepairResponse, Repairer, SourceCompleteness};
 use crate::quorum::coordinator::StreamRef;
 use crate::replica::corruption::Stage;
 use crate::replica::{Replica, settings};
@@ -23,13 +23,13 @@ impl Repairer {
         loop {
             tokio::time::sleep(COMPARE_INTERVAL).await;
             self.rebuild_tables(&mut last_attempt).await;
-            self.resync_corrupt().await;
+            self.resync_corrupt_streams().await;
         }
     }
 
     /// Advances the repair of each corrupt stream by one step, provided that enough replicas
     /// respond.
-    pub async fn resync_corrupt(&self) {
+    pub async fn resync_corrupt_streams(&self) {
         for (generation, stage) in self.replica.corruption().stages() {
             let result = match self.coordinator.find_stream(generation) {
                 Some(stream) => self.resync(&stream, stage).await,
@@ -37,7 +37,7 @@ impl Repairer {
                 None => self.clear_corruption(generation).await,
             };
             if let Err(reason) = result {
-                tracing::debug!(reason, stream = %generation, "postponed the repair of a corrupt stream");
+                tracing::debug!(reason, stream = %generation, "postponed the repair of a corrupt queue or topic");
             }
         }
     }
@@ -53,13 +53,13 @@ impl Repairer {
         }
         replica
             .check_replica(generation)
-            .map_err(|_| "rows from an earlier layout have not been deleted yet")?;
+            .map_err(|_| "this node has not yet deleted its data from an earlier layout")?;
         if replica.is_only_replica(generation) {
             return self.salvage_only_replica(stream).await;
         }
         let mut peers = stream.view.old_set_only().replicas();
         peers.retain(|node| *node != replica.node());
-        let sets = self.fetch_sets(generation, peers).await;
+        let sets = self.fetch_subscription_sets(generation, peers).await;
         if !self.is_covered_by(&stream.view, &sets.keys().copied().collect()) {
             return Err("too few healthy replicas responded");
         }
@@ -73,7 +73,7 @@ impl Repairer {
             return Ok(());
         }
         // The local replica may lack data that it voted for.
-        let mut sources = BTreeMap::from([(replica.node(), PeerCopy::Partial)]);
+        let mut sources = BTreeMap::from([(replica.node(), SourceCompleteness::Partial)]);
         // Pull from each node twice. Once a message's deduplication window has expired, its
         // settlement is merged only if the message was already pulled.
         for node in sets.keys().chain(sets.keys()).copied() {
@@ -83,13 +83,13 @@ impl Repairer {
             };
         }
         if !self.is_fully_copied(stream, &sources) {
-            return Err("too few healthy replicas responded");
+            return Err("could not copy the data from enough healthy replicas");
         }
         if self.coordinator.layouts().current().id != stream.view.id() {
-            return Err("the layout changed during the operation");
+            return Err("the layout changed during the repair");
         }
         self.finish_resync(generation).await?;
-        tracing::info!(stream = %generation, "repaired a corrupt stream from the other replicas");
+        tracing::info!(stream = %generation, "repaired a corrupt queue or topic from the other replicas");
         Ok(())
     }
 
@@ -107,12 +107,12 @@ impl Repairer {
         self.replica.corruption().report_loss();
         let name = settings::name(self.replica.catalog(), generation);
         tracing::error!(name, stream = %generation,
-            "salvaged the only copy of a corrupt queue or topic; messages, leases or keys may be lost");
+            "salvaged a corrupt queue or topic that has no other replica; some messages may be lost, delivered again or no longer deduplicated");
         self.finish_resync(generation).await
     }
 
-    /// Prepares a corrupt stream for merging the replica in another store, if that replica is
-    /// intact. Used by `recover`.
+    /// Salvages this node's corrupt replica of a stream, so that `recover` can merge another
+    /// store's replica into it. Does nothing unless the other replica is intact.
     ///
     /// # Errors
     /// Returns a message for operators.
@@ -124,7 +124,7 @@ impl Repairer {
         if !self.replica.corruption().contains(stream.generation) {
             return Ok(());
         }
-        let sets = self.fetch_sets(stream.generation, vec![peer]).await;
+        let sets = self.fetch_subscription_sets(stream.generation, vec![peer]).await;
         if sets.is_empty() {
             return Ok(());
         }
@@ -149,7 +149,7 @@ impl Repairer {
     }
 
     /// Returns the subscription sets of the nodes that respond. A corrupt replica does not respond.
-    async fn fetch_sets(
+    async fn fetch_subscription_sets(
         &self,
         stream: Generation,
         nodes: Vec<NodeId>,
@@ -179,7 +179,7 @@ impl Repairer {
     async fn finish_resync(&self, generation: Generation) -> Result<(), &'static str> {
         self.replica.clear_corruption_marker(generation).await?;
         if !self.replica.corruption().finish_repair(generation) {
-            return Err("another read failed during the repair");
+            return Err("more corruption was found during the repair");
         }
         self.resume(generation);
         Ok(())

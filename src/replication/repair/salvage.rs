@@ -1,10 +1,10 @@
 //! Makes the rows of a corrupt stream consistent again, without discarding any intact message or
 //! lease [R13].
 //!
-//! The stored messages are the source of truth: sizes, delivery metadata, keys and the context are
-//! derived from them. A message that is missing afterwards counts as unknown rather than settled,
-//! so repair pulls it. Every step is idempotent, and the stream stays marked as corrupt until the
-//! last one, so a crash only restarts the work.
+//! The stored messages are the source of truth: sizes, delivery metadata, deduplication entries and
+//! the context are derived from them. A message that is missing afterwards counts as unknown rather
+//! than settled, so repair pulls it. Every step is idempotent, and the stream stays marked as
+//! corrupt until the last one, so a crash only restarts the work.
 
 use super::Repairer;
 use crate::quorum::coordinator::StreamRef;
@@ -43,8 +43,8 @@ type SalvageResult<T = ()> = Result<T, &'static str>;
 pub(super) enum Redundancy {
     /// Other replicas exist. Missing data must not count as evidence of a settlement.
     Replicated,
-    /// This is the only replica. The intact rows determine which keys and subscriptions are
-    /// settled.
+    /// This is the only replica. The intact rows determine which keyed messages are settled, and
+    /// which subscriptions have settled each message.
     Single,
 }
 
@@ -61,9 +61,10 @@ impl Repairer {
         let generation = stream.generation;
         // Persist the marker first, because from here on this replica may lack data that it voted
         // for.
-        replica.write(marker_op(generation)).await?;
+        replica.write_marker(marker_op(generation)).await?;
         let _exclusive = self.rewrite_lock.lock().await;
-        let (kind, _) = replica.bounds(generation).ok_or("the stream was deleted")?;
+        let (kind, _) =
+            replica.bounds(generation).ok_or("the queue or topic was deleted during the repair")?;
         replica.loaded.save_last_sequence(generation);
         let mut rows = Rewriter { replica, stream: generation, pending: Vec::new() };
         rows.commit().await?;
@@ -78,11 +79,17 @@ impl Repairer {
         let lost = inventory.write_sizes(&mut rows).await?;
         inventory.drop_stale_rows(&mut rows).await?;
         inventory.write_meta(&mut rows).await?;
-        replica.reload(generation).await.map_err(|_| "cannot read the stream's rows")?;
+        replica
+            .reload(generation)
+            .await
+            .map_err(|_| "failed to reload the queue or topic after salvaging it")?;
         let (intact, unreadable) = (inventory.present.len(), inventory.corrupt.len());
-        tracing::warn!(stream = %generation, intact, unreadable, lost, "rebuilt a corrupt stream from its messages");
+        tracing::warn!(stream = %generation, intact, unreadable, lost, "rebuilt a corrupt queue or topic from its intact messages");
         replica.corruption().mark_salvaged(generation, self.coordinator.clock());
-        let cell = replica.cell(generation).await.map_err(|_| "cannot read the stream's rows")?;
+        let cell = replica
+            .cell(generation)
+            .await
+            .map_err(|_| "failed to load the queue or topic after salvaging it")?;
         inventory
             .corrupt
             .into_iter()
@@ -111,7 +118,9 @@ impl Rewriter<'_> {
         loop {
             let (store, range) = (self.replica.store().clone(), (from, last.clone()));
             let read = blocking(&**self.replica.spawn(), move || read_rows(&store, table, &range));
-            let rows = read.await.map_err(|_| "cannot read the stream's rows")?;
+            let rows = read
+                .await
+                .map_err(|_| "failed to salvage data: cannot read the queue or topic from disk")?;
             let Some((end, _)) = rows.last() else { return self.commit().await };
             from = Bound::Excluded(end.clone());
             rows.iter().for_each(|(key, row)| visit(key, row.as_ref(), &mut self.pending));
@@ -140,10 +149,19 @@ impl Rewriter<'_> {
         let store = self.replica.store();
         for ops in std::mem::take(&mut self.pending).chunks(ROWS_PER_STEP) {
             let admission = store.admit(WriteClass::Reserve, ops.iter().map(RowOp::bytes).sum());
-            let admission = admission.map_err(|_| "too many pending writes")?;
-            store.submit(admission, ops.to_vec()).await.map_err(|_| "the store has failed")?;
+            let admission = admission.map_err(
+                |_| "failed to write salvaged data: too many writes are waiting for the disk",
+            )?;
+            store
+                .submit(admission, ops.to_vec())
+                .await
+                .map_err(|_| "failed to write salvaged data: the local store has stopped")?;
         }
-        store.barrier().await.map(drop).map_err(|_| "the store has failed")
+        store
+            .barrier()
+            .await
+            .map(drop)
+            .map_err(|_| "failed to write salvaged data: the local store has stopped")
     }
 
     /// Returns the topic's stored subscription set. If that is lost, stores and returns `fallback`.
@@ -165,13 +183,13 @@ impl Rewriter<'_> {
 }
 
 /// A key and its row, which is `None` if it is corrupt.
-type KeyedRow = (Vec<u8>, Option<Row>);
+type KeyAndRow = (Vec<u8>, Option<Row>);
 
 fn read_rows(
     store: &Store,
     table: Table,
     (from, last): &(Bound<Vec<u8>>, Vec<u8>),
-) -> Result<Vec<KeyedRow>, ReadError> {
+) -> Result<Vec<KeyAndRow>, ReadError> {
     let limit = if table == Table::Messages { MESSAGES_PER_READ } else { ROWS_PER_STEP };
     // Unlike a scan, this continues past a value that the disk fails to read.
     let keys = store.keys(table, from.as_ref().map(Vec::as_slice), Bound::Included(last), limit)?;
@@ -198,7 +216,7 @@ struct Inventory<'a> {
     /// The subscriptions of a topic, or `None` for a queue.
     set: Option<SubscriptionSet>,
     /// Keyed messages whose deduplication entry is intact.
-    identified: DotSet,
+    dedup_entries: DotSet,
     /// Messages that are unsettled for at least one subscription.
     unsettled: DotSet,
     /// The messages that are retained, including corrupt ones.
@@ -209,9 +227,9 @@ struct Inventory<'a> {
 
 impl<'a> Inventory<'a> {
     fn new(stream: &'a StreamRef) -> Self {
-        let (identified, unsettled, present, sizes, corrupt) = Default::default();
+        let (dedup_entries, unsettled, present, sizes, corrupt) = Default::default();
         let (redundancy, set) = (Redundancy::Replicated, None);
-        Self { stream, redundancy, set, identified, unsettled, present, sizes, corrupt }
+        Self { stream, redundancy, set, dedup_entries, unsettled, present, sizes, corrupt }
     }
 
     fn has_reader(&self, id: SubscriptionId) -> bool {
@@ -222,7 +240,7 @@ impl<'a> Inventory<'a> {
         rows.retain(Table::DedupKeys, |key, row| {
             let dot =
                 parse_dedup_entry_key(key).filter(|_| DedupEntry::from_bytes(&row.bytes).is_some());
-            dot.map(|dot| self.identified.insert(dot)).is_some()
+            dot.map(|dot| self.dedup_entries.insert(dot)).is_some()
         })
         .await?;
         rows.for_each(Table::Pending, |key, row, ops| {
@@ -249,8 +267,8 @@ impl<'a> Inventory<'a> {
         let restored =
             self.readers_to_restore(dot, message.as_ref().map(|message| &*message.envelope));
         let is_needed = self.set.is_none() || self.unsettled.contains(dot) || !restored.is_empty();
-        let unidentified = dot.key().filter(|_| !self.identified.contains(dot));
-        if !is_needed || (unidentified.is_some() && message.is_none()) {
+        let id_without_entry = dot.key().filter(|_| !self.dedup_entries.contains(dot));
+        if !is_needed || (id_without_entry.is_some() && message.is_none()) {
             return ops.push(delete(Table::Messages, message_key(stream, position)));
         }
         self.present.insert(dot);
@@ -269,7 +287,7 @@ impl<'a> Inventory<'a> {
                 &DeliveryMeta { hlc, ..meta },
             ));
         }
-        if let Some(id) = unidentified {
+        if let Some(id) = id_without_entry {
             let entry = DedupEntry { hlc, ..DedupEntry::from_envelope(id, &message.envelope) };
             ops.push(put(Table::DedupKeys, dedup_entry_key(stream, id), &entry));
         }
@@ -288,8 +306,8 @@ impl<'a> Inventory<'a> {
         let content = is_older.then(|| self.stream.decrypt(envelope)).flatten();
         let matches_filter = |filter| {
             content.as_ref().is_some_and(|it| {
-                let (key, known_keys) = (it.routing_key.as_deref(), &mut KeyCache::new());
-                !Matcher::new([filter]).matches(key, &it.attributes, known_keys).is_empty()
+                let (key, key_cache) = (it.routing_key.as_deref(), &mut KeyCache::new());
+                !Matcher::new([filter]).matches(key, &it.attributes, key_cache).is_empty()
             })
         };
         let matching = filters

@@ -2,7 +2,7 @@
 //! back, when their slot digests differ, and before reporting to a consumer that a queue is empty.
 
 use super::Repairer;
-use super::pull::PeerCopy;
+use super::pull::SourceCompleteness;
 use super::{RepairError, RepairRequest, RepairResponse};
 use crate::quorum::coordinator::StreamRef;
 use futures_util::future::join_all;
@@ -98,7 +98,7 @@ impl Repairer {
     fn queue_changed_streams(&self) {
         let local_node = self.replica.node();
         let (queue, now) = (self.replica.repair_queue(), Instant::now());
-        for generation in queue.take_changed() {
+        for generation in queue.take_changed_streams() {
             let Some(stream) = self.coordinator.find_stream(generation) else { continue };
             let replicas = stream.view.replicas();
             if replicas.contains(&local_node) {
@@ -123,13 +123,13 @@ impl Repairer {
         if due.is_empty() {
             return None;
         }
-        let (mut digests, mut with_corrupt) = (Vec::with_capacity(due.len()), Vec::new());
+        let (mut digests, mut with_corrupt_messages) = (Vec::with_capacity(due.len()), Vec::new());
         for (generation, since) in &due {
             match replica.cell(*generation).await {
                 Ok(cell) => {
                     digests.push((*generation, replica.digest(&cell)));
                     if cell.decide(|stream| stream.corrupt_count()) > 0 {
-                        with_corrupt.push(*generation);
+                        with_corrupt_messages.push(*generation);
                     }
                 }
                 // The stream was deleted.
@@ -144,12 +144,12 @@ impl Repairer {
         };
         let Some(RepairResponse::Differing(mut differing)) = response else {
             queue.requeue(peer, due);
-            return Some("the node did not respond".to_owned());
+            return Some("failed to compare replicas: the peer did not respond".to_owned());
         };
         // A peer with the same digest may have an intact copy of a message that is corrupt on this
         // node.
-        with_corrupt.retain(|generation| !differing.contains(generation));
-        differing.extend(with_corrupt);
+        with_corrupt_messages.retain(|generation| !differing.contains(generation));
+        differing.extend(with_corrupt_messages);
         let mut last_error = None;
         for generation in differing {
             if let Some(stream) = self.coordinator.find_stream(generation)
@@ -176,7 +176,7 @@ impl Repairer {
         let Ok(cell) = self.replica.cell(stream.generation).await else { return false };
         let query = |peer| async move {
             let (completeness, _) = self.sync_from(stream, peer, false).await?;
-            Ok(completeness == PeerCopy::Complete)
+            Ok(completeness == SourceCompleteness::Complete)
         };
         self.query_quorum(stream, &cell.confirmed_at, started_at, query).await
     }
@@ -203,8 +203,8 @@ impl Repairer {
 
     /// Runs `query` against a majority of the stream's replicas in the current layout, and returns
     /// whether it succeeded. `query` returns whether the peer counts toward the majority. One round
-    /// serves all callers that were waiting when it started. `last` holds the start time of the
-    /// last successful round.
+    /// serves all callers that were waiting when it started. `last_success` holds the start time of
+    /// the last successful round.
     ///
     /// The stream's view may be outdated, and a majority of an outdated view can miss writes. A
     /// layout change completes only after a member of every old majority knows of it, so the round
@@ -213,12 +213,12 @@ impl Repairer {
     pub(crate) async fn query_quorum<F: Future<Output = Result<bool, RepairError>> + Send>(
         &self,
         stream: &StreamRef,
-        last: &Mutex<Option<Instant>>,
+        last_success: &Mutex<Option<Instant>>,
         started_at: Instant,
         query: impl Fn(NodeId) -> F + Sync,
     ) -> bool {
-        let mut last = last.lock().await;
-        if last.is_some_and(|round_started_at| round_started_at >= started_at) {
+        let mut last_success = last_success.lock().await;
+        if last_success.is_some_and(|round_started_at| round_started_at >= started_at) {
             return true;
         }
         let (mut view, round_started_at) = (stream.view.clone(), Instant::now());
@@ -227,7 +227,7 @@ impl Repairer {
             let peer_version = self.peer_layout_version.load(Ordering::SeqCst);
             if peer_version <= view.id().version || !rule_on(Rule::ReadsRequireCurrentLayout) {
                 if has_quorum {
-                    *last = Some(round_started_at);
+                    *last_success = Some(round_started_at);
                 }
                 return has_quorum;
             }

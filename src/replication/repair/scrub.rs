@@ -156,8 +156,8 @@ impl Repairer {
             .filter(|(bucket_id, digest)| local_digests.get(bucket_id) != Some(digest))
         {
             let request = RepairRequest::Keyed(stream, *bucket.0, None);
-            if let RepairResponse::Keyed(_, facts) = self.call_peer(peer, request).await? {
-                count += cell.decide(|state| state.missing_keyed(&facts).len());
+            if let RepairResponse::Keyed(_, summaries) = self.call_peer(peer, request).await? {
+                count += cell.decide(|state| state.missing_keyed_ids(&summaries).len());
             }
         }
         Ok(count)

@@ -63,7 +63,7 @@ impl Repairer {
             task.start_run();
             let skipped = self.scrub_all(settings).await;
             let error =
-                (skipped > 0).then(|| format!("{skipped} queues and topics could not be read"));
+                (skipped > 0).then(|| format!("skipped {skipped} corrupt queues or topics"));
             task.finish_run(skipped, error);
             tokio::time::sleep(settings.interval).await;
         }
@@ -86,7 +86,7 @@ impl Repairer {
             skipped += usize::from(result == Err(ReplicaError::Corrupt));
             replica.corruption().set_scrub_remaining(streams.len());
         }
-        if !self.verify_cached(Some(settings)).await {
+        if !self.verify_cached_pages(Some(settings)).await {
             return skipped;
         }
         let now_ms = self.coordinator.clock().wall_ms();
@@ -100,13 +100,14 @@ impl Repairer {
         skipped
     }
 
-    /// Verifies on disk the table pages that other reads get from the cache, throttled by
-    /// `settings` if given. Returns `false` if the node must restart to repair a page.
-    pub async fn verify_cached(&self, settings: Option<ScrubSettings>) -> bool {
+    /// Verifies the on-disk contents of cached table pages, which ordinary reads never fetch from
+    /// disk. Throttled by `settings`, if given. Returns `false` if the node must restart to repair
+    /// a page.
+    pub async fn verify_cached_pages(&self, settings: Option<ScrubSettings>) -> bool {
         let mut from = 0;
         loop {
             let store = self.replica.store().clone();
-            match blocking(&**self.replica.spawn(), move || store.verify_cached(from)).await {
+            match blocking(&**self.replica.spawn(), move || store.verify_cached_pages(from)).await {
                 CacheCheck::Done => return true,
                 // Do not restart a single node. Its cache may hold the only intact copy of the
                 // page.

@@ -1,6 +1,6 @@
 //! Serves the repair requests of other replicas.
 
-use super::{ATTEMPTS_MAX, FACTS_MAX, PULL_IDS_MAX, RepairRequest, RepairResponse};
+use super::{ATTEMPTS_MAX, KEYED_SUMMARIES_MAX, PULL_IDS_MAX, RepairRequest, RepairResponse};
 use crate::replica::stream_cell::StreamCell;
 use crate::replica::{Replica, scan};
 use std::sync::Arc;
@@ -45,7 +45,7 @@ fn query_state(
             RepairResponse::Subscriptions((**state.subscriptions()).clone())
         }
         RepairRequest::Keyed(_, bucket, after) => {
-            let summaries = state.keyed_summaries(bucket, after, FACTS_MAX);
+            let summaries = state.keyed_summaries(bucket, after, KEYED_SUMMARIES_MAX);
             RepairResponse::Keyed(state.subscriptions().fingerprint(), summaries)
         }
         RepairRequest::Attempts(_, reader, dots) => {
@@ -79,7 +79,7 @@ impl Replica {
             RepairRequest::Compare(peer, digests) => self.compare(peer, digests).await,
             RepairRequest::Slots(peer, digests) => self.handle_slots(peer, &digests),
             RepairRequest::Verify(stream, after) => self.handle_verify(stream, after).await,
-            RepairRequest::Idle(streams) => self.handle_idle(streams).await,
+            RepairRequest::Idle(streams) => self.serve_idle_snapshots(streams).await,
             RepairRequest::Pull(stream, dots, after) => self.serve_pull(stream, dots, after).await,
             RepairRequest::PullKeyed(stream, ids) => self.serve_pull_keyed(stream, &ids).await,
             RepairRequest::Summary(stream)

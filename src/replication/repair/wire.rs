@@ -24,7 +24,7 @@ pub enum RepairRequest {
     Compare(NodeId, Vec<(Generation, u64)>),
     /// Requests the summary of a stream.
     Summary(Generation),
-    /// Requests the keyed messages known in a bucket, after the given id.
+    /// Requests summaries of the keyed messages in the given bucket, starting after the given id.
     Keyed(Generation, u8, Option<KeyedId>),
     /// Requests the given messages, starting after the given position.
     Pull(Generation, DotSet, Option<Position>),
@@ -46,8 +46,8 @@ pub enum RepairRequest {
     Leases(Generation, SubscriptionId, Option<Dot>),
     /// Requests a reader's progress through the messages of each origin node.
     Progress(Generation, SubscriptionId),
-    /// Requests the sequence numbers that the receiver has never seen, up to a limit for each
-    /// origin.
+    /// Requests the sequence numbers that the receiver has never seen. Each origin is paired with
+    /// the highest sequence number to consider.
     Gaps(Generation, Vec<(Origin, u64)>),
     /// Requests the incarnations known for messages that were sent to this stream or copied along
     /// this path.
@@ -58,7 +58,7 @@ pub enum RepairRequest {
     CanForget(Generation, Vec<(KeyedId, DedupWindow)>),
     /// Checks which of these messages are not pending for a reader.
     NotPending(Generation, SubscriptionId, Vec<Dot>),
-    /// Requests the state of each of these streams that has no unsettled messages.
+    /// Requests the state of those of the given streams that have no unsettled messages.
     Idle(Vec<Generation>),
     /// Makes the receiver verify its next batch of messages on disk, after the given position.
     Verify(Generation, Option<Position>),
@@ -80,11 +80,12 @@ pub enum RepairResponse {
     Messages(Vec<RepairMessage>, Option<Position>),
     /// The topic's subscription set.
     Subscriptions(SubscriptionSet),
-    /// One flag per requested message.
+    /// One flag per requested message, which is set if the condition that the request checks is
+    /// true for that message.
     Settled(Vec<bool>),
     /// The requested attempts.
     Attempts(Vec<Attempt>),
-    /// One entry per requested conflict.
+    /// The message that occupies the key, for each requested conflict.
     Holdings(Vec<KeyOccupant>),
     /// The version of the subscription set, and the version of the replica's layout.
     SubscriptionsVersion(u64, u64),

@@ -143,7 +143,7 @@ impl CachedStreams {
                 self.streams.insert(generation, entry);
                 continue;
             }
-            match take_idle(entry.slot) {
+            match take_cell_if_idle(entry.slot) {
                 Ok(cell) => {
                     metrics::counter!("tertulia_stream_evictions_total").increment(1);
                     cell.iter().for_each(|cell| self.record_sequence(cell));
@@ -160,7 +160,7 @@ impl CachedStreams {
 
 /// Takes the cell out of a slot if neither is referenced elsewhere, and otherwise returns the slot
 /// unchanged. Taking the cell invalidates the weak references that timers hold.
-fn take_idle(slot: CacheSlot) -> Result<Option<StreamCell>, CacheSlot> {
+fn take_cell_if_idle(slot: CacheSlot) -> Result<Option<StreamCell>, CacheSlot> {
     let Some(cell) = Arc::try_unwrap(slot)?.into_inner() else { return Ok(None) };
     Arc::try_unwrap(cell).map(Some).map_err(|cell| Arc::new(OnceCell::from(cell)))
 }

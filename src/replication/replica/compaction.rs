@@ -6,7 +6,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use tertulia_base::ids::LinkId;
 use tertulia_base::limits::{
-    CLOSE_GAPS_AFTER_COPIES, CLOSE_GAPS_INTERVAL, FOLD_INCARNATIONS_INTERVAL,
+    CLOSE_GAPS_AFTER_MESSAGES, CLOSE_GAPS_INTERVAL, FOLD_INCARNATIONS_INTERVAL,
 };
 use tokio::time::Instant;
 
@@ -39,11 +39,11 @@ fn start_period_if_due(last: &mut Option<Instant>, period: Duration) -> bool {
 impl CompactionSchedule {
     /// Counts messages forwarded over a link. Returns whether to close the gaps they left, and
     /// whether to prune old incarnations as well.
-    pub(crate) fn record_copies(&self, link: LinkId, copies: usize) -> (bool, bool) {
+    pub(crate) fn record_forwarded_messages(&self, link: LinkId, copies: usize) -> (bool, bool) {
         let mut links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
         let schedule = links.entry(link).or_default();
         schedule.count += copies;
-        if schedule.count < CLOSE_GAPS_AFTER_COPIES
+        if schedule.count < CLOSE_GAPS_AFTER_MESSAGES
             || !start_period_if_due(&mut schedule.gaps_closed_at, CLOSE_GAPS_INTERVAL)
         {
             return (false, false);
@@ -55,9 +55,9 @@ impl CompactionSchedule {
         )
     }
 
-    /// Returns whether it is time to prune old incarnations in the stream itself. If so, starts a
-    /// new period.
-    pub(crate) fn should_prune_incarnations(&self) -> bool {
+    /// Starts a new pruning period for the stream itself if the previous one has elapsed. Returns
+    /// whether the caller should prune old incarnations now.
+    pub(crate) fn start_pruning_if_due(&self) -> bool {
         start_period_if_due(
             &mut self.incarnations_pruned_at.lock().unwrap_or_else(PoisonError::into_inner),
             FOLD_INCARNATIONS_INTERVAL,

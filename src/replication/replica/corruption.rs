@@ -23,7 +23,7 @@ const KEY_PREFIX: &[u8] = b"corrupt/";
 /// The exclusive end of the range of marker keys.
 const KEYS_END: &[u8] = b"corrupt0";
 /// The format tag of a marker, whose value is empty.
-const FORMAT: u8 = 1;
+const FORMAT_TAG: u8 = 1;
 /// An upper bound on the number of streams.
 const STREAMS_MAX: usize = 1 << 20;
 
@@ -65,7 +65,7 @@ fn marker_key(stream: Generation) -> Vec<u8> {
 /// Returns the write that marks a stream's rows as incomplete. Without the marker, a stream loaded
 /// from partial rows could look fully settled.
 pub(crate) fn marker_op(stream: Generation) -> RowOp {
-    RowOp::Put { table: Table::Node, key: marker_key(stream), tag: FORMAT, bytes: Vec::new() }
+    RowOp::Put { table: Table::Node, key: marker_key(stream), tag: FORMAT_TAG, bytes: Vec::new() }
 }
 
 impl CorruptionTracker {
@@ -233,13 +233,17 @@ impl Replica {
         &self,
         stream: Generation,
     ) -> Result<(), &'static str> {
-        self.write(RowOp::Delete { table: Table::Node, key: marker_key(stream) }).await
+        self.write_marker(RowOp::Delete { table: Table::Node, key: marker_key(stream) }).await
     }
 
-    pub(crate) async fn write(&self, op: RowOp) -> Result<(), &'static str> {
+    pub(crate) async fn write_marker(&self, op: RowOp) -> Result<(), &'static str> {
         let admission = self.store().admit(WriteClass::Reserve, op.bytes());
-        let admission = admission.map_err(|_| "too many pending writes")?;
+        let admission = admission.map_err(
+            |_| "failed to save the repair status: too many writes are waiting for the disk",
+        )?;
         let result = self.store().submit(admission, vec![op]).await;
-        result.map(drop).map_err(|_| "the store has failed")
+        result
+            .map(drop)
+            .map_err(|_| "failed to save the repair status: the local store has stopped")
     }
 }

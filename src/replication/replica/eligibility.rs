@@ -1,4 +1,4 @@
-//! Checks whether this node may vote on a stream. Only the replicas in the stream's view may.
+//! Checks whether this node may vote on a stream, which requires it to be in the stream's view.
 //!
 //! A node whose data directory was wiped gets a new id and is not a member. The absence of a
 //! message on such a node is not evidence that the message is settled [R1, F15].

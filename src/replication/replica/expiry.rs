@@ -21,9 +21,9 @@ impl Replica {
         })
     }
 
-    /// Returns, for each message of a lease request, whether it has expired on this replica. The
-    /// replica grants a lease for dropping a message only if it has, so a single fast clock cannot
-    /// expire messages [F18].
+    /// Returns, for each message of a lease request, whether it has expired on this replica. A
+    /// lease for dropping a message is granted only if the message has expired locally, so one node
+    /// with a fast clock cannot expire messages early [F18].
     pub(super) async fn check_expired(
         &self,
         cell: &StreamCell,

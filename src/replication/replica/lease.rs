@@ -18,14 +18,14 @@ impl Replica {
     ) -> Result<(Ticket, Response), ReplicaError> {
         let cell = self.cell(op.header.stream).await?;
         let mut op = op.clone();
-        if !op.purpose.needs_expiry() {
-            let (ticket, votes) = self.lease_with(&cell, &mut op, flush)?;
+        if !op.purpose.needs_expiry_check() {
+            let (ticket, votes) = self.lease_with_flush(&cell, &mut op, flush)?;
             return Ok((ticket, Response::Leased(votes)));
         }
         let expired = self.check_expired(&cell, &op).await?;
         let mut is_expired = expired.iter().copied();
         op.dots.retain(|_| is_expired.next().unwrap_or(false));
-        let (ticket, granted) = self.lease_with(&cell, &mut op, flush)?;
+        let (ticket, granted) = self.lease_with_flush(&cell, &mut op, flush)?;
         let mut granted = granted.into_iter();
         let vote = |is_expired| match is_expired {
             true => granted.next().unwrap_or(LeaseVote::Ineligible { due_in_ms: 0 }),
@@ -50,16 +50,16 @@ impl Replica {
         cell: &Arc<StreamCell>,
         op: &mut LeaseOp,
     ) -> Result<(Ticket, Vec<LeaseVote>), ReplicaError> {
-        self.lease_with(cell, op, Flush::Now)
+        self.lease_with_flush(cell, op, Flush::Now)
     }
 
-    fn lease_with(
+    fn lease_with_flush(
         &self,
         cell: &Arc<StreamCell>,
         op: &mut LeaseOp,
         flush: Flush,
     ) -> Result<(Ticket, Vec<LeaseVote>), ReplicaError> {
-        let _pass = self.deps.layouts.start_request();
+        let _request_guard = self.deps.layouts.start_request();
         self.check_view(&op.header)?;
         let payload_len = |e: &Arc<Envelope>| e.ciphertext.len();
         let bytes =

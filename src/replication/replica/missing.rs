@@ -21,10 +21,15 @@ pub(crate) struct MissingMessages {
 }
 
 impl MissingMessages {
-    /// Returns the messages that were missing at an earlier comparison with `peer` and are still
-    /// missing. A single comparison is not enough, because under load some messages are always in
-    /// flight.
-    pub(crate) fn still_missing(&mut self, peer: NodeId, missing: DotSet, now: Instant) -> DotSet {
+    /// Records the messages that are `missing` compared with `peer`. Returns those that were also
+    /// missing at the previous comparison and should therefore be pulled. A single comparison is
+    /// not enough, because under load some messages are always in flight.
+    pub(crate) fn record_comparison(
+        &mut self,
+        peer: NodeId,
+        missing: DotSet,
+        now: Instant,
+    ) -> DotSet {
         let still_missing = match self.by_peer.get(&peer) {
             Some((compared_at, _)) if now.duration_since(*compared_at) < IN_FLIGHT_TIME => {
                 return DotSet::new();
@@ -57,7 +62,7 @@ mod tests {
     fn only_messages_missing_twice_are_pulled() {
         let (mut tracker, peer, start) = (MissingMessages::default(), NodeId(2), Instant::now());
         let mut compare = |seqs: &[u64], ms| {
-            tracker.still_missing(peer, dots(seqs), start + Duration::from_millis(ms))
+            tracker.record_comparison(peer, dots(seqs), start + Duration::from_millis(ms))
         };
         assert_eq!(compare(&[1, 2, 3], 0), dots(&[]));
         assert_eq!(compare(&[1, 2, 3], 100), dots(&[]), "the messages may still be in flight");

@@ -58,7 +58,7 @@ impl RepairQueue {
         self.peers.lock().unwrap_or_else(PoisonError::into_inner).remove(&peer);
     }
 
-    pub(crate) fn take_changed(&self) -> BTreeSet<Generation> {
+    pub(crate) fn take_changed_streams(&self) -> BTreeSet<Generation> {
         std::mem::take(&mut *self.changed.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
@@ -133,14 +133,15 @@ impl RepairQueue {
 }
 
 impl Replica {
-    /// Marks a stored but unreadable message as corrupt, unless it has been settled since the read.
+    /// Marks a stored but unreadable message as corrupt, unless it has been settled since the
+    /// read [R13].
     pub(crate) fn mark_message_corrupt(&self, cell: &StreamCell, position: Position) {
         // Repair pulls the message from a replica that has an intact copy.
         if cell.decide(|stream| stream.mark_corrupt(position)) {
             self.repair_queue().mark_changed(cell.generation);
             let name = super::settings::name(self.catalog(), cell.generation);
-            tracing::error!(name, stream = %cell.generation, dot = %position.1,
-                "found a corrupt message [R13]");
+            tracing::error!(name, stream = %cell.generation, internal_id = %position.1,
+                "found a corrupt message on this disk");
         }
     }
 }

@@ -28,15 +28,15 @@ impl Routes {
 
     /// Returns the subscription set from which the filters were compiled.
     #[must_use]
-    pub fn set(&self) -> &Arc<SubscriptionSet> {
+    pub fn subscriptions(&self) -> &Arc<SubscriptionSet> {
         &self.set
     }
 
     /// Returns the matching readers for each message.
     pub async fn match_readers(&self, messages: Vec<&Content>) -> Vec<Vec<SubscriptionId>> {
-        let (mut matched, mut known_keys) = (Vec::with_capacity(messages.len()), KeyCache::new());
+        let (mut matched, mut key_cache) = (Vec::with_capacity(messages.len()), KeyCache::new());
         for Content { routing_key, attributes, .. } in messages {
-            let indexes = self.matcher.matches(routing_key.as_deref(), attributes, &mut known_keys);
+            let indexes = self.matcher.matches(routing_key.as_deref(), attributes, &mut key_cache);
             matched.push(indexes.into_iter().map(|index| self.readers[index]).collect());
             if self.readers.len() > FILTERS_WITHOUT_YIELD_MAX {
                 tokio::task::yield_now().await;

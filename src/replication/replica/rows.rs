@@ -312,7 +312,7 @@ pub fn row_ops(generation: Generation, stream: &Stream, changes: Vec<Change>) ->
             put(Table::Streams, reader_key(generation, reader), &stream.reader_meta(reader))
         }
         Change::DeleteReader(reader) => delete(Table::Streams, reader_key(generation, reader)),
-        Change::PutSet => {
+        Change::PutSubscriptions => {
             put(Table::Streams, subscriptions_key(generation), &**stream.subscriptions())
         }
     };

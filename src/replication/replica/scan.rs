@@ -117,7 +117,7 @@ pub(super) fn read_rows(
         Ok(())
     })?;
     load_sizes(store, stream, &mut loaded)?;
-    load_unsettled(store, stream, &mut loaded)?;
+    load_unsettled_messages(store, stream, &mut loaded)?;
     load_leases(store, stream, &mut loaded)?;
     if kind == StreamKind::Queue {
         load_head(store, stream, &mut loaded)?;
@@ -168,9 +168,9 @@ fn load_sizes(
     loaded: &mut LoadedStream,
 ) -> Result<(), LoadError> {
     for_each_row(store, Table::Sizes, stream, |key, row| {
-        let is_read =
+        let is_decoded =
             parse_sizes_key(key).is_some_and(|dot| loaded.sizes.decode_row(dot, &row.bytes));
-        is_read.then_some(()).ok_or(LoadError::Corrupt(Table::Sizes))
+        is_decoded.then_some(()).ok_or(LoadError::Corrupt(Table::Sizes))
     })
 }
 
@@ -187,7 +187,7 @@ fn load_head(
     Ok(())
 }
 
-fn load_unsettled(
+fn load_unsettled_messages(
     store: &Store,
     stream: Generation,
     loaded: &mut LoadedStream,
@@ -355,8 +355,8 @@ pub type ScanCursor = (usize, Option<Vec<u8>>);
 /// from, which is `None` at the end.
 ///
 /// # Errors
-/// Returns [`LoadError::Corrupt`] if a row is corrupt, and also while a purge of keyed messages is
-/// in progress, because the purge needs these rows to find its messages.
+/// Returns [`LoadError::Corrupt`] if a row is corrupt. Returns the same error while a purge of
+/// keyed messages is in progress, because the purge needs these rows to find its messages.
 pub fn short_lived_deletions(
     store: &Store,
     stream: Generation,
@@ -415,7 +415,7 @@ pub fn streams(
             let generation = Generation(key.try_into().ok()?);
             let meta = row.ok().and_then(|row| decode(Table::Streams, &row).ok());
             if meta.is_none() {
-                tracing::error!("skipped a corrupt stream row");
+                tracing::error!("skipped a queue or topic whose metadata row is corrupt");
             }
             Some((generation, meta?))
         };

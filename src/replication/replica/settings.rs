@@ -4,13 +4,13 @@ use tertulia_base::ids::{Generation, SubscriptionId, UserId};
 use tertulia_base::limits;
 use tertulia_base::rules::{Rule, rule_on};
 use tertulia_metadata::Catalog;
-use tertulia_protocol::lease::Rules;
+use tertulia_protocol::lease::DeliveryRules;
 use tertulia_protocol::record::{DeletionState, Kind, RecordKey, RecordState, Value};
 use tertulia_protocol::settings::{Ordering, QueueConfig, SubscriptionConfig, TopicConfig};
 use tertulia_protocol::stream::{StoreLimits, StreamKind, SubscriptionSet};
 
 /// The rules for a reader without a record. Its messages are never dead-lettered and never expire.
-const FALLBACK_RULES: Rules = Rules {
+const FALLBACK_RULES: DeliveryRules = DeliveryRules {
     max_failures: 0,
     backoff_min_ms: 0,
     backoff_max_ms: 0,
@@ -24,8 +24,8 @@ fn to_ms(seconds: i32) -> u64 {
 
 /// Returns the rules for a queue's settings.
 #[must_use]
-pub fn queue_rules(config: &QueueConfig) -> Rules {
-    Rules {
+pub fn queue_rules(config: &QueueConfig) -> DeliveryRules {
+    DeliveryRules {
         max_failures: u32::try_from(config.max_failures).unwrap_or(0),
         backoff_min_ms: to_ms(config.backoff_min_seconds),
         backoff_max_ms: to_ms(config.backoff_max_seconds),
@@ -36,8 +36,8 @@ pub fn queue_rules(config: &QueueConfig) -> Rules {
 
 /// Returns the rules for a subscription's settings, combined with those of its topic.
 #[must_use]
-pub fn subscription_rules(config: &SubscriptionConfig, topic: &TopicConfig) -> Rules {
-    Rules {
+pub fn subscription_rules(config: &SubscriptionConfig, topic: &TopicConfig) -> DeliveryRules {
+    DeliveryRules {
         max_failures: u32::try_from(config.max_failures).unwrap_or(0),
         backoff_min_ms: to_ms(config.backoff_min_seconds),
         backoff_max_ms: to_ms(config.backoff_max_seconds),
@@ -48,7 +48,7 @@ pub fn subscription_rules(config: &SubscriptionConfig, topic: &TopicConfig) -> R
 
 fn bounds(dedup_window_seconds: i32, max_bytes: i64) -> StoreLimits {
     StoreLimits {
-        dedup_ms: to_ms(dedup_window_seconds),
+        dedup_window_ms: to_ms(dedup_window_seconds),
         bytes_max: u64::try_from(max_bytes).unwrap_or(0),
         keys_max: limits::DEDUP_KEYS_MAX,
     }
@@ -95,8 +95,8 @@ pub fn name(catalog: &Catalog, generation: Generation) -> String {
 
 /// Returns the latest decided subscription set of a topic that is known to this node.
 pub(crate) fn subscriptions(catalog: &Catalog, topic: Generation) -> Option<SubscriptionSet> {
-    match &catalog.get(&RecordKey::new(Kind::Readers, topic.0))?.value {
-        Value::Readers(set) => Some(set.clone()),
+    match &catalog.get(&RecordKey::new(Kind::SubscriptionSet, topic.0))?.value {
+        Value::SubscriptionSet(set) => Some(set.clone()),
         _ => None,
     }
 }
@@ -113,7 +113,7 @@ pub(crate) fn is_discarded(catalog: &Catalog, generation: Generation) -> bool {
 }
 
 /// Returns whether a queue dead-letters its expired messages.
-pub(crate) fn dead_letters_expired(catalog: &Catalog, generation: Generation) -> bool {
+pub(crate) fn should_dead_letter_expired(catalog: &Catalog, generation: Generation) -> bool {
     let record = catalog.stream_by_generation(generation);
     record.is_some_and(|(_, it)| it.queue().is_some_and(|queue| queue.config.dead_letter_expired))
 }
@@ -131,7 +131,11 @@ pub(crate) fn replication_factor(catalog: &Catalog, generation: Generation) -> O
 
 /// Returns the rules from a reader's record.
 #[must_use]
-pub fn reader_rules(catalog: &Catalog, generation: Generation, id: SubscriptionId) -> Rules {
+pub fn reader_rules(
+    catalog: &Catalog,
+    generation: Generation,
+    id: SubscriptionId,
+) -> DeliveryRules {
     let Some((_, stream)) = catalog.stream_by_generation(generation) else { return FALLBACK_RULES };
     match &stream.value {
         Value::Queue(queue) => queue_rules(&queue.config),
@@ -147,7 +151,7 @@ pub fn reader_rules(catalog: &Catalog, generation: Generation, id: SubscriptionI
                         .deliver_to
                         .as_ref()
                         .is_some_and(|to| is_ordered(to.generation));
-                    Rules { is_grouped: rules.is_grouped || feeds_ordered, ..rules }
+                    DeliveryRules { is_grouped: rules.is_grouped || feeds_ordered, ..rules }
                 }
                 _ => FALLBACK_RULES,
             }

@@ -52,7 +52,7 @@ impl Replica {
         id_sources: &[(IdSource, bool)],
         mut encrypt: impl FnMut(usize, Assignment) -> Arc<Envelope>,
     ) -> Result<(StoreOp, Vec<StoreVote>, Ticket), ReplicaError> {
-        let _pass = self.deps.layouts.start_request();
+        let _request_guard = self.deps.layouts.start_request();
         self.check_view(&header)?;
         let (_, bounds) = self.bounds(cell.generation).ok_or(ReplicaError::Sealed)?;
         let cache_payloads = self.budget.can_cache_payloads();
@@ -76,7 +76,7 @@ impl Replica {
                     }
                     IdSource::Explicit(id) => ((hlc, Dot::Keyed(id)), None),
                     IdSource::Keyed(key, content_mac) => {
-                        let window = DedupWindow::new(key, sent_ms, bounds.dedup_ms);
+                        let window = DedupWindow::new(key, sent_ms, bounds.dedup_window_ms);
                         match stream.find_original(window, &content_mac) {
                             Some((id, first)) => ((first.hlc, Dot::Keyed(id)), Some(first.window)),
                             None => {
@@ -89,11 +89,11 @@ impl Replica {
             }
             let op = StoreOp { header, envelopes, closed: DotSet::new() };
             let (votes, changes) = stream.store(&op, bounds, now_ms, cache_payloads)?;
-            let next = stream.next_wake_ms();
-            Ok((op, votes, self.submit(admission, cell.generation, stream, changes), next))
+            let wake_at_ms = stream.next_wake_ms();
+            Ok((op, votes, self.submit(admission, cell.generation, stream, changes), wake_at_ms))
         });
-        let (op, votes, ticket, next) = stored?;
-        self.after_store(cell, &op, next);
+        let (op, votes, ticket, wake_at_ms) = stored?;
+        self.after_store(cell, &op, wake_at_ms);
         Ok((op, votes, ticket))
     }
 

@@ -23,17 +23,17 @@ pub struct MemoryBudget {
     /// Delivery metadata entries, counted per stream owner.
     delivery_meta: Mutex<Ledger<UserId>>,
     corrupt_messages: AtomicUsize,
-    keys: AtomicUsize,
+    dedup_keys: AtomicUsize,
 }
 
 impl Default for MemoryBudget {
     fn default() -> Self {
-        let [payload_bytes, corrupt_messages, keys] = Default::default();
+        let [payload_bytes, corrupt_messages, dedup_keys] = Default::default();
         Self {
             payload_bytes,
             delivery_meta: Mutex::new(Ledger::new(limits::DELIVERY_META_ENTRIES_MAX)),
             corrupt_messages,
-            keys,
+            dedup_keys,
         }
     }
 }
@@ -79,7 +79,7 @@ impl MemoryBudget {
         if let Some(total) = adjust_total(&self.corrupt_messages, before.2, after.2) {
             metrics::gauge!("tertulia_corrupt_messages").set(total);
         }
-        if let Some(total) = adjust_total(&self.keys, before.3, after.3) {
+        if let Some(total) = adjust_total(&self.dedup_keys, before.3, after.3) {
             metrics::gauge!("tertulia_dedup_keys").set(total);
         }
     }
@@ -227,7 +227,7 @@ pub struct StreamCell {
     pub(crate) missing: Mutex<MissingMessages>,
     /// Tracks when the stream's context was last compacted.
     pub(crate) compaction: CompactionSchedule,
-    /// The time of the last check by `persistently_corrupt`, and the messages that were corrupt
+    /// The time of the last check by `check_persistent_corruption`, and the messages that were corrupt
     /// then.
     last_corrupt: Mutex<Option<(tokio::time::Instant, DotSet)>>,
 }
@@ -278,7 +278,7 @@ impl StreamCell {
     /// Returns the messages that have been corrupt for longer than any operation can take. If such
     /// a message was still in flight to other replicas when the corruption was found, it has
     /// arrived by now.
-    pub(crate) fn persistently_corrupt(&self) -> DotSet {
+    pub(crate) fn check_persistent_corruption(&self) -> DotSet {
         let corrupt = self.decide(|stream| stream.corrupt_dots());
         let mut last = self.last_corrupt.lock().unwrap_or_else(PoisonError::into_inner);
         let persistent = match &*last {
@@ -296,7 +296,7 @@ impl StreamCell {
     pub fn routes(&self) -> Arc<Routes> {
         let set = self.decide(|stream| stream.subscriptions().clone());
         let mut routes = self.routes.lock().unwrap_or_else(PoisonError::into_inner);
-        routes.take_if(|routes| !Arc::ptr_eq(routes.set(), &set));
+        routes.take_if(|routes| !Arc::ptr_eq(routes.subscriptions(), &set));
         routes.get_or_insert_with(|| Arc::new(Routes::compile(set))).clone()
     }
 
@@ -340,9 +340,9 @@ impl StreamCell {
         f(&mut self.state.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Returns whether the stream may need maintenance or has a waiting consumer. If not, removes
-    /// the cell from [`ActiveCells`] until its next decision.
-    pub(super) fn needs_maintenance(&self) -> bool {
+    /// Removes the cell from [`ActiveCells`] until its next decision, unless the stream may need
+    /// maintenance or has a waiting consumer. Returns whether the cell stays active.
+    pub(super) fn recheck_active(&self) -> bool {
         let had_corrupt =
             self.last_corrupt.lock().unwrap_or_else(PoisonError::into_inner).is_some();
         let stream = self.state.lock().unwrap_or_else(PoisonError::into_inner);
@@ -408,9 +408,9 @@ impl StreamCell {
         }
     }
 
-    /// Wakes one consumer on each side that has both messages and waiters. Another replica may have
-    /// leased such a message without this replica's knowledge, so no local timer fires when the
-    /// lease expires.
+    /// Wakes one consumer on each side that has both messages and waiters. Called periodically,
+    /// because another replica may have leased such a message without this replica's knowledge. No
+    /// local timer fires when that lease expires.
     pub fn renotify(&self) {
         let awaited: Vec<_> = {
             let notifiers = self.notifiers.lock().unwrap_or_else(PoisonError::into_inner);

@@ -150,7 +150,7 @@ fn server_config(
     Ok(config)
 }
 
-/// Always returns the same time within the CA's validity period.
+/// A time provider that always returns the same time, which is within the CA's validity period.
 #[derive(Debug)]
 struct FixedTime;
 

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub struct Bounds {
     /// How early a lease may expire, in thousandths of its duration. Nonzero when clock drift
     /// exceeds its bound.
-    pub early_per_mille: u64,
+    pub early_expiry_per_mille: u64,
     /// The maximum time for draining a queue.
     pub drain_ns: u64,
 }
@@ -85,9 +85,9 @@ struct MessageOps<'a> {
     sends: Vec<&'a Line>,
     receives: Vec<&'a Line>,
     acks: Vec<&'a Line>,
-    takes: Vec<&'a Line>,
+    auto_acks: Vec<&'a Line>,
     /// Operations that release or change a lease: acks, releases and extensions.
-    settles: Vec<&'a Line>,
+    settlements: Vec<&'a Line>,
 }
 
 fn end_ns(line: &Line) -> u64 {
@@ -100,14 +100,14 @@ pub fn check(lines: &[Line], bounds: Bounds) -> Findings {
     let mut purges: BTreeMap<&str, Vec<&Line>> = BTreeMap::new();
     let mut findings = Findings::default();
     // Counts the `auto_ack` receives whose response was lost. Each may have consumed one message.
-    let mut lost_takes: BTreeMap<&str, usize> = BTreeMap::new();
+    let mut unknown_auto_acks: BTreeMap<&str, usize> = BTreeMap::new();
     let (mut used_queues, mut drained) = (BTreeSet::new(), BTreeSet::new());
     for line in lines {
         let queue = line.queue.as_deref().unwrap_or_default();
         match line.op {
             Op::Purge => purges.entry(queue).or_default().push(line),
-            Op::Take if line.outcome == Outcome::Unknown => {
-                *lost_takes.entry(queue).or_default() += 1;
+            Op::AutoAck if line.outcome == Outcome::Unknown => {
+                *unknown_auto_acks.entry(queue).or_default() += 1;
             }
             Op::Drain => {
                 let duration_ns = end_ns(line).saturating_sub(line.invoked_ns);
@@ -120,15 +120,15 @@ pub fn check(lines: &[Line], bounds: Bounds) -> Findings {
                 match line.op {
                     Op::Send => ops.sends.push(line),
                     Op::Receive => ops.receives.push(line),
-                    Op::Take => {
+                    Op::AutoAck => {
                         ops.receives.push(line);
-                        ops.takes.push(line);
+                        ops.auto_acks.push(line);
                     }
                     Op::Ack => {
                         ops.acks.push(line);
-                        ops.settles.push(line);
+                        ops.settlements.push(line);
                     }
-                    _ => ops.settles.push(line),
+                    _ => ops.settlements.push(line),
                 }
             }
         }
@@ -138,13 +138,13 @@ pub fn check(lines: &[Line], bounds: Bounds) -> Findings {
             used_queues.insert(*queue);
         }
         let no_purges = Vec::new();
-        let lost_takes = lost_takes.entry(queue).or_default();
+        let unknown_auto_acks = unknown_auto_acks.entry(queue).or_default();
         check_message(
             &mut findings,
             body,
             ops,
             purges.get(queue).unwrap_or(&no_purges),
-            lost_takes,
+            unknown_auto_acks,
             bounds,
         );
     }
@@ -158,10 +158,10 @@ fn check_message(
     body: &str,
     ops: &MessageOps<'_>,
     purges: &[&Line],
-    lost_takes: &mut usize,
+    unknown_auto_acks: &mut usize,
     bounds: Bounds,
 ) {
-    let flag = |set: &mut BTreeSet<String>, is_violated: bool| {
+    let record_violation = |set: &mut BTreeSet<String>, is_violated: bool| {
         if is_violated {
             set.insert(body.to_owned());
         }
@@ -171,20 +171,20 @@ fn check_message(
     let is_rejected = ops.sends.iter().all(|send| send.outcome == Outcome::NotStored);
     let is_purged = purges.iter().any(|purge| may_be_purged(ops, purge));
     let has_ttl = ops.sends.iter().any(|send| send.ttl_ms.is_some());
-    let is_settled = !ops.takes.is_empty();
+    let is_settled = !ops.auto_acks.is_empty();
     let is_settled = is_settled || ops.acks.iter().any(|ack| ack.outcome != Outcome::Lost);
     let mut is_missing = is_stored && !is_settled && !is_purged && !has_ttl;
-    if is_missing && *lost_takes > 0 {
-        *lost_takes -= 1;
+    if is_missing && *unknown_auto_acks > 0 {
+        *unknown_auto_acks -= 1;
         is_missing = false;
     }
-    flag(&mut findings.lost, is_missing && !is_delivered);
-    flag(&mut findings.unexpected, is_delivered && ops.sends.is_empty());
-    flag(
+    record_violation(&mut findings.lost, is_missing && !is_delivered);
+    record_violation(&mut findings.unexpected, is_delivered && ops.sends.is_empty());
+    record_violation(
         &mut findings.delivered_after_rejection,
         is_delivered && !ops.sends.is_empty() && is_rejected,
     );
-    flag(&mut findings.unaccounted, is_missing && is_delivered);
+    record_violation(&mut findings.unaccounted, is_missing && is_delivered);
     // A purge removes the messages whose send was acknowledged before it started, and none of them
     // may be delivered again. It also frees their keys, so a keyed send that may have followed it
     // creates a new message [R34].
@@ -196,29 +196,32 @@ fn check_message(
     let purged_at = purged_at.map(|purge| end_ns(purge)).min().unwrap_or(u64::MAX);
     let has_receive_after =
         |time_ns: u64| ops.receives.iter().any(|receive| receive.invoked_ns > time_ns);
-    flag(&mut findings.delivered_after_purge, has_receive_after(purged_at));
+    record_violation(&mut findings.delivered_after_purge, has_receive_after(purged_at));
     let ids: BTreeSet<_> = ops.receives.iter().map(|receive| receive.id.as_deref()).collect();
     let is_keyed = ops.sends.iter().any(|send| send.key.is_some());
-    let expects_one = is_keyed || ops.sends.len() == 1;
+    let expects_one_id = is_keyed || ops.sends.len() == 1;
     // Settlements carry no message id, so they are ambiguous when several messages have the same
     // body.
-    let is_single = (key_resets == 0 && expects_one) || ids.len() <= 1;
+    let is_one_message = (key_resets == 0 && expects_one_id) || ids.len() <= 1;
     let acked_at =
         ops.acks.iter().filter(|ack| ack.outcome == Outcome::Done).map(|ack| end_ns(ack));
-    let acked_at = acked_at.chain(ops.takes.iter().map(|take| end_ns(take))).min();
-    flag(&mut findings.delivered_after_ack, is_single && acked_at.is_some_and(has_receive_after));
+    let acked_at = acked_at.chain(ops.auto_acks.iter().map(|line| end_ns(line))).min();
+    record_violation(
+        &mut findings.delivered_after_ack,
+        is_one_message && acked_at.is_some_and(has_receive_after),
+    );
 
-    flag(&mut findings.dedup_failed, ids.len() > 1 + key_resets && expects_one);
-    flag(&mut findings.auto_acked_twice, ops.takes.len() > ids.len());
-    flag(&mut findings.fence_regressed, has_fence_regression(&ops.receives));
+    record_violation(&mut findings.dedup_failed, ids.len() > 1 + key_resets && expects_one_id);
+    record_violation(&mut findings.auto_acked_twice, ops.auto_acks.len() > ids.len());
+    record_violation(&mut findings.fence_regressed, has_fence_regression(&ops.receives));
     let intervals = lease_intervals(ops, bounds);
-    flag(&mut findings.overlapping_leases, is_single && has_overlap(&intervals));
+    record_violation(&mut findings.overlapping_leases, is_one_message && has_overlap(&intervals));
     let counts = &mut findings.counts;
     counts.sent += usize::from(is_stored);
     counts.delivered += ops.receives.len();
     counts.acked += usize::from(acked_at.is_some());
     counts.recovered += usize::from(is_delivered && !is_stored);
-    counts.duplicated += usize::from(ids.len() > 1 && !expects_one);
+    counts.duplicated += usize::from(ids.len() > 1 && !expects_one_id);
     counts.lease_intervals += intervals.len();
 }
 
@@ -264,8 +267,8 @@ fn lease_intervals<'a>(ops: &MessageOps<'a>, bounds: Bounds) -> Vec<LeaseInterva
     for receive in &ops.receives {
         let Some(lease_ms) = receive.lease_ms else { continue };
         let lease = (receive.id.as_deref(), receive.fence);
-        let duration_ns = |ms: u64| ms * 1_000 * (1_000 - bounds.early_per_mille);
-        let settlements = ops.settles.iter().filter(|settle| settle.fence == receive.fence);
+        let duration_ns = |ms: u64| ms * 1_000 * (1_000 - bounds.early_expiry_per_mille);
+        let settlements = ops.settlements.iter().filter(|settle| settle.fence == receive.fence);
         let (extends, releases): (Vec<&Line>, Vec<&Line>) =
             settlements.copied().partition(|settle| settle.op == Op::Extend);
         let released_at = releases.iter().map(|line| line.invoked_ns).min().unwrap_or(u64::MAX);

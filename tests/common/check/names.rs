@@ -1,7 +1,8 @@
-//! Checks the operations that clients observed on named resources: C-NAME (creates and deletes of
-//! one name are linearizable), C-GEN (a recreated resource starts empty) and G12 (no send is
-//! acknowledged after a deletion). Versions never repeat within a name, so the etag identifies the
-//! generation.
+//! Checks the operations that clients observed on named resources.
+//!
+//! The invariants are C-NAME (creates and deletes of one name are linearizable), C-GEN (a recreated
+//! resource starts empty) and G12 (no send is acknowledged after a deletion). Versions never repeat
+//! within a name, so the etag identifies the generation.
 
 pub mod linearizability;
 
@@ -156,11 +157,15 @@ fn check_deliveries(findings: &mut Findings, calls: &[&Call]) {
         let NameOp::Received(bodies) = &call.op else { continue };
         for body in bodies {
             let Some(send) = sends.get(body.as_str()) else {
-                findings.resurrected.push(format!("{body} was never sent, {call:?}"));
+                findings
+                    .resurrected
+                    .push(format!("{body} was never sent, but was delivered in {call:?}"));
                 continue;
             };
             if matches!(send.op, NameOp::NotSent(_)) {
-                findings.resurrected.push(format!("{body} was rejected, {call:?}"));
+                findings
+                    .resurrected
+                    .push(format!("{body} was rejected, but was delivered in {call:?}"));
             }
             // A send with an unknown outcome never ends, so no deletion counts as starting after
             // it.

@@ -1,5 +1,5 @@
-//! C-REVOKE: once a revocation has returned, no request that starts later can use the permission.
-//! This applies to sessions, grants and every other kind of permission.
+//! Checks C-REVOKE: once a revocation has returned, no request that starts later can use the
+//! permission. This applies to sessions, grants and every other kind of permission.
 
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -48,7 +48,7 @@ pub fn check(ops: &[PermissionOp]) -> Vec<String> {
                     && !with_action(PermissionAction::Granted).any(may_regrant)
             };
             if let Some(revocation) = with_action(PermissionAction::Revoked).find(is_in_effect) {
-                violations.push(format!("{usage:?} after {revocation:?}"));
+                violations.push(format!("{usage:?} was accepted after {revocation:?}"));
             }
         }
     }

@@ -6,7 +6,7 @@ use crate::cluster::{CLOCK_FILE, Cluster, Endpoint, NODES};
 use crate::common::check::invariants::Counts;
 use crate::common::single_node::SeededRng;
 use crate::load::{Load, MIXES, Mix};
-use crate::{CLUSTER_LOCK, Window, check_history, grow};
+use crate::{CLUSTER_LOCK, FaultWindow, check_history, grow};
 use serde_json::{Value, json};
 use std::fs::File;
 use std::io::Write as _;
@@ -19,39 +19,39 @@ use std::time::{Duration, Instant};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fault {
     /// One node is partitioned from the other two. Clients can reach all nodes.
-    Halves,
+    Partition,
     /// One node is unreachable for both nodes and clients.
-    Cable,
+    Isolated,
     /// Two nodes cannot reach each other, but the third can reach both.
-    Bridge,
+    PartialPartition,
     /// Each node's packets reach only the next node.
-    Ring,
+    RingPartition,
     /// One node's packets to the other nodes are dropped, but it still receives theirs.
-    OneWay,
-    /// Like `Halves`, but toggled several times per second.
-    Flapping,
+    OneWayPartition,
+    /// Like `Partition`, but toggled several times per second.
+    FlappingPartition,
     /// A host loses power, and with it all unsynced writes.
     PowerLoss,
     /// A node's disk is full.
     DiskFull,
     /// A node's wall clock is set hours ahead or back.
-    ClockStep,
-    /// kill -9.
+    ClockJump,
+    /// A node is killed with SIGKILL.
     Kill,
-    /// SIGSTOP.
+    /// A node is paused with SIGSTOP.
     Freeze,
 }
 
 const FAULTS: [Fault; 11] = [
-    Fault::Halves,
-    Fault::Cable,
-    Fault::Bridge,
-    Fault::Ring,
-    Fault::OneWay,
-    Fault::Flapping,
+    Fault::Partition,
+    Fault::Isolated,
+    Fault::PartialPartition,
+    Fault::RingPartition,
+    Fault::OneWayPartition,
+    Fault::FlappingPartition,
     Fault::PowerLoss,
     Fault::DiskFull,
-    Fault::ClockStep,
+    Fault::ClockJump,
     Fault::Kill,
     Fault::Freeze,
 ];
@@ -70,7 +70,7 @@ fn env_number(name: &str, default: u64) -> u64 {
     std::env::var(name).map_or(default, |text| text.parse().unwrap())
 }
 
-fn run(program: &str, args: &[&str]) {
+fn run_command(program: &str, args: &[&str]) {
     let output = Command::new(program).args(args).output().unwrap();
     assert!(output.status.success(), "{program} {args:?}: {output:?}");
 }
@@ -82,10 +82,10 @@ fn host(node: usize) -> String {
 /// Drops the packets that match an nftables selector.
 fn drop_packets(selector: &[&str]) {
     let rule = ["add", "rule", "bridge", "fault", "forward", "ip"];
-    run("nft", &[&rule[..], selector, &["drop"]].concat());
+    run_command("nft", &[&rule[..], selector, &["drop"]].concat());
 }
 
-fn isolate(node: usize, is_both_ways: bool) {
+fn partition_node(node: usize, is_both_ways: bool) {
     drop_packets(&["saddr", &host(node)]);
     if is_both_ways {
         drop_packets(&["daddr", &host(node)]);
@@ -98,35 +98,41 @@ fn cut_one_way(from: usize, to: usize) {
 }
 
 fn heal_network() {
-    run("nft", &["flush", "chain", "bridge", "fault", "forward"]);
+    run_command("nft", &["flush", "chain", "bridge", "fault", "forward"]);
 }
 
 /// Mounts a node's disk image as its data directory.
 fn mount_image(dir: &Path) {
     let (image, data) = (dir.join("disk"), dir.join("data"));
-    run("mount", &["-o", MOUNT_OPTIONS, &image.display().to_string(), &data.display().to_string()]);
+    run_command(
+        "mount",
+        &["-o", MOUNT_OPTIONS, &image.display().to_string(), &data.display().to_string()],
+    );
 }
 
 /// Simulates a power loss by snapshotting the disk image. Unmounting flushes the page cache to the
 /// original image, which the snapshot then replaces.
-fn lose_power(dir: &Path) {
+fn simulate_power_loss(dir: &Path) {
     let (image, snapshot, data) = (dir.join("disk"), dir.join("kept"), dir.join("data"));
-    run("cp", &["--sparse=always", &image.display().to_string(), &snapshot.display().to_string()]);
-    run("umount", &[&data.display().to_string()]);
+    run_command(
+        "cp",
+        &["--sparse=always", &image.display().to_string(), &snapshot.display().to_string()],
+    );
+    run_command("umount", &[&data.display().to_string()]);
     std::fs::rename(snapshot, image).unwrap();
     mount_image(dir);
 }
 
 /// Writes to a file until the disk is full.
-fn fill(path: &Path) {
+fn fill_disk(path: &Path) {
     let (mut file, zeros) = (File::create(path).unwrap(), vec![0; 1 << 20]);
     while file.write_all(&zeros).is_ok() {}
 }
 
 /// Starts three hosts with adjustable clocks and small disks. In power loss tests, the disks are
-/// image files. If `is_grown` is set, the first node starts as a single-node cluster and the other
-/// two start as non-members.
-async fn start_hosts(fault: Fault, is_grown: bool) -> Cluster {
+/// image files. If `grow_from_one_node` is set, the first node starts as a single-node cluster and
+/// the other two start as non-members.
+async fn start_hosts(fault: Fault, grow_from_one_node: bool) -> Cluster {
     let endpoint = |node: usize| Endpoint {
         namespace: Some(format!("tertulia-{}-{node}", env_number("CHAOS_LANE", 0))),
         address: SocketAddr::new(host(node).parse().unwrap(), 7420),
@@ -147,15 +153,18 @@ async fn start_hosts(fault: Fault, is_grown: bool) -> Cluster {
         if fault == Fault::PowerLoss {
             let image = dir.join("disk");
             File::create(&image).unwrap().set_len(DISK_MIB << 20).unwrap();
-            run("mkfs.ext4", &["-q", "-F", &image.display().to_string()]);
+            run_command("mkfs.ext4", &["-q", "-F", &image.display().to_string()]);
             mount_image(&dir);
         } else {
             let size = format!("size={DISK_MIB}m");
-            run("mount", &["-t", "tmpfs", "-o", &size, "tmpfs", &disk.display().to_string()]);
+            run_command(
+                "mount",
+                &["-t", "tmpfs", "-o", &size, "tmpfs", &disk.display().to_string()],
+            );
         }
         std::fs::write(dir.join(CLOCK_FILE), "+0").unwrap();
     }
-    match is_grown {
+    match grow_from_one_node {
         true => cluster.start_single_node().await,
         false => cluster.start_all().await,
     }
@@ -175,24 +184,24 @@ impl FaultInjection {
         let clock = cluster.node_dir(node).join(CLOCK_FILE);
         let filler = cluster.node_dir(node).join("data/filler");
         match fault {
-            Fault::Halves => isolate(node, true),
-            Fault::Bridge => {
+            Fault::Partition => partition_node(node, true),
+            Fault::PartialPartition => {
                 cut_one_way(node, node + 1);
                 cut_one_way(node + 1, node);
             }
-            Fault::Ring => (0..NODES).for_each(|from| cut_one_way(from, from + NODES - 1)),
-            Fault::OneWay => isolate(node, false),
-            Fault::Cable => run("ip", &["link", "set", &format!("port-{node}"), "down"]),
-            Fault::Flapping => {
+            Fault::RingPartition => (0..NODES).for_each(|from| cut_one_way(from, from + NODES - 1)),
+            Fault::OneWayPartition => partition_node(node, false),
+            Fault::Isolated => run_command("ip", &["link", "set", &format!("port-{node}"), "down"]),
+            Fault::FlappingPartition => {
                 for _ in 0..10 {
-                    isolate(node, true);
+                    partition_node(node, true);
                     self.pause(50, 400).await;
                     heal_network();
                     self.pause(50, 400).await;
                 }
             }
-            Fault::DiskFull => fill(&filler),
-            Fault::ClockStep => {
+            Fault::DiskFull => fill_disk(&filler),
+            Fault::ClockJump => {
                 let hours = 1 + self.rng.below(30);
                 let sign = ["+", "-"][self.rng.below(2) as usize];
                 std::fs::write(&clock, format!("{sign}{hours}h")).unwrap();
@@ -200,18 +209,20 @@ impl FaultInjection {
             Fault::Kill => cluster.node(node).kill(),
             Fault::PowerLoss => {
                 cluster.node(node).kill();
-                lose_power(&cluster.node_dir(node));
+                simulate_power_loss(&cluster.node_dir(node));
             }
             Fault::Freeze => cluster.node(node).freeze(),
         }
         self.pause(1_000, 4_000).await;
         match fault {
-            Fault::Halves | Fault::Bridge | Fault::Ring | Fault::OneWay | Fault::Flapping => {
-                heal_network()
-            }
-            Fault::Cable => run("ip", &["link", "set", &format!("port-{node}"), "up"]),
+            Fault::Partition
+            | Fault::PartialPartition
+            | Fault::RingPartition
+            | Fault::OneWayPartition
+            | Fault::FlappingPartition => heal_network(),
+            Fault::Isolated => run_command("ip", &["link", "set", &format!("port-{node}"), "up"]),
             Fault::DiskFull => _ = std::fs::remove_file(&filler),
-            Fault::ClockStep => std::fs::write(&clock, "+0").unwrap(),
+            Fault::ClockJump => std::fs::write(&clock, "+0").unwrap(),
             Fault::Kill | Fault::PowerLoss => cluster.start(node).await,
             Fault::Freeze => cluster.node(node).thaw(),
         }
@@ -225,55 +236,55 @@ impl FaultInjection {
 }
 
 /// Runs one cell and returns its result line.
-async fn run_cell(mix: Mix, fault: Fault, duration: Duration, is_grown: bool) -> Value {
-    let mut cluster = start_hosts(fault, is_grown).await;
+async fn run_cell(mix: Mix, fault: Fault, duration: Duration, grow_from_one_node: bool) -> Value {
+    let mut cluster = start_hosts(fault, grow_from_one_node).await;
     let load = Load::new(&cluster).await;
     let clients = load.start_clients(mix);
-    if is_grown {
+    if grow_from_one_node {
         grow(&cluster, &load).await;
     }
     let (mut rng, started_at) = (SeededRng::new(fault as u64 + 1), Instant::now());
-    let (mut windows, mut exited) = (Vec::new(), 0);
+    let (mut windows, mut exit_count) = (Vec::new(), 0);
     while started_at.elapsed() < duration {
         let node = usize::try_from(rng.below(NODES as u64)).unwrap();
         let mut injection =
             FaultInjection { fault, node, rng: SeededRng::new(rng.below(u64::MAX)) };
         let from_ns = load.now_ns();
         injection.run(&mut cluster).await;
-        windows.push(Window {
+        windows.push(FaultWindow {
             description: format!("{fault:?} {node}"),
             from_ns,
             to_ns: load.now_ns(),
         });
         // A node may exit rather than continue after a disk failure [R7].
         if !cluster.node(node).is_running() {
-            exited += 1;
+            exit_count += 1;
             cluster.start(node).await;
         }
     }
     load.drain(clients, load.now_ns()).await;
     cluster.kill_all();
     for node in 0..NODES {
-        run("umount", &[&cluster.node_dir(node).join("data").display().to_string()]);
+        run_command("umount", &[&cluster.node_dir(node).join("data").display().to_string()]);
     }
     let history = load.history();
     let findings = check_history(&history);
-    let min_acknowledged = windows.iter().map(|window| window.acknowledged(&history)).min();
+    let min_acknowledged = windows.iter().map(|window| window.count_acknowledged(&history)).min();
     let Counts { sent, delivered, acked, recovered, lease_intervals, .. } = findings.counts;
     json!({
-        "workload": mix.name, "fault": format!("{fault:?}"), "grown": is_grown, "faults": windows.len(),
-        "nodes_ended": exited, "sent": sent, "delivered": delivered, "acked": acked,
+        "workload": mix.name, "fault": format!("{fault:?}"), "grown": grow_from_one_node, "faults": windows.len(),
+        "nodes_ended": exit_count, "sent": sent, "delivered": delivered, "acked": acked,
         "recovered": recovered, "holds": lease_intervals, "least_acknowledged_in_a_fault": min_acknowledged,
         "wrong": findings.violations().iter().map(|(invariant, messages)| (*invariant, messages.len())).collect::<Vec<_>>(),
     })
 }
 
 /// Returns whether a result line belongs to this cell.
-fn is_result_of(line: &str, mix: Mix, fault: Fault, is_grown: bool) -> bool {
+fn is_result_of(line: &str, mix: Mix, fault: Fault, grow_from_one_node: bool) -> bool {
     let line: Value = serde_json::from_str(line).unwrap();
     line["workload"] == mix.name
         && line["fault"] == format!("{fault:?}")
-        && line["grown"] == is_grown
+        && line["grown"] == grow_from_one_node
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -283,11 +294,11 @@ async fn cells() {
     let duration = Duration::from_secs(env_number("CHAOS_SECONDS", DEFAULT_SECONDS));
     // Several processes run this test concurrently and divide the cells among them.
     let (lane, lanes) = (env_number("CHAOS_LANE", 0), env_number("CHAOS_LANES", 1));
-    run("nft", &["add", "table", "bridge", "fault"]);
+    run_command("nft", &["add", "table", "bridge", "fault"]);
     let hook = "{ type filter hook forward priority 0; }";
-    run("nft", &["add", "chain", "bridge", "fault", "forward", hook]);
+    run_command("nft", &["add", "chain", "bridge", "fault", "forward", hook]);
     let filter = std::env::var("CHAOS_ONLY").unwrap_or_default();
-    let is_grown = env_number("CHAOS_GROWN", 0) == 1;
+    let grow_from_one_node = env_number("CHAOS_GROWN", 0) == 1;
     let mut failed = Vec::new();
     let combinations = MIXES.into_iter().flat_map(|mix| FAULTS.map(|fault| (mix, fault)));
     for (mix, fault) in
@@ -296,16 +307,19 @@ async fn cells() {
         let existing = std::fs::read_to_string(&results).unwrap_or_default();
         let name = format!("{} {fault:?}", mix.name);
         let is_selected = filter.split(' ').all(|word| name.contains(word));
-        if !is_selected || existing.lines().any(|line| is_result_of(line, mix, fault, is_grown)) {
+        if !is_selected
+            || existing.lines().any(|line| is_result_of(line, mix, fault, grow_from_one_node))
+        {
             continue;
         }
-        let line = run_cell(mix, fault, duration, is_grown).await;
+        let line = run_cell(mix, fault, duration, grow_from_one_node).await;
         println!("chaos: {line}");
         let mut file = File::options().create(true).append(true).open(&results).unwrap();
         file.write_all(format!("{line}\n").as_bytes()).unwrap();
-        // In a ring, no node can reach a majority, so no send is expected to succeed.
-        let is_served = line["least_acknowledged_in_a_fault"] != 0 || fault == Fault::Ring;
-        if line["wrong"] != json!([]) || !is_served {
+        // In a ring partition, no node can reach a majority, so no send is expected to succeed.
+        let has_progress =
+            line["least_acknowledged_in_a_fault"] != 0 || fault == Fault::RingPartition;
+        if line["wrong"] != json!([]) || !has_progress {
             failed.push(line);
         }
     }

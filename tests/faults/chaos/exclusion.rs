@@ -11,12 +11,12 @@ use serde_json::json;
 use std::time::Duration;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// A timeout that is long enough for a complete layout change or a run of the key garbage
-/// collector.
+/// A timeout that is long enough for a complete layout change, or for deduplication keys to be
+/// garbage-collected.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns whether no layout change is in progress and exactly these members are excluded.
-async fn are_excluded(load: &Load, node: usize, expected_ids: &[&str]) -> bool {
+async fn excluded_members_match(load: &Load, node: usize, expected_ids: &[&str]) -> bool {
     let options = (None, REQUEST_TIMEOUT);
     let reply = load.call(node, Method::GET, "cluster/layout", None, options).await;
     let Reply::Response(200, layout) = reply else { return false };
@@ -63,11 +63,11 @@ async fn f1_rejoining_member_does_not_resurrect_settled_messages() {
     })
     .await;
     eventually("the member is excluded", TIMEOUT, async || {
-        are_excluded(&load, 0, &[&node_id]).await
+        excluded_members_match(&load, 0, &[&node_id]).await
     })
     .await;
     for node in 0..offline {
-        eventually("the key is garbage-collected", TIMEOUT, async || {
+        eventually("the deduplication key is garbage-collected", TIMEOUT, async || {
             cluster.metric(node, "tertulia_dedup_keys").await == Some(0.0)
         })
         .await;
@@ -85,7 +85,7 @@ async fn f1_rejoining_member_does_not_resurrect_settled_messages() {
     assert_eq!(sent["results"][0]["replicas"], 2, "{sent}");
     assert!(is_rejoining(&load, offline, &node_id).await, "the member should still be copying");
     eventually("the member has rejoined", TIMEOUT, async || {
-        are_excluded(&load, offline, &[]).await
+        excluded_members_match(&load, offline, &[]).await
     })
     .await;
     let (_, response) = load.call_ok(offline, Method::POST, &leases, receive_request).await;

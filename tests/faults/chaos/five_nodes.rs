@@ -40,8 +40,8 @@ impl PlacedQueue {
         }
     }
 
-    fn survives(&self, dead: [usize; 2]) -> bool {
-        !dead.iter().all(|node| self.replicas.contains(node))
+    fn survives(&self, down_nodes: [usize; 2]) -> bool {
+        !down_nodes.iter().all(|node| self.replicas.contains(node))
     }
 
     /// Sends a message through one node and receives it through another.
@@ -57,19 +57,19 @@ impl PlacedQueue {
 
 /// Returns the credentials for repeated logins. They belong to a separate user, because a user's
 /// oldest session is revoked once it has more than 100, which would log the clients out.
-fn login_user() -> Value {
+fn login_credentials() -> Value {
     json!({ "username": "visitor", "password": PASSWORD })
 }
 
 /// Kills two nodes, waits until all survivors have noticed, and returns the survivors.
-async fn kill(cluster: &mut Cluster, load: &Load, dead: [usize; 2]) -> Vec<usize> {
-    dead.iter().for_each(|node| cluster.node(*node).kill());
-    let survivors: Vec<usize> = (0..NODE_COUNT).filter(|node| !dead.contains(node)).collect();
+async fn kill(cluster: &mut Cluster, load: &Load, down_nodes: [usize; 2]) -> Vec<usize> {
+    down_nodes.iter().for_each(|node| cluster.node(*node).kill());
+    let survivors: Vec<usize> = (0..NODE_COUNT).filter(|node| !down_nodes.contains(node)).collect();
     for node in &survivors {
         eventually("the killed nodes are reported as down", TIMEOUT, async || {
             let (_, status) = load.call_ok(*node, Method::GET, "cluster", json!({})).await;
             let members = status["members"].as_array().unwrap();
-            members.iter().filter(|member| member["state"] != "alive").count() == dead.len()
+            members.iter().filter(|member| member["state"] != "alive").count() == down_nodes.len()
         })
         .await;
     }
@@ -84,7 +84,7 @@ async fn assert_survivors_available(
     load: &Load,
     queues: &[PlacedQueue],
     survivors: &[usize],
-    dead: [usize; 2],
+    down_nodes: [usize; 2],
 ) {
     let (started_at, mut round) = (Instant::now(), 0);
     while round < survivors.len() || started_at.elapsed() < RECORD_CACHE_TTL + RECORD_CACHE_TTL / 2
@@ -93,10 +93,10 @@ async fn assert_survivors_available(
             (survivors[round % survivors.len()], survivors[(round + 1) % survivors.len()]);
         let url = format!("{}/readyz", cluster.urls()[node]);
         assert_eq!(cluster.client().get(url).send().await.unwrap().status(), 200);
-        load.call_ok(node, Method::POST, "sessions", login_user()).await;
-        let topic = format!("topics/new-{}-{}-{round}", dead[0], dead[1]);
+        load.call_ok(node, Method::POST, "sessions", login_credentials()).await;
+        let topic = format!("topics/new-{}-{}-{round}", down_nodes[0], down_nodes[1]);
         assert_eq!(load.call_ok(node, Method::PUT, &topic, json!({})).await.0, 201);
-        for queue in queues.iter().filter(|queue| queue.survives(dead)) {
+        for queue in queues.iter().filter(|queue| queue.survives(down_nodes)) {
             queue.assert_available(load, [node, other]).await;
         }
         round += 1;
@@ -108,7 +108,7 @@ async fn g19_losing_two_of_five_nodes_affects_only_queues_on_both() {
     let _guard = CLUSTER_LOCK.lock().await;
     let mut cluster = Cluster::bootstrap_with(NODE_COUNT).await;
     let load = Load::new(&cluster).await;
-    load.call_ok(0, Method::POST, "users", login_user()).await;
+    load.call_ok(0, Method::POST, "users", login_credentials()).await;
     let (mut ids, mut queues) = (Vec::new(), Vec::new());
     for node in 0..NODE_COUNT {
         ids.push(load.node_id(node).await);
@@ -118,15 +118,15 @@ async fn g19_losing_two_of_five_nodes_affects_only_queues_on_both() {
     }
     let clients = load.start_clients(MIXED);
     let pairs = std::env::var("CHAOS_PAIRS").map_or(PAIRS_IN_CI, |text| text.parse().unwrap());
-    for dead in PAIRS.into_iter().take(pairs) {
-        let survivors = kill(&mut cluster, &load, dead).await;
-        assert_survivors_available(&cluster, &load, &queues, &survivors, dead).await;
-        let available = queues.iter().filter(|queue| queue.survives(dead)).count();
+    for down_nodes in PAIRS.into_iter().take(pairs) {
+        let survivors = kill(&mut cluster, &load, down_nodes).await;
+        assert_survivors_available(&cluster, &load, &queues, &survivors, down_nodes).await;
+        let available = queues.iter().filter(|queue| queue.survives(down_nodes)).count();
         println!(
-            "chaos: {available} of {QUEUES} queues are available while nodes {dead:?} of five are down"
+            "chaos: {available} of {QUEUES} queues are available while nodes {down_nodes:?} of five are down"
         );
         assert!(available > 0);
-        for node in dead {
+        for node in down_nodes {
             cluster.start(node).await;
             cluster.wait_for_readyz(node, 200).await;
         }
@@ -134,8 +134,8 @@ async fn g19_losing_two_of_five_nodes_affects_only_queues_on_both() {
     drain_and_check(&load, clients, &[]).await;
 
     // Permanently lose two nodes that form a queue's majority, and remove both.
-    let dead = [queues[0].replicas[0], queues[0].replicas[1]];
-    let survivors = kill(&mut cluster, &load, dead).await;
+    let down_nodes = [queues[0].replicas[0], queues[0].replicas[1]];
+    let survivors = kill(&mut cluster, &load, down_nodes).await;
     let request_removal = async |node: usize, accept_loss: bool| {
         let request = json!({ "kind": "remove", "node": ids[node], "accept_loss": accept_loss });
         load.call(
@@ -147,9 +147,9 @@ async fn g19_losing_two_of_five_nodes_affects_only_queues_on_both() {
         )
         .await
     };
-    for node in dead {
+    for node in down_nodes {
         let mut reply = request_removal(node, false).await;
-        if node == dead[1] || !matches!(reply, Reply::Response(202, _)) {
+        if node == down_nodes[1] || !matches!(reply, Reply::Response(202, _)) {
             let is_rejected = matches!(&reply, Reply::Response(409, problem) if problem["code"] == "would-lose-data");
             assert!(is_rejected, "{reply:?}");
             reply = request_removal(node, true).await;

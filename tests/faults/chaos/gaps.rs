@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 /// them.
 const QUEUES: usize = 8;
 /// The longest acceptable interruption, even on a slow machine.
-const GAP_MAX: Duration = Duration::from_secs(10);
+const OUTAGE_MAX: Duration = Duration::from_secs(10);
 /// The maximum response time, excluding the requested long poll time and allowing for a loaded
 /// machine.
 const RESPONSE_TIME_MAX: Duration = Duration::from_secs(12);
@@ -111,11 +111,11 @@ async fn g19_long_poll_survives_failure_of_any_other_node() {
     let ((send_p50, send_p99), (receive_p50, receive_p99)) =
         (percentiles(sends), percentiles(receives.clone()));
     println!(
-        "chaos: after a kill the next send is stored in p50 {send_p50} ms, p99 {send_p99} ms, and received \
+        "chaos: after a node is killed, the next message is stored in p50 {send_p50} ms, p99 {send_p99} ms, and received \
          in p50 {receive_p50} ms, p99 {receive_p99} ms, with {} samples each",
         receives.len()
     );
-    assert!(receives.iter().all(|gap| *gap < GAP_MAX), "{receives:?}");
+    assert!(receives.iter().all(|gap| *gap < OUTAGE_MAX), "{receives:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -149,8 +149,8 @@ async fn minority_rejects_promptly_and_recovers_with_quorum() {
     let ((latency_p50, latency_p99), (gap_p50, gap_p99)) =
         (percentiles(latencies), percentiles(gaps.clone()));
     println!(
-        "chaos: a minority rejects in p50 {latency_p50} ms, p99 {latency_p99} ms, and stores again in p50 \
+        "chaos: a node in the minority rejects requests in p50 {latency_p50} ms, p99 {latency_p99} ms, and accepts sends again in p50 \
          {gap_p50} ms, p99 {gap_p99} ms after quorum is restored"
     );
-    assert!(gaps.iter().all(|gap| *gap < GAP_MAX), "{gaps:?}");
+    assert!(gaps.iter().all(|gap| *gap < OUTAGE_MAX), "{gaps:?}");
 }

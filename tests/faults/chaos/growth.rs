@@ -6,7 +6,7 @@ use crate::cluster::{Cluster, NODES};
 use crate::common::eventually::eventually;
 use crate::common::reply::Reply;
 use crate::load::{Load, MIXED};
-use crate::{CLUSTER_LOCK, KILL_DURATION, Window, check_history};
+use crate::{CLUSTER_LOCK, FaultWindow, KILL_DURATION, check_history};
 use reqwest::Method;
 use serde_json::json;
 use std::time::Duration;
@@ -78,11 +78,11 @@ async fn run_scenario(scenario: Scenario) {
     let killed_ns = load.now_ns();
     if scenario.keeps_majority() {
         let current =
-            || Window { description: String::new(), from_ns: killed_ns, to_ns: load.now_ns() };
-        let has_progress = async || current().acknowledged(&load.history()) > 0;
+            || FaultWindow { description: String::new(), from_ns: killed_ns, to_ns: load.now_ns() };
+        let has_progress = async || current().count_acknowledged(&load.history()) > 0;
         eventually("the surviving nodes make progress", 3 * KILL_DURATION, has_progress).await;
     }
-    let window = Window::for_duration(&load, format!("{scenario:?}"), KILL_DURATION).await;
+    let window = FaultWindow::for_duration(&load, format!("{scenario:?}"), KILL_DURATION).await;
     cluster.start(scenario.victim).await;
     for index in 1..=first_batch.len() {
         cluster.wait_for_readyz(index, 200).await;
@@ -106,7 +106,7 @@ async fn run_scenario(scenario: Scenario) {
     load.drain(clients, load.now_ns()).await;
     let history = load.history();
     let findings = check_history(&history);
-    let acknowledged = window.acknowledged(&history);
+    let acknowledged = window.count_acknowledged(&history);
     println!(
         "chaos: {scenario:?}: {:?}; acknowledged during the fault: {acknowledged}",
         findings.counts

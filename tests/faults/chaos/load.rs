@@ -28,9 +28,9 @@ pub struct Mix {
     /// How many of every ten operations of the other clients are sends.
     sends: u64,
     /// How many of those sends have an idempotency key.
-    keyed: u64,
+    keyed_sends: u64,
     /// How many of those sends publish to a topic that feeds both queues.
-    published: u64,
+    publishes: u64,
     /// Maximum number of messages per send and per receive.
     batch: u64,
     /// How many of every ten receives use `auto_ack`.
@@ -38,7 +38,7 @@ pub struct Mix {
     /// How many of every twenty leases are left to expire.
     expirations: u64,
     /// How many of every three operations use the queue with group ordering.
-    ordered: u64,
+    ordered_ops: u64,
     /// Maximum long poll time in seconds.
     wait_s: u64,
 }
@@ -47,26 +47,26 @@ pub const MIXED: Mix = Mix {
     name: "mixed",
     senders: 0,
     sends: 5,
-    keyed: 2,
-    published: 0,
+    keyed_sends: 2,
+    publishes: 0,
     batch: 4,
     auto_acks: 0,
     expirations: 2,
-    ordered: 1,
+    ordered_ops: 1,
     wait_s: 2,
 };
 
 /// All workloads.
 pub const MIXES: [Mix; 8] = [
     MIXED,
-    Mix { name: "keyed", sends: 6, keyed: 6, ..MIXED },
-    Mix { name: "batches", keyed: 0, batch: 50, ..MIXED },
+    Mix { name: "keyed", sends: 6, keyed_sends: 6, ..MIXED },
+    Mix { name: "batches", keyed_sends: 0, batch: 50, ..MIXED },
     Mix { name: "without leases", auto_acks: 8, ..MIXED },
     Mix { name: "lapsing", expirations: 12, ..MIXED },
-    Mix { name: "groups", keyed: 0, ordered: 3, ..MIXED },
-    Mix { name: "topics", published: 4, keyed: 0, ..MIXED },
+    Mix { name: "groups", keyed_sends: 0, ordered_ops: 3, ..MIXED },
+    Mix { name: "topics", publishes: 4, keyed_sends: 0, ..MIXED },
     // Most clients spend their time in long polls, because few messages are sent.
-    Mix { name: "waiting", senders: 3, sends: 0, keyed: 0, batch: 1, wait_s: 5, ..MIXED },
+    Mix { name: "waiting", senders: 3, sends: 0, keyed_sends: 0, batch: 1, wait_s: 5, ..MIXED },
 ];
 
 /// A send with an idempotency key.
@@ -89,7 +89,7 @@ pub struct Load {
 }
 
 /// A leased message.
-struct Leased {
+struct LeasedMessage {
     queue: &'static str,
     body: String,
     receipt: String,
@@ -259,7 +259,7 @@ impl Load {
 
     fn client(self: &Arc<Self>, process: u64) -> Client {
         let (load, rng) = (self.clone(), SeededRng::new(process + 1));
-        Client { load, process, rng, count: 0, avoided: None }
+        Client { load, process, rng, count: 0, avoided_node: None }
     }
 
     pub fn start_clients(self: &Arc<Self>, mix: Mix) -> JoinSet<()> {
@@ -292,7 +292,7 @@ struct Client {
     count: u64,
     /// A node that did not respond, and the time until which the client avoids it, as a load
     /// balancer would.
-    avoided: Option<(usize, Instant)>,
+    avoided_node: Option<(usize, Instant)>,
 }
 
 impl Client {
@@ -306,13 +306,13 @@ impl Client {
     ) -> Reply {
         let nodes = self.load.urls.len();
         let mut target = usize::try_from(self.rng.below(nodes as u64)).unwrap();
-        if self.avoided.is_some_and(|(node, until)| node == target && Instant::now() < until) {
+        if self.avoided_node.is_some_and(|(node, until)| node == target && Instant::now() < until) {
             target = (target + 1) % nodes;
         }
         let timeout = REQUEST_TIMEOUT + Duration::from_secs(wait_s);
         let reply = self.load.call(target, method, path, body, (key, timeout)).await;
         if matches!(reply, Reply::Lost | Reply::NotSent) {
-            self.avoided = Some((target, Instant::now() + REQUEST_TIMEOUT));
+            self.avoided_node = Some((target, Instant::now() + REQUEST_TIMEOUT));
         }
         reply
     }
@@ -355,7 +355,7 @@ impl Client {
     /// Receives one message with `auto_ack`.
     async fn receive_auto_ack(&mut self, queue: &'static str, wait_s: u64) {
         let request = json!({ "max_messages": 1, "auto_ack": true, "wait_seconds": wait_s });
-        let mut line = self.line(Op::Take, queue, "");
+        let mut line = self.line(Op::AutoAck, queue, "");
         let path = format!("queues/{queue}/leases");
         match self.call(Method::POST, &path, Some(request), None, wait_s).await {
             Reply::Response(200, response) => {
@@ -398,7 +398,7 @@ impl Client {
         queue: &'static str,
         max: u64,
         (lease_s, wait_s): (u64, u64),
-    ) -> Vec<Leased> {
+    ) -> Vec<LeasedMessage> {
         let request =
             json!({ "max_messages": max, "lease_seconds": lease_s, "wait_seconds": wait_s });
         let template = self.line(Op::Receive, queue, "");
@@ -412,13 +412,13 @@ impl Client {
             let (body, fence) = (text("body"), message["fencing_token"].as_i64().unwrap());
             let line = Line { message: body.clone(), id: Some(text("id")), ..template.clone() };
             lines.push(Line { fence: Some(fence), lease_ms: Some(lease_s * 1_000), ..line });
-            leases.push(Leased { queue, body, receipt: text("receipt"), fence });
+            leases.push(LeasedMessage { queue, body, receipt: text("receipt"), fence });
         }
         self.load.record(lines, &vec![Outcome::Delivered; leases.len()]);
         leases
     }
 
-    async fn settle(&mut self, leased: &Leased, op: Op, lease_s: u64) {
+    async fn settle(&mut self, leased: &LeasedMessage, op: Op, lease_s: u64) {
         let mut line = self.line(op, leased.queue, &leased.body);
         line.fence = Some(leased.fence);
         let lease = format!("queues/{}/leases/{}", leased.queue, leased.receipt);
@@ -468,11 +468,11 @@ impl Client {
         let sends_only = self.process < mix.senders;
         let pause_ms = if sends_only { 400 } else { 50 };
         while !self.load.is_stopped.load(Ordering::SeqCst) {
-            let queue = QUEUES[usize::from(self.rng.below(3) < mix.ordered)];
+            let queue = QUEUES[usize::from(self.rng.below(3) < mix.ordered_ops)];
             match self.rng.below(10) {
                 _ if sends_only => self.send(queue, mix.batch).await,
-                n if n < mix.keyed => self.send_keyed(queue).await,
-                n if n < mix.keyed + mix.published => self.publish().await,
+                n if n < mix.keyed_sends => self.send_keyed(queue).await,
+                n if n < mix.keyed_sends + mix.publishes => self.publish().await,
                 n if n < mix.sends => self.send(queue, mix.batch).await,
                 _ => self.consume(queue, mix).await,
             }

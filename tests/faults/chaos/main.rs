@@ -37,13 +37,13 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 const FREEZE_DURATION: Duration = Duration::from_secs(5);
 
 /// A period during which a fault was active and a majority was up.
-struct Window {
+struct FaultWindow {
     description: String,
     from_ns: u64,
     to_ns: u64,
 }
 
-impl Window {
+impl FaultWindow {
     /// Sleeps for `duration`, and returns that period as a window.
     async fn for_duration(load: &Load, description: String, duration: Duration) -> Self {
         let from_ns = load.now_ns();
@@ -57,7 +57,7 @@ impl Window {
         let from_ns = load.now_ns();
         let current = || Self { description: description.clone(), from_ns, to_ns: load.now_ns() };
         eventually(&description, TIMEOUT, async || {
-            current().acknowledged(&load.history()) >= count
+            current().count_acknowledged(&load.history()) >= count
         })
         .await;
         current()
@@ -65,7 +65,7 @@ impl Window {
 
     /// Returns the number of sends and settlements that started and were acknowledged in this
     /// window.
-    fn acknowledged(&self, history: &[Line]) -> usize {
+    fn count_acknowledged(&self, history: &[Line]) -> usize {
         let is_in_window = |line: &&Line| {
             matches!(line.outcome, Outcome::Stored | Outcome::Done)
                 && line.invoked_ns >= self.from_ns
@@ -80,13 +80,13 @@ impl Window {
 async fn drain_and_check(
     load: &Arc<Load>,
     clients: JoinSet<()>,
-    windows: &[Window],
+    windows: &[FaultWindow],
 ) -> invariants::Counts {
     load.drain(clients, load.now_ns()).await;
     let history = load.history();
     let findings = check_history(&history);
     let acknowledged: Vec<(&str, usize)> =
-        windows.iter().map(|w| (w.description.as_str(), w.acknowledged(&history))).collect();
+        windows.iter().map(|w| (w.description.as_str(), w.count_acknowledged(&history))).collect();
     println!("chaos: {:?}; acknowledged per fault: {acknowledged:?}", findings.counts);
     let violations = findings.violations();
     assert!(violations.is_empty(), "{violations:?}");
@@ -101,7 +101,7 @@ async fn drain_and_check(
 /// one.
 fn check_history(history: &[Line]) -> Findings {
     let drain_ns = u64::try_from(DRAIN_TIMEOUT.as_nanos()).unwrap();
-    let findings = invariants::check(history, Bounds { early_per_mille: 0, drain_ns });
+    let findings = invariants::check(history, Bounds { early_expiry_per_mille: 0, drain_ns });
     let violations = findings.violations();
     if let Ok(path) = std::env::var("CHAOS_HISTORY") {
         let to_json_line = |line| serde_json::to_string(line).unwrap() + "\n";
@@ -149,18 +149,21 @@ async fn run_faults(mut cluster: Cluster, load: Arc<Load>, clients: JoinSet<()>)
     let mut windows = Vec::new();
     for node in 0..NODES {
         cluster.node(node).kill();
-        windows.push(Window::for_duration(&load, format!("{node} killed"), KILL_DURATION).await);
+        windows
+            .push(FaultWindow::for_duration(&load, format!("{node} killed"), KILL_DURATION).await);
         cluster.start(node).await;
     }
     for node in 0..NODES {
         cluster.node(node).freeze();
-        windows.push(Window::for_duration(&load, format!("{node} frozen"), FREEZE_DURATION).await);
+        windows.push(
+            FaultWindow::for_duration(&load, format!("{node} frozen"), FREEZE_DURATION).await,
+        );
         cluster.node(node).thaw();
     }
     cluster.kill_all();
     cluster.start_all().await;
     windows.push(
-        Window::for_duration(&load, "after killing all nodes".to_owned(), KILL_DURATION).await,
+        FaultWindow::for_duration(&load, "after killing all nodes".to_owned(), KILL_DURATION).await,
     );
     // A node with a wiped disk is harmless: it does not vote, reports that it is not a member, and
     // forwards client requests.
@@ -169,13 +172,15 @@ async fn run_faults(mut cluster: Cluster, load: Arc<Load>, clients: JoinSet<()>)
     cluster.start(NODES - 1).await;
     let problem = cluster.wait_for_readyz(NODES - 1, 503).await;
     assert_eq!(problem["code"], "not-a-member");
-    windows.push(Window::for_duration(&load, "one node wiped".to_owned(), KILL_DURATION).await);
+    windows
+        .push(FaultWindow::for_duration(&load, "one node wiped".to_owned(), KILL_DURATION).await);
     // Once the new node has replaced the lost one, the cluster tolerates another failure [G16].
     load.replace(&old_id, problem["node"].as_str().unwrap()).await;
     cluster.wait_for_readyz(NODES - 1, 200).await;
     cluster.node(0).kill();
-    windows
-        .push(Window::for_duration(&load, "another node killed".to_owned(), KILL_DURATION).await);
+    windows.push(
+        FaultWindow::for_duration(&load, "another node killed".to_owned(), KILL_DURATION).await,
+    );
     cluster.start(0).await;
     let counts = drain_and_check(&load, clients, &windows).await;
     assert!(
@@ -202,14 +207,15 @@ async fn r4_f14_g17_node_restored_from_stale_backup_waits_for_replacement() {
     cluster.wait_for_readyz(node, 200).await;
     cluster.node(node).kill();
     common::rows::write_store(&store, &backup);
-    // With the `member` file present, the node would replace itself.
+    // Remove the `member` file. Otherwise the node would move its store aside and rejoin as a new
+    // node, instead of exiting.
     drop(std::fs::remove_file(data.join("member")));
     let stderr = cluster.start_expecting_failure(node).await;
     assert!(stderr.contains("an older copy"), "{stderr}");
     let count_obsolete = || {
         let names = std::fs::read_dir(&data).unwrap().map(|entry| entry.unwrap().file_name());
         let is_obsolete =
-            |node_id: &std::ffi::OsString| node_id.to_string_lossy().starts_with("store.older-");
+            |name: &std::ffi::OsString| name.to_string_lossy().starts_with("store.older-");
         names.filter(is_obsolete).count()
     };
     assert!(

@@ -2,7 +2,7 @@
 
 use crate::cluster::{Cluster, NODES};
 use crate::common::eventually::eventually;
-use crate::common::fault_disk::image_of;
+use crate::common::fault_disk::join_image;
 use crate::common::reply::Reply;
 use crate::common::rows::{read_store, write_store};
 use crate::load::Load;
@@ -139,9 +139,9 @@ async fn g17_recovery_merges_data_from_other_stores() {
     load.call_ok(0, Method::POST, "topics/late/messages", body).await;
     cluster.kill_all();
 
-    let nonsense = cluster.node_dir(0).join("nonsense");
-    write_store(&nonsense, &image_of([&vec![7; 1 << 20], &[7; 100]]));
-    let stderr = cluster.recover(last, &[nonsense]).await.unwrap_err();
+    let invalid_store = cluster.node_dir(0).join("nonsense");
+    write_store(&invalid_store, &join_image([&vec![7; 1 << 20], &[7; 100]]));
+    let stderr = cluster.recover(last, &[invalid_store]).await.unwrap_err();
     assert!(stderr.contains("nonsense") && stderr.contains("nothing was changed"), "{stderr}");
     let other_store = cluster.store_dir(0);
     let stdout = cluster.recover(last, std::slice::from_ref(&other_store)).await.unwrap();
@@ -186,8 +186,8 @@ async fn r4_g17_three_stale_backups_need_manual_recovery_in_any_start_order() {
         cluster.kill_all();
         for (node, backup) in backups.iter().enumerate() {
             write_store(&cluster.store_dir(node), backup);
-            // With this file present, the older nodes would move their stores aside and wait
-            // instead of exiting.
+            // Remove the `member` file. Otherwise the older nodes would move their stores aside and
+            // wait, instead of exiting.
             drop(std::fs::remove_file(cluster.node_dir(node).join("data/member")));
         }
         for node in start_order {

@@ -12,7 +12,7 @@ from harness import MIB, NETWORK_ERRORS, Client
 from .workload import Unavailable, Violation, call
 
 TIMEOUT_SECONDS = 120
-RESTARTS_MAX = 5
+MAX_RESTARTS = 5
 # Use the smallest possible store, so that rows are checkpointed into the tables and reads go to disk.
 SETTINGS = {"STORE__SEGMENT_BYTES": MIB, "STORE__CACHE_BYTES": MIB, "STORE__RESERVE_BYTES": 32 * MIB,
             "SHUTDOWN__DELAY_SECONDS": 0}
@@ -29,7 +29,7 @@ PAST_CORRUPTION = "since it started"
 interrupted = threading.Event()
 
 
-class Exited(Exception):
+class NodeExited(Exception):
     """The only node of a deployment has exited."""
 
 
@@ -92,8 +92,8 @@ class Deployment:
             raise KeyboardInterrupt
         for node in [node for node in self.running if node.process.poll() is not None]:
             if not self.others:
-                raise Exited
-            if node is not self.victim or self.restarts == RESTARTS_MAX:
+                raise NodeExited
+            if node is not self.victim or self.restarts == MAX_RESTARTS:
                 event = "the victim keeps exiting" if node is self.victim else f"healthy {node.name} exited"
                 raise Violation(f"{event} with code {node.process.returncode}: {node.log().strip()[-400:]}")
             self.restarts += 1

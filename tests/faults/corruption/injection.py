@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from .plan import FLIP, JOURNAL, SWAP, TRUNCATE, ZERO
 
-PAGE = 4096
+PAGE_SIZE = 4096
 # The fraction of faults that may hit any byte. The remaining faults target bytes that are in use.
 UNTARGETED_FRACTION = 0.1
 # See src/store/record.rs: checksum, store id, record number, index size, payload size.
@@ -20,7 +20,7 @@ class Fault:
 
     kind: str
     file: str
-    offsets: list  # of the flipped byte, the affected pages, or the new end of the file
+    offsets: list  # positions of the flipped byte, the affected pages, or the new end of the file
     bit: int | None
     hits_journal_tail: bool
 
@@ -45,8 +45,8 @@ class _Target:
 
     def __init__(self, name, descriptor, image, rng):
         self.name, self.descriptor, self.image, self.rng = name, descriptor, image, rng
-        self.pages = range(0, len(image), PAGE)
-        self.used_pages = [page for page in self.pages if image[page:page + PAGE] != bytes(PAGE)]
+        self.pages = range(0, len(image), PAGE_SIZE)
+        self.used_pages = [page for page in self.pages if image[page:page + PAGE_SIZE] != bytes(PAGE_SIZE)]
         self.tail = self._last_record() if name == JOURNAL else range(0)
 
     def _last_record(self):
@@ -64,10 +64,10 @@ class _Target:
         if not self.used_pages or self.rng.random() < UNTARGETED_FRACTION:
             return self.rng.randrange(len(self.image))
         page = self.rng.choice(self.used_pages)
-        return page + self.rng.randrange(len(self.image[page:page + PAGE].rstrip(b"\0")) or 1)
+        return page + self.rng.randrange(len(self.image[page:page + PAGE_SIZE].rstrip(b"\0")) or 1)
 
     def _pick_page(self):
-        return self._pick_byte() // PAGE * PAGE
+        return self._pick_byte() // PAGE_SIZE * PAGE_SIZE
 
     def _read(self, offset, size):
         return os.pread(self.descriptor, size, offset)
@@ -86,16 +86,16 @@ class _Target:
 
     def _zero(self):
         page = self._pick_page()
-        os.pwrite(self.descriptor, bytes(len(self._read(page, PAGE))), page)
-        return [range(page, page + PAGE)]
+        os.pwrite(self.descriptor, bytes(len(self._read(page, PAGE_SIZE))), page)
+        return [range(page, page + PAGE_SIZE)]
 
     def _swap(self):
         first = second = self._pick_page()
         while second == first:
             second = self._pick_page()
-        for page, content in [(first, self._read(second, PAGE)), (second, self._read(first, PAGE))]:
+        for page, content in [(first, self._read(second, PAGE_SIZE)), (second, self._read(first, PAGE_SIZE))]:
             os.pwrite(self.descriptor, content, page)
-        return [range(page, page + PAGE) for page in (first, second)]
+        return [range(page, page + PAGE_SIZE) for page in (first, second)]
 
     def _truncate(self):
         end = self.rng.choice([self._pick_byte, self._pick_page])()

@@ -6,7 +6,7 @@ import time
 from dataclasses import dataclass, field
 
 from . import injection
-from .deployment import CORRUPT_MESSAGES, CORRUPT_STREAMS, PAST_CORRUPTION, TIMEOUT_SECONDS, Exited
+from .deployment import CORRUPT_MESSAGES, CORRUPT_STREAMS, PAST_CORRUPTION, TIMEOUT_SECONDS, NodeExited
 from .plan import JOURNAL, RUNNING, STOPPED, TABLES, Plan
 from .workload import CorruptPayload, Unavailable, Violation
 
@@ -16,14 +16,15 @@ DEGRADED_DRAIN_SECONDS = 5
 SINGLE_DRAIN_SECONDS = 20
 SNAPSHOT = "corrupt-data"
 CORRUPTION_IN_LOG = rf"(?m)^(?!.*{PAST_CORRUPTION}).*(WARN|ERROR|tertulia:).*corrupt"
-# "skipped a corrupt stream row" is excluded because it does not imply that a queue is repaired.
-CORRUPT_QUEUE_IN_LOG = r"corrupt queue or topic|queue or topic (is|marked as) corrupt|corrupt stream(?! row)"
+CORRUPT_QUEUE_IN_LOG = r"corrupt queue or topic|queue or topic (is|marked as) corrupt"
 CORRUPT_MESSAGE_IN_LOG = r"corrupt message"
 
-NOTHING, LOCAL_REPAIR, MESSAGES, QUEUES, REPLACED = "nothing", "local repair", "messages", "queues", "store"
+# The outcomes of a round. The legends in report.py explain them.
+NO_EFFECT, LOCAL_REPAIR = "nothing", "local repair"
+MESSAGES_REPAIRED, QUEUES_REPAIRED, STORE_REPLACED = "messages", "queues", "store"
 REPORTED, REPORTED_LOSS, EXITED, TAIL_LOST = "reported", "reported loss", "exit", "tail lost"
-CLUSTER_OUTCOMES = [NOTHING, LOCAL_REPAIR, MESSAGES, QUEUES, REPLACED]
-SINGLE_OUTCOMES = [NOTHING, LOCAL_REPAIR, REPORTED, REPORTED_LOSS, EXITED, TAIL_LOST]
+CLUSTER_OUTCOMES = [NO_EFFECT, LOCAL_REPAIR, MESSAGES_REPAIRED, QUEUES_REPAIRED, STORE_REPLACED]
+SINGLE_OUTCOMES = [NO_EFFECT, LOCAL_REPAIR, REPORTED, REPORTED_LOSS, EXITED, TAIL_LOST]
 
 
 @dataclass
@@ -32,7 +33,7 @@ class Result:
     faults: list = field(default_factory=list)
     outcome: str | None = None
     restarts: int = 0
-    was_unavailable: bool = False  # while another node was down, which G19 allows
+    was_unavailable: bool = False  # a queue was unavailable while another node was down, which G19 allows
     violation: str | None = None
 
 
@@ -66,7 +67,7 @@ class Round:
         return bool(re.search(pattern, self.deployment.round_log()[start:]))
 
     def local_outcome(self):
-        return LOCAL_REPAIR if self.has_logged(CORRUPTION_IN_LOG) else NOTHING
+        return LOCAL_REPAIR if self.has_logged(CORRUPTION_IN_LOG) else NO_EFFECT
 
 
 class ClusterRound(Round):
@@ -87,7 +88,7 @@ class ClusterRound(Round):
             self._recover()
         new_id = self.deployment.wait_until_healthy()
         self.workload.drain(self.rng.choice(self.deployment.others), TIMEOUT_SECONDS)
-        self.result.outcome = REPLACED if new_id != old_id else self._repair_outcome()
+        self.result.outcome = STORE_REPLACED if new_id != old_id else self._repair_outcome()
 
     def _prepare(self):
         """Runs the workload. Returns the id of the node that will be corrupted."""
@@ -130,13 +131,13 @@ class ClusterRound(Round):
         # A repair can start and finish between two metrics scrapes, so check the log as well.
         symptoms = self.deployment.symptoms
         if CORRUPT_STREAMS in symptoms or self.has_logged(CORRUPT_QUEUE_IN_LOG):
-            return QUEUES
+            return QUEUES_REPAIRED
         if CORRUPT_MESSAGES in symptoms or self.has_logged(CORRUPT_MESSAGE_IN_LOG):
-            return MESSAGES
+            return MESSAGES_REPAIRED
         return self.local_outcome()
 
 
-class SingleRound(Round):
+class SingleNodeRound(Round):
     def run(self):
         for _ in range(self.rng.randint(2, 4)):
             self.workload.run(self.victim, self.rng)
@@ -144,7 +145,7 @@ class SingleRound(Round):
         self.inject()
         try:
             self.result.outcome = self._classify(self._find_loss())
-        except Exited:
+        except NodeExited:
             self._check_error_message()
             self.result.outcome = EXITED
         if self._store_files() != files:
@@ -186,16 +187,16 @@ class SingleRound(Round):
             self.deployment.retry(self.victim, step, timeout=0)
         except Unavailable:
             self.deployment.wait_until_ready()
-            is_explained = self.deployment.symptoms or self._hit_tail()
+            is_explained = self.deployment.symptoms or self._hit_journal_tail()
             self.deployment.retry(self.victim, step, 0 if is_explained else SINGLE_DRAIN_SECONDS)
 
-    def _hit_tail(self):
+    def _hit_journal_tail(self):
         return any(fault.hits_journal_tail for fault in self.result.faults)
 
     def _classify(self, loss):
         if self.deployment.symptoms:
             return REPORTED_LOSS if loss else REPORTED
-        if loss and not self._hit_tail():
+        if loss and not self._hit_journal_tail():
             raise Violation(f"the node reported no corruption, but {loss}")
         return TAIL_LOST if loss else self.local_outcome()
 

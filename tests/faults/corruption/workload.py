@@ -6,6 +6,7 @@ from dataclasses import dataclass
 
 from harness import NETWORK_ERRORS
 
+# Longer than a deployment runs, so that leases, delays and deduplication windows of this length do not expire.
 LONG_SECONDS = 6 * 3600
 # If the response to a receive is lost, the drain has to wait this long for its messages.
 SHORT_LEASE_SECONDS = 15

@@ -1,7 +1,7 @@
 //! Corruption anywhere in the tables file: flipped bits, truncation, and zeroed, swapped or
 //! unreadable pages.
 
-use crate::fault_disk::{FaultDisk, SMALL_STORE, Xorshift, files_of, image_of};
+use crate::fault_disk::{FaultDisk, SMALL_STORE, Xorshift, join_image, split_image};
 use crate::{Model, TABLES, apply, contents, open, put, start, submit};
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -44,16 +44,16 @@ async fn closed_store() -> (Vec<u8>, Model) {
 
 /// Returns the offsets of the pages in the tables file that contain `bytes`.
 fn pages_with(image: &[u8], bytes: &[u8]) -> Vec<usize> {
-    let pages = files_of(image)[0].chunks(PAGE_BYTES).enumerate();
+    let pages = split_image(image)[0].chunks(PAGE_BYTES).enumerate();
     let matching = pages.filter(|(_, page)| page.windows(bytes.len()).any(|it| it == bytes));
     matching.map(|(number, _)| number * PAGE_BYTES).collect()
 }
 
 fn with_changed_tables(image: &[u8], change: impl FnOnce(&mut Vec<u8>)) -> FaultDisk {
-    let [tables, journal] = files_of(image);
+    let [tables, journal] = split_image(image);
     let mut tables = tables.to_vec();
     change(&mut tables);
-    FaultDisk::with_image(image_of([&tables, journal]))
+    FaultDisk::with_image(join_image([&tables, journal]))
 }
 
 /// Zeroes the leaf pages that contain the middle row of each table.
@@ -71,7 +71,7 @@ fn without_middle_leaves(image: &[u8]) -> FaultDisk {
 
 /// Checks that each row is intact, reported as corrupt, or in a lost range. Returns the number of
 /// rows in lost ranges, or `None` if a scan failed.
-fn check(store: &OpenStore, model: &Model, case: &str) -> Option<usize> {
+fn check_rows(store: &OpenStore, model: &Model, case: &str) -> Option<usize> {
     let ranges = store.lost_ranges().unwrap().expect("no journal write should be lost");
     let mut lost = Some(0);
     for table in TABLES {
@@ -103,7 +103,7 @@ fn check(store: &OpenStore, model: &Model, case: &str) -> Option<usize> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r8_corruption_never_causes_silently_missing_or_stale_rows() {
     let (image, model) = closed_store().await;
-    let file = files_of(&image)[0];
+    let file = split_image(&image)[0];
     let nonzero: Vec<usize> = (0..file.len()).filter(|offset| file[*offset] != 0).collect();
     let mut used_pages: Vec<usize> =
         nonzero.iter().map(|offset| offset / PAGE_BYTES * PAGE_BYTES).collect();
@@ -125,7 +125,8 @@ async fn r8_corruption_never_causes_silently_missing_or_stale_rows() {
         if kind == "unreadable" {
             disk.fail_table_reads_at(page as u64);
         }
-        let outcome = exercise(&disk, model.clone(), &format!("round {round}, {kind}")).await;
+        let outcome =
+            exercise_corrupt_store(&disk, model.clone(), &format!("round {round}, {kind}")).await;
         *outcomes.entry((kind, outcome)).or_default() += 1;
     }
     println!("corruption in the tables: {outcomes:?}");
@@ -138,7 +139,7 @@ async fn r8_corruption_never_causes_silently_missing_or_stale_rows() {
 
 /// Reads from and writes to a corrupt store, and checks that it works after at most two starts.
 /// Returns the outcome.
-async fn exercise(disk: &FaultDisk, mut model: Model, case: &str) -> &'static str {
+async fn exercise_corrupt_store(disk: &FaultDisk, mut model: Model, case: &str) -> &'static str {
     let mut lost = None;
     for version in [4, 5] {
         let store = match open(disk) {
@@ -146,7 +147,7 @@ async fn exercise(disk: &FaultDisk, mut model: Model, case: &str) -> &'static st
             Err(OpenError::Corrupt(_)) => return "open failed",
             Err(error) => panic!("{case}: {error}"),
         };
-        lost = check(&store, &model, case);
+        lost = check_rows(&store, &model, case);
         apply(&mut model, &rows(version, 20));
         assert!(write(store, rows(version, 20)).await, "{case}");
     }
@@ -184,14 +185,14 @@ async fn r8_corrupt_page_affects_only_its_own_rows() {
         let disk = FaultDisk::with_image(corrupt_image.clone());
         disk.cut_power_after(cut);
         let is_done = open(&disk).is_ok();
-        let lost = check(&open(&disk.power_loss(cut)).unwrap(), &model, "rebuilt").unwrap();
+        let lost = check_rows(&open(&disk.power_loss(cut)).unwrap(), &model, "rebuilt").unwrap();
         assert!((3..=3 * PAGE_BYTES / 70).contains(&lost), "{lost}");
         if is_done {
             break;
         }
     }
     assert!(Store::compact(&disk, &SMALL_STORE).is_err());
-    assert!(check(&open(&disk).unwrap(), &model, "not compacted").is_some());
+    assert!(check_rows(&open(&disk).unwrap(), &model, "not compacted").is_some());
 }
 
 /// The journal contains a write to the corrupt page, and a `clear_data_loss` that predates the
@@ -205,7 +206,7 @@ async fn r8_replay_into_corrupt_page_rebuilds_and_reports_loss() {
     apply(&mut model, &ops);
     submit(&store, WriteClass::Growth, ops).unwrap().await.unwrap();
     let store = open(&disk.after_crash()).unwrap();
-    assert!(check(&store, &model, "replayed").unwrap() > 0);
+    assert!(check_rows(&store, &model, "replayed").unwrap() > 0);
     assert_eq!(store.get(Table::Grants, &key(ROWS / 2)).unwrap().unwrap().bytes[..], *b"new");
 }
 

@@ -12,7 +12,7 @@ use tertulia_store::{NoSpace, OpenError, OpenStore, RowOp, Store, Table, WriteCl
 const RESERVE_BYTES: u64 = 8 << 20;
 
 /// Submits `count` random commits, and applies the acknowledged ones to the model.
-async fn commit_some(store: &Store, model: &mut Model, rng: &mut Xorshift, count: u64) {
+async fn commit_random_ops(store: &Store, model: &mut Model, rng: &mut Xorshift, count: u64) {
     for _ in 0..count {
         let ops = random_ops(rng);
         if submit(store, WriteClass::Growth, ops.clone()).unwrap().await.is_ok() {
@@ -29,7 +29,7 @@ async fn survives_failed_fsync(
 ) -> bool {
     let (disk, mut rng, mut model) = (FaultDisk::new(), Xorshift::new(seed), Model::new());
     let store = start(open(&disk).unwrap(), 0, 0);
-    commit_some(&store, &mut model, &mut rng, seed % 40).await;
+    commit_random_ops(&store, &mut model, &mut rng, seed % 40).await;
     disk.fail_sync(true);
     // Fail the fsync of either a commit or the final checkpoint. The commit has enough payloads for
     // them to stay in the journal instead of moving to the tables.
@@ -43,7 +43,7 @@ async fn survives_failed_fsync(
     let mut expected = contents(&reopened);
     assert!(model.iter().all(|(key, value)| expected.get(key) == Some(value)), "seed {seed}");
     let store = start(reopened, 1_000, 0);
-    commit_some(&store, &mut expected, &mut rng, seed % 7).await;
+    commit_random_ops(&store, &mut expected, &mut rng, seed % 7).await;
     let Ok(last) = open(&disk.power_loss(seed)) else { return false };
     let is_stored = |((table, key), value): (&(Table, Vec<u8>), &Vec<u8>)| {
         last.get(*table, key).is_ok_and(|row| row.is_some_and(|row| row.bytes == value[..]))
@@ -54,17 +54,17 @@ async fn survives_failed_fsync(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r56_startup_ignores_page_cache_after_failed_fsync() {
     const SEEDS: u64 = 100;
-    let mut caught = 0;
+    let mut seeds_with_loss = 0;
     for seed in 0..SEEDS {
         assert!(survives_failed_fsync(seed, open).await, "seed {seed}");
         let open_with_cache =
             |disk: &FaultDisk| without(Rule::StartupDropsPageCache, || open(disk));
-        caught += u64::from(!survives_failed_fsync(seed, open_with_cache).await);
+        seeds_with_loss += u64::from(!survives_failed_fsync(seed, open_with_cache).await);
     }
     println!(
-        "{SEEDS} seeds of a failed fsync: a start that trusts the cache loses data in {caught} of them"
+        "failed fsync: trusting the page cache at startup loses data in {seeds_with_loss} of {SEEDS} seeds"
     );
-    assert!(caught > SEEDS / 4);
+    assert!(seeds_with_loss > SEEDS / 4);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

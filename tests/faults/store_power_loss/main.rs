@@ -23,7 +23,7 @@ use tertulia_store::{
 };
 
 const TABLES: [Table; 3] = [Table::Streams, Table::Messages, Table::Grants];
-const STAMP: &[u8] = b"stamp";
+const STAMP_KEY: &[u8] = b"stamp";
 /// The key of a row to which each submission writes its position in the submission order.
 const POSITION_KEY: &[u8] = b"hot";
 
@@ -41,7 +41,7 @@ fn open_with(disk: &FaultDisk, segment_bytes: u64) -> Result<OpenStore, OpenErro
 }
 
 fn start(open: OpenStore, last_commit: u64, reserve_bytes: u64) -> Store {
-    let stamp = |n: u64| put(Table::Node, STAMP, &n.to_le_bytes());
+    let stamp = |n: u64| put(Table::Node, STAMP_KEY, &n.to_le_bytes());
     open.start(&SystemSpawn, StoreOptions { reserve_bytes, stamp: Arc::new(stamp) }, last_commit)
 }
 
@@ -173,9 +173,9 @@ async fn run_until_power_cut(disk: &FaultDisk, seed: u64) -> (FaultDisk, History
     (restarted, history)
 }
 
-fn check(restarted: &FaultDisk, history: &History, seed: u64) -> OpenStore {
+fn check_recovered_store(restarted: &FaultDisk, history: &History, seed: u64) -> OpenStore {
     let store = open(restarted).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
-    let (stored, commit) = (read_number(&store, POSITION_KEY), read_number(&store, STAMP));
+    let (stored, commit) = (read_number(&store, POSITION_KEY), read_number(&store, STAMP_KEY));
     for (position, resolved_commit) in &history.resolved {
         assert!(
             position <= &stored,
@@ -216,9 +216,9 @@ async fn resolved_tickets_survive_power_cut() {
             drop(open(&restarted));
             restarted = restarted.power_loss(seed);
         }
-        let reopened = check(&restarted, &history, seed);
+        let reopened = check_recovered_store(&restarted, &history, seed);
         let (stored, commit) =
-            (read_number(&reopened, POSITION_KEY), read_number(&reopened, STAMP));
+            (read_number(&reopened, POSITION_KEY), read_number(&reopened, STAMP_KEY));
         submitted += history.submitted.len() as u64;
         resolved += history.resolved.len() as u64;
         unresolved += history.unresolved;
@@ -232,9 +232,9 @@ async fn resolved_tickets_survive_power_cut() {
         assert_eq!(last.get(Table::Grants, b"new").unwrap().unwrap().bytes[..], *b"row");
     }
     println!(
-        "{SEEDS} seeds: {SEEDS} power cuts under load and {SEEDS} after the next ticket; \
-         {submitted} submissions: {resolved} tickets resolved and all of them stored, \
-         {unresolved} failed, {stored_unresolved} stored without a resolved ticket"
+        "{SEEDS} seeds: {SEEDS} power cuts under load and {SEEDS} more after the first commit following recovery; \
+         {submitted} submissions: {resolved} acknowledged and stored, \
+         {unresolved} failed, {stored_unresolved} stored but not acknowledged"
     );
     assert!(resolved > SEEDS && unresolved > SEEDS && stored_unresolved > 0);
 }
@@ -309,7 +309,7 @@ async fn r9_full_disk_rejects_growth_but_accepts_settlements() {
     let disk = FaultDisk::new();
     let opened = open(&disk).unwrap();
     // Set the size before the store starts, because it does not check free space on every write.
-    disk.set_cap(Some(disk.allocated_bytes() + (180 << 20)));
+    disk.set_capacity(Some(disk.allocated_bytes() + (180 << 20)));
     let store = start(opened, 0, 16 << 20);
     // Half of the bodies are too large for a segment.
     let body = |n: u32| vec![5; [100 << 10, 400 << 10][n as usize % 2]];
@@ -358,8 +358,8 @@ fn known_rows() -> Model {
 
 #[derive(Debug, Default)]
 struct FlipOutcomes {
-    not_opened: u32,
-    undetected: u32,
+    open_failed: u32,
+    no_effect: u32,
     corrupt_rows: u32,
     corrupt_pages: u32,
     write_failed: u32,
@@ -447,11 +447,11 @@ async fn flipped_bit_never_yields_wrong_data() {
         };
         disk.flip(offset, 1 << rng.below(8));
         let Ok(open) = open(&disk) else {
-            outcomes.not_opened += 1;
+            outcomes.open_failed += 1;
             continue;
         };
         match read_all(&open, &model, flip) {
-            (0, 0) => outcomes.undetected += 1,
+            (0, 0) => outcomes.no_effect += 1,
             (_, 0) => outcomes.corrupt_rows += 1,
             _ => outcomes.corrupt_pages += 1,
         }

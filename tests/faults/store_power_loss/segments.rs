@@ -1,9 +1,9 @@
 //! Tests how journal segments use and release disk space, and reads while rows move from segments
 //! into the tables.
 
-use crate::fault_disk::{FaultDisk, SMALL_STORE, Xorshift, files_of};
+use crate::fault_disk::{FaultDisk, SMALL_STORE, Xorshift, split_image};
 use crate::{
-    Model, STAMP, apply, contents, open, open_with, put, random_ops, read_number, start, submit,
+    Model, STAMP_KEY, apply, contents, open, open_with, put, random_ops, read_number, start, submit,
 };
 use std::ops::Bound;
 use std::time::Duration;
@@ -47,12 +47,12 @@ async fn commit_syncs_once_and_writes_payloads_once() {
         "{syncs}: expected one sync per commit and two per checkpoint"
     );
     assert_eq!(
-        read_number(&open(&FaultDisk::with_image(disk.durable_image())).unwrap(), STAMP),
+        read_number(&open(&FaultDisk::with_image(disk.durable_image())).unwrap(), STAMP_KEY),
         200
     );
     store.close().await;
     let image = disk.image();
-    let [tables, journal] = files_of(&image);
+    let [tables, journal] = split_image(&image);
     assert!(contains(journal, &body(7)) && !contains(tables, b"<message "));
 }
 
@@ -68,7 +68,8 @@ async fn short_lived_messages_use_two_segments_and_skip_the_tables() {
     store.close().await;
     let image = disk.image();
     // Only a message that is still present when its segment is closed reaches the tables.
-    let in_tables = (0..1_000).filter(|n| contains(files_of(&image)[0], &body(*n)[..15])).count();
+    let in_tables =
+        (0..1_000).filter(|n| contains(split_image(&image)[0], &body(*n)[..15])).count();
     assert!((1..=20).contains(&in_tables), "{in_tables}");
 }
 
@@ -133,7 +134,7 @@ async fn r9_free_segments_are_released_despite_power_loss() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r9_full_disk_reuses_space_freed_in_the_tables() {
     let disk = FaultDisk::new();
-    disk.set_cap(Some(200 << 20));
+    disk.set_capacity(Some(200 << 20));
     let store = start(open(&disk).unwrap(), 0, 8 << 20);
     let large = |n: u32| vec![put(Table::Messages, &n.to_be_bytes(), &vec![5; 500_000])];
     let mut count = 0;
@@ -156,8 +157,8 @@ async fn r9_full_disk_reuses_space_freed_in_the_tables() {
     }
 }
 
-/// A record's index lists its rows, so a corrupt index loses the whole commit. This is detected
-/// even for the last record, because the seal after it proves that it was durable.
+/// The index of a journal record lists its rows, so a corrupt index loses the whole commit. This is
+/// detected even for the last record, because the seal after it proves that it was durable.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r8_corrupt_index_loses_its_commit_and_is_detected() {
     let disk = FaultDisk::new();
@@ -250,7 +251,8 @@ async fn reads_find_committed_rows_in_journal_and_tables() {
 async fn zeros_are_written_ahead_only_after_consecutive_small_commits() {
     let disk = FaultDisk::new();
     let store = start(open_with(&disk, 4 << 20).unwrap(), 0, 0);
-    let zeros = || files_of(&disk.image())[1].iter().rev().take_while(|byte| **byte == 0).count();
+    let zeros =
+        || split_image(&disk.image())[1].iter().rev().take_while(|byte| **byte == 0).count();
     for n in 0..20 {
         commit(&store, [message(n)]).await;
         assert!(zeros() < 4_096, "commit {n}");
@@ -277,7 +279,7 @@ async fn free_segments_are_released_one_mebibyte_at_a_time() {
 
 /// Creates a store with `count` messages under prefix 1, and up to 300 each under prefixes 0 and 2
 /// in the same segments.
-async fn with_three_ranges(count: u32) -> FaultDisk {
+async fn disk_with_three_ranges(count: u32) -> FaultDisk {
     let disk = FaultDisk::new();
     let store = start(open(&disk).unwrap(), 0, 0);
     let key = |prefix: u8, n: u32| [&[prefix][..], &n.to_be_bytes()].concat();
@@ -290,16 +292,16 @@ async fn with_three_ranges(count: u32) -> FaultDisk {
     FaultDisk::with_image(disk.image())
 }
 
-fn outside_swept_range(mut rows: Model) -> Model {
+fn rows_outside_swept_range(mut rows: Model) -> Model {
     rows.retain(|(_, key), _| key[0] != 1);
     rows
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sweep_removes_range_without_commits_or_payload_reads() {
-    let disk = with_three_ranges(40_000).await;
+    let disk = disk_with_three_ranges(40_000).await;
     let (opened, bytes_before) = (open(&disk).unwrap(), disk.journal_bytes());
-    let others = outside_swept_range(contents(&opened));
+    let others = rows_outside_swept_range(contents(&opened));
     let store = start(opened, 0, 0);
     disk.fail_journal_reads(true);
     store.sweep(Table::Messages, &[1], Duration::ZERO).await.unwrap();
@@ -314,7 +316,7 @@ async fn sweep_removes_range_without_commits_or_payload_reads() {
 #[tokio::test(start_paused = true)]
 async fn sweep_pauses_between_steps_unless_disk_is_nearly_full() {
     const PAUSE: Duration = Duration::from_secs(3);
-    let image = with_three_ranges(40_000).await.image();
+    let image = disk_with_three_ranges(40_000).await.image();
     for (reserve_bytes, pauses) in [(0, 2), (1 << 50, 0)] {
         let store = start(open(&FaultDisk::with_image(image.clone())).unwrap(), 0, reserve_bytes);
         let started_at = tokio::time::Instant::now();
@@ -325,12 +327,12 @@ async fn sweep_pauses_between_steps_unless_disk_is_nearly_full() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r6_power_cut_during_sweep_loses_no_other_rows() {
-    let image = with_three_ranges(20_000).await.image();
+    let image = disk_with_three_ranges(20_000).await.image();
     let (mut unfinished, mut finished) = (0, 0);
     for seed in 0..40 {
         let disk = FaultDisk::with_image(image.clone());
         let opened = open(&disk).unwrap();
-        let mut expected = outside_swept_range(contents(&opened));
+        let mut expected = rows_outside_swept_range(contents(&opened));
         let store = start(opened, 0, 0);
         disk.cut_power_after(1 + seed * seed);
         // Segments fill up during the sweep, and the ones that it frees are reused.

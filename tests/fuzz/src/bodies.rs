@@ -8,7 +8,7 @@ use tertulia_api::dto::messages::SendRequest;
 use tertulia_api::dto::settlements::SettlementRequest;
 use tertulia_api::dto::subscriptions::SubscriptionConfig;
 use tertulia_api::dto::users::UserPatch;
-use tertulia_api::legacy::{find_row, read_form, read_json};
+use tertulia_api::legacy::{find_operation, read_form, read_json};
 use tertulia_base::limits::PARAMETERS_MAX;
 
 /// How many times the middle of an input is repeated to build a long body. Only inputs whose length
@@ -38,7 +38,7 @@ pub fn check(input: &[u8]) {
     with_alloc_limit(bytes_max, || drop(decode::<SettlementRequest>(&body)));
     with_alloc_limit(bytes_max, || drop(decode::<SubscriptionConfig>(&body)));
     with_alloc_limit(bytes_max, || drop(decode::<UserPatch>(&body)));
-    let publish = find_row("POST", "/publishMessage").unwrap();
+    let publish = find_operation("POST", "/publishMessage").unwrap();
     // An invalid UTF-8 byte expands to three bytes, in a buffer that grows by doubling.
     let form = with_alloc_limit(2 * bytes_max, || read_form(&body));
     for pairs in

@@ -209,13 +209,13 @@ impl Fixture {
         leased["messages"][0]["receipt"].as_str().unwrap().to_owned()
     }
 
-    /// Sends a message to a queue or topic and leases it as the owner. Returns the message id.
-    /// `reader` is the subscription's path suffix, or empty for a queue.
-    async fn send_and_lease(&self, stream: &str, reader: &str) -> String {
+    /// Sends a message to the queue or topic at `path` and leases it as the owner. Returns the
+    /// message id. `suffix` is the subscription's path relative to the topic, or empty for a queue.
+    async fn send_and_lease(&self, path: &str, suffix: &str) -> String {
         let (owner, message) = (&self.callers["owner"], json!({ "messages": [{ "body": "a" }] }));
-        self.call_ok("POST", &format!("{stream}/messages"), owner, message).await;
+        self.call_ok("POST", &format!("{path}/messages"), owner, message).await;
         let leased =
-            self.call_ok("POST", &format!("{stream}{reader}/leases"), owner, json!({})).await;
+            self.call_ok("POST", &format!("{path}{suffix}/leases"), owner, json!({})).await;
         leased["messages"][0]["id"].as_str().unwrap().to_owned()
     }
 

@@ -83,7 +83,7 @@ impl Hosts {
     }
 
     async fn start_and_wait(&self, index: usize) -> Node {
-        join_start(self.start(index)).await.unwrap()
+        wait_for_start(self.start(index)).await.unwrap()
     }
 
     /// Starts all three nodes and waits for the cluster to bootstrap.
@@ -91,7 +91,7 @@ impl Hosts {
         let starts: Vec<_> = (0..3).map(|index| self.start(index)).collect();
         let mut nodes = Vec::new();
         for start in starts {
-            nodes.push(join_start(start).await.unwrap());
+            nodes.push(wait_for_start(start).await.unwrap());
         }
         nodes
     }
@@ -119,7 +119,7 @@ impl Hosts {
     }
 }
 
-async fn join_start(start: JoinHandle<Result<Node, StartError>>) -> Result<Node, StartError> {
+async fn wait_for_start(start: JoinHandle<Result<Node, StartError>>) -> Result<Node, StartError> {
     tokio::time::timeout(WAIT_TIMEOUT, start).await.expect("the node should start in time").unwrap()
 }
 
@@ -147,10 +147,10 @@ async fn f13_three_nodes_bootstrap_and_keep_ids_across_restarts() {
     // Each node keeps its id, but its peers must first confirm that its data directory was not
     // restored from an older backup [R4].
     let two = hosts.start(1);
-    hosts.wait_for_readyz(1, "verifying this node's last start").await;
+    hosts.wait_for_readyz(1, "confirm that this node's data is up to date").await;
     let (one, three) = (hosts.start(0), hosts.start(2));
     for (start, id) in [one, two, three].into_iter().zip(ids) {
-        assert_eq!(join_start(start).await.unwrap().id(), id);
+        assert_eq!(wait_for_start(start).await.unwrap().id(), id);
     }
 }
 
@@ -159,7 +159,7 @@ async fn f13_node_rejects_requests_and_reports_missing_seeds_before_bootstrap() 
     let hosts = Hosts::new();
     let (one, two) = (hosts.start(0), hosts.start(1));
     let third = hosts.peers[2].to_string();
-    let body = hosts.wait_for_readyz(0, &format!("{third} does not respond")).await;
+    let body = hosts.wait_for_readyz(0, &format!("{third} is not responding")).await;
     assert_eq!((body["status"].as_i64(), body["code"].as_str()), (Some(503), Some("starting")));
     // The second node may not be listening yet.
     hosts.wait_for_readyz(1, "starting").await;
@@ -169,7 +169,7 @@ async fn f13_node_rejects_requests_and_reports_missing_seeds_before_bootstrap() 
     let three = hosts.start(2);
     let mut nodes = Vec::new();
     for start in [one, two, three] {
-        nodes.push(join_start(start).await.unwrap());
+        nodes.push(wait_for_start(start).await.unwrap());
     }
     // Stop the nodes only after all have started. Otherwise a node could wait forever for the vote
     // of a stopped node.
@@ -188,11 +188,11 @@ async fn f13_mismatched_seeds_or_secret_block_bootstrap_and_are_reported() {
     let two = hosts.start_with(1, &hosts.secret, settings);
     let other_secret = ClusterSecret::generate(&SystemRng).to_base64().to_string();
     let three = hosts.start_with(2, &other_secret, hosts.settings(2));
-    let body = hosts.wait_for_readyz(0, "cluster.seeds, missing").await;
+    let body = hosts.wait_for_readyz(0, "cluster.seeds; only this node lists").await;
     let (second, third) = (hosts.peers[1].to_string(), hosts.peers[2].to_string());
     let detail = body["detail"].as_str().unwrap();
     assert!(detail.contains(&format!("{second} has different cluster.seeds")), "{detail}");
-    assert!(detail.contains(&format!("{third} does not respond")), "{detail}");
+    assert!(detail.contains(&format!("{third} is not responding")), "{detail}");
     for start in [one, two, three] {
         assert!(!start.is_finished());
         start.abort();
@@ -237,7 +237,7 @@ async fn f13_member_restarts_with_any_seed_list() {
         settings.cluster.seeds = seeds.iter().cloned().collect();
         settings.cluster.bootstrap_expect = bootstrap_expect;
         let restarted = hosts.start_with(2, &hosts.secret, settings);
-        let restarted = join_start(restarted).await.unwrap();
+        let restarted = wait_for_start(restarted).await.unwrap();
         assert_eq!(restarted.id(), id);
         assert!(restarted.replication().coordinator.layouts().is_voter());
         hosts.wait_for_readyz(2, "\"ready\":true").await;
@@ -252,7 +252,7 @@ async fn f13_node_restarted_before_bootstrap_becomes_ready() {
         let mut hosts = Hosts::new();
         for index in early_nodes {
             let waiting = hosts.start(*index);
-            hosts.wait_for_readyz(*index, "does not respond").await;
+            hosts.wait_for_readyz(*index, "is not responding").await;
             waiting.abort();
             let _ = waiting.await;
             hosts.disks[*index] = hosts.disks[*index].after_crash();
@@ -274,17 +274,19 @@ async fn f13_single_node_joins_as_new_only_if_unused() {
         (settings.cluster.seeds, settings.cluster.bootstrap_expect) = Default::default();
         hosts.start_with(index, &hosts.secret, settings)
     };
-    let nodes =
-        [join_start(start_single(0)).await.unwrap(), join_start(start_single(1)).await.unwrap()];
+    let nodes = [
+        wait_for_start(start_single(0)).await.unwrap(),
+        wait_for_start(start_single(1)).await.unwrap(),
+    ];
     nodes[0].broker().access.register(None, LOCALHOST, "ana", PASSWORD).await.unwrap();
     let [used, unused] = nodes;
     unused.stop().await;
-    let error = join_start(hosts.start(1)).await.err().unwrap();
-    assert!(matches!(error, StartError::Unused { .. }), "{error}");
+    let error = wait_for_start(hosts.start(1)).await.err().unwrap();
+    assert!(matches!(error, StartError::UnusedStore { .. }), "{error}");
     // The node that has data keeps its id regardless of its seeds.
     let id = used.id();
     used.stop().await;
-    let other = join_start(start_single(1)).await.unwrap();
+    let other = wait_for_start(start_single(1)).await.unwrap();
     let restarted = hosts.start_and_wait(0).await;
     assert_eq!(restarted.id(), id);
     hosts.wait_for_readyz(0, "\"ready\":true").await;
@@ -299,10 +301,12 @@ async fn f13_single_node_joins_as_new_only_if_unused() {
     other.stop().await;
     // An unused node with a different secret also has no data to lose.
     let secret = ClusterSecret::generate(&SystemRng).to_base64().to_string();
-    let error = join_start(hosts.start_with(1, &secret, hosts.settings(1))).await.err().unwrap();
-    assert!(matches!(error, StartError::Unused { .. }), "{error}");
+    let error =
+        wait_for_start(hosts.start_with(1, &secret, hosts.settings(1))).await.err().unwrap();
+    assert!(matches!(error, StartError::UnusedStore { .. }), "{error}");
     restarted.stop().await;
-    let error = join_start(hosts.start_with(0, &secret, hosts.settings(0))).await.err().unwrap();
+    let error =
+        wait_for_start(hosts.start_with(0, &secret, hosts.settings(0))).await.err().unwrap();
     assert!(matches!(error, StartError::WrongSecret { .. }), "{error}");
 }
 
@@ -314,9 +318,9 @@ async fn single_node_starts_when_peer_port_is_in_use() {
     let mut settings = hosts.settings(0);
     (settings.cluster.seeds, settings.cluster.bootstrap_expect) = Default::default();
     let start = Node::start(hosts.deps(0, &hosts.secret), settings);
-    let node = join_start(tokio::spawn(start)).await.unwrap();
+    let node = wait_for_start(tokio::spawn(start)).await.unwrap();
     hosts.wait_for_readyz(0, "\"ready\":true").await;
-    assert_eq!(node.peers_addr(), None);
+    assert_eq!(node.peer_listen_addr(), None);
     node.stop().await;
     drop(listener);
 }

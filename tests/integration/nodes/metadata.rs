@@ -92,7 +92,12 @@ impl Cluster {
 
     /// Polls the stats of the queue `jobs` until exactly `expected_unreachable` replicas are
     /// unreachable. A slow replica also counts as unreachable.
-    async fn stats(&self, node: usize, caller: &Caller, expected_unreachable: usize) -> QueueStats {
+    async fn wait_for_stats(
+        &self,
+        node: usize,
+        caller: &Caller,
+        expected_unreachable: usize,
+    ) -> QueueStats {
         let mut last = None;
         let has_expected_count = async |broker: &Broker| {
             let queue = broker.objects.get_queue(caller, "jobs").await.unwrap();
@@ -862,7 +867,7 @@ async fn g19_every_node_reports_majority_stats_and_offline_members() {
     let is_lag_problem =
         |problem: &String| problem.contains("is unreachable and may have been lagging");
     assert!(state.problems.iter().any(is_lag_problem), "{:?}", state.problems);
-    let stats = cluster.stats(0, &alice, 1).await;
+    let stats = cluster.wait_for_stats(0, &alice, 1).await;
     assert_eq!((stats.ready, stats.leased, stats.approximate), (0, 1, true));
 
     // Once node 2 is back, it reports the same stats as its peers, including leases.
@@ -872,7 +877,7 @@ async fn g19_every_node_reports_majority_stats_and_offline_members() {
         cluster.eventually(node, is_healthy).await;
     }
     cluster.eventually(0, async |broker| !is_repair_failing(broker).await).await;
-    let stats = cluster.stats(2, &alice, 0).await;
+    let stats = cluster.wait_for_stats(2, &alice, 0).await;
     assert_eq!((stats.ready, stats.leased), (0, 1));
     assert!(stats.replicas.iter().all(|(_, state)| *state == SyncState::InSync));
 }

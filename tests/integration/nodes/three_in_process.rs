@@ -75,7 +75,7 @@ async fn g1_send_with_durability_all_waits_for_slow_majority() {
 async fn f12_auto_ack_with_unknown_outcome_delivers_nothing() {
     let cluster = ReplicaCluster::start().await;
     cluster.send("one", true).await;
-    assert_eq!(cluster.receive_cut_off_at(0).await.len(), 0);
+    assert_eq!(cluster.auto_ack_and_disconnect_at(0).await.len(), 0);
     cluster.advance_time(Duration::from_secs(60));
     assert_eq!(cluster.receive_at(1, 1, LEASE_MS).await.unwrap().len(), 1);
 }
@@ -83,7 +83,7 @@ async fn f12_auto_ack_with_unknown_outcome_delivers_nothing() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn g19_operations_succeed_with_one_replica_down() {
     let cluster = ReplicaCluster::start().await;
-    cluster.kill(2);
+    cluster.disconnect(2);
     assert!(matches!(cluster.send("one", false).await, StoreOutcome::Done { copies: 2, .. }));
     let deliveries = cluster.receive(10, LEASE_MS).await.unwrap();
     assert_eq!(deliveries.len(), 1);
@@ -96,8 +96,8 @@ async fn g19_operations_succeed_with_one_replica_down() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r30_send_outcome_is_unknown_with_two_replicas_down() {
     let cluster = ReplicaCluster::start().await;
-    cluster.kill(1);
-    cluster.kill(2);
+    cluster.disconnect(1);
+    cluster.disconnect(2);
     assert_eq!(cluster.send("one", false).await, StoreOutcome::Unknown);
     // One replica has the message, but it cannot be delivered because a lease requires a majority.
     assert_eq!(cluster.receive(10, LEASE_MS).await.err(), Some(ReceiveError::NoQuorum));
@@ -108,18 +108,18 @@ async fn r30_ack_is_unknown_with_two_replicas_down_and_succeeds_on_retry() {
     let cluster = ReplicaCluster::start().await;
     cluster.send("one", true).await;
     let deliveries = cluster.receive(1, LEASE_MS).await.unwrap();
-    cluster.kill(1);
-    cluster.kill(2);
+    cluster.disconnect(1);
+    cluster.disconnect(2);
     let ack = deliveries[0].lease.to_settle_item(SettleAction::Ack);
     assert_eq!(cluster.settle(ack, false).await, SettleOutcome::Unknown);
-    cluster.revive(1).await;
+    cluster.reconnect(1).await;
     assert_eq!(cluster.settle(ack, false).await, SettleOutcome::Done);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r18_late_or_duplicate_response_is_not_counted_twice() {
     let cluster = ReplicaCluster::start().await;
-    cluster.kill(2);
+    cluster.disconnect(2);
     // Node 1's response is delayed and duplicated, as if two nodes had responded.
     cluster.duplicate_requests(1);
     cluster.hold(1);
@@ -130,18 +130,18 @@ async fn r18_late_or_duplicate_response_is_not_counted_twice() {
     cluster.release(1);
     assert!(matches!(send.await.unwrap(), StoreOutcome::Done { copies: 2, .. }));
 
-    cluster.kill(1);
+    cluster.disconnect(1);
     let outcome = cluster.send("two", false).await;
-    assert_eq!(outcome, StoreOutcome::Unknown, "the local vote counts once");
+    assert_eq!(outcome, StoreOutcome::Unknown, "the local vote must be counted only once");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r27_lease_request_carries_missing_payload() {
     let cluster = ReplicaCluster::start().await;
-    cluster.kill(1);
+    cluster.disconnect(1);
     assert!(matches!(cluster.send("one", false).await, StoreOutcome::Done { copies: 2, .. }));
-    cluster.revive(1).await;
-    cluster.kill(2);
+    cluster.reconnect(1).await;
+    cluster.disconnect(2);
     let deliveries = cluster.receive(1, LEASE_MS).await.unwrap();
     assert_eq!(deliveries.len(), 1, "node 1 should receive the payload and grant the lease");
     assert_eq!(cluster.count(1).await, 1);
@@ -151,10 +151,10 @@ async fn r27_lease_request_carries_missing_payload() {
 async fn g3_minority_lease_is_withdrawn() {
     let cluster = ReplicaCluster::start().await;
     cluster.send("one", true).await;
-    cluster.kill(1);
-    cluster.kill(2);
+    cluster.disconnect(1);
+    cluster.disconnect(2);
     assert_eq!(cluster.receive(1, LEASE_MS).await.err(), Some(ReceiveError::NoQuorum));
-    cluster.revive(1).await;
+    cluster.reconnect(1).await;
     // The partial grant was withdrawn, so the next consumer does not have to wait for it to
     // expire [R25].
     let deliveries = cluster.receive_within(Duration::from_secs(20), 1, LEASE_MS).await;
@@ -194,7 +194,7 @@ fn id_of(outcome: &StoreOutcome) -> MessageId {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r12_returning_replica_syncs_messages_and_settlements() {
     let cluster = ReplicaCluster::start().await;
-    cluster.kill(2);
+    cluster.disconnect(2);
     for text in ["one", "two", "three"] {
         cluster.send(text, false).await;
     }
@@ -202,12 +202,12 @@ async fn r12_returning_replica_syncs_messages_and_settlements() {
     let deliveries = cluster.receive(2, LEASE_MS).await.unwrap();
     let ack = deliveries[0].lease.to_settle_item(SettleAction::Ack);
     assert_eq!(cluster.settle(ack, false).await, SettleOutcome::Done);
-    cluster.revive(2).await;
+    cluster.reconnect(2).await;
     assert_eq!(cluster.count(2).await, 0);
     cluster.catch_up(2, 0).await;
     assert_eq!(cluster.count(2).await, 3, "three messages are pending and one is settled");
     // Node 2's vote counts immediately, and the acknowledged message is never redelivered.
-    cluster.kill(0);
+    cluster.disconnect(0);
     let remaining = cluster.receive_at(2, 10, LEASE_MS).await.unwrap();
     let texts: Vec<_> = remaining.iter().map(|delivery| delivery.content.clone()).collect();
     assert_eq!(texts, [content("three"), content("four")], "message `two` is leased on node 1");
@@ -227,8 +227,8 @@ async fn repair_makes_replicas_converge() {
         let ack = delivery.lease.to_settle_item(SettleAction::Ack);
         assert_eq!(cluster.settle(ack, false).await, SettleOutcome::Done);
     }
-    cluster.revive(0).await;
-    cluster.revive(2).await;
+    cluster.reconnect(0).await;
+    cluster.reconnect(2).await;
     let digests_match = async || {
         let digests = cluster.digests().await;
         digests.iter().all(|digest| *digest == digests[0])
@@ -251,7 +251,7 @@ async fn r26_empty_result_requires_majority() {
         Some(ReceiveError::NoQuorum),
         "node 0 alone cannot confirm that the queue is empty"
     );
-    cluster.revive(0).await;
+    cluster.reconnect(0).await;
     let deliveries = cluster.receive(1, LEASE_MS).await.unwrap();
     assert_eq!(deliveries.len(), 1, "node 0 should query its peers before responding");
 }
@@ -259,11 +259,11 @@ async fn r26_empty_result_requires_majority() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f23_replica_missing_keyed_message_does_not_count_for_ack() {
     let cluster = ReplicaCluster::start().await;
-    cluster.kill(2);
+    cluster.disconnect(2);
     cluster.send_at(0, keyed("k", "one"), false).await;
     let deliveries = cluster.receive(1, LEASE_MS).await.unwrap();
-    cluster.revive(2).await;
-    cluster.kill(1);
+    cluster.reconnect(2).await;
+    cluster.disconnect(1);
     let ack = deliveries[0].lease.to_settle_item(SettleAction::Ack);
     assert_eq!(
         cluster.settle(ack, false).await,
@@ -309,7 +309,7 @@ async fn non_replica_is_notified_of_message_and_can_remove_it() {
     let cluster = ReplicaCluster::with_nodes(5).await;
     let (replicas, others) = cluster.replicas_and_others();
     let listener = cluster.listen_at(others[0]).await;
-    let notified = listener.notify().notified();
+    let notified = listener.signal().notified();
     let outcome = cluster.send_at(replicas[1], NewMessage::new(content("one")), false).await;
     let StoreOutcome::Done { id, .. } = outcome else { panic!("the message was not stored") };
     tokio::time::timeout(Duration::from_secs(20), notified)
@@ -340,7 +340,7 @@ async fn r25_next_replica_takes_over_from_failed_dispatcher() {
         cluster.send_at(replicas[2], NewMessage::new(content(text)), true).await;
     }
     assert_eq!(cluster.receive_at(replicas[2], 1, LEASE_MS).await.unwrap().len(), 1);
-    cluster.kill(replicas[0]);
+    cluster.disconnect(replicas[0]);
     let deliveries = cluster.receive_at(replicas[2], 2, LEASE_MS).await.unwrap();
     assert_eq!(deliveries.len(), 1, "message `one` is still leased, whichever node dispatched it");
     assert_eq!(deliveries[0].content, content("two"));
@@ -361,7 +361,7 @@ async fn r25_minority_grant_is_withdrawn_when_client_disconnects() {
     let cluster = ReplicaCluster::start().await;
     let [a, b, c] = cluster.replicas_and_others().0[..] else { panic!("expected three replicas") };
     let position = position_of(&cluster.send("one", true).await);
-    cluster.kill(c);
+    cluster.disconnect(c);
     cluster.lease_only_at(b, position, LEASE_MS).await;
     tokio::select! {
         biased;
@@ -377,12 +377,12 @@ async fn f5_replica_that_counted_zero_rejects_late_send() {
     let cluster = ReplicaCluster::start().await;
     let send = || keyed("k", "one");
     // The send reaches only one replica.
-    cluster.kill(0);
+    cluster.disconnect(0);
     assert_eq!(cluster.send_at(0, send(), false).await, StoreOutcome::Unknown);
     // The other two replicas seal the queue and count zero messages.
     assert_eq!(cluster.seal_and_count_at(1).await, Some(0));
     // A late retry of the send must not be accepted by a majority.
-    cluster.revive(0).await;
+    cluster.reconnect(0).await;
     let late = cluster.send_at(0, send(), false).await;
     assert!(!matches!(late, StoreOutcome::Done { .. }), "{late:?}");
 }
@@ -394,17 +394,17 @@ async fn f5_replica_syncs_settlements_before_counting() {
     let cluster = ReplicaCluster::start().await;
     cluster.send("one", true).await;
     let deliveries = cluster.receive(1, LEASE_MS).await.unwrap();
-    cluster.kill(2);
+    cluster.disconnect(2);
     let ack = deliveries[0].lease.to_settle_item(SettleAction::Ack);
     assert_eq!(cluster.settle(ack, false).await, SettleOutcome::Done);
-    cluster.revive(2).await;
-    cluster.kill(1);
+    cluster.reconnect(2).await;
+    cluster.disconnect(1);
     cluster.start_repair();
     assert_eq!(cluster.seal_and_count_at(0).await, Some(0));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f10_orphan_grant_is_dropped_after_peers_reject_its_ballot() {
+async fn f10_minority_grant_is_dropped_after_peers_reject_its_ballot() {
     let cluster = ReplicaCluster::start().await;
     let (replicas, _) = cluster.replicas_and_others();
     let first = replicas[0];
@@ -431,7 +431,7 @@ async fn f10_grant_stays_if_too_few_peers_respond() {
     let (replicas, _) = cluster.replicas_and_others();
     let position = position_of(&cluster.send("one", true).await);
     cluster.lease_only_at(replicas[0], position, LEASE_MS).await;
-    cluster.kill(replicas[2]);
+    cluster.disconnect(replicas[2]);
     cluster.check_grants(replicas[0]).await;
     // The unreachable replica may also have granted the lease.
     assert!(cluster.receive_at(replicas[0], 1, LEASE_MS).await.unwrap().is_empty());
@@ -449,10 +449,10 @@ async fn r13_corrupt_message_is_refetched_and_never_treated_as_settled() {
     cluster.catch_up(a, c as u64).await;
     assert_eq!((cluster.count(a).await, cluster.corrupt_count(c).await), (1, 1));
     // The replica grants a lease only once it has the payload [R27].
-    cluster.kill(b);
+    cluster.disconnect(b);
     assert_eq!(cluster.receive_at(a, 1, LEASE_MS).await.unwrap().len(), 1);
     assert_eq!(cluster.corrupt_count(c).await, 0, "the lease request should restore the payload");
-    cluster.revive(b).await;
+    cluster.reconnect(b).await;
     assert!(cluster.mark_message_corrupt(b, position).await);
     cluster.catch_up(b, c as u64).await;
     assert_eq!(cluster.corrupt_count(b).await, 0, "repair should also restore the payload");
@@ -477,7 +477,7 @@ async fn r20_lease_that_expires_in_transit_is_not_delivered() {
 async fn r1_node_responding_in_place_of_member_has_no_vote() {
     let cluster = ReplicaCluster::start().await;
     cluster.spoof_node_id(1);
-    cluster.kill(2);
+    cluster.disconnect(2);
     assert_eq!(
         cluster.send("one", false).await,
         StoreOutcome::Unknown,
@@ -493,7 +493,7 @@ async fn f1_all_expired_keys_are_collected() {
     let keys: Vec<String> = (0..3_000).map(|n| format!("k{n}")).collect();
     let mut dots = Vec::new();
     for chunk in keys.chunks(100) {
-        cluster.send_all_at(0, chunk.iter().map(|key| keyed(key, "x")).collect()).await;
+        cluster.send_batch_at(0, chunk.iter().map(|key| keyed(key, "x")).collect()).await;
         for delivery in cluster.receive_at(0, 100, LEASE_MS).await.unwrap() {
             dots.push(delivery.header.dot);
             let ack = delivery.lease.to_settle_item(SettleAction::Ack);
@@ -502,10 +502,10 @@ async fn f1_all_expired_keys_are_collected() {
     }
     cluster.catch_up(1, 0).await;
     cluster.catch_up(2, 0).await;
-    cluster.collect_keys(0).await;
+    cluster.gc_dedup_keys(0).await;
     assert!(cluster.is_known(0, dots[dots.len() - 1]).await, "a retry may still be in flight");
     cluster.advance_time(Duration::from_secs(12));
-    cluster.collect_keys(0).await;
+    cluster.gc_dedup_keys(0).await;
     assert_eq!(dots.len(), keys.len());
     for dot in dots {
         assert!(!cluster.is_known(0, dot).await, "{dot}");
@@ -518,20 +518,20 @@ async fn f1_key_is_collected_only_once_settled_on_all_replicas() {
     let dot = id_of(&cluster.send_at(0, keyed("k", "one"), true).await).dot();
     cluster.advance_time(Duration::from_secs(12));
     let deliveries = cluster.receive_at(0, 1, LEASE_MS).await.unwrap();
-    cluster.kill(2);
+    cluster.disconnect(2);
     let ack = deliveries[0].lease.to_settle_item(SettleAction::Ack);
     assert_eq!(cluster.settle(ack, false).await, SettleOutcome::Done);
-    cluster.collect_keys(0).await;
+    cluster.gc_dedup_keys(0).await;
     assert!(cluster.is_known(0, dot).await, "the state of node 2 is unknown");
-    cluster.revive(2).await;
-    cluster.collect_keys(0).await;
+    cluster.reconnect(2).await;
+    cluster.gc_dedup_keys(0).await;
     assert!(cluster.is_known(0, dot).await, "node 2 missed the ack");
-    // Node 2's stale copy does not return to the replicas that have settled the message.
+    // Repair does not copy node 2's stale message back to the replicas that have settled it.
     cluster.catch_up(0, 2).await;
     assert_eq!(cluster.count(0).await, 0);
     cluster.catch_up(2, 0).await;
     for node in 0..3 {
-        cluster.collect_keys(node).await;
+        cluster.gc_dedup_keys(node).await;
         assert!(!cluster.is_known(node, dot).await, "node {node}");
     }
 }
@@ -543,7 +543,7 @@ async fn r25_message_selected_for_canceled_receive_stays_available() {
     let cluster = ReplicaCluster::start().await;
     let dispatcher = cluster.replicas_and_others().0[0];
     cluster.send("one", true).await;
-    assert!(cluster.receive_withdrawn_at(dispatcher).await.is_err());
+    assert!(cluster.receive_after_withdrawal_at(dispatcher).await.is_err());
     let next = cluster.receive_at(dispatcher, 1, LEASE_MS).await.unwrap();
     assert_eq!(
         (next.len(), next[0].lease.receive_count),
@@ -588,9 +588,9 @@ async fn f26_keyed_receive_returns_same_lease_after_failover() {
     cluster.send_at(a, NewMessage::new(content("one")), false).await;
     let first = cluster.receive_keyed_at(a, 1, LEASE_MS).await.unwrap();
     assert_eq!(first[0].content, content("one"));
-    cluster.revive(b).await;
+    cluster.reconnect(b).await;
     assert_eq!(cluster.count(b).await, 0, "replica B missed the message");
-    cluster.kill(a);
+    cluster.disconnect(a);
     cluster.send_at(b, NewMessage::new(content("two")), false).await;
     let retried = cluster.receive_keyed_at(b, 1, LEASE_MS).await.unwrap();
     assert_eq!(retried.len(), 1);

@@ -133,8 +133,8 @@ async fn g19_cluster_tolerates_stopped_node_and_reconnects() {
     assert!(matches!(outcome, StoreOutcome::Done { copies: 2, .. }), "{outcome:?}");
     cluster.start_node(2).await;
     assert!(cluster.node(2).incarnation() > before);
-    // No other node was restarted, so only a send to all replicas shows that the third node is
-    // back.
+    // Only node 2 was restarted. A send that waits for all replicas shows that node 0 can reach it
+    // again.
     let outcome = cluster.send(0, "two", true).await;
     assert!(matches!(outcome, StoreOutcome::Done { copies: 3, .. }), "{outcome:?}");
     // A node counts as alive once the connections of all call classes are restored.
@@ -149,7 +149,7 @@ async fn g19_cluster_tolerates_stopped_node_and_reconnects() {
 /// H4, H12: a data directory that is restored from an older backup lacks the node's later votes,
 /// and the node would reuse its sequence numbers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r4_f14_node_restored_from_old_copy_does_not_vote() {
+async fn r4_f14_node_restored_from_old_backup_does_not_vote() {
     let mut cluster = Cluster::start().await;
     cluster.stop_node(2).await;
     let backup = cluster.disks[2].durable_image();
@@ -170,7 +170,7 @@ async fn r4_f14_node_restored_from_old_copy_does_not_vote() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r7_start_fails_if_store_fails_while_waiting_for_peers() {
     let mut cluster = Cluster::start().await;
-    let peer_addr = cluster.node(2).peers_addr().unwrap();
+    let peer_addr = cluster.node(2).peer_listen_addr().unwrap();
     for index in 0..NODE_COUNT {
         cluster.stop_node(index).await;
     }
@@ -195,7 +195,7 @@ async fn r7_start_fails_if_store_fails_while_waiting_for_peers() {
     let result = tokio::time::timeout(Duration::from_secs(30), result)
         .await
         .expect("the start should fail in time");
-    assert!(matches!(result, Err(StartError::Unusable(_))), "{result:?}");
+    assert!(matches!(result, Err(StartError::UnusableStore(_))), "{result:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

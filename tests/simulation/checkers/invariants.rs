@@ -3,7 +3,7 @@
 use crate::common::check::invariants::*;
 use crate::common::check::{Line, Op, Outcome};
 
-const BOUNDS: Bounds = Bounds { early_per_mille: 0, drain_ns: 60_000_000_000 };
+const BOUNDS: Bounds = Bounds { early_expiry_per_mille: 0, drain_ns: 60_000_000_000 };
 const SECOND_NS: u64 = 1_000_000_000;
 
 fn line(op: Op, from: u64, to: u64, outcome: Outcome) -> Line {
@@ -131,7 +131,7 @@ fn c_lease_overlapping_leases_are_detected() {
 #[test]
 fn auto_ack_delivers_at_most_once() {
     let auto_ack = |from: u64, fence: i64| {
-        let mut auto_ack = line(Op::Take, from, from + 3, Outcome::Delivered);
+        let mut auto_ack = line(Op::AutoAck, from, from + 3, Outcome::Delivered);
         (auto_ack.fence, auto_ack.id) = (Some(fence), Some("1".into()));
         auto_ack
     };
@@ -142,7 +142,7 @@ fn auto_ack_delivers_at_most_once() {
     );
     let redelivered = [sent(), auto_ack(3, 1), received(7, 8, 2), drained()];
     assert_eq!(violations(&redelivered), ["delivered_after_ack"]);
-    let mut unknown = line(Op::Take, 3, 0, Outcome::Unknown);
+    let mut unknown = line(Op::AutoAck, 3, 0, Outcome::Unknown);
     unknown.message = String::new();
     assert_eq!(
         violations(&[sent(), unknown.clone(), drained()]),

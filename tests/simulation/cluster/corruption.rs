@@ -17,7 +17,7 @@ impl Cluster {
         if let Some(table) =
             self.machines[index].disk.borrow_mut().corrupt_row(table, selector, corruption)
         {
-            self.shared.hit(sometimes::for_corrupt_row(table), 1);
+            self.shared.hit(sometimes::point_for_corrupt_row(table), 1);
             self.shared
                 .hit(sometimes::PAGE_ZEROED, u64::from(corruption == Corruption::ZeroedPage));
         }
@@ -52,7 +52,7 @@ impl Cluster {
         if !has_failed_to_start || !reason.contains(READ_ERROR) || self.machines.len() == 1 {
             return;
         }
-        if self.shared.may_lose_one.get() && !self.shared.is_healed.get() {
+        if self.shared.may_lose_one_member.get() && !self.shared.is_healed.get() {
             self.machines[index].is_store_unusable.set(true);
         } else {
             self.machines[index].disk.borrow().current().clear_bad_sectors();

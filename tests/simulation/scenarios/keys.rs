@@ -1,5 +1,5 @@
-//! Deduplication keys that are reused after their window, and different bodies that race for one
-//! key.
+//! Checks the reuse of deduplication keys after their window, and races between different bodies
+//! for one key.
 
 use super::{Delivery, Session, TOLERANCE_MS, now_ms, send_result};
 use crate::common::reply::Reply;
@@ -33,8 +33,8 @@ pub(super) async fn reuse([mut sender, mut consumer]: [Session; 2]) {
     for (body, run_count) in runs {
         let job_deliveries = deliveries.iter().filter(|delivery| delivery.body == body);
         let messages: BTreeSet<_> = job_deliveries.map(|it| (it.source, &it.id)).collect();
-        if messages.len() < run_count && consumer.has_good_clocks() {
-            consumer.violation(format!(
+        if messages.len() < run_count && consumer.has_accurate_clocks() {
+            consumer.record_violation(format!(
                 "run_lost: {run_count} runs of {body}, delivered: {messages:?}"
             ));
         }
@@ -123,9 +123,9 @@ pub(super) async fn race(mut sessions: [Session; 3]) {
             }
             _ => false,
         };
-        if (winners > 1 && session.has_good_clocks()) || race.iter().any(is_violation) {
+        if (winners > 1 && session.has_accurate_clocks()) || race.iter().any(is_violation) {
             let delivered: Vec<_> = race.iter().map(|(body, _)| is_delivered(body)).collect();
-            session.violation(format!("key_race: {race:?}, delivered: {delivered:?}"));
+            session.record_violation(format!("key_race: {race:?}, delivered: {delivered:?}"));
         }
     }
 }

@@ -2,7 +2,7 @@
 //! Each source has a single sequential client, which therefore knows the state of every message
 //! unless a response was lost.
 
-use super::{Delivery, IN_FLIGHT_MS, Session, now_ms, send_result, text};
+use super::{Delivery, IN_FLIGHT_MAX_MS, Session, now_ms, send_result, text};
 use crate::common::reply::Reply;
 use crate::sometimes;
 use crate::workload::DRAIN_TIMEOUT;
@@ -87,10 +87,12 @@ impl Manager {
         self.drain().await;
     }
 
-    fn violation(&self, invariant: &str, id: &str) {
+    fn record_violation(&self, invariant: &str, id: &str) {
         let (source, message) = (self.source, self.messages.get(id));
-        self.session
-            .violation(format!("{invariant}: {source} {id} at {} ms: {message:?}", now_ms()));
+        self.session.record_violation(format!(
+            "{invariant}: {source} {id} at {} ms: {message:?}",
+            now_ms()
+        ));
     }
 
     /// Returns the ids of the messages that definitely exist and match `filter`.
@@ -125,7 +127,7 @@ impl Manager {
             {
                 self.session.0.shared.hit(sometimes::FOUND_BY_ID, 1);
             }
-            Reply::Response(200 | 404, _) => self.violation("get_mismatch", &id),
+            Reply::Response(200 | 404, _) => self.record_violation("get_mismatch", &id),
             _ => {}
         }
     }
@@ -135,7 +137,7 @@ impl Manager {
         for id in self.ids(|_| true) {
             self.session.0.shared.hit(sometimes::LISTED, 1);
             if !items.iter().any(|item| item["id"] == id) {
-                self.violation("listing_incomplete", &id);
+                self.record_violation("listing_incomplete", &id);
             }
         }
     }
@@ -147,9 +149,11 @@ impl Manager {
         let deliveries = self.session.lease(self.source, request).await;
         for Delivery { id, .. } in &deliveries {
             match (self.messages.get(id).map(|message| message.state), from) {
-                (Some(State::Removed), _) => self.violation("delivered_after_removal", id),
-                (Some(State::Dead), "ready") => self.violation("dead_delivered", id),
-                (Some(State::Fresh | State::Live), "dead") => self.violation("still_dead", id),
+                (Some(State::Removed), _) => self.record_violation("delivered_after_removal", id),
+                (Some(State::Dead), "ready") => self.record_violation("dead_delivered", id),
+                (Some(State::Fresh | State::Live), "dead") => {
+                    self.record_violation("still_dead", id)
+                }
                 _ => {}
             }
         }
@@ -198,11 +202,11 @@ impl Manager {
                     (format!("{source}/leases/{receipt}"), json!({ "lease_seconds": LEASE_S }));
                 let reply = self.session.call(Method::PATCH, &path, Some(request)).await;
                 if let Reply::Response(200, _) = reply {
-                    self.violation("lease_survived", id);
+                    self.record_violation("lease_survived", id);
                 }
             }
             Reply::Response(404 | 409, _) if now_ms() < started_ms + LEASE_S * 1_000 => {
-                self.violation("lease_not_found", id);
+                self.record_violation("lease_not_found", id);
             }
             _ => {}
         }
@@ -230,7 +234,7 @@ impl Manager {
         let is_done = is_exact
             && matches!(&reply, Reply::Response(200, result) if result["moved_count"] == ids.len());
         if !is_by_id && !matches!(reply, Reply::Response(200, _) | Reply::NotSent) {
-            self.redriving_until_ms = now_ms() + IN_FLIGHT_MS;
+            self.redriving_until_ms = now_ms() + IN_FLIGHT_MAX_MS;
         }
         let point = if is_by_id { sometimes::REDRIVEN_BY_ID } else { sometimes::REDRIVEN };
         self.session.0.shared.hit(point, u64::from(is_done));
@@ -247,7 +251,7 @@ impl Manager {
             _ => false,
         };
         if !is_done {
-            self.purging_until_ms = now_ms() + IN_FLIGHT_MS;
+            self.purging_until_ms = now_ms() + IN_FLIGHT_MAX_MS;
         } else if self.source == SUBSCRIPTION {
             let purged = self.ids(|_| true).len() as u64;
             self.session.0.shared.hit(sometimes::SUBSCRIPTION_PURGED, purged);
@@ -274,11 +278,11 @@ impl Manager {
                 break;
             }
             if now_ms() >= deadline_ms {
-                return self.session.violation(format!("not_drained: {}", self.source));
+                return self.session.record_violation(format!("not_drained: {}", self.source));
             }
             self.session.0.pause(1_000).await;
         }
-        self.ids(|_| true).iter().for_each(|id| self.violation("lost", id));
+        self.ids(|_| true).iter().for_each(|id| self.record_violation("lost", id));
     }
 }
 
@@ -297,7 +301,7 @@ pub(super) async fn delete_topics(mut session: Session) {
             session.0.shared.hit(sometimes::TOPIC_RECREATED, 1);
             let deliveries = session.receive(TEMP_SUBSCRIPTION, 10, 1).await;
             if let Some(old) = deliveries.iter().find(|it| deleted.contains(&it.body)) {
-                session.violation(format!("delivered_after_delete: {old:?}"));
+                session.record_violation(format!("delivered_after_delete: {old:?}"));
             }
         }
         let body = format!("b{}", now_ms());

@@ -21,7 +21,7 @@ use tokio::task::{JoinHandle, spawn_local};
 /// The maximum difference between a deadline as the nodes see it and as a client sees it.
 const TOLERANCE_MS: u64 = 2_000;
 /// How long a request may still take effect after its client has timed out.
-const IN_FLIGHT_MS: u64 = 15_000;
+const IN_FLIGHT_MAX_MS: u64 = 15_000;
 
 fn now_ms() -> u64 {
     crate::clock::sim_now().as_millis() as u64
@@ -131,7 +131,7 @@ impl Session {
             }
             self.0.pause(1_000).await;
         }
-        self.violation(format!("not_drained: {links:?} {sources:?}"));
+        self.record_violation(format!("not_drained: {links:?} {sources:?}"));
         deliveries
     }
 
@@ -144,13 +144,13 @@ impl Session {
     }
 
     /// Records an invariant violation.
-    fn violation(&self, message: String) {
+    fn record_violation(&self, message: String) {
         self.0.shared.violations.borrow_mut().push(message);
     }
 
     /// Returns whether timing invariants apply to this run.
-    fn has_good_clocks(&self) -> bool {
-        self.0.shared.has_good_clocks.get()
+    fn has_accurate_clocks(&self) -> bool {
+        self.0.shared.has_accurate_clocks.get()
     }
 }
 

@@ -1,7 +1,7 @@
-//! Moves and redrives that run concurrently with a consumer. No message may be lost, and a
+//! Checks moves and redrives that run concurrently with a consumer. No message may be lost, and a
 //! successful acknowledgment is final unless a move was interrupted.
 
-use super::{Delivery, IN_FLIGHT_MS, Session, now_ms, send_result, text};
+use super::{Delivery, IN_FLIGHT_MAX_MS, Session, now_ms, send_result, text};
 use crate::common::reply::Reply;
 use crate::sometimes;
 use hyper::Method;
@@ -47,13 +47,14 @@ pub(super) async fn run([mut sender, mut consumer, mut mover]: [Session; 3]) {
     }
     for delivery in &log.deliveries {
         if let Some(ms) = moved_ms.get(&delivery.id).filter(|ms| **ms < delivery.started_ms) {
-            consumer
-                .violation(format!("delivered_after_move: moved by id at {ms} ms: {delivery:?}"));
+            consumer.record_violation(format!(
+                "delivered_after_move: moved by id at {ms} ms: {delivery:?}"
+            ));
         }
     }
     for (body, sent_ms) in sent {
         let Some(acked_ms) = log.acked_ms.get(&body) else {
-            consumer.violation(format!("lost_in_move: {body}"));
+            consumer.record_violation(format!("lost_in_move: {body}"));
             continue;
         };
         let Some(acked_ms) = *acked_ms else { continue };
@@ -61,8 +62,10 @@ pub(super) async fn run([mut sender, mut consumer, mut mover]: [Session; 3]) {
         let redelivery =
             log.deliveries.iter().find(|it| it.body == body && it.started_ms > acked_ms);
         if let Some(Delivery { source, started_ms, .. }) = redelivery.filter(|_| !may_be_in_both) {
-            let details = format!("{body} at {acked_ms} ms, and from {source} at {started_ms} ms");
-            consumer.violation(format!("delivered_after_move: {details}"));
+            let details = format!(
+                "{body} was acknowledged at {acked_ms} ms, but delivered from {source} at {started_ms} ms"
+            );
+            consumer.record_violation(format!("delivered_after_move: {details}"));
         }
     }
 }
@@ -142,14 +145,14 @@ async fn move_messages(session: &mut Session) -> MoveLog {
                     ["moved_count", "skipped_count"].map(|field| result[field].as_u64().unwrap());
                 session.0.shared.hit(point, moved);
                 if !ids.is_empty() && moved + skipped != ids.len() as u64 {
-                    session.violation(format!("miscounted: {action} of {ids:?}: {result}"));
+                    session.record_violation(format!("miscounted: {action} of {ids:?}: {result}"));
                 } else if skipped == 0 {
                     moves.moved_ms.extend(ids.into_iter().map(|id| (id, now_ms())));
                 }
             }
             Reply::NotSent => {}
             Reply::Response(..) => moves.interrupted.push(started_ms..now_ms()),
-            Reply::Lost => moves.interrupted.push(started_ms..now_ms() + IN_FLIGHT_MS),
+            Reply::Lost => moves.interrupted.push(started_ms..now_ms() + IN_FLIGHT_MAX_MS),
         }
     }
     moves

@@ -26,9 +26,13 @@ pub(super) async fn run([mut publisher, mut consumer]: [Session; 2]) {
             let first_position =
                 |body| deliveries.iter().position(|it| (it.source, &it.body) == (source, body));
             let positions: Vec<_> = group.iter().map(first_position).collect();
-            consumer.0.shared.hit(sometimes::IN_ORDER, positions.len() as u64);
-            if positions.contains(&None) || (!positions.is_sorted() && consumer.has_good_clocks()) {
-                consumer.violation(format!("out_of_order: {source}: {group:?} at {positions:?}"));
+            consumer.0.shared.hit(sometimes::GROUP_ORDER_CHECKED, positions.len() as u64);
+            if positions.contains(&None)
+                || (!positions.is_sorted() && consumer.has_accurate_clocks())
+            {
+                consumer.record_violation(format!(
+                    "out_of_order: {source}: {group:?} at {positions:?}"
+                ));
             }
         }
     }

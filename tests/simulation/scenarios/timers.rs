@@ -1,5 +1,5 @@
-//! Long delays and TTLs that outlast reboots and layout changes, as well as rescheduling, deletion
-//! by id, and listings.
+//! Checks long delays and TTLs that outlast reboots and layout changes. Also checks rescheduling,
+//! deletion by id, and listings.
 
 use super::{Delivery, Session, TOLERANCE_MS, now_ms, send_result, text};
 use crate::common::reply::Reply;
@@ -30,16 +30,19 @@ type Listing = (u64, u64, BTreeMap<String, String>);
 pub(super) async fn run([mut manager, mut consumer]: [Session; 2]) {
     manager.0.put(QUEUE, &json!({ "max_failures": 0, "backoff_max_seconds": 0 })).await;
     let (timers, (mut deliveries, listings)) =
-        tokio::join!(manage(&mut manager), watch(&mut consumer));
+        tokio::join!(manage_timers(&mut manager), list_and_consume(&mut consumer));
     deliveries.extend(consumer.drain(&[], &[QUEUE]).await);
     for timer in timers {
         let timer_deliveries: Vec<_> = deliveries.iter().filter(|it| it.id == timer.id).collect();
-        for invariant in
-            violated_invariants(&timer, &timer_deliveries, &listings, consumer.has_good_clocks())
-        {
+        for invariant in violated_invariants(
+            &timer,
+            &timer_deliveries,
+            &listings,
+            consumer.has_accurate_clocks(),
+        ) {
             let times: Vec<_> =
                 timer_deliveries.iter().map(|it| (it.started_ms, it.returned_ms)).collect();
-            consumer.violation(format!("{invariant}: {timer:?}, delivered: {times:?}"));
+            consumer.record_violation(format!("{invariant}: {timer:?}, delivered: {times:?}"));
         }
     }
 }
@@ -48,13 +51,13 @@ fn violated_invariants(
     timer: &Timer,
     deliveries: &[&Delivery],
     listings: &[Listing],
-    has_good_clocks: bool,
+    has_accurate_clocks: bool,
 ) -> Vec<&'static str> {
     let Timer { id, sent_ms, due_ms, expires_ms, deleted_ms } = timer;
     let first_ms = deliveries.iter().map(|it| it.returned_ms).min().unwrap_or(NEVER);
     let last_ms = deliveries.iter().map(|it| it.started_ms).max().unwrap_or(0);
     let has_ttl = expires_ms.0 < NEVER;
-    let expired_ms = match has_good_clocks || !has_ttl {
+    let expired_ms = match has_accurate_clocks || !has_ttl {
         true => expires_ms.0 - TOLERANCE_MS,
         false => 0,
     };
@@ -71,9 +74,9 @@ fn violated_invariants(
         ("timer_lost", deliveries.is_empty() && !has_ttl && deleted_ms.0 == NEVER),
         ("delivered_after_delete", last_ms > deleted_ms.1),
         ("listing_incomplete", listings.iter().any(is_missing)),
-        ("due_early", has_good_clocks && first_ms + TOLERANCE_MS < due_ms.0),
-        ("due_late", has_good_clocks && listings.iter().any(is_overdue)),
-        ("expired_late", has_good_clocks && last_ms > expires_ms.1 + TOLERANCE_MS),
+        ("due_early", has_accurate_clocks && first_ms + TOLERANCE_MS < due_ms.0),
+        ("due_late", has_accurate_clocks && listings.iter().any(is_overdue)),
+        ("expired_late", has_accurate_clocks && last_ms > expires_ms.1 + TOLERANCE_MS),
     ];
     invariants
         .into_iter()
@@ -82,7 +85,7 @@ fn violated_invariants(
         .collect()
 }
 
-async fn manage(session: &mut Session) -> Vec<Timer> {
+async fn manage_timers(session: &mut Session) -> Vec<Timer> {
     let mut timers: Vec<Timer> = Vec::new();
     while session.is_running() {
         session.0.pause(900).await;
@@ -125,7 +128,7 @@ async fn reschedule(session: &mut Session, timer: &mut Timer) {
     let earliest_ms = started_ms + seconds * 1_000;
     match session.call(Method::PATCH, &path, Some(request)).await {
         Reply::Response(200, result) if result["id"] != *timer.id => {
-            session.violation(format!("id_changed: {timer:?}"));
+            session.record_violation(format!("id_changed: {timer:?}"));
             timer.deleted_ms.0 = 0;
         }
         Reply::Response(200, _) if timer.due_ms.1 < NEVER => {
@@ -139,7 +142,7 @@ async fn reschedule(session: &mut Session, timer: &mut Timer) {
     }
 }
 
-async fn watch(session: &mut Session) -> (Vec<Delivery>, Vec<Listing>) {
+async fn list_and_consume(session: &mut Session) -> (Vec<Delivery>, Vec<Listing>) {
     let (mut deliveries, mut listings) = (Vec::new(), Vec::new());
     while session.is_running() {
         session.0.pause(1_000).await;

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use std::time::Duration;
 
 /// How long a consumer waits for the next pushed message before it closes its stream.
-const STREAM_IDLE: Duration = Duration::from_secs(1);
+const STREAM_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The maximum number of messages to consume from one event stream. The checker treats a pushed
 /// message as requested when its stream opened, so short streams keep the checks strict.
 const STREAM_MESSAGES_MAX: u64 = 6;
@@ -122,7 +122,7 @@ impl Client {
         let Some(mut stream) = self.connection.open_stream(&path, &token).await else { return };
         let node = self.connection.node;
         for _ in 0..=self.rng.below(STREAM_MESSAGES_MAX) {
-            let next = tokio::time::timeout(STREAM_IDLE, stream.next_message()).await;
+            let next = tokio::time::timeout(STREAM_IDLE_TIMEOUT, stream.next_message()).await;
             let Ok(Some(message)) = next else { return };
             self.shared.log(sim_now(), &format!("c{} <- n{node} {message}", self.process));
             self.shared.hit(sometimes::PUSHED, 1);

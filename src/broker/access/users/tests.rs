@@ -445,7 +445,7 @@ async fn remote_first_admin_requires_single_use_setup_token() {
         let access = &broker.access;
         let register = async |token, name| {
             let remote = RequestOrigin { is_local: false, ..OTHER_IP.into() };
-            let result = access.register_with(token, None, remote, name, PASSWORD).await;
+            let result = access.register_with_token(token, None, remote, name, PASSWORD).await;
             result.map(|user| user.value.admin)
         };
         let expected =
@@ -465,8 +465,9 @@ async fn concurrent_setup_token_use_registers_one_user() {
     let registration = crate::RegistrationPolicy::Closed;
     let (broker, _) = broker_with(BrokerSettings { registration, has_configured_admin: false });
     let token = broker.access.keys.setup_token();
-    let register =
-        |name| broker.access.register_with(Some(&token), None, OTHER_IP.into(), name, PASSWORD);
+    let register = |name| {
+        broker.access.register_with_token(Some(&token), None, OTHER_IP.into(), name, PASSWORD)
+    };
     let results = join_all(["a", "b", "c", "d"].map(register)).await;
     assert_eq!(results.iter().filter(|it| it.is_ok()).count(), 1);
     let catalog = &broker.records.catalog;

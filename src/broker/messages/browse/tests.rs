@@ -331,7 +331,7 @@ async fn r35_retention_restarts_on_dead_lettering_and_redrive() {
     broker.objects.put_queue(&ana, "q", short_retention).await.unwrap();
     let browse_after = async |seconds: u64| {
         clock.advance_ms(seconds * 1_000);
-        broker.messages.scan_heads(None).await;
+        broker.messages.scan_for_expired_messages(None).await;
         browse_all(&broker, &ana, None)
             .await
             .into_iter()

@@ -62,6 +62,7 @@ impl ConsumerState {
         self.capacity_freed.notify_one();
     }
 
+    /// Drops expired leases, withdraws stale prefetched messages, and rechecks authorization.
     pub(super) fn maintain(&self) {
         let now_ms = self.refresh_leases();
         let (expired, stale) = {

@@ -58,7 +58,8 @@ impl ConsumerState {
         self.lock().unsettled.values().map(|lease| lease.lease_ms).min()
     }
 
-    /// Once any lease is half elapsed, renews all leases that are at least a quarter elapsed.
+    /// Renews leases in batches. Once any lease has used half of its duration, all leases that have
+    /// used at least a quarter are renewed with it.
     async fn renew(&self) {
         let now_ms = self.now_ms();
         if !self.lock().unsettled.values().any(|lease| lease.expires_within(2, now_ms)) {

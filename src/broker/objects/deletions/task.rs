@@ -50,7 +50,7 @@ impl Objects {
         let mut last_error = None;
         for (key, _) in self.catalog.sealed_records() {
             if let Err(error) = self.finish_deletion(&key).await {
-                tracing::warn!(kind = ?key.kind, name = record_name(&key), ?error, "failed to complete deletion");
+                tracing::warn!(kind = ?key.kind, name = record_name(&key), ?error, "failed to complete deletion; will retry");
                 last_error = Some(error.to_string());
             }
         }
@@ -60,7 +60,7 @@ impl Objects {
                 tracing::warn!(
                     queue = record_name(&key),
                     ?error,
-                    "failed to finish draining queue"
+                    "failed to check or delete a draining queue; will retry"
                 );
                 last_error = Some(error.to_string());
             }
@@ -86,7 +86,7 @@ impl Objects {
             }
             let result = self.repairer.drop_rows(generation).await;
             if let Err(reason) = result.map(|()| self.coordinator.forget(generation)) {
-                tracing::warn!(stream = %generation, reason, "failed to drop deleted stream");
+                tracing::warn!(stream = %generation, reason, "failed to remove the data of a deleted queue or topic; will retry");
                 self.pending_drops
                     .lock()
                     .unwrap_or_else(PoisonError::into_inner)
@@ -127,7 +127,7 @@ impl Objects {
             let streams = match result {
                 Ok(streams) => streams,
                 Err(error) => {
-                    tracing::error!(%error, "failed to list streams");
+                    tracing::error!(%error, "failed to scan the local store for data of deleted queues and topics");
                     return;
                 }
             };
@@ -135,14 +135,14 @@ impl Objects {
             after = Some(*last);
             let mut pending = self.pending_drops.lock().unwrap_or_else(PoisonError::into_inner);
             for (generation, meta) in streams {
-                if meta.seal.is_some_and(|seal| self.is_deleted(generation, &seal)) {
+                if meta.seal.is_some_and(|seal| self.is_stream_deleted(generation, &seal)) {
                     pending.insert(generation);
                 }
             }
         }
     }
 
-    fn is_deleted(&self, generation: Generation, seal: &Seal) -> bool {
+    fn is_stream_deleted(&self, generation: Generation, seal: &Seal) -> bool {
         if seal.scope != SealScope::All {
             return false;
         }

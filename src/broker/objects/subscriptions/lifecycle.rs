@@ -32,7 +32,7 @@ impl Objects {
 
     /// Deletes the subscriptions created by a deleted user.
     pub(crate) async fn delete_subscriptions_by(&self, user: UserId) -> BrokerResult<()> {
-        self.remove_subscriptions(self.catalog.subscriptions_by(user)).await
+        self.remove_subscriptions(self.catalog.subscriptions_owned_by(user)).await
     }
 
     /// Activates subscriptions that are still `Starting`, and deletes those whose topic, target
@@ -58,7 +58,10 @@ impl Objects {
             }
         }
         if let Err(error) = self.remove_subscriptions(orphans).await {
-            tracing::warn!(?error, "failed to delete orphaned subscriptions; will retry");
+            tracing::warn!(
+                ?error,
+                "failed to delete subscriptions whose topic, target queue or creator no longer exists; will retry"
+            );
         }
     }
 
@@ -82,7 +85,7 @@ impl Objects {
                 return true;
             }
         }
-        self.access.is_deleted(subscription.owner)
+        self.access.is_user_deleted(subscription.owner)
     }
 
     async fn remove_subscriptions(
@@ -115,7 +118,7 @@ impl Objects {
             }
         };
         match self.records.update(key, rule).await {
-            Ok(sealed) => self.finish_removal(key, &sealed).await,
+            Ok(sealed) => self.finish_subscription_removal(key, &sealed).await,
             Err(BrokerError::SubscriptionNotFound) => Ok(()),
             Err(error) => Err(error),
         }
@@ -150,7 +153,7 @@ impl Objects {
         result
     }
 
-    pub(crate) async fn finish_removal(
+    pub(crate) async fn finish_subscription_removal(
         &self,
         key: &RecordKey,
         sealed: &Arc<Record>,

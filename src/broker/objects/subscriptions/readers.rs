@@ -10,8 +10,8 @@ use tertulia_protocol::op;
 use tertulia_protocol::stream::SubscriptionSet;
 
 /// Returns the record key of a topic's subscription set.
-pub(crate) fn readers_key(topic: Generation) -> RecordKey {
-    RecordKey::new(Kind::Readers, topic.0)
+pub(crate) fn subscription_set_key(topic: Generation) -> RecordKey {
+    RecordKey::new(Kind::SubscriptionSet, topic.0)
 }
 
 impl Objects {
@@ -33,7 +33,7 @@ impl Objects {
         let Value::Subscription(value) = &starting.value else { return Ok(()) };
         let (_, stream) = self.topic_stream(starting).ok_or(BrokerError::TopicNotFound)?;
         let id = SubscriptionId::from_generation(starting.generation);
-        let needs_backfill = self.join_readers(&stream, id, value).await?;
+        let needs_backfill = self.add_to_subscription_set(&stream, id, value).await?;
         if value.start == Start::Earliest {
             // Another node may have finished the backfill but failed to activate the new
             // subscription set on all replicas. Assume that there is a backlog unless this call
@@ -59,7 +59,7 @@ impl Objects {
         }
         if let Some((_, stream)) = self.topic_stream(sealed) {
             let id = SubscriptionId::from_generation(sealed.generation);
-            match self.leave_readers(value.topic, &stream, id).await {
+            match self.remove_from_subscription_set(value.topic, &stream, id).await {
                 Err(BrokerError::TopicNotFound) => self.records.confirm(&topic_key).await?,
                 result => return result,
             }
@@ -77,7 +77,7 @@ impl Objects {
 
     /// Adds a subscription to its topic's subscription set and activates the set on a majority of
     /// replicas. Returns whether the subscription still needs a backfill of older messages.
-    async fn join_readers(
+    async fn add_to_subscription_set(
         &self,
         stream: &StreamRef,
         id: SubscriptionId,
@@ -91,8 +91,8 @@ impl Objects {
             }
             is_new
         };
-        let set = self.update_readers(*topic, add).await?;
-        let result = self.operations.activate_set(stream, &set).await;
+        let set = self.update_subscription_set(*topic, add).await?;
+        let result = self.operations.activate_subscriptions(stream, &set).await;
         self.map_topic_error(*topic, result).await?;
         Ok(set.backfilling.contains(&id))
     }
@@ -107,17 +107,17 @@ impl Objects {
         id: SubscriptionId,
         has_backlog: bool,
     ) -> BrokerResult<()> {
-        let set = self.update_readers(topic, |set| set.backfilling.remove(&id)).await?;
+        let set = self.update_subscription_set(topic, |set| set.backfilling.remove(&id)).await?;
         let result = match has_backlog {
-            true => self.operations.activate_set_on_all(stream, &set).await,
-            false => self.operations.activate_set(stream, &set).await,
+            true => self.operations.activate_subscriptions_on_all(stream, &set).await,
+            false => self.operations.activate_subscriptions(stream, &set).await,
         };
         self.map_topic_error(topic, result).await
     }
 
     /// Removes a subscription from its topic's subscription set, which drops its unsettled
     /// messages.
-    async fn leave_readers(
+    async fn remove_from_subscription_set(
         &self,
         topic: Generation,
         stream: &StreamRef,
@@ -127,21 +127,21 @@ impl Objects {
             set.backfilling.remove(&id);
             set.filters.remove(&id).is_some()
         };
-        let set = self.update_readers(topic, remove).await?;
-        let result = self.operations.activate_set(stream, &set).await;
+        let set = self.update_subscription_set(topic, remove).await?;
+        let result = self.operations.activate_subscriptions(stream, &set).await;
         self.map_topic_error(topic, result).await
     }
 
     /// Commits the next version of the subscription set, unless `change` leaves it unchanged.
     /// Returns the committed set.
-    async fn update_readers(
+    async fn update_subscription_set(
         &self,
         topic: Generation,
         change: impl Fn(&mut SubscriptionSet) -> bool + Send + Sync,
     ) -> BrokerResult<SubscriptionSet> {
         let rule = |latest: Option<&Arc<Record>>| {
             let mut set = match latest.map(|latest| &latest.value) {
-                Some(Value::Readers(set)) => set.clone(),
+                Some(Value::SubscriptionSet(set)) => set.clone(),
                 // The register was freed with its topic.
                 Some(_) => return Err(BrokerError::TopicNotFound),
                 // The register was freed with its topic, and its tombstone was collected [F28].
@@ -163,17 +163,17 @@ impl Objects {
                 });
             }
             set.version += 1;
-            let value = Value::Readers(set);
+            let value = Value::SubscriptionSet(set);
             Ok(Step::Write(Draft { generation: topic, state: RecordState::Live, value }))
         };
-        let record = self.records.update(&readers_key(topic), rule).await?;
-        let Value::Readers(set) = &record.value else { return Err(BrokerError::Internal) };
+        let record = self.records.update(&subscription_set_key(topic), rule).await?;
+        let Value::SubscriptionSet(set) = &record.value else { return Err(BrokerError::Internal) };
         Ok(set.clone())
     }
 
     /// Frees the register that holds a deleted topic's subscription set.
-    pub(crate) async fn free_readers(&self, topic: Generation) -> BrokerResult<()> {
-        self.records.free(&readers_key(topic)).await.map(|_| ())
+    pub(crate) async fn free_subscription_set(&self, topic: Generation) -> BrokerResult<()> {
+        self.records.free(&subscription_set_key(topic)).await.map(|_| ())
     }
 
     /// Converts the replica error of a topic-wide operation into an error for the client.
@@ -191,7 +191,7 @@ impl Objects {
                 | op::ReplicaError::Stopping
                 | op::ReplicaError::Corrupt,
             ) => Err(BrokerError::Overloaded {
-                reason: "the topic's replicas cannot accept changes right now; retry later",
+                reason: "a replica of the topic is overloaded, out of disk space, corrupt or shutting down; retry later",
             }),
             Err(_) => Err(BrokerError::NotEnoughReplicas { outcome: Outcome::Unknown }),
         }

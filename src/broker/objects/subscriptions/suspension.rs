@@ -17,7 +17,7 @@ impl Objects {
         if !self.access.permissions_of(subscription.owner, topic).contains(&Permission::Subscribe) {
             return Some(
                 "the subscription's creator lacks the `subscribe` permission on the topic; \
-                 grant it, or enable the user if disabled",
+                 grant it, or re-enable the user if they are disabled",
             );
         }
         let target = subscription.deliver_to.as_ref()?;

@@ -492,7 +492,7 @@ async fn topic_and_subscriptions_can_be_deleted_concurrently() {
         "{created:?}"
     );
     broker.objects.finish_deletions().await;
-    assert!(broker.records.catalog.subscriptions_by(eva.user).is_empty());
+    assert!(broker.records.catalog.subscriptions_owned_by(eva.user).is_empty());
 }
 
 #[tokio::test]

@@ -260,5 +260,5 @@ async fn deleting_user_handles_its_topics_and_subscriptions() {
     broker.objects.put_subscription(&root, "leos", "roots", &change).await.unwrap();
     broker.objects.delete_user(&leo, "me", OwnershipPolicy::Delete, None).await.unwrap();
     assert_eq!(broker.objects.get_topic(&root, "leos").await, Err(BrokerError::TopicNotFound));
-    assert!(broker.records.catalog.subscriptions_by(root.user).is_empty());
+    assert!(broker.records.catalog.subscriptions_owned_by(root.user).is_empty());
 }

@@ -58,7 +58,7 @@ async fn subscriptions_are_indexed_by_topic_queue_and_owner() {
         assert_eq!(names(&topic_subscriptions), ["news/a", "news/b", "news/c"]);
         assert_eq!(catalog.count_subscriptions_of(generation(2)), 3);
         assert_eq!(names(&catalog.links_into(generation(3))), ["news/b", "news/c"]);
-        assert_eq!(catalog.subscriptions_by(ana).len(), 4);
+        assert_eq!(catalog.subscriptions_owned_by(ana).len(), 4);
         assert_eq!(names(&catalog.starting_subscriptions()), ["news/b"]);
         assert_eq!(names(&catalog.sealed_records()), ["news/c"]);
         assert_eq!(names(&catalog.orphaned_subscriptions()), ["news/old"]);

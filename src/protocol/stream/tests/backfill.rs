@@ -13,14 +13,14 @@ use tertulia_base::ids::RequesterId;
 /// imply that `SUB` has settled the message.
 #[test]
 fn r36_backfilled_message_is_pending_on_late_replica() {
-    const OLD: SubscriptionId = SubscriptionId([9; 16]);
+    const OLD_SUB: SubscriptionId = SubscriptionId([9; 16]);
     for is_leased in [false, true] {
         let (mut a, mut b) = replica_pair(StreamKind::Topic, rules());
         let mut set = SubscriptionSet::default();
         let dot = a.stream.next_dot(0);
-        let header = Header { set_version: 1, matched: vec![OLD], ..message_header(dot, 1) };
+        let header = Header { set_version: 1, matched: vec![OLD_SUB], ..message_header(dot, 1) };
         let (position, envelope) = ((header.hlc, dot), envelope_with(header));
-        for (version, id) in [(1, OLD), (2, SUB)] {
+        for (version, id) in [(1, OLD_SUB), (2, SUB)] {
             set.version = version;
             set.filters.insert(id, Filter::default());
             set.backfilling = [id].into();
@@ -44,7 +44,7 @@ fn r36_backfilled_message_is_pending_on_late_replica() {
                 LeaseDot { position, envelope: Some(envelope), pending, retained_from_ms: 0 };
             let op = LeaseOp {
                 header: super::harness::op_header(1),
-                reader: OLD,
+                reader: OLD_SUB,
                 requester: RequesterId([8; 16]),
                 holder: "bob".into(),
                 purpose: Purpose::Deliver,
@@ -60,8 +60,11 @@ fn r36_backfilled_message_is_pending_on_late_replica() {
         b.commit(changes);
         (set.version, set.backfilling) = (3, BTreeSet::new());
         put_subscriptions(&set, [&mut a, &mut b]);
-        a.stream.merge_settled(&b.stream.summary(2), 2);
-        assert!(a.stream.is_pending(SUB, dot) && b.stream.is_pending(SUB, dot), "{is_leased}");
+        a.stream.merge_settlements(&b.stream.summary(2), 2);
+        assert!(
+            a.stream.is_pending(SUB, dot) && b.stream.is_pending(SUB, dot),
+            "is_leased: {is_leased}"
+        );
     }
 }
 
@@ -72,11 +75,11 @@ fn put_subscriptions(set: &SubscriptionSet, replicas: [&mut TestReplica; 2]) {
     }
 }
 
-/// Replica B has not backfilled `SUB` yet, so its messages are pending only for `OLD`. Replica A
-/// must not conclude from this that `SUB` has settled them.
+/// Replica B has not backfilled `SUB` yet, so its messages are pending only for `OLD_SUB`. Replica
+/// A must not conclude from this that `SUB` has settled them.
 #[test]
 fn r36_backfilling_reader_reports_nothing_as_settled() {
-    const OLD: SubscriptionId = SubscriptionId([9; 16]);
+    const OLD_SUB: SubscriptionId = SubscriptionId([9; 16]);
     let (mut a, mut b) = replica_pair(StreamKind::Topic, rules());
     let new_set =
         |version, ids: &[SubscriptionId], backfilling: &[SubscriptionId]| SubscriptionSet {
@@ -84,11 +87,11 @@ fn r36_backfilling_reader_reports_nothing_as_settled() {
             filters: ids.iter().map(|id| (*id, Filter::default())).collect(),
             backfilling: backfilling.iter().copied().collect(),
         };
-    put_subscriptions(&new_set(1, &[OLD], &[]), [&mut a, &mut b]);
+    put_subscriptions(&new_set(1, &[OLD_SUB], &[]), [&mut a, &mut b]);
     let (sequenced, keyed) = (a.stream.next_dot(0), Dot::Keyed(KeyedId([7; 16])));
     let headers = [sequenced, keyed].map(|dot| Header {
         set_version: 1,
-        matched: vec![OLD],
+        matched: vec![OLD_SUB],
         ..message_header(dot, 1)
     });
     let positions = headers.clone().map(|header| (header.hlc, header.dot));
@@ -97,7 +100,7 @@ fn r36_backfilling_reader_reports_nothing_as_settled() {
         let (_, changes) = replica.stream.store(&op, LIMITS, 0, true).unwrap();
         replica.commit(changes);
     }
-    put_subscriptions(&new_set(2, &[OLD, SUB], &[SUB]), [&mut a, &mut b]);
+    put_subscriptions(&new_set(2, &[OLD_SUB, SUB], &[SUB]), [&mut a, &mut b]);
     let changes = a.stream.backfill(1, SUB, &positions, 0).unwrap();
     a.commit(changes);
     let report = (
@@ -105,11 +108,11 @@ fn r36_backfilling_reader_reports_nothing_as_settled() {
         b.stream.subscriptions().fingerprint(),
         b.stream.keyed_summaries(7, None, 9),
     );
-    let mut changes = a.stream.merge_settled(&report.0, 1);
-    changes.extend(a.stream.merge_keyed(report.1, &report.2, 1));
+    let mut changes = a.stream.merge_settlements(&report.0, 1);
+    changes.extend(a.stream.merge_keyed_summaries(report.1, &report.2, 1));
     a.commit(changes);
-    assert!(a.stream.is_pending(SUB, sequenced), "settled by the stream summary");
-    assert!(a.stream.is_pending(SUB, keyed), "settled by the keyed summaries");
+    assert!(a.stream.is_pending(SUB, sequenced), "the stream summary should not settle it");
+    assert!(a.stream.is_pending(SUB, keyed), "the keyed summaries should not settle it");
 }
 
 /// Two nodes may assign different timestamps to the same keyed message. The backfill must use the
@@ -117,13 +120,13 @@ fn r36_backfilling_reader_reports_nothing_as_settled() {
 /// deleted.
 #[test]
 fn f1_backfill_uses_local_timestamp_of_keyed_message() {
-    const OLD: SubscriptionId = SubscriptionId([9; 16]);
+    const OLD_SUB: SubscriptionId = SubscriptionId([9; 16]);
     let (mut a, _) = replica_pair(StreamKind::Topic, rules());
     let dot = Dot::Keyed(KeyedId([7; 16]));
-    let filters = [OLD, SUB].map(|id| (id, Filter::default())).into();
+    let filters = [OLD_SUB, SUB].map(|id| (id, Filter::default())).into();
     let set = SubscriptionSet { version: 1, filters, backfilling: [SUB].into() };
     a.stream.put_subscriptions(1, &set, &|_| rules(), 0).unwrap();
-    let header = Header { set_version: 1, matched: vec![OLD], ..message_header(dot, 1) };
+    let header = Header { set_version: 1, matched: vec![OLD_SUB], ..message_header(dot, 1) };
     let local_position = (header.hlc, dot);
     a.stream.store(&store_op(vec![envelope_with(header)]), LIMITS, 0, true).unwrap();
     let remote_position = (message_header(dot, 9).hlc, dot);

@@ -7,7 +7,7 @@ use crate::stream::*;
 use crate::time::{ClockOffset, SKEW_MS};
 
 const HOUR_MS: u64 = 3_600_000;
-const SKEW: u64 = SKEW_MS.unsigned_abs();
+const SKEW_MARGIN_MS: u64 = SKEW_MS.unsigned_abs();
 /// The send time of the messages, on the cluster clock.
 const SENT_MS: u64 = 1_000 * HOUR_MS;
 const DOT: Dot = Dot::Sequenced { node: NodeId(2), incarnation: INCARNATION, seq: 1 };
@@ -61,10 +61,16 @@ fn f11_new_node_keeps_deadlines_of_older_message() {
         0,
     );
     replica.commit(changes);
-    assert_eq!(replica.retained_until_ms(HOUR_MS), 3 * HOUR_MS + SKEW);
+    assert_eq!(replica.retained_until_ms(HOUR_MS), 3 * HOUR_MS + SKEW_MARGIN_MS);
     assert_eq!(replica.state_at(2 * HOUR_MS, hours(12)), MessageState::Delayed);
-    assert_eq!(replica.state_at(2 * HOUR_MS + SKEW, hours(12) + SKEW_MS), MessageState::Ready);
-    assert_eq!(replica.state_at(10 * HOUR_MS + SKEW, hours(20) + SKEW_MS), MessageState::Expired);
+    assert_eq!(
+        replica.state_at(2 * HOUR_MS + SKEW_MARGIN_MS, hours(12) + SKEW_MS),
+        MessageState::Ready
+    );
+    assert_eq!(
+        replica.state_at(10 * HOUR_MS + SKEW_MARGIN_MS, hours(20) + SKEW_MS),
+        MessageState::Expired
+    );
 }
 
 #[test]
@@ -143,7 +149,7 @@ fn remotely_leased_message_is_deferred_then_picked() {
         is_move: false,
     };
     let remote_leases =
-        LeaseSnapshot { max_counter: 7, max_move: 0, now_ms: 500, attempts: vec![attempt] };
+        LeaseSnapshot { max_counter: 7, max_move_counter: 0, now_ms: 500, attempts: vec![attempt] };
     replica.stream.defer_remote_leases(Q, &remote_leases, 2_000, 10);
     let mut pick_dots = |now_ms| {
         let picked = replica.stream.pick(Q, 2, now_ms);

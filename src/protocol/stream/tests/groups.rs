@@ -70,7 +70,7 @@ impl Scenario {
     }
 
     /// Asserts that each delivered message is the oldest of its group and the only one leased.
-    fn check(&self, items: &[SettleItem]) {
+    fn assert_group_order(&self, items: &[SettleItem]) {
         for item in items {
             for sibling in self.group_siblings(item.position) {
                 let state = self.replica.stream.message_state(Q, sibling, self.now);
@@ -80,7 +80,10 @@ impl Scenario {
                 // because their state may have changed to expired.
                 let is_dead = attempt.is_some_and(|attempt| attempt.dead_letter.is_some());
                 let is_exempt = state == MessageState::Settled || is_dead;
-                assert!(is_exempt || sibling > item.position, "delivered out of order: {state:?}");
+                assert!(
+                    is_exempt || sibling > item.position,
+                    "a message was delivered before an older one that is {state:?}"
+                );
                 assert!(
                     state != MessageState::Leased || is_dead,
                     "two messages of one group are leased concurrently"
@@ -102,7 +105,7 @@ impl Scenario {
             }
             Step::Receive { max, duration_ms } => {
                 let items = self.replica.receive(max, duration_ms, now);
-                self.check(&items);
+                self.assert_group_order(&items);
                 self.items.extend(items);
             }
             Step::LeaseAny { index } => {
@@ -110,7 +113,7 @@ impl Scenario {
                 if !positions.is_empty() {
                     let position = positions[index % positions.len()];
                     let items = self.replica.lease(Q, vec![position], Purpose::Deliver, 300, now);
-                    self.check(&items);
+                    self.assert_group_order(&items);
                     self.items.extend(items);
                 }
             }
@@ -167,10 +170,14 @@ impl Scenario {
         let mut rounds = 0;
         while self.replica.stream.count() > 0 {
             rounds += 1;
-            assert!(rounds <= self.sent_count * 4 + 4, "stuck: {:?}", self.replica.messages.keys());
+            assert!(
+                rounds <= self.sent_count * 4 + 4,
+                "the queue does not drain: {:?}",
+                self.replica.messages.keys()
+            );
             self.replica.run_maintenance(Q, self.now);
             let items = self.replica.receive(usize::MAX, 1_000, self.now);
-            self.check(&items);
+            self.assert_group_order(&items);
             if items.is_empty() {
                 self.redrive();
             }
@@ -194,7 +201,7 @@ proptest! {
         backoff_min_ms in prop_oneof![Just(0u64), Just(200u64)],
         steps in prop::collection::vec(step(), 1..120),
     ) {
-        let rules = Rules {
+        let rules = DeliveryRules {
             is_grouped: true,
             max_failures,
             backoff_min_ms,

@@ -26,10 +26,11 @@ pub(super) const FAILED: SettleAction =
     SettleAction::Release { outcome: ReleaseOutcome::Failed, delay_ms: None };
 pub(super) const REQUEUE: SettleAction =
     SettleAction::Release { outcome: ReleaseOutcome::Requeue, delay_ms: None };
-pub(super) const LIMITS: StoreLimits = StoreLimits { dedup_ms: 1_000, bytes_max: 0, keys_max: 100 };
+pub(super) const LIMITS: StoreLimits =
+    StoreLimits { dedup_window_ms: 1_000, bytes_max: 0, keys_max: 100 };
 
-pub(super) fn rules() -> Rules {
-    Rules {
+pub(super) fn rules() -> DeliveryRules {
+    DeliveryRules {
         max_failures: 0,
         backoff_min_ms: 0,
         backoff_max_ms: 0,
@@ -39,7 +40,8 @@ pub(super) fn rules() -> Rules {
 }
 
 pub(super) fn message_header(dot: Dot, wall_ms: u64) -> Header {
-    let dedup = dot.key().map(|id| DedupWindow::new(DedupKey(id.0), wall_ms, LIMITS.dedup_ms));
+    let dedup =
+        dot.key().map(|id| DedupWindow::new(DedupKey(id.0), wall_ms, LIMITS.dedup_window_ms));
     let position = (Hlc { wall_ms, logical: 0, node: NODE_ID }, dot);
     Header { dedup, ..Header::new(position, UserId([0; 16]), [0; 32]) }
 }
@@ -47,7 +49,7 @@ pub(super) fn message_header(dot: Dot, wall_ms: u64) -> Header {
 /// Builds a keyed message with the id that a coordinator assigns when it knows of no earlier
 /// attempt.
 pub(super) fn keyed_envelope(key: u8, content: u8, wall_ms: u64) -> Arc<Envelope> {
-    let window = DedupWindow::new(DedupKey([key; 16]), wall_ms, LIMITS.dedup_ms);
+    let window = DedupWindow::new(DedupKey([key; 16]), wall_ms, LIMITS.dedup_window_ms);
     let header = message_header(Dot::Keyed(window.message_id(&[content; 32])), wall_ms);
     envelope_with(Header { dedup: Some(window), content_mac: [content; 32], ..header })
 }
@@ -74,7 +76,7 @@ pub(super) struct TestReplica {
     pub(super) node: NodeId,
     pub(super) stream: Stream,
     pub(super) kind: StreamKind,
-    pub(super) rules: Rules,
+    pub(super) rules: DeliveryRules,
     pub(super) meta: StreamMeta,
     pub(super) subscriptions: SubscriptionSet,
     pub(super) messages: BTreeMap<Position, Vec<u8>>,
@@ -94,11 +96,11 @@ impl TestReplica {
         Self::with_rules(StreamKind::Queue, rules())
     }
 
-    pub(super) fn with_rules(kind: StreamKind, rules: Rules) -> Self {
+    pub(super) fn with_rules(kind: StreamKind, rules: DeliveryRules) -> Self {
         Self::on_node(NODE_ID, kind, rules)
     }
 
-    pub(super) fn on_node(node: NodeId, kind: StreamKind, rules: Rules) -> Self {
+    pub(super) fn on_node(node: NodeId, kind: StreamKind, rules: DeliveryRules) -> Self {
         Self {
             node,
             stream: Stream::load((node, INCARNATION), kind, LoadedStream::default(), 0, &|_| rules),
@@ -146,7 +148,9 @@ impl TestReplica {
                     self.readers.insert(id, self.stream.reader_meta(id));
                 }
                 Change::DeleteReader(id) => drop(self.readers.remove(&id)),
-                Change::PutSet => self.subscriptions = (**self.stream.subscriptions()).clone(),
+                Change::PutSubscriptions => {
+                    self.subscriptions = (**self.stream.subscriptions()).clone()
+                }
             }
         }
     }

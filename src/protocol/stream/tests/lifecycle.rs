@@ -42,7 +42,7 @@ fn f18_expired_message_is_dropped_instead_of_delivered() {
 #[test]
 fn failures_count_toward_dead_lettering_but_requeues_do_not() {
     let mut replica =
-        TestReplica::with_rules(StreamKind::Queue, Rules { max_failures: 2, ..rules() });
+        TestReplica::with_rules(StreamKind::Queue, DeliveryRules { max_failures: 2, ..rules() });
     replica.send(1);
     let first = replica.receive(1, 1_000, 0)[0];
     replica.settle(first, REQUEUE, 1);
@@ -66,7 +66,7 @@ fn failures_count_toward_dead_lettering_but_requeues_do_not() {
 #[test]
 fn f19_expired_leases_count_toward_dead_lettering() {
     let mut replica =
-        TestReplica::with_rules(StreamKind::Queue, Rules { max_failures: 2, ..rules() });
+        TestReplica::with_rules(StreamKind::Queue, DeliveryRules { max_failures: 2, ..rules() });
     replica.send(1);
     replica.receive(1, 1_000, 0);
     replica.receive(1, 1_000, 2_000);
@@ -87,7 +87,7 @@ fn f19_expired_leases_count_toward_dead_lettering() {
 #[test]
 fn leased_dead_letter_stays_dead_until_acked_or_redriven() {
     let mut replica =
-        TestReplica::with_rules(StreamKind::Queue, Rules { max_failures: 9, ..rules() });
+        TestReplica::with_rules(StreamKind::Queue, DeliveryRules { max_failures: 9, ..rules() });
     replica.send(1);
     let item = replica.receive(1, 1_000, 0)[0];
     let poison = SettleAction::Release { outcome: ReleaseOutcome::Poison, delay_ms: None };
@@ -117,7 +117,7 @@ fn leased_dead_letter_stays_dead_until_acked_or_redriven() {
 #[test]
 fn failure_reason_is_kept_until_settled_or_redriven() {
     let mut replica =
-        TestReplica::with_rules(StreamKind::Queue, Rules { max_failures: 2, ..rules() });
+        TestReplica::with_rules(StreamKind::Queue, DeliveryRules { max_failures: 2, ..rules() });
     let dot = replica.send(1);
     let stored_reason =
         |replica: &TestReplica| replica.reasons.get(&(Q, dot)).map(|it| it.to_vec());
@@ -176,22 +176,22 @@ fn two_consumers_do_not_pick_the_same_dead_letter() {
     let dead = replica.stream.dead_positions(Q, None, 9);
     let to_positions =
         |picked: Vec<PickedMessage>| picked.into_iter().map(|(position, _)| position).collect();
-    let first: Vec<Position> = to_positions(replica.stream.pick_dead(Q, 2));
-    let second: Vec<Position> = to_positions(replica.stream.pick_dead(Q, 2));
+    let first: Vec<Position> = to_positions(replica.stream.pick_dead_letters(Q, 2));
+    let second: Vec<Position> = to_positions(replica.stream.pick_dead_letters(Q, 2));
     assert_eq!((&first[..], &second[..]), (&dead[..2], &dead[2..]));
     assert_eq!(replica.stream.counts(Q).dead, 3, "picked dead letters should still be counted");
     replica.stream.unpick(Q, first[0], None, 0);
-    assert_eq!(to_positions(replica.stream.pick_dead(Q, 9)) as Vec<Position>, first[..1]);
+    assert_eq!(to_positions(replica.stream.pick_dead_letters(Q, 9)) as Vec<Position>, first[..1]);
     // A dead letter that was leased and released is available to the next request.
     let item = replica.lease(Q, vec![first[1]], Purpose::DeliverDead, 1_000, 1)[0];
-    assert!(replica.stream.pick_dead(Q, 9).is_empty());
+    assert!(replica.stream.pick_dead_letters(Q, 9).is_empty());
     replica.settle(item, REQUEUE, 2);
-    assert_eq!(to_positions(replica.stream.pick_dead(Q, 9)) as Vec<Position>, first[1..]);
+    assert_eq!(to_positions(replica.stream.pick_dead_letters(Q, 9)) as Vec<Position>, first[1..]);
 }
 
 #[test]
 fn backoff_grows_and_explicit_delay_overrides_it() {
-    let rules = Rules { backoff_min_ms: 1_000, backoff_max_ms: 60_000, ..rules() };
+    let rules = DeliveryRules { backoff_min_ms: 1_000, backoff_max_ms: 60_000, ..rules() };
     let mut replica = TestReplica::with_rules(StreamKind::Queue, rules);
     replica.send(1);
     let first = replica.receive(1, 500, 0)[0];
@@ -223,7 +223,7 @@ fn g8_same_key_deduplicates_retry_and_rejects_other_content() {
     assert_eq!(
         replica.store(keyed_envelope(7, 0, 2), 10),
         StoreVote::Known,
-        "the same message, encrypted again"
+        "a retry with the same content should be a duplicate"
     );
     assert_eq!(
         replica.store(keyed_envelope(7, 1, 3), 10),
@@ -274,7 +274,7 @@ fn r32_purge_removes_exactly_the_seen_messages_even_if_leased() {
     assert!(replica.stream.unswept_readers().is_empty() && replica.attempts.is_empty());
     assert!(
         old.iter().all(|dot| replica.meta.context.contains(*dot)),
-        "purged dots should stay in the context [R12]"
+        "purged dots should stay in the context"
     );
     assert_eq!(
         replica.settle(leased[0], SettleAction::Ack, 2),
@@ -291,7 +291,7 @@ fn r32_purge_removes_exactly_the_seen_messages_even_if_leased() {
 fn f25_leased_or_failed_message_blocks_its_group() {
     let mut replica = TestReplica::with_rules(
         StreamKind::Queue,
-        Rules { is_grouped: true, max_failures: 2, ..rules() },
+        DeliveryRules { is_grouped: true, max_failures: 2, ..rules() },
     );
     let in_group_a = |h: &mut Header| h.group = Some(GroupHash([1; 16]));
     let in_group_b = |h: &mut Header| h.group = Some(GroupHash([2; 16]));
@@ -326,7 +326,7 @@ fn f25_leased_or_failed_message_blocks_its_group() {
 fn f25_leased_dead_letter_does_not_block_group_after_restart() {
     let mut replica = TestReplica::with_rules(
         StreamKind::Queue,
-        Rules { is_grouped: true, max_failures: 1, ..rules() },
+        DeliveryRules { is_grouped: true, max_failures: 1, ..rules() },
     );
     let in_group_a = |h: &mut Header| h.group = Some(GroupHash([1; 16]));
     let dots = [replica.send_with(1, 0, in_group_a), replica.send_with(2, 0, in_group_a)];
@@ -361,8 +361,8 @@ fn topic_stores_message_until_all_matched_readers_settle_it() {
     let result = replica.stream.store(&stale, LIMITS, 0, true);
     assert_eq!(
         result,
-        Err(ReplicaError::StaleSet),
-        "the message was matched against an older subscription set [R36]"
+        Err(ReplicaError::StaleSubscriptions),
+        "the message was matched against an older subscription set"
     );
     let matching = |ids: &'static [SubscriptionId]| {
         move |h: &mut Header| {
@@ -386,7 +386,7 @@ fn topic_stores_message_until_all_matched_readers_settle_it() {
     assert_eq!(replica.messages.len(), 1);
     assert_eq!(
         put(&mut replica, set(1, &[x])),
-        Err(ReplicaError::StaleSet),
+        Err(ReplicaError::StaleSubscriptions),
         "a different subscription set with the same version should be rejected"
     );
     put(&mut replica, set(3, &[x])).unwrap();
@@ -497,7 +497,7 @@ fn f1_full_key_table_rejects_sends_until_windows_expire() {
 #[test]
 fn relaxing_max_failures_cancels_pending_dead_lettering() {
     let mut replica =
-        TestReplica::with_rules(StreamKind::Queue, Rules { max_failures: 1, ..rules() });
+        TestReplica::with_rules(StreamKind::Queue, DeliveryRules { max_failures: 1, ..rules() });
     replica.send(1);
     replica.receive(1, 1_000, 0);
     assert!(replica.receive(1, 1_000, 2_000).is_empty() && replica.stream.has_maintenance_due(Q));

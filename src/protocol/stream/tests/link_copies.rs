@@ -8,7 +8,7 @@ use tertulia_base::ids::Generation;
 
 const ID: KeyedId = KeyedId([7; 16]);
 
-fn copy(sent_ms: u64) -> Arc<Envelope> {
+fn forwarded_message(sent_ms: u64) -> Arc<Envelope> {
     let mut envelope = (*envelope(Dot::Keyed(ID), sent_ms)).clone();
     let (stream, reader) = (Generation([1; 16]), SubscriptionId([2; 16]));
     let dot = Dot::Keyed(KeyedId([3; 16]));
@@ -27,15 +27,15 @@ impl TestReplica {
 #[test]
 fn f17_copy_is_deduplicated_at_any_later_time() {
     let mut replica = TestReplica::new();
-    assert_eq!(replica.store(copy(1), 0), StoreVote::Stored);
+    assert_eq!(replica.store(forwarded_message(1), 0), StoreVote::Stored);
     replica.ack(30);
     replica.restart(Incarnation(2), 40);
-    for now_ms in [50, 9 * LIMITS.dedup_ms, 900_000] {
-        assert_eq!(replica.store(copy(1), now_ms), StoreVote::Known);
+    for now_ms in [50, 9 * LIMITS.dedup_window_ms, 900_000] {
+        assert_eq!(replica.store(forwarded_message(1), now_ms), StoreVote::Known);
         assert_eq!(
-            replica.store(copy(now_ms), now_ms),
+            replica.store(forwarded_message(now_ms), now_ms),
             StoreVote::Known,
-            "with a different timestamp"
+            "a different timestamp should not prevent deduplication"
         );
     }
     assert!(replica.is_clean());
@@ -43,7 +43,7 @@ fn f17_copy_is_deduplicated_at_any_later_time() {
 
 #[test]
 fn f1_settlement_does_not_affect_next_message_with_same_key() {
-    let (mut replica, now_ms) = (TestReplica::new(), LIMITS.dedup_ms);
+    let (mut replica, now_ms) = (TestReplica::new(), LIMITS.dedup_window_ms);
     replica.store(keyed_envelope(7, 1, 0), 0);
     let first = replica.receive(1, 9 * now_ms, 0)[0];
     assert_eq!(replica.settle(first, SettleAction::Ack, 1), SettleVote::Accepted);
@@ -61,7 +61,7 @@ fn f1_settlement_does_not_affect_next_message_with_same_key() {
 #[test]
 fn f17_copy_is_forgotten_after_original_is_seen_settled_twice() {
     let mut replica = TestReplica::new();
-    replica.store(copy(0), 0);
+    replica.store(forwarded_message(0), 0);
     assert_eq!(
         replica.stream.copies_to_check(None, 90_000),
         (vec![], None),
@@ -77,7 +77,7 @@ fn f17_copy_is_forgotten_after_original_is_seen_settled_twice() {
         |replica: &TestReplica, now_ms| replica.stream.copies_to_check(None, now_ms).0.len();
     assert_eq!(count_due(&replica, 60_000), 1);
     let mut record = |is_settled, now_ms| {
-        let retirable = replica.stream.record_originals(&[(ID, is_settled)], now_ms);
+        let retirable = replica.stream.record_original_checks(&[(ID, is_settled)], now_ms);
         (retirable.len(), count_due(&replica, now_ms))
     };
     assert_eq!(record(false, 60_000), (0, 1));

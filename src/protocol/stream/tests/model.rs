@@ -6,7 +6,7 @@ use crate::stream::*;
 use proptest::prelude::*;
 use proptest::test_runner::FileFailurePersistence;
 
-const RULES: Rules = Rules {
+const RULES: DeliveryRules = DeliveryRules {
     max_failures: 3,
     backoff_min_ms: 400,
     backoff_max_ms: 1_000,
@@ -16,7 +16,7 @@ const RULES: Rules = Rules {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum LeaseState {
-    Until(u64),
+    LeasedUntil(u64),
     FreeFrom(u64),
     Dead,
 }
@@ -73,7 +73,7 @@ fn backoff_ms(failure_count: u32, lease: &SettleItem) -> u64 {
 
 impl LastLease {
     fn expiry_failures(&self, now: u64) -> u32 {
-        u32::from(matches!(self.state, LeaseState::Until(until) if until <= now))
+        u32::from(matches!(self.state, LeaseState::LeasedUntil(until) if until <= now))
     }
 
     /// Returns the state that remains after two consecutive grants are withdrawn. A replica
@@ -93,8 +93,10 @@ impl Message {
         let mut due_ms = self.ready_ms;
         if let Some(last) = &self.last {
             due_ms = due_ms.max(match last.state {
-                LeaseState::Until(until) if until > now => return MessageState::Leased,
-                LeaseState::Until(until) => until + backoff_ms(last.failure_count + 1, &last.lease),
+                LeaseState::LeasedUntil(until) if until > now => return MessageState::Leased,
+                LeaseState::LeasedUntil(until) => {
+                    until + backoff_ms(last.failure_count + 1, &last.lease)
+                }
                 LeaseState::FreeFrom(at) => at,
                 LeaseState::Dead => u64::MAX,
             });
@@ -125,7 +127,7 @@ impl Message {
                     last.is_dead_letter,
                 )
             });
-        let state = LeaseState::Until(now + duration_ms + duration_ms / 40);
+        let state = LeaseState::LeasedUntil(now + duration_ms + duration_ms / 40);
         self.previous = self.last;
         let receive_count = receive_count + 1;
         self.last = Some(LastLease {
@@ -161,7 +163,7 @@ impl Message {
         if action == SettleAction::Withdraw {
             let can_withdraw = |last: &LastLease| {
                 (last.lease.requester, last.lease.counter) == (item.requester, item.counter)
-                    && matches!(last.state, LeaseState::Until(_))
+                    && matches!(last.state, LeaseState::LeasedUntil(_))
                     && !last.is_extended
             };
             if let Some(withdrawn) = self.last.filter(can_withdraw) {
@@ -178,7 +180,7 @@ impl Message {
             if is_dead {
                 // The lease expired without being released, so a release from its holder is not
                 // accepted as a retry [R29].
-                if matches!(last.state, LeaseState::Until(_)) {
+                if matches!(last.state, LeaseState::LeasedUntil(_)) {
                     last.lease.requester.0 = [0; 16];
                 }
                 (last.state, last.is_dead_letter, last.failure_count) =
@@ -190,7 +192,7 @@ impl Message {
         if (last.lease.requester, last.lease.counter) != (item.requester, item.counter) {
             return false;
         }
-        let LeaseState::Until(until) = last.state else {
+        let LeaseState::LeasedUntil(until) = last.state else {
             return matches!(action, SettleAction::Release { .. });
         };
         let released_state = |is_dead_letter: bool, from_ms: u64| {
@@ -203,11 +205,12 @@ impl Message {
             }
             SettleAction::Reschedule { .. } => unreachable!("only the broker reschedules"),
             SettleAction::Extend { duration_ms } => {
-                last.state = LeaseState::Until(now + duration_ms + duration_ms / 40);
+                last.state = LeaseState::LeasedUntil(now + duration_ms + duration_ms / 40);
                 last.is_extended = true;
             }
             SettleAction::Renew { duration_ms } => {
-                last.state = LeaseState::Until(until.max(now + duration_ms + duration_ms / 40));
+                last.state =
+                    LeaseState::LeasedUntil(until.max(now + duration_ms + duration_ms / 40));
                 last.is_extended = true;
             }
             SettleAction::Release { outcome, delay_ms } => {
@@ -237,7 +240,7 @@ enum Step {
     Receive { max: usize, duration_ms: u64 },
     ReceiveDead { max: usize },
     Settle { index: usize, action: SettleAction },
-    Forced { index: usize, action: SettleAction },
+    SettleWithoutLease { index: usize, action: SettleAction },
     Maintenance,
     Purge,
     Wait(u64),
@@ -267,7 +270,7 @@ fn step() -> impl Strategy<Value = Step> {
             .prop_map(|(max, duration_ms)| Step::Receive { max, duration_ms }),
         1 => (1..3usize).prop_map(|max| Step::ReceiveDead { max }),
         6 => (any::<usize>(), action()).prop_map(|(index, action)| Step::Settle { index, action }),
-        2 => (any::<usize>(), forced).prop_map(|(index, action)| Step::Forced { index, action }),
+        2 => (any::<usize>(), forced).prop_map(|(index, action)| Step::SettleWithoutLease { index, action }),
         2 => Just(Step::Maintenance),
         6 => (1..700u64).prop_map(Step::Wait),
         2 => Just(Step::Restart),
@@ -298,11 +301,14 @@ impl ModelTest {
     fn check_picked(&mut self, mut picked: Vec<Position>, max: usize) {
         let mut ready = self.positions_in(MessageState::Ready);
         assert_eq!(picked.len(), ready.len().min(max));
-        assert!(picked.iter().all(|position| ready.contains(position)), "{picked:?} of {ready:?}");
+        assert!(
+            picked.iter().all(|position| ready.contains(position)),
+            "picked {picked:?}, but only {ready:?} are ready"
+        );
         for positions in [&mut picked, &mut ready] {
             positions.retain(|position| self.message_mut(*position).last.is_none());
         }
-        assert!(ready.starts_with(&picked), "{picked:?} of {ready:?}");
+        assert!(ready.starts_with(&picked), "picked {picked:?} out of order from {ready:?}");
     }
 
     fn record_grants(&mut self, items: Vec<SettleItem>, duration_ms: u64) {
@@ -369,7 +375,7 @@ impl ModelTest {
                     self.items.retain(|it| it.position != item.position || !is_obsolete(it));
                 }
             }
-            Step::Forced { index, action } if !self.items.is_empty() => {
+            Step::SettleWithoutLease { index, action } if !self.items.is_empty() => {
                 let requester = tertulia_base::ids::RequesterId([0xff; 16]);
                 let leased_item = self.items[index % self.items.len()];
                 let item = SettleItem { requester, counter: 0, ..leased_item };
@@ -377,7 +383,7 @@ impl ModelTest {
                 let vote = self.replica.settle(item, action, now);
                 assert_eq!(vote == SettleVote::Accepted, is_accepted, "{action:?}");
             }
-            Step::Settle { .. } | Step::Forced { .. } => {}
+            Step::Settle { .. } | Step::SettleWithoutLease { .. } => {}
             Step::Maintenance => {
                 self.replica.run_maintenance(Q, now);
                 for message in &mut self.model {
@@ -478,7 +484,7 @@ proptest! {
         max_ms in 1..200_000u64,
         outcomes in prop::collection::vec((0..4u8, 1..900u64), 1..14),
     ) {
-        let rules = Rules { backoff_min_ms: min_ms, backoff_max_ms: max_ms, ..rules() };
+        let rules = DeliveryRules { backoff_min_ms: min_ms, backoff_max_ms: max_ms, ..rules() };
         let mut replica = TestReplica::with_rules(StreamKind::Queue, rules);
         replica.send(1);
         let (mut now, mut failure_count, mut last_backoff_ms, mut incarnation) = (0u64, 0u32, 0u64, 1);

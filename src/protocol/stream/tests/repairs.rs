@@ -11,13 +11,13 @@ use tertulia_base::ids::{Incarnation, RequesterId};
 
 pub(super) const SUB: SubscriptionId = SubscriptionId([1; 16]);
 
-pub(super) fn replica_pair(kind: StreamKind, rules: Rules) -> (TestReplica, TestReplica) {
+pub(super) fn replica_pair(kind: StreamKind, rules: DeliveryRules) -> (TestReplica, TestReplica) {
     (TestReplica::on_node(NodeId(1), kind, rules), TestReplica::on_node(NodeId(2), kind, rules))
 }
 
 /// Returns two replicas and the dot of a message that both stored. Only the first replica has
 /// settled it.
-fn settled_on_first() -> (TestReplica, TestReplica, Dot) {
+fn pair_with_message_settled_on_first() -> (TestReplica, TestReplica, Dot) {
     let (mut a, mut b) = replica_pair(StreamKind::Queue, rules());
     let dot = a.send(1);
     let (_, changes) = b.stream.store(&store_op(vec![envelope(dot, 1)]), LIMITS, 0, true).unwrap();
@@ -29,15 +29,15 @@ fn settled_on_first() -> (TestReplica, TestReplica, Dot) {
 
 #[test]
 fn r13_g18_corrupt_replica_settles_nothing_and_refetches_messages() {
-    let (mut a, mut b, settled) = settled_on_first();
+    let (mut a, mut b, settled) = pair_with_message_settled_on_first();
     let lost = a.send(2);
     let (_, changes) = b.stream.store(&store_op(vec![envelope(lost, 2)]), LIMITS, 0, true).unwrap();
     b.commit(changes);
     b.messages.clear();
     b.meta = b.meta.clone().after_corruption(&DotSet::new());
     b.restart(Incarnation(2), 2);
-    assert!(a.stream.merge_settled(&b.stream.summary(3), 3).is_empty());
-    b.stream.merge_settled(&a.stream.summary(3), 3);
+    assert!(a.stream.merge_settlements(&b.stream.summary(3), 3).is_empty());
+    b.stream.merge_settlements(&a.stream.summary(3), 3);
     assert!(b.stream.is_settled(Q, settled));
     assert_eq!(b.stream.missing_messages(&a.stream.summary(3)), DotSet::from_iter([lost]));
 }
@@ -48,17 +48,15 @@ fn r13_g18_corrupt_replica_settles_nothing_and_refetches_messages() {
 #[test]
 fn f4_message_settled_by_repair_accepts_only_active_holders_ack() {
     let (mut a, mut b) = replica_pair(StreamKind::Queue, rules());
-    assert!(
-        b.receive(1, 1_000, 0).is_empty(),
-        "an empty receive, so that b's next requester id differs from a's first"
-    );
+    // This receive makes b's next requester id differ from a's first.
+    assert!(b.receive(1, 1_000, 0).is_empty(), "b should have no messages yet");
     let dot = a.send(1);
     let (_, changes) = b.stream.store(&store_op(vec![envelope(dot, 1)]), LIMITS, 0, true).unwrap();
     b.commit(changes);
     let first = a.receive(1, 1_000, 0)[0];
     let second = b.receive(1, 1_000, 500)[0];
     assert_eq!(a.settle(first, SettleAction::Ack, 900), SettleVote::Accepted);
-    let changes = b.stream.merge_settled(&a.stream.summary(900), 900);
+    let changes = b.stream.merge_settlements(&a.stream.summary(900), 900);
     b.commit(changes);
     assert!(!b.stream.is_pending(Q, dot));
     assert_eq!(b.settle(first, SettleAction::Ack, 901), SettleVote::Abstained);
@@ -68,14 +66,14 @@ fn f4_message_settled_by_repair_accepts_only_active_holders_ack() {
 
 #[test]
 fn r36_summary_for_other_subscription_set_settles_nothing() {
-    let (a, mut b, dot) = settled_on_first();
+    let (a, mut b, dot) = pair_with_message_settled_on_first();
     let mut summary = a.stream.summary(3);
     summary.subscriptions.0 = 9;
-    assert!(b.stream.merge_settled(&summary, 3).is_empty());
+    assert!(b.stream.merge_settlements(&summary, 3).is_empty());
     // Subscription sets with the same version but different content also count as different.
     let mut summary = a.stream.summary(3);
     summary.subscriptions.1 ^= 1;
-    assert!(b.stream.merge_settled(&summary, 3).is_empty());
+    assert!(b.stream.merge_settlements(&summary, 3).is_empty());
     assert!(b.stream.is_pending(Q, dot));
 }
 
@@ -108,16 +106,16 @@ fn r36_conflicting_sets_with_same_version_settle_nothing() {
     }
     let remote_summary = c.stream.summary(1);
     assert_ne!(remote_summary.clone().digest(), a.stream.summary(1).digest());
-    assert!(a.stream.merge_settled(&remote_summary, 1).is_empty());
+    assert!(a.stream.merge_settlements(&remote_summary, 1).is_empty());
     assert!(a.stream.is_pending(SUB, sequenced), "c knows the message but never had it pending");
     let summaries = c.stream.keyed_summaries(7, None, 9);
     assert_eq!(summaries.len(), 1);
-    assert!(a.stream.merge_keyed(remote_summary.subscriptions, &summaries, 1).is_empty());
+    assert!(a.stream.merge_keyed_summaries(remote_summary.subscriptions, &summaries, 1).is_empty());
     assert!(a.stream.is_pending(SUB, keyed), "c knows the key but never had the message pending");
 }
 
 #[test]
-fn f23_replica_rejects_message_matched_on_newer_set() {
+fn f23_replica_rejects_message_matched_against_newer_subscriptions() {
     let (mut a, mut b) = replica_pair(StreamKind::Topic, rules());
     let mut set = SubscriptionSet { version: 1, ..SubscriptionSet::default() };
     set.filters.insert(SUB, Filter::default());
@@ -190,23 +188,23 @@ fn r13_corrupt_dead_letter_is_deliverable_after_repair() {
     let poison = SettleAction::Release { outcome: ReleaseOutcome::Poison, delay_ms: None };
     assert_eq!(a.settle(items[0], poison, 2), SettleVote::Accepted);
     assert_eq!(
-        a.stream.pick_dead(Q, 1).len(),
+        a.stream.pick_dead_letters(Q, 1).len(),
         1,
         "corruption is detected only after the message is picked"
     );
     assert!(a.stream.mark_corrupt(position));
-    assert!(a.stream.pick_dead(Q, 1).is_empty());
+    assert!(a.stream.pick_dead_letters(Q, 1).is_empty());
     let repaired =
         [RepairMessage { envelope: envelope(dot, 1), pending: vec![Q], retained_from_ms: 0 }];
     let changes = a.stream.merge_messages(&repaired, 3);
     a.commit(changes);
-    assert_eq!(a.stream.pick_dead(Q, 1), [(position, None)]);
+    assert_eq!(a.stream.pick_dead_letters(Q, 1), [(position, None)]);
 }
 
 /// The first message of a group reached only one replica, where it became corrupt [R13].
 #[test]
 fn r13_discarding_corrupt_message_unblocks_group() {
-    let (mut a, _) = replica_pair(StreamKind::Queue, Rules { is_grouped: true, ..rules() });
+    let (mut a, _) = replica_pair(StreamKind::Queue, DeliveryRules { is_grouped: true, ..rules() });
     let group = Some(GroupHash([1; 16]));
     for n in 1..=2 {
         let header = Header { group, ..message_header(a.stream.next_dot(0), n) };
@@ -214,17 +212,19 @@ fn r13_discarding_corrupt_message_unblocks_group() {
         let (_, changes) = a.stream.store(&op, LIMITS, 0, true).unwrap();
         a.commit(changes);
     }
-    let [first, second] = *a.messages.keys().copied().collect::<Vec<_>>() else { panic!() };
+    let [first, second] = *a.messages.keys().copied().collect::<Vec<_>>() else {
+        panic!("expected two messages")
+    };
     assert_eq!(a.stream.pick(Q, 2, 0).len(), 1, "the second message should wait for the first");
     assert!(a.stream.mark_corrupt(first));
     let intact = DotSet::from_iter([second.1]);
     assert_eq!(
-        a.stream.discard_corrupt(&intact, 0),
+        a.stream.discard_corrupt_messages(&intact, 0),
         (0, vec![]),
         "an intact message should not be discarded"
     );
     let corrupt = a.stream.corrupt_dots();
-    let (discarded, changes) = a.stream.discard_corrupt(&corrupt, 0);
+    let (discarded, changes) = a.stream.discard_corrupt_messages(&corrupt, 0);
     a.commit(changes);
     assert_eq!((discarded, a.stream.corrupt_count(), a.stream.count()), (1, 0, 1));
     assert_eq!(a.stream.pick(Q, 2, 0)[0].0, second);
@@ -253,7 +253,7 @@ fn purge_during_sweep_is_left_for_next_sweep() {
 
 #[test]
 fn missed_failure_is_propagated_and_leads_to_dead_lettering() {
-    let rules = Rules { max_failures: 1, ..rules() };
+    let rules = DeliveryRules { max_failures: 1, ..rules() };
     let (mut a, mut b) = replica_pair(StreamKind::Queue, rules);
     let dot = a.send(1);
     let (_, changes) = b.stream.store(&store_op(vec![envelope(dot, 1)]), LIMITS, 0, true).unwrap();
@@ -317,7 +317,7 @@ fn f1_late_repair_does_not_resurrect_forgotten_message() {
     let changes = c.stream.merge_messages(std::slice::from_ref(&late), now_ms + 9_000);
     c.commit(changes);
     let summaries = c.stream.keyed_summaries(7, None, 9);
-    assert!(a.stream.missing_keyed(&summaries).is_empty(), "{summaries:?}");
+    assert!(a.stream.missing_keyed_ids(&summaries).is_empty(), "{summaries:?}");
     // A minute later, no stale repair can still be in flight, so the replica accepts the message.
     assert!(!c.stream.merge_messages(&[late], now_ms + 60_000).is_empty());
 }
@@ -331,14 +331,14 @@ fn r24_idle_stream_is_copied_in_one_step() {
     let items = a.receive(1, 1_000, 0);
     a.settle_as(Q, items[0], SettleAction::Ack, 1);
     let idle = a.stream.idle_snapshot(1).unwrap();
-    let changes = b.stream.merge_idle(&idle, 1).unwrap();
+    let changes = b.stream.merge_idle_snapshot(&idle, 1).unwrap();
     b.commit(changes);
     b.restart(Incarnation(2), 1);
     assert!(b.stream.is_known(dot) && b.stream.next_counter(Q) > items[0].counter);
     assert_eq!(b.stream.summary(1).digest(), a.stream.summary(1).digest());
     b.send(2);
     assert_eq!(
-        b.stream.merge_idle(&idle, 1),
+        b.stream.merge_idle_snapshot(&idle, 1),
         None,
         "a stream with a message should not merge an idle snapshot"
     );

@@ -79,14 +79,16 @@ struct Cluster {
     now_ms: u64,
     last_stamp_ms: u64,
     request_count: u64,
-    /// The sends that a majority stored, and all attempted sends.
+    /// The sends that a majority stored.
     stored: BTreeSet<Dot>,
+    /// All attempted sends.
     attempted: BTreeSet<Dot>,
     leases: Vec<GrantedLease>,
-    /// The messages whose ack or purge a majority accepted, and those for which one was attempted.
+    /// The messages whose ack or purge a majority accepted.
     settled: BTreeSet<Dot>,
+    /// The messages for which an ack or purge was attempted.
     maybe_settled: BTreeSet<Dot>,
-    fences: std::collections::BTreeMap<Dot, u64>,
+    fencing_tokens: std::collections::BTreeMap<Dot, u64>,
     /// The incarnation ranges that each replica last reported. The reports may be from different
     /// times.
     incarnation_reports: [Option<IncarnationRanges>; 3],
@@ -100,7 +102,7 @@ fn select_nodes(node: Option<usize>, mask: u8) -> impl Iterator<Item = usize> {
 
 impl Cluster {
     fn new() -> Self {
-        let rules = Rules { max_failures: 2, ..rules() };
+        let rules = DeliveryRules { max_failures: 2, ..rules() };
         let nodes = (1..=3).map(NodeId);
         let replicas: Vec<TestReplica> =
             nodes.map(|node| TestReplica::on_node(node, StreamKind::Queue, rules)).collect();
@@ -116,7 +118,7 @@ impl Cluster {
             leases: Vec::new(),
             settled: BTreeSet::new(),
             maybe_settled: BTreeSet::new(),
-            fences: std::collections::BTreeMap::new(),
+            fencing_tokens: std::collections::BTreeMap::new(),
             incarnation_reports: [const { None }; 3],
             offline: None,
         }
@@ -244,7 +246,7 @@ impl Cluster {
             lease.item.position.1 == dot && lease.until_ms > now_ms && !lease.is_released
         };
         assert!(!self.leases.iter().any(is_active), "G3: {dot} has two concurrent leases");
-        let fence = self.fences.insert(dot, item.counter);
+        let fence = self.fencing_tokens.insert(dot, item.counter);
         assert!(
             fence.is_none_or(|old| old < item.counter),
             "G5: the fencing token of {dot} did not increase"
@@ -316,17 +318,20 @@ impl Cluster {
     fn repair(&mut self, node: usize, peer: usize) {
         let summary = self.replicas[peer].stream.summary(self.now_ms);
         let now_ms = self.now_ms;
-        let changes = self.replicas[node].stream.merge_settled(&summary, now_ms);
+        let changes = self.replicas[node].stream.merge_settlements(&summary, now_ms);
         self.replicas[node].commit(changes);
         let mut missing = self.replicas[node].stream.missing_messages(&summary);
         for bucket in 0..=255 {
             let summaries = self.replicas[peer].stream.keyed_summaries(bucket, None, 100);
             self.resolve_conflicts(node, &summaries);
             let now_ms = self.now_ms;
-            let changes =
-                self.replicas[node].stream.merge_keyed(summary.subscriptions, &summaries, now_ms);
+            let changes = self.replicas[node].stream.merge_keyed_summaries(
+                summary.subscriptions,
+                &summaries,
+                now_ms,
+            );
             self.replicas[node].commit(changes);
-            let ids = self.replicas[node].stream.missing_keyed(&summaries);
+            let ids = self.replicas[node].stream.missing_keyed_ids(&summaries);
             missing.merge(&ids.into_iter().map(Dot::Keyed).collect());
         }
         let rows = self.replicas[peer].messages.clone();

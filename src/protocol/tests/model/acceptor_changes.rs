@@ -51,12 +51,17 @@ struct World {
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Action {
+    /// A prepare request arrives: (proposer, acceptor).
     Prepare(u8, u8),
     Propose(u8),
+    /// An accept request arrives: (proposer, acceptor).
     Accept(u8, u8),
+    /// An acceptor copies another one's state: (to, from).
     Copy(u8, u8),
     Finish,
+    /// This acceptor switches to the second layout.
     Adopt(u8),
+    /// A node reads from the acceptors in this bitmask.
     Read(u8),
 }
 
@@ -85,7 +90,7 @@ fn acceptor((promised, last_vote): (u8, LastVote)) -> Acceptor {
     Acceptor { promised: ballot(promised), accepted }
 }
 
-fn to_raw(acceptor: &Acceptor) -> (u8, LastVote) {
+fn to_raw_state(acceptor: &Acceptor) -> (u8, LastVote) {
     let counter = |ballot: Ballot| u8::try_from(ballot.counter).unwrap();
     let to_vote = |it: &Accepted| (counter(it.ballot), it.record.generation.0[0]);
     (counter(acceptor.promised), acceptor.accepted.as_ref().map(to_vote))
@@ -143,7 +148,7 @@ impl AcceptorChange {
         let found = latest(previous.into_iter().chain(found));
         attempt.found = found.and_then(|it| to_last_vote(&it));
         attempt.promised |= 1 << node;
-        world.acceptors[node as usize] = to_raw(&acceptor);
+        world.acceptors[node as usize] = to_raw_state(&acceptor);
         Some(())
     }
 
@@ -161,7 +166,7 @@ impl AcceptorChange {
         let mut acceptor = acceptor(world.acceptors[node as usize]);
         acceptor.accept(ballot(ballot_of(proposer)), record(attempt.proposed?)).ok()?;
         attempt.accepted |= 1 << node;
-        world.acceptors[node as usize] = to_raw(&acceptor);
+        world.acceptors[node as usize] = to_raw_state(&acceptor);
         Some(())
     }
 
@@ -178,7 +183,7 @@ impl AcceptorChange {
             Some(rule) => without(rule, || local.join(&remote)),
             None => local.join(&remote),
         };
-        world.acceptors[to as usize] = to_raw(&local);
+        world.acceptors[to as usize] = to_raw_state(&local);
         world.copied_from[to as usize] |= 1 << from;
         world.is_uncertain |= !is_certain;
         Some(())
@@ -225,7 +230,7 @@ fn to_accepted((counter, author): (u8, u8)) -> Accepted {
 }
 
 fn to_last_vote(accepted: &Accepted) -> LastVote {
-    to_raw(&Acceptor { promised: Ballot::default(), accepted: Some(accepted.clone()) }).1
+    to_raw_state(&Acceptor { promised: Ballot::default(), accepted: Some(accepted.clone()) }).1
 }
 
 impl Model for AcceptorChange {

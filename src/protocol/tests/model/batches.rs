@@ -46,13 +46,15 @@ struct World {
 enum Action {
     Tick,
     Start(u8),
-    /// Sends the lease request, with all its messages, to one replica. The flag is false if the
-    /// response is lost.
+    /// Sends the lease request, with all its messages, to one replica. The fields are the request,
+    /// the replica, and whether the response arrives.
     RequestLease(u8, u8, bool),
+    /// The request stops waiting and takes the messages that a majority has granted.
     Win(u8),
     /// Tells all replicas to withdraw their grants for the messages that did not get a majority.
     /// This may happen at any time, or never.
     Withdraw(u8),
+    /// An acknowledgement arrives: (request, replica).
     Ack(u8, u8),
     Release(u8),
 }

@@ -43,7 +43,8 @@ struct World {
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Action {
-    /// The node at an address queries its seeds. The mask selects the seeds that respond.
+    /// A node queries its seeds. The fields are its address and a bitmask of the seeds that
+    /// respond.
     RunRound(u8, u8),
     /// The node restarts with the other seed list.
     Restart(u8),

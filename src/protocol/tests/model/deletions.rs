@@ -21,9 +21,9 @@ struct World {
     has_coordinator: bool,
     /// Whether the deletion has been confirmed to the client.
     is_confirmed: bool,
-    /// The replicas that stored the send. `is_late` is true if the send started after the deletion
-    /// was confirmed.
+    /// The replicas that stored the send.
     stored: u8,
+    /// Whether the send started after the deletion was confirmed.
     is_late: bool,
 }
 
@@ -152,6 +152,7 @@ enum DeletionState {
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Step {
+    /// A node counts the messages: (node, whether it found any).
     Count(usize, bool),
     Abort(usize),
     Commit(usize),

@@ -5,7 +5,7 @@
 //! of both queues run the production `Stream` code.
 
 use super::streams::{
-    EMPTY, Operation, READER, StateId, StreamStates, close, message, settle, store,
+    EMPTY, Operation, READER, StateId, StreamStates, close_gaps, message, settle, store,
 };
 use super::{assert_holds, assert_violates, is_majority};
 use stateright::{Model, Property};
@@ -16,7 +16,7 @@ use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::crdt::dot::{Dot, Origin};
 use tertulia_protocol::op::{SettleAction, SettleVote};
 use tertulia_protocol::stream::{
-    LinkProgress, Position, ReaderProgress, Stream, settled_watermarks,
+    OriginProgress, Position, ReaderProgress, Stream, settled_watermarks,
 };
 
 const REPLICAS: u8 = 3;
@@ -40,7 +40,7 @@ enum LinkOp {
     CopyStatus(u8),
     /// Returns a bitmask of the copies up to this number that were never seen.
     Gaps(u8),
-    /// Marks copies as seen.
+    /// Marks the copies in this bitmask as seen.
     Close(u8),
 }
 
@@ -93,7 +93,7 @@ impl Operation for LinkOp {
             }
             Self::Close(numbers) => {
                 let closed = (1..=MESSAGES).filter(|number| numbers >> number & 1 == 1);
-                close(
+                close_gaps(
                     stream,
                     closed.map(|number| copy_position(number).1).collect::<DotSet>(),
                     now_ms,
@@ -123,9 +123,9 @@ struct World {
     sequenced: u8,
     sources: [StateId; REPLICAS as usize],
     targets: [StateId; REPLICAS as usize],
-    /// Bitmask of the messages whose copy has been sent. `settled` is the bitmask of those that the
-    /// link has finished processing.
+    /// Bitmask of the messages whose copy has been sent.
     copied: u8,
+    /// Bitmask of the messages that the link has finished processing.
     settled: u8,
     closure: GapClosure,
 }
@@ -133,12 +133,14 @@ struct World {
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Action {
     Sequence,
-    /// A message reaches another source replica.
+    /// A message reaches another source replica: (message, replica).
     Replicate(u8, u8),
     /// The link leases a message, and either copies it or skips it.
     Evaluate(u8),
+    /// A message's copy reaches a target replica: (message, replica).
     Copy(u8, u8),
     Finish(u8),
+    /// A source replica records that the link has settled a message: (message, replica).
     Remove(u8, u8),
     QuerySource(u8),
     QueryTarget,
@@ -191,7 +193,7 @@ impl Gaps {
         let mut reports = Vec::new();
         for (index, report) in (0..).zip(closure.reports) {
             let Some((seen, first_pending)) = report else { continue };
-            let progress = LinkProgress {
+            let progress = OriginProgress {
                 max_seen: seen.into(),
                 first_pending: (first_pending > 0).then_some(u64::from(first_pending)),
             };

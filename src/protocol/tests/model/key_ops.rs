@@ -141,8 +141,8 @@ fn repair(stream: &mut Stream, remote: Inventory, third: Option<u8>, now_ms: u64
                 now_ms,
             );
         }
-        stream.merge_keyed(stream.subscriptions().fingerprint(), &summaries, now_ms);
-        if !stream.missing_keyed(&summaries).is_empty() {
+        stream.merge_keyed_summaries(stream.subscriptions().fingerprint(), &summaries, now_ms);
+        if !stream.missing_keyed_ids(&summaries).is_empty() {
             stream.merge_messages(
                 &[RepairMessage { envelope, pending, retained_from_ms: 0 }],
                 now_ms,

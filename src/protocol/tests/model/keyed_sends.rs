@@ -13,10 +13,10 @@ use stateright::{Model, Property};
 use tertulia_base::rules::Rule;
 
 const REPLICAS: u8 = 3;
-/// A tick at which the first deduplication windows are still open. `LATE` is a tick after they have
-/// expired.
-const EARLY: u8 = 1;
-const LATE: u8 = 5;
+/// A tick at which the first deduplication windows are still open.
+const EARLY_TICK: u8 = 1;
+/// A tick at which those deduplication windows have expired.
+const LATE_TICK: u8 = 5;
 
 /// The votes on a send: the replicas that stored it, the replicas that have a conflicting message,
 /// and whether any replica already knew the message.
@@ -45,12 +45,15 @@ struct World {
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Action {
     Tick,
-    /// A coordinator sends its message to a replica. The flag is false if the response is lost.
+    /// A coordinator sends its message to a replica. The fields are the coordinator, the replica,
+    /// and whether the response arrives.
     Store(u8, u8, bool),
-    /// A node picks a message and requests a lease from the given other replicas.
+    /// A node picks a message and requests a lease. The fields are the node and a bitmask of the
+    /// other replicas that it contacts.
     Receive(u8, u8),
     Ack(u8),
-    /// A replica repairs from another one. The flag is false if the third replica is offline.
+    /// A replica repairs from another one. The fields are the two replicas (to, from) and whether
+    /// the third replica is online.
     Repair(u8, u8, bool),
     Retire(u8),
 }
@@ -121,7 +124,7 @@ impl KeyedSends {
         world.receives += 1;
         if is_majority(granted) {
             // A second delivery is legal only if the first lease has expired without an acknowledgement.
-            let excluded = if world.now == EARLY { world.delivered } else { world.acked };
+            let excluded = if world.now == EARLY_TICK { world.delivered } else { world.acked };
             world.is_redelivered |= sends_in(excluded).any(|send| is_same_message(send, lease.2));
             world.delivered |= 1 << lease.2;
             world.last_lease = Some((lease, 0));
@@ -160,7 +163,7 @@ impl Model for KeyedSends {
 
     fn init_states(&self) -> Vec<World> {
         vec![World {
-            now: EARLY,
+            now: EARLY_TICK,
             replicas: [EMPTY; REPLICAS as usize],
             votes: Default::default(),
             receives: 0,
@@ -172,10 +175,10 @@ impl Model for KeyedSends {
     }
 
     fn actions(&self, world: &World, actions: &mut Vec<Action>) {
-        actions.extend((self.has_expiry && world.now == EARLY).then_some(Action::Tick));
+        actions.extend((self.has_expiry && world.now == EARLY_TICK).then_some(Action::Tick));
         for node in 0..REPLICAS {
             // Requests expire long before a key is garbage-collected [R54].
-            let is_due = |(_, send): &(u8, &SendId)| (**send == REUSE) == (world.now == LATE);
+            let is_due = |(_, send): &(u8, &SendId)| (**send == REUSE) == (world.now == LATE_TICK);
             for (coordinator, _) in (0..).zip(self.sends).filter(is_due) {
                 actions.extend([
                     Action::Store(coordinator, node, true),
@@ -199,7 +202,7 @@ impl Model for KeyedSends {
     fn next_state(&self, last: &World, action: Action) -> Option<World> {
         let mut world = last.clone();
         match action {
-            Action::Tick => world.now = LATE,
+            Action::Tick => world.now = LATE_TICK,
             Action::Store(coordinator, node, has_response) => {
                 self.store(&mut world, (coordinator, node), has_response)?
             }
@@ -259,7 +262,7 @@ impl Model for KeyedSends {
 }
 
 const NO_SEND_LOST: &str = "an acknowledged send stays on a majority until it is delivered";
-const SINGLE_CONTENT: &str = "at most one content is stored per key";
+const SINGLE_CONTENT: &str = "sends with different contents are never both stored under one key";
 const REJECTED_NOT_DELIVERED: &str = "rejected content is not delivered";
 const RETRY_IS_DUPLICATE: &str = "a retry is reported as a duplicate";
 const DELIVERED_ONCE: &str = "a send and its retries are delivered once";

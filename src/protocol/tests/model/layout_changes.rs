@@ -51,9 +51,12 @@ struct World {
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Action {
+    /// This node switches to the next layout.
     Adopt(u8),
     Start(u8),
+    /// A lease request arrives: (client, replica).
     RequestLease(u8, u8),
+    /// This client takes the lease if a majority has granted it.
     Win(u8),
     Copy(u8),
     Finish,

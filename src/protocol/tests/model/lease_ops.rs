@@ -13,16 +13,16 @@ use tertulia_protocol::stream::{Position, Stream};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum LeaseAction {
     Store(u8),
-    /// Leases up to the given number of locally ready messages to the request that this node
-    /// dispatches.
+    /// Leases locally ready messages to the request that this node dispatches. The fields are the
+    /// request number and the maximum number of messages.
     Pick(u8, usize),
     Lease(Ballot, u8),
     Settle(Ballot, u8, Settlement),
     /// Returns the messages that are leased to a request on this replica.
-    Leased(u8),
+    ListLeases(u8),
     /// Returns whether the request has a grant on this replica that the other replicas may not know
     /// about.
-    Unchecked(u8),
+    HasUncheckedGrant(u8),
     Reject(Ballot),
     Drop(Ballot),
 }
@@ -102,7 +102,7 @@ impl Operation for LeaseAction {
                 let accepted = accepted.filter(|(_, vote)| *vote == SettleVote::Accepted);
                 (to_mask(accepted.map(|(position, _)| position)), ballot.1)
             }
-            Self::Leased(request) => {
+            Self::ListLeases(request) => {
                 let leases = stream.leased_to(READER, requester(request), now_ms);
                 let counter = leases.iter().map(|attempt| attempt.counter).max();
                 (
@@ -110,7 +110,7 @@ impl Operation for LeaseAction {
                     counter.unwrap_or(0).try_into().unwrap(),
                 )
             }
-            Self::Unchecked(request) => {
+            Self::HasUncheckedGrant(request) => {
                 let unchecked = stream.unchecked_grants(u64::MAX, now_ms, usize::MAX);
                 let found = unchecked
                     .into_iter()

@@ -68,6 +68,7 @@ enum AckOutcome {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct World {
     now: u8,
+    /// For each replica, its last lease and whether it has settled the message.
     replicas: [(Option<LastLease>, bool); REPLICAS as usize],
     clients: [Client; CLIENTS as usize],
     last_counter: u8,
@@ -92,12 +93,14 @@ enum Delivery {
 enum Action {
     Tick,
     Start(u8),
+    /// A lease request arrives: (client, replica).
     RequestLease(u8, u8),
+    /// This client takes the lease if a majority has granted it.
     Win(u8),
+    /// An acknowledgement is sent: (client, replica, outcome).
     Ack(u8, u8, Delivery),
     Release(u8),
-    DeliverRelease(u8, u8),
-    /// One replica learns from another that the message is settled.
+    /// One replica learns from another that the message is settled: (to, from).
     Repair(u8, u8),
 }
 
@@ -372,7 +375,8 @@ impl Model for Leases {
 
 const ACK_IS_FINAL: &str = "an acknowledged message is not redelivered";
 const FENCE_INCREASES: &str = "the fencing token increases";
-const REJECTED_ACK_NOT_STORED: &str = "no replica stores an ack that was rejected as lease lost";
+const REJECTED_ACK_NOT_STORED: &str =
+    "no replica stores an ack that was rejected because its lease was lost";
 
 #[test]
 fn g3_g4_g7_two_clients_compete_for_one_message() {

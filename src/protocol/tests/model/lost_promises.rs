@@ -14,8 +14,9 @@ const ACCEPTORS: u8 = 3;
 /// The acceptor that loses its state.
 const FAULTY: u8 = 0;
 const PROPOSERS: u8 = 2;
-/// The ballot of the pre-existing record. `BALLOTS` holds the ballot of each proposer.
+/// The ballot of the pre-existing record.
 const INITIAL_BALLOT: u8 = 1;
+/// The ballot of each proposer.
 const BALLOTS: [u8; PROPOSERS as usize] = [3, 5];
 
 /// A ballot, and the author of the record that was accepted in it.
@@ -44,8 +45,10 @@ struct World {
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Action {
+    /// A prepare request arrives: (proposer, acceptor).
     Prepare(u8, u8),
     Propose(u8),
+    /// An accept request arrives: (proposer, acceptor).
     Accept(u8, u8),
     Abort(u8),
     LoseState,

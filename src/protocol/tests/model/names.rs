@@ -22,8 +22,10 @@ type RawRecord = (u8, u8);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 enum Message {
     Prepare(RawBallot),
+    /// A promise: (ballot, acceptor, previously accepted record).
     Promised(RawBallot, u8, Option<(RawBallot, RawRecord)>),
     Accept(RawBallot, RawRecord),
+    /// A vote: (ballot, acceptor).
     Accepted(RawBallot, u8),
 }
 
@@ -46,7 +48,8 @@ struct World {
 enum Action {
     Prepare(u8),
     Deliver(u8, Message),
-    /// Proposes a record based on the promises of all acceptors but one.
+    /// Proposes a record based on the promises of all acceptors but one. The fields are the
+    /// proposer and the acceptor that is left out.
     Propose(u8, u8),
     Learn(u8),
 }

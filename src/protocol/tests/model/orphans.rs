@@ -54,13 +54,14 @@ struct World {
 enum Action {
     Tick,
     Start(u8),
+    /// A lease request or extension arrives: (request, replica).
     Send(u8, u8),
     Win(u8),
     Abandon(u8),
+    /// A withdrawal arrives: (request, replica).
     Withdraw(u8, u8),
     Extend(u8),
-    Retry(u8, u8),
-    /// A replica queries another replica about a request.
+    /// A replica queries another one about a grant: (replica, request, other replica).
     Check(u8, u8, u8),
     Drop(u8),
 }
@@ -91,7 +92,7 @@ impl Orphans {
     }
 
     fn has_lease(&self, world: &World, node: u8, request: u8) -> bool {
-        self.run(&mut world.clone(), node, LeaseAction::Leased(request)).messages != 0
+        self.run(&mut world.clone(), node, LeaseAction::ListLeases(request)).messages != 0
     }
 
     fn start(&self, world: &mut World, request: u8, node: u8) -> Option<()> {
@@ -134,7 +135,8 @@ impl Orphans {
             return None;
         };
         let queried = [node, (node + 1) % REPLICAS];
-        let counters = queried.map(|it| self.run(world, it, LeaseAction::Leased(request)).counter);
+        let counters =
+            queried.map(|it| self.run(world, it, LeaseAction::ListLeases(request)).counter);
         let (counter, started_at) = (counters[0].max(counters[1]), world.now);
         if counter == 0 {
             return self.start(world, request, node);
@@ -146,7 +148,8 @@ impl Orphans {
     }
 
     fn check(&self, world: &mut World, node: u8, request: u8, other: u8) -> Option<()> {
-        let Approval { messages, counter } = self.run(world, node, LeaseAction::Unchecked(request));
+        let Approval { messages, counter } =
+            self.run(world, node, LeaseAction::HasUncheckedGrant(request));
         if messages == 0 || node == other || !self.checks_grants {
             return None;
         }

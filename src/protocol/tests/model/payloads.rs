@@ -40,7 +40,7 @@ enum Action {
     Store(u8),
     /// The first reader settles the message on a replica.
     Ack(u8),
-    /// One replica sends its state to another.
+    /// One replica sends its state to another: (from, to).
     Repair(u8, u8),
 }
 
@@ -180,7 +180,7 @@ fn g2_r36_dropping_payloads_by_local_set_is_safe() {
 #[test]
 fn h42_accepting_older_set_loses_message() {
     assert_violates(
-        "subscribe during a publish, accepting older sets",
+        "subscribe during a publish, accepting older subscription sets",
         Payloads(Variant::AcceptOlderSet),
         NO_PUBLISH_LOST,
     );
@@ -189,7 +189,7 @@ fn h42_accepting_older_set_loses_message() {
 #[test]
 fn f23_accepting_newer_set_loses_message() {
     assert_violates(
-        "subscribe during a publish, accepting newer sets",
+        "subscribe during a publish, accepting newer subscription sets",
         Payloads(Variant::AcceptNewerSet),
         NO_PUBLISH_LOST,
     );

@@ -143,9 +143,10 @@ impl Model for Revocations {
             Property::always(REVOCATION_HOLDS, |_, world: &World| {
                 !(world.is_confirmed && world.trusts_permission())
             }),
-            Property::sometimes("confirmed before all nodes are informed", |_, world: &World| {
-                world.is_confirmed && world.informed != 0b111
-            }),
+            Property::sometimes(
+                "the revocation is confirmed before all nodes are informed",
+                |_, world: &World| world.is_confirmed && world.informed != 0b111,
+            ),
             Property::sometimes(
                 "the permission is used during its revocation",
                 |_, world: &World| world.informed != 0 && world.trusts_permission(),

@@ -11,7 +11,7 @@ use tertulia_base::ids::{Generation, Incarnation, NodeId, RequesterId, Subscript
 use tertulia_base::rules::{Rule, without};
 use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::layout::view::ViewId;
-use tertulia_protocol::lease::Rules;
+use tertulia_protocol::lease::DeliveryRules;
 use tertulia_protocol::message::envelope::{Envelope, Header};
 use tertulia_protocol::op::{
     LeaseDot, LeaseOp, LeaseVote, OpHeader, Purpose, Reasons, SettleAction, SettleItem, SettleOp,
@@ -96,12 +96,12 @@ fn run_on<Op: Operation>(stream: &mut Stream, now: u8, op: Op) -> Op::Output {
     let output = op.run(stream, now_ms);
     // Reset the arrival count. No decision depends on it, and leaving it set would make equivalent
     // states look different to the search.
-    stream.arrivals(READER, false);
+    stream.sample_arrivals(READER, false);
     output
 }
 
 fn empty_stream() -> Stream {
-    let rules = Rules {
+    let rules = DeliveryRules {
         max_failures: 0,
         backoff_min_ms: 0,
         backoff_max_ms: 0,
@@ -119,14 +119,14 @@ pub(crate) fn message(position: Position, content: u8) -> Arc<Envelope> {
 }
 
 pub(crate) fn store(stream: &mut Stream, message: Arc<Envelope>, now_ms: u64) -> StoreVote {
-    let limits = StoreLimits { dedup_ms: TICK_MS, bytes_max: 0, keys_max: 9 };
+    let limits = StoreLimits { dedup_window_ms: TICK_MS, bytes_max: 0, keys_max: 9 };
     let op = StoreOp { header: HEADER, envelopes: vec![message], closed: DotSet::new() };
     stream.store(&op, limits, now_ms, false).unwrap().0[0]
 }
 
 /// Marks the dots in `closed` as seen, although their messages never arrived [F16].
-pub(crate) fn close(stream: &mut Stream, closed: DotSet, now_ms: u64) {
-    let limits = StoreLimits { dedup_ms: TICK_MS, bytes_max: 0, keys_max: 9 };
+pub(crate) fn close_gaps(stream: &mut Stream, closed: DotSet, now_ms: u64) {
+    let limits = StoreLimits { dedup_window_ms: TICK_MS, bytes_max: 0, keys_max: 9 };
     let op = StoreOp { header: HEADER, envelopes: Vec::new(), closed };
     stream.store(&op, limits, now_ms, false).unwrap();
 }

@@ -24,10 +24,11 @@ type RawRecord = (u8, u8);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 enum Message {
     Prepare(RawBallot),
-    /// Includes the accepted record and the highest version that the acceptor has
-    /// garbage-collected.
+    /// A promise. The fields are the ballot, the acceptor, its accepted record, and the highest
+    /// version that it has garbage-collected.
     Promised(RawBallot, u8, Option<(RawBallot, RawRecord)>, u8),
     Accept(RawBallot, RawRecord),
+    /// A vote: (ballot, acceptor).
     Accepted(RawBallot, u8),
 }
 
@@ -52,7 +53,8 @@ struct World {
 enum Action {
     Prepare(u8),
     Deliver(u8, Message),
-    /// Proposes a record based on the promises of all acceptors but one.
+    /// Proposes a record based on the promises of all acceptors but one. The fields are the
+    /// proposer and the acceptor that is left out.
     Propose(u8, u8),
     /// Asks an acceptor whether the name is free.
     QueryFree(u8),

@@ -3,7 +3,7 @@
 use crate::common::gate::{Mutant, assert_caught, assert_documented};
 use tertulia_base::rules::Rule;
 
-const TESTS: [Mutant; 8] = [
+const MUTANTS: [Mutant; 8] = [
     (Rule::RevocationsReachAllNodes, "f3_revocation_waits_for_offline_member"),
     (Rule::VersionsNeverRestart, "rules::f8_recreated_queue_has_higher_version"),
     (Rule::UnknownIsNotDeleted, "rules::f28_queue_unknown_to_acceptors_is_not_deleted"),
@@ -17,12 +17,12 @@ const TESTS: [Mutant; 8] = [
 #[test]
 fn metadata_mutants_are_caught() {
     // Run only two at a time, because each test starts three full nodes.
-    let caught = assert_caught("metadata", &TESTS, 2);
-    println!("metadata mutants: {}, caught: {caught}", TESTS.len());
-    assert_eq!(caught, TESTS.len());
+    let caught = assert_caught("metadata", &MUTANTS, 2);
+    println!("metadata mutants: {}, caught: {caught}", MUTANTS.len());
+    assert_eq!(caught, MUTANTS.len());
 }
 
 #[test]
 fn docs_list_every_rule_and_its_test() {
-    assert_documented(&TESTS, &Rule::METADATA);
+    assert_documented(&MUTANTS, &Rule::METADATA);
 }

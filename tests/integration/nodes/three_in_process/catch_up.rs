@@ -8,12 +8,12 @@ use tertulia_replication::operations::send::{NewMessage, StoreOutcome};
 async fn s2_keyed_messages_are_requested_in_bounded_batches() {
     const MESSAGES: usize = 5_000;
     let cluster = ReplicaCluster::start().await;
-    cluster.kill(2);
+    cluster.disconnect(2);
     for chunk in 0..MESSAGES / 100 {
         let message = |n: usize| keyed(&format!("k{}", chunk * 100 + n), "x");
-        cluster.send_all_at(0, (0..100).map(message).collect()).await;
+        cluster.send_batch_at(0, (0..100).map(message).collect()).await;
     }
-    cluster.revive(2).await;
+    cluster.reconnect(2).await;
     cluster.catch_up(2, 0).await;
     assert_eq!(cluster.count(2).await, MESSAGES as u64);
     // The request holds 2,048 message ids of 16 bytes each, plus the stream id.
@@ -31,7 +31,7 @@ async fn unresponsive_peer_does_not_block_repair_with_other_peers() {
     assert!(matches!(outcome, StoreOutcome::Done { copies: 2, .. }), "{outcome:?}");
     cluster.wait_for_repair_request(0, 2).await;
     // Node 2 never responds, but node 1 becomes reachable again.
-    cluster.revive(0).await;
+    cluster.reconnect(0).await;
     let has_message = async || cluster.count(0).await > 0;
     eventually("node 0 has pulled the message from node 1", Duration::from_secs(15), has_message)
         .await;

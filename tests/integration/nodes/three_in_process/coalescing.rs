@@ -15,7 +15,7 @@ async fn g1_g8_coalesced_sends_keep_senders_keys_and_outcomes() {
     let sends = (0..20).map(|user| (user, user)).chain([(10, 10), (10, 99)]);
     let send = |(user, text): (u8, u8)| {
         let message = NewMessage::new(content(&format!("user-{text}")));
-        cluster.send_by(user, NewMessage { dedup: dedup_key(user, "key"), ..message })
+        cluster.send_as_user(user, NewMessage { dedup: dedup_key(user, "key"), ..message })
     };
     let outcomes = join_all(sends.map(send)).await;
     let is_new =
@@ -79,7 +79,7 @@ async fn g19_ack_does_not_wait_for_lost_lease_in_its_batch() {
 async fn g19_send_does_not_wait_for_conflicting_send_in_its_batch() {
     let cluster = ReplicaCluster::start().await;
     let send = |user: u8| {
-        cluster.send_by(
+        cluster.send_as_user(
             user,
             NewMessage { dedup: dedup_key(user, "key"), ..NewMessage::new(content("new")) },
         )

@@ -19,21 +19,24 @@ async fn r8_replica_that_lost_grants_votes_only_after_resync() {
     let cluster = ReplicaCluster::start().await;
     let [a, b, c] = cluster.replicas_and_others().0[..] else { panic!("expected three replicas") };
     cluster.send_at(a, NewMessage::new(content("one")), true).await;
-    cluster.kill(c);
+    cluster.disconnect(c);
     assert_eq!(cluster.receive_at(a, 1, 100 * LEASE_MS).await.unwrap().len(), 1);
-    cluster.revive(c).await;
+    cluster.reconnect(c).await;
     assert_eq!(cluster.leased_count(c).await, 0, "the replica missed the lease");
     assert!(cluster.corrupt_and_unload(b, Table::Grants).await);
     cluster.receive_at(b, 1, LEASE_MS).await.unwrap();
     assert!(!cluster.resync_step(b).await, "the replica must wait before resyncing");
-    cluster.kill(a);
+    cluster.disconnect(a);
     let second = cluster.receive_at(c, 1, LEASE_MS).await.unwrap_or_default();
     assert!(second.is_empty(), "the message was leased twice");
-    cluster.revive(a).await;
-    assert!(!cluster.resync_step(b).await, "operations that it voted on may still be in flight");
+    cluster.reconnect(a).await;
+    assert!(
+        !cluster.resync_step(b).await,
+        "operations that the replica voted on may still be in flight"
+    );
     cluster.advance_time(OPERATION_TIMEOUT + Duration::from_secs(1));
     assert!(cluster.resync_step(b).await);
-    cluster.kill(a);
+    cluster.disconnect(a);
     assert!(
         cluster.receive_at(c, 1, LEASE_MS).await.unwrap().is_empty(),
         "the resynced replica should know the lease"
@@ -52,7 +55,7 @@ async fn g19_queue_stays_available_with_corrupt_row_in_any_table() {
         let delayed = NewMessage { delay_ms: 60_000, ..NewMessage::new(content("later")) };
         let keyed_message = super::keyed("k", "named");
         let plain = NewMessage::new(content("plain"));
-        cluster.send_all_at(dispatcher, vec![keyed_message, plain, delayed]).await;
+        cluster.send_batch_at(dispatcher, vec![keyed_message, plain, delayed]).await;
         // Leave one message leased and one failed.
         let first = cluster.receive_at(dispatcher, 1, LEASE_MS).await.unwrap().remove(0);
         assert_eq!(cluster.receive_at(dispatcher, 1, LEASE_MS).await.unwrap().len(), 1);
@@ -60,8 +63,8 @@ async fn g19_queue_stays_available_with_corrupt_row_in_any_table() {
         let failed = first.lease.to_settle_item(action);
         cluster.settle_at(dispatcher, failed, false).await;
         // The response may arrive before the dispatcher has written its own row.
-        let has_corrupted_rows = async || cluster.corrupt_and_unload(dispatcher, table).await;
-        eventually("the table has rows", Duration::from_secs(10), has_corrupted_rows).await;
+        let try_corrupt_rows = async || cluster.corrupt_and_unload(dispatcher, table).await;
+        eventually("the table has rows", Duration::from_secs(10), try_corrupt_rows).await;
         for node in 0..3 {
             let outcome = cluster.send_at(node, NewMessage::new(content("next")), false).await;
             assert!(
@@ -142,13 +145,13 @@ async fn g19_queue_stays_available_with_one_full_disk() {
 async fn r13_f27_corrupt_peer_does_not_confirm_empty_queue() {
     let cluster = ReplicaCluster::start().await;
     let [a, b, c] = cluster.replicas_and_others().0[..] else { panic!("expected three replicas") };
-    cluster.kill(a);
+    cluster.disconnect(a);
     cluster.send_at(b, NewMessage::new(content("one")), true).await;
-    cluster.revive(a).await;
+    cluster.reconnect(a).await;
     cluster.lose_messages(b).await;
-    cluster.kill(c);
+    cluster.disconnect(c);
     assert_eq!(cluster.receive_at(a, 1, LEASE_MS).await.err(), Some(ReceiveError::NoQuorum));
-    cluster.revive(c).await;
+    cluster.reconnect(c).await;
     assert_eq!(cluster.receive_at(a, 1, LEASE_MS).await.unwrap().len(), 1);
 }
 
@@ -171,11 +174,11 @@ async fn g19_grouped_sends_succeed_while_dispatcher_is_corrupt() {
 async fn r13_f27_corrupt_dispatcher_does_not_count_its_own_vote() {
     let cluster = ReplicaCluster::start().await;
     let [a, b, c] = cluster.replicas_and_others().0[..] else { panic!("expected three replicas") };
-    cluster.kill(b);
+    cluster.disconnect(b);
     cluster.send_at(a, NewMessage::new(content("one")), true).await;
-    cluster.revive(b).await;
+    cluster.reconnect(b).await;
     cluster.lose_messages(a).await;
-    cluster.kill(c);
+    cluster.disconnect(c);
     assert_eq!(cluster.receive_at(a, 1, LEASE_MS).await.err(), Some(ReceiveError::NoQuorum));
 }
 
@@ -185,9 +188,9 @@ async fn r13_f27_corrupt_dispatcher_does_not_count_its_own_vote() {
 async fn r2_r13_copy_from_corrupt_replica_does_not_complete_handoff() {
     let cluster = ReplicaCluster::start().await;
     let [a, b, c] = cluster.replicas_and_others().0[..] else { panic!("expected three replicas") };
-    cluster.kill(a);
+    cluster.disconnect(a);
     cluster.send_at(b, NewMessage::new(content("one")), true).await;
-    cluster.revive(a).await;
+    cluster.reconnect(a).await;
     cluster.corrupt_messages(b).await;
     assert!(!cluster.take_over(a, &[b]).await);
     assert_eq!(cluster.count(a).await, 0);
@@ -200,9 +203,9 @@ async fn r2_r13_copy_from_corrupt_replica_does_not_complete_handoff() {
 async fn r13_g18_repairing_a_queue_keeps_its_intact_messages() {
     let cluster = ReplicaCluster::start().await;
     let [a, b, c] = cluster.replicas_and_others().0[..] else { panic!("expected three replicas") };
-    cluster.kill(a);
+    cluster.disconnect(a);
     cluster.send_at(b, NewMessage::new(content("one")), true).await;
-    cluster.revive(a).await;
+    cluster.reconnect(a).await;
     cluster.corrupt_messages(c).await;
     cluster.mark_corrupt(b).await;
     cluster.resync(b).await;
@@ -219,17 +222,18 @@ async fn r13_g18_repairing_a_topic_neither_settles_nor_reopens_a_message() {
     cluster.activate_subscriptions_at(0, 1, &readers).await;
     let [a, b, c] = cluster.replicas_and_others().0[..] else { panic!("expected three replicas") };
     cluster.send_at(a, NewMessage::new(content("one")), true).await;
-    cluster.kill(b);
-    let ack = cluster.read_at(a, acked).await[0].lease.to_settle_item(SettleAction::Ack);
-    assert_eq!(cluster.settle_as(a, acked, ack).await, SettleOutcome::Done);
-    cluster.revive(b).await;
+    cluster.disconnect(b);
+    let ack =
+        cluster.receive_subscription_at(a, acked).await[0].lease.to_settle_item(SettleAction::Ack);
+    assert_eq!(cluster.settle_subscription_at(a, acked, ack).await, SettleOutcome::Done);
+    cluster.reconnect(b).await;
     assert!(cluster.lose_rows(b, Table::Pending).await > 0);
     cluster.mark_corrupt(b).await;
     cluster.resync(b).await;
     cluster.catch_up(c, b as u64).await;
-    cluster.kill(a);
-    assert!(cluster.read_at(b, acked).await.is_empty());
-    assert_eq!(cluster.read_at(b, pending).await.len(), 1);
+    cluster.disconnect(a);
+    assert!(cluster.receive_subscription_at(b, acked).await.is_empty());
+    assert_eq!(cluster.receive_subscription_at(b, pending).await.len(), 1);
 }
 
 /// Before a replica is removed, the remaining replicas verify their data. If one of them has

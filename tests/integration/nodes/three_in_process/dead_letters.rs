@@ -37,7 +37,7 @@ async fn f18_any_node_redrives_message_right_after_final_failure() {
 
 /// Sends a message and dead-letters it a day later, while node 2 is offline.
 async fn dead_letter_while_offline(cluster: &ReplicaCluster) -> MessageId {
-    cluster.kill(2);
+    cluster.disconnect(2);
     let id = id_of(&cluster.send("poison", false).await);
     cluster.advance_time(DAY);
     let lease = cluster.receive_at(0, 1, LEASE_MS).await.unwrap()[0].lease;
@@ -53,7 +53,7 @@ async fn dead_letter_while_offline(cluster: &ReplicaCluster) -> MessageId {
 async fn r29_one_repair_round_copies_message_and_dead_letter_state() {
     let cluster = ReplicaCluster::start().await;
     let id = dead_letter_while_offline(&cluster).await;
-    cluster.revive(2).await;
+    cluster.reconnect(2).await;
     cluster.catch_up(2, 0).await;
     assert_eq!(cluster.find_at(2, id).await.unwrap().state, MessageState::Dead);
 }
@@ -66,7 +66,7 @@ async fn g21_repaired_dead_letter_keeps_retention_start() {
     cluster.advance_time(DAY);
     // By the wall clock alone, the retention period would now have expired.
     cluster.step_wall_clocks(30 * DAY);
-    cluster.revive(2).await;
+    cluster.reconnect(2).await;
     cluster.catch_up(2, 0).await;
     let (replica, _, stream) = cluster.components(2);
     let cell = replica.cell(stream.generation).await.unwrap();

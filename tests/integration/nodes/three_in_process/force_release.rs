@@ -12,10 +12,10 @@ fn force_release_revokes_lease() -> bool {
     runtime.block_on(async {
         let cluster = ReplicaCluster::start().await;
         cluster.send("one", true).await;
-        cluster.kill(2);
+        cluster.disconnect(2);
         let lease = cluster.receive_at(0, 1, LEASE_MS).await.unwrap().remove(0).lease;
         cluster.lease_only_at(2, lease.position, LEASE_MS).await;
-        cluster.revive(2).await;
+        cluster.reconnect(2).await;
         let action = SettleAction::Release { outcome: ReleaseOutcome::Failed, delay_ms: Some(0) };
         for attempt in cluster.active_leases_at(2, lease.position.1).await {
             let item = SettleItem {
@@ -43,7 +43,7 @@ async fn r57_minority_lease_is_ignored_unless_unresponsive_replica_may_have_it()
     let cluster = ReplicaCluster::start().await;
     let StoreOutcome::Done { id: MessageId::At(position), .. } = cluster.send("one", true).await
     else {
-        panic!()
+        panic!("expected a stored message with a sequenced id")
     };
     cluster.lease_only_at(2, position, LEASE_MS).await;
     assert_eq!(cluster.active_leases_at(2, position.1).await, []);

@@ -3,7 +3,7 @@
 use crate::common::gate::{Mutant, assert_caught, assert_documented};
 use tertulia_base::rules::Rule;
 
-const TESTS: [Mutant; 17] = [
+const MUTANTS: [Mutant; 17] = [
     (Rule::OnlyReplicasVote, "r1_node_responding_in_place_of_member_has_no_vote"),
     (
         Rule::CorruptReplicasDoNotVote,
@@ -27,25 +27,31 @@ const TESTS: [Mutant; 17] = [
     ),
     (
         Rule::OnlyReplicasGiveEvidence,
-        "membership::r1_f15_non_replica_neither_votes_nor_gives_evidence",
+        "membership::r1_f15_non_replica_neither_votes_nor_serves_repair",
     ),
     (Rule::KeyedAckRequiresMessage, "f23_replica_missing_keyed_message_does_not_count_for_ack"),
     (Rule::KeyedReceiveIsIdempotent, "f26_keyed_receive_returns_same_lease_after_failover"),
     (Rule::AutoAckRequiresMajority, "f12_auto_ack_with_unknown_outcome_delivers_nothing"),
-    (Rule::ClosingGapsRequiresAllReplicas, "topics::f16_copy_missed_by_one_replica_is_not_a_gap"),
-    (Rule::CopyIdsDeriveFromSource, "topics::f17_copy_repeated_by_another_node_is_deduplicated"),
+    (
+        Rule::ClosingGapsRequiresAllReplicas,
+        "topics::f16_forwarded_message_missed_by_one_replica_is_not_a_gap",
+    ),
+    (
+        Rule::ForwardedIdsDeriveFromSource,
+        "topics::f17_message_forwarded_by_two_nodes_is_deduplicated",
+    ),
     (Rule::StaleRecordsAreNotUsed, "records::f20_node_does_not_use_record_older_than_request"),
     (Rule::DropUnknownStreams, "records::r40_h49_stream_without_record_stores_nothing"),
 ];
 
 #[test]
 fn coordination_mutants_are_caught() {
-    let caught = assert_caught("three_in_process", &TESTS, 4);
-    println!("coordination mutants: {}, caught: {caught}", TESTS.len());
-    assert_eq!(caught, TESTS.len());
+    let caught = assert_caught("three_in_process", &MUTANTS, 4);
+    println!("coordination mutants: {}, caught: {caught}", MUTANTS.len());
+    assert_eq!(caught, MUTANTS.len());
 }
 
 #[test]
 fn docs_list_every_rule_and_its_test() {
-    assert_documented(&TESTS, &Rule::COORDINATION);
+    assert_documented(&MUTANTS, &Rule::COORDINATION);
 }

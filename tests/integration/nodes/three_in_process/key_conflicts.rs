@@ -11,14 +11,14 @@ use tertulia_replication::operations::settle::SettleOutcome;
 /// 1, and "no" is stored only on node 2.
 async fn setup_conflict() -> ReplicaCluster {
     let cluster = ReplicaCluster::start().await;
-    cluster.kill(2);
+    cluster.disconnect(2);
     let outcome = cluster.send_at(0, keyed("k", "yes"), false).await;
     assert!(matches!(outcome, StoreOutcome::Done { copies: 2, .. }), "{outcome:?}");
-    cluster.revive(2).await;
+    cluster.reconnect(2).await;
     cluster.cut(0, 2);
     cluster.cut(1, 2);
     assert_eq!(cluster.send_at(2, keyed("k", "no"), false).await, StoreOutcome::Unknown);
-    cluster.revive(2).await;
+    cluster.reconnect(2).await;
     cluster
 }
 
@@ -26,7 +26,7 @@ async fn setup_conflict() -> ReplicaCluster {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f2_both_conflicting_messages_are_delivered_with_replica_offline() {
     let cluster = setup_conflict().await;
-    cluster.kill(0);
+    cluster.disconnect(0);
     cluster.catch_up(1, 2).await;
     cluster.catch_up(2, 1).await;
     let deliveries = cluster.receive_at(2, 9, LEASE_MS).await.unwrap();
@@ -40,7 +40,7 @@ async fn f2_both_conflicting_messages_are_delivered_with_replica_offline() {
 async fn f2_racing_sends_have_one_winner() {
     for offline in [None, Some(0), Some(1), Some(2)] {
         let cluster = ReplicaCluster::start().await;
-        offline.into_iter().for_each(|node| cluster.kill(node));
+        offline.into_iter().for_each(|node| cluster.disconnect(node));
         let nodes: Vec<usize> = (0..3).filter(|node| Some(*node) != offline).collect();
         for key in (0..10).map(|key| key.to_string()) {
             let send = |node: &usize| cluster.send_at(*node, keyed(&key, &node.to_string()), false);
@@ -58,7 +58,7 @@ async fn f2_racing_sends_have_one_winner() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f2_conflict_with_minority_message_is_retryable() {
     let cluster = ReplicaCluster::start().await;
-    cluster.kill(2);
+    cluster.disconnect(2);
     assert_eq!(cluster.send_at(2, keyed("k", "one"), false).await, StoreOutcome::Unknown);
     let retryable = StoreOutcome::NotStored(ReplicaError::Behind);
     assert_eq!(cluster.send_at(2, keyed("k", "two"), false).await, retryable);
@@ -68,9 +68,9 @@ async fn f2_conflict_with_minority_message_is_retryable() {
 async fn g7_coordinator_drops_its_copy_before_reporting_mismatch() {
     let cluster = ReplicaCluster::start().await;
     let dispatcher = cluster.replicas_and_others().0[0];
-    cluster.kill(dispatcher);
+    cluster.disconnect(dispatcher);
     id_of(&cluster.send_at((dispatcher + 1) % 3, keyed("k", "yes"), false).await);
-    cluster.revive(dispatcher).await;
+    cluster.reconnect(dispatcher).await;
     let conflicting = cluster.send_at(dispatcher, keyed("k", "no"), false).await;
     assert_eq!(conflicting, StoreOutcome::NotStored(ReplicaError::ContentConflict));
     assert_eq!(cluster.count(dispatcher).await, 0);
@@ -79,7 +79,7 @@ async fn g7_coordinator_drops_its_copy_before_reporting_mismatch() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f1_mismatch_reported_by_majority_is_final_with_replica_offline() {
     let cluster = ReplicaCluster::start().await;
-    cluster.kill(2);
+    cluster.disconnect(2);
     let outcome = cluster.send_at(0, keyed("k", "yes"), false).await;
     assert!(matches!(outcome, StoreOutcome::Done { copies: 2, .. }), "{outcome:?}");
     let conflicting = cluster.send_at(1, keyed("k", "no"), false).await;
@@ -96,7 +96,7 @@ async fn f1_repair_replaces_losing_message_with_winner() {
         "differing digests would trigger repair forever"
     );
     // Any two of the three replicas form a quorum again.
-    cluster.kill(0);
+    cluster.disconnect(0);
     let deliveries = cluster.receive_at(2, 1, LEASE_MS).await.unwrap();
     assert_eq!(deliveries[0].content, content("yes"));
     assert_eq!(
@@ -124,7 +124,7 @@ async fn r31_key_reused_after_its_window_gets_new_id() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f1_reloaded_stream_distinguishes_messages_with_same_key() {
     let cluster = ReplicaCluster::with_dedup_window(3, 1).await;
-    cluster.kill(2);
+    cluster.disconnect(2);
     cluster.send_at(0, keyed("k", "one"), false).await;
     let ack =
         cluster.receive(1, LEASE_MS).await.unwrap()[0].lease.to_settle_item(SettleAction::Ack);

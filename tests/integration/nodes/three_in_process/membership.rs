@@ -13,19 +13,19 @@ use tertulia_replication::repair::RepairResponse;
 
 const NOT_MEMBER: Response = Response::Rejected(ReplicaError::NotMember);
 
-fn dot_from(node: usize) -> Dot {
+fn dot_allocated_by(node: usize) -> Dot {
     Dot::Sequenced { node: NodeId(node as u64), incarnation: Incarnation(1), seq: 7 }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r1_f15_non_replica_neither_votes_nor_gives_evidence() {
+async fn r1_f15_non_replica_neither_votes_nor_serves_repair() {
     let cluster = ReplicaCluster::with_nodes(5).await;
     let (replicas, others) = cluster.replicas_and_others();
     let (replica, non_replica) = (replicas[0], others[0]);
     let outcome = cluster.send_at(replica, NewMessage::new(content("one")), true).await;
     assert!(matches!(outcome, StoreOutcome::Done { copies: 3, .. }), "{outcome:?}");
     assert_eq!(cluster.stats_at(non_replica).await, NOT_MEMBER);
-    assert_eq!(cluster.store_only_at(non_replica, dot_from(replica)).await, NOT_MEMBER);
+    assert_eq!(cluster.store_only_at(non_replica, dot_allocated_by(replica)).await, NOT_MEMBER);
     assert_eq!(cluster.count(non_replica).await, 0);
     // The non-replica's empty context would imply that a replica's pending messages are settled.
     let responses = cluster.repair_responses(replica, non_replica).await;
@@ -40,15 +40,15 @@ async fn r1_f15_non_replica_neither_votes_nor_gives_evidence() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r17_dot_not_allocated_by_a_replica_is_rejected() {
+async fn r17_message_id_not_allocated_by_a_replica_is_rejected() {
     let cluster = ReplicaCluster::with_nodes(5).await;
     let (replicas, others) = cluster.replicas_and_others();
-    assert_eq!(cluster.store_only_at(replicas[0], dot_from(others[0])).await, NOT_MEMBER);
+    assert_eq!(cluster.store_only_at(replicas[0], dot_allocated_by(others[0])).await, NOT_MEMBER);
     // A node that is not in any layout, such as a member whose data directory was wiped, cannot
     // have allocated the dot either.
-    assert_eq!(cluster.store_only_at(replicas[0], dot_from(99)).await, NOT_MEMBER);
+    assert_eq!(cluster.store_only_at(replicas[0], dot_allocated_by(99)).await, NOT_MEMBER);
     assert_eq!(cluster.count(replicas[0]).await, 0);
-    let response = cluster.store_only_at(replicas[0], dot_from(replicas[1])).await;
+    let response = cluster.store_only_at(replicas[0], dot_allocated_by(replicas[1])).await;
     assert_eq!(response, Response::Stored(vec![StoreVote::Stored]));
 }
 
@@ -67,7 +67,7 @@ async fn r15_r10_former_replica_drops_data_and_never_reuses_sequences() {
     assert_eq!((cluster.count(node).await, cluster.count(replicas[1]).await), (0, 2));
     assert!(
         send_one(&cluster, node).await > second,
-        "peers would mistake a reused dot for the old message"
+        "peers would mistake a reused message id for the old message"
     );
     assert_eq!(cluster.count(replicas[1]).await, 3);
 }
@@ -86,7 +86,7 @@ async fn r1_repair_does_not_pull_from_non_replica() {
     let cluster = ReplicaCluster::with_nodes(5).await;
     let (replicas, others) = cluster.replicas_and_others();
     cluster.replicate_everywhere_at(others[0]).await;
-    let outcome = cluster.store_only_at(others[0], dot_from(others[0])).await;
+    let outcome = cluster.store_only_at(others[0], dot_allocated_by(others[0])).await;
     assert_eq!(outcome, Response::Stored(vec![StoreVote::Stored]));
     cluster.start_repair();
     cluster.queue_repair(replicas[0], others[0] as u64);
@@ -137,6 +137,6 @@ async fn h58_f27_one_of_two_replicas_does_not_serve_a_listing_alone() {
     let cluster = ReplicaCluster::with_nodes(2).await;
     cluster.send("one", true).await;
     assert_eq!(cluster.browse_at(0).await, Ok(1));
-    cluster.kill(1);
+    cluster.disconnect(1);
     assert!(cluster.browse_at(0).await.is_err());
 }

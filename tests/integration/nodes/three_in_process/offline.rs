@@ -21,10 +21,10 @@ async fn setup_returning_replica() -> (ReplicaCluster, usize, usize, Vec<Deliver
     for n in 0..MISSED_COUNT {
         cluster.send_at(other, NewMessage::new(content(&n.to_string())), true).await;
     }
-    cluster.kill(returning);
+    cluster.disconnect(returning);
     let deliveries = cluster.receive_at(other, MISSED_COUNT, LEASE_MS).await.unwrap();
     assert_eq!(deliveries.len(), MISSED_COUNT);
-    cluster.revive(returning).await;
+    cluster.reconnect(returning).await;
     cluster.send_at(other, NewMessage::new(content("last")), true).await;
     (cluster, returning, other, deliveries)
 }
@@ -39,12 +39,12 @@ async fn r26_messages_leased_elsewhere_do_not_hide_later_ones() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r26_messages_settled_elsewhere_do_not_hide_later_ones() {
     let (cluster, returning, other, deliveries) = setup_returning_replica().await;
-    cluster.kill(returning);
+    cluster.disconnect(returning);
     for delivery in deliveries {
         let ack = delivery.lease.to_settle_item(SettleAction::Ack);
         assert_eq!(cluster.settle_at(other, ack, false).await, SettleOutcome::Done);
     }
-    cluster.revive(returning).await;
+    cluster.reconnect(returning).await;
     let deliveries = cluster.receive_at(returning, 1, LEASE_MS).await.unwrap();
     assert_eq!(deliveries[0].content, content("last"));
 }
@@ -54,7 +54,7 @@ async fn long_poll_rechecks_message_leased_through_another_node() {
     let (cluster, returning, _, _) = setup_returning_replica().await;
     let listener = cluster.listen_at(returning).await;
     // The lease holder may release the message without this node being notified.
-    let notified = listener.notify().notified();
+    let notified = listener.signal().notified();
     cluster.start_repair();
     tokio::time::timeout(Duration::from_secs(20), notified)
         .await
@@ -64,13 +64,13 @@ async fn long_poll_rechecks_message_leased_through_another_node() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r26_messages_delayed_elsewhere_do_not_hide_later_ones() {
     let (cluster, returning, other, deliveries) = setup_returning_replica().await;
-    cluster.kill(returning);
+    cluster.disconnect(returning);
     for delivery in deliveries {
         let (outcome, delay_ms) = (ReleaseOutcome::Requeue, Some(3_600_000));
         let release = delivery.lease.to_settle_item(SettleAction::Release { outcome, delay_ms });
         assert_eq!(cluster.settle_at(other, release, false).await, SettleOutcome::Done);
     }
-    cluster.revive(returning).await;
+    cluster.reconnect(returning).await;
     let deliveries = cluster.receive_at(returning, 1, LEASE_MS).await.unwrap();
     assert_eq!(deliveries[0].content, content("last"));
 }
@@ -87,11 +87,11 @@ async fn f10_node_discovers_missed_release() {
     send("released").await;
     let deliveries = cluster.receive_at(first, 2, 12 * 3_600_000).await.unwrap();
     cluster.check_grants(first).await;
-    cluster.kill(first);
+    cluster.disconnect(first);
     let action = SettleAction::Release { outcome: ReleaseOutcome::Requeue, delay_ms: None };
     let release = cluster.settle_at(other, deliveries[1].lease.to_settle_item(action), false).await;
     assert_eq!(release, SettleOutcome::Done);
-    cluster.revive(first).await;
+    cluster.reconnect(first).await;
     assert!(
         cluster.receive_at(first, 2, LEASE_MS).await.unwrap().is_empty(),
         "the node missed the release"

@@ -24,8 +24,8 @@ async fn f1_purge_does_not_wait_for_concurrently_collected_key() {
         }
         assert_eq!(cluster.remove_at(1, id).await, SettleOutcome::Done);
         let is_collected = async || {
-            cluster.collect_keys(1).await;
-            cluster.collect_keys(2).await;
+            cluster.gc_dedup_keys(1).await;
+            cluster.gc_dedup_keys(2).await;
             !cluster.is_known(1, dot).await && !cluster.is_known(2, dot).await
         };
         eventually("nodes 1 and 2 have collected the key", Duration::from_secs(20), is_collected)
@@ -43,9 +43,9 @@ async fn f1_purge_does_not_wait_for_concurrently_collected_key() {
 async fn r30_purge_applied_by_one_replica_is_not_reported_as_rejected() {
     let reader = tertulia_base::ids::SubscriptionId([1; 16]);
     let cluster = ReplicaCluster::with_topic().await;
-    cluster.kill(2);
+    cluster.disconnect(2);
     cluster.activate_subscriptions_at(0, 1, &[reader]).await;
-    cluster.revive(2).await;
-    cluster.kill(1);
-    assert_eq!(cluster.purge_as(0, reader).await, Ok(None));
+    cluster.reconnect(2).await;
+    cluster.disconnect(1);
+    assert_eq!(cluster.purge_subscription_at(0, reader).await, Ok(None));
 }

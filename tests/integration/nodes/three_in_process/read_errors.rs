@@ -19,7 +19,10 @@ enum Read {
 
 /// Injects `fault`, then makes the dispatcher read its only message. Returns whether the
 /// dispatcher's replica is marked corrupt, and the number of corrupt messages in it.
-async fn read_after(fault: impl AsyncFn(&ReplicaCluster, usize), read: Read) -> (bool, usize) {
+async fn read_after_fault(
+    fault: impl AsyncFn(&ReplicaCluster, usize),
+    read: Read,
+) -> (bool, usize) {
     let cluster = ReplicaCluster::start().await;
     let node = cluster.replicas_and_others().0[0];
     let (replica, maintenance, stream) = cluster.components(node);
@@ -59,10 +62,10 @@ async fn g18_failed_read_marks_replica_corrupt() {
     let mut unreported = Vec::new();
     for read in [Read::RepeatedStore, Read::ExpiryVote, Read::HeadCheck, Read::ExpirySweep] {
         let (is_corrupt, _) =
-            read_after(async |cluster, node| cluster.fail_reads(node, true), read).await;
+            read_after_fault(async |cluster, node| cluster.fail_reads(node, true), read).await;
         unreported.extend((!is_corrupt).then_some(read));
     }
-    assert!(unreported.is_empty(), "{unreported:?}");
+    assert!(unreported.is_empty(), "these reads did not report the failure: {unreported:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -70,10 +73,11 @@ async fn g18_unreadable_message_is_marked_corrupt() {
     let mut unreported = Vec::new();
     for read in [Read::ExpiryVote, Read::HeadCheck, Read::ExpirySweep] {
         let result =
-            read_after(async |cluster, node| cluster.corrupt_messages(node).await, read).await;
+            read_after_fault(async |cluster, node| cluster.corrupt_messages(node).await, read)
+                .await;
         unreported.extend((result != (false, 1)).then_some(read));
     }
-    assert!(unreported.is_empty(), "{unreported:?}");
+    assert!(unreported.is_empty(), "these reads did not report the corruption: {unreported:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -18,9 +18,9 @@ async fn f20_node_does_not_use_record_older_than_request() {
     for node in &replicas[1..] {
         cluster.bump_record_at(*node).await;
     }
-    let outcome = cluster.send_as_of(others[0], 2, "one").await;
+    let outcome = cluster.send_with_record_version(others[0], 2, "one").await;
     assert!(matches!(outcome, StoreOutcome::Done { .. }), "{outcome:?}");
-    let outcome = cluster.send_as_of(others[0], 1, "two").await;
+    let outcome = cluster.send_with_record_version(others[0], 1, "two").await;
     assert_eq!(
         outcome,
         StoreOutcome::NotStored(ReplicaError::Sealed),
@@ -33,6 +33,6 @@ async fn f20_node_does_not_use_record_older_than_request() {
 async fn r40_h49_stream_without_record_stores_nothing() {
     let cluster = ReplicaCluster::start().await;
     let dot = Dot::Sequenced { node: NodeId(2), incarnation: Incarnation(1), seq: 1 };
-    let result = cluster.store_unknown_at(0, dot).await;
+    let result = cluster.store_to_unknown_stream_at(0, dot).await;
     assert_eq!(result, (Response::Rejected(ReplicaError::Sealed), 0));
 }

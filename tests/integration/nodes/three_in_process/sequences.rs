@@ -36,9 +36,9 @@ async fn f16_fully_settled_incarnations_are_pruned() {
     };
     add_incarnations(2..=9).await;
     assert_eq!(cluster.origin_counts().await, [8; 3]);
-    cluster.kill(2);
+    cluster.disconnect(2);
     assert_eq!(cluster.prune_incarnations_at(0).await, None, "one replica is unreachable");
-    cluster.revive(2).await;
+    cluster.reconnect(2).await;
     cluster.prune_incarnations_at(0).await.unwrap();
     assert_eq!(cluster.origin_counts().await, [1; 3]);
     // Only one replica has a message from the next incarnation.
@@ -90,9 +90,9 @@ async fn r13_browse_marks_corrupt_message_for_repair() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f27_browse_through_returning_replica_is_complete_or_fails() {
     let cluster = ReplicaCluster::start().await;
-    cluster.kill(2);
+    cluster.disconnect(2);
     cluster.send("one", false).await;
     assert!(cluster.browse_at(2).await.is_err());
-    cluster.revive(2).await;
+    cluster.reconnect(2).await;
     assert_eq!(cluster.browse_at(2).await, Ok(1));
 }

@@ -11,13 +11,13 @@ async fn f11_late_repair_preserves_remaining_delay() {
     let cluster = ReplicaCluster::start().await;
     let delay_ms = 12 * 3_600_000;
     let message = NewMessage { delay_ms, ..NewMessage::new(content("later")) };
-    cluster.kill(2);
+    cluster.disconnect(2);
     let outcome = cluster.send_at(0, message, false).await;
     assert!(matches!(outcome, StoreOutcome::Done { copies: 2, .. }), "{outcome:?}");
-    cluster.revive(2).await;
+    cluster.reconnect(2).await;
     cluster.advance_time(11 * HOUR);
     cluster.catch_up(2, 0).await;
-    cluster.kill(1);
+    cluster.disconnect(1);
     cluster.advance_time(HOUR / 2);
     assert!(
         cluster.receive_at(2, 1, LEASE_MS).await.unwrap().is_empty(),

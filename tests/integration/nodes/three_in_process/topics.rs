@@ -18,35 +18,39 @@ const NEW: SubscriptionId = SubscriptionId([2; 16]);
 async fn r36_keyed_publish_reaches_subscription_unknown_to_coordinator() {
     let cluster = ReplicaCluster::with_topic().await;
     cluster.activate_subscriptions_at(0, 1, &[OLD]).await;
-    cluster.kill(0);
+    cluster.disconnect(0);
     cluster.activate_subscriptions_at(1, 2, &[OLD, NEW]).await;
-    cluster.revive(0).await;
+    cluster.reconnect(0).await;
     cluster.coordinate_at(0, keyed("k", "one")).await;
     for (node, peer) in [(0, 1), (1, 0), (2, 0)] {
         cluster.catch_up(node, peer).await;
     }
-    for delivery in cluster.read_at(1, OLD).await {
+    for delivery in cluster.receive_subscription_at(1, OLD).await {
         let ack = delivery.lease.to_settle_item(SettleAction::Ack);
-        assert_eq!(cluster.settle_as(1, OLD, ack).await, SettleOutcome::Done);
+        assert_eq!(cluster.settle_subscription_at(1, OLD, ack).await, SettleOutcome::Done);
     }
     let outcome = cluster.send_at(1, keyed("k", "one"), false).await;
     assert!(matches!(outcome, StoreOutcome::Done { .. }), "{outcome:?}");
-    assert_eq!(cluster.read_at(2, NEW).await.len(), 1, "NEW existed before the first attempt");
+    assert_eq!(
+        cluster.receive_subscription_at(2, NEW).await.len(),
+        1,
+        "NEW existed before the first attempt"
+    );
 }
 
 /// Node 0 forwards a message, but the forwarded copy reaches no other replica. They learn of it
 /// only after another node has forwarded the same message.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f17_copy_repeated_by_another_node_is_deduplicated() {
+async fn f17_message_forwarded_by_two_nodes_is_deduplicated() {
     let cluster = ReplicaCluster::start().await;
     cluster.send("one", true).await;
-    cluster.kill(0);
-    assert!(cluster.forward_at(0).await.is_err(), "no majority has the copy");
+    cluster.disconnect(0);
+    assert!(cluster.forward_at(0).await.is_err(), "the forwarded message did not reach a majority");
     // Node 0's local write may complete after the outcome is known.
     let has_both = async || cluster.count(0).await == 2;
     eventually("node 0 has the message and its copy", Duration::from_secs(20), has_both).await;
     assert_eq!(cluster.forward_at(1).await, Ok(1));
-    cluster.revive(0).await;
+    cluster.reconnect(0).await;
     for (node, peer) in [(0, 1), (1, 0), (2, 0)] {
         cluster.catch_up(node, peer).await;
     }
@@ -55,18 +59,18 @@ async fn f17_copy_repeated_by_another_node_is_deduplicated() {
 
 /// Two messages are forwarded, and each forwarded copy is missed by a different replica.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f16_copy_missed_by_one_replica_is_not_a_gap() {
+async fn f16_forwarded_message_missed_by_one_replica_is_not_a_gap() {
     let cluster = ReplicaCluster::start().await;
     let (replicas, _) = cluster.replicas_and_others();
     let [first, node, last] = replicas[..] else { panic!("{replicas:?}") };
     for offline in [first, last] {
-        cluster.kill(offline);
+        cluster.disconnect(offline);
         cluster.send_at(node, NewMessage::new(content("one")), false).await;
         assert_eq!(cluster.forward_at(node).await, Ok(1));
-        cluster.revive(offline).await;
+        cluster.reconnect(offline).await;
     }
     let copies = [cluster.count(first).await, cluster.count(node).await, cluster.count(last).await];
-    assert_eq!(copies, [1, 2, 1], "each offline replica should miss one copy");
+    assert_eq!(copies, [1, 2, 1], "each offline replica should miss one forwarded message");
     cluster.close_gaps_at(node).await;
     for (node, peer) in [(first, node), (last, node), (node, first), (node, last)] {
         cluster.catch_up(node, peer as u64).await;
@@ -77,10 +81,10 @@ async fn f16_copy_missed_by_one_replica_is_not_a_gap() {
 /// The link forwards every second message. Unless the gaps are closed, the target would have to
 /// track the sequence number of each forwarded message separately.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f16_gaps_between_copies_are_closed() {
+async fn f16_gaps_between_forwarded_messages_are_closed() {
     let cluster = ReplicaCluster::start().await;
     let messages = (0..40).map(|n| NewMessage::new(content(&n.to_string()))).collect();
-    cluster.send_all_at(0, messages).await;
+    cluster.send_batch_at(0, messages).await;
     for (n, delivery) in cluster.receive(40, LEASE_MS).await.unwrap().into_iter().enumerate() {
         let action = if n % 2 == 0 { SettleAction::Ack } else { SettleAction::Withdraw };
         assert_eq!(
@@ -92,22 +96,22 @@ async fn f16_gaps_between_copies_are_closed() {
     // Gaps are closed when the next messages are forwarded. Only the open range after the last
     // forwarded message remains.
     let mut forwarded = 20;
-    let are_gaps_closed = async || {
+    let forward_and_check_gaps = async || {
         cluster.send("more", false).await;
         forwarded += cluster.forward_at(0).await.unwrap();
         cluster.forwarded_gap_counts().await == [1, 1, 1]
     };
-    eventually("the gaps are closed", Duration::from_secs(20), are_gaps_closed).await;
+    eventually("the gaps are closed", Duration::from_secs(20), forward_and_check_gaps).await;
     assert_eq!(cluster.receive(10 * forwarded, 5_000).await.unwrap().len(), forwarded);
 }
 
 /// The target must remember a forwarded message while any replica of the source is unreachable.
 /// That replica may still have the message pending, and could forward it again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f17_copy_is_forgotten_once_it_cannot_be_repeated() {
+async fn f17_forwarded_message_is_forgotten_once_it_cannot_be_repeated() {
     let cluster = ReplicaCluster::start().await;
     cluster.send_at(0, keyed("k", "one"), true).await;
-    assert_eq!(cluster.forward_some_at(0, |_| true).await, Ok(1));
+    assert_eq!(cluster.forward_matching_at(0, |_| true).await, Ok(1));
     let copy = cluster.receive(10, 1_000).await.unwrap().remove(0);
     let dot = copy.header.dot;
     assert_eq!(
@@ -123,16 +127,17 @@ async fn f17_copy_is_forgotten_once_it_cannot_be_repeated() {
         }
         is_settled_everywhere
     };
-    eventually("the copy is settled on every replica", Duration::from_secs(20), is_settled).await;
-    let is_collected_after = async |seconds| {
+    eventually("the message is settled on every replica", Duration::from_secs(20), is_settled)
+        .await;
+    let advance_and_collect = async |seconds| {
         cluster.advance_time(Duration::from_secs(seconds));
-        cluster.collect_keys(0).await;
+        cluster.gc_dedup_keys(0).await;
         !cluster.is_known(0, dot).await
     };
-    assert!(!is_collected_after(50).await, "the copy is too recent");
-    assert!(!is_collected_after(20).await, "an in-flight copy may still arrive");
-    cluster.kill(2);
-    assert!(!is_collected_after(40).await, "one replica is unreachable");
-    cluster.revive(2).await;
-    assert!(is_collected_after(1).await);
+    assert!(!advance_and_collect(50).await, "the forwarded message is too recent to be forgotten");
+    assert!(!advance_and_collect(20).await, "a duplicate may still be in flight");
+    cluster.disconnect(2);
+    assert!(!advance_and_collect(40).await, "one replica is unreachable");
+    cluster.reconnect(2).await;
+    assert!(advance_and_collect(1).await);
 }

@@ -2,10 +2,10 @@
 
 use super::{Cluster, STREAM};
 use crate::common::eventually::eventually;
-use crate::common::fault_disk::{FaultDisk, SMALL_STORE, files_of};
+use crate::common::fault_disk::{FaultDisk, SMALL_STORE, split_image};
 use crate::common::node_cluster::Cluster as BaseCluster;
 use crate::common::replica_cluster::{content, put_queue};
-use crate::common::rows::{offsets_of, stored_rows};
+use crate::common::rows::{find_row_offsets, stored_rows};
 use crate::common::single_node::{LOCALHOST, PASSWORD};
 use std::ops::Bound;
 use std::sync::Arc;
@@ -23,17 +23,17 @@ use tertulia_replication::repair::ScrubSettings;
 use tertulia_security::{DataKey, Keys};
 use tertulia_store::{Store, Table};
 
-const MESSAGES: usize = 10;
+const MESSAGE_COUNT: usize = 10;
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Starts a cluster of `count` nodes, each of which stores all messages of the queue.
-async fn with_messages(count: usize) -> Cluster {
+async fn start_with_messages(count: usize) -> Cluster {
     let inner = BaseCluster::with_nodes(count).await;
     let keys = Keys::derive(&inner.secret(), &Settings::default().cluster.name);
     let wrapped_key = keys.wrap(STREAM, &DataKey::generate(&SystemRng), &SystemRng);
     put_queue(inner.node(0).registers(), STREAM, &wrapped_key, 600).await;
     let cluster = Cluster { inner, wrapped_key };
-    for n in 0..MESSAGES {
+    for n in 0..MESSAGE_COUNT {
         cluster.send(0, &format!("message {n}"), true).await;
     }
     cluster
@@ -43,13 +43,13 @@ async fn with_messages(count: usize) -> Cluster {
 /// hits the value, and -1 hits the last key of the page.
 fn flip_bit(disk: &FaultDisk, table: Table, shift: isize) {
     let image = disk.image();
-    for offset in offsets_of(&image, &stored_rows(&image, table)[0]) {
+    for offset in find_row_offsets(&image, &stored_rows(&image, table)[0]) {
         disk.flip(offset.checked_add_signed(shift).unwrap(), 1);
     }
 }
 
 /// Corrupts a page on a node and makes the node read it.
-async fn lose_page(cluster: &mut Cluster, node: usize, table: Table) {
+async fn corrupt_page_and_read(cluster: &mut Cluster, node: usize, table: Table) {
     cluster.stop_node(node).await;
     flip_bit(&cluster.disks[node], table, -1);
     cluster.start_node(node).await;
@@ -62,14 +62,14 @@ async fn lose_page(cluster: &mut Cluster, node: usize, table: Table) {
 /// and propagate that to its peers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r8_g18_queue_with_lost_page_is_resynced() {
-    let mut cluster = with_messages(3).await;
-    lose_page(&mut cluster, 2, Table::Sizes).await;
+    let mut cluster = start_with_messages(3).await;
+    corrupt_page_and_read(&mut cluster, 2, Table::Sizes).await;
     assert_resynced(cluster).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r8_g18_queue_with_lost_page_is_resynced_after_startup_rebuild() {
-    let mut cluster = with_messages(3).await;
+    let mut cluster = start_with_messages(3).await;
     cluster.stop_node(2).await;
     flip_bit(&cluster.disks[2], Table::Sizes, -1);
     let store = Store::open(Arc::new(cluster.disks[2].clone()), &SMALL_STORE).unwrap();
@@ -90,15 +90,15 @@ async fn assert_resynced(mut cluster: Cluster) {
     .await;
     cluster.clocks[2].advance_ms(2 * OPERATION_TIMEOUT.as_millis() as u64);
     eventually("the queue is resynced", WAIT_TIMEOUT, async || replica.is_healthy(STREAM)).await;
-    assert_eq!(replica.loaded_message_count(STREAM), Some(MESSAGES as u64));
+    assert_eq!(replica.loaded_message_count(STREAM), Some(MESSAGE_COUNT as u64));
     cluster.stop_node(0).await;
-    assert_eq!(cluster.receive(cluster.node(2)).await.unwrap().len(), MESSAGES);
+    assert_eq!(cluster.receive(cluster.node(2)).await.unwrap().len(), MESSAGE_COUNT);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r8_single_node_with_lost_page_serves_intact_data() {
-    let mut cluster = with_messages(1).await;
-    lose_page(&mut cluster, 0, Table::Sizes).await;
+    let mut cluster = start_with_messages(1).await;
+    corrupt_page_and_read(&mut cluster, 0, Table::Sizes).await;
     cluster.stop_node(0).await;
     flip_bit(&cluster.disks[0], Table::Records, -1);
     cluster.start_node(0).await;
@@ -109,12 +109,12 @@ async fn r8_single_node_with_lost_page_serves_intact_data() {
     .await;
     assert!(coordinator.health().had_corrupt_metadata);
     cluster.send(0, "later", true).await;
-    assert_eq!(cluster.receive_up_to(cluster.node(0), 20).await.unwrap().len(), MESSAGES + 1);
+    assert_eq!(cluster.receive_up_to(cluster.node(0), 20).await.unwrap().len(), MESSAGE_COUNT + 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r8_member_that_lost_votes_does_not_vote_again() {
-    let mut cluster = with_messages(3).await;
+    let mut cluster = start_with_messages(3).await;
     cluster.stop_node(2).await;
     flip_bit(&cluster.disks[2], Table::Acceptors, -1);
     let result =
@@ -124,7 +124,7 @@ async fn r8_member_that_lost_votes_does_not_vote_again() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r2_g1_drain_repairs_latent_corruption_before_intact_replica_leaves() {
-    let mut cluster = with_messages(2).await;
+    let mut cluster = start_with_messages(2).await;
     cluster.stop_node(0).await;
     flip_bit(&cluster.disks[0], Table::Messages, 0);
     cluster.start_node(0).await;
@@ -142,14 +142,14 @@ async fn r2_g1_drain_repairs_latent_corruption_before_intact_replica_leaves() {
     let layouts = cluster.node(0).replication().coordinator.layouts().clone();
     eventually("the drain completes", WAIT_TIMEOUT, async || layouts.is_single_node()).await;
     cluster.stop_node(1).await;
-    assert_eq!(cluster.receive(cluster.node(0)).await.unwrap().len(), MESSAGES);
+    assert_eq!(cluster.receive(cluster.node(0)).await.unwrap().len(), MESSAGE_COUNT);
 }
 
 /// A single node must repair its votes at startup. A node that joins later needs all of them, and
 /// by then the old member can no longer repair a vote on its own.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r8_single_node_rewrites_corrupt_and_lost_votes_at_startup() {
-    let mut cluster = with_messages(1).await;
+    let mut cluster = start_with_messages(1).await;
     for shift in [0, -1] {
         cluster.stop_node(0).await;
         let votes = |disk: &FaultDisk| stored_rows(&disk.image(), Table::Acceptors).len();
@@ -163,21 +163,21 @@ async fn r8_single_node_rewrites_corrupt_and_lost_votes_at_startup() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn g18_scrubber_repairs_unread_message() {
-    let mut cluster = with_messages(3).await;
+    let mut cluster = start_with_messages(3).await;
     cluster.stop_node(2).await;
     flip_bit(&cluster.disks[2], Table::Messages, 0);
     cluster.start_node(2).await;
     let intact = || stored_rows(&cluster.disks[2].image(), Table::Messages).len();
-    assert_eq!(intact(), MESSAGES - 1);
+    assert_eq!(intact(), MESSAGE_COUNT - 1);
     assert_eq!(cluster.node(2).replication().repairer.scrub_all(ScrubSettings::default()).await, 0);
-    eventually("the message is repaired", WAIT_TIMEOUT, async || intact() == MESSAGES).await;
+    eventually("the message is repaired", WAIT_TIMEOUT, async || intact() == MESSAGE_COUNT).await;
 }
 
 /// A scrub reads the tables one after another, so it can see messages that are newer than the
 /// context it has read. It must not report them as corruption.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn g19_scrubbing_busy_queue_finds_no_corruption() {
-    let cluster = with_messages(1).await;
+    let cluster = start_with_messages(1).await;
     // Reading the timers of these messages takes long enough for sends to interleave.
     let delayed = NewMessage { delay_ms: 600_000, ..NewMessage::new(content("later")) };
     let sender = Sender { id: UserId([1; 16]), name: "alice".into() };
@@ -200,7 +200,7 @@ async fn g19_scrubbing_busy_queue_finds_no_corruption() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn g18_scrubber_finds_corruption_under_cached_page() {
-    let mut cluster = with_messages(3).await;
+    let mut cluster = start_with_messages(3).await;
     // A restart moves the rows from the journal into the tables.
     cluster.stop_node(2).await;
     cluster.start_node(2).await;
@@ -215,11 +215,11 @@ async fn g18_scrubber_finds_corruption_under_cached_page() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn g18_single_node_survives_temporarily_unreadable_page() {
-    let mut cluster = with_messages(1).await;
+    let mut cluster = start_with_messages(1).await;
     cluster.stop_node(0).await;
     let (disk, image) = (cluster.disks[0].clone(), cluster.disks[0].image());
     let row = &stored_rows(&image, Table::Sizes)[0];
-    for offset in offsets_of(files_of(&image)[0], row) {
+    for offset in find_row_offsets(split_image(&image)[0], row) {
         disk.fail_table_reads_at(offset as u64);
     }
     cluster.start_node(0).await;
@@ -236,12 +236,12 @@ async fn g18_single_node_survives_temporarily_unreadable_page() {
     disk.clear_bad_sectors();
     eventually("the queue is healthy again", WAIT_TIMEOUT, async || replica.is_healthy(STREAM))
         .await;
-    assert_eq!(cluster.receive(cluster.node(0)).await.unwrap().len(), MESSAGES);
+    assert_eq!(cluster.receive(cluster.node(0)).await.unwrap().len(), MESSAGE_COUNT);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn g18_single_node_delivers_temporarily_unreadable_messages() {
-    let cluster = with_messages(1).await;
+    let cluster = start_with_messages(1).await;
     let node = cluster.node(0);
     // This drops the cached payloads.
     node.replication().coordinator.replica().forget(STREAM);
@@ -249,9 +249,9 @@ async fn g18_single_node_delivers_temporarily_unreadable_messages() {
     let corrupt_count = || cell.decide(|stream| stream.corrupt_count());
     cluster.disks[0].fail_journal_reads(true);
     assert!(cluster.receive(node).await.unwrap_or_default().is_empty());
-    assert_eq!(corrupt_count(), MESSAGES);
+    assert_eq!(corrupt_count(), MESSAGE_COUNT);
     cluster.disks[0].fail_journal_reads(false);
     eventually("the messages are readable again", WAIT_TIMEOUT, async || corrupt_count() == 0)
         .await;
-    assert_eq!(cluster.receive(node).await.unwrap().len(), MESSAGES);
+    assert_eq!(cluster.receive(node).await.unwrap().len(), MESSAGE_COUNT);
 }

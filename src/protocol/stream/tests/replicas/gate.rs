@@ -117,7 +117,7 @@ fn h13_context_without_payload() {
     let now_ms = cluster.now_ms;
     // C merges A's summary and crashes before it fetches the payloads.
     let summary = cluster.replicas[0].stream.summary(now_ms);
-    let changes = cluster.replicas[2].stream.merge_settled(&summary, now_ms);
+    let changes = cluster.replicas[2].stream.merge_settlements(&summary, now_ms);
     cluster.replicas[2].commit(changes);
     cluster.repair(0, 2);
     cluster.repair(1, 2);
@@ -176,7 +176,7 @@ fn h16_key_forgotten_too_early() {
     let position = cluster.first_position(0);
     cluster.lease(0, Purpose::Deliver, position, A | B, 0);
     cluster.settle(0, 0, A | B);
-    cluster.now_ms += 5 * LIMITS.dedup_ms;
+    cluster.now_ms += 5 * LIMITS.dedup_window_ms;
     cluster.retire_keys(0);
     cluster.retire_keys(1);
     cluster.now_ms += 30 * LEASE_MS;
@@ -212,7 +212,7 @@ fn h48_send_races_with_seal() {
     let mut cluster = Cluster::new();
     for n in [0, 1] {
         let seal = Seal { record_version: 1, scope: SealScope::Sends, name: "q".into() };
-        let changes = cluster.replicas[n].stream.close(seal);
+        let changes = cluster.replicas[n].stream.apply_seal(seal);
         cluster.replicas[n].commit(changes);
     }
     let dot = cluster.replicas[2].stream.next_dot(0);
@@ -459,7 +459,7 @@ fn h33_expiry_of_leased_message() {
 fn h29_dispatcher_lacks_oldest_message() {
     let mut cluster = Cluster::new();
     for replica in &mut cluster.replicas {
-        let rules = Rules { is_grouped: true, ..replica.rules };
+        let rules = DeliveryRules { is_grouped: true, ..replica.rules };
         *replica = TestReplica::on_node(replica.node, StreamKind::Queue, rules);
     }
     for (seq, mask) in [(0, A | C), (1, A | B | C)] {
@@ -504,7 +504,7 @@ fn panic_message(run: impl FnOnce()) -> Option<String> {
     let panic = catch_unwind(AssertUnwindSafe(run)).err()?;
     let text = panic.downcast_ref::<String>().cloned();
     text.or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned()))
-        .or(Some("?".into()))
+        .or(Some("a panic without a message".into()))
 }
 
 #[test]

@@ -29,7 +29,7 @@ impl Cluster {
     }
 
     /// Returns a cluster in which replica `n` has stored `messages[n]`.
-    fn with_race(messages: [&Arc<Envelope>; 3]) -> Self {
+    fn with_competing_sends(messages: [&Arc<Envelope>; 3]) -> Self {
         let mut cluster = Self { now_ms: 990, ..Self::new() };
         for (n, message) in messages.into_iter().enumerate() {
             cluster.try_store(message, 1 << n);
@@ -58,7 +58,7 @@ pub(super) fn h39_key_reused_while_replica_offline() {
     cluster.try_store(&first, 0b111);
     cluster.deliver(&first, 0b111);
     cluster.settle(0, 0, 0b111);
-    cluster.now_ms += 2 * LIMITS.dedup_ms;
+    cluster.now_ms += 2 * LIMITS.dedup_window_ms;
     let second = keyed_envelope(7, 1, cluster.now_ms);
     assert!(cluster.try_store(&second, 0b011));
     cluster.repair_all();
@@ -87,7 +87,7 @@ fn r31_key_is_free_after_window_even_if_message_is_pending() {
 #[test]
 fn r31_window_starts_at_first_attempt_on_all_replicas() {
     let (first, retry) = (keyed_envelope(7, 1, 10), keyed_envelope(7, 1, 900));
-    let mut cluster = Cluster::with_race([&first, &retry, &retry]);
+    let mut cluster = Cluster::with_competing_sends([&first, &retry, &retry]);
     cluster.repair_all();
     assert!(cluster.try_store(&keyed_envelope(7, 2, 1_010), 0b110));
 }
@@ -97,7 +97,7 @@ fn f2_minority_message_yields_to_majority() {
     // The loser has either different content or the same content in the next period.
     for loser in [keyed_envelope(7, 2, 980), keyed_envelope(7, 1, 1_005)] {
         let winner = keyed_envelope(7, 1, 990);
-        let mut cluster = Cluster::with_race([&winner, &winner, &loser]);
+        let mut cluster = Cluster::with_competing_sends([&winner, &winner, &loser]);
         cluster.repair_all();
         assert_eq!((cluster.pending_mask(&winner), cluster.pending_mask(&loser)), (0b111, 0));
         assert!(!cluster.try_store(&loser, 0b111));
@@ -123,7 +123,7 @@ fn f2_third_replica_breaks_tie() {
 fn f2_undecidable_conflict_delivers_both_messages() {
     let (first, second) = (keyed_envelope(7, 1, 980), keyed_envelope(7, 2, 990));
     let mut cluster =
-        Cluster { offline: Some(2), ..Cluster::with_race([&first, &second, &second]) };
+        Cluster { offline: Some(2), ..Cluster::with_competing_sends([&first, &second, &second]) };
     cluster.repair(0, 1);
     cluster.repair(1, 0);
     cluster.deliver(&first, 0b011);
@@ -136,7 +136,7 @@ fn f2_undecidable_conflict_delivers_both_messages() {
 #[test]
 fn f2_three_way_conflict_does_not_stall() {
     let sends = [1, 2, 3].map(|content| keyed_envelope(7, content, 990));
-    let mut cluster = Cluster::with_race(sends.each_ref());
+    let mut cluster = Cluster::with_competing_sends(sends.each_ref());
     cluster.repair_all();
     assert!(sends.iter().any(|send| cluster.pending_mask(send) == 0b111));
     cluster.converge();
@@ -146,7 +146,7 @@ fn f2_three_way_conflict_does_not_stall() {
 fn g8_retry_in_next_period_is_delivered_once_with_replica_offline() {
     for is_delivered in [false, true] {
         let (first, retry) = (keyed_envelope(7, 1, 990), keyed_envelope(7, 1, 1_005));
-        let mut cluster = Cluster::with_race([&first, &retry, &retry]);
+        let mut cluster = Cluster::with_competing_sends([&first, &retry, &retry]);
         if is_delivered {
             cluster.deliver(&retry, 0b110);
         }
@@ -163,10 +163,10 @@ fn g8_retry_in_next_period_is_delivered_once_with_replica_offline() {
 #[test]
 fn f1_conflict_winner_is_remembered_while_loser_is_pending() {
     let (winner, loser) = (keyed_envelope(7, 1, 990), keyed_envelope(7, 1, 1_005));
-    let mut cluster = Cluster::with_race([&winner, &winner, &loser]);
+    let mut cluster = Cluster::with_competing_sends([&winner, &winner, &loser]);
     cluster.deliver(&winner, 0b011);
     cluster.settle(0, 0, 0b011);
-    cluster.now_ms += 9 * LIMITS.dedup_ms;
+    cluster.now_ms += 9 * LIMITS.dedup_window_ms;
     (0..3).for_each(|n| cluster.retire_keys(n));
     cluster.repair_all();
     assert_eq!(cluster.pending_mask(&loser), 0);
@@ -175,7 +175,7 @@ fn f1_conflict_winner_is_remembered_while_loser_is_pending() {
 #[test]
 fn r11_replica_with_conflicting_content_does_not_grant_lease() {
     let (winner, loser) = (keyed_envelope(7, 1, 990), keyed_envelope(7, 2, 990));
-    let mut cluster = Cluster::with_race([&loser, &winner, &winner]);
+    let mut cluster = Cluster::with_competing_sends([&loser, &winner, &winner]);
     cluster.deliver(&loser, 0b111);
     assert!(cluster.leases.is_empty());
     assert_eq!(cluster.pending_mask(&loser), 0b001);

@@ -48,7 +48,7 @@ fn r58_new_replica_rejects_ack_of_lease_before_move() {
     let (mut new, now_ms) =
         (TestReplica::on_node(NodeId(4), StreamKind::Queue, rules()), cluster.now_ms);
     let idle = cluster.replicas[0].stream.idle_snapshot(now_ms).unwrap();
-    let changes = new.stream.merge_idle(&idle, now_ms).unwrap();
+    let changes = new.stream.merge_idle_snapshot(&idle, now_ms).unwrap();
     new.commit(changes);
     new.restart(Incarnation(2), now_ms);
     assert_eq!(

@@ -65,7 +65,11 @@ fn b5_withdrawn_grant_does_not_block_ack_of_active_lease() {
             request_lease(&mut cluster, position, 2, if reaches_c { &[0, 1, 2] } else { &[0, 1] });
         settle_on(&mut cluster, y, SettleAction::Withdraw, &[0, 1, 2]);
         cluster.apply(Step::Restart { node: 2 });
-        assert_eq!(settle_on(&mut cluster, x, SettleAction::Ack, &[1, 2]), MAJORITY, "{reaches_c}");
+        assert_eq!(
+            settle_on(&mut cluster, x, SettleAction::Ack, &[1, 2]),
+            MAJORITY,
+            "reaches_c: {reaches_c}"
+        );
     }
 }
 
@@ -92,7 +96,7 @@ fn b5_withdrawal_restores_previous_lease() {
     cluster.apply(Step::Restart { node: 2 });
     assert!(
         settle_on(&mut cluster, x, SettleAction::Ack, &[0, 2]) < MAJORITY,
-        "another consumer has leased the message since"
+        "another consumer has since leased the message"
     );
     let failures = cluster.replicas[2].stream.failures(Q, position.1, cluster.now_ms);
     assert_eq!(failures, (0, 1), "that consumer's failure should still count");
@@ -119,7 +123,7 @@ fn r49_copied_lease_survives_withdrawal_of_local_grant() {
         assert_eq!(
             cluster.lease_at(2, &lease_op(z)),
             LeaseVote::AlreadyLeased,
-            "restarts: {should_restart}"
+            "should_restart: {should_restart}"
         );
     }
 }
