@@ -200,7 +200,7 @@ def main():
         if not count:
             continue
         with Sandbox(options.binary) as sandbox:
-            node = sandbox.node(LOG__LEVEL="warn").time_startup()
+            node = sandbox.node(LOG__LEVEL="warn").start()
             report("memory at startup", rss_mib(node)[0], "MiB")
             measure(node, options)
     print(json.dumps(results))

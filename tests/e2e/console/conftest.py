@@ -2,7 +2,7 @@
 
 import pytest
 
-from .helpers import Api, Ui
+from .helpers import ApiClient, ConsoleTab
 
 FAILED_STEP = pytest.StashKey[str]()
 OPEN_TABS = pytest.StashKey[list]()
@@ -36,7 +36,7 @@ def cluster(open_sandbox):
 @pytest.fixture(scope="package")
 def api(cluster):
     """An API client for the administrator, who is registered through the console by the first tests."""
-    return Api(cluster.nodes[0], "alice")
+    return ApiClient(cluster.nodes[0], "alice")
 
 
 @pytest.fixture(scope="package")
@@ -52,7 +52,7 @@ def open_tab(pytestconfig, browser, node_modules, cluster, seen_errors):
     tabs = pytestconfig.stash[OPEN_TABS] = []
 
     def open_tab(index=0, **options):
-        tabs.append(Ui(browser, cluster.nodes[index], pytestconfig.option, axe, seen_errors, **options))
+        tabs.append(ConsoleTab(browser, cluster.nodes[index], pytestconfig.option, axe, seen_errors, **options))
         return tabs[-1]
     yield open_tab
     for tab in tabs:
@@ -60,7 +60,7 @@ def open_tab(pytestconfig, browser, node_modules, cluster, seen_errors):
 
 
 @pytest.fixture(scope="package")
-def ui(open_tab):
+def admin_tab(open_tab):
     """The administrator's tab, which stays open from one test to the next."""
     return open_tab(keep_open=True)
 

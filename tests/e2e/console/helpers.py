@@ -9,26 +9,27 @@ from playwright.sync_api import Error, expect
 
 from harness import PASSWORD, ROOT, wait_until
 
-FILES = ROOT / "src/api/console"
+CONSOLE_DIR = ROOT / "src/api/console"
 WAIT_SECONDS = 90
-POLICY = ("default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; connect-src 'self'; "
-          "base-uri 'none'; form-action 'none'; frame-ancestors 'none'")
-WIDE, NARROW = {"width": 1280, "height": 860}, {"width": 390, "height": 844}
+CONTENT_SECURITY_POLICY = ("default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; "
+                           "connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'")
+WIDE_VIEWPORT, NARROW_VIEWPORT = {"width": 1280, "height": 860}, {"width": 390, "height": 844}
 XSS_PAYLOAD = '<img src=x onerror="window.hacked=1">'
-INVALID = "One or more values are invalid."
-RETRYABLE = re.compile("Not has_all replicas are available|The broker is overloaded|Another layout change must finish")
+VALIDATION_ERROR = "One or more values are invalid."
+RETRYABLE_ERROR = re.compile(
+    "Not enough replicas are available|The broker is overloaded|Another layout change must finish")
 
 until = functools.partial(wait_until, timeout=WAIT_SECONDS, interval=0.1)
 
 
 def bundle(group):
     """Concatenates the files listed in a constant in console.rs, the same way the server does."""
-    listed = re.search(rf"const {group}:.*?}}", FILES.with_suffix(".rs").read_text(), re.S)[0]
-    text = "".join((FILES / name).read_text() for name in re.findall(r'"(.*?)"', listed))
+    listed = re.search(rf"const {group}:.*?}}", CONSOLE_DIR.with_suffix(".rs").read_text(), re.S)[0]
+    text = "".join((CONSOLE_DIR / name).read_text() for name in re.findall(r'"(.*?)"', listed))
     return re.sub(r"^import (?!.*\./vendor/).*\n", "", text, flags=re.M)
 
 
-class Api:
+class ApiClient:
     """An API client for setting up test data and verifying the effects of UI actions."""
 
     def __init__(self, node, name, register=False):
@@ -59,13 +60,14 @@ class Api:
         found = []
 
         def has_all():
-            deerrors = {"max_messages": min(100, count - len(found)), "wait_seconds": 5, "lease_seconds": 3600}
-            found.extend(self("POST", f"{source}/leases", deerrors | options)["messages"])
+            defaults = {"max_messages": min(100, count - len(found)), "wait_seconds": 5, "lease_seconds": 3600}
+            found.extend(self("POST", f"{source}/leases", defaults | options)["messages"])
             return len(found) == count
         until(f"{count} messages of {source}", has_all)
         return found
 
-    def fail(self, source, count, reason, outcome="poison"):
+    def fail_messages(self, source, count, reason, outcome="poison"):
+        """Leases `count` messages and releases them with the given outcome and reason."""
         release = [{"receipt": it["receipt"], "outcome": outcome, "reason": reason} for it in self.lease(source, count)]
         self("POST", f"{source}/settlements", {"release": release})
 
@@ -74,18 +76,18 @@ class Api:
         until(f"{source} has {counts}", lambda: counts.items() <= self("GET", source)["stats"].items())
 
 
-class Ui:
+class ConsoleTab:
     """A browser tab with the console. Records page errors, CSP violations and requests to other hosts."""
 
     def __init__(self, browser, node, options, axe, seen_errors, locale="en-GB", keep_open=False):
         self.origin, self.options, self.axe, self.errors = node.url, options, axe, []
         self.seen_errors, self.keep_open = seen_errors, keep_open
         self.last_invalid_response = None
-        self.context = browser.new_context(ignore_https_errors=True, viewport=WIDE, locale=locale)
+        self.context = browser.new_context(ignore_https_errors=True, viewport=WIDE_VIEWPORT, locale=locale)
         expect.set_options(timeout=WAIT_SECONDS * 1000)
         self.context.set_default_timeout(WAIT_SECONDS * 1000)
         if options.console_from_disk:
-            self.context.route(re.compile(r"^https://[^/]+/(console/.*)?$"), self.from_disk)
+            self.context.route(re.compile(r"^https://[^/]+/(console/.*)?$"), self.serve_from_disk)
         self.page = page = self.context.new_page()
         self.main, self.dialog = page.locator("main"), page.locator("dialog[open]").last
         page.on("pageerror", lambda error: self.errors.append(f"the page threw: {error}"))
@@ -94,15 +96,15 @@ class Ui:
         page.on("response", self.on_response)
 
     @staticmethod
-    def from_disk(route):
+    def serve_from_disk(route):
         name = urlsplit(route.request.url).path.removeprefix("/console").lstrip("/") or "index.html"
         spec = {"all.js": ("MODULES", "text/javascript"), "all.css": ("STYLES", "text/css")}.get(name)
-        file = {"body": bundle(spec[0]), "content_type": spec[1]} if spec else {"path": FILES / name}
+        file = {"body": bundle(spec[0]), "content_type": spec[1]} if spec else {"path": CONSOLE_DIR / name}
         if name == "all.js":
             # Only the node can fill in the settings table.
             served = re.search(r"(?m)^const SETTING_TABLES = .*", route.fetch().text())[0]
             file["body"] = re.sub(r"(?m)^const SETTING_TABLES = .*", lambda _: served, file["body"])
-        route.fulfill(**file, headers={"content-security-policy": POLICY})
+        route.fulfill(**file, headers={"content-security-policy": CONTENT_SECURITY_POLICY})
 
     def on_console(self, line):
         # The browser logs each error response of the API; the tests check those themselves.
@@ -163,7 +165,7 @@ class Ui:
     def click_link(self, name):
         self.main.get_by_role("link", name=name, exact=True).first.click()
 
-    def tab(self, name):
+    def select_tab(self, name):
         link = self.page.locator("nav.tabs").get_by_role("link", name=name)
         link.click()
         expect(link).to_have_attribute("aria-current", "page")
@@ -192,7 +194,7 @@ class Ui:
         done = self.page.locator(".notice").filter(has_text=message)
 
         def is_done():
-            self.dismiss()
+            self.dismiss_notice()
             self.press(name)
             return self.wait_for_result(done)
         until(name, is_done)
@@ -207,11 +209,11 @@ class Ui:
         return not errors
 
     def is_retryable(self, error_text):
-        if INVALID in error_text:
+        if VALIDATION_ERROR in error_text:
             # A node that was just killed can briefly still be considered reachable.
             field_errors = self.last_invalid_response.json().get("errors", [])
             return any(error["code"] == "node-reachable" for error in field_errors)
-        return bool(RETRYABLE.search(error_text))
+        return bool(RETRYABLE_ERROR.search(error_text))
 
     def expect_list(self, text=None, rows=None):
         """Refreshes a message list until it matches. The list loads only once, possibly from a lagging replica."""
@@ -226,7 +228,7 @@ class Ui:
                 return self.press("Refresh")
         until(f"a list with {text or rows}", is_listed)
 
-    def dismiss(self):
+    def dismiss_notice(self):
         self.page.evaluate("document.querySelector('.notice button')?.click()")
 
     def submit_expecting_error(self, name, message):
@@ -261,11 +263,11 @@ class Ui:
         expect(page.locator(".loading")).to_have_count(0)
         if not page.evaluate("'axe' in window"):
             page.evaluate(self.axe)
-        for size, scheme in ((NARROW, "dark"), (WIDE, "light")):
+        for size, scheme in ((NARROW_VIEWPORT, "dark"), (WIDE_VIEWPORT, "light")):
             page.set_viewport_size(size)
             page.emulate_media(color_scheme=scheme)
-            self.dismiss()
-            found = page.evaluate(AUDIT)
+            self.dismiss_notice()
+            found = page.evaluate(AUDIT_SCRIPT)
             self.screenshot(f"{name}-{size['width']}")
             assert not found, f"{name}, {scheme}, {size['width']} pixels: {found}"
         injected = page.evaluate("window.hacked || document.querySelector('img[src=x]')")
@@ -279,7 +281,7 @@ class Ui:
 
 # axe reads the page in several steps, so a refresh during a run can cause false positives.
 # Violations count only if a second run also finds some.
-AUDIT = """async () => {
+AUDIT_SCRIPT = """async () => {
   const run = async () => (await axe.run({ resultTypes: ["violations"], preload: false })).violations
     .map(({ id, nodes }) => `${id}: ${nodes[0].html.slice(0, 200)} ${nodes[0].failureSummary}`);
   const found = (await run()).length ? await run() : [];

@@ -7,75 +7,75 @@ from playwright.sync_api import expect
 
 from harness import PASSWORD
 
-from .helpers import Api, until
+from .helpers import ApiClient, until
 
 
-def test_users(ui, api):
-    ui.go("access", "Users and API keys")
-    ui.open_dialog("New user", {"Username": "alice", "Password": PASSWORD})
-    ui.submit_expecting_error("Create", "This name is already in use.")
-    ui.fill({"Username": "bob"})
-    ui.submit("Create", "Created user bob.")
-    ui.expect_title("bob")
-    ui.open_dialog("Edit quotas", {"Queues and topics": 1, "Messages": 5000})
-    ui.submit("Save", "Saved.")
-    ui.expect_text("0 of 5,000")
-    ui.audit("user")
+def test_users(admin_tab, api):
+    admin_tab.go("access", "Users and API keys")
+    admin_tab.open_dialog("New user", {"Username": "alice", "Password": PASSWORD})
+    admin_tab.submit_expecting_error("Create", "This name is already in use.")
+    admin_tab.fill({"Username": "bob"})
+    admin_tab.submit("Create", "Created user bob.")
+    admin_tab.expect_title("bob")
+    admin_tab.open_dialog("Edit quotas", {"Queues and topics": 1, "Messages": 5000})
+    admin_tab.submit("Save", "Saved.")
+    admin_tab.expect_text("0 of 5,000")
+    admin_tab.audit("user")
 
-    carol = Api(api.node, "carol", register=True)
+    carol = ApiClient(api.node, "carol", register=True)
     carol("PUT", "queues/carols", {})
-    ui.go("access/users", "Users and API keys")
-    ui.expect_text("carol")
-    ui.audit("users")
-    ui.fill({"Search by username prefix": "ca"})
-    expect(ui.rows()).to_have_count(1)
-    ui.click_link("carol")
-    ui.open_dialog("Change password", {"New password": "another long phrase"})
-    ui.submit("Save", "Saved.")
+    admin_tab.go("access/users", "Users and API keys")
+    admin_tab.expect_text("carol")
+    admin_tab.audit("users")
+    admin_tab.fill({"Search by username prefix": "ca"})
+    expect(admin_tab.rows()).to_have_count(1)
+    admin_tab.click_link("carol")
+    admin_tab.open_dialog("Change password", {"New password": "another long phrase"})
+    admin_tab.submit("Save", "Saved.")
     until("the session is revoked", lambda: carol.status("users/me") == 401)
-    ui.open_dialog("Change role")
-    ui.check("Administrator")
-    ui.check("Disabled")
-    ui.submit("Save", "Saved.")
-    ui.expect_text("Administrator", "Disabled")
-    ui.open_dialog("Delete user")
-    ui.submit_expecting_error("Delete", "still owns")
-    ui.audit("user-delete")
-    ui.check("Transfer them to")
-    ui.fill({"New owner": "bob"})
+    admin_tab.open_dialog("Change role")
+    admin_tab.check("Administrator")
+    admin_tab.check("Disabled")
+    admin_tab.submit("Save", "Saved.")
+    admin_tab.expect_text("Administrator", "Disabled")
+    admin_tab.open_dialog("Delete user")
+    admin_tab.submit_expecting_error("Delete", "still owns")
+    admin_tab.audit("user-delete")
+    admin_tab.check("Transfer them to")
+    admin_tab.fill({"New owner": "bob"})
     api("PATCH", "users/bob", {"quotas": {"queues": 2}})
-    ui.submit("Delete", "Deleted carol.")
+    admin_tab.submit("Delete", "Deleted carol.")
     until("bob owns the queue", lambda: api("GET", "queues/carols")["owner"] == "bob")
-    ui.expect_title("Users and API keys")
-    ui.go("access/users/carol", "carol")
-    ui.expect_error("User not found.")
-    ui.go("access/users/me", "alice")
+    admin_tab.expect_title("Users and API keys")
+    admin_tab.go("access/users/carol", "carol")
+    admin_tab.expect_error("User not found.")
+    admin_tab.go("access/users/me", "alice")
 
 
-def test_grants(ui, api):
-    ui.go("queues/orders/access", "orders")
-    ui.open_dialog("Grant permissions", {"Username": "unknown"})
-    ui.submit_expecting_error("Save", "Select at least one permission.")
-    ui.check("Send messages")
-    ui.submit_expecting_error("Save", "User not found.")
-    ui.audit("grant")
-    ui.fill({"Username": "bob"})
-    ui.submit("Save", "Saved.")
-    ui.open_dialog("Edit: bob")
-    ui.check("View messages")
-    ui.submit("Save", "Saved.")
-    expect(ui.row("bob")).to_contain_text("Browse")
+def test_grants(admin_tab, api):
+    admin_tab.go("queues/orders/access", "orders")
+    admin_tab.open_dialog("Grant permissions", {"Username": "unknown"})
+    admin_tab.submit_expecting_error("Save", "Select at least one permission.")
+    admin_tab.check("Send messages")
+    admin_tab.submit_expecting_error("Save", "User not found.")
+    admin_tab.audit("grant")
+    admin_tab.fill({"Username": "bob"})
+    admin_tab.submit("Save", "Saved.")
+    admin_tab.open_dialog("Edit: bob")
+    admin_tab.check("View messages")
+    admin_tab.submit("Save", "Saved.")
+    expect(admin_tab.row("bob")).to_contain_text("Browse")
     permissions = api("GET", "queues/orders/grants")["items"][0]["permissions"]
     assert sorted(permissions) == ["browse", "send"], f"bob has {permissions}"
-    ui.audit("queue-access")
-    ui.go("topics/news/access", "news")
-    ui.open_dialog("Grant permissions", {"Username": "*"})
-    ui.check("Create subscriptions")
-    ui.submit("Save", "Saved.")
-    ui.expect_text("All users")
+    admin_tab.audit("queue-access")
+    admin_tab.go("topics/news/access", "news")
+    admin_tab.open_dialog("Grant permissions", {"Username": "*"})
+    admin_tab.check("Create subscriptions")
+    admin_tab.submit("Save", "Saved.")
+    admin_tab.expect_text("All users")
 
 
-def test_user_with_limited_permissions(ui, open_tab, api):
+def test_user_with_limited_permissions(admin_tab, open_tab, api):
     """Bob sees only the actions he is permitted to use, and gets an error once his permissions are revoked."""
     bob = open_tab()
     bob.go("queues/orders/messages", "Sign in")
@@ -84,7 +84,7 @@ def test_user_with_limited_permissions(ui, open_tab, api):
     expect(bob.rows().first).to_be_visible()
     expect(bob.main.get_by_role("checkbox")).to_have_count(0)
     bob.expect_absent("Pause", "Move all", "Access")
-    bob.tab("Settings")
+    bob.select_tab("Settings")
     bob.expect_absent("Edit settings", "Purge", "Delete queue")
     bob.go("topics/news", "news")
     expect(bob.button("New subscription")).to_be_visible()
@@ -107,9 +107,9 @@ def test_user_with_limited_permissions(ui, open_tab, api):
 
     bob.click_link("orders")
     bob.open_dialog("Send message", {"Body": "too late"})
-    ui.go("queues/orders/access", "orders")
-    ui.open_dialog("Revoke: bob")
-    ui.submit("Revoke", "Permissions revoked.")
+    admin_tab.go("queues/orders/access", "orders")
+    admin_tab.open_dialog("Revoke: bob")
+    admin_tab.submit("Revoke", "Permissions revoked.")
     bob.submit_expecting_error("Send", "You do not have permission")
     bob.close_dialog("Cancel")
     bob.expect_error("You do not have permission")
@@ -124,34 +124,34 @@ def test_user_with_limited_permissions(ui, open_tab, api):
     bob.expect_error("Your session is no longer valid.")
 
 
-def test_api_keys_and_sessions(ui, api):
-    ui.go("access/keys", "Users and API keys")
-    ui.open_dialog("New API key", {"Name": "checkout 1", "Expires in (days)": 30})
-    ui.submit_expecting_error("Create", "Select either specific scopes")
-    ui.check("Send messages to a queue")
-    ui.audit("key-new")
-    ui.press("Create")
-    secret = ui.page.locator(".secret").inner_text()
-    ui.context.grant_permissions(["clipboard-read", "clipboard-write"])
-    ui.page.bring_to_front()
-    ui.press("Copy")
-    ui.expect_text("Copied.")
-    ui.audit("key-secret")
-    ui.close_dialog("Done")
+def test_api_keys_and_sessions(admin_tab, api):
+    admin_tab.go("access/keys", "Users and API keys")
+    admin_tab.open_dialog("New API key", {"Name": "checkout 1", "Expires in (days)": 30})
+    admin_tab.submit_expecting_error("Create", "Select either specific scopes")
+    admin_tab.check("Send messages to a queue")
+    admin_tab.audit("key-new")
+    admin_tab.press("Create")
+    secret = admin_tab.page.locator(".secret").inner_text()
+    admin_tab.context.grant_permissions(["clipboard-read", "clipboard-write"])
+    admin_tab.page.bring_to_front()
+    admin_tab.press("Copy")
+    admin_tab.expect_text("Copied.")
+    admin_tab.audit("key-secret")
+    admin_tab.close_dialog("Done")
     assert api.status("queues/orders", secret) == 200, "the key does not work"
     assert api.status("queues/orders/messages", secret) == 403, "the key exceeds its scopes"
-    ui.expect_text("checkout 1")
-    ui.audit("keys")
-    ui.open_dialog("Revoke: checkout 1")
-    ui.submit("Revoke", "API key revoked.")
+    admin_tab.expect_text("checkout 1")
+    admin_tab.audit("keys")
+    admin_tab.open_dialog("Revoke: checkout 1")
+    admin_tab.submit("Revoke", "API key revoked.")
     until("the key is rejected", lambda: api.status("queues/orders", secret) == 401)
 
     other = api("POST", "sessions", {"username": "alice", "password": PASSWORD})
-    ui.tab("Sessions")
-    ui.expect_text("Current session")
-    ui.audit("sessions")
-    ui.open_dialog(f"Revoke session: {other['session_id']}")
-    ui.submit("Revoke session", "Session revoked.")
+    admin_tab.select_tab("Sessions")
+    admin_tab.expect_text("Current session")
+    admin_tab.audit("sessions")
+    admin_tab.open_dialog(f"Revoke session: {other['session_id']}")
+    admin_tab.submit("Revoke session", "Session revoked.")
     until("the session is rejected", lambda: api.status("users/me", other["token"]) == 401)
 
 
@@ -179,14 +179,14 @@ CROSS_SITE_ATTACKS = """async (origin) => {
 }"""
 
 
-def test_another_site_cannot_use_the_session(ui, api):
-    assert ui.context.cookies() == [], "the console has set a cookie"
-    assert "tts_" not in ui.page.evaluate("JSON.stringify(localStorage)"), "the token outlives the tab"
+def test_another_site_cannot_use_the_session(admin_tab, api):
+    assert admin_tab.context.cookies() == [], "the console has set a cookie"
+    assert "tts_" not in admin_tab.page.evaluate("JSON.stringify(localStorage)"), "the token outlives the tab"
     server = http.server.ThreadingHTTPServer(("127.0.0.1", 0), OtherSite)
     threading.Thread(target=server.serve_forever, daemon=True).start()
-    page = ui.context.new_page()
+    page = admin_tab.context.new_page()
     page.goto(f"http://localhost:{server.server_port}/")
-    found = page.evaluate(CROSS_SITE_ATTACKS, ui.origin)
+    found = page.evaluate(CROSS_SITE_ATTACKS, admin_tab.origin)
     assert found == {"read": False, "stored": 0}, f"another site got {found}"
     assert page.frames[1].locator("#console").count() == 0, "another site can frame the console"
     bodies = [it.get("body") for it in api("GET", "queues/orders/messages?include=body")["items"]]

@@ -6,64 +6,64 @@ from playwright.sync_api import expect
 
 from harness import PASSWORD
 
-from .helpers import Api, until
+from .helpers import ApiClient, until
 
 
-def test_stale_messages(ui, api):
+def test_stale_messages(admin_tab, api):
     """A message is modified or removed after the page has listed it."""
     api("PUT", "queues/stale", {})
     api.send("queues/stale", ["soon"])
-    ui.go("queues/stale/messages", "stale")
-    ui.expect_list(rows=1)
+    admin_tab.go("queues/stale/messages", "stale")
+    admin_tab.expect_list(rows=1)
     listed = api("GET", "queues/stale/messages?include=body")["items"][0]
     message = f"queues/stale/messages/{listed['id']}"
     # Mock the message as still delayed, because a real delay would race with the clicks.
-    ui.page.route(f"**/v1/{message}", lambda route: route.fulfill(json=listed | {"state": "delayed"}), times=1)
-    ui.open_dialog("soon")
-    ui.open_dialog("Reschedule", {"Deliver in (seconds)": 60})
-    ui.submit_expecting_error("Reschedule", "The message is no longer delayed.")
-    ui.close_dialog("Cancel")
-    ui.close_dialog()
+    admin_tab.page.route(f"**/v1/{message}", lambda route: route.fulfill(json=listed | {"state": "delayed"}), times=1)
+    admin_tab.open_dialog("soon")
+    admin_tab.open_dialog("Reschedule", {"Deliver in (seconds)": 60})
+    admin_tab.submit_expecting_error("Reschedule", "The message is no longer delayed.")
+    admin_tab.close_dialog("Cancel")
+    admin_tab.close_dialog()
     api.lease("queues/stale", 1, auto_ack=True)
     until("the message is gone", lambda: api.status(message) == 404)
-    ui.open_dialog("soon")
-    ui.expect_error("This message is no longer available.")
-    ui.audit("message-gone")
-    ui.close_dialog()
+    admin_tab.open_dialog("soon")
+    admin_tab.expect_error("This message is no longer available.")
+    admin_tab.audit("message-gone")
+    admin_tab.close_dialog()
 
 
-def test_stale_subscription(ui, api):
+def test_stale_subscription(admin_tab, api):
     """A subscription is recreated with a target queue, so it has no messages to show or purge."""
     feed = "topics/news/subscriptions/feed"
     api("PUT", feed, {})
-    ui.go(f"{feed}/settings", "feed")
-    ui.open_dialog("Purge")
+    admin_tab.go(f"{feed}/settings", "feed")
+    admin_tab.open_dialog("Purge")
     api("DELETE", feed)
     until("the name is free", lambda: api.client.request("PUT", f"/v1/{feed}", {"deliver_to": "stale"}).status < 300)
-    ui.submit_expecting_error("Purge", "This subscription delivers to a queue.")
-    ui.close_dialog("Cancel")
-    ui.expect_text("Delete subscription")
-    ui.expect_absent("Purge", "Messages", "Consumers", "Dead letters")
-    ui.tab("Summary")
-    ui.audit("subscription-linked")
+    admin_tab.submit_expecting_error("Purge", "This subscription delivers to a queue.")
+    admin_tab.close_dialog("Cancel")
+    admin_tab.expect_text("Delete subscription")
+    admin_tab.expect_absent("Purge", "Messages", "Consumers", "Dead letters")
+    admin_tab.select_tab("Summary")
+    admin_tab.audit("subscription-linked")
     api("DELETE", feed)
 
 
-def test_stale_credentials(ui, api):
+def test_stale_credentials(admin_tab, api):
     key = api("POST", "api-keys", {"name": "stale"})
     session = api("POST", "sessions", {"username": "alice", "password": PASSWORD})["session_id"]
-    for tab, button, name, path, message in (
+    for tab_id, button, name, path, message in (
             ("keys", "Revoke", "stale", f"api-keys/{key['api_key_id']}", "This API key no longer exists."),
             ("sessions", "Revoke session", session, f"sessions/{session}", "already expired or been revoked")):
-        ui.go(f"access/{tab}", "Users and API keys")
-        ui.open_dialog(f"{button}: {name}")
+        admin_tab.go(f"access/{tab_id}", "Users and API keys")
+        admin_tab.open_dialog(f"{button}: {name}")
         api("DELETE", path)
-        ui.submit_expecting_error(button, message)
-        ui.close_dialog("Cancel")
+        admin_tab.submit_expecting_error(button, message)
+        admin_tab.close_dialog("Cancel")
 
 
 def test_stale_role(tab, api):
-    erin = Api(api.node, "erin", register=True)
+    erin = ApiClient(api.node, "erin", register=True)
     api("PATCH", "users/erin", {"roles": ["admin"]})
     api("PUT", "queues/stale/grants/erin", {"permissions": ["manage"]})
     tab.use_session(erin, "queues/stale/settings", "stale")
@@ -95,25 +95,25 @@ def test_broken_proxy(tab, api):
 
 def test_spanish(open_tab, api):
     """A Spanish locale selects Spanish, and the longer strings fit. Language and theme persist across reloads."""
-    ui = open_tab(1, locale="es-ES")
-    ui.go("", "Iniciar sesión")
-    ui.use_session(api, title="Resumen")
-    ui.expect_text("Con más mensajes pendientes")
-    ui.audit("es-overview")
+    tab = open_tab(1, locale="es-ES")
+    tab.go("", "Iniciar sesión")
+    tab.use_session(api, title="Resumen")
+    tab.expect_text("Con más mensajes pendientes")
+    tab.audit("es-overview")
     for address, title, text in (
             ("queues", "Colas", "orders"), ("queues/orders/messages", "orders", "no afecta a su entrega"),
             ("queues/failed/dead", "failed", "Reenviar todos"), ("cluster", "Clúster", "Tareas en segundo plano")):
-        ui.go(address, title)
-        ui.expect_text(text)
-        ui.audit(f"es-{address.split('/')[-1]}")
-    ui.go("queues/nowhere", "nowhere")
-    ui.expect_error("No se encontró la cola.")
-    ui.page.get_by_label("Tema").select_option("dark")
-    ui.page.get_by_label("Idioma").select_option("en")
-    ui.page.reload()
-    ui.expect_error("Queue not found.")
-    expect(ui.page.locator("html")).to_have_attribute("lang", "en")
-    expect(ui.page.locator("html")).to_have_css("color-scheme", "dark")
+        tab.go(address, title)
+        tab.expect_text(text)
+        tab.audit(f"es-{address.split('/')[-1]}")
+    tab.go("queues/nowhere", "nowhere")
+    tab.expect_error("No se encontró la cola.")
+    tab.page.get_by_label("Tema").select_option("dark")
+    tab.page.get_by_label("Idioma").select_option("en")
+    tab.page.reload()
+    tab.expect_error("Queue not found.")
+    expect(tab.page.locator("html")).to_have_attribute("lang", "en")
+    expect(tab.page.locator("html")).to_have_css("color-scheme", "dark")
 
 
 def test_health_warnings(tab, api):
@@ -140,7 +140,7 @@ def test_health_warnings(tab, api):
 
 def test_rate_limit(tab, api):
     """Loading a page takes several concurrent requests, which exceeds this user's rate limit."""
-    throttled = Api(api.node, "throttled", register=True)
+    throttled = ApiClient(api.node, "throttled", register=True)
     tab.use_session(throttled)
     api("PATCH", "users/throttled", {"quotas": {"requests_per_second": 1}})
     tab.expect_error("Too many requests.")

@@ -10,7 +10,7 @@ from playwright.sync_api import expect
 
 from harness import PASSWORD, ROOT, run_concurrently
 
-from .helpers import FILES, WIDE, Api, until
+from .helpers import CONSOLE_DIR, WIDE_VIEWPORT, ApiClient, until
 
 THREADS = 16
 # API error codes that have no message in the console, with the reason why the console never receives them.
@@ -29,15 +29,15 @@ UNREACHABLE_CODES = {
 }
 
 
-def open_layout_change(ui, name, node):
+def open_layout_change(tab, name, node):
     """Opens the dialog for a layout change and waits for its dry-run preview."""
     def has_preview():
-        ui.open_dialog(f"{name}: 127.0.0.1:{node.port}")
-        preview = ui.dialog.get_by_text("Expected impact")
+        tab.open_dialog(f"{name}: 127.0.0.1:{node.port}")
+        preview = tab.dialog.get_by_text("Expected impact")
         # Right after a node starts or fails, its liveness may not be known yet.
-        rejection = ui.dialog.get_by_text("This change is not possible right now.")
-        is_possible = ui.wait_for_result(preview.or_(rejection)) and preview.count()
-        return is_possible or ui.close_dialog("Cancel")
+        rejection = tab.dialog.get_by_text("This change is not possible right now.")
+        is_possible = tab.wait_for_result(preview.or_(rejection)) and preview.count()
+        return is_possible or tab.close_dialog("Cancel")
     until(name, has_preview)
 
 
@@ -48,44 +48,44 @@ def wait_for_layout(api, members):
     until(f"the cluster has {members} members", is_stable)
 
 
-def check_concurrent_changes(ui, api, frozen):
+def check_concurrent_changes(tab, api, frozen):
     """A layout change is blocked by a frozen node, and an exclusion is rejected until that change completes."""
     members = api("GET", "cluster")["members"]
     node = next(it["node"] for it in members if it["address"].endswith(f":{frozen.port}"))
     frozen.process.send_signal(signal.SIGSTOP)
     try:
         api("POST", "cluster/layout/changes", {"kind": "set_weight", "node": node, "weight": 3})
-        ui.expect_text("Layout change in progress", "slots replicated")
-        expect(ui.main.locator(".note").filter(has_text="Waiting for").last).to_contain_text(node)
-        ui.audit("cluster-change")
-        ui.open_dialog(f"Exclude: 127.0.0.1:{frozen.port}")
-        ui.expect_error("Another layout change must finish first.")
-        ui.close_dialog("Cancel")
+        tab.expect_text("Layout change in progress", "slots replicated")
+        expect(tab.main.locator(".note").filter(has_text="Waiting for").last).to_contain_text(node)
+        tab.audit("cluster-change")
+        tab.open_dialog(f"Exclude: 127.0.0.1:{frozen.port}")
+        tab.expect_error("Another layout change must finish first.")
+        tab.close_dialog("Cancel")
     finally:
         frozen.process.send_signal(signal.SIGCONT)
 
 
-def test_add_a_node(ui, api, cluster):
-    ui.go("cluster", "Cluster")
-    ui.expect_text("Background tasks", "rack-3")
-    ui.audit("cluster")
+def test_add_a_node(admin_tab, api, cluster):
+    admin_tab.go("cluster", "Cluster")
+    admin_tab.expect_text("Background tasks", "rack-3")
+    admin_tab.audit("cluster")
     wait_for_layout(api, 3)
     fourth = cluster.spawn_extra_node(CLUSTER__ZONE="rack-1")
-    open_layout_change(ui, "Join", fourth)
-    ui.audit("cluster-join")
-    ui.submit("Join", "Layout change")
+    open_layout_change(admin_tab, "Join", fourth)
+    admin_tab.audit("cluster-join")
+    admin_tab.submit("Join", "Layout change")
     wait_for_layout(api, 4)
-    open_layout_change(ui, "Set weight", fourth)
-    ui.dialog.get_by_label("Weight").select_option("2")
-    ui.submit("Set weight", "Layout change")
+    open_layout_change(admin_tab, "Set weight", fourth)
+    admin_tab.dialog.get_by_label("Weight").select_option("2")
+    admin_tab.submit("Set weight", "Layout change")
     wait_for_layout(api, 4)
     assert sorted(it["weight"] for it in api("GET", "cluster/layout")["members"]) == [1, 1, 1, 2], "no weight is 2"
-    check_concurrent_changes(ui, api, fourth)
+    check_concurrent_changes(admin_tab, api, fourth)
     wait_for_layout(api, 4)
-    expect(ui.main.get_by_text("Layout change in progress")).to_have_count(0)
+    expect(admin_tab.main.get_by_text("Layout change in progress")).to_have_count(0)
 
 
-def test_remove_a_node_with_data_loss(ui, api, cluster):
+def test_remove_a_node_with_data_loss(admin_tab, api, cluster):
     """The fourth node fails with the only replica of a queue. Removing it requires accepting the data loss."""
     fourth, names = cluster.nodes[3], (f"queues/single-{n}" for n in range(1000))
     node = next(it["node"] for it in api("GET", "cluster")["members"] if it["address"].endswith(f":{fourth.port}"))
@@ -98,83 +98,84 @@ def test_remove_a_node_with_data_loss(ui, api, cluster):
         return api("DELETE", f"{queue}?messages=discard")
     single = until("a queue is on the fourth node", create_on_fourth_node)
     fourth.kill()
-    ui.open_dialog(f"Exclude: 127.0.0.1:{fourth.port}")
-    ui.expect_text("This change is not possible right now.")
-    ui.close_dialog("Cancel")
-    ui.open_dialog(f"Remove: 127.0.0.1:{fourth.port}")
-    ui.expect_text("Messages may be permanently lost.")
-    ui.audit("cluster-loss")
-    ui.submit_expecting_error("Remove", "Messages may be permanently lost.")
-    ui.check("Accept the loss")
-    ui.submit("Remove", "Layout change")
+    admin_tab.open_dialog(f"Exclude: 127.0.0.1:{fourth.port}")
+    admin_tab.expect_text("This change is not possible right now.")
+    admin_tab.close_dialog("Cancel")
+    admin_tab.open_dialog(f"Remove: 127.0.0.1:{fourth.port}")
+    admin_tab.expect_text("Messages may be permanently lost.")
+    admin_tab.audit("cluster-loss")
+    admin_tab.submit_expecting_error("Remove", "Messages may be permanently lost.")
+    admin_tab.check("Accept the loss")
+    admin_tab.submit("Remove", "Layout change")
     wait_for_layout(api, 3)
     api("DELETE", f"{single}?messages=discard")
 
 
-def test_node_failure_and_recovery(ui, open_tab, api, cluster):
+def test_node_failure_and_recovery(admin_tab, open_tab, api, cluster):
     """The failed node's page shows a warning and reconnects automatically. Other nodes report the node as down."""
     node, third = cluster.nodes[2], open_tab(2)
     third.use_session(api)
     expect(third.page.locator(".connection")).to_have_text("Live")
-    ui.go("", "Overview")
+    admin_tab.go("", "Overview")
     node.kill()
     third.expect_text("Connection lost")
     third.audit("disconnected")
-    ui.expect_text(f"Node 127.0.0.1:{node.port} is down")
-    ui.audit("overview-node-down")
+    admin_tab.expect_text(f"Node 127.0.0.1:{node.port} is down")
+    admin_tab.audit("overview-node-down")
     third.go("queues", "Queues")
     third.expect_error("The node is not responding.")
-    ui.go("queues/orders", "orders")
-    ui.open_dialog("Send message", {"Body": "with two of three"})
-    ui.submit("Send", "Message sent.")
+    admin_tab.go("queues/orders", "orders")
+    admin_tab.open_dialog("Send message", {"Body": "with two of three"})
+    admin_tab.submit("Send", "Message sent.")
     node.spawn()
     expect(third.page.locator(".connection")).to_have_text("Live")
     third.expect_text("orders")
-    ui.go("cluster", "Cluster")
-    expect(ui.row(f":{node.port}").first).to_contain_text("Alive")
+    admin_tab.go("cluster", "Cluster")
+    expect(admin_tab.row(f":{node.port}").first).to_contain_text("Alive")
 
 
-def test_replace_a_node(ui, api, cluster):
+def test_replace_a_node(admin_tab, api, cluster):
     lost = cluster.nodes[2]
     lost.kill()
-    ui.go("cluster", "Cluster")
-    expect(ui.row(f":{lost.port}").first).to_contain_text("Down")
-    open_layout_change(ui, "Exclude", lost)
-    ui.submit("Exclude", "Layout change")
-    ui.expect_text("Excluded")
+    admin_tab.go("cluster", "Cluster")
+    expect(admin_tab.row(f":{lost.port}").first).to_contain_text("Down")
+    open_layout_change(admin_tab, "Exclude", lost)
+    admin_tab.submit("Exclude", "Layout change")
+    admin_tab.expect_text("Excluded")
     wait_for_layout(api, 3)
     replacement = cluster.spawn_extra_node(CLUSTER__ZONE="rack-2")
-    expect(ui.row(f":{replacement.port}").first).to_contain_text("Not a member")
-    ui.audit("cluster-node-down")
-    open_layout_change(ui, "Replace", lost)
-    choice = ui.dialog.get_by_role("option", name=f":{replacement.port}").get_attribute("value")
-    ui.dialog.get_by_label("New node").select_option(choice)
-    ui.submit("Replace", "Layout change started.")
+    expect(admin_tab.row(f":{replacement.port}").first).to_contain_text("Not a member")
+    admin_tab.audit("cluster-node-down")
+    open_layout_change(admin_tab, "Replace", lost)
+    choice = admin_tab.dialog.get_by_role("option", name=f":{replacement.port}").get_attribute("value")
+    admin_tab.dialog.get_by_label("New node").select_option(choice)
+    admin_tab.submit("Replace", "Layout change started.")
     wait_for_layout(api, 3)
-    expect(ui.row(f":{lost.port}")).to_have_count(0)
+    expect(admin_tab.row(f":{lost.port}")).to_have_count(0)
 
 
-def test_sign_out(ui, api):
-    token = ui.page.evaluate("sessionStorage.getItem('tertulia.token')")
-    ui.press("Sign out")
-    ui.expect_title("Sign in")
-    assert ui.page.evaluate("sessionStorage.length") == 0, "the token is still stored"
+def test_sign_out(admin_tab, api):
+    token = admin_tab.page.evaluate("sessionStorage.getItem('tertulia.token')")
+    admin_tab.press("Sign out")
+    admin_tab.expect_title("Sign in")
+    assert admin_tab.page.evaluate("sessionStorage.length") == 0, "the token is still stored"
     until("the session is rejected", lambda: api.status("users/me", token) == 401)
-    ui.keep_open = False
+    admin_tab.keep_open = False
 
 
-FIRST_VIEW = """window.firstView = new Promise((seen) => new MutationObserver((_, observer) => {
+FIRST_VIEW_SCRIPT = """window.firstView = new Promise((seen) => new MutationObserver((_, observer) => {
   if (!document.querySelector("tbody tr")) return;
   observer.disconnect();
   requestAnimationFrame(() => seen(performance.now()));
 }).observe(document, { childList: true, subtree: true }));"""
 
 
-def print_load_times(ui, token, loads):
+def print_load_times(tab, token, loads):
     """Prints the time from navigation to the first frame that shows table rows."""
     # Use a tab without event listeners: reporting a request to this script takes longer than the request itself.
-    context = ui.context.browser.new_context(ignore_https_errors=True, viewport=WIDE)
-    context.add_init_script(f"if (location.host) sessionStorage.setItem('tertulia.token', '{token}'); {FIRST_VIEW}")
+    context = tab.context.browser.new_context(ignore_https_errors=True, viewport=WIDE_VIEWPORT)
+    context.add_init_script(
+        f"if (location.host) sessionStorage.setItem('tertulia.token', '{token}'); {FIRST_VIEW_SCRIPT}")
     page = context.new_page()
     session = context.new_cdp_session(page)
     # Interleave the cases so that a load spike on the machine does not skew just one of them.
@@ -185,7 +186,7 @@ def print_load_times(ui, token, loads):
             session.send("Network.clearBrowserCache")
         # Let the browser finish unloading the previous page.
         page.wait_for_timeout(300)
-        page.goto(f"{ui.origin}/#/{address}", wait_until="commit")
+        page.goto(f"{tab.origin}/#/{address}", wait_until="commit")
         times.append(page.wait_for_function("window.firstView").json_value())
     for (address, cache), times in cases.items():
         print(f"  first view of {address}, cache {cache}: median {statistics.median(times):.0f} ms "
@@ -196,7 +197,7 @@ def print_load_times(ui, token, loads):
 @pytest.mark.timeout(900)
 def test_many_queues(tab, api, pytestconfig):
     count = pytestconfig.option.console_queues
-    owner, started = Api(api.node, "many", register=True), time.monotonic()
+    owner, started = ApiClient(api.node, "many", register=True), time.monotonic()
 
     def for_each(method, path, body):
         def work(thread):
@@ -277,7 +278,7 @@ def test_restart_with_full_disks_and_closed_registration(tab, api, cluster):
 
 def test_every_error_message_was_displayed(seen_errors):
     """Every API error code either has a message that some test displayed, or is listed as unreachable."""
-    messages = dict(re.findall(r'"problem\.([\w-]+)": \[\s*"(.*?)"', (FILES / "texts-common.js").read_text()))
+    messages = dict(re.findall(r'"problem\.([\w-]+)": \[\s*"(.*?)"', (CONSOLE_DIR / "texts-common.js").read_text()))
     codes = set(re.findall(r'^    [A-Z_]+ = "([\w-]+)"', (ROOT / "src/api/codes.rs").read_text(), re.M))
     untranslated = codes - messages.keys()
     mismatched = untranslated ^ UNREACHABLE_CODES.keys()

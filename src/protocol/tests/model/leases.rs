@@ -100,6 +100,7 @@ enum Action {
     /// An acknowledgement is sent: (client, replica, outcome).
     Ack(u8, u8, Delivery),
     Release(u8),
+    DeliverRelease(u8, u8),
     /// One replica learns from another that the message is settled: (to, from).
     Repair(u8, u8),
 }

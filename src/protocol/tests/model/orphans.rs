@@ -61,6 +61,7 @@ enum Action {
     /// A withdrawal arrives: (request, replica).
     Withdraw(u8, u8),
     Extend(u8),
+    Retry(u8, u8),
     /// A replica queries another one about a grant: (replica, request, other replica).
     Check(u8, u8, u8),
     Drop(u8),
