@@ -2,7 +2,7 @@
 //!
 //! There are three kinds of time, which must not be mixed. *Wall time* orders events and is shown
 //! to users. *Boottime* measures durations and keeps running while the machine is suspended [R20].
-//! The *service clock* is durable, and drives grants, delays and retention [F11].
+//! The *service clock* is durable, and drives leases, delays and retention [F11].
 
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;

@@ -197,8 +197,8 @@ impl ClusterClock {
         self.high.store(sorted.get(middle).copied().unwrap_or(i64::MAX), Ordering::Relaxed);
         let is_tied =
             sorted.len() % 2 == 1 && sorted.len() < self.peer_count.load(Ordering::Relaxed);
-        let above = sorted.get(middle + 1).copied().unwrap_or(i64::MAX);
-        self.tie_high.store(if is_tied { above } else { i64::MIN }, Ordering::Relaxed);
+        let next_offset = sorted.get(middle + 1).copied().unwrap_or(i64::MAX);
+        self.tie_high.store(if is_tied { next_offset } else { i64::MIN }, Ordering::Relaxed);
     }
 }
 

@@ -131,8 +131,8 @@ const ATTEMPT_BYTES: usize = 4;
 
 impl RequesterId {
     /// Returns the id for another attempt of this request, which may go through a different node.
-    /// Two attempts must not share a ballot, because each replica remembers only its own
-    /// grants [F26, R24].
+    /// Two attempts must not share a ballot, because each replica remembers only the leases that it
+    /// granted itself [F26, R24].
     #[must_use]
     pub fn new_attempt(self, rng: &dyn Rng) -> Self {
         let Self(mut bytes) = Self::random(rng);

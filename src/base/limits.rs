@@ -1,33 +1,36 @@
 //! The limits of a node. Each comment names the setting that overrides the limit and the metric
-//! that tracks it, if any. A limit is "shared" when a single user or address gets at most half of
-//! it; see [`crate::shares`].
+//! that tracks it, if any. When a limit is "divided fairly", no user or address gets more than half
+//! of it; see [`crate::shares`].
 
 use std::time::Duration;
 
-/// Maximum open client connections, shared by address. Metric `tertulia_http_connections`.
+/// Maximum number of open client connections, divided fairly among addresses. Metric
+/// `tertulia_http_connections`.
 pub const CONNECTIONS_MAX: usize = 10_000;
-/// Memory for the TLS and HTTP buffers of all client connections, shared by address. An address
-/// that exceeds its share loses its longest-idle connection. Metric `tertulia_http_memory_bytes`.
+/// Memory for the TLS and HTTP buffers of all client connections, divided fairly among addresses.
+/// An address that exceeds its share loses its longest-idle connection. Metric
+/// `tertulia_http_memory_bytes`.
 pub const CONNECTION_POOL_BYTES_MAX: usize = 512 << 20;
 /// Fixed memory charge per connection. `tests/bench/connections.py BINARY` measures the actual
 /// usage of an idle connection.
 pub const CONNECTION_OVERHEAD_BYTES: usize = 32 << 10;
 /// Maximum size of a connection's read buffer, and also of its write buffer.
 pub const CONNECTION_BUFFER_BYTES_MAX: usize = 128 << 10;
-/// Maximum client requests in progress, not counting waiting receives. Shared by user, with all
-/// anonymous clients counted as one user. Further requests get 503 `overloaded`. Metric
-/// `tertulia_http_requests_in_flight`.
+/// Maximum number of client requests in progress, not counting waiting receives. Divided fairly
+/// among users, with all anonymous clients counted as one user. Further requests get 503
+/// `overloaded`. Metric `tertulia_http_requests_in_flight`.
 pub const REQUESTS_IN_FLIGHT_MAX: usize = 2_048;
-/// Maximum receive requests waiting for a message, shared by user. Further requests get 503
-/// `overloaded`. Metric `tertulia_consumers_waiting`.
+/// Maximum number of receive requests waiting for a message, divided fairly among users. Further
+/// requests get 503 `overloaded`. Metric `tertulia_consumers_waiting`.
 pub const CONSUMERS_WAITING_MAX: usize = 20_000;
-/// Maximum parameters in a query string or form. A request with more gets 422 `validation-failed`.
+/// Maximum number of parameters in a query string or form. A request with more gets 422
+/// `validation-failed`.
 pub const PARAMETERS_MAX: usize = 32;
 /// Maximum size of a request's headers. A larger request gets 431 `too-large`. Metric
 /// `tertulia_http_rejected_total`.
 pub const HEADER_BYTES_MAX: usize = 64 << 10;
-/// Maximum header fields in a request, matching hyper's limit for HTTP/1.1. A request with more
-/// gets 431 `too-large`.
+/// Maximum number of header fields in a request, matching hyper's limit for HTTP/1.1. A request
+/// with more gets 431 `too-large`.
 pub const HEADER_FIELDS_MAX: usize = 100;
 /// Timeout for reading a request's headers.
 pub const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -39,7 +42,7 @@ pub const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for reading a request body.
 pub const BODY_TIMEOUT: Duration = Duration::from_secs(60);
-/// Maximum concurrent requests on one HTTP/2 connection.
+/// Maximum number of concurrent requests on one HTTP/2 connection.
 pub const HTTP2_STREAMS_MAX: u32 = 128;
 /// Maximum size of a request body. A larger body gets 413 `too-large`. Setting
 /// `http.max_body_bytes`.
@@ -51,18 +54,18 @@ pub const BODY_BYTES_HARD_MAX: usize = FRAME_BYTES_MAX - (4 << 20);
 pub const PUBLIC_BODY_BYTES_MAX: usize = 64 << 10;
 /// Maximum body size on routes that carry no messages. A larger body gets 413 `too-large`.
 pub const CONTROL_BODY_BYTES_MAX: usize = 1 << 20;
-/// Maximum bytes of a rejected body to read and discard so that the client receives the response.
+/// How much of a rejected body is read and discarded so that the client receives the response.
 pub const BODY_DISCARD_BYTES_MAX: usize = 64 << 20;
 /// Timeout for discarding a rejected body.
 pub const BODY_DISCARD_TIMEOUT: Duration = Duration::from_secs(5);
-/// Memory for the requests, bodies, frames and unread responses of all users. Shared by user, and
-/// one address gets at most three quarters. Further requests get 503 `overloaded`. Metric
-/// `tertulia_http_memory_bytes`.
+/// Memory for the requests, bodies, frames and unread responses of all users. Divided fairly among
+/// users, and one address gets at most three quarters. Further requests get 503 `overloaded`.
+/// Metric `tertulia_http_memory_bytes`.
 pub const USER_POOL_BYTES_MAX: usize = 768 << 20;
-/// Memory for clients without valid credentials, shared by address.
+/// Memory for clients without valid credentials, divided fairly among addresses.
 pub const ANONYMOUS_POOL_BYTES_MAX: usize = 32 << 20;
-/// Memory for unread error responses, shared by address. Further error responses are sent without a
-/// body.
+/// Memory for unread error responses, divided fairly among addresses. Further error responses are
+/// sent without a body.
 pub const ERROR_POOL_BYTES_MAX: usize = 16 << 20;
 /// Fixed memory charge for the tasks and buffers of a request, WebSocket or consumer, in addition
 /// to its head and body. `tests/bench/connections.py BINARY` measures the actual usage of a waiting
@@ -71,8 +74,7 @@ pub const REQUEST_OVERHEAD_BYTES: usize = 32 << 10;
 /// Memory charge for a complete body, as a multiple of its size. The body stays in memory while it
 /// is parsed, encrypted and written.
 pub const BODY_COST_FACTOR: usize = 4;
-/// Maximum bytes of an incomplete request head that a connection buffers free of charge: one HTTP/2
-/// frame.
+/// How much of an incomplete request head is buffered without a memory charge: one HTTP/2 frame.
 pub const SMALL_HEAD_BYTES_MAX: usize = 16 << 10;
 /// Memory charged to the anonymous pool while a head above [`SMALL_HEAD_BYTES_MAX`] is read. The
 /// charge is fixed because in HTTP/2 a single byte can expand to a whole field, so the bytes
@@ -93,31 +95,31 @@ pub const SMALL_READ_BYTES_MAX: usize = 256 << 10;
 /// Inputs up to this size are parsed, encrypted, decrypted and encoded directly on a runtime worker
 /// thread.
 pub const INLINE_WORK_BYTES_MAX: usize = 256 << 10;
-/// Maximum inputs above [`INLINE_WORK_BYTES_MAX`] that are parsed concurrently. At most half of the
-/// cores are used, and further inputs wait.
+/// Maximum number of inputs larger than [`INLINE_WORK_BYTES_MAX`] that are parsed concurrently.
+/// Parsing also uses at most half of the cores. Further inputs wait.
 pub const LARGE_PARSE_CONCURRENCY: usize = 4;
 /// Timeout for an operation, excluding time spent waiting for messages [R54].
 pub const OPERATION_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Maximum open event streams and WebSockets, shared by user. Further requests get 503
-/// `overloaded`. Metric `tertulia_push_connections`.
+/// Maximum number of open event streams and WebSockets, divided fairly among users. Further
+/// requests get 503 `overloaded`. Metric `tertulia_push_connections`.
 pub const PUSH_CONNECTIONS_MAX: usize = 5_000;
-/// Maximum consumers on one WebSocket. Further consumers get 429 `quota-exceeded`.
+/// Maximum number of consumers on one WebSocket. Further consumers get 429 `quota-exceeded`.
 pub const CONSUMERS_PER_CONNECTION_MAX: usize = 100;
-/// Maximum concurrent operations on one WebSocket. At the limit, the node stops reading from the
-/// socket.
+/// Maximum number of concurrent operations on one WebSocket. At the limit, the node stops reading
+/// from the socket.
 pub const CONNECTION_OPERATIONS_MAX: usize = 16;
 /// Maximum credit of a consumer, which is the number of messages that may still be pushed to it.
 pub const CREDIT_MAX: i32 = 1_000;
-/// Maximum unsettled messages per consumer. At the limit, the node stops pushing to the consumer.
+/// Maximum number of unsettled messages per consumer. At the limit, the node stops pushing to it.
 pub const CONSUMER_UNSETTLED_MAX: usize = 10_000;
-/// Maximum unsettled messages per event stream.
+/// Maximum number of unsettled messages per event stream.
 pub const SSE_IN_FLIGHT_MAX: i32 = 100;
 /// Default limit on unsettled messages per event stream.
 pub const SSE_IN_FLIGHT_DEFAULT: i32 = 10;
-/// Maximum messages prefetched (leased in advance) for a consumer.
+/// Maximum number of messages prefetched (leased in advance) for a consumer.
 pub const PREFETCH_MESSAGES_MAX: usize = 16;
-/// Maximum body bytes prefetched for a consumer. One message is always allowed.
+/// Maximum total size of the bodies prefetched for a consumer. One message is always allowed.
 pub const PREFETCH_BYTES_MAX: usize = 256 << 10;
 /// A prefetched message is released after this long, or after half of its lease if that is shorter.
 pub const PREFETCH_AGE_MS_MAX: u64 = 10_000;
@@ -132,29 +134,30 @@ pub const PING_INTERVAL: Duration = Duration::from_secs(20);
 /// A WebSocket is closed when nothing has been received on it for this long.
 pub const WEBSOCKET_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Maximum messages in one send.
+/// Maximum number of messages in one send.
 pub const SEND_BATCH_MAX: usize = 100;
-/// Maximum messages in one receive.
+/// Maximum number of messages in one receive.
 pub const RECEIVE_BATCH_MAX: i32 = 100;
-/// Maximum body bytes in one receive response. One message is always allowed.
+/// Maximum total size of the bodies in one receive response. One message is always allowed.
 pub const RECEIVE_BYTES_MAX: usize = 8 << 20;
-/// Maximum receipts in one settlement request.
+/// Maximum number of receipts in one settlement request.
 pub const SETTLEMENT_BATCH_MAX: usize = 1_000;
 /// Maximum length of a release reason.
 pub const REASON_CHARS_MAX: usize = 1_024;
-/// Maximum dead letters in one redrive.
+/// Maximum number of dead letters in one redrive.
 pub const REDRIVE_BATCH_MAX: usize = 1_000;
 /// Default number of dead letters in one redrive.
 pub const REDRIVE_BATCH_DEFAULT: i32 = 100;
-/// Maximum deduplication keys per queue or topic. Further keyed sends get 429 `quota-exceeded`. No
-/// key is removed while a replica is offline. Metric `tertulia_dedup_keys`, summed over all queues
-/// and topics.
+/// Maximum number of deduplication keys per queue or topic. Further keyed sends get 429
+/// `quota-exceeded`. No key is removed while a replica is offline. Metric `tertulia_dedup_keys`,
+/// summed over all queues and topics.
 pub const DEDUP_KEYS_MAX: usize = 1_000_000;
-/// Maximum messages with a delay, TTL or group that are tracked in memory across all queues, shared
-/// by queue owner. Further sends get 503 `overloaded`. Metric `tertulia_delivery_metadata_entries`.
+/// Maximum number of messages with a delay, TTL or group that are tracked in memory across all
+/// queues, divided fairly among queue owners. Further sends get 503 `overloaded`. Metric
+/// `tertulia_delivery_metadata_entries`.
 pub const DELIVERY_META_ENTRIES_MAX: usize = 1_000_000;
-/// Maximum links that a message may traverse. Beyond that, the message is assumed to be in a loop
-/// and is not forwarded. Metric `tertulia_link_loops_total`.
+/// Maximum number of links that a message may traverse. Beyond that, the message is assumed to be
+/// in a loop and is not forwarded. Metric `tertulia_link_loops_total`.
 pub const LINK_HOPS_MAX: u8 = 8;
 /// Maximum wait time of a receive.
 pub const WAIT_SECONDS_MAX: i32 = 30;
@@ -162,9 +165,9 @@ pub const WAIT_SECONDS_MAX: i32 = 30;
 pub const LEASE_SECONDS_MAX: i32 = 43_200;
 /// Maximum size of a message, counting its body, attributes and content type.
 pub const MESSAGE_BYTES_MAX: i32 = 16 << 20;
-/// Maximum replicas of a stream.
+/// Maximum number of replicas of a stream.
 pub const REPLICAS_MAX: i32 = 7;
-/// Maximum attributes per message.
+/// Maximum number of attributes per message.
 pub const ATTRIBUTES_MAX: usize = 32;
 /// Maximum size of an attribute value.
 pub const ATTRIBUTE_VALUE_BYTES_MAX: usize = 1_024;
@@ -178,8 +181,8 @@ pub const DELAY_SECONDS_MAX: i32 = 315_360_000;
 pub const CONTENT_TYPE_CHARS_MAX: usize = 255;
 /// Maximum length of a routing key or routing pattern.
 pub const ROUTING_KEY_CHARS_MAX: usize = 255;
-/// Maximum segments in a routing pattern. Must be below 32, because matching uses one bit per
-/// segment.
+/// Maximum number of segments in a routing pattern. Must be below 32, because matching uses one bit
+/// per segment.
 pub const PATTERN_SEGMENTS_MAX: usize = 16;
 /// Upper bound for the `max_bytes` setting of a queue or topic: the largest integer that every JSON
 /// parser represents exactly. Sends that exceed `max_bytes` get 429 `quota-exceeded`.
@@ -191,48 +194,48 @@ pub const RECEIPT_CHARS_MAX: usize = 512;
 pub const PAGE_SIZE_MAX: i32 = 500;
 /// Default page size of a list.
 pub const PAGE_SIZE_DEFAULT: i32 = 100;
-/// Maximum queues per user. Creating more fails with 429 `quota-exceeded`.
+/// Maximum number of queues per user. Creating more fails with 429 `quota-exceeded`.
 pub const QUEUES_PER_USER_MAX: usize = 10_000;
-/// Maximum topics per user. Creating more fails with 429 `quota-exceeded`.
+/// Maximum number of topics per user. Creating more fails with 429 `quota-exceeded`.
 pub const TOPICS_PER_USER_MAX: usize = 10_000;
-/// Maximum subscriptions per topic. Creating more fails with 429 `quota-exceeded`.
+/// Maximum number of subscriptions per topic. Creating more fails with 429 `quota-exceeded`.
 pub const SUBSCRIPTIONS_PER_TOPIC_MAX: usize = 1_000;
-/// Maximum sessions per user. Starting another one revokes the oldest.
+/// Maximum number of sessions per user. Starting another one revokes the oldest.
 pub const SESSIONS_PER_USER_MAX: usize = 100;
-/// Maximum API keys per user. Creating more fails with 429 `quota-exceeded`.
+/// Maximum number of API keys per user. Creating more fails with 429 `quota-exceeded`.
 pub const API_KEYS_PER_USER_MAX: usize = 100;
-/// Maximum grants per object. Adding more fails with 429 `quota-exceeded`.
+/// Maximum number of permission grants per object. Adding more fails with 429 `quota-exceeded`.
 pub const GRANTS_PER_OBJECT_MAX: usize = 1_000;
 /// Default session lifetime.
 pub const SESSION_SECONDS_DEFAULT: i32 = 43_200;
 /// Maximum session lifetime.
 pub const SESSION_SECONDS_MAX: i32 = 2_592_000;
-/// Maximum failed logins per user name and address, summed over all nodes. Further attempts get 429
-/// `rate-limited`.
+/// Maximum number of failed logins per user name and address, summed over all nodes. Further
+/// attempts get 429 `rate-limited`.
 pub const FAILED_LOGINS_PER_MINUTE: u32 = 10;
-/// Maximum failed logins per user name, summed over all addresses. Beyond that, logins are only
-/// accepted from addresses that the user has logged in from before.
+/// Maximum number of failed logins per user name, summed over all addresses. Beyond that, logins
+/// are only accepted from addresses that the user has logged in from before.
 pub const FAILED_LOGINS_TOTAL_PER_MINUTE: u32 = 100;
 /// How long a node remembers that a user logged in from an address.
 pub const KNOWN_ADDRESS_TTL_MS: u64 = 30 * 24 * 3_600 * 1_000;
-/// Maximum logins per address. Further attempts get 429 `rate-limited`.
+/// Maximum number of logins per address. Further attempts get 429 `rate-limited`.
 pub const LOGINS_PER_MINUTE: u32 = 300;
-/// Maximum registrations per address. Further attempts get 429 `rate-limited`.
+/// Maximum number of registrations per address. Further attempts get 429 `rate-limited`.
 pub const REGISTRATIONS_PER_MINUTE: u32 = 100;
-/// Maximum names and addresses that a rate limiter tracks.
+/// Maximum number of names and addresses that a rate limiter tracks.
 pub const RATE_LIMIT_ENTRIES_MAX: usize = 100_000;
 /// Delay between the expiry of a session or API key and the deletion of its record. A node whose
 /// clock is ahead by less than this never deletes a valid credential.
 pub const CREDENTIAL_GC_DELAY_MS: u64 = 24 * 3_600 * 1_000;
-/// Maximum expired sessions and API keys deleted in one batch.
+/// Maximum number of expired sessions and API keys deleted in one batch.
 pub const CREDENTIAL_GC_BATCH_MAX: usize = 500;
-/// Maximum concurrent password hashes. Each one needs 32 MiB and a core. Metric
+/// Maximum number of concurrent password hashes. Each one needs 32 MiB and a core. Metric
 /// `tertulia_password_hashes_total`.
 pub const PASSWORD_HASH_CONCURRENCY: usize = 2;
-/// Maximum passwords waiting to be hashed. Further requests get 503 `overloaded`.
+/// Maximum number of passwords waiting to be hashed. Further requests get 503 `overloaded`.
 pub const PASSWORD_HASH_QUEUE_MAX: usize = 32;
-/// Maximum passwords per address that are being hashed or count toward [`PASSWORD_HASH_QUEUE_MAX`].
-/// Further requests from the address wait for a permit without delaying other addresses.
+/// Maximum number of passwords per address that are being hashed or are queued for hashing. Further
+/// requests from the address wait for a permit without delaying other addresses.
 pub const PASSWORD_HASHES_PER_ADDRESS: usize = 2;
 /// How long a request waits for its address's hashing permit before it fails with 503 `overloaded`.
 pub const PASSWORD_PERMIT_TIMEOUT: Duration = Duration::from_secs(8);
@@ -241,16 +244,16 @@ pub const PASSWORD_PERMIT_TIMEOUT: Duration = Duration::from_secs(8);
 pub const USAGE_CACHE_TTL: Duration = Duration::from_secs(1);
 /// Maximum value of a quota: the largest integer that every JSON parser represents exactly.
 pub const QUOTA_MAX: i64 = STREAM_BYTES_MAX;
-/// Maximum entries in the cache of verified HTTP Basic passwords. Each entry is tied to a version
-/// of its user.
+/// Maximum number of entries in the cache of verified HTTP Basic passwords. Each entry is tied to a
+/// version of its user.
 pub const PASSWORD_CACHE_ENTRIES_MAX: usize = 10_000;
 
-/// Maximum bytes of writes queued for the disk. Further writes get 503 `overloaded`. Metric
-/// `tertulia_store_waiting_bytes`.
+/// Maximum total size of the writes queued for the disk. Further writes get 503 `overloaded`.
+/// Metric `tertulia_store_waiting_bytes`.
 pub const STORE_WAITING_BYTES_MAX: usize = 64 << 20;
 /// The part of [`STORE_WAITING_BYTES_MAX`] that is reserved for settlements, releases and deletes.
 pub const STORE_WAITING_BYTES_RESERVE: usize = 8 << 20;
-/// Maximum rows in one commit. Metric `tertulia_commit_rows`.
+/// Maximum number of rows in one commit. Metric `tertulia_commit_rows`.
 pub const COMMIT_ROWS_MAX: usize = 8_192;
 /// Maximum size of one commit.
 pub const COMMIT_BYTES_MAX: usize = 16 << 20;
@@ -264,31 +267,31 @@ pub const MEMTABLE_ROWS_MAX: usize = 16_384;
 /// Age at which a segment's next commit starts a checkpoint. This limits the impact of corruption:
 /// after a crash, a corrupt journal record loses a whole commit, but a corrupt table only one row.
 pub const SEGMENT_AGE_MAX: Duration = Duration::from_secs(60);
-/// Maximum segments that may stay less than a quarter full, in the expectation that consumers will
+/// Maximum number of journal segments that may stay less than a quarter full, because consumers may
 /// soon empty them. The payloads of any further sparse segments are moved into the tables.
 pub const SPARSE_SEGMENTS_MAX: usize = 4;
 /// When free disk space falls below this, sends fail with 503 `overloaded`, while settlements and
 /// deletes continue. Setting `store.reserve_bytes`. Metric `tertulia_store_free_bytes`.
 pub const DISK_RESERVE_BYTES: u64 = 256 << 20;
-/// Maximum size of the ballast file, which holds at most half of the reserve. This is enough for
-/// the largest checkpoint. Metric `tertulia_store_ballast_bytes`.
+/// Maximum size of the ballast file, which holds at most half of the disk reserve. This is enough
+/// for the largest checkpoint. Metric `tertulia_store_ballast_bytes`.
 pub const BALLAST_BYTES_MAX: u64 = 128 << 20;
-/// A node reports low disk space when less than this multiple of the reserve is free. Metric
+/// A node reports low disk space when less than this multiple of the disk reserve is free. Metric
 /// `tertulia_store_low`.
 pub const DISK_LOW_FACTOR: u64 = 4;
-/// Maximum bytes of log lines waiting to be written. Further lines are dropped. Metric
+/// Maximum total size of the log lines waiting to be written. Further lines are dropped. Metric
 /// `tertulia_log_lines_dropped_total`.
 pub const LOG_WAITING_BYTES_MAX: usize = 1 << 20;
 /// A rejection or warning is logged once within this window. Repeats are only counted.
 pub const LOG_DEDUP_WINDOW: Duration = Duration::from_secs(60);
-/// Maximum distinct rejections or warnings of one kind logged per window. The rest are counted by
-/// address.
+/// Maximum number of distinct rejections or warnings of one kind logged per window. The rest are
+/// counted by address.
 pub const LOG_VARIANTS_MAX: usize = 256;
-/// Maximum queues and subscriptions listed by `/metrics`, which picks those with the most messages.
-/// Metric `tertulia_queues_left_out`.
+/// Maximum number of queues and subscriptions listed by `/metrics`, which picks those with the most
+/// messages. Metric `tertulia_queues_left_out`.
 pub const METRICS_QUEUES_MAX: usize = 200;
-/// Maximum queues and subscriptions whose stats a node reports to its peers. It picks those with
-/// the most messages.
+/// Maximum number of queues and subscriptions whose stats a node reports to its peers. It picks
+/// those with the most messages.
 pub const STATS_ENTRIES_MAX: usize = 20_000;
 /// Timeout for fetching a peer's stats.
 pub const PEER_STATS_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -297,13 +300,12 @@ pub const PEER_STATS_TIMEOUT: Duration = Duration::from_millis(1_500);
 pub const SHUTDOWN_DELAY: Duration = Duration::from_secs(2);
 /// Size of the page cache. Setting `store.cache_bytes`.
 pub const CACHE_BYTES: usize = 32 << 20;
-/// Maximum idle queues and topics whose state stays in memory. Those in use may exceed the limit.
-/// Metric `tertulia_streams_loaded`.
+/// Maximum number of idle queues and topics whose state stays in memory. Those in use may exceed
+/// the limit. Metric `tertulia_streams_loaded`.
 pub const STREAMS_LOADED_MAX: usize = 10_000;
-/// Maximum message positions per queue that are held in memory. The rest are read from disk when
-/// needed.
+/// Maximum number of message positions in memory per queue. The rest are read from disk on demand.
 pub const WINDOW_MESSAGES_MAX: usize = 4_096;
-/// Maximum bytes of encrypted payloads cached until delivery, across all queues. Metric
+/// Maximum total size of the encrypted payloads cached until delivery, across all queues. Metric
 /// `tertulia_payload_cache_bytes`.
 pub const PAYLOAD_CACHE_BYTES_MAX: usize = 32 << 20;
 /// How often the service clock is persisted when there are no other writes.
@@ -328,10 +330,11 @@ pub const HANDOFF_BACKOFF: Duration = Duration::from_millis(500);
 /// How long a layout change may block a quorum by waiting for a member that only the change needs.
 /// After that, the change is rolled back to its first phase.
 pub const ROLLBACK_AFTER: Duration = Duration::from_secs(2);
-/// Maximum queues and topics without unsettled messages that a new replica requests from an old one
-/// in one call.
+/// Maximum number of queues and topics without unsettled messages that a new replica requests from
+/// an old one in one call.
 pub const HANDOFF_IDLE_STREAMS_MAX: usize = 256;
-/// Maximum queues and topics with unsettled messages that a new replica copies concurrently.
+/// Maximum number of queues and topics with unsettled messages that a new replica copies
+/// concurrently.
 pub const HANDOFF_CONCURRENCY: usize = 16;
 /// How long a long poll delays its first attempt when the local node has no message for it.
 pub const FIRST_POLL_DELAY: Duration = Duration::from_millis(20);
@@ -354,13 +357,14 @@ pub const RECORD_CACHE_TTL: Duration = Duration::from_secs(5);
 pub const REVOCATION_TIMEOUT: Duration = Duration::from_millis(5_200);
 /// How often a node polls each other member for changes to records.
 pub const CHANGES_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum entries in a node's changelog. A peer that is further behind compares digests instead.
+/// Maximum number of entries in a node's changelog. A peer that is further behind compares digests
+/// instead.
 pub const CHANGELOG_ENTRIES_MAX: usize = 65_536;
-/// Maximum record changes in one response.
+/// Maximum number of changes to metadata records in one response.
 pub const CHANGES_BATCH_MAX: usize = 1_000;
-/// Maximum records requested in one call.
+/// Maximum number of metadata records requested in one call.
 pub const PULL_RECORDS_MAX: usize = 256;
-/// Maximum bytes of records in one response. One record is always allowed.
+/// Maximum total size of the records in one response. One record is always allowed.
 pub const PULL_RECORDS_BYTES_MAX: usize = 1 << 20;
 /// How long the gossiped record digests of two members may differ before the records are compared.
 /// A recent change propagates within this time.
@@ -384,29 +388,29 @@ pub const COMPARE_INTERVAL: Duration = Duration::from_secs(1);
 pub const REPLICA_LAG_THRESHOLD: Duration = Duration::from_secs(3);
 /// Timeout for fetching message counts from a replica.
 pub const COUNT_TIMEOUT: Duration = Duration::from_millis(500);
-/// Maximum streams compared in one call.
+/// Maximum number of streams compared in one call.
 pub const COMPARE_STREAMS_MAX: usize = 1_024;
 /// How often replicas compare the digests of all their slots.
 pub const COMPARE_SLOTS_INTERVAL: Duration = Duration::from_secs(5);
-/// Maximum stream digests in one response. One full slot is always allowed.
+/// Maximum number of stream digests in one response. One full slot is always allowed.
 pub const SLOT_STREAMS_MAX: usize = 65_536;
-/// Maximum messages in one pull response.
+/// Maximum number of messages in one pull response.
 pub const PULL_MESSAGES_MAX: usize = 512;
-/// Maximum messages in a batch of coalesced sends, receives or settlements. Metric
+/// Maximum number of messages in a batch of coalesced sends, receives or settlements. Metric
 /// `tertulia_requests_coalesced_total`.
 pub const COALESCED_MESSAGES_MAX: usize = 256;
 /// Maximum time that a coalesced batch waits for the previous batch to be decided.
 pub const COALESCE_WAIT_MAX: Duration = Duration::from_millis(50);
-/// Maximum messages from several sends in one call to a replica. A single send is always allowed.
+/// Maximum number of messages batched into one call to a replica. One send is always allowed.
 pub const PEER_BATCH_MESSAGES_MAX: usize = 512;
-/// Maximum bytes of messages from several sends in one call to a replica.
+/// Maximum total size of the messages batched into one call to a replica.
 pub const PEER_BATCH_BYTES_MAX: usize = 1 << 20;
-/// Maximum bytes queued for one replica, which may be unresponsive. Further messages are not sent,
-/// and reach the replica through repair.
+/// Maximum number of bytes queued for one replica, which may be unresponsive. Further messages are
+/// not sent, and reach the replica through repair.
 pub const SEND_QUEUE_BYTES_MAX: usize = 64 << 20;
-/// Maximum bytes of messages in one pull response. One message is always allowed.
+/// Maximum total size of the messages in one pull response. One message is always allowed.
 pub const PULL_BYTES_MAX: usize = 1 << 20;
-/// Age at which a replica checks whether the other replicas also have a grant.
+/// Age at which a replica checks whether the other replicas also have a lease that it granted.
 pub const GRANT_CHECK_AGE: Duration = Duration::from_secs(10);
 /// Number of messages copied over a link before the gaps between their sequence numbers are
 /// closed [F16].
@@ -420,18 +424,17 @@ pub const PAST_INCARNATIONS_MAX: usize = 3;
 pub const FOLD_INCARNATIONS_INTERVAL: Duration = Duration::from_secs(10);
 /// How often a node looks for keyed messages whose deduplication window has expired.
 pub const DEDUP_KEY_GC_INTERVAL: Duration = Duration::from_secs(10);
-/// Maximum concurrent stream reads and writes on one peer connection. The peer rejects further
-/// calls as `overloaded`. Each class of calls has its own connection.
+/// Maximum number of concurrent stream reads and writes on one peer connection. The peer rejects
+/// further calls as `overloaded`. Each class of calls has its own connection.
 pub const DATA_CALLS_MAX: usize = 1_024;
-/// Maximum concurrent calls about records and the layout on one peer connection.
+/// Maximum number of concurrent calls about records and the layout on one peer connection.
 pub const CONTROL_CALLS_MAX: usize = 256;
-/// Maximum concurrent repair calls on one peer connection. The limit is low because these calls are
-/// large.
+/// Maximum number of concurrent repair calls per peer connection. Kept low because they are large.
 pub const REPAIR_CALLS_MAX: usize = 16;
-/// Maximum open inbound peer connections. Metric `tertulia_peer_connections`.
+/// Maximum number of open inbound peer connections. Metric `tertulia_peer_connections`.
 pub const PEER_CONNECTIONS_MAX: usize = 1_024;
-/// Maximum peer connections that have not authenticated yet, shared by address. The addresses of
-/// members have a separate pool of the same size.
+/// Maximum number of peer connections that have not authenticated yet, divided fairly among
+/// addresses. The addresses of members have a separate pool of the same size.
 pub const PEER_HANDSHAKES_MAX: usize = 256;
 /// Timeout for connecting to a peer including the TLS handshake, and for the TLS handshake of an
 /// inbound connection.
@@ -451,11 +454,11 @@ pub const PEER_IDLE_TIMEOUT: Duration = OPERATION_TIMEOUT;
 /// Added to a call's deadline when its age is checked. The age is measured from the last heartbeat,
 /// so it is overestimated by up to one heartbeat interval.
 pub const CALL_DEADLINE_SLACK: Duration = Duration::from_millis(500);
-/// Maximum fully withdrawn receive requests that a reader tracks until none of their messages can
-/// still arrive. Further withdrawals are rejected as `overloaded`.
+/// Maximum number of fully withdrawn receive requests that a reader tracks until none of their
+/// messages can still arrive. Further withdrawals are rejected as `overloaded`.
 pub const WITHDRAWN_REQUESTS_MAX: usize = 4_096;
-/// Maximum tombstones of moved messages and removed dead letters per reader. Each is kept for an
-/// hour. Beyond the limit, every ack of a settled message under an older lease gets 409.
+/// Maximum number of tombstones of moved messages and removed dead letters per reader. Each is kept
+/// for an hour. Beyond the limit, every ack of a settled message under an older lease gets 409.
 pub const MOVE_TOMBSTONES_MAX: usize = 16_384;
 /// Backoff after the first failed attempt to connect to a peer. It doubles up to
 /// [`PEER_BACKOFF_MAX`], and jitter shortens it by up to half.
@@ -467,7 +470,7 @@ pub const PEER_WAIT_TIMEOUT: Duration = Duration::from_millis(500);
 /// How often a node reports its commit count to its peers. If its data directory is restored from a
 /// backup, the loss of commits made since the last report goes undetected.
 pub const COMMIT_REPORT_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum nodes that bootstrap a cluster together. Setting `cluster.seeds`.
+/// Maximum number of nodes that bootstrap a cluster together. Setting `cluster.seeds`.
 pub const SEEDS_MAX: usize = 200;
 /// Timeout for querying one node's bootstrap state, including the time to connect.
 pub const BOOTSTRAP_CALL_TIMEOUT: Duration = Duration::from_secs(3);
@@ -483,7 +486,7 @@ pub const PEER_BIND_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 pub const DISCOVERY_BACKOFF_MAX: Duration = Duration::from_secs(10);
 /// Maximum size of a datagram between nodes, small enough to avoid IP fragmentation.
 pub const DATAGRAM_BYTES_MAX: usize = 1_200;
-/// Maximum fragmented messages awaiting reassembly. Beyond that, the oldest is dropped.
+/// Maximum number of fragmented messages awaiting reassembly. Beyond that, the oldest is dropped.
 pub const PARTIAL_MESSAGES_MAX: usize = 64;
 /// Interval between gossip rounds.
 pub const GOSSIP_INTERVAL: Duration = Duration::from_millis(500);

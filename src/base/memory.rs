@@ -34,7 +34,7 @@ pub struct MemoryPlan {
     anonymous: usize,
     errors: usize,
     connections: usize,
-    /// Maximum concurrent password hashes.
+    /// Maximum number of concurrent password hashes.
     pub hash_concurrency: usize,
 }
 
@@ -155,8 +155,8 @@ impl Memory {
         self.account(PoolKind::Connection { is_proxy }, address)
     }
 
-    /// Returns the maximum message bytes that a receive or browse request reads, so that its
-    /// response fits in the user's share.
+    /// Returns the maximum total size of the messages that a receive or browse request reads, so
+    /// that its response fits in the user's share.
     #[must_use]
     pub fn page_bytes_max(&self) -> usize {
         RECEIVE_BYTES_MAX.min(self.lock().plan.users / 16)

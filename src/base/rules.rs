@@ -84,7 +84,7 @@ rules! {
         SealedQueuesRejectSends = "F5",
         /// A receive request is not granted a message that it has already leased.
         NoDuplicateGrants = "F9",
-        /// Before a grant is dropped, the replicas that do not have it promise to reject its
+        /// Before a lease grant is dropped, the replicas that do not have it promise to reject its
         /// fencing token.
         RejectAbandonedBallots = "F10",
         /// A message is due when a majority of the replicas consider it due.

@@ -310,7 +310,7 @@ fn node_problem(state: &NodeState) -> Option<String> {
         0 => String::new(),
         streams => {
             let seconds = state.lag.oldest.as_secs();
-            format!("may have been lagging on {streams} of its queues and topics for {seconds} s")
+            format!("may be behind on {streams} of its queues or topics (for up to {seconds} s)")
         }
     };
     if let Some(old) = state.replaces {

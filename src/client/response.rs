@@ -30,8 +30,8 @@ pub enum ConnectError {
     /// The certificate was issued for another hostname.
     #[error("the server's certificate does not match the hostname")]
     HostnameMismatch,
-    /// The server does not speak the expected protocol.
-    #[error("protocol error; the server is not a Tertulia broker")]
+    /// The TLS or HTTP handshake failed, or the new connection closed before the request was sent.
+    #[error("TLS or HTTP handshake failed; check the URL's scheme and port")]
     Protocol,
 }
 

@@ -359,8 +359,8 @@ impl Acceptors {
             self.store.submit(admission, vec![self.shared_floor.raise(floor)])
         };
         ticket.await.map_err(closed_error)?;
-        // The floor's ballot applies only to collected records. Nothing was promised for a key
-        // without a row, so its promise is reset before the remote state is merged.
+        // The floor's ballot applies only to garbage-collected records. Nothing was promised for a
+        // key without a row, so its promise is reset before the remote state is merged.
         let absent = self.shared_floor.get().acceptor();
         let join = |local: &mut Acceptor, remote: &Acceptor| {
             let before = local.clone();

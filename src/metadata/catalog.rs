@@ -218,7 +218,8 @@ impl Catalog {
         index.buckets.keys(bucket).filter_map(version).collect()
     }
 
-    /// Returns up to 500 tombstones of sessions and API keys that are old enough to collect.
+    /// Returns up to 500 tombstones of sessions and API keys that are old enough to
+    /// garbage-collect.
     pub(super) fn old_credential_tombstones(&self, now_ms: u64) -> Vec<RecordKey> {
         let index = self.read();
         let expired = index.credential_tombstones.iter().take_while(|(expires_at_ms, _)| {

@@ -64,8 +64,8 @@ pub(super) struct AcceptorClient {
     pub(super) ballot_counter: AtomicU64,
     /// Serializes local changes of each record.
     pub(super) locks: super::key_lock::KeyLocks,
-    /// Tombstones that this node skipped during a collection, because a write was in flight. The
-    /// other members have collected them, so this node must retry on its own.
+    /// Tombstones that this node skipped during garbage collection, because a write was in flight.
+    /// The other members have removed them, so this node must retry on its own.
     pub(super) gc_retries: Mutex<BTreeSet<KeyVersion>>,
     /// When this node last fully synced with each other member.
     sync_times: Mutex<SyncTimes>,

@@ -50,14 +50,15 @@ pub(super) struct Index {
     /// Tombstones of sessions and API keys, by their original expiry time. Without a tombstone, a
     /// node that missed the deletion could resurrect the credential.
     pub(super) credential_tombstones: BTreeSet<(u64, RecordKey)>,
-    /// Tombstones of deleted records. They are kept until all members agree to collect them.
+    /// Tombstones of deleted records. They are kept until all members agree to garbage-collect
+    /// them.
     pub(super) tombstones: BTreeSet<RecordKey>,
     /// Deleted queues and topics whose data a background task has yet to delete.
     pub(super) deleted_streams: Vec<Generation>,
 }
 
 /// Returns whether names of this kind are random and therefore never reused. Their tombstones are
-/// safe to collect, and keeping them would leak one row per login [F28].
+/// safe to garbage-collect, and keeping them would leak one row per login [F28].
 pub(super) fn is_single_use(kind: Kind) -> bool {
     matches!(kind, Kind::Session | Kind::ApiKey)
 }

@@ -62,7 +62,8 @@ pub(super) enum Outcome {
     /// The register has no record.
     Absent,
     /// The name's tombstone was garbage-collected, so new versions must exceed `floor`. If
-    /// `may_have_won` is set, the proposed record may have been decided, deleted and collected.
+    /// `may_have_won` is set, the proposed record may have been decided, deleted and
+    /// garbage-collected.
     BelowFloor { floor: u64, may_have_won: bool },
 }
 
@@ -337,8 +338,8 @@ impl AcceptorClient {
     /// floors.
     ///
     /// The record is freed only if its version is below the floor, which proves that all members
-    /// deleted and collected it [F28]. `local` is the local record from before the read, because
-    /// the responses prove nothing about later versions.
+    /// deleted and garbage-collected it [F28]. `local` is the local record from before the read,
+    /// because the responses prove nothing about later versions.
     async fn free_if_collected(
         &self,
         key: &RecordKey,

@@ -212,7 +212,7 @@ impl Registers {
             && is_single_use(key.kind)
         {
             // Keep the value, because its expiry time determines when the tombstone may be
-            // collected.
+            // garbage-collected.
             next.value = current.value.clone();
         }
         let is_create = current.as_ref().is_none_or(|current| current.state == RecordState::Free);
@@ -238,8 +238,8 @@ impl Registers {
                 Err(ChangeError::Conflict(Some(record)))
             }
             Outcome::BelowFloor { may_have_won, .. } => {
-                // Either the record was decided, deleted and collected, or the floor has risen
-                // again.
+                // Either the record was decided, deleted and garbage-collected, or the floor has
+                // risen again.
                 Err(if may_have_won {
                     ChangeError::Unknown
                 } else {
@@ -247,7 +247,7 @@ impl Registers {
                 })
             }
             Outcome::Regressed(None) if is_single_use(key.kind) => {
-                // The credential expired so long ago that the acceptors have collected it.
+                // The credential expired so long ago that the acceptors have garbage-collected it.
                 self.remove_record(&key).await?;
                 Err(ChangeError::Conflict(None))
             }
@@ -260,7 +260,7 @@ impl Registers {
     }
 
     /// Returns the next version of a record. A free or unknown name gets a version above the floor,
-    /// because an earlier tombstone of it may have been collected [F28].
+    /// because an earlier tombstone of it may have been garbage-collected [F28].
     fn version_after(&self, current: Option<&Record>) -> u64 {
         let floor = self.client.floor.get().version;
         match current {
@@ -314,8 +314,8 @@ pub(super) fn write_class(current: Option<&Record>, next: &Record) -> WriteClass
     let grants = |record| queue_grants(record) + topic_grants(record);
     let may_use_reserve = match &next.value {
         _ if next.state != RecordState::Live => true,
-        // Updating an existing record without adding a grant needs no new space. This covers
-        // purges, retention changes and the removal of subscriptions.
+        // Updating an existing record without adding a permission grant needs no new space. This
+        // covers purges, retention changes and the removal of subscriptions.
         _ if current
             .is_some_and(|it| it.state == RecordState::Live && grants(next) <= grants(it)) =>
         {

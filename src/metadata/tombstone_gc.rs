@@ -1,9 +1,9 @@
 //! Garbage collection of the tombstones of free names, so that short-lived queues leave nothing
 //! behind [F28].
 //!
-//! A tombstone is collected only once every member knows that the name is free, at the same
-//! version, and has deleted its data. Collected tombstones raise the floor: a new record under such
-//! a name gets a version above the floor, and ballots at or below it are rejected. A delayed
+//! A tombstone is garbage-collected only once every member knows that the name is free, at the same
+//! version, and has deleted its data. Removing a tombstone raises the floor: a new record under
+//! such a name gets a version above the floor, and ballots at or below it are rejected. A delayed
 //! request from an old change therefore fails as if the tombstone still existed.
 
 use super::catalog::Catalog;
@@ -26,7 +26,7 @@ const REPROPOSALS_MAX: usize = 16;
 /// Number of concurrent quorum reads. A new member may have a large number of records to confirm.
 const CONFIRM_CONCURRENCY: usize = 64;
 /// The number of rounds between full rounds. A full round also covers the tombstones that other
-/// nodes are responsible for collecting.
+/// nodes are responsible for garbage-collecting.
 const FULL_ROUND_INTERVAL: u64 = 8;
 
 /// Progress of the tombstone GC task.
@@ -37,8 +37,8 @@ pub struct TombstoneGcCursor {
 }
 
 impl Registers {
-    /// Collects up to 500 tombstones of names that are free on all members, and returns the count.
-    /// Called by a background task.
+    /// Garbage-collects up to 500 tombstones of names that are free on all members, and returns the
+    /// count. Called by a background task.
     pub async fn collect_tombstones(&self, cursor: &mut TombstoneGcCursor) -> usize {
         cursor.rounds += 1;
         let tombstones =
@@ -61,14 +61,14 @@ impl Registers {
         collected
     }
 
-    /// Returns the highest version of any tombstone collected on this node.
+    /// Returns the highest version of any tombstone garbage-collected on this node.
     #[must_use]
     pub fn floor_version(&self) -> u64 {
         self.client.floor.get().version
     }
 
-    /// Collects the tombstones of sessions and API keys that expired long ago, without consulting
-    /// other members.
+    /// Garbage-collects the tombstones of sessions and API keys that expired long ago, without
+    /// consulting other members.
     pub async fn collect_expired_credentials(&self, now_ms: u64) {
         for key in self.catalog().old_credential_tombstones(now_ms) {
             if self.remove_record(&key).await.is_err() {
@@ -118,8 +118,8 @@ pub(super) fn is_data_deleted(store: &Store, catalog: &Catalog, key: &RecordKey)
 }
 
 impl AcceptorClient {
-    /// Collects each of `tombstones` whose name is free on all members. Returns how many were
-    /// collected on this node.
+    /// Garbage-collects each of `tombstones` whose name is free on all members. Returns how many
+    /// were garbage-collected on this node.
     async fn collect_on_all_members(self: &Arc<Self>, mut tombstones: Vec<KeyVersion>) -> usize {
         let peers = self.peers();
         if !self.is_member() || !peers.iter().all(|node| self.is_up(*node)) {
@@ -148,7 +148,7 @@ impl AcceptorClient {
             .filter(|(_, status)| **status == FreeStatus::AcceptorBehind);
         for ((key, _), _) in missed.take(REPROPOSALS_MAX) {
             // Propose the tombstone again, so that the acceptors that missed it accept it. The next
-            // round can then collect it.
+            // round can then garbage-collect it.
             let _ = self.complete_pending_change(key).await;
         }
         let mut statuses = statuses.into_iter();
@@ -223,8 +223,8 @@ impl AcceptorClient {
         }
     }
 
-    /// Collects the tombstones of the names that are still free. Returns the count, or `None` if
-    /// the store rejects writes.
+    /// Garbage-collects the tombstones of the names that are still free. Returns the count, or
+    /// `None` if the store rejects writes.
     pub(super) async fn collect_local_tombstones(
         self: &Arc<Self>,
         tombstones: Vec<KeyVersion>,
@@ -264,14 +264,15 @@ impl AcceptorClient {
         records: Vec<RecordEntry>,
     ) -> Result<(), ChangeError> {
         let floor = self.floor.get().version;
-        let may_be_collected = |(key, record): &RecordEntry| {
+        let may_have_been_collected = |(key, record): &RecordEntry| {
             record.version <= floor
                 && self.deps.catalog.get(key).is_none()
                 && self.has_surviving_quorum(key)
         };
-        let (suspect, trusted): (Vec<_>, Vec<_>) = records.into_iter().partition(may_be_collected);
+        let (suspect, trusted): (Vec<_>, Vec<_>) =
+            records.into_iter().partition(may_have_been_collected);
         // Confirm the records that are not tombstones. Each may have been deleted since, and this
-        // node may have collected its tombstone already.
+        // node may have garbage-collected its tombstone already.
         let live = suspect.into_iter().filter(|(_, record)| record.state != RecordState::Free);
         let confirmations = live.map(|(key, _)| {
             let client = Arc::clone(self);
@@ -301,7 +302,7 @@ mod tests {
     async fn f28_skipped_tombstone_is_collected_on_retry() {
         let nodes = TestCluster::default();
         let [node1, node2] = MEMBERS.map(|node| nodes.start(node));
-        // Pick a name that the other member is responsible for collecting.
+        // Pick a name that the other member is responsible for garbage-collecting.
         let belongs_to_node1 = |name: &String| node1.is_cleanup_owner(&queue(name).0);
         let name = (0..).map(|n| format!("q{n}")).find(belongs_to_node1).unwrap();
         let (key, draft) = queue(&name);

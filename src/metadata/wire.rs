@@ -39,7 +39,7 @@ pub(super) enum Request {
     /// Checks, for each key, whether the receiver has a tombstone at this version and has deleted
     /// the record's data.
     CheckFree(Vec<KeyVersion>),
-    /// Collects these tombstones. All members must have reported them as free.
+    /// Garbage-collects these tombstones. All members must have reported them as free.
     Collect(Vec<KeyVersion>),
     /// Fetches the acceptor states that node `to` must copy, starting after the key `after`.
     /// Succeeds only once the receiver has finished all requests from before `view`.
@@ -51,7 +51,7 @@ pub(super) enum Request {
 /// Whether a name is free on a node. Across several nodes, the greatest status wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) enum FreeStatus {
-    /// The name is free, or its tombstone is already collected.
+    /// The name is free, or its tombstone has already been garbage-collected.
     Free,
     /// The name is free in the node's catalog, but the node's acceptor missed the decision.
     AcceptorBehind,
@@ -71,7 +71,7 @@ pub(super) enum Response {
     /// The acceptor has already promised this higher ballot.
     Preempted(Ballot),
     /// The acceptor's latest accepted record, and its version floor, which is the highest version
-    /// of any tombstone that it has collected.
+    /// of any tombstone that it has garbage-collected.
     State(Option<Accepted>, u64),
     /// The records, or later versions of them, are durable on the node.
     Learned,
@@ -95,7 +95,7 @@ pub(super) enum Response {
     Vacant(u64),
     /// One status per requested key.
     FreeStatus(Vec<FreeStatus>),
-    /// The number of collected tombstones.
+    /// The number of garbage-collected tombstones.
     Collected(usize),
     /// Acceptor states in key order, and the cursor for the next page, if any.
     Acceptors {

@@ -68,7 +68,7 @@ pub struct MergeReport {
 /// Another member's store, with a display name.
 pub type NamedStore = (String, Arc<dyn Disk>);
 
-/// The records read from a store.
+/// The metadata records read from a store.
 type StoredRecords = [(RecordKey, Arc<Record>)];
 
 /// The keys of deleted records, each with the generation that was deleted.
@@ -218,7 +218,7 @@ pub async fn merge_stores(
     let (clock, spawn) = (deps.clock.clone(), deps.spawn.clone());
     let opener = StoreOpener { keys, settings, clock, spawn };
     Store::open(deps.disk.clone(), &settings.store)?.find_corrupt_pages();
-    // Read the tombstones first, because the node collects them once it starts.
+    // Read the tombstones first, because the node garbage-collects them once it starts.
     let deleted = read_tombstones(deps.disk.clone(), &settings.store)?;
     let node = Node::start(deps, isolated_settings(settings)).await?;
     let (mut report, mut deletions) = (MergeReport::default(), Vec::new());

@@ -260,7 +260,7 @@ impl SurvivorData {
     }
 
     /// Turns the member's data into a new single-node cluster in one commit. Returns the new node
-    /// id and the names of the unreadable records.
+    /// id and the names of the unreadable metadata records.
     ///
     /// # Errors
     /// Returns [`StartError`] on failure, in which case nothing has changed.

@@ -43,7 +43,7 @@ pub enum StartError {
     /// The metadata records cannot be read.
     #[error("cannot read metadata records: {0}")]
     Records(String),
-    /// A record was written by an incompatible version.
+    /// A metadata record was written by an incompatible version.
     #[error("{0}; run the version of Tertulia that wrote it")]
     UnknownRecord(RegistersOpenError),
     /// The certificate cannot be loaded or issued.

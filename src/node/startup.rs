@@ -34,7 +34,7 @@ pub(super) struct StartupState {
     pub bootstrap_state: BootstrapState,
     pub incarnation: Incarnation,
     pub store: Store,
-    /// The committed records in the local store.
+    /// The committed metadata records in the local store.
     pub catalog: Arc<Catalog>,
     pub service_clock: Arc<ServiceClock>,
     /// The wall time that the members agree on.

@@ -23,8 +23,8 @@ use tokio::time::{Instant, timeout};
 /// Interval between progress logs during a slow start.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Opens the store and loads its records on a blocking thread, so that the node keeps responding to
-/// probes and signals.
+/// Opens the store and loads its metadata records on a blocking thread, so that the node keeps
+/// responding to probes and signals.
 pub(super) async fn open_store(
     deps: &NodeDeps,
     settings: &Settings,
@@ -111,8 +111,8 @@ pub(super) struct DataLoss {
 }
 
 /// Handles corruption found at startup. For a single node, appends the `rows` needed to continue
-/// with the remaining data. In a cluster, corrupt records and streams are repaired from the other
-/// members.
+/// with the remaining data. In a cluster, corrupt metadata records and streams are repaired from
+/// the other members.
 pub(super) fn handle_corruption(
     node: NodeId,
     store: &OpenStore,

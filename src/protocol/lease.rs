@@ -9,13 +9,14 @@ use serde::{Deserialize, Serialize};
 use tertulia_base::ids::RequesterId;
 use tertulia_base::rules::{Rule, rule_on};
 
-/// A replica's state for a message that has been leased and is not yet settled.
+/// A message's lease state: what a replica knows about a message that has been leased and is not
+/// yet settled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Attempt {
     /// The message's position in the dispatch order.
     pub position: Position,
-    /// The highest counter that this replica has granted for the message. It outlives the lease,
-    /// because fencing tokens must only increase [R24].
+    /// The highest fencing token that this replica has granted for the message. It outlives the
+    /// lease, because fencing tokens must only increase [R24].
     pub counter: u64,
     /// The receive request that the lease was granted to.
     pub requester: RequesterId,
@@ -43,17 +44,17 @@ pub struct Attempt {
 /// The delay of a rescheduled message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Schedule {
-    /// The counter of the lease under which the schedule was set. The schedule with the higher
-    /// fencing token wins.
+    /// The fencing token of the lease under which the schedule was set. The schedule with the
+    /// higher token wins.
     pub fence: u64,
     /// When the delay started, in ms on the cluster clock.
     pub from_ms: u64,
     pub delay_ms: u64,
 }
 
-/// The part of an attempt that replicas converge on through repair. The fields are the number of
-/// redrives, whether the message is dead, and the fencing token of its schedule (0 if it has none).
-/// A greater value is more recent.
+/// The part of an [`Attempt`] that replicas converge on through repair. The fields are the number
+/// of redrives, whether the message is dead, and the fencing token of its schedule (0 if it has
+/// none). A greater value is more recent.
 pub type DeadLetterState = (u32, bool, u64);
 
 /// The state of a lease.
@@ -81,17 +82,17 @@ pub struct DeadLetterRecord {
     pub dead_lettered_ms: u64,
 }
 
-/// A persisted grant. There is one row per receive request.
+/// The leases that a replica granted to one receive request, as stored on disk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GrantRow {
-    /// The request's counter.
+    /// The request's fencing token.
     pub counter: u64,
     /// The name of the user who sent the request.
     pub holder: String,
-    /// One attempt per granted message.
+    /// The lease state of each granted message.
     pub attempts: Vec<Attempt>,
-    /// The previous attempts of the messages that had been leased before. They are restored if the
-    /// grant is withdrawn.
+    /// The previous lease states of the messages that had been leased before. They are restored if
+    /// the grant is withdrawn.
     pub previous: Vec<Attempt>,
 }
 
@@ -113,8 +114,8 @@ pub struct DeliveryRules {
 impl DeliveryRules {
     /// Returns the backoff after the given number of failures, in ms. It is never shorter than
     /// configured, and jitter adds up to 10% so that messages that failed together are not
-    /// redelivered together. The jitter is derived from the attempt, so all replicas compute the
-    /// same value.
+    /// redelivered together. The jitter is derived from `attempt`, so all replicas compute the same
+    /// value.
     #[must_use]
     pub fn backoff_ms(&self, failures: u32, attempt: &Attempt) -> u64 {
         if self.backoff_min_ms == 0 || failures == 0 {
@@ -137,7 +138,7 @@ impl DeliveryRules {
 }
 
 impl Attempt {
-    /// Creates an attempt for a message without history.
+    /// Creates the lease state of a message without history.
     #[must_use]
     pub fn new(
         position: Position,
@@ -161,22 +162,21 @@ impl Attempt {
         }
     }
 
-    /// Returns this attempt with the redrive history and the schedule copied from the previous
-    /// attempt.
+    /// Returns this lease state with the redrive history and the schedule copied from `last`.
     #[must_use]
     pub fn with_history(self, last: Option<&Self>) -> Self {
         let Self { redrives, redriven_ms, schedule, .. } = *last.unwrap_or(&self);
         Self { redrives, redriven_ms, schedule, ..self }
     }
 
-    /// Returns the attempt's [`DeadLetterState`].
+    /// Returns the message's [`DeadLetterState`].
     #[must_use]
     pub fn dead_letter_state(&self) -> DeadLetterState {
         (self.redrives, self.dead_letter.is_some(), self.schedule.map_or(0, |it| it.fence))
     }
 
     /// Returns whether the message may continue to exist in another queue once it is settled under
-    /// this attempt [R58].
+    /// this lease [R58].
     #[must_use]
     pub fn may_be_moved(&self) -> bool {
         self.is_move || self.dead_letter.is_some()
@@ -194,7 +194,7 @@ impl Attempt {
         self.requester == item.requester && self.counter == item.counter
     }
 
-    /// Returns this attempt with a requester id that no lease uses. A replica stores the result
+    /// Returns this lease state with a requester id that no lease uses. A replica stores the result
     /// when it releases a message on its own initiative. If it stored the original ballot as
     /// released, other replicas would see that and end a lease that its holder never
     /// released [R29].
@@ -256,8 +256,9 @@ impl Attempt {
     }
 }
 
-/// Decides whether the requester may lease the message. `last` is the replica's latest attempt for
-/// the message. The requested `counter` must exceed both `floor` and the counter of that attempt.
+/// Decides whether the requester may lease the message. `last` is the replica's latest lease state
+/// for the message. `counter` is the requested fencing token, which must exceed both `floor` and
+/// the token in `last`.
 #[must_use]
 pub fn decide_lease(
     last: Option<&Attempt>,
@@ -267,7 +268,7 @@ pub fn decide_lease(
     now_ms: u64,
 ) -> LeaseVote {
     let (mut receive_count, mut failure_count) = (0, 0);
-    let mut above = floor;
+    let mut max_rejected = floor;
     if let Some(last) = last {
         // A repeated request gets the same vote, because the first response may have been lost.
         if last.requester == requester && last.counter == counter {
@@ -277,7 +278,7 @@ pub fn decide_lease(
                     failure_count: last.failure_count,
                 },
                 LeaseState::Released { .. } | LeaseState::Dead => {
-                    LeaseVote::LowBallot { above: last.counter }
+                    LeaseVote::LowBallot { max_rejected: last.counter }
                 }
             };
         }
@@ -287,10 +288,10 @@ pub fn decide_lease(
         }
         receive_count = last.receive_count;
         failure_count = last.failure_count + u32::from(last.is_lease_expired(now_ms));
-        above = above.max(last.counter);
+        max_rejected = max_rejected.max(last.counter);
     }
-    if rule_on(Rule::FencingTokensIncrease) && counter <= above {
-        return LeaseVote::LowBallot { above };
+    if rule_on(Rule::FencingTokensIncrease) && counter <= max_rejected {
+        return LeaseVote::LowBallot { max_rejected };
     }
     LeaseVote::Granted { receive_count: receive_count + 1, failure_count }
 }
@@ -356,13 +357,14 @@ pub fn decide_settle(
     if is_allowed { SettleVote::Accepted } else { SettleVote::LeaseLost }
 }
 
-/// Merges the attempt reported by an old replica into a new replica's attempt. Returns `None` if
-/// nothing changes. If both leases are active, the new replica retains its own until both have
-/// expired, so it never grants a lease that any old replica would reject [R49].
+/// Merges a message's lease state from an old replica (`remote`) into that of a new replica
+/// (`local`). Returns `None` if nothing changes. If both leases are active, the new replica retains
+/// its own until both have expired, so it never grants a lease that any old replica would
+/// reject [R49].
 ///
-/// An active lease inherits a dead-lettering or redrive that only the other attempt records. The
-/// lease may come from a replica that missed its release, and a dead message must not become ready
-/// when that stale lease expires.
+/// If only one side knows that the message was dead-lettered or redriven, an active lease on the
+/// other side inherits that change. The lease may come from a replica that missed its release, and
+/// a dead message must not become ready when that stale lease expires.
 #[must_use]
 pub fn merge_attempts(local: Option<Attempt>, remote: Attempt, now_ms: u64) -> Option<Attempt> {
     let Some(local) = local else { return Some(remote) };
@@ -383,8 +385,7 @@ fn merge_dead_letter_state(local: Attempt, remote: Attempt, now_ms: u64) -> Opti
     Some(Attempt { dead_letter, redrives, redriven_ms, failure_count, ..chosen.unwrap_or(local) })
 }
 
-/// Returns the attempt whose lease a new replica should use, or `None` if its own attempt is
-/// unchanged.
+/// Returns the lease state that a new replica should use, or `None` if its own is unchanged.
 fn choose_lease(local: Attempt, remote: Attempt, now_ms: u64) -> Option<Attempt> {
     match (local.state, remote.state) {
         (LeaseState::Leased { until_ms }, LeaseState::Leased { until_ms: remote_ms })
@@ -463,9 +464,15 @@ mod tests {
     #[test]
     fn r24_counter_must_exceed_stored_counter_and_floor() {
         let released = attempt(X, 5, LeaseState::Released { ready_ms: 0 });
-        assert_eq!(decide_lease(Some(&released), 0, Y, 5, 0), LeaseVote::LowBallot { above: 5 });
-        assert_eq!(decide_lease(Some(&released), 9, Y, 8, 0), LeaseVote::LowBallot { above: 9 });
-        assert_eq!(decide_lease(None, 9, Y, 9, 0), LeaseVote::LowBallot { above: 9 });
+        assert_eq!(
+            decide_lease(Some(&released), 0, Y, 5, 0),
+            LeaseVote::LowBallot { max_rejected: 5 }
+        );
+        assert_eq!(
+            decide_lease(Some(&released), 9, Y, 8, 0),
+            LeaseVote::LowBallot { max_rejected: 9 }
+        );
+        assert_eq!(decide_lease(None, 9, Y, 9, 0), LeaseVote::LowBallot { max_rejected: 9 });
         let granted = LeaseVote::Granted { receive_count: 4, failure_count: 1 };
         assert_eq!(
             decide_lease(Some(&released), 0, Y, 6, 0),

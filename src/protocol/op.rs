@@ -146,8 +146,8 @@ pub struct SettleOp {
     pub reasons: Reasons,
 }
 
-/// Failure reasons, keyed by message and by the counter of the lease under which it failed. The
-/// reasons are encrypted, so replicas cannot read them.
+/// Failure reasons, keyed by message and by the fencing token of the lease under which it failed.
+/// The reasons are encrypted, so replicas cannot read them.
 pub type Reasons = BTreeMap<(Dot, u64), Bytes>;
 
 /// The action that a lease holder requests for one message.
@@ -156,7 +156,7 @@ pub struct SettleItem {
     pub position: Position,
     /// The lease holder.
     pub requester: RequesterId,
-    /// The lease's counter.
+    /// The lease's fencing token.
     pub counter: u64,
     /// The message's lease count when this lease started, including this lease.
     pub receive_count: u32,
@@ -245,7 +245,8 @@ pub enum Request {
     Context(OpHeader),
     /// Changes a reader or the set of readers.
     Subscription(OpHeader, SubscriptionOp),
-    /// Permanently rejects these (requester, counter) ballots, unless leased on this replica [F10].
+    /// Permanently rejects these (requester, fencing token) ballots, unless they hold a lease on
+    /// this replica [F10].
     RejectBallots(OpHeader, SubscriptionId, Vec<(RequesterId, u64)>),
     /// Undoes all grants of a request whose response was lost, and rejects any further lease under
     /// that request id [R25].
@@ -410,10 +411,10 @@ pub enum LeaseVote {
     Settled,
     /// Another requester has an active lease.
     AlreadyLeased,
-    /// The ballot's counter is too low [R24].
+    /// The ballot's fencing token is too low [R24].
     LowBallot {
-        /// The value that the counter must exceed.
-        above: u64,
+        /// The highest fencing token that the replica rejects.
+        max_rejected: u64,
     },
     /// The replica lacks the payload, so the coordinator must retry with it [R27].
     NeedsPayload,
@@ -465,13 +466,13 @@ pub enum Change {
     PutDedupEntry(KeyedId, DedupEntry),
     /// Deletes the deduplication entry of a settled message whose window has expired.
     DeleteDedupEntry(KeyedId),
-    /// Stores a grant, as one row per request.
+    /// Stores the granted leases, as one row per request.
     PutGrant(SubscriptionId, RequesterId, super::lease::GrantRow),
-    /// Deletes a grant that has no messages left.
+    /// Deletes a grant row that has no messages left.
     DeleteGrant(SubscriptionId, RequesterId),
-    /// Stores a message's attempt when it differs from the one in its grant's row.
+    /// Stores a message's lease state when it differs from the one in its grant's row.
     PutAttempt(SubscriptionId, Dot, Attempt),
-    /// Deletes a finished attempt.
+    /// Deletes a message's lease state once it is no longer needed.
     DeleteAttempt(SubscriptionId, Dot),
     /// Stores the encrypted reason for a message's last failure. It remains until the message is
     /// settled or redriven.
@@ -480,7 +481,7 @@ pub enum Change {
     DeleteReason(SubscriptionId, Dot),
     /// Stores the stream's context and seal.
     PutMeta,
-    /// Stores a reader's counter floor and purge state.
+    /// Stores a reader's fencing token floor and purge state.
     PutReader(SubscriptionId),
     /// Deletes a reader.
     DeleteReader(SubscriptionId),

@@ -1,4 +1,4 @@
-//! Quorums. A quorum is a set of voters, never a counter [R18], and all operations use the same
+//! Quorums. A quorum is a set of voters, never just a count [R18], and all operations use the same
 //! function to check it.
 
 use super::op::QuorumOutcome;

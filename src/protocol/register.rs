@@ -115,9 +115,9 @@ impl Acceptor {
 /// An acceptor's summary of all the registers that it has garbage-collected [F28].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Floor {
-    /// An upper bound on the versions of the collected registers.
+    /// An upper bound on the versions of the garbage-collected registers.
     pub version: u64,
-    /// An upper bound on the ballots promised for the collected registers.
+    /// An upper bound on the ballots promised for the garbage-collected registers.
     pub ballot: Ballot,
 }
 

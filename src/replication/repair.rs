@@ -46,9 +46,9 @@ pub use wire::{RepairRequest, RepairResponse};
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of keyed message summaries per response.
 const KEYED_SUMMARIES_MAX: usize = 2_048;
-/// Maximum keyed messages requested per call.
+/// Maximum number of keyed messages requested per call.
 const PULL_IDS_MAX: usize = 2_048;
-/// Maximum number of delivery attempt records per response.
+/// Maximum number of lease states per response.
 pub(super) const ATTEMPTS_MAX: usize = 1_024;
 
 /// The reason why a repair did not finish.
@@ -99,7 +99,7 @@ impl Replica {
     }
 }
 
-/// Maximum concurrent rounds that check which keyed messages a majority stores.
+/// Maximum number of concurrent rounds that check which keyed messages a majority stores.
 const MAJORITY_CHECKS_MAX: usize = 4;
 
 /// Keeps this node's replica in sync with the other replicas.

@@ -57,9 +57,9 @@ pub struct ReplicaDeps {
     /// This node's current incarnation.
     pub incarnation: Incarnation,
     pub store: Store,
-    /// The records that determine which streams exist.
+    /// The metadata records that determine which streams exist.
     pub catalog: Arc<Catalog>,
-    /// The durable clock that times grants.
+    /// The durable clock that times leases.
     pub service_clock: Arc<ServiceClock>,
     /// Provides message timestamps.
     pub hlc: Arc<HlcClock>,
@@ -219,7 +219,7 @@ impl Replica {
         digest
     }
 
-    /// Returns a stream's kind and limits, or `None` if it has no record.
+    /// Returns a stream's kind and limits, or `None` if it has no metadata record.
     pub(super) fn bounds(&self, generation: Generation) -> Option<(StreamKind, StoreLimits)> {
         settings::kind_and_bounds(&self.deps.catalog, generation)
     }

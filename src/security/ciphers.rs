@@ -47,8 +47,8 @@ pub(super) fn decrypt(
     Some(plaintext)
 }
 
-/// Maximum expanded keys per cache, at about 1 KiB each. This is enough for one key per active
-/// origin of a stream, and keeps memory usage low on a node with many streams.
+/// Maximum number of expanded keys per cache, at about 1 KiB each. This is enough for one key per
+/// active origin of a stream, and keeps memory usage low on a node with many streams.
 const CACHE_ENTRIES_MAX: usize = 4;
 
 /// An LRU cache of ciphers by key id. Deriving and expanding a key takes a third as long as

@@ -14,8 +14,8 @@ const FORMAT: u8 = 1;
 const PURPOSE: &[u8; 17] = b"tertulia/1 gossip";
 /// The size of the header, which holds the format, key id, node, incarnation, salt and counter.
 const HEADER_BYTES: usize = 1 + 4 + 4 * 8;
-/// Maximum senders whose replay windows are tracked, which is far more than a cluster has nodes.
-/// Beyond that, the least recently seen sender is evicted.
+/// Maximum number of senders whose replay windows are tracked, which is far more than a cluster has
+/// nodes. Beyond that, the least recently seen sender is evicted.
 const SENDERS_MAX: usize = 1_024;
 /// The size of the replay window. A datagram is rejected if its counter is at least this far behind
 /// the highest one received.

@@ -23,8 +23,8 @@ const SHORT_RECORD_BYTES_MAX: usize = 16 << 10;
 const SHORT_RECORDS_BEFORE_FILL: u32 = 16;
 /// The number of zero bytes written ahead to preallocate blocks.
 const FILL_BYTES: u64 = 256 << 10;
-/// Maximum bytes discarded per system call. Commits wait for the call, which takes 10 ms or more
-/// for a whole segment.
+/// Maximum number of bytes discarded per system call. Commits wait for the call, which takes 10 ms
+/// or more for a whole segment.
 const DISCARD_BYTES_MAX: u64 = 1 << 20;
 
 /// The zero-based index of a segment in the file.

@@ -84,7 +84,7 @@ pub enum Table {
     Sizes,
     /// Granted leases.
     Grants,
-    /// Delivery attempts.
+    /// The lease states of individual messages.
     Attempts,
     /// Messages that a reader of a topic has not settled yet.
     Pending,
@@ -92,7 +92,7 @@ pub enum Table {
     DeliveryMeta,
     /// Keyed messages that are remembered for deduplication.
     DedupKeys,
-    /// This node's promises and accepted values as an acceptor of records.
+    /// This node's promises and accepted values as an acceptor of metadata records.
     Acceptors,
 }
 
@@ -335,8 +335,8 @@ impl Store {
         self.shared.space.admit(class, bytes)
     }
 
-    /// Returns whether the disk is full except for the reserve, so that `Growth` writes are
-    /// rejected.
+    /// Returns whether free disk space has dropped to the reserve (`store.reserve_bytes`), in which
+    /// case `Growth` writes are rejected.
     #[must_use]
     pub fn is_full(&self) -> bool {
         self.shared.space.is_full()

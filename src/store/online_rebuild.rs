@@ -18,7 +18,8 @@ use tokio::sync::oneshot;
 pub struct LossReport {
     /// The key ranges in corrupt pages.
     pub ranges: Vec<LostRange>,
-    /// The number of corrupt pages known before the assessment. The ranges cover all of them.
+    /// The number of corrupt pages that were known when [`Store::assess_loss`] started building
+    /// this report. `ranges` covers all of those pages.
     corrupt_page_count: usize,
 }
 
@@ -138,7 +139,8 @@ impl Store {
     }
 
     /// Replaces the corrupt tables, after which the rows in the report's ranges are absent. Returns
-    /// false and changes nothing if more corrupt pages were found since the assessment started.
+    /// false and changes nothing if more corrupt pages were found since [`Store::assess_loss`]
+    /// started building the report.
     ///
     /// # Errors
     /// Returns [`StoreClosed`] if the store stops first.

@@ -134,7 +134,7 @@ pub(super) fn ensure_tables(
     }
     let exists = |table: &&Table| names.iter().any(|name| name == table.name());
     match Table::ALL.iter().filter(exists).count() {
-        0 => Err(OpenError::NotAStore("the redb file belongs to another program".to_owned())),
+        0 => Err(OpenError::NotAStore("it has none of the expected tables".to_owned())),
         n if n < Table::ALL.len() => {
             Err(OpenError::Corrupt(format!("only {n} of its {} tables exist", Table::ALL.len())))
         }

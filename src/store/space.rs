@@ -163,9 +163,9 @@ impl Space {
         self.reserve_bytes - reusable.min(self.reserve_bytes / 2)
     }
 
-    /// Returns whether the disk is full except for the reserve. A full disk counts as free again
-    /// only after it gains extra space or some time passes, because other nodes act on this flag
-    /// and it should not flap with every message.
+    /// Returns whether the disk is full, meaning that only the reserved space is left. A full disk
+    /// counts as free again only after it gains extra space or some time passes, because other
+    /// nodes act on this flag and it should not flap with every message.
     pub(super) fn is_full(&self) -> bool {
         self.refresh(IDLE_REFRESH_INTERVAL);
         let min_free = self.min_free_bytes().saturating_add(CHECKPOINT_BYTES_MAX);

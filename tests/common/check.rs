@@ -291,14 +291,14 @@ pub struct CheckResult {
     pub lost: BTreeSet<String>,
     /// Messages that were delivered but never sent.
     pub unexpected: BTreeSet<String>,
-    /// Messages that were delivered although their send was definitely rejected (C-FAIL).
+    /// Messages that were delivered although their send was definitely rejected.
     pub delivered_after_rejection: BTreeSet<String>,
-    /// Messages delivered by a receive that started after their ack succeeded (C-ACK).
+    /// Messages delivered by a receive that started after their ack succeeded.
     pub delivered_after_ack: BTreeSet<String>,
     /// Messages delivered with a repeated fencing token, or with a lower token than a delivery that
-    /// returned before the receive started (C-ATTEMPT).
+    /// returned before the receive started.
     pub fence_regressed: BTreeSet<String>,
-    /// Messages whose send was acknowledged, but that no client tried to ack or delete (C-CONS).
+    /// Messages whose send was acknowledged, but that no client tried to ack or delete.
     pub unsettled: BTreeSet<String>,
     /// Messages that were stored twice, as shown by two different ids in one queue or
     /// topic [G8, G15].

@@ -1,6 +1,6 @@
 //! Clients that publish to topics, and that create and delete subscriptions. A published message
 //! counts as a send to each subscription that it matches, so the queue invariants also cover topics
-//! (C-CONS, G2). A link must deliver exactly one copy of each message into a queue.
+//! (G2). A link must deliver exactly one copy of each message into a queue.
 
 use crate::common::check::{Line, Op, Outcome};
 use crate::common::reply::{is_empty, send_outcomes};

@@ -49,10 +49,10 @@ pub enum Constraint {
     Items(usize, usize),
     /// A list without duplicates, with a length in this range.
     Distinct(usize, usize),
-    /// A list of non-empty strings: the maximum number of items, then the maximum characters per
-    /// item.
+    /// A list of non-empty strings: the maximum number of items, then the maximum number of
+    /// characters per item.
     TextList(usize, usize),
-    /// A map of strings: the maximum number of entries, then the maximum bytes per value.
+    /// A map of strings: the maximum number of entries, then the maximum number of bytes per value.
     Map(usize, usize),
 }
 

@@ -95,7 +95,7 @@ impl Objects {
         // acquire more.
         self.dispose_or_restore(&key, &previous, &removed, &policy).await?;
         caller.audit("delete_user", ("user", name.as_str()), "");
-        let result = self.delete_subscriptions_by(user.id).await;
+        let result = self.delete_subscriptions_owned_by(user.id).await;
         self.access.free_credentials(user.id).await;
         result.map_err(to_unknown_outcome)
     }

@@ -233,12 +233,12 @@ impl RemoteBroker {
                 let endpoint = self.endpoint().clone();
                 let result = self.connection.call(call, timeout).await;
                 let delay = retry_delay(&result, is_retryable);
-                let may_be_deleted = is_outcome_unknown && call.method == Method::DELETE;
+                let may_have_been_deleted = is_outcome_unknown && call.method == Method::DELETE;
                 is_outcome_unknown |= call.method != Method::GET && may_have_applied(&result);
                 match result {
                     Ok(response) if response.status < 300 => return Ok(response),
                     // An earlier attempt deleted the resource, but its response was lost.
-                    Ok(response) if response.status == 404 && may_be_deleted => {
+                    Ok(response) if response.status == 404 && may_have_been_deleted => {
                         return Ok(Response { status: 204, body: Bytes::new(), ..response });
                     }
                     // Only a 503 is worth trying on another node. A 429, for example, applies to

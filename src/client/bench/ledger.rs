@@ -78,7 +78,7 @@ impl BitSet {
 
     /// Returns the size of the intersection with `other` if `is_in_other` is set, and of the
     /// difference otherwise.
-    fn count_by_membership(&self, other: &Self, is_in_other: bool) -> u64 {
+    fn count_intersection_or_difference(&self, other: &Self, is_in_other: bool) -> u64 {
         let other = other.0.iter().copied().chain(std::iter::repeat(0));
         let select = |(bits, other): (&u64, u64)| bits & if is_in_other { other } else { !other };
         self.0.iter().zip(other).map(|pair| u64::from(select(pair).count_ones())).sum()
@@ -206,11 +206,11 @@ impl MessageLedger {
             sum.stored += state.stored.len();
             sum.not_stored += state.rejected.len();
             sum.received += state.received.len();
-            sum.lost += state.stored.count_by_membership(&state.received, false);
+            sum.lost += state.stored.count_intersection_or_difference(&state.received, false);
             let delivered_after_rejection =
-                state.received.count_by_membership(&state.rejected, true);
+                state.received.count_intersection_or_difference(&state.rejected, true);
             sum.delivered_after_rejection += delivered_after_rejection;
-            let unconfirmed = state.received.count_by_membership(&state.stored, false);
+            let unconfirmed = state.received.count_intersection_or_difference(&state.stored, false);
             sum.recovered += unconfirmed.saturating_sub(delivered_after_rejection);
         }
         sum

@@ -83,8 +83,8 @@ async fn persistent_mismatch_triggers_one_comparison() {
     assert!(!mismatch.update_and_check(None));
 }
 
-/// The new node was not a member when the user was deleted, so it did not take part in collecting
-/// the tombstone.
+/// The new node was not a member when the user was deleted, so it did not take part in
+/// garbage-collecting the tombstone.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f28_new_member_drops_user_collected_by_others() {
     let nodes = TestCluster::default();

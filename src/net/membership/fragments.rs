@@ -7,7 +7,7 @@ use tertulia_security::{DATAGRAM_OVERHEAD_BYTES, DatagramSender};
 
 /// Size of a fragment header: message id, fragment index and fragment count.
 const HEADER_BYTES: usize = 4 + 1 + 1;
-/// Maximum payload of one fragment.
+/// Maximum payload size of one fragment.
 const FRAGMENT_BYTES: usize = limits::DATAGRAM_BYTES_MAX - DATAGRAM_OVERHEAD_BYTES - HEADER_BYTES;
 
 /// Splits the messages of one sender into fragments.

@@ -41,7 +41,7 @@ const HEALTH_KEY: &str = "health";
 /// A node's self-reported health.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Health {
-    /// The disk is full except for the reserve, so the node stores no new messages.
+    /// Free disk space has dropped to `store.reserve_bytes`, so the node stores no new messages.
     pub is_disk_full: bool,
     /// The disk is full or nearly full.
     pub is_disk_low: bool,
@@ -64,8 +64,8 @@ pub struct Health {
     pub clock_offset_seconds: i64,
 }
 
-/// Returns the changing part of a node's gossip state: the digest of all its records, and its
-/// health.
+/// Returns the changing part of a node's gossip state: the digest of all its metadata records, and
+/// its health.
 pub type StatusProvider = Box<dyn Fn() -> (u64, Health) + Send + Sync>;
 
 /// The gossiped state of a node's latest known incarnation.
@@ -82,7 +82,8 @@ pub struct Member {
     pub version: String,
     /// The node's active layout, or `None` if the entry is missing or malformed.
     pub layout: Option<ViewId>,
-    /// A recent digest of all the node's records, or `None` if the entry is missing or malformed.
+    /// A recent digest of all the node's metadata records, or `None` if the entry is missing or
+    /// malformed.
     pub records: Option<u64>,
     /// The member that this node wants to replace. After a node has moved its corrupt store aside
     /// and restarted under a new id, this is its previous id.

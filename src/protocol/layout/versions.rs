@@ -71,8 +71,8 @@ pub struct Layout {
     pub last_loss_version: u64,
 }
 
-/// An upper bound on the number of lease counters allocated between two layout versions. Even after
-/// a million versions, counters still fit in a JSON integer.
+/// An upper bound on the number of fencing tokens allocated between two layout versions. Even after
+/// a million versions, the tokens still fit in a JSON integer.
 const COUNTERS_PER_VERSION: u64 = 1 << 32;
 
 impl Layout {
@@ -114,9 +114,9 @@ impl Layout {
         ViewId { version: self.version, hash }
     }
 
-    /// Returns the lowest counter (fencing token) that a new lease may get. The minimum jumps after
-    /// members are lost, because they may have granted counters that no other replica knows of, and
-    /// fencing tokens must only increase [R24].
+    /// Returns the lowest fencing token that a new lease may get. The minimum jumps after members
+    /// are lost, because they may have granted tokens that no other replica knows of, and fencing
+    /// tokens must only increase [R24].
     #[must_use]
     pub fn min_counter(&self) -> u64 {
         self.last_loss_version.saturating_mul(COUNTERS_PER_VERSION).max(1)

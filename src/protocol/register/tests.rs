@@ -273,7 +273,7 @@ fn f28_collected_name_restarts_above_the_floor() {
     let (proposal, free) = (record(5, 2), |version| accepted(version, RecordState::Free));
     assert_eq!(plan_create(None, &proposal, 4), ProposerAction::ProposeOwn);
     assert_eq!(plan_create(None, &proposal, 5), ProposerAction::VersionTooLow(5));
-    // One acceptor has not collected the name yet.
+    // One acceptor still has the name's tombstone, which the others have garbage-collected.
     assert_eq!(plan_create(Some(&free(4)), &proposal, 4), ProposerAction::ProposeOwn);
     assert_eq!(plan_create(Some(&free(4)), &proposal, 7), ProposerAction::VersionTooLow(7));
     // The name was taken and freed again, possibly by this proposer.

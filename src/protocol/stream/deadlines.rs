@@ -83,8 +83,7 @@ impl Stream {
     }
 }
 
-/// Sets `changed_ms` of a merged attempt from the source attempt that contributed its latest
-/// change.
+/// Sets `changed_ms` of a merged lease state from the source that contributed its latest change.
 pub(super) fn inherit_change_time(merged: Attempt, sources: [Option<Attempt>; 2]) -> Attempt {
     let wall_ms = merged.last_change().map(|it| it.wall_ms);
     let mut change_times = sources.iter().flatten().filter_map(Attempt::last_change);
@@ -93,13 +92,13 @@ pub(super) fn inherit_change_time(merged: Attempt, sources: [Option<Attempt>; 2]
 }
 
 impl Reader {
-    /// Sets `changed_ms` of a message's next attempt to the time of its latest change on the local
-    /// service clock.
+    /// Sets `changed_ms` of a message's next lease state to the time of its latest change on the
+    /// local service clock.
     pub(super) fn with_change_time(&self, next: Attempt, now_ms: u64) -> Attempt {
         self.with_change_time_from(next, 0, now_ms)
     }
 
-    /// Converts an attempt for sending to other replicas by translating `changed_ms` to cluster
+    /// Converts a lease state for sending to other replicas by translating `changed_ms` to cluster
     /// time.
     pub(super) fn export_attempt(&self, attempt: Attempt) -> Attempt {
         let from_ms = attempt.last_change().map_or(0, |it| it.retained_from_ms(self.offset));

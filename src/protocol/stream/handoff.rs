@@ -17,8 +17,8 @@ use tertulia_base::ids::SubscriptionId;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IdleSnapshot {
     pub summary: Summary,
-    /// For each reader that has used a counter: the highest counter granted or rejected, and the
-    /// highest counter under which a message was moved [R58].
+    /// For each reader that has used a fencing token: the highest token granted or rejected, and
+    /// the highest token under which a message was moved [R58].
     pub max_counters: BTreeMap<SubscriptionId, (u64, u64)>,
 }
 
@@ -32,18 +32,18 @@ impl IdleSnapshot {
     }
 }
 
-/// A page of a reader's attempts on one replica. Encoded with postcard, so the fields must not
+/// A page of a reader's lease states on one replica. Encoded with postcard, so the fields must not
 /// change.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaseSnapshot {
-    /// The highest counter that the replica has granted or rejected.
+    /// The highest fencing token that the replica has granted or rejected.
     pub max_counter: u64,
-    /// The highest counter under which a message was moved [R58].
+    /// The highest fencing token under which a message was moved [R58].
     pub max_move_counter: u64,
     /// The replica's service clock at the time of the response, in ms. Times in `attempts` are
     /// meaningful only relative to it [R22].
     pub now_ms: u64,
-    /// The attempts, ordered by dot. The last page has fewer than requested.
+    /// The lease states, ordered by dot. The last page has fewer than requested.
     pub attempts: Vec<Attempt>,
 }
 
@@ -90,7 +90,7 @@ impl Stream {
         Some(changes)
     }
 
-    /// Returns up to `max` attempts after the given dot.
+    /// Returns up to `max` lease states after the given dot.
     #[must_use]
     pub fn lease_snapshot(
         &self,
@@ -114,7 +114,7 @@ impl Stream {
 
     /// Merges another replica's leases. If a message has two active leases, the local one stays
     /// until both have expired, so no requester gets a message that any replica would deny it.
-    /// Every later lease has a higher counter than all earlier ones [R24].
+    /// Every later lease has a higher fencing token than all earlier ones [R24].
     pub fn merge_leases(
         &mut self,
         id: SubscriptionId,
@@ -226,7 +226,7 @@ impl Stream {
 }
 
 impl LeaseSnapshot {
-    /// Translates the times of an attempt to this replica's clock.
+    /// Translates the times in a lease state to this replica's clock.
     fn to_local_clock(&self, remote: &Attempt, now_ms: u64) -> Attempt {
         let shift = |at_ms: u64| match at_ms.checked_sub(self.now_ms) {
             Some(remaining_ms) => now_ms.saturating_add(remaining_ms),

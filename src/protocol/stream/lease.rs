@@ -19,10 +19,11 @@ pub fn replica_lease_ms(duration_ms: u64) -> u64 {
 }
 
 impl Stream {
-    /// Records that another replica rejects counters up to and including `above`.
-    pub fn raise_counter(&mut self, id: SubscriptionId, above: u64) {
+    /// Records that another replica rejects fencing tokens up to and including `max_rejected`, so
+    /// that the next token allocated by this replica is higher.
+    pub fn raise_counter(&mut self, id: SubscriptionId, max_rejected: u64) {
         if let Some(reader) = self.readers.get_mut(&id) {
-            reader.max_counter = reader.max_counter.max(above);
+            reader.max_counter = reader.max_counter.max(max_rejected);
         }
     }
 
@@ -38,15 +39,15 @@ impl Stream {
         }
     }
 
-    /// Returns a counter higher than any that this replica has granted [R24].
+    /// Returns a fencing token higher than any that this replica has granted [R24].
     #[must_use]
     pub fn next_counter(&self, id: SubscriptionId) -> u64 {
         self.readers.get(&id).map_or(1, |reader| reader.max_counter.max(reader.floor) + 1)
     }
 
-    /// Allocates a counter of `at_least` or more for a ballot of this node, and never allocates it
-    /// again. If a retry reused the counter of a rejected ballot, the withdrawal of the old ballot
-    /// would revoke the new lease [R23].
+    /// Allocates a fencing token of `at_least` or more for a ballot of this node, and never
+    /// allocates it again. If a retry reused the token of a rejected ballot, the withdrawal of the
+    /// old ballot would revoke the new lease [R23].
     pub fn allocate_counter(&mut self, id: SubscriptionId, at_least: u64) -> u64 {
         let counter = self.next_counter(id).max(at_least);
         if rule_on(Rule::FencingTokensAreUnique) {
@@ -153,7 +154,7 @@ impl Stream {
             if reported.0 < last.map_or(0, |last| last.redrives) { 0 } else { reported.1 };
         let floor = self.readers.get(&op.reader).map_or(0, |reader| reader.floor);
         if self.is_withdrawn(op.reader, op.requester) {
-            return LeaseVote::LowBallot { above: op.counter };
+            return LeaseVote::LowBallot { max_rejected: op.counter };
         }
         let is_retry = last.is_some_and(|a| {
             a.requester == op.requester
@@ -258,14 +259,14 @@ impl Stream {
             unchecked_since_ms: Some(now_ms),
         };
         let grant = reader.grants.entry(op.requester).or_insert_with(new_grant);
-        // A receive with an idempotency key may be retried with a higher counter.
+        // A receive with an idempotency key may be retried with a higher fencing token.
         grant.counter = grant.counter.max(counter);
         grant.message_count += count;
         let row = reader.grant_row(op.requester, attempts);
         changes.extend(row.map(|row| Change::PutGrant(op.reader, op.requester, row)));
     }
 
-    /// Starts a new attempt for a message, replacing its previous attempt.
+    /// Sets a message's lease state for a new lease, replacing the previous state.
     pub(super) fn start_attempt(
         &mut self,
         id: SubscriptionId,
@@ -301,8 +302,8 @@ impl Stream {
         self.reindex(id, position, now_ms);
     }
 
-    /// Indexes a message again after its attempt has changed. If the message is now dead, the next
-    /// message of its group is unblocked.
+    /// Indexes a message again after its lease state has changed. If the message is now dead, the
+    /// next message of its group is unblocked.
     pub(super) fn reindex(&mut self, id: SubscriptionId, position: Position, now_ms: u64) {
         let meta = self.delivery_meta.get(&position.1);
         let Some(reader) = self.readers.get_mut(&id) else { return };
@@ -320,8 +321,8 @@ impl Stream {
         }
     }
 
-    /// Returns the attempts that are still leased to a request. A receive that is retried with the
-    /// same idempotency key returns these messages [F26].
+    /// Returns the lease states of the messages that are still leased to a request. A receive that
+    /// is retried with the same idempotency key returns these messages [F26].
     #[must_use]
     pub fn leased_to(
         &self,

@@ -40,7 +40,7 @@ pub struct LoadedReader {
     /// The position at which the scan for `head` stopped, or `None` if it reached the end.
     pub read_to: Option<Position>,
     pub grants: Vec<(RequesterId, GrantRow)>,
-    /// Attempts that have their own rows.
+    /// Lease states that have their own rows.
     pub attempts: Vec<Attempt>,
     /// Messages that have a stored reason for their last failure.
     pub reasons: Vec<Dot>,
@@ -189,7 +189,7 @@ impl Stream {
         for position in dead {
             reader.leave_group(position, self.delivery_meta.get(&position.1));
         }
-        // Every message that is not ready has delivery metadata or an attempt. Ready messages
+        // Every message that is not ready has delivery metadata or a lease state. Ready messages
         // beyond the head are read from disk later.
         let attempt_positions = reader.attempts.values().map(|entry| entry.attempt.position);
         let attempt_positions: Vec<Position> = attempt_positions.collect();
@@ -206,7 +206,7 @@ fn load_grant(reader: &mut Reader, requester: RequesterId, row: &GrantRow, now_m
         row.previous.iter().map(|previous| (previous.position.1, *previous)).collect();
     for attempt in &row.attempts {
         let dot = attempt.position.1;
-        // The row's counter may belong to a later ballot for other messages.
+        // The row's fencing token may belong to a later ballot for other messages.
         let is_newer =
             reader.attempts.get(&dot).is_none_or(|entry| entry.attempt.counter < attempt.counter);
         if reader.pending.contains(dot) && is_newer {
@@ -226,7 +226,7 @@ fn load_grant(reader: &mut Reader, requester: RequesterId, row: &GrantRow, now_m
         }
     }
     // A row with no remaining messages is left for the next settlement to overwrite. It has no
-    // effect, except that its counter is remembered.
+    // effect, except that its fencing token is remembered.
     let holder = row.holder.as_str().into();
     let unchecked_since_ms = Some(now_ms);
     reader.grants.insert(
@@ -245,8 +245,8 @@ fn load_attempt(reader: &mut Reader, attempt: Attempt, now_ms: u64) {
         return;
     }
     match reader.attempts.get_mut(&dot) {
-        // A grant deletes any existing attempt row, so this row is newer than the grant. Its
-        // counter can still be lower if a grant was withdrawn.
+        // A grant deletes any existing row for the message's lease state, so this row is newer than
+        // the grant. Its fencing token can still be lower if a grant was withdrawn.
         Some(entry) => {
             if entry.attempt.counter != attempt.counter {
                 entry.displaced = None;

@@ -119,10 +119,10 @@ pub struct StreamMeta {
     pub seal: Option<Seal>,
 }
 
-/// The persistent state of a reader, apart from its grants and attempts.
+/// The persistent state of a reader, apart from its grant rows and lease states.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReaderMeta {
-    /// Lease counters at or below this value are rejected [R24].
+    /// Fencing tokens at or below this value are rejected [R24].
     pub floor: u64,
     /// Purged messages whose rows have not been swept yet.
     pub purged: DotSet,
@@ -413,7 +413,7 @@ impl Stream {
         }
     }
 
-    /// Returns the latest attempt recorded for a message.
+    /// Returns the latest lease state recorded for a message.
     #[must_use]
     pub fn attempt(&self, id: SubscriptionId, dot: Dot) -> Option<&Attempt> {
         self.readers.get(&id)?.attempts.get(&dot).map(|entry| &entry.attempt)

@@ -1,4 +1,4 @@
-//! Detects and drops orphaned grants [F10].
+//! Detects and drops orphaned lease grants [F10].
 //!
 //! A grant is orphaned if the requester crashed, or a response was lost, before a majority granted
 //! the lease. Such a grant hides its messages on this replica until it expires, so old grants are
@@ -41,7 +41,7 @@ impl Stream {
             };
             let mut old: Vec<_> = reader.grants.iter().filter(|(_, grant)| is_old(grant)).collect();
             if !old.is_empty() {
-                // A single pass over the attempts serves all grants.
+                // A single pass over the lease states serves all grants.
                 let holders = reader.lease_holders(now_ms);
                 old.retain(|(requester, _)| holders.contains(requester));
             }
@@ -192,7 +192,7 @@ impl Stream {
     }
 
     /// Rolls back a grant under which the message never reached a consumer. Its ballot is rejected
-    /// from now on, and the displaced attempt is restored. A consumer can then still settle the
+    /// from now on, and the displaced lease state is restored. A consumer can then still settle the
     /// message on this replica, even if the replica missed its lease or an extension of it [F4].
     pub(super) fn undo_grant(
         &mut self,
@@ -216,8 +216,8 @@ impl Stream {
     }
 }
 
-/// Returns the attempt that remains after a message's last grant is rolled back. Failures counted
-/// in the meantime are preserved.
+/// Returns the lease state that remains after a message's last grant is rolled back. Failures
+/// counted in the meantime are preserved.
 fn restore_attempt(undone: Attempt, displaced: Option<Box<Attempt>>, now_ms: u64) -> Attempt {
     match displaced {
         Some(previous) => {

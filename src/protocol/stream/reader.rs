@@ -77,16 +77,16 @@ pub enum MessageState {
 #[derive(Debug)]
 pub(super) struct AttemptEntry {
     pub(super) attempt: Attempt,
-    /// Whether the attempt has its own row, which overrides the grant's row.
+    /// Whether the lease state has its own row, which overrides the grant's row.
     pub(super) has_row: bool,
     /// Whether the lease was extended, which proves that a consumer received the message.
     pub(super) is_extended: bool,
     /// Whether a row stores the reason for the last failure.
     pub(super) has_reason: bool,
-    /// The grant whose row contains the attempt.
+    /// The grant whose row contains the lease state.
     pub(super) grant: Option<RequesterId>,
-    /// The attempt that this grant displaced. It had ended on this replica but may still be active
-    /// on others.
+    /// The lease state that this grant displaced. That lease had ended on this replica but may
+    /// still be active on others.
     pub(super) displaced: Option<Box<Attempt>>,
 }
 
@@ -118,9 +118,9 @@ pub(super) struct Reader {
     /// The number of messages stored for this reader, used for rates. Not persisted; see
     /// [`super::Stream::sample_arrivals`].
     pub(super) arrivals: u64,
-    /// Lease counters at or below this value are rejected [R24].
+    /// Fencing tokens at or below this value are rejected [R24].
     pub(super) floor: u64,
-    /// The highest counter that this replica has granted or rejected.
+    /// The highest fencing token that this replica has granted or rejected.
     pub(super) max_counter: u64,
     pub(super) attempts: BTreeMap<Dot, AttemptEntry>,
     pub(super) grants: BTreeMap<RequesterId, GrantEntry>,
@@ -450,7 +450,7 @@ impl Reader {
     }
 
     /// Removes a message from its grant. The row of an empty grant is deleted, and the floor is
-    /// raised to its counter [R24].
+    /// raised to its fencing token [R24].
     pub(super) fn leave_grant(&mut self, grant: Option<RequesterId>, changes: &mut Vec<Change>) {
         let Some(requester) = grant else { return };
         let Some(entry) = self.grants.get_mut(&requester) else { return };
@@ -463,13 +463,13 @@ impl Reader {
         }
     }
 
-    /// Returns the attempts that belong to a grant's row.
+    /// Returns the lease states that belong to a grant's row.
     pub(super) fn granted_attempts(&self, requester: RequesterId) -> Vec<Attempt> {
         let is_in_grant = |entry: &&AttemptEntry| entry.grant == Some(requester);
         self.attempts.values().filter(is_in_grant).map(|entry| entry.attempt).collect()
     }
 
-    /// Builds a grant's row from these attempts and the attempts that they displaced.
+    /// Builds a grant's row from these lease states and the ones that they displaced.
     pub(super) fn grant_row(
         &self,
         requester: RequesterId,
@@ -484,7 +484,7 @@ impl Reader {
         Some(GrantRow { counter, holder, attempts, previous: displaced })
     }
 
-    /// Rejects all counters up to and including `counter` from now on [R24].
+    /// Rejects all fencing tokens up to and including `counter` from now on [R24].
     pub(super) fn raise_floor(&mut self, counter: u64, changes: &mut Vec<Change>) {
         if counter > self.floor {
             self.floor = counter;

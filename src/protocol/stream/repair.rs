@@ -200,8 +200,8 @@ impl Stream {
         self.purge_pending(id, &pending, now_ms, changes);
     }
 
-    /// Returns the position of a message if it is known without reading the disk: from its attempt,
-    /// its delivery metadata or its deduplication entry.
+    /// Returns the position of a message if it is known without reading the disk: from its lease
+    /// state, its delivery metadata or its deduplication entry.
     fn cached_position(&self, id: SubscriptionId, dot: Dot) -> Option<Position> {
         let reader = self.readers.get(&id)?;
         if let Some(entry) = reader.attempts.get(&dot) {
@@ -313,7 +313,7 @@ impl Stream {
         outdated
     }
 
-    /// Returns up to `max` attempts of the given messages, converted for sending to another
+    /// Returns up to `max` lease states of the given messages, converted for sending to another
     /// replica.
     #[must_use]
     pub fn export_attempts(&self, id: SubscriptionId, dots: &DotSet, max: usize) -> Vec<Attempt> {
@@ -394,8 +394,8 @@ impl Stream {
     }
 }
 
-/// Builds the local attempt that records the dead-lettering or redrive in a remote attempt. A lease
-/// is neither copied nor recorded as released, because it may still be active [R29].
+/// Builds a local lease state that copies the dead-lettering or redrive from `remote`. A lease is
+/// neither copied nor recorded as released, because it may still be active [R29].
 fn copy_dead_letter_state(remote: Attempt, local_counter: u64, now_ms: u64) -> Attempt {
     let state = if remote.dead_letter.is_some() {
         LeaseState::Dead
@@ -404,7 +404,7 @@ fn copy_dead_letter_state(remote: Attempt, local_counter: u64, now_ms: u64) -> A
     };
     let mut attempt = Attempt { state, is_move: false, ..remote };
     if matches!(remote.state, LeaseState::Leased { .. }) && rule_on(Rule::OnlyHoldersRelease) {
-        // Keep the counter below the lease's, so that the lease holder can still settle the
+        // Keep the fencing token below the lease's, so that the lease holder can still settle the
         // message, as it could on any replica that missed the grant.
         attempt = Attempt { counter: remote.counter.saturating_sub(1), ..attempt.without_holder() };
     }

@@ -309,8 +309,8 @@ impl Stream {
         last.filter(|last| last.counter == item.counter && last.requester == item.requester)
     }
 
-    /// Updates an attempt and writes it to its own row, because the grant's row is shared with
-    /// unchanged messages.
+    /// Updates a message's lease state and writes it to its own row, because the grant's row is
+    /// shared with unchanged messages.
     pub(super) fn update_attempt(
         &mut self,
         item: &SettleItem,
@@ -339,7 +339,8 @@ impl Stream {
             attempt = reader.with_change_time(attempt, ctx.now_ms);
         }
         if last.is_none_or(|last| last.counter != counter) {
-            // This replica missed the grant, so the attempt starts with this settlement.
+            // This replica missed the grant, so the message's lease state is created by this
+            // settlement.
             self.start_attempt(id, attempt, None, ctx.now_ms, ctx.changes);
             return;
         }

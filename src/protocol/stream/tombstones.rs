@@ -48,10 +48,10 @@ impl SettledLeases {
 
 /// Tombstones of settled messages that may have been moved to another queue. An ack under an
 /// earlier lease is rejected, because accepting it would tell the consumer that the message is gone
-/// for good [R58]. A tombstone is stored as the row of the last attempt.
+/// for good [R58]. A tombstone is stored as the row of the message's last lease state.
 #[derive(Debug, Default)]
 pub(super) struct MoveTombstones {
-    /// The counter of the lease under which each message was moved.
+    /// The fencing token of the lease under which each message was moved.
     fences: BTreeMap<Dot, u64>,
     /// The same messages, oldest first, each with the time at which its tombstone expires.
     order: VecDeque<(u64, Dot)>,
@@ -78,7 +78,7 @@ impl MoveTombstones {
 }
 
 impl Reader {
-    /// Writes the tombstone of a message that was settled under this attempt, and drops old
+    /// Writes the tombstone of a message that was settled under this lease, and drops old
     /// tombstones.
     pub(super) fn record_move(&mut self, attempt: Attempt, now_ms: u64, changes: &mut Vec<Change>) {
         while let Some((until_ms, dot)) = self.moves.order.front().copied()

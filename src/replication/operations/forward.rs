@@ -54,8 +54,8 @@ impl Operations {
 
     /// Forwards a send to the first of `nodes` that can run it. If a node does not respond, the
     /// next one is tried only if all messages have deduplication keys that stay valid for the whole
-    /// operation. In that case `may_be_stored` is set, because the first node may have run the
-    /// send.
+    /// operation. In that case `may_have_been_stored` is set, because the first node may have run
+    /// the send.
     ///
     /// # Errors
     /// Fails if none of the nodes could run the send. Another replica may still run it.
@@ -65,7 +65,7 @@ impl Operations {
         stream: &StreamRef,
         (sender, messages): (&Sender, &[NewMessage]),
         all_replicas: bool,
-        may_be_stored: &mut bool,
+        may_have_been_stored: &mut bool,
     ) -> Result<Vec<StoreOutcome>, ReplicaError> {
         let same_for_all = |outcome: StoreOutcome| Ok(vec![outcome; messages.len()]);
         let window_ms =
@@ -101,7 +101,7 @@ impl Operations {
                 Ok(ForwardResult::Rejected(error)) => {
                     return same_for_all(StoreOutcome::NotStored(error));
                 }
-                Err(CallError::Lost) if is_repeatable => *may_be_stored = true,
+                Err(CallError::Lost) if is_repeatable => *may_have_been_stored = true,
                 Ok(_) | Err(CallError::Lost) => return same_for_all(StoreOutcome::Unknown),
             }
         }

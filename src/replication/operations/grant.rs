@@ -45,8 +45,8 @@ impl Operations {
         };
         let (ticket, votes) = replica.lease(&cell, &mut op).map_err(ReceiveError::Rejected)?;
         if votes.iter().all(|vote| matches!(vote, LeaseVote::LowBallot { .. })) {
-            // This replica just allocated the counter, so it rejects it only if the request was
-            // withdrawn. No client is waiting for such a request.
+            // This replica just allocated the fencing token, so it rejects the token only if the
+            // request was withdrawn. No client is waiting for such a request.
             return Err(ReceiveError::Contended);
         }
         let mut records = dead_letter_records(&cell, options, &op).into_iter();

@@ -28,7 +28,7 @@ struct LeaseRound {
     /// A withdrawal for each remaining message.
     lost: Vec<SettleItem>,
     error: Option<ReplicaError>,
-    /// Whether a replica rejected the counter as too low.
+    /// Whether a replica rejected the fencing token as too low.
     is_outbid: bool,
     has_quorum: bool,
 }
@@ -102,7 +102,8 @@ impl Operations {
         }
         let mut round = self.lease_round(stream, reader, &positions, Purpose::Move).await?;
         if round.is_outbid && round.won.is_empty() {
-            // This replica had missed some leases. It has now learned their counters, so try again.
+            // This replica had missed some leases. It has now learned their fencing tokens, so try
+            // again.
             self.settle(stream, reader, round.lost, false).await;
             round = self.lease_round(stream, reader, &positions, Purpose::Move).await?;
         }
@@ -195,8 +196,8 @@ pub(crate) fn positions_with_purpose(
     due.iter().filter(|(_, purpose)| *purpose == filter).map(|(position, _)| *position).collect()
 }
 
-/// Counts a replica's votes. Returns the highest counter that it reported when rejecting a ballot,
-/// or 0 if there is none.
+/// Counts a replica's votes. Returns the highest fencing token that it reported when rejecting a
+/// ballot, or 0 if there is none.
 fn count_votes(leases: &mut [(SettleItem, Tally)], node: NodeId, votes: &[LeaseVote]) -> u64 {
     let mut highest = 0;
     for (i, (ack, tally)) in leases.iter_mut().enumerate() {
@@ -206,8 +207,8 @@ fn count_votes(leases: &mut [(SettleItem, Tally)], node: NodeId, votes: &[LeaseV
                 ack.failure_count = ack.failure_count.max(*failure_count);
                 tally.record_yes(node);
             }
-            Some(LeaseVote::LowBallot { above }) => {
-                highest = highest.max(*above);
+            Some(LeaseVote::LowBallot { max_rejected }) => {
+                highest = highest.max(*max_rejected);
                 tally.record_no(node);
             }
             _ => tally.record_no(node),

@@ -25,7 +25,7 @@ const LEASE_QUERY_INTERVAL: Duration = Duration::from_secs(1);
 /// What lease votes reveal about other replicas, beyond yes or no.
 #[derive(Default)]
 pub(crate) struct VoteHints {
-    /// The highest counter that other replicas have seen.
+    /// The highest fencing token that other replicas have seen.
     highest_counter: u64,
     /// Messages that have failed too often according to other replicas.
     exhausted: BTreeMap<Dot, Failures>,
@@ -43,8 +43,8 @@ pub(crate) struct VoteHints {
 impl VoteHints {
     pub(crate) fn record(&mut self, node: NodeId, position: Position, vote: LeaseVote) {
         match vote {
-            LeaseVote::LowBallot { above } => {
-                self.highest_counter = self.highest_counter.max(above)
+            LeaseVote::LowBallot { max_rejected } => {
+                self.highest_counter = self.highest_counter.max(max_rejected)
             }
             LeaseVote::Exhausted { failures } => {
                 let known = self.exhausted.entry(position.1).or_default();

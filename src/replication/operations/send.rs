@@ -145,13 +145,13 @@ impl Operations {
         let Route::Remote(nodes) = route else {
             return self.store_local(stream, sender, messages, all_replicas).await;
         };
-        let mut may_be_stored = false;
+        let mut may_have_been_stored = false;
         let forwarding = self.forward_store(
             nodes,
             stream,
             (sender, &messages),
             all_replicas,
-            &mut may_be_stored,
+            &mut may_have_been_stored,
         );
         let outcomes = match Box::pin(forwarding).await {
             Ok(outcomes) => outcomes,
@@ -164,7 +164,7 @@ impl Operations {
             }
             Err(error) => vec![StoreOutcome::NotStored(error); messages.len()],
         };
-        match may_be_stored {
+        match may_have_been_stored {
             true => outcomes.into_iter().map(|it| StoreOutcome::Unknown.followed_by(it)).collect(),
             false => outcomes,
         }
@@ -237,7 +237,7 @@ impl Operations {
                 Ok(local_vote) => {
                     let mut outcomes =
                         self.replicate(stream, local_vote, all_replicas, on_early).await;
-                    self.recount_duplicates(stream, &mut outcomes);
+                    self.set_matched_counts_of_duplicates(stream, &mut outcomes);
                     return Ok(outcomes);
                 }
             }
@@ -247,7 +247,7 @@ impl Operations {
 
     /// Sets each duplicate's `matched` to the number of subscriptions that received the first
     /// publish. The duplicate itself is not delivered.
-    fn recount_duplicates(&self, stream: &StreamRef, outcomes: &mut [StoreOutcome]) {
+    fn set_matched_counts_of_duplicates(&self, stream: &StreamRef, outcomes: &mut [StoreOutcome]) {
         for outcome in outcomes {
             if let StoreOutcome::Done { id, is_duplicate: true, matched, .. } = outcome
                 && let Some(cell) = self.replica.loaded_cell(stream.generation)

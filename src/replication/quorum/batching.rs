@@ -21,8 +21,8 @@ use tertulia_base::rules::{Rule, rule_on};
 use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::op::{LeaseVote, ReplicaError, Request, Response, StoreOp, VoterResponse};
 
-/// Maximum concurrent calls per queue: one that the replica is committing, and one waiting behind
-/// it.
+/// Maximum number of concurrent calls per queue: one that the replica is committing, and one
+/// waiting behind it.
 const SENDERS_MAX: usize = 2;
 
 /// A pending request to one replica.

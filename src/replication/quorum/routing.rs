@@ -80,7 +80,8 @@ impl Coordinator {
         nodes
     }
 
-    /// Returns the nodes that have reported a full disk, with only the reserve left.
+    /// Returns the nodes that have reported a full disk, meaning that only the reserved space is
+    /// left.
     fn full_disks(&self) -> BTreeSet<NodeId> {
         let (local_node, is_full) = (self.deps.replica.node(), self.deps.replica.store().is_full());
         full_disks(&self.deps.members.borrow(), local_node, is_full)

@@ -25,8 +25,8 @@ const RESELECTION_INTERVAL: Duration = Duration::from_secs(1);
 /// The largest request whose fsync a spare may defer, in bytes. A larger one justifies its own
 /// fsync.
 const REQUEST_BYTES_MAX: usize = 16 << 10;
-/// Maximum concurrent calls to spares. Further calls are ordinary calls, whose fsync also covers
-/// the deferred commits.
+/// Maximum number of concurrent calls to spares. Further calls are ordinary calls, whose fsync also
+/// covers the deferred commits.
 const CALLS_MAX: usize = 64;
 /// Spares are flushed when a round takes this many times the average duration.
 const FLUSH_LATENCY_FACTOR: u32 = 2;

@@ -11,7 +11,7 @@ use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::crdt::dot::{Dot, KeyedId};
 use tertulia_store::WriteClass;
 
-/// Maximum messages checked per call.
+/// Maximum number of messages checked per call.
 const MESSAGES_PER_CALL_MAX: usize = 1_000;
 
 impl Repairer {

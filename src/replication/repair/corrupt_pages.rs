@@ -52,7 +52,8 @@ impl Repairer {
             return Ok(false);
         }
         let store = replica.store().clone();
-        // The assessment fails if the table directory is corrupt.
+        // Determine which rows the rebuild would lose. This fails if the table directory is
+        // corrupt.
         let assessment = blocking(&**replica.spawn(), move || store.assess_loss()).await.ok();
         let Some(assessment) = assessment.filter(|it| it.ranges.iter().all(has_stream_rows)) else {
             return Ok(false);

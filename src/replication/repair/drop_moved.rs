@@ -144,12 +144,12 @@ impl Repairer {
             store
                 .barrier()
                 .await
-                .map_err(|_| "failed to delete data: the local store has stopped")?;
+                .map_err(|_| "failed to delete a local replica: the local store has stopped")?;
             let store_handle = store.clone();
             let read = move || scan::deletions(&store_handle, stream, DROP_BATCH_ROWS);
             let ops = blocking(&**replica.spawn(), read).await;
             let mut ops =
-                ops.map_err(|_| "failed to delete data: cannot read the queue or topic from disk")?;
+                ops.map_err(|_| "failed to delete a local replica: cannot read it from disk")?;
             if ops.is_empty() {
                 return Ok(());
             }
@@ -163,7 +163,7 @@ impl Repairer {
             if is_large && !std::mem::replace(&mut is_swept, true) {
                 scan::sweep(&store, stream, pause)
                     .await
-                    .map_err(|_| "failed to delete data: the local store has stopped")?;
+                    .map_err(|_| "failed to delete a local replica: the local store has stopped")?;
             }
         }
     }
@@ -172,11 +172,11 @@ impl Repairer {
         let store = self.replica.store();
         let admission = store.admit(WriteClass::Reserve, ops.len() * KEY_BYTES);
         let admission = admission
-            .map_err(|_| "failed to delete data: too many writes are waiting for the disk")?;
+            .map_err(|_| "failed to commit a deletion: too many writes are waiting for the disk")?;
         store
             .submit(admission, ops)
             .await
             .map(drop)
-            .map_err(|_| "failed to delete data: the local store has stopped")
+            .map_err(|_| "failed to commit a deletion: the local store has stopped")
     }
 }

@@ -17,7 +17,7 @@ use tertulia_protocol::quorum::is_read_quorum;
 use tertulia_protocol::stream::{IdleSnapshot, Stream};
 use tertulia_store::WriteClass;
 
-/// Maximum streams loaded from disk concurrently for one response.
+/// Maximum number of streams loaded from disk concurrently for one response.
 const CONCURRENT_LOADS_MAX: usize = 32;
 
 impl Replica {

@@ -15,9 +15,10 @@ use tertulia_protocol::stream::{Position, RepairMessage, Stream};
 /// The number of positions scanned at a time for a pull. Finding a position costs as much as
 /// reading its message.
 const POSITIONS_PER_PAGE: usize = 64;
-/// Maximum pages scanned for one response, which matters when the requested messages are sparse.
+/// Maximum number of pages scanned for one response, which matters when the requested messages are
+/// sparse.
 const SCAN_PAGES_MAX: usize = 64;
-/// Maximum intervals of sequence numbers per response.
+/// Maximum number of intervals of sequence numbers per response.
 const GAPS_MAX: usize = 65_536;
 
 /// Serves a request that needs only a stream's in-memory state.
@@ -142,8 +143,8 @@ impl Replica {
             }
             let is_same = match self.cell(stream).await {
                 Ok(cell) => self.digest(&cell) == peer_digest,
-                // This node has no record of the stream yet. Once it does, the slot digests will
-                // differ.
+                // This node does not have the stream's metadata record yet. Once it does, the slot
+                // digests will differ.
                 Err(ReplicaError::Sealed) => true,
                 Err(_) => false,
             };

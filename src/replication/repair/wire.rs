@@ -32,7 +32,7 @@ pub enum RepairRequest {
     Subscriptions(Generation),
     /// Checks which of these keyed messages are settled for all readers.
     Settled(Generation, Vec<KeyedId>),
-    /// Requests a reader's attempts for the given messages.
+    /// Requests a reader's lease states for the given messages.
     Attempts(Generation, SubscriptionId, DotSet),
     /// Requests up to 2,048 keyed messages, in the given order.
     PullKeyed(Generation, Vec<KeyedId>),
@@ -83,7 +83,7 @@ pub enum RepairResponse {
     /// One flag per requested message, which is set if the condition that the request checks is
     /// true for that message.
     Settled(Vec<bool>),
-    /// The requested attempts.
+    /// The requested lease states.
     Attempts(Vec<Attempt>),
     /// The message that occupies the key, for each requested conflict.
     Holdings(Vec<KeyOccupant>),

@@ -37,8 +37,8 @@ pub(crate) enum Stage {
     Salvaged(u64),
 }
 
-/// Tracks the corrupt streams on this node, and related health data. Bounded by the number of
-/// streams.
+/// Tracks the corrupt streams on this node, along with the scrub progress and other health
+/// indicators. It holds at most one entry per stream, so it needs no size limit.
 #[derive(Debug, Default)]
 pub struct CorruptionTracker {
     streams: Mutex<BTreeMap<Generation, Stage>>,

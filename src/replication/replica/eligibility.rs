@@ -88,7 +88,7 @@ impl Replica {
     }
 
     /// Returns the view of a stream, or `None` if every member replicates it. Also returns `None`
-    /// if this node has no record of the stream, which [`Replica::cell`] then rejects.
+    /// if this node has no metadata record for the stream, which [`Replica::cell`] then rejects.
     fn view_in(&self, layout: &ActiveLayout, stream: Generation) -> Option<View> {
         let replication_factor = settings::replication_factor(&self.deps.catalog, stream)?;
         let is_on_all_members =

@@ -34,14 +34,14 @@ impl Replica {
         Ok((ticket, Response::Leased(expired.into_iter().map(vote).collect())))
     }
 
-    /// Returns a counter higher than any granted so far, including by replicas that were
+    /// Returns a fencing token higher than any granted so far, including by replicas that were
     /// permanently lost [R24].
     pub(crate) fn next_counter(&self, stream: &Stream, reader: SubscriptionId) -> u64 {
         stream.next_counter(reader).max(self.deps.layouts.current().layout.min_counter())
     }
 
-    /// Votes on a lease request for a loaded stream. A counter of 0 is replaced with the next
-    /// counter within the same decision, so no other lease can come in between [R24].
+    /// Votes on a lease request for a loaded stream. A fencing token of 0 is replaced with the next
+    /// token within the same decision, so no other lease can come in between [R24].
     ///
     /// # Errors
     /// Returns [`ReplicaError`] if the request is rejected, in which case nothing was granted.

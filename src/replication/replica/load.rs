@@ -16,9 +16,9 @@ impl Replica {
     /// Returns a stream's cell, loading it on first use.
     ///
     /// # Errors
-    /// Returns [`ReplicaError::Sealed`] if the generation has no record, because data is created
-    /// only for an existing record [F20]. Returns [`ReplicaError::Corrupt`] if the stream cannot be
-    /// read.
+    /// Returns [`ReplicaError::Sealed`] if the generation has no metadata record, because data is
+    /// created only for an existing record [F20]. Returns [`ReplicaError::Corrupt`] if the stream
+    /// cannot be read.
     pub async fn cell(&self, generation: Generation) -> Result<Arc<StreamCell>, ReplicaError> {
         if self.corruption().is_unreadable(generation) {
             return Err(ReplicaError::Corrupt);

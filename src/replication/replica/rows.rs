@@ -166,12 +166,12 @@ pub fn dedup_entry_key(stream: Generation, id: KeyedId) -> Vec<u8> {
     [stream.0, id.0].concat()
 }
 
-/// Returns the key of a grant.
+/// Returns the key of the row that stores the leases granted to a request.
 pub fn grant_key(stream: Generation, reader: SubscriptionId, requester: RequesterId) -> Vec<u8> {
     [stream.0, reader.0, requester.0].concat()
 }
 
-/// Returns the key of an attempt.
+/// Returns the key of a message's lease state.
 pub fn attempt_key(stream: Generation, reader: SubscriptionId, dot: Dot) -> Vec<u8> {
     let mut key = Vec::with_capacity(KEY_BYTES_MAX);
     key.extend(stream.0);
@@ -180,7 +180,7 @@ pub fn attempt_key(stream: Generation, reader: SubscriptionId, dot: Dot) -> Vec<
     key
 }
 
-/// The suffix of a failure reason's key, which sorts it directly after its attempt.
+/// The suffix of a failure reason's key, which sorts it directly after the message's lease state.
 const REASON_SUFFIX: u8 = 0xff;
 
 /// Returns the key of a message's last failure reason.
@@ -190,7 +190,7 @@ pub fn reason_key(stream: Generation, reader: SubscriptionId, dot: Dot) -> Vec<u
     key
 }
 
-/// Returns the reader and dot in a [`reason_key`], or `None` for the key of an attempt.
+/// Returns the reader and dot in a [`reason_key`], or `None` for an [`attempt_key`].
 pub fn parse_reason_key(key: &[u8]) -> Option<(SubscriptionId, Dot)> {
     let mut parser = KeyParser(key.get(32..)?);
     let dot = parser.dot()?;

@@ -1,4 +1,4 @@
-//! Translates the settings in a stream's record into protocol rules and limits.
+//! Translates the settings in a stream's metadata record into protocol rules and limits.
 
 use tertulia_base::ids::{Generation, SubscriptionId, UserId};
 use tertulia_base::limits;

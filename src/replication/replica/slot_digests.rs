@@ -111,8 +111,8 @@ impl Replica {
     pub(crate) fn record_digest(&self, stream: Generation, digest: u64) {
         let slot = self.deps.layouts.current().placement.slot_of(stream);
         let mut slots = self.slots();
-        // Check under the lock. If the record is deleted after this point, `forget` runs later and
-        // removes the digest.
+        // Check under the lock. If the stream's metadata record is deleted after this point,
+        // `forget` runs later and removes the digest.
         if let Some(replicas) = settings::replication_factor(&self.deps.catalog, stream) {
             let replicas = u8::try_from(replicas).unwrap_or(u8::MAX);
             slots.insert(SlotKey { slot, replicas }, stream, digest);

@@ -18,29 +18,28 @@ pub struct Bounds {
 /// The messages and queues that violate an invariant. All sets must be empty.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Findings {
-    /// total-queue: the send was acknowledged, but the message was never delivered, purged, expired
-    /// or settled.
+    /// The send was acknowledged, but the message was never delivered, purged, expired or settled.
     pub lost: BTreeSet<String>,
-    /// total-queue: the message was delivered but never sent.
+    /// The message was delivered but never sent.
     pub unexpected: BTreeSet<String>,
-    /// total-queue: a keyed send created two messages.
+    /// A keyed send created two messages.
     pub dedup_failed: BTreeSet<String>,
-    /// C-FAIL: the message was delivered although every send of it was definitely rejected.
+    /// The message was delivered although every send of it was definitely rejected.
     pub delivered_after_rejection: BTreeSet<String>,
-    /// C-ACK: the message was delivered by a receive that started after a successful ack.
+    /// The message was delivered by a receive that started after a successful ack.
     pub delivered_after_ack: BTreeSet<String>,
-    /// C-ATTEMPT: a later delivery did not have a higher fencing token than an earlier one.
+    /// A later delivery did not have a higher fencing token than an earlier one.
     pub fence_regressed: BTreeSet<String>,
-    /// C-LEASE: two clients leased the message at the same time.
+    /// Two clients leased the message at the same time.
     pub overlapping_leases: BTreeSet<String>,
     /// The message was delivered by a receive that started after a purge had removed it.
     pub delivered_after_purge: BTreeSet<String>,
     /// `auto_ack` delivered the message more than once.
     pub auto_acked_twice: BTreeSet<String>,
-    /// C-CONS: the send was acknowledged and the message delivered, but it was never settled,
-    /// purged or expired.
+    /// The send was acknowledged and the message delivered, but it was never settled, purged or
+    /// expired.
     pub unaccounted: BTreeSet<String>,
-    /// C-DRAIN: the queue had messages and did not drain in time.
+    /// The queue had messages and did not drain in time.
     pub not_drained: BTreeSet<String>,
     pub counts: Counts,
 }
@@ -169,7 +168,7 @@ fn check_message(
     let is_stored = ops.sends.iter().any(|send| send.outcome == Outcome::Stored);
     let is_delivered = !ops.receives.is_empty();
     let is_rejected = ops.sends.iter().all(|send| send.outcome == Outcome::NotStored);
-    let is_purged = purges.iter().any(|purge| may_be_purged(ops, purge));
+    let is_purged = purges.iter().any(|purge| may_have_been_purged(ops, purge));
     let has_ttl = ops.sends.iter().any(|send| send.ttl_ms.is_some());
     let is_settled = !ops.auto_acks.is_empty();
     let is_settled = is_settled || ops.acks.iter().any(|ack| ack.outcome != Outcome::Lost);
@@ -236,7 +235,7 @@ fn is_between_sends(ops: &MessageOps<'_>, purge: &Line) -> bool {
 
 /// Returns whether a purge may have removed a message permanently. That is ruled out if the message
 /// was sent again after the purge and no send overlapped the purge.
-fn may_be_purged(ops: &MessageOps<'_>, purge: &Line) -> bool {
+fn may_have_been_purged(ops: &MessageOps<'_>, purge: &Line) -> bool {
     let (earlier, later): (Vec<&Line>, Vec<&Line>) =
         ops.sends.iter().partition(|send| send.invoked_ns < end_ns(purge));
     let is_sent_again = later.iter().any(|send| send.outcome == Outcome::Stored);

@@ -82,7 +82,7 @@ async fn run_scenario(scenario: Scenario) {
         let has_progress = async || current().count_acknowledged(&load.history()) > 0;
         eventually("the surviving nodes make progress", 3 * KILL_DURATION, has_progress).await;
     }
-    let window = FaultWindow::for_duration(&load, format!("{scenario:?}"), KILL_DURATION).await;
+    let window = FaultWindow::sleep_for(&load, format!("{scenario:?}"), KILL_DURATION).await;
     cluster.start(scenario.victim).await;
     for index in 1..=first_batch.len() {
         cluster.wait_for_readyz(index, 200).await;

@@ -45,7 +45,7 @@ struct FaultWindow {
 
 impl FaultWindow {
     /// Sleeps for `duration`, and returns that period as a window.
-    async fn for_duration(load: &Load, description: String, duration: Duration) -> Self {
+    async fn sleep_for(load: &Load, description: String, duration: Duration) -> Self {
         let from_ns = load.now_ns();
         tokio::time::sleep(duration).await;
         Self { description, from_ns, to_ns: load.now_ns() }
@@ -149,21 +149,19 @@ async fn run_faults(mut cluster: Cluster, load: Arc<Load>, clients: JoinSet<()>)
     let mut windows = Vec::new();
     for node in 0..NODES {
         cluster.node(node).kill();
-        windows
-            .push(FaultWindow::for_duration(&load, format!("{node} killed"), KILL_DURATION).await);
+        windows.push(FaultWindow::sleep_for(&load, format!("{node} killed"), KILL_DURATION).await);
         cluster.start(node).await;
     }
     for node in 0..NODES {
         cluster.node(node).freeze();
-        windows.push(
-            FaultWindow::for_duration(&load, format!("{node} frozen"), FREEZE_DURATION).await,
-        );
+        windows
+            .push(FaultWindow::sleep_for(&load, format!("{node} frozen"), FREEZE_DURATION).await);
         cluster.node(node).thaw();
     }
     cluster.kill_all();
     cluster.start_all().await;
     windows.push(
-        FaultWindow::for_duration(&load, "after killing all nodes".to_owned(), KILL_DURATION).await,
+        FaultWindow::sleep_for(&load, "after killing all nodes".to_owned(), KILL_DURATION).await,
     );
     // A node with a wiped disk is harmless: it does not vote, reports that it is not a member, and
     // forwards client requests.
@@ -172,15 +170,13 @@ async fn run_faults(mut cluster: Cluster, load: Arc<Load>, clients: JoinSet<()>)
     cluster.start(NODES - 1).await;
     let problem = cluster.wait_for_readyz(NODES - 1, 503).await;
     assert_eq!(problem["code"], "not-a-member");
-    windows
-        .push(FaultWindow::for_duration(&load, "one node wiped".to_owned(), KILL_DURATION).await);
+    windows.push(FaultWindow::sleep_for(&load, "one node wiped".to_owned(), KILL_DURATION).await);
     // Once the new node has replaced the lost one, the cluster tolerates another failure [G16].
     load.replace(&old_id, problem["node"].as_str().unwrap()).await;
     cluster.wait_for_readyz(NODES - 1, 200).await;
     cluster.node(0).kill();
-    windows.push(
-        FaultWindow::for_duration(&load, "another node killed".to_owned(), KILL_DURATION).await,
-    );
+    windows
+        .push(FaultWindow::sleep_for(&load, "another node killed".to_owned(), KILL_DURATION).await);
     cluster.start(0).await;
     let counts = drain_and_check(&load, clients, &windows).await;
     assert!(

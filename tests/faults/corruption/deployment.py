@@ -36,9 +36,9 @@ class NodeExited(Exception):
 class Deployment:
     """One or three nodes. Only `victim` is ever corrupted, so latent corruption cannot affect two replicas."""
 
-    def __init__(self, sandbox, is_single, can_scrub):
+    def __init__(self, sandbox, is_single_node, can_scrub):
         self.sandbox, self.can_scrub = sandbox, can_scrub
-        if is_single:
+        if is_single_node:
             self.nodes = [sandbox.node(SECRET=base64.b64encode(os.urandom(32)).decode(), **SETTINGS)]
         else:
             self.nodes = sandbox.cluster(**SETTINGS).nodes

@@ -14,13 +14,13 @@ Each fault is counted under the outcome of its round: nothing visible, a local r
 corruption without or with data loss, an exit with a corruption error, or an unreported loss at the journal's tail."""
 
 
-def print_report(results, is_single):
-    columns = ["faults", *(SINGLE_OUTCOMES if is_single else [*CLUSTER_OUTCOMES, "restarted", "unavailable"]),
+def print_report(results, is_single_node):
+    columns = ["faults", *(SINGLE_OUTCOMES if is_single_node else [*CLUSTER_OUTCOMES, "restarted", "unavailable"]),
                "violations"]
     print(f"\nAll {len(results)} rounds\n\n{_table(results, columns)}")
     single_fault = [result for result in results if len(result.faults) == 1]
     print(f"\nThe {len(single_fault)} rounds with one fault\n\n{_table(single_fault, columns)}")
-    print(f"\n{SINGLE_LEGEND if is_single else CLUSTER_LEGEND}\n")
+    print(f"\n{SINGLE_LEGEND if is_single_node else CLUSTER_LEGEND}\n")
 
 
 def _table(results, columns):

@@ -192,7 +192,8 @@ async fn r8_scan_continues_past_corrupt_payloads_before_checkpoint() {
     assert_eq!(sizes, [None, None, None, Some(990), Some(990)]);
 }
 
-/// The process is killed between a record's write and its fsync, and the next process loses power.
+/// The process is killed between a journal record's write and its fsync, and the next process loses
+/// power.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r6_replayed_record_is_durable() {
     for seed in 0..10 {

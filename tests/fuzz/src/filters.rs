@@ -1,4 +1,4 @@
-//! Subscription filters, both as encoded in records and as written by users.
+//! Subscription filters, both as encoded in metadata records and as written by users.
 
 use super::with_alloc_limit;
 use std::collections::BTreeMap;

@@ -409,11 +409,11 @@ impl Fixture {
     /// Asserts that all four endpoints reject a receipt.
     async fn assert_rejected(&self, source: &str, receipt: &str, expected: (u16, &str)) {
         for variant in 0..4 {
-            self.assert_rejected_by(variant, source, receipt, expected).await;
+            self.assert_rejected_by_endpoint(variant, source, receipt, expected).await;
         }
     }
 
-    async fn assert_rejected_by(
+    async fn assert_rejected_by_endpoint(
         &self,
         variant: usize,
         source: &str,
@@ -440,7 +440,7 @@ async fn forged_receipts_are_rejected() {
     let genuine = fixture.lease_receipt(&queue).await;
     let forged = forgeries(&genuine, 0);
     for (variant, text) in forged.iter().enumerate() {
-        fixture.assert_rejected_by(variant, &source, text, INVALID).await;
+        fixture.assert_rejected_by_endpoint(variant, &source, text, INVALID).await;
     }
     // Receipts from a queue with the same name in another cluster, from another queue, and from a
     // subscription.

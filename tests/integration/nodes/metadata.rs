@@ -864,8 +864,7 @@ async fn g19_every_node_reports_majority_stats_and_offline_members() {
         (cluster.ids[2], NodeRole::Member, 1)
     );
     assert_eq!(third.lag.streams, 1);
-    let is_lag_problem =
-        |problem: &String| problem.contains("is unreachable and may have been lagging");
+    let is_lag_problem = |problem: &String| problem.contains("is unreachable and may be behind");
     assert!(state.problems.iter().any(is_lag_problem), "{:?}", state.problems);
     let stats = cluster.wait_for_stats(0, &alice, 1).await;
     assert_eq!((stats.ready, stats.leased, stats.approximate), (0, 1, true));

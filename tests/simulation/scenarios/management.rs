@@ -36,7 +36,7 @@ struct Message {
     body: String,
     state: State,
     /// Whether an acknowledgment or purge may have removed it.
-    may_be_removed: bool,
+    may_have_been_removed: bool,
 }
 
 struct Manager {
@@ -97,7 +97,8 @@ impl Manager {
 
     /// Returns the ids of the messages that definitely exist and match `filter`.
     fn ids(&self, filter: impl Fn(State) -> bool) -> Vec<String> {
-        let present = self.messages.iter().filter(|(_, it)| !it.may_be_removed && filter(it.state));
+        let present =
+            self.messages.iter().filter(|(_, it)| !it.may_have_been_removed && filter(it.state));
         present.map(|(id, _)| id.clone()).collect()
     }
 
@@ -110,10 +111,11 @@ impl Manager {
     }
 
     async fn send(&mut self, target: &str) {
-        let (body, may_be_removed) = (format!("t{}", now_ms()), now_ms() < self.purging_until_ms);
+        let (body, may_have_been_removed) =
+            (format!("t{}", now_ms()), now_ms() < self.purging_until_ms);
         if let Some(result) = send_result(&self.session.send(target, json!({ "body": body })).await)
         {
-            let message = Message { body, state: State::Fresh, may_be_removed };
+            let message = Message { body, state: State::Fresh, may_have_been_removed };
             self.messages.insert(text(&result["id"]), message);
         }
     }
@@ -177,10 +179,10 @@ impl Manager {
         let Some(message) = self.messages.get_mut(&delivery.id) else { return };
         match reply {
             Reply::Response(204, _) => {
-                (message.state, message.may_be_removed) = (State::Removed, true)
+                (message.state, message.may_have_been_removed) = (State::Removed, true)
             }
             Reply::Response(400..500, _) | Reply::NotSent => {}
-            _ => message.may_be_removed = true,
+            _ => message.may_have_been_removed = true,
         }
     }
 
@@ -257,7 +259,7 @@ impl Manager {
             self.session.0.shared.hit(sometimes::SUBSCRIPTION_PURGED, purged);
         }
         for message in self.messages.values_mut() {
-            message.may_be_removed = true;
+            message.may_have_been_removed = true;
             if is_done {
                 message.state = State::Removed;
             }

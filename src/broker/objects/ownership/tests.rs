@@ -107,7 +107,7 @@ async fn f5_subscription_deleted_while_topic_is_sealed_leaves_reader_set() {
         .await
         .unwrap();
     seal::<Topic>(&broker, "news").await;
-    let result = broker.objects.delete_subscriptions_by(root.user).await;
+    let result = broker.objects.delete_subscriptions_owned_by(root.user).await;
     // The first run of the deletion task cancels the topic's deletion. The subscription is deleted
     // by the second run at the latest.
     broker.objects.finish_deletions().await;

@@ -31,7 +31,7 @@ impl Objects {
     }
 
     /// Deletes the subscriptions created by a deleted user.
-    pub(crate) async fn delete_subscriptions_by(&self, user: UserId) -> BrokerResult<()> {
+    pub(crate) async fn delete_subscriptions_owned_by(&self, user: UserId) -> BrokerResult<()> {
         self.remove_subscriptions(self.catalog.subscriptions_owned_by(user)).await
     }
 

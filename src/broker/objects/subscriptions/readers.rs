@@ -144,7 +144,8 @@ impl Objects {
                 Some(Value::SubscriptionSet(set)) => set.clone(),
                 // The register was freed with its topic.
                 Some(_) => return Err(BrokerError::TopicNotFound),
-                // The register was freed with its topic, and its tombstone was collected [F28].
+                // The register was freed with its topic, and its tombstone was
+                // garbage-collected [F28].
                 None if self.catalog.stream_by_generation(topic).is_none() => {
                     return Err(BrokerError::TopicNotFound);
                 }

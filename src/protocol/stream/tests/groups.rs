@@ -76,8 +76,8 @@ impl Scenario {
                 let state = self.replica.stream.message_state(Q, sibling, self.now);
                 let attempt = self.replica.stream.attempt(Q, sibling.1);
                 // Ordering does not apply to settled messages, whose rows remain for a while after
-                // a purge. Nor does it apply to dead letters. They are recognized by their attempt,
-                // because their state may have changed to expired.
+                // a purge. Nor does it apply to dead letters. They are recognized by their
+                // `Attempt`, because their message state may have changed to expired.
                 let is_dead = attempt.is_some_and(|attempt| attempt.dead_letter.is_some());
                 let is_exempt = state == MessageState::Settled || is_dead;
                 assert!(

@@ -30,8 +30,8 @@ fn g3_r24_restart_keeps_latest_lease() {
     a.send(2);
     let positions: Vec<Position> = a.messages.keys().copied().collect();
     let long_ms = 1_000_000;
-    // Requester 9 sends two requests. Its grant row then has the second counter but still lists the
-    // first message, which requester 1 leases afterwards.
+    // Requester 9 sends two requests. Its grant row then has the second fencing token but still
+    // lists the first message, which requester 1 leases afterwards.
     for (op, now_ms) in [
         (lease_op(9, 5, LeaseDot::without_payload(positions[0]), 1_000), 0),
         (lease_op(9, 20, LeaseDot::without_payload(positions[1]), long_ms), 1),

@@ -205,8 +205,8 @@ impl Cluster {
                     votes += 1;
                     counts = (receive_count.max(counts.0), failure_count.max(counts.1));
                 }
-                LeaseVote::LowBallot { above } => {
-                    self.replicas[node].stream.raise_counter(Q, above)
+                LeaseVote::LowBallot { max_rejected } => {
+                    self.replicas[node].stream.raise_counter(Q, max_rejected)
                 }
                 LeaseVote::Exhausted { failures } => exhausted = exhausted.max(failures),
                 _ => {}
@@ -532,7 +532,7 @@ fn r28_replica_that_missed_redrive_does_not_dead_letter_again() {
     cluster.apply(Step::DeadLetter { node: 1, mask: 4 });
     cluster.apply(Step::Redrive { node: 1, mask: 4 });
     assert_eq!(cluster.next_due(0), Some(position));
-    // A has granted other leases in the meantime, so its counter is high enough.
+    // A has granted other leases in the meantime, so its next fencing token is high enough.
     cluster.replicas[0].stream.raise_counter(Q, 9);
     cluster.lease(0, Purpose::DeadLetter, position, 7, 7);
     cluster.lease(1, Purpose::Deliver, position, 4, 0);

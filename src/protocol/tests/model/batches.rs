@@ -20,7 +20,7 @@ const RELEASED: u8 = 0b10;
 struct Request {
     /// The tick at which the request's leases expire [R20].
     expires_at: u8,
-    /// The lease counter, or 0 if the request has not started.
+    /// The fencing token, or 0 if the request has not started.
     counter: u8,
     /// The messages that the dispatcher picked.
     picked: u8,

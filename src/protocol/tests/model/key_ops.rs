@@ -41,7 +41,7 @@ pub(crate) struct Inventory {
     delivered: u8,
 }
 
-/// A lease as (receive number, lease counter, send whose message is leased).
+/// A lease as (receive number, fencing token, send whose message is leased).
 pub(crate) type Lease = (u8, u8, SendId);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

@@ -35,7 +35,7 @@ pub(crate) enum Settlement {
     Withdraw,
 }
 
-/// The messages that a replica voted for, and the lease counter of the request.
+/// The messages that a replica voted for, and the fencing token of the request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Approval {
     pub messages: u8,

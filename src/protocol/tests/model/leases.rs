@@ -22,8 +22,8 @@ const ACK: SettleAction = SettleAction::Ack;
 const RELEASE: SettleAction =
     SettleAction::Release { outcome: ReleaseOutcome::Requeue, delay_ms: None };
 
-/// A replica's record of the last lease as (client, counter, expiry tick). The expiry is `None` if
-/// the lease was released.
+/// A replica's record of the last lease as (client, fencing token, expiry tick). The expiry is
+/// `None` if the lease was released.
 type LastLease = (u8, u8, Option<u8>);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

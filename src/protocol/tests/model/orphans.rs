@@ -326,8 +326,8 @@ fn f10_extended_lease_is_not_dropped() {
     assert_holds("lease extension", Orphans::new(2, Scenario::Extended, None));
 }
 
-/// Two dispatchers of the same request may allocate the same counter. A replica must not mistake
-/// the second ballot for the first, whose lease has expired.
+/// Two dispatchers of the same request may allocate the same fencing token. A replica must not
+/// mistake the second ballot for the first, whose lease has expired.
 #[test]
 fn f26_retried_request_uses_distinct_ballot() {
     assert_holds("request retry", Orphans::new(2, Scenario::Retried, None));

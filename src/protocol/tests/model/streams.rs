@@ -131,7 +131,7 @@ pub(crate) fn close_gaps(stream: &mut Stream, closed: DotSet, now_ms: u64) {
     stream.store(&op, limits, now_ms, false).unwrap();
 }
 
-/// A request number and its lease counter.
+/// A request number and its fencing token.
 pub(crate) type Ballot = (u8, u8);
 
 /// The offset added to a request number to identify a retry of that request.

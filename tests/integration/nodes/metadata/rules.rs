@@ -167,7 +167,7 @@ async fn r43_h52_concurrent_grant_changes_all_apply() {
     let results: Result<Vec<()>, BrokerError> = join_all(changes).await.into_iter().collect();
     results.unwrap();
     for node in 0..3 {
-        // A grant request returns without waiting long for a slow node.
+        // A request that grants a permission returns without waiting long for a slow node.
         cluster.node(node).registers().confirm(&queue_key("q")).await.unwrap();
         let grants =
             cluster.broker(node).objects.list_grants(&caller, "q", None, 100).await.unwrap().items;

@@ -78,7 +78,7 @@ fn r25_request_arriving_after_its_withdrawal_is_rejected() {
     let (mut cluster, position) = with_one_message();
     let late = request_lease(&mut cluster, position, 2, &[]);
     settle_on(&mut cluster, late, SettleAction::Withdraw, &[2]);
-    assert_eq!(cluster.lease_at(2, &lease_op(late)), LeaseVote::LowBallot { above: 2 });
+    assert_eq!(cluster.lease_at(2, &lease_op(late)), LeaseVote::LowBallot { max_rejected: 2 });
 }
 
 /// X had a lease from A and B that expired. W then leased the message from B and C and released it
