@@ -19,7 +19,7 @@ fn assert_rejected<T: DeserializeOwned + Validate>(body: &str, code: &str, field
 }
 
 #[test]
-fn invalid_json_is_malformed() {
+fn invalid_json_is_rejected_as_malformed_request() {
     for body in ["", "{", "{]", "nul", "{\"messages\": []} x", "{\"messages\": [\"\\x\"]}"] {
         assert_rejected::<SendRequest>(body, "malformed-request", "");
     }

@@ -342,7 +342,7 @@ mod tests {
 
     /// Only one clock is wrong at any time, but this node has not yet seen the peer's correction.
     #[test]
-    fn f24_step_does_not_form_majority_with_outdated_reading() {
+    fn f24_local_clock_step_and_stale_peer_reading_do_not_form_majority() {
         let local = ManualClock::new(NOW);
         let clock = ClusterClock::new(local.clone());
         clock.observe(NodeId(1), NOW, &(1_000..=1_000));
@@ -378,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn slow_response_adjusts_estimate_minimally() {
+    fn imprecise_reading_adjusts_estimate_only_as_far_as_needed() {
         let clock = ClusterClock::new(ManualClock::new(NOW + DAY));
         clock.observe(NodeId(1), NOW, &(0..=2_000));
         assert_eq!(clock.wall_ms(), NOW, "the estimate starts at the midpoint of the range");

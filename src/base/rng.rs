@@ -82,7 +82,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     #[test]
-    fn returned_bytes_are_unique_and_zeroed() {
+    fn random_bytes_are_unique_and_erased_from_the_buffer() {
         let rng: &dyn Rng = &SystemRng;
         let values: BTreeSet<[u8; 12]> = (0..1_000).map(|_| rng.bytes()).collect();
         assert_eq!(values.len(), 1_000);

@@ -121,7 +121,7 @@ rules! {
         KeyedPublishSeesAllReaders = "R36",
         /// A node that does not replicate a stream gives no evidence about it.
         OnlyReplicasGiveEvidence = "F15",
-        /// A replica that never had a keyed message cannot record its acknowledgement.
+        /// A replica that never had a keyed message cannot record its acknowledgment.
         KeyedAckRequiresMessage = "F23",
         /// A retried keyed receive returns the messages that the first attempt leased.
         KeyedReceiveIsIdempotent = "F26",

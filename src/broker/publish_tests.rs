@@ -316,7 +316,7 @@ async fn dead_letter_all(broker: &Arc<Broker>, caller: &Caller, queue: &str) {
 }
 
 #[tokio::test]
-async fn f17_stuck_messages_do_not_block_later_ones() {
+async fn f17_messages_at_hop_limit_do_not_block_later_ones() {
     let broker = broker();
     let ana = user(&broker, "ana").await;
     let last = usize::from(tertulia_base::limits::LINK_HOPS_MAX);

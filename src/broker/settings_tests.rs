@@ -444,7 +444,7 @@ async fn full_queue_rejects_only_messages_that_do_not_fit() {
 }
 
 #[tokio::test]
-async fn accepted_delayed_message_is_delivered() {
+async fn message_delayed_for_whole_retention_period_is_delivered() {
     let change =
         QueueChange { retention_seconds: Some(60), delay_seconds: Some(60), ..empty_change() };
     let (broker, clock, ana) = setup_queue(change).await;
@@ -464,7 +464,7 @@ async fn accepted_delayed_message_is_delivered() {
 }
 
 #[tokio::test]
-async fn leased_head_does_not_block_expiry() {
+async fn leased_message_does_not_block_expiry_of_later_ones() {
     let (broker, clock, ana) =
         setup_queue(QueueChange { retention_seconds: Some(60), ..empty_change() }).await;
     send(&broker, &ana, "held").await;

@@ -1,4 +1,4 @@
-//! The cases in which `tertulia serve` restarts itself: with a new store, or to repair its tables.
+//! Restarts `tertulia serve` when the node needs a new store or has to repair its tables.
 
 use super::exit::{CliError, DATA_DIR, FAILURE};
 use anyhow::anyhow;

@@ -460,7 +460,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn removed_state_reads_as_default() {
+    async fn removed_acceptor_state_reads_as_default() {
         let acceptors = acceptors_with_large_records(3).await;
         let stale = RecordKey::new(Kind::SubscriptionSet, "b");
         acceptors.remove_stale(|key| *key == stale).await.unwrap();

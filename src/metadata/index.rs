@@ -63,7 +63,7 @@ pub(super) fn is_single_use(kind: Kind) -> bool {
     matches!(kind, Kind::Session | Kind::ApiKey)
 }
 
-/// Returns when a session or API key expires, in ms of wall time. Returns `None` if it never
+/// Returns the expiry time of a session or API key, in ms of wall time. Returns `None` if it never
 /// expires, and for other records.
 fn expires_ms(record: &Record) -> Option<u64> {
     match &record.value {
@@ -299,8 +299,8 @@ impl Index {
         }
     }
 
-    /// Returns when a credential expires. It expires immediately if its user is deleted or not
-    /// known yet.
+    /// Returns a credential's expiry time. The credential expires immediately if its user is
+    /// deleted or not known yet.
     fn effective_expiry(&self, user: UserId, expires_ms: Option<u64>) -> Option<u64> {
         if self.users.contains_key(&user) { expires_ms } else { Some(0) }
     }

@@ -30,7 +30,7 @@ impl Registers {
         let record_exists = |key: &RecordKey| self.catalog().get(key).is_some();
         for key in self.client.acceptors.corrupt_keys(REPAIR_DELAY, record_exists) {
             if self.client.repair_vote(&key).await.is_some() {
-                tracing::info!(kind = ?key.kind, "repaired this node's corrupt vote on a metadata record");
+                tracing::info!(kind = ?key.kind, "repaired corrupt consensus state for a metadata record");
             }
         }
     }

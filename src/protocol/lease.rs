@@ -231,8 +231,8 @@ impl Attempt {
         (self.dead_letter.is_some() || self.redrives > 0) && rule_on(Rule::DeadLetteringClearsTtl)
     }
 
-    /// Returns when the message was last dead-lettered, redriven or rescheduled. Retention restarts
-    /// at that moment [R35].
+    /// Returns the moment at which the message was last dead-lettered, redriven or rescheduled.
+    /// Retention restarts at that moment [R35].
     #[must_use]
     pub fn last_change(&self) -> Option<Moment> {
         let wall_ms = match self.dead_letter {
@@ -243,7 +243,7 @@ impl Attempt {
         Some(Moment { wall_ms, service_ms: self.changed_ms })
     }
 
-    /// Returns when the message is due again, in ms on the service clock.
+    /// Returns the time at which the message is due again, in ms on the service clock.
     #[must_use]
     pub fn due_ms(&self, rules: &DeliveryRules) -> u64 {
         match self.state {
@@ -489,7 +489,7 @@ mod tests {
     }
 
     #[test]
-    fn f9_second_request_does_not_override_the_first() {
+    fn f9_higher_ballot_does_not_override_active_lease() {
         let leased = attempt(X, 5, LeaseState::Leased { until_ms: 100 });
         assert_eq!(decide_lease(Some(&leased), 0, Y, 7, 10), LeaseVote::AlreadyLeased);
     }

@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn only_flips_before_the_values_invalidate_the_page() {
+    fn checksum_covers_page_header_and_keys_but_not_values() {
         let page = leaf(b"value");
         let checksum = PageChecksum::from_bytes(PageChecksum::compute(OFFSET, &page).to_bytes());
         for bit in 0..page.len() * 8 {

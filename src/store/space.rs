@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn growth_cannot_use_the_queue_reserve() {
+    fn growth_writes_cannot_use_the_write_queue_reserve() {
         let (_, space) = space(1 << 40, 0);
         let growth = STORE_WAITING_BYTES_MAX - STORE_WAITING_BYTES_RESERVE;
         let growth_admission = space.admit(WriteClass::Growth, growth).unwrap();
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn r9_growth_cannot_use_the_disk_reserve() {
+    fn r9_growth_writes_cannot_use_the_disk_reserve() {
         let (_, space) = space(CHECKPOINT_BYTES_MAX + 1000 + 10, 1000);
         let growth = space.admit(WriteClass::Growth, 10).unwrap();
         assert_eq!(space.admit(WriteClass::Growth, 1).unwrap_err(), NoSpace::DiskFull);

@@ -104,7 +104,7 @@ fn put_deferred(store: &Store, seconds: u64) -> impl Future<Output = Result<u64,
 }
 
 #[tokio::test]
-async fn deferred_write_commits_on_next_flush_timeout_or_close() {
+async fn deferred_write_commits_on_barrier_or_timeout_or_close() {
     let dir = TestDir::new();
     let store = dir.start(0);
     let first = put_deferred(&store, 3_600);

@@ -28,7 +28,7 @@ fn is_lossy(queue: &str, lossy_streams: &BTreeSet<String>) -> bool {
 }
 
 /// Returns whether a history entry belongs to a queue that may have lost messages.
-pub fn is_for_lossy_queue(line: &Line, lossy_streams: &BTreeSet<String>) -> bool {
+pub fn belongs_to_lossy_queue(line: &Line, lossy_streams: &BTreeSet<String>) -> bool {
     !lossy_streams.is_empty() && is_lossy(line.queue.as_deref().unwrap_or_default(), lossy_streams)
 }
 

@@ -227,7 +227,7 @@ fn run(seed: u64, schedule: &Schedule) -> Report {
     // The scenarios' invariants do not apply once a majority of replicas has been lost.
     violations.extend(shared.violations.take().into_iter().filter(|_| lossy_streams.is_empty()));
     let lossy = history
-        .extract_if(.., |line| data_loss::is_for_lossy_queue(line, &lossy_streams))
+        .extract_if(.., |line| data_loss::belongs_to_lossy_queue(line, &lossy_streams))
         .collect::<Vec<_>>();
     violations.extend(data_loss::violations(&lossy, bounds));
     let findings = invariants::check(&history, bounds);

@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn builtin_response_requires_exact_match() {
+    fn builtin_error_response_is_recognized_only_by_exact_match() {
         let find = |text: &str| {
             find_builtin_response(text.as_bytes()).map(|builtin| (builtin.start, builtin.error))
         };

@@ -106,7 +106,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn head_is_large_from_first_frame_to_last_byte(
+        fn multi_frame_head_is_tracked_until_its_last_byte(
             size in 0..40u8, step in 1..50usize, kind in prop_oneof![Just(HEADERS), Just(PUSH_PROMISE)],
         ) {
             let before = [vec![0; 24], frame(HEADERS, END_HEADERS, size), frame(0, 0, size)].concat();

@@ -305,7 +305,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn prefix_is_read_first() {
+    async fn buffered_prefix_is_read_before_socket_data() {
         let (mut client, server) = tokio::io::duplex(64);
         client.write_all(b"world").await.unwrap();
         drop(client);

@@ -339,9 +339,9 @@ impl ClusterControl {
         let Some(change) = &layout.change else { return Vec::new() };
         let offline: BTreeSet<NodeId> =
             layout.leaving_nodes().filter(|node| !self.coordinator.is_up(*node)).collect();
-        let is_accepted =
+        let is_data_loss_accepted =
             self.at_risk(placement, &offline).is_subset(&self.at_risk(placement, &change.lost));
-        offline.difference(&change.lost).copied().filter(|_| !is_accepted).collect()
+        offline.difference(&change.lost).copied().filter(|_| !is_data_loss_accepted).collect()
     }
 
     /// Builds the state of a change. A change may combine several commands, and `command` is the

@@ -1,7 +1,7 @@
 //! Rolls back a layout change that blocks requests. In the joint phase, a request needs a quorum of
-//! both the old and the new replicas, so a single offline node can cost a stream or record its
-//! quorum. After the rollback, a quorum of the old replicas is enough until that node has returned
-//! and copied its data.
+//! both the old and the new replicas, so a single offline node can leave a stream or record without
+//! a quorum. After the rollback, a quorum of the old replicas is enough until that node has
+//! returned and copied its data.
 
 use super::ClusterControl;
 use std::collections::BTreeSet;
@@ -16,8 +16,8 @@ use tertulia_protocol::layout::view::View;
 use tertulia_protocol::quorum::is_quorum;
 
 impl ClusterControl {
-    /// Runs the task that rolls a layout change back to the copy phase if the change costs a stream
-    /// or record its quorum. Never returns.
+    /// Runs the task that rolls a layout change back to the copy phase if the change leaves a
+    /// stream or record without a quorum. Never returns.
     pub async fn run_rollback(self: Arc<Self>, task: Task) {
         let layouts = self.coordinator.layouts().clone();
         loop {

@@ -77,7 +77,7 @@ async fn is_blocked(consumer: &mut Consumer) -> bool {
 }
 
 #[tokio::test]
-async fn deliveries_use_credit_and_caller_adds_it() {
+async fn delivery_pauses_until_consumer_adds_credit() {
     let fixture = setup().await;
     fixture.send(5).await;
     let mut consumer = fixture.consume(&fixture.ana, FlowControl::Credit(2)).await;

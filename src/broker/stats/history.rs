@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn level_persists_and_traffic_counts_in_its_step() {
+    fn depth_carries_forward_and_traffic_is_recorded_per_step() {
         let mut history = StatsHistory::default();
         for (step, ready, arrivals) in
             [(0, 5, 900), (1, 5, 900), (2, 8, 904), (2, 7, 910), (4, 0, 910)]

@@ -85,7 +85,7 @@ async fn table_supports_sort_search_and_pagination() {
 }
 
 #[tokio::test]
-async fn table_updates_records_immediately_and_stats_per_round() {
+async fn new_queue_is_listed_immediately_and_counted_after_next_round() {
     let (broker, clock) = broker_and_clock();
     let (root, ana) = (user(&broker, "root").await, user(&broker, "ana").await);
     let rows = async |caller| list_rows(&broker, caller, StatsQuery::default()).await;

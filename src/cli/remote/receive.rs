@@ -442,7 +442,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn description_starts_with_the_body() {
+    fn printed_message_starts_with_its_body() {
         let message = json!({
             "id": "x", "receipt": "r", "body": "two\ncoffees\u{7}", "attributes": { "table": "4" },
             "sender": "alice", "failure_count": 0,

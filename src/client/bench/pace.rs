@@ -29,7 +29,7 @@ pub struct Schedule {
 }
 
 impl Schedule {
-    /// Returns when request `n` is due, counting from 0.
+    /// Returns the time at which request `n` is due. Requests are numbered from 0.
     #[must_use]
     pub fn due_ns(&self, n: u64) -> u64 {
         let ns = u128::from(n) * u128::from(self.batch) * 1_000_000_000 / u128::from(self.rate);
@@ -146,7 +146,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn count_due_matches_due_times(
+        fn due_request_count_agrees_with_due_times(
             rate in 1..2_000_000u64, batch in 1..=100u64, seconds in 1..100u64, now_ns in 0..200_000_000_000u64,
         ) {
             let schedule = Schedule { rate, batch, seconds };

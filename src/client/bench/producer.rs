@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn failed_send_is_unknown_unless_rejected() {
+    fn failed_send_has_unknown_outcome_unless_known_not_stored() {
         let rejected = response(503, "{\"code\":\"overloaded\",\"outcome\":\"not_stored\"}");
         assert_eq!(run_classify(&rejected, 1).0, [SendOutcome::NotStored]);
         assert_eq!(run_classify(&rejected, 1).1, ["send 503 overloaded"]);

@@ -142,7 +142,7 @@ async fn free(registers: &Registers, key: &RecordKey) -> Arc<Record> {
 }
 
 #[tokio::test]
-async fn one_concurrent_change_wins_and_losers_see_it_durable() {
+async fn one_concurrent_change_wins_and_losers_see_the_stored_winner() {
     let (store, registers, catalog) = open();
     let key = key(Kind::Queue, "orders");
     let change = |n: u64| {
@@ -238,7 +238,7 @@ async fn f8_versions_continue_across_deletion_and_restart() {
 }
 
 #[tokio::test]
-async fn f28_freed_session_leaves_no_row() {
+async fn f28_deleted_session_leaves_no_row_after_gc() {
     let (store, registers, catalog) = open();
     let session_key = key(Kind::Session, "hash");
     put(&registers, &key(Kind::User, "ana"), user(1, false)).await;

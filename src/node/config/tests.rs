@@ -284,7 +284,7 @@ fn invalid_values_report_key_and_fix() {
 }
 
 #[test]
-fn first_admin_skips_token_only_on_loopback() {
+fn setup_token_is_optional_only_on_loopback() {
     let is_allowed =
         |file| load_with(file, &[], Overrides::default()).unwrap().allows_local_admin();
     assert!(is_allowed(""));

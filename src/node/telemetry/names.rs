@@ -198,7 +198,7 @@ pub const METRICS: &[Metric] = &[
     metric("tertulia_store_full", Gauge, Count, &[],
         "Whether the disk is full except for the reserve, so that new messages are not stored. 1 if it is, 0 otherwise."),
     metric("tertulia_metadata_corrupt", Gauge, Count, &[],
-        "Whether corrupt pages or metadata were found since startup, or the only replica of a queue or topic lost rows. 1 if so, 0 otherwise."),
+        "Whether corrupt pages or metadata were found since startup, or the only replica of a queue or topic lost data. 1 if so, 0 otherwise."),
     metric("tertulia_streams_corrupt", Gauge, Count, &[],
         "Number of queues and topics that are corrupt on this node. These replicas do not vote until they are repaired."),
     metric("tertulia_scrub_remaining_streams", Gauge, Count, &[],

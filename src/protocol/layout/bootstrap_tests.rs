@@ -248,7 +248,7 @@ fn blocker_text(step: BootstrapStep) -> String {
 }
 
 #[test]
-fn f13_blockers_have_readable_messages() {
+fn f13_blocked_bootstrap_explains_its_cause() {
     use BootstrapState::{Active, Voted, Waiting};
     let offline = || Err("connection refused".to_owned());
     let step = step_after(Waiting, response_from(2, Waiting), offline());

@@ -837,7 +837,7 @@ mod tests {
 
     /// Two offline members must not repeatedly cancel each other's exclusion.
     #[test]
-    fn exclusion_blocks_neither_exclusions_nor_operator_commands() {
+    fn exclusion_in_progress_does_not_block_other_commands() {
         let first = layout(1..5).apply(exclude(3), NONE_LOST).unwrap();
         let second = first.apply(exclude(2), NONE_LOST).unwrap();
         assert_eq!(complete(&second).excluded(), [2, 3].map(NodeId).into());

@@ -410,7 +410,7 @@ mod tests {
         /// No other replica moves, so no other node has to copy.
         #[test]
         #[cfg_attr(debug_assertions, ignore = "slow")]
-        fn only_the_joining_node_copies(
+        fn only_the_joining_node_copies_data(
             count in 5..12u64, zones in 1..5u64, new in 100..200u64,
         ) {
             let before = layout_in_zones(1..=count, zones);

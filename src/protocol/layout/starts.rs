@@ -1,7 +1,7 @@
 //! Detection of a data directory that was restored from an older backup [R4, F14].
 //!
 //! A restored directory has lost everything that the node confirmed since the backup was taken:
-//! acknowledgements, leases, promises and allocated sequence numbers. To detect this, each start
+//! acknowledgments, leases, promises and allocated sequence numbers. To detect this, each start
 //! generates a random `nonce`, and the other members record the node's latest start and its commit
 //! count. Before a node votes, it queries a majority for their records, compares them with its own
 //! history, and then reports its new start to them.

@@ -258,7 +258,7 @@ impl StoredMessage {
         Some(Self { received_ms, envelope: Arc::new(envelope) })
     }
 
-    /// Returns when the message entered the stream.
+    /// Returns the moment at which the message entered the stream.
     #[must_use]
     pub fn entered_at(&self) -> Moment {
         Moment { wall_ms: self.envelope.header.entered_ms(), service_ms: self.received_ms }
@@ -298,7 +298,7 @@ pub struct Original {
 }
 
 impl Header {
-    /// Returns when the message entered this stream, in ms on the cluster clock.
+    /// Returns the time at which the message entered this stream, in ms on the cluster clock.
     #[must_use]
     pub fn entered_ms(&self) -> u64 {
         self.sent_ms.saturating_add(self.waited_ms)

@@ -265,7 +265,7 @@ fn plan_update_depends_on_the_latest_record() {
 }
 
 #[test]
-fn f28_collected_name_restarts_above_the_floor() {
+fn f28_recreated_name_needs_version_above_gc_floor() {
     let accepted = |version, state| {
         let record = Record { state, ..(*record(version, 1)).clone() };
         Accepted { ballot: ballot(1, 1), record: Arc::new(record) }

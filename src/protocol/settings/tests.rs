@@ -74,7 +74,7 @@ fn a_stored_value_of_the_wrong_type_is_an_error() {
 }
 
 #[test]
-fn every_row_is_consistent() {
+fn every_setting_has_valid_default_and_round_trips() {
     for setting in QueueChange::SETTINGS {
         let name = setting.name;
         assert_eq!(setting.validate(&(setting.default)()), None, "the default of {name}");

@@ -36,7 +36,7 @@ impl Stream {
         }
     }
 
-    /// Returns when a message expires for a reader through its TTL or retention, in ms on the
+    /// Returns the time at which a message's TTL or retention expires for a reader, in ms on the
     /// service clock. Retention counts from the due time, or from the latest dead-lettering or
     /// redrive [R35].
     #[must_use]
@@ -60,15 +60,15 @@ impl Stream {
         }
     }
 
-    /// Returns when the message's retention started, for sending to another replica. See
-    /// [`Moment::retained_from_ms`].
+    /// Returns the start time of the message's retention period. This value is sent to other
+    /// replicas along with the message. See [`Moment::retained_from_ms`].
     #[must_use]
     pub fn retained_from_ms(&self, message: &StoredMessage) -> u64 {
         message.entered_at().retained_from_ms(self.offset)
     }
 
-    /// Returns when the retention of a dead-lettered, redriven or rescheduled message expires, in
-    /// ms on the service clock. Returns `None` for other messages.
+    /// Returns the time at which the retention of a dead-lettered, redriven or rescheduled message
+    /// expires, in ms on the service clock. Returns `None` for other messages.
     #[must_use]
     pub fn retained_until_ms(
         &self,

@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn f16_copies_retire_when_source_is_retired_and_none_is_pending() {
+    fn f16_incarnation_retires_in_target_once_retired_in_source_and_settled() {
         let source = BTreeMap::from([(NodeId(1), Incarnation(6))]);
         assert_eq!(
             node_1_incarnation(&retirable_copy_incarnations(&source, &[IncarnationRanges::new()])),

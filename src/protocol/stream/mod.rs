@@ -352,7 +352,7 @@ impl Stream {
         self.readers.get(&id).map_or(0, |reader| reader.leases.len())
     }
 
-    /// Returns when the next lease, delay or TTL expires, in ms on the service clock.
+    /// Returns the time at which the next lease, delay or TTL expires, in ms on the service clock.
     #[must_use]
     pub fn next_wake_ms(&self) -> Option<u64> {
         self.readers.values().filter_map(Reader::next_wake_ms).min()
@@ -440,7 +440,7 @@ impl Stream {
         self.delivery_meta.get(&dot)
     }
 
-    /// Returns when a message is due for a reader, in ms on the service clock.
+    /// Returns the time at which a message is due for a reader, in ms on the service clock.
     #[must_use]
     pub fn due_ms(&self, id: SubscriptionId, dot: Dot) -> u64 {
         self.readers.get(&id).map_or(0, |reader| reader.due_ms(dot, self.delivery_meta.get(&dot)))

@@ -46,7 +46,7 @@ impl DeliveryMeta {
         })
     }
 
-    /// Returns when the TTL expires, in ms on the service clock, or `None` if there is no TTL.
+    /// Returns the TTL's expiry time, in ms on the service clock, or `None` if there is no TTL.
     pub(super) fn expires_at_ms(&self, offset: ClockOffset) -> Option<u64> {
         (self.ttl_ms > 0).then(|| self.enqueued_at.deadline_ms(self.ttl_ms, offset))
     }
@@ -268,7 +268,7 @@ impl Reader {
         }
     }
 
-    /// Returns when a message is due, in ms on the service clock, or 0 if it was never delayed.
+    /// Returns a message's due time, in ms on the service clock, or 0 if it was never delayed.
     pub(super) fn due_ms(&self, dot: Dot, meta: Option<&DeliveryMeta>) -> u64 {
         let attempt = self.attempts.get(&dot).map(|entry| &entry.attempt);
         let delay = match attempt.and_then(|it| Some((it, it.last_change()?, it.schedule?))) {

@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn requeued_message_waits_for_disk_and_is_not_duplicated() {
+    fn requeued_message_follows_messages_on_disk_and_is_not_duplicated() {
         let mut window = Window::default();
         window.finish_scan(Some(position(0)));
         window.requeue(position(1), 1);

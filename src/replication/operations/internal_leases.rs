@@ -23,7 +23,7 @@ const LEASE_MS: u64 = 30_000;
 
 /// The result of one lease request.
 struct LeaseRound {
-    /// An acknowledgment for each message that a majority granted.
+    /// A lease handle for each message that a majority granted.
     won: Vec<SettleItem>,
     /// A withdrawal for each remaining message.
     lost: Vec<SettleItem>,
@@ -56,8 +56,8 @@ impl Operations {
         Ok(leases.len() as u64)
     }
 
-    /// Leases messages to the broker. Returns an unsent acknowledgment for each message that a
-    /// majority granted.
+    /// Leases messages to the broker. Returns a lease handle for each message that a majority
+    /// granted. Each handle's action is preset to `Ack`.
     pub(crate) async fn lease_internal(
         self: &Arc<Self>,
         stream: &StreamRef,

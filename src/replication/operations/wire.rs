@@ -87,7 +87,7 @@ pub enum ForwardResult {
     Totals(Totals),
     /// The stats of the streams that the node dispatches.
     ClusterStats(Vec<super::cluster_stats::ReaderStats>),
-    /// An unsent acknowledgment for each leased message.
+    /// A lease handle for each leased message. The caller uses it to settle the message.
     Leased(Vec<SettleItem>),
 }
 

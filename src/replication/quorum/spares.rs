@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn duration_of_first_round_is_capped() {
+    async fn slow_first_round_does_not_inflate_flush_delay() {
         let spares = Spares::default();
         let first = spares.start_round(&NODES);
         advance(20 * SPARE_SYNC_DELAY).await;

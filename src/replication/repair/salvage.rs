@@ -82,14 +82,14 @@ impl Repairer {
         replica
             .reload(generation)
             .await
-            .map_err(|_| "failed to reload the queue or topic after salvaging it")?;
+            .map_err(|_| "failed to reload the queue or topic after rebuilding it")?;
         let (intact, unreadable) = (inventory.present.len(), inventory.corrupt.len());
         tracing::warn!(stream = %generation, intact, unreadable, lost, "rebuilt a corrupt queue or topic from its intact messages");
         replica.corruption().mark_salvaged(generation, self.coordinator.clock());
         let cell = replica
             .cell(generation)
             .await
-            .map_err(|_| "failed to load the queue or topic after salvaging it")?;
+            .map_err(|_| "failed to load the queue or topic after rebuilding it")?;
         inventory
             .corrupt
             .into_iter()
@@ -120,7 +120,7 @@ impl Rewriter<'_> {
             let read = blocking(&**self.replica.spawn(), move || read_rows(&store, table, &range));
             let rows = read
                 .await
-                .map_err(|_| "failed to salvage data: cannot read the queue or topic from disk")?;
+                .map_err(|_| "failed to recover data: cannot read the queue or topic from disk")?;
             let Some((end, _)) = rows.last() else { return self.commit().await };
             from = Bound::Excluded(end.clone());
             rows.iter().for_each(|(key, row)| visit(key, row.as_ref(), &mut self.pending));
@@ -150,18 +150,18 @@ impl Rewriter<'_> {
         for ops in std::mem::take(&mut self.pending).chunks(ROWS_PER_STEP) {
             let admission = store.admit(WriteClass::Reserve, ops.iter().map(RowOp::bytes).sum());
             let admission = admission.map_err(
-                |_| "failed to write salvaged data: too many writes are waiting for the disk",
+                |_| "failed to write recovered data: too many writes are waiting for the disk",
             )?;
             store
                 .submit(admission, ops.to_vec())
                 .await
-                .map_err(|_| "failed to write salvaged data: the local store has stopped")?;
+                .map_err(|_| "failed to write recovered data: the local store has stopped")?;
         }
         store
             .barrier()
             .await
             .map(drop)
-            .map_err(|_| "failed to write salvaged data: the local store has stopped")
+            .map_err(|_| "failed to write recovered data: the local store has stopped")
     }
 
     /// Returns the topic's stored subscription set. If that is lost, stores and returns `fallback`.

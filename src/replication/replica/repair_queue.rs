@@ -95,7 +95,8 @@ impl RepairQueue {
         }
     }
 
-    /// Returns when a stream became due for comparison with a peer, or `None` if it is not due.
+    /// Returns the time at which a stream became due for comparison with a peer, or `None` if it is
+    /// not due.
     #[must_use]
     pub fn due_since(&self, peer: NodeId, stream: Generation) -> Option<Instant> {
         let peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);

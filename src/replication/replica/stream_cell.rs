@@ -137,8 +137,8 @@ impl MaintenanceQueue {
     }
 }
 
-/// The cells that have made a decision since maintenance last found them idle. All other cells are
-/// skipped, so they cost an idle node nothing. Bounded by the number of cells.
+/// The cells that have made a decision since maintenance last found them idle. Maintenance skips
+/// all other cells, so it does no work on an idle node. Bounded by the number of cells.
 #[derive(Debug, Default)]
 pub struct ActiveCells {
     cells: Mutex<BTreeSet<CellId>>,

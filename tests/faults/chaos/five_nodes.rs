@@ -104,7 +104,7 @@ async fn assert_survivors_available(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn g19_losing_two_of_five_nodes_affects_only_queues_on_both() {
+async fn g19_losing_two_of_five_nodes_affects_only_queues_replicated_on_both() {
     let _guard = CLUSTER_LOCK.lock().await;
     let mut cluster = Cluster::bootstrap_with(NODE_COUNT).await;
     let load = Load::new(&cluster).await;

@@ -119,7 +119,7 @@ async fn g19_long_poll_survives_failure_of_any_other_node() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn minority_rejects_promptly_and_recovers_with_quorum() {
+async fn node_without_quorum_fails_fast_and_recovers_when_peers_return() {
     let _guard = CLUSTER_LOCK.lock().await;
     let mut cluster = Cluster::bootstrap().await;
     let load = Load::new(&cluster).await;

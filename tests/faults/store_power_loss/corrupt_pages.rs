@@ -211,7 +211,7 @@ async fn r8_replay_into_corrupt_page_rebuilds_and_reports_loss() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r8_online_rebuild_loses_only_assessed_ranges() {
+async fn r8_online_rebuild_loses_only_ranges_reported_as_lost() {
     let (image, model) = closed_store().await;
     let disk = without_middle_leaves(&image);
     let store = start(open(&disk).unwrap(), 0, 0);

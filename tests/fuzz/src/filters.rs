@@ -21,10 +21,10 @@ pub fn check(input: &[u8]) {
     let (pattern, key) = (lines.next().unwrap_or_default(), lines.next());
     let (mut required, mut attributes) = (BTreeMap::new(), BTreeMap::new());
     for (name, value) in lines.filter_map(|line| line.split_once('=')) {
-        let message_only = name.strip_prefix('?');
-        let name = message_only.unwrap_or(name);
+        let unprefixed_name = name.strip_prefix('?');
+        let name = unprefixed_name.unwrap_or(name);
         attributes.insert(name.to_owned(), value.to_owned());
-        if message_only.is_none() {
+        if unprefixed_name.is_none() {
             required.insert(name.to_owned(), value.to_owned());
         }
     }

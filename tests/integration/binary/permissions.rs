@@ -284,7 +284,7 @@ impl Fixture {
                 }
             }
             "create_session" => body = json!({ "username": "owner", "password": PASSWORD }),
-            "delete_current_session" if self.is_user(caller) => {
+            "delete_current_session" if self.has_own_session(caller) => {
                 auth = Auth::Bearer(self.log_in(caller).await.0);
             }
             "delete_session" => {
@@ -300,7 +300,7 @@ impl Fixture {
     }
 
     /// Returns whether the caller authenticates with its own session.
-    fn is_user(&self, caller: &str) -> bool {
+    fn has_own_session(&self, caller: &str) -> bool {
         ["admin", "owner"].contains(&caller) || OTHER_USERS.contains(&caller)
     }
 }

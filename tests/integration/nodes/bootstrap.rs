@@ -267,7 +267,7 @@ async fn f13_node_restarted_before_bootstrap_becomes_ready() {
 /// An unused single-node cluster joins another cluster like a new node. A node that has users or
 /// queues never does.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f13_single_node_joins_as_new_only_if_unused() {
+async fn f13_single_node_joins_another_cluster_only_if_unused() {
     let hosts = Hosts::new();
     let start_single = |index: usize| {
         let mut settings = hosts.settings(index);

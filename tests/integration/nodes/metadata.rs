@@ -408,7 +408,7 @@ async fn r42_partitioned_node_fails_closed() {
 /// [R41] A node that was offline syncs the records it missed, and queries the acceptors until it
 /// has them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r41_returning_node_queries_acceptors_before_rejecting() {
+async fn r41_returning_node_finds_queues_created_while_it_was_offline() {
     let mut cluster = Cluster::start().await;
     cluster.register(0, "ana").await;
     let token = cluster.log_in(1, "ana").await;

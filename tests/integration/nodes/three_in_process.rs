@@ -257,7 +257,7 @@ async fn r26_empty_result_requires_majority() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f23_replica_missing_keyed_message_does_not_count_for_ack() {
+async fn f23_replica_missing_keyed_message_cannot_confirm_ack() {
     let cluster = ReplicaCluster::start().await;
     cluster.disconnect(2);
     cluster.send_at(0, keyed("k", "one"), false).await;
@@ -373,7 +373,7 @@ async fn r25_minority_grant_is_withdrawn_when_client_disconnects() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f5_replica_that_counted_zero_rejects_late_send() {
+async fn f5_replica_sealed_as_empty_rejects_late_send() {
     let cluster = ReplicaCluster::start().await;
     let send = || keyed("k", "one");
     // The send reaches only one replica.

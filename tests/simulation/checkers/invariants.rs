@@ -97,7 +97,7 @@ fn keyed_send_creates_one_message() {
 }
 
 #[test]
-fn c_lease_overlapping_leases_are_detected() {
+fn overlapping_leases_are_detected() {
     let check_second_lease = |second: Line| {
         let ack = acked(second.returned_ns.unwrap() + 1, second.returned_ns.unwrap() + 2, 2);
         violations(&[sent(), received(3, 4, 1), second, ack, drained()])

@@ -67,7 +67,7 @@ fn read_may_be_stale_within_bound() {
 }
 
 #[test]
-fn concurrent_operations_are_counted() {
+fn concurrent_creates_and_deletes_are_counted_but_allowed() {
     let found = NameOp::Found("1".to_owned());
     let calls = [call(0, 10, created("1")), call(5, 12, found), call(9, 20, NameOp::Deleted)];
     let findings = check(&calls, 5);

@@ -400,7 +400,7 @@ async fn deleted_users_credentials_stay_revoked_after_name_reuse() {
 }
 
 #[tokio::test]
-async fn deleting_user_fails_or_transfers_or_deletes_queues() {
+async fn deleting_user_applies_ownership_policy_to_its_queues() {
     let broker = broker();
     let root = user(&broker, "root").await;
     let ana = user(&broker, "ana").await;

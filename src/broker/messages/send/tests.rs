@@ -94,7 +94,7 @@ async fn receive_retry_with_same_key_returns_same_leases() {
 }
 
 #[tokio::test]
-async fn times_beyond_retention_are_rejected() {
+async fn delay_or_ttl_beyond_retention_is_rejected() {
     let broker = broker();
     let ana = user(&broker, "ana").await;
     broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();

@@ -49,7 +49,7 @@ fn hours(count: i64) -> i64 {
 }
 
 #[test]
-fn f11_new_node_keeps_deadlines_of_older_message() {
+fn f11_message_copied_to_new_node_keeps_its_deadlines() {
     let mut replica = TestReplica::new();
     replica.state_at(0, hours(10));
     let changes = replica.stream.merge_messages(

@@ -42,7 +42,7 @@ fn r13_g18_corrupt_replica_settles_nothing_and_refetches_messages() {
     assert_eq!(b.stream.missing_messages(&a.stream.summary(3)), DotSet::from_iter([lost]));
 }
 
-/// Found by `src/protocol/tests/model`: an acknowledgement reached the second replica late. That
+/// Found by `src/protocol/tests/model`: an acknowledgment reached the second replica late. That
 /// replica had meanwhile leased the message to another consumer and learned of the first replica's
 /// vote through repair.
 #[test]
@@ -78,8 +78,8 @@ fn r36_summary_for_other_subscription_set_settles_nothing() {
 }
 
 /// If two different subscription sets ever share a version, a replica can know messages that were
-/// never pending for any of its readers. This must not be taken as proof that they are settled, for
-/// keyed and sequenced messages alike.
+/// never pending for any of its readers. This must not be taken as proof that they are settled,
+/// whether they are keyed or sequenced.
 #[test]
 fn r36_conflicting_sets_with_same_version_settle_nothing() {
     const OTHER: SubscriptionId = SubscriptionId([77; 16]);

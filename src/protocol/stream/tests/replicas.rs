@@ -502,7 +502,7 @@ proptest! {
 /// B and C count two failures, which is the limit, while A counts one. Unless A learns their count,
 /// it requests leases forever and never dead-letters the message.
 #[test]
-fn r28_replica_learns_missed_failure_and_dead_letters() {
+fn r28_replica_dead_letters_message_after_learning_of_missed_failure() {
     let mut cluster = Cluster::new();
     let dot = cluster.replicas[0].stream.next_dot(0);
     cluster.store(0, dot, 7);

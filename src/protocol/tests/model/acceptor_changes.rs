@@ -53,11 +53,13 @@ struct World {
 enum Action {
     /// A prepare request arrives: (proposer, acceptor).
     Prepare(u8, u8),
+    /// This proposer proposes a record, once a quorum has promised its ballot.
     Propose(u8),
     /// An accept request arrives: (proposer, acceptor).
     Accept(u8, u8),
     /// An acceptor copies another one's state: (to, from).
     Copy(u8, u8),
+    /// The second layout is decided, once all new acceptors have copied state.
     Finish,
     /// This acceptor switches to the second layout.
     Adopt(u8),
@@ -329,7 +331,7 @@ fn g9_r37_single_decision_while_acceptors_are_added() {
 }
 
 #[test]
-fn r37_copying_below_promise_decides_two_records() {
+fn r37_ignoring_promise_during_copy_allows_two_decisions() {
     let model = AcceptorChange::new(REPLACE, 0b1, Some(Rule::AcceptorsHonorPromises));
     assert_violates("replacing an acceptor, copying below a promise", model, SINGLE_DECISION);
 }

@@ -29,7 +29,7 @@ struct Request {
     /// Whether the request has stopped waiting for responses.
     is_finished: bool,
     leased: u8,
-    /// The replicas that recorded the request's acknowledgement.
+    /// The replicas that recorded the request's acknowledgment.
     acked: u8,
 }
 
@@ -44,7 +44,9 @@ struct World {
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Action {
+    /// Time advances by one tick.
     Tick,
+    /// This request picks its messages and starts.
     Start(u8),
     /// Sends the lease request, with all its messages, to one replica. The fields are the request,
     /// the replica, and whether the response arrives.
@@ -54,8 +56,9 @@ enum Action {
     /// Tells all replicas to withdraw their grants for the messages that did not get a majority.
     /// This may happen at any time, or never.
     Withdraw(u8),
-    /// An acknowledgement arrives: (request, replica).
+    /// An acknowledgment arrives: (request, replica).
     Ack(u8, u8),
+    /// This request releases one of its leased messages on all replicas.
     Release(u8),
 }
 
@@ -64,7 +67,7 @@ enum Variant {
     Correct,
     /// A request that won part of a batch treats the whole batch as won.
     PartialAsFull,
-    /// Disables F4. This variant checks only that acknowledgements are final, and never releases a
+    /// Disables F4. This variant checks only that acknowledgments are final, and never releases a
     /// message.
     WithoutF4,
 }
@@ -139,7 +142,7 @@ impl Batches {
                     self.run(world, node, LeaseAction::Settle(ballot, lost, Settlement::Withdraw));
                 }
             }
-            // An acknowledgement starts before the lease expires, but its requests may arrive late.
+            // An acknowledgment starts before the lease expires, but its requests may arrive late.
             Action::Ack(_, node) if leased & ACKED != 0 && (now < expires_at || acked != 0) => {
                 let accepted = self
                     .run(world, node, LeaseAction::Settle(ballot, ACKED, Settlement::Ack))

@@ -31,14 +31,19 @@ struct World {
 enum Action {
     /// Marks the queue's record as being deleted.
     RecordIntent,
+    /// The coordinator seals this replica, which then rejects sends.
     Seal(u8),
+    /// The coordinator frees the queue's name, once a majority is sealed.
     Free,
+    /// The coordinator of the deletion crashes.
     Crash,
     /// Another node finds the marked record and resumes the deletion.
     TakeOver,
+    /// The deletion is confirmed to the client.
     Confirm,
     /// Starts a new send.
     StartSend,
+    /// This replica stores the current send's message, unless it is sealed.
     Store(u8),
 }
 

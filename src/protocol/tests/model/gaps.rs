@@ -132,19 +132,25 @@ struct World {
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Action {
-    Sequence,
+    /// The first source replica stores a new message under the next sequence number.
+    SendMessage,
     /// A message reaches another source replica: (message, replica).
     Replicate(u8, u8),
     /// The link leases a message, and either copies it or skips it.
     Evaluate(u8),
     /// A message's copy reaches a target replica: (message, replica).
     Copy(u8, u8),
+    /// The link settles this message, once a majority of the target replicas has its copy.
     Finish(u8),
     /// A source replica records that the link has settled a message: (message, replica).
     Remove(u8, u8),
+    /// This source replica reports which messages the link has settled.
     QuerySource(u8),
+    /// The next target replica reports its gaps.
     QueryTarget,
+    /// Decides which gaps to close, based on the reports.
     Decide,
+    /// This target replica closes the chosen gaps.
     Close(u8),
 }
 
@@ -247,7 +253,7 @@ impl Model for Gaps {
     }
 
     fn actions(&self, world: &World, actions: &mut Vec<Action>) {
-        actions.extend([Action::Sequence, Action::QueryTarget, Action::Decide]);
+        actions.extend([Action::SendMessage, Action::QueryTarget, Action::Decide]);
         for node in 0..REPLICAS {
             actions.extend([Action::QuerySource(node), Action::Close(node)]);
             for number in 1..=world.sequenced {
@@ -264,7 +270,7 @@ impl Model for Gaps {
         let mut world = last.clone();
         let run = |replica: &mut StateId, op| _ = self.streams.run(replica, 0, op);
         match action {
-            Action::Sequence if world.sequenced < MESSAGES => {
+            Action::SendMessage if world.sequenced < MESSAGES => {
                 world.sequenced += 1;
                 run(&mut world.sources[0], LinkOp::Store(world.sequenced));
             }

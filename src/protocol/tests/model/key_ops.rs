@@ -33,7 +33,7 @@ pub(crate) fn is_same_message(a: SendId, b: SendId) -> bool {
 }
 
 /// The messages on a replica, as bitmasks of sends. If several sends share a message id, the
-/// message counts for the send whose timestamp the replica stored.
+/// message is attributed to the send whose timestamp the replica stored.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Inventory {
     pub stored: u8,

@@ -34,7 +34,7 @@ struct World {
     /// Indexed by coordinator.
     votes: [SendVotes; REPLICAS as usize],
     receives: u8,
-    /// The latest lease, and the replicas that recorded its acknowledgement.
+    /// The latest lease, and the replicas that recorded its acknowledgment.
     last_lease: Option<(Lease, u8)>,
     /// `delivered` and `acked` are bitmasks of sends.
     delivered: u8,
@@ -44,6 +44,7 @@ struct World {
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Action {
+    /// Time advances to `LATE_TICK`.
     Tick,
     /// A coordinator sends its message to a replica. The fields are the coordinator, the replica,
     /// and whether the response arrives.
@@ -51,10 +52,12 @@ enum Action {
     /// A node picks a message and requests a lease. The fields are the node and a bitmask of the
     /// other replicas that it contacts.
     Receive(u8, u8),
+    /// The acknowledgment of the latest lease reaches this replica.
     Ack(u8),
     /// A replica repairs from another one. The fields are the two replicas (to, from) and whether
     /// the third replica is online.
     Repair(u8, u8, bool),
+    /// This replica garbage-collects each message for which all other replicas allow it.
     Retire(u8),
 }
 
@@ -123,7 +126,8 @@ impl KeyedSends {
         }
         world.receives += 1;
         if is_majority(granted) {
-            // A second delivery is legal only if the first lease has expired without an acknowledgement.
+            // A second delivery is legal only if the first lease has expired without an
+            // acknowledgment.
             let excluded = if world.now == EARLY_TICK { world.delivered } else { world.acked };
             world.is_redelivered |= sends_in(excluded).any(|send| is_same_message(send, lease.2));
             world.delivered |= 1 << lease.2;

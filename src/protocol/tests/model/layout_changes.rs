@@ -53,12 +53,15 @@ struct World {
 enum Action {
     /// This node switches to the next layout.
     Adopt(u8),
+    /// This client starts a lease request.
     Start(u8),
     /// A lease request arrives: (client, replica).
     RequestLease(u8, u8),
     /// This client takes the lease if a majority has granted it.
     Win(u8),
+    /// The new replicas copy this old replica's lease.
     Copy(u8),
+    /// The current phase ends, and the next layout is decided.
     Finish,
 }
 

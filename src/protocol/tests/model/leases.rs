@@ -30,7 +30,7 @@ type LastLease = (u8, u8, Option<u8>);
 enum Client {
     Idle,
     /// The client is requesting a lease, which the replicas in `granted` have granted so far.
-    /// `is_late` is true if the request started after an acknowledgement had succeeded.
+    /// `is_late` is true if the request started after an acknowledgment had succeeded.
     Requesting {
         started_at: u8,
         counter: u8,
@@ -43,7 +43,7 @@ enum Client {
         counter: u8,
     },
     /// The client is acknowledging the message. The bitmasks hold the replicas that voted yes,
-    /// voted no or gave no usable response. `is_in_time` is true if the acknowledgement started
+    /// voted no or gave no usable response. `is_in_time` is true if the acknowledgment started
     /// before the lease expired.
     Acking {
         counter: u8,
@@ -72,7 +72,7 @@ struct World {
     replicas: [(Option<LastLease>, bool); REPLICAS as usize],
     clients: [Client; CLIENTS as usize],
     last_counter: u8,
-    /// Set once an acknowledgement has returned 204. The value is true if it started before its
+    /// Set once an acknowledgment has returned 204. The value is true if it started before its
     /// lease expired.
     acked: Option<bool>,
     is_redelivered: bool,
@@ -80,7 +80,7 @@ struct World {
     has_fence_regressed: bool,
 }
 
-/// The outcome of sending an acknowledgement to one replica.
+/// The outcome of sending an acknowledgment to one replica.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Delivery {
     Delivered,
@@ -91,15 +91,19 @@ enum Delivery {
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Action {
+    /// Time advances by one tick.
     Tick,
+    /// This client starts a lease request.
     Start(u8),
     /// A lease request arrives: (client, replica).
     RequestLease(u8, u8),
     /// This client takes the lease if a majority has granted it.
     Win(u8),
-    /// An acknowledgement is sent: (client, replica, outcome).
+    /// An acknowledgment is sent: (client, replica, outcome).
     Ack(u8, u8, Delivery),
+    /// This client releases its lease.
     Release(u8),
+    /// A release arrives: (client, replica).
     DeliverRelease(u8, u8),
     /// One replica learns from another that the message is settled: (to, from).
     Repair(u8, u8),
@@ -155,7 +159,7 @@ impl Leases {
         }
     }
 
-    /// Returns a replica's vote on a client's acknowledgement or release.
+    /// Returns a replica's vote on a client's acknowledgment or release.
     fn vote(
         &self,
         world: &World,
@@ -250,7 +254,7 @@ fn win(world: &mut World, client: u8) -> Option<()> {
         return None;
     }
     // A receive that was already in flight may legally win the message after a late
-    // acknowledgement.
+    // acknowledgment.
     world.is_redelivered |= is_late || world.acked == Some(true);
     world.has_fence_regressed |= counter <= world.fence;
     world.fence = counter.max(world.fence);

@@ -47,13 +47,17 @@ struct World {
 enum Action {
     /// A prepare request arrives: (proposer, acceptor).
     Prepare(u8, u8),
+    /// This proposer proposes a record, once a quorum has promised its ballot.
     Propose(u8),
     /// An accept request arrives: (proposer, acceptor).
     Accept(u8, u8),
+    /// This proposer abandons its ballot.
     Abort(u8),
+    /// The faulty acceptor loses its state and starts to abstain.
     LoseState,
     /// Another acceptor promises the faulty acceptor's recovery ballot.
     Promise(u8),
+    /// The faulty acceptor rebuilds its state from the promises and resumes voting.
     Recover,
 }
 

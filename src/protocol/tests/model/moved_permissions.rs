@@ -63,7 +63,9 @@ struct World {
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Action {
+    /// Time advances by one tick.
     Tick,
+    /// The layout change enters its next phase.
     AdvancePhase,
     /// The new acceptor copies the old acceptor's state.
     Copy,
@@ -71,8 +73,11 @@ enum Action {
     Revoke(u8),
     /// The revocation is confirmed to the client.
     Confirm,
+    /// `USER_NODE` sends a query to this node.
     Query(u8),
+    /// The queried node responds.
     Respond,
+    /// The response reaches `USER_NODE`.
     Receive,
 }
 

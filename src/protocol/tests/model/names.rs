@@ -46,11 +46,14 @@ struct World {
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Action {
+    /// This proposer sends a prepare request with a new ballot.
     Prepare(u8),
+    /// A message arrives: (acceptor, message).
     Deliver(u8, Message),
     /// Proposes a record based on the promises of all acceptors but one. The fields are the
     /// proposer and the acceptor that is left out.
     Propose(u8, u8),
+    /// This proposer learns the latest decided version.
     Learn(u8),
 }
 

@@ -52,18 +52,25 @@ struct World {
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Action {
+    /// Time advances by one tick.
     Tick,
+    /// This lease request starts.
     Start(u8),
     /// A lease request or extension arrives: (request, replica).
     Send(u8, u8),
+    /// This request takes the lease if a majority has granted it.
     Win(u8),
+    /// The client gives up on this request.
     Abandon(u8),
     /// A withdrawal arrives: (request, replica).
     Withdraw(u8, u8),
+    /// This request starts to extend its lease.
     Extend(u8),
+    /// A client retries its request through a node: (request, node).
     Retry(u8, u8),
     /// A replica queries another one about a grant: (replica, request, other replica).
     Check(u8, u8, u8),
+    /// This replica drops the grant that it checked, if a read quorum has rejected its ballot.
     Drop(u8),
 }
 
@@ -314,7 +321,7 @@ fn h27_without_f10_rejected_grant_is_completed() {
 }
 
 #[test]
-fn f10_unchecked_grant_hides_message() {
+fn f10_without_checks_orphaned_grant_is_never_dropped() {
     let model = Orphans { checks_grants: false, ..Orphans::new(0, Scenario::Basic, None) };
     assert_violates("orphaned grants without checks", model, ORPHAN_IS_DROPPED);
 }

@@ -37,6 +37,7 @@ enum Action {
     Subscribe,
     /// A replica evaluates a message against its subscription set and stores the message.
     Publish(u8),
+    /// The published message reaches this replica.
     Store(u8),
     /// The first reader settles the message on a replica.
     Ack(u8),

@@ -36,13 +36,17 @@ struct World {
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Action {
+    /// Time advances by one tick.
     Tick,
     /// The revocation reaches a node.
     Revoke(u8),
     /// The revocation is confirmed to the client.
     Confirm,
+    /// `USER_NODE` sends a query to this acceptor.
     Query(u8),
+    /// This acceptor responds to the query.
     Respond(u8),
+    /// This acceptor's response reaches `USER_NODE`.
     Receive(u8),
 }
 

@@ -51,7 +51,9 @@ struct World {
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Action {
+    /// This proposer sends its prepare request.
     Prepare(u8),
+    /// A message arrives: (acceptor, message).
     Deliver(u8, Message),
     /// Proposes a record based on the promises of all acceptors but one. The fields are the
     /// proposer and the acceptor that is left out.

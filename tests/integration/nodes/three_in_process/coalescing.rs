@@ -38,7 +38,7 @@ async fn g1_g8_coalesced_sends_keep_senders_keys_and_outcomes() {
 /// The other two replicas form a majority on their own. If they could respond before the local
 /// replica has applied the operation, a redrive would count its messages as still dead.
 #[tokio::test]
-async fn local_replica_decides_before_peers_respond() {
+async fn local_replica_applies_ack_before_peers_respond() {
     let cluster = ReplicaCluster::start().await;
     cluster.send("one", true).await;
     let deliveries = cluster.receive(1, LEASE_MS).await.unwrap();

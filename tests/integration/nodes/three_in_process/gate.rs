@@ -29,7 +29,7 @@ const MUTANTS: [Mutant; 17] = [
         Rule::OnlyReplicasGiveEvidence,
         "membership::r1_f15_non_replica_neither_votes_nor_serves_repair",
     ),
-    (Rule::KeyedAckRequiresMessage, "f23_replica_missing_keyed_message_does_not_count_for_ack"),
+    (Rule::KeyedAckRequiresMessage, "f23_replica_missing_keyed_message_cannot_confirm_ack"),
     (Rule::KeyedReceiveIsIdempotent, "f26_keyed_receive_returns_same_lease_after_failover"),
     (Rule::AutoAckRequiresMajority, "f12_auto_ack_with_unknown_outcome_delivers_nothing"),
     (

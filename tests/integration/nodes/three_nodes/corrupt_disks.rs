@@ -240,7 +240,7 @@ async fn g18_single_node_survives_temporarily_unreadable_page() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn g18_single_node_delivers_temporarily_unreadable_messages() {
+async fn g18_single_node_delivers_messages_once_they_are_readable_again() {
     let cluster = start_with_messages(1).await;
     let node = cluster.node(0);
     // This drops the cached payloads.

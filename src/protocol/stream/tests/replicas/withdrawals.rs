@@ -82,7 +82,7 @@ fn r25_request_arriving_after_its_withdrawal_is_rejected() {
 }
 
 /// X had a lease from A and B that expired. W then leased the message from B and C and released it
-/// as failed. Y gets a grant only from C and withdraws. When X's acknowledgement finally arrives, A
+/// as failed. Y gets a grant only from C and withdraws. When X's acknowledgment finally arrives, A
 /// knows of no later lease, so C must remember W's lease in order to reject it.
 #[test]
 fn b5_withdrawal_restores_previous_lease() {
