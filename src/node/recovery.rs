@@ -83,7 +83,7 @@ pub enum RecoveryError {
     },
 }
 
-/// A summary of what a surviving member's data contains and may be missing.
+/// A summary of the data that a surviving member has, and of any that it may have missed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SurvivorSummary {
     /// The node that the data belongs to.
@@ -165,7 +165,7 @@ impl SurvivorData {
         self.layout.is_participant(node) || self.layout.former_members.contains(&node)
     }
 
-    /// Summarizes what the data contains and may be missing.
+    /// Summarizes which data this member has and which it may have missed.
     #[must_use]
     pub fn summary(&self) -> SurvivorSummary {
         let local = self.identity.node;

@@ -1,4 +1,4 @@
-//! Appoints the first administrator: the configured one, or else the first user to present the
+//! Promotes the first administrator: the configured one, or else the first user to present the
 //! setup token or to register locally on a node.
 
 use super::Access;
@@ -109,7 +109,7 @@ impl Access {
     /// A node that has just joined or was offline may not know about the administrators yet. It
     /// therefore chooses only once it is up to date, and replaces an earlier choice only after it
     /// has seen no administrator for a grace period.
-    pub(crate) async fn appoint_first_admin(&self) -> BrokerResult<()> {
+    pub(crate) async fn promote_first_admin(&self) -> BrokerResult<()> {
         if !self.lacks_admin() || !self.registers.wait_until_fresh(PROPOSAL_TIMEOUT).await {
             self.track_missing_admin(false);
             return Ok(());

@@ -47,7 +47,7 @@ pub struct Access {
     login_rate: RateLimiter<IpAddr>,
     /// Counts registrations per address.
     registration_rate: RateLimiter<IpAddr>,
-    /// Held during changes that may remove the last administrator or appoint the first, so that two
+    /// Held during changes that may remove the last administrator or promote the first, so that two
     /// administrators cannot both succeed in removing each other concurrently.
     pub(super) admin_lock: tokio::sync::Mutex<()>,
     missing_users: deleted_users::MissingUsers,

@@ -268,13 +268,13 @@ impl Access {
         Ok(())
     }
 
-    /// Frees up to 500 sessions and API keys that expired or whose user was deleted, and returns
-    /// how many. Also appoints the first administrator if a crash prevented that.
+    /// Deletes at most 500 expired or orphaned sessions and API keys, and returns the count. Also
+    /// promotes the first administrator if a crash interrupted the promotion.
     ///
     /// # Errors
     /// `Overloaded`, `NotEnoughReplicas`.
     pub async fn sweep(&self) -> BrokerResult<usize> {
-        self.appoint_first_admin().await?;
+        self.promote_first_admin().await?;
         let now_ms = self.clock.wall_ms();
         self.registers.collect_expired_credentials(now_ms).await;
         // Delay deletion in case this clock is wrong. Expired credentials are rejected anyway.

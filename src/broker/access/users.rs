@@ -126,7 +126,7 @@ impl Access {
         let actor = caller.map_or(name.as_str(), |caller| caller.name.as_str());
         let object = ("user", name.as_str());
         AuditEntry { event: "register", actor, object, outcome: OK, detail: "" }.log(origin);
-        self.appoint_first_admin().await?;
+        self.promote_first_admin().await?;
         if !is_open && !is_admin {
             self.remove_unless_first_admin(&name).await?;
         }

@@ -61,9 +61,9 @@ impl Objects {
         let mut related = vec![topic_key.clone()];
         related.extend(optional_queue_key(change.deliver_to.as_deref()));
         related.extend(optional_queue_key(change.delivery.dead_letter_queue.as_deref()));
-        // The name may be held by a subscription of another generation of the topic. It may be
-        // replaced only if that generation is older, so confirm the topic after reading the
-        // subscription.
+        // A subscription from another generation of the topic might hold this name. That
+        // subscription can be replaced only if its generation is older, so read it first and then
+        // check that the topic record is current.
         let generation_in_use =
             |it: &Arc<Record>| (it.state != RecordState::Free).then_some(it.generation);
         let observed = self.catalog.get(&key).as_ref().and_then(generation_in_use);

@@ -138,7 +138,7 @@ pub const METRICS: &[Metric] = &[
     metric("tertulia_invariant_violations_total", Counter, Count, &["kind"],
         "Total number of detected violations of protocol invariants. Any increase indicates a bug."),
     metric("tertulia_dedup_conflicts_total", Counter, Count, &[],
-        "Total number of conflicts between messages with the same deduplication key that this replica resolved."),
+        "Total number of deduplication key conflicts resolved by this replica."),
     metric("tertulia_repairs_pending", Gauge, Count, &[],
         "Number of queues and topics waiting to be compared with other replicas."),
     metric("tertulia_orphan_leases_total", Counter, Count, &[],

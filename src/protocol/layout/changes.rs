@@ -759,8 +759,8 @@ mod tests {
         assert!(complete(&excluded.apply(replace(3, 9), NONE_LOST).unwrap()).excluded().is_empty());
     }
 
-    /// Two replicas are both needed for a quorum, so losing one during the rejoin would make the
-    /// stream unavailable.
+    /// If the rejoining member did not count, a quorum would need both remaining replicas, and
+    /// losing either would make the stream unavailable.
     #[test]
     fn g19_rejoining_member_is_immediately_the_third_replica() {
         let [a, b, c] = [1, 2, 3].map(NodeId);

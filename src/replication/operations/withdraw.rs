@@ -11,8 +11,9 @@ use tertulia_base::ids::{RequesterId, SubscriptionId};
 use tertulia_base::rules::{Rule, rule_on};
 use tertulia_protocol::op::{Request, Response, SettleAction, SettleItem};
 
-/// Number of attempts to withdraw, and the initial backoff, which doubles after each attempt.
+/// Maximum number of withdrawal attempts.
 const WITHDRAW_ATTEMPTS: u32 = 8;
+/// Initial backoff, which doubles after each attempt.
 const WITHDRAW_BACKOFF: Duration = Duration::from_millis(50);
 
 /// Guards a receive that was forwarded to another node. If the guard is dropped before a response

@@ -273,9 +273,9 @@ async fn run_cell(mix: Mix, fault: Fault, duration: Duration, grow_from_one_node
     let Counts { sent, delivered, acked, recovered, lease_intervals, .. } = findings.counts;
     json!({
         "workload": mix.name, "fault": format!("{fault:?}"), "grown": grow_from_one_node, "faults": windows.len(),
-        "nodes_ended": exit_count, "sent": sent, "delivered": delivered, "acked": acked,
-        "recovered": recovered, "holds": lease_intervals, "least_acknowledged_in_a_fault": min_acknowledged,
-        "wrong": findings.violations().iter().map(|(invariant, messages)| (*invariant, messages.len())).collect::<Vec<_>>(),
+        "node_exits": exit_count, "sent": sent, "delivered": delivered, "acked": acked,
+        "recovered": recovered, "leases": lease_intervals, "min_confirmed_during_fault": min_acknowledged,
+        "violations": findings.violations().iter().map(|(invariant, messages)| (*invariant, messages.len())).collect::<Vec<_>>(),
     })
 }
 
@@ -317,9 +317,8 @@ async fn cells() {
         let mut file = File::options().create(true).append(true).open(&results).unwrap();
         file.write_all(format!("{line}\n").as_bytes()).unwrap();
         // In a ring partition, no node can reach a majority, so no send is expected to succeed.
-        let has_progress =
-            line["least_acknowledged_in_a_fault"] != 0 || fault == Fault::RingPartition;
-        if line["wrong"] != json!([]) || !has_progress {
+        let has_progress = line["min_confirmed_during_fault"] != 0 || fault == Fault::RingPartition;
+        if line["violations"] != json!([]) || !has_progress {
             failed.push(line);
         }
     }

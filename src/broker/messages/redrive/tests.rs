@@ -95,7 +95,7 @@ async fn leased_dead_letter_blocks_only_its_group() {
 }
 
 #[tokio::test]
-async fn leased_dead_letter_blocks_its_group_in_redrive_in_place_by_id() {
+async fn redrive_by_id_skips_group_with_leased_dead_letter() {
     let (broker, ana) = broker_with_dead_letters("q", &[Some("a"), Some("a"), Some("b")]).await;
     let (source, selection) = (Source::Queue("q"), select_all_by_id(&broker, &ana, "q").await);
     let request = ReceiveRequest { max_messages: 1, from_dead: true, ..ReceiveRequest::default() };
