@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tertulia_base::env::{ByteStream, Spawn};
 use tertulia_base::limits;
-use tokio::sync::mpsc;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::codec::Framed;
 use tokio_util::sync::CancellationToken;
@@ -31,7 +31,7 @@ pub async fn serve(
 ) {
     let (sink, mut frames) = Framed::new(stream, FrameCodec::new()).split();
     let (outbox, outbox_rx) = mpsc::channel::<Frame>(class.calls_max());
-    let jobs = Jobs::default();
+    let jobs = Jobs::new(class);
     let cancel = jobs.cancel.clone();
     let write_task = cancel.run_until_cancelled_owned(write_frames(sink, outbox_rx));
     spawn.task(Box::pin(write_task.map(drop)));
@@ -60,22 +60,22 @@ pub async fn serve(
             Frame::Call { id, .. } if jobs.is_running(id) => break,
             Frame::Call { id, kind, deadline_ms, heartbeat_ms, body } => {
                 let remaining = remaining_time(started.elapsed(), heartbeat_ms, deadline_ms);
-                let work = match (handlers.get(&kind), remaining) {
+                let admitted = match (handlers.get(&kind), remaining) {
                     (None, _) => Err(CallRejection::UnknownKind),
                     (_, None) => {
                         metrics::counter!("tertulia_peer_calls_late_total").increment(1);
                         Err(CallRejection::Late)
                     }
                     (Some(_), _) if is_full(&jobs.running, class) => Err(CallRejection::Overloaded),
-                    (Some(handler), Some(remaining)) => Ok((handler(body, remaining), remaining)),
+                    (Some(handler), Some(remaining)) => Ok((handler, remaining)),
                 };
-                match work {
+                match admitted {
                     Err(error) => {
                         let _ = outbox.send(Frame::Response { id, body: Err(error) }).await;
                     }
-                    Ok((work, remaining)) => {
-                        let job = jobs.register(id, outbox.clone());
-                        spawn.task(Box::pin(job.run(work, remaining)));
+                    Ok((handler, remaining)) => {
+                        let job = jobs.register(id, outbox.clone()).await;
+                        spawn.task(Box::pin(job.run(handler(body, remaining), remaining)));
                     }
                 }
             }
@@ -108,19 +108,30 @@ fn remaining_time(now: Duration, heartbeat_ms: u64, deadline_ms: u32) -> Option<
 
 /// The running calls of one connection. Dropping this cancels them and the task that writes
 /// responses.
-#[derive(Default)]
 struct Jobs {
     running: RunningCalls,
     cancel: CancellationToken,
+    /// One permit per handler that exists, including canceled ones that have not stopped yet.
+    permits: Arc<Semaphore>,
 }
 
 impl Jobs {
+    fn new(class: Class) -> Self {
+        let permits = Arc::new(Semaphore::new(class.calls_max()));
+        Self { running: RunningCalls::default(), cancel: CancellationToken::new(), permits }
+    }
+
     /// Registers a call before it is spawned, so that a burst of calls cannot bypass the
-    /// concurrency limit.
-    fn register(&self, id: u64, outbox: mpsc::Sender<Frame>) -> Job {
+    /// concurrency limit. If canceled calls still hold the remaining permits, waits for one of them
+    /// to stop, which it does when its task is next polled.
+    async fn register(&self, id: u64, outbox: mpsc::Sender<Frame>) -> Job {
+        let permit = match self.permits.clone().try_acquire_owned() {
+            Ok(permit) => permit,
+            Err(_) => self.permits.clone().acquire_owned().await.expect("the semaphore stays open"),
+        };
         let (running, cancel) = (self.running.clone(), self.cancel.child_token());
         running.lock().unwrap_or_else(PoisonError::into_inner).insert(id, cancel.clone());
-        Job { id, running, cancel, outbox }
+        Job { id, running, cancel, outbox, permit }
     }
 
     fn is_running(&self, id: u64) -> bool {
@@ -143,6 +154,7 @@ struct Job {
     running: RunningCalls,
     cancel: CancellationToken,
     outbox: mpsc::Sender<Frame>,
+    permit: OwnedSemaphorePermit,
 }
 
 impl Job {
@@ -151,7 +163,14 @@ impl Job {
             response = tokio::time::timeout(deadline, work) => response.ok().flatten(),
             () = self.cancel.cancelled() => None,
         };
-        self.running.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.id);
+        drop(self.permit);
+        {
+            // A canceled call is already unregistered, and its id may belong to a new call.
+            let mut running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
+            if !self.cancel.is_cancelled() {
+                running.remove(&self.id);
+            }
+        }
         let body = response.ok_or(CallRejection::Failed);
         let _ = self.outbox.send(Frame::Response { id: self.id, body }).await;
     }
