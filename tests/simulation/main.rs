@@ -516,9 +516,10 @@ fn r4_stale_disk_is_detected_despite_slow_member() {
         let report = run_in_subprocess(1, &[("SIM_SCHEDULE", &faults), ("SIM_TRACE", &trace)]);
         assert!(report.violations.is_empty(), "{report:#?}");
         let trace = std::fs::read_to_string(&trace).unwrap();
-        let expected = "n1 exited: the data of node";
+        let is_detection =
+            |line: &str| line.contains("n1 exited: ") && line.contains("its data is an older copy");
         assert!(
-            trace.contains(expected),
+            trace.lines().any(is_detection),
             "stale data was not detected with a member slow from {slow_from_ms} ms"
         );
     }
