@@ -150,8 +150,8 @@ export const ADMIN_TEXTS = {
   ],
   "session.revoked": ["Session revoked.", "Sesión revocada."],
   "cluster.lead": [
-    "Cluster state as seen by the node serving this page. The cluster has no leader.",
-    "Estado del clúster según el nodo que sirve esta página. El clúster no tiene líder.",
+    "Cluster state as seen by the node serving this page. All nodes are equal peers.",
+    "Estado del clúster según el nodo que sirve esta página. Todos los nodos son iguales.",
   ],
   "cluster.problems": ["Problems reported by this node", "Problemas detectados por este nodo"],
   "cluster.layout": ["Layout version", "Versión de la distribución"],

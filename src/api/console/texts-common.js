@@ -5,7 +5,7 @@ export const COMMON_TEXTS = {
   "nav.queues": ["Queues", "Colas"],
   "nav.topics": ["Topics", "Tópicos"],
   "nav.dead": ["Dead letters", "Mensajes fallidos"],
-  "nav.access": ["Users and API keys", "Usuarios y claves de API"],
+  "nav.access": ["Users and API keys", "Usuarios y claves"],
   "nav.cluster": ["Cluster", "Clúster"],
   navigation: ["Main", "Principal"],
   breadcrumbs: ["Breadcrumbs", "Ruta de navegación"],
