@@ -141,36 +141,20 @@ async fn dispatch(command: RemoteCommand) -> Result<(), CliError> {
             return send::publish(&mut broker(&args.access)?, args.flags).await;
         }
         RemoteCommand::Receive(args) => {
-            return receive::receive(
-                &mut broker(&args.access)?,
-                args.flags,
-                &last_received(&args.access),
-            )
-            .await;
+            let last = last_received(&args.access);
+            return receive::receive(&mut broker(&args.access)?, args.flags, &last).await;
         }
         RemoteCommand::Ack(args) => {
-            return settle::ack(
-                &mut broker(&args.access)?,
-                args.flags,
-                &last_received(&args.access),
-            )
-            .await;
+            let last = last_received(&args.access);
+            return settle::ack(&mut broker(&args.access)?, args.flags, &last).await;
         }
         RemoteCommand::Release(args) => {
-            return settle::release(
-                &mut broker(&args.access)?,
-                args.flags,
-                &last_received(&args.access),
-            )
-            .await;
+            let last = last_received(&args.access);
+            return settle::release(&mut broker(&args.access)?, args.flags, &last).await;
         }
         RemoteCommand::Extend(args) => {
-            return settle::extend(
-                &mut broker(&args.access)?,
-                args.flags,
-                &last_received(&args.access),
-            )
-            .await;
+            let last = last_received(&args.access);
+            return settle::extend(&mut broker(&args.access)?, args.flags, &last).await;
         }
         RemoteCommand::Cluster(args) => match args.command {
             ClusterCommand::Change(command) => (command.into_request(), args.access),

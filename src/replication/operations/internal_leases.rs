@@ -178,13 +178,8 @@ impl Operations {
             .into_iter()
             .map(|(ack, _)| SettleItem { action: SettleAction::Withdraw, ..ack })
             .collect();
-        Ok(LeaseRound {
-            won,
-            lost,
-            error,
-            is_outbid: highest_counter > 0,
-            has_quorum: voters.has_quorum(),
-        })
+        let (is_outbid, has_quorum) = (highest_counter > 0, voters.has_quorum());
+        Ok(LeaseRound { won, lost, error, is_outbid, has_quorum })
     }
 }
 

@@ -10,7 +10,7 @@ use std::sync::{Arc, PoisonError};
 use tertulia_base::ids::{Generation, NodeId};
 use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::crdt::dot::KeyedId;
-use tertulia_protocol::stream::{SetFingerprint, Summary};
+use tertulia_protocol::stream::{SetFingerprint, Stream, Summary};
 use tertulia_store::WriteClass;
 use tokio::time::Instant;
 
@@ -43,6 +43,22 @@ struct PullPlan {
     messages: DotSet,
     buckets: Vec<u8>,
     has_same_subscriptions: bool,
+}
+
+impl PullPlan {
+    fn new(state: &Stream, summary: &Summary, now_ms: u64) -> Self {
+        let local_digests = state.keyed_digests(now_ms);
+        // Also request buckets that only this replica has, because a message that is settled on the
+        // peer may still be unsettled locally.
+        let all_buckets: BTreeSet<u8> =
+            local_digests.keys().chain(summary.keyed.keys()).copied().collect();
+        let differs = |bucket: &u8| local_digests.get(bucket) != summary.keyed.get(bucket);
+        Self {
+            messages: state.missing_messages(summary),
+            buckets: all_buckets.into_iter().filter(differs).collect(),
+            has_same_subscriptions: summary.subscriptions == state.subscriptions().fingerprint(),
+        }
+    }
 }
 
 /// Whether a peer could provide all of its messages during a catch-up.
@@ -96,23 +112,7 @@ impl Repairer {
         let plan = replica
             .apply_repair(&cell, size, |state, now_ms| {
                 let changes = state.merge_settlements(&summary, now_ms);
-                let local_digests = state.keyed_digests(now_ms);
-                // Also request buckets that only this replica has, because a message that is
-                // settled on the peer may still be unsettled locally.
-                let all_buckets: BTreeSet<u8> =
-                    local_digests.keys().chain(summary.keyed.keys()).copied().collect();
-                let differs = |bucket: &u8| local_digests.get(bucket) != summary.keyed.get(bucket);
-                let buckets = all_buckets.into_iter().filter(differs).collect();
-                let has_same_subscriptions =
-                    summary.subscriptions == state.subscriptions().fingerprint();
-                (
-                    PullPlan {
-                        messages: state.missing_messages(&summary),
-                        buckets,
-                        has_same_subscriptions,
-                    },
-                    changes,
-                )
+                (PullPlan::new(state, &summary, now_ms), changes)
             })
             .await?;
         let has_pulled = !(plan.messages.is_empty() && plan.buckets.is_empty());
