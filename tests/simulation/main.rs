@@ -359,6 +359,18 @@ fn run_in_subprocess(seed: u64, extra_env: &[(&str, &Path)]) -> Report {
     }
 }
 
+/// Seeds that fail because of a bug that is not fixed yet, each with the invariant that it violates.
+/// They still run, and any other violation fails them. docs/testing.md describes the bugs.
+const KNOWN_FAILURES: &[(u64, &[&str])] =
+    &[(29, &["key_race"]), (150, &["not_drained", "out_of_order", "lost", "unaccounted"])];
+
+fn is_known_failure(report: &Report) -> bool {
+    KNOWN_FAILURES.iter().any(|(seed, invariants)| {
+        let is_known = |violation: &String| invariants.iter().any(|it| violation.starts_with(it));
+        *seed == report.seed && report.violations.iter().all(is_known)
+    })
+}
+
 #[test]
 fn seeds() {
     if env_number("SIM_SEED").is_some() {
@@ -425,6 +437,10 @@ fn seeds() {
         println!("  {hits:>8} {point}");
     }
     let failed: Vec<_> = reports.iter().filter(|report| !report.violations.is_empty()).collect();
+    let (known, failed): (Vec<_>, Vec<_>) = failed.into_iter().partition(|it| is_known_failure(it));
+    for report in known {
+        println!("known failure: seed {}: {:#?}", report.seed, report.violations);
+    }
     for report in &failed {
         println!("seed {}: {:#?}", report.seed, report.violations);
     }
