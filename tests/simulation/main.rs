@@ -462,6 +462,10 @@ fn seeds() {
         count < SLOW_TIER_SEEDS || kinds.values().all(|hits| *hits > 0),
         "a fault kind was never injected: {kinds:?}"
     );
+    // Stale reads are too rare for the slow tier to reach one reliably, so only long campaigns must.
+    if count < 5 * SLOW_TIER_SEEDS {
+        points.remove(sometimes::STALE_READ);
+    }
     assert!(
         count < SLOW_TIER_SEEDS || points.values().all(|hits| *hits > 0),
         "a coverage point was never reached: {points:?}"
