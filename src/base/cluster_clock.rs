@@ -5,10 +5,10 @@
 
 use super::clock::Clock;
 use super::ids::NodeId;
+use super::rules::{Rule, rule_on};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
-use std::sync::atomic::{AtomicBool, AtomicI64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// The smallest offset that is reported as skew. Clocks synchronized by NTP differ by far less.
 const SKEW_SECONDS_MIN: u64 = 5;
@@ -20,157 +20,150 @@ const VALID_WALL_MS_MIN: u64 = 1_767_225_600_000;
 /// cluster time. Members read each other's clocks every second, so this leaves time for fresh
 /// readings.
 const STEP_DELAY_MS: u64 = 3_000;
-/// Marks an offset or a time that is not set.
-const UNSET: i64 = i64::MAX;
 
 /// A [`Clock`] that replaces the local wall time with the cluster's.
 ///
-/// Peer clocks are stored as offsets from the local boottime, which never jumps. A jump of the
-/// local wall clock therefore affects only one input of the median.
+/// Each member reports one value, its vote, and all members take the median of the same votes.
+/// Anything that only one node knows may change that node's vote, but never how the median is
+/// computed. Otherwise the members could disagree on the time indefinitely.
 pub struct ClusterClock {
     local: Arc<dyn Clock>,
-    /// The wall clock of each other member minus the local boottime, in ms.
-    peer_offsets: Mutex<BTreeMap<NodeId, i64>>,
-    /// `low` and `high` are the peer offsets on either side of the median. Clamping the local
-    /// clock's offset to `low..=high` yields the median of all clocks.
-    low: AtomicI64,
-    high: AtomicI64,
-    /// The median of the peer offsets, used when the local clock is left out.
-    peer_median: AtomicI64,
-    /// Whether the other members include the local clock in their median.
-    is_member: AtomicBool,
-    /// This node's input to the median: its wall clock minus its boottime, in ms.
-    vote: AtomicI64,
-    /// The boottime at which a step of the local clock was detected, while its vote is delayed.
-    stepped_at_ms: AtomicI64,
-    /// The number of other members, whether or not their clocks are known.
-    peer_count: AtomicUsize,
-    /// A lower bound of the cluster time, as an offset. See [`Self::set_lower_bound`].
-    floor: AtomicI64,
-    /// Used to break a tie between the two middle clocks. Clamping the local clock's offset to
-    /// `high..=tie_high` yields the later one. It is `i64::MIN` unless an even number of clocks is
-    /// known and at least one is missing.
-    tie_high: AtomicI64,
+    state: Mutex<State>,
+}
+
+/// Clocks are stored as offsets from the local boottime, which never jumps. A jump of the local
+/// wall clock therefore affects only one input of the median. All values are in ms.
+#[derive(Default)]
+struct State {
+    /// The vote of each other member that has reported one, including abstentions.
+    peers: BTreeMap<NodeId, i64>,
+    /// The values of `peers`, in ascending order.
+    sorted: Vec<i64>,
+    /// Whether the other members leave the local clock out of their median.
+    is_observer: bool,
+    /// The last accepted reading of the local clock.
+    local: Option<i64>,
+    /// The boottime at which a step of the local clock was detected, while the step is delayed.
+    stepped_at_ms: Option<u64>,
+    /// See [`ClusterClock::set_lower_bound`].
+    lower_bound: Option<i64>,
+}
+
+impl State {
+    /// Returns the median of the peers' votes and `local`, ignoring abstentions. With an even number
+    /// of votes it returns the lower median, so in a two-member cluster a clock that is a day ahead
+    /// expires no sessions.
+    fn median(&self, local: Option<i64>, boottime_ms: u64) -> Option<i64> {
+        let valid_min = diff_ms(VALID_WALL_MS_MIN, boottime_ms);
+        let peers = &self.sorted[self.sorted.partition_point(|offset| *offset < valid_min)..];
+        let Some(local) = local.filter(|offset| *offset >= valid_min) else {
+            return peers.get(peers.len().checked_sub(1)? / 2).copied();
+        };
+        let middle = peers.len() / 2;
+        let low = middle.checked_sub(1).map_or(i64::MIN, |below| peers[below]);
+        Some(local.clamp(low, peers.get(middle).copied().unwrap_or(i64::MAX)))
+    }
+
+    /// Accepts a reading of the local clock and returns it. A step away from the cluster time is
+    /// accepted only after [`STEP_DELAY_MS`], and until then the previous reading is returned.
+    /// Otherwise the step could form a majority with an outdated reading of another clock that has
+    /// just been corrected [F31].
+    fn accept_reading(&mut self, offset: i64, boottime_ms: u64) -> i64 {
+        if let Some(previous) = self.local
+            && is_skewed(offset, previous)
+            && self.median(None, boottime_ms).is_some()
+            && self.median(Some(previous), boottime_ms).is_some_and(|it| !is_skewed(it, previous))
+            && rule_on(Rule::DelayClockSteps)
+            && boottime_ms.abs_diff(*self.stepped_at_ms.get_or_insert(boottime_ms)) < STEP_DELAY_MS
+        {
+            return previous;
+        }
+        (self.local, self.stepped_at_ms) = (Some(offset), None);
+        offset
+    }
+
+    /// Returns this node's vote for the given reading, or `None` if it abstains.
+    fn vote(&self, offset: i64) -> Option<i64> {
+        let is_behind = self.lower_bound.is_some_and(|it| offset < it && is_skewed(offset, it));
+        (!(is_behind && rule_on(Rule::ClockBehindStoreAbstains))).then_some(offset)
+    }
 }
 
 impl ClusterClock {
     /// Creates a clock that follows the local wall clock until a peer's clock is observed.
     #[must_use]
     pub fn new(local: Arc<dyn Clock>) -> Arc<Self> {
-        Arc::new(Self {
-            local,
-            peer_offsets: Mutex::default(),
-            low: AtomicI64::new(i64::MIN),
-            high: AtomicI64::new(i64::MAX),
-            peer_median: AtomicI64::new(UNSET),
-            is_member: AtomicBool::new(true),
-            vote: AtomicI64::new(UNSET),
-            stepped_at_ms: AtomicI64::new(UNSET),
-            peer_count: AtomicUsize::new(0),
-            floor: AtomicI64::new(i64::MIN),
-            tie_high: AtomicI64::new(i64::MIN),
-        })
+        Arc::new(Self { local, state: Mutex::default() })
     }
 
-    /// Returns the local clock's vote, in ms. This is the value reported to other members.
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the wall time that this node reports to other members, in ms, or 0 if it abstains.
     #[must_use]
-    pub fn local_wall_ms(&self) -> u64 {
-        self.local_vote_ms(self.boottime_ms())
+    pub fn vote_ms(&self) -> u64 {
+        let (boottime_ms, wall_ms) = (self.boottime_ms(), self.local.wall_ms());
+        let mut state = self.state();
+        let offset = state.accept_reading(diff_ms(wall_ms, boottime_ms), boottime_ms);
+        state.vote(offset).map_or(0, |offset| boottime_ms.saturating_add_signed(offset))
     }
 
-    /// Returns the local wall time, except that a step away from the cluster time takes effect only
-    /// after [`STEP_DELAY_MS`]. Otherwise it could form a majority with an outdated reading of
-    /// another clock that has just been corrected [F24].
-    fn local_vote_ms(&self, boottime_ms: u64) -> u64 {
-        let wall_ms = self.local.wall_ms();
-        let (offset, vote) = (diff_ms(wall_ms, boottime_ms), self.vote.load(Ordering::Relaxed));
-        let has_peers = self.peer_median.load(Ordering::Relaxed) != UNSET;
-        if has_peers
-            && vote != UNSET
-            && is_skewed(offset, vote)
-            && !is_skewed(vote, self.median(vote))
-        {
-            let now_ms = boottime_ms.cast_signed();
-            let stepped_at_ms = self.stepped_at_ms.fetch_min(now_ms, Ordering::Relaxed).min(now_ms);
-            if now_ms.abs_diff(stepped_at_ms) < STEP_DELAY_MS {
-                return boottime_ms.saturating_add_signed(vote);
-            }
-        }
-        self.vote.store(offset, Ordering::Relaxed);
-        self.stepped_at_ms.store(UNSET, Ordering::Relaxed);
-        wall_ms
-    }
-
-    /// Sets a lower bound for the cluster time, in ms: the time that this node stored before it
-    /// restarted.
+    /// Sets the last timestamp that this node stored before it restarted, in ms.
     ///
-    /// A restarted node may know only two of three clocks, and one of them may be wrong. It
-    /// normally uses the earlier clock, but switches to the later one if only the earlier one is
-    /// below the bound [F24].
+    /// After a restart, only two of three clocks may be known, and they may disagree. Until the
+    /// votes of all members are known, this node abstains if its clock is behind the timestamp
+    /// [F32].
     pub fn set_lower_bound(&self, wall_ms: u64) {
-        self.floor.store(diff_ms(wall_ms, self.boottime_ms()), Ordering::Relaxed);
+        self.state().lower_bound = Some(diff_ms(wall_ms, self.boottime_ms()));
     }
 
-    /// Returns the median of the peers' offsets and the given local one.
-    fn median(&self, local_offset: i64) -> i64 {
-        // `clamp` would panic if the bounds were out of order, which can happen while another
-        // thread is updating them.
-        let high = self.high.load(Ordering::Relaxed);
-        let lower = local_offset.max(self.low.load(Ordering::Relaxed)).min(high);
-        let upper = local_offset.max(high).min(self.tie_high.load(Ordering::Relaxed));
-        let floor = self.floor.load(Ordering::Relaxed);
-        let is_too_early = |offset| offset < floor && is_skewed(offset, floor);
-        if is_too_early(lower) && !is_too_early(upper) { upper } else { lower }
-    }
-
-    /// Records a member's wall time. `read_at` is the range of local boottimes, in ms, within which
-    /// the member read its clock.
+    /// Records a member's vote. `read_at` is the range of local boottimes, in ms, within which the
+    /// member read its clock.
     ///
     /// The estimate of the member's clock moves only as far as needed to agree with the reading,
     /// because a slow response is imprecise.
     pub fn observe(&self, member: NodeId, wall_ms: u64, read_at: &RangeInclusive<u64>) {
         let (earliest, latest) = offset_bounds(wall_ms, read_at);
-        self.update(|offsets| {
-            if wall_ms < VALID_WALL_MS_MIN {
-                offsets.remove(&member);
-                return;
-            }
-            let offset = offsets.entry(member).or_insert(earliest.midpoint(latest));
+        self.update(|state| {
+            let offset = state.peers.entry(member).or_insert(earliest.midpoint(latest));
             *offset = (*offset).clamp(earliest, latest);
         });
     }
 
-    /// Records the wall time of an unreachable member as relayed by another member. The value is
-    /// used until the member responds itself. Otherwise this node would take the median of fewer
-    /// clocks than its peers do.
+    /// Records a member's vote as relayed by another member. The value is used until the member
+    /// responds itself. Otherwise this node would take the median of fewer clocks than the others.
     pub fn observe_indirect(&self, member: NodeId, wall_ms: u64, read_at: &RangeInclusive<u64>) {
-        let (earliest, latest) = offset_bounds(wall_ms, read_at);
-        if wall_ms >= VALID_WALL_MS_MIN {
-            self.update(|offsets| _ = offsets.entry(member).or_insert(earliest.midpoint(latest)));
+        if !self.state().peers.contains_key(&member) {
+            self.observe(member, wall_ms, read_at);
         }
     }
 
-    /// Returns the estimated current wall time, in ms, of each known member that matches `filter`.
-    pub fn peer_times(&self, filter: impl Fn(NodeId) -> bool) -> Vec<(NodeId, u64)> {
+    /// Returns the estimated current vote, in ms, of each member that has reported one.
+    #[must_use]
+    pub fn peer_times(&self) -> Vec<(NodeId, u64)> {
         let boottime_ms = self.boottime_ms();
-        let peer_offsets = self.peer_offsets.lock().unwrap_or_else(PoisonError::into_inner);
-        let selected = peer_offsets.iter().filter(|(member, _)| filter(**member));
-        selected
-            .map(|(member, offset)| (*member, boottime_ms.saturating_add_signed(*offset)))
-            .collect()
+        let to_time = |(member, offset): (&NodeId, &i64)| {
+            (*member, boottime_ms.saturating_add_signed(*offset))
+        };
+        self.state().peers.iter().map(to_time).collect()
     }
 
-    /// Forgets the clocks of all nodes that are not in `members`.
+    /// Sets the other members, and forgets the clocks of all other nodes.
     pub fn retain_members(&self, members: &BTreeSet<NodeId>) {
-        self.peer_count.store(members.len(), Ordering::Relaxed);
-        self.update(|offsets| offsets.retain(|member, _| members.contains(member)));
+        self.update(|state| {
+            state.peers.retain(|member, _| members.contains(member));
+            if state.peers.len() == members.len() {
+                state.lower_bound = None;
+            }
+        });
     }
 
     /// Sets whether this node is a member or about to become one. A non-member leaves its own clock
     /// out of the median, as the members do. Otherwise the members could treat this node's new
     /// sessions as already expired.
     pub fn set_member(&self, is_member: bool) {
-        self.is_member.store(is_member, Ordering::Relaxed);
+        self.state().is_observer = !is_member;
     }
 
     /// Returns how far the local wall clock is ahead of the cluster clock, or 0 if they differ by
@@ -181,24 +174,11 @@ impl ClusterClock {
         if offset.unsigned_abs() < SKEW_SECONDS_MIN { 0 } else { offset }
     }
 
-    /// Applies `update` to the peer offsets and recomputes the median. With an even number of
-    /// clocks the lower median is used, so in a two-member cluster a clock that is a day ahead
-    /// expires no sessions.
-    fn update(&self, update: impl FnOnce(&mut BTreeMap<NodeId, i64>)) {
-        let mut peer_offsets = self.peer_offsets.lock().unwrap_or_else(PoisonError::into_inner);
-        update(&mut peer_offsets);
-        let mut sorted: Vec<i64> = peer_offsets.values().copied().collect();
-        sorted.sort_unstable();
-        let middle = sorted.len() / 2;
-        let peer_median = sorted.get(sorted.len().saturating_sub(1) / 2);
-        self.peer_median.store(peer_median.copied().unwrap_or(UNSET), Ordering::Relaxed);
-        let low = middle.checked_sub(1).and_then(|below| sorted.get(below));
-        self.low.store(low.copied().unwrap_or(i64::MIN), Ordering::Relaxed);
-        self.high.store(sorted.get(middle).copied().unwrap_or(i64::MAX), Ordering::Relaxed);
-        let is_tied =
-            sorted.len() % 2 == 1 && sorted.len() < self.peer_count.load(Ordering::Relaxed);
-        let next_offset = sorted.get(middle + 1).copied().unwrap_or(i64::MAX);
-        self.tie_high.store(if is_tied { next_offset } else { i64::MIN }, Ordering::Relaxed);
+    fn update(&self, update: impl FnOnce(&mut State)) {
+        let mut state = self.state();
+        update(&mut state);
+        state.sorted = state.peers.values().copied().collect();
+        state.sorted.sort_unstable();
     }
 }
 
@@ -220,15 +200,11 @@ fn diff_ms(a: u64, b: u64) -> i64 {
 
 impl Clock for ClusterClock {
     fn wall_ms(&self) -> u64 {
-        let boottime_ms = self.boottime_ms();
-        let local_ms = self.local_vote_ms(boottime_ms);
-        if local_ms < VALID_WALL_MS_MIN || !self.is_member.load(Ordering::Relaxed) {
-            return match self.peer_median.load(Ordering::Relaxed) {
-                UNSET => local_ms,
-                offset => boottime_ms.saturating_add_signed(offset),
-            };
-        }
-        boottime_ms.saturating_add_signed(self.median(diff_ms(local_ms, boottime_ms)))
+        let (boottime_ms, wall_ms) = (self.boottime_ms(), self.local.wall_ms());
+        let mut state = self.state();
+        let offset = state.accept_reading(diff_ms(wall_ms, boottime_ms), boottime_ms);
+        let vote = state.vote(offset).filter(|_| !state.is_observer);
+        boottime_ms.saturating_add_signed(state.median(vote, boottime_ms).unwrap_or(offset))
     }
 
     fn boottime_ms(&self) -> u64 {
@@ -243,7 +219,7 @@ impl Clock for ClusterClock {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::sync::atomic::AtomicU64;
+    use std::sync::atomic::{AtomicU64, Ordering};
 
     const NOW: u64 = 1_780_000_000_000;
     const DAY: u64 = 86_400_000;
@@ -335,46 +311,85 @@ mod tests {
         let now = NOW + STEP_DELAY_MS;
         assert_eq!((clock.wall_ms(), clock.offset_seconds()), (now - 3, -86_399));
         local.wall_ms.store(now + DAY, Ordering::Relaxed);
-        assert_eq!((clock.wall_ms(), clock.local_wall_ms()), (now + 3, now + DAY));
+        assert_eq!((clock.wall_ms(), clock.vote_ms()), (now + 3, now + DAY));
         clock.retain_members(&BTreeSet::new());
         assert_eq!(clock.wall_ms(), now + DAY, "removed members are left out of the median");
     }
 
     /// Only one clock is wrong at any time, but this node has not yet seen the peer's correction.
     #[test]
-    fn f24_local_clock_step_and_stale_peer_reading_do_not_form_majority() {
+    fn f31_local_clock_step_and_stale_peer_reading_do_not_form_majority() {
         let local = ManualClock::new(NOW);
         let clock = ClusterClock::new(local.clone());
         clock.observe(NodeId(1), NOW, &(1_000..=1_000));
         clock.observe(NodeId(2), NOW + DAY, &(1_000..=1_000));
         assert_eq!(clock.wall_ms(), NOW);
         local.wall_ms.store(NOW + 2 * DAY, Ordering::Relaxed);
-        assert_eq!((clock.wall_ms(), clock.local_wall_ms()), (NOW, NOW));
+        assert_eq!((clock.wall_ms(), clock.vote_ms()), (NOW, NOW));
         local.advance(1_000);
         clock.observe(NodeId(2), NOW + 1_000, &(2_000..=2_000));
         local.advance(STEP_DELAY_MS);
         assert_eq!(clock.wall_ms(), NOW + 1_000 + STEP_DELAY_MS);
-        assert_eq!(clock.local_wall_ms(), clock.wall_ms() + 2 * DAY);
+        assert_eq!(clock.vote_ms(), clock.wall_ms() + 2 * DAY);
+    }
+
+    /// Restarts the first members of a cluster of three, each with its wall time and its stored
+    /// timestamp. Returns their cluster times after they have exchanged votes.
+    fn times_after_restart(members: &[(u64, u64)]) -> Vec<u64> {
+        let start = |(wall_ms, stored_ms): &(u64, u64)| {
+            let clock = ClusterClock::new(ManualClock::new(*wall_ms));
+            clock.set_lower_bound(*stored_ms);
+            clock
+        };
+        let clocks: Vec<_> = (0..).map(NodeId).zip(members.iter().map(start)).collect();
+        for _ in 0..2 {
+            for (node, clock) in &clocks {
+                for (peer, peer_clock) in clocks.iter().filter(|(peer, _)| peer != node) {
+                    clock.observe(*peer, peer_clock.vote_ms(), &(1_000..=1_000));
+                }
+                clock.retain_members(&(0..3).map(NodeId).filter(|it| it != node).collect());
+            }
+        }
+        clocks.iter().map(|(_, clock)| clock.wall_ms()).collect()
     }
 
     #[test]
-    fn f24_stored_time_breaks_tie_while_a_clock_is_missing() {
-        for (walls, floor, peer_count, expected) in [
-            ([NOW, NOW - DAY], NOW - 60_000, 2, NOW),
-            ([NOW, NOW + DAY], NOW - 60_000, 2, NOW),
-            // The stored time is ahead of both clocks.
-            ([NOW, NOW + DAY], NOW + 2 * DAY, 2, NOW),
-            // No clock is missing, so both members must take the same one.
-            ([NOW, NOW + DAY], NOW + DAY, 1, NOW),
-        ] {
-            for (local, peer) in [(walls[0], walls[1]), (walls[1], walls[0])] {
-                let clock = ClusterClock::new(ManualClock::new(local));
-                clock.set_lower_bound(floor);
-                clock.retain_members(&(1..=peer_count).map(NodeId).collect());
-                clock.observe(NodeId(1), peer, &(1_000..=1_000));
-                assert_eq!(clock.wall_ms(), expected, "local {local}, peer {peer}, floor {floor}");
+    fn f32_clock_behind_stored_timestamp_abstains_while_a_member_is_missing() {
+        let stored = NOW - 60_000;
+        for wrong in [NOW - DAY, NOW + DAY, 0] {
+            assert_eq!(times_after_restart(&[(NOW, stored), (wrong, stored)]), [NOW; 2]);
+        }
+        // The stored timestamps are wrong, and no longer matter once all votes are known.
+        let ahead = NOW + DAY;
+        assert_eq!(times_after_restart(&[(NOW, ahead), (NOW, ahead), (ahead, ahead)]), [NOW; 3]);
+    }
+
+    #[test]
+    fn f32_restarted_members_agree_whatever_they_stored() {
+        let walls = [0, NOW - DAY, NOW, NOW + DAY];
+        let members = walls.iter().flat_map(|wall| walls.map(|stored| (*wall, stored)));
+        let can_vote = |(wall, stored): &(u64, u64)| *wall > 0 && wall >= stored;
+        for a in members.clone().filter(can_vote) {
+            for b in members.clone() {
+                let clusters = members.clone().map(|c| vec![a, b, c]).chain([vec![a, b]]);
+                for cluster in clusters {
+                    let times = times_after_restart(&cluster);
+                    assert!(times.iter().all(|it| *it == times[0]), "{cluster:?}: {times:?}");
+                }
             }
         }
+    }
+
+    #[test]
+    #[cfg(feature = "checks")]
+    fn tests_fail_without_their_rule() {
+        let fails = |rule, test: fn()| {
+            crate::rules::without(rule, || std::panic::catch_unwind(test).is_err())
+        };
+        let test = f31_local_clock_step_and_stale_peer_reading_do_not_form_majority;
+        assert!(fails(Rule::DelayClockSteps, test));
+        let test = f32_clock_behind_stored_timestamp_abstains_while_a_member_is_missing;
+        assert!(fails(Rule::ClockBehindStoreAbstains, test));
     }
 
     #[test]
@@ -401,7 +416,8 @@ mod tests {
         let second = ClusterClock::new(ManualClock::new(behind));
         second.observe(NodeId(1), correct, &(1_000..=1_000));
         assert_eq!((first.wall_ms(), second.wall_ms()), (correct, behind));
-        for (member, wall_ms) in first.peer_times(|member| member == NodeId(3)) {
+        for (member, wall_ms) in first.peer_times().into_iter().filter(|(member, _)| member.0 == 3)
+        {
             second.observe_indirect(member, wall_ms, &(1_000..=1_000));
         }
         assert_eq!(second.wall_ms(), correct);

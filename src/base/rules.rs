@@ -172,6 +172,14 @@ rules! {
         /// page cache.
         StartupDropsPageCache = "R56",
     }
+    /// Rules of the cluster clock. Its unit tests run with each of them disabled.
+    CLOCK: 2 = {
+        /// A clock that steps away from the cluster time keeps its previous vote for three seconds.
+        DelayClockSteps = "F31",
+        /// A restarted node abstains while its clock is behind its last stored timestamp and the
+        /// vote of a member is unknown.
+        ClockBehindStoreAbstains = "F32",
+    }
 }
 
 /// Returns whether a rule is enabled, which is always the case without the `checks` feature.

@@ -48,8 +48,8 @@ impl AcceptorClient {
             },
             Request::Changes { log_id, after } => {
                 let batch = self.changelog.read_after(log_id, after, CHANGES_BATCH_MAX);
-                let mut clocks = self.deps.clock.peer_times(|member| !self.is_up(member));
-                clocks.push((self.deps.node, self.deps.clock.local_wall_ms()));
+                let mut clocks = self.deps.clock.peer_times();
+                clocks.push((self.deps.node, self.deps.clock.vote_ms()));
                 Response::Changes {
                     log_id: self.changelog.id,
                     next_position: batch.next_position,

@@ -359,18 +359,6 @@ fn run_in_subprocess(seed: u64, extra_env: &[(&str, &Path)]) -> Report {
     }
 }
 
-/// Seeds that fail because of a bug that is not fixed yet, each with the invariant that it violates.
-/// They still run, and any other violation fails them. docs/testing.md describes the bugs.
-const KNOWN_FAILURES: &[(u64, &[&str])] =
-    &[(29, &["key_race"]), (150, &["not_drained", "out_of_order", "lost", "unaccounted"])];
-
-fn is_known_failure(report: &Report) -> bool {
-    KNOWN_FAILURES.iter().any(|(seed, invariants)| {
-        let is_known = |violation: &String| invariants.iter().any(|it| violation.starts_with(it));
-        *seed == report.seed && report.violations.iter().all(is_known)
-    })
-}
-
 #[test]
 fn seeds() {
     if env_number("SIM_SEED").is_some() {
@@ -437,10 +425,6 @@ fn seeds() {
         println!("  {hits:>8} {point}");
     }
     let failed: Vec<_> = reports.iter().filter(|report| !report.violations.is_empty()).collect();
-    let (known, failed): (Vec<_>, Vec<_>) = failed.into_iter().partition(|it| is_known_failure(it));
-    for report in known {
-        println!("known failure: seed {}: {:#?}", report.seed, report.violations);
-    }
     for report in &failed {
         println!("seed {}: {:#?}", report.seed, report.violations);
     }
@@ -462,10 +446,6 @@ fn seeds() {
         count < SLOW_TIER_SEEDS || kinds.values().all(|hits| *hits > 0),
         "a fault kind was never injected: {kinds:?}"
     );
-    // Stale reads are too rare for the slow tier to reach one reliably, so only long campaigns must.
-    if count < 5 * SLOW_TIER_SEEDS {
-        points.remove(sometimes::STALE_READ);
-    }
     assert!(
         count < SLOW_TIER_SEEDS || points.values().all(|hits| *hits > 0),
         "a coverage point was never reached: {points:?}"

@@ -106,26 +106,29 @@ impl Operations {
     }
 
     /// Drops the messages whose deduplication key went to a conflicting message from the local
-    /// replica. If such a message remained and a node failed, repair could no longer determine that
-    /// it lost the conflict, and it would be delivered [G7].
+    /// replica, so that they are not delivered if a node fails before repair has dropped them.
+    ///
+    /// Repair may already have copied such a message to another replica, so its outcome is unknown
+    /// [F2]. A retry is rejected once this replica has the winner.
     async fn discard_losers(
         &self,
         stream: &StreamRef,
         ids: &[Option<KeyedId>],
         stored: &mut [StoreOutcome],
     ) {
-        let is_rejected =
-            |it: &StoreOutcome| *it == StoreOutcome::NotStored(ReplicaError::ContentConflict);
-        let has_lost = |it: &StoreOutcome| {
-            is_rejected(it) || matches!(it, StoreOutcome::Done { is_local: false, .. })
-        };
-        let losers = ids.iter().zip(&*stored).filter(|(_, it)| has_lost(it));
-        let losers: Vec<KeyedId> = losers.filter_map(|(id, _)| *id).collect();
-        if !losers.is_empty() && !Box::pin(self.repairer.discard(stream, &losers)).await {
-            stored
-                .iter_mut()
-                .filter(|it| is_rejected(it))
-                .for_each(|it| *it = StoreOutcome::Unknown);
+        let mut losers = Vec::new();
+        for (id, outcome) in ids.iter().zip(stored) {
+            match outcome {
+                StoreOutcome::NotStored(ReplicaError::ContentConflict) => {
+                    *outcome = StoreOutcome::Unknown;
+                    losers.extend(id);
+                }
+                StoreOutcome::Done { is_local: false, .. } => losers.extend(id),
+                _ => {}
+            }
+        }
+        if !losers.is_empty() {
+            Box::pin(self.repairer.discard(stream, &losers)).await;
         }
     }
 

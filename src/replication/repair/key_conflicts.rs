@@ -95,14 +95,14 @@ impl Repairer {
     }
 
     /// Durably drops messages from this replica after a majority has assigned their keys to other
-    /// messages. Returns whether it succeeded.
-    pub(crate) async fn discard(&self, stream: &StreamRef, ids: &[KeyedId]) -> bool {
-        let Ok(cell) = self.replica.cell(stream.generation).await else { return false };
+    /// messages. If this fails, the next repair round drops them.
+    pub(crate) async fn discard(&self, stream: &StreamRef, ids: &[KeyedId]) {
+        let Ok(cell) = self.replica.cell(stream.generation).await else { return };
         metrics::counter!("tertulia_dedup_conflicts_total").increment(ids.len() as u64);
         let discard = |state: &mut Stream, now_ms| {
             ((), ids.iter().flat_map(|id| state.discard(*id, now_ms)).collect())
         };
         let size = (WriteClass::Reserve, ids.len() * ROWS_PER_MESSAGE * ROW_BYTES);
-        self.replica.apply_repair(&cell, size, discard).await.is_ok()
+        let _ = self.replica.apply_repair(&cell, size, discard).await;
     }
 }
