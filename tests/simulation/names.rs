@@ -285,7 +285,11 @@ impl Client {
         let path = format!("/queues/{name}");
         let reply = self.call(Method::DELETE, &path, None, wait_s).await;
         match &reply {
-            Reply::Response(204, _) => self.record(name, started_ns, NameOp::Deleted),
+            Reply::Response(204, _) => {
+                self.record(name, started_ns, NameOp::Deleted);
+                // A node that missed the deletion is most likely to serve a stale read now.
+                self.get(index).await;
+            }
             _ => self.record_failure(name, started_ns, &reply, Some(NameOp::Deleting)),
         }
     }
