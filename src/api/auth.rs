@@ -2,6 +2,7 @@
 //! API key as a Bearer token. The extractor must be a handler's first argument, so that no body is
 //! parsed without valid credentials.
 
+use super::codes;
 use super::context::{RequestContext, RequestInfo};
 use super::problem::{self, Problem};
 use super::spec::operations::Operation;
@@ -151,10 +152,10 @@ pub(super) async fn authenticate_header(
         None => Err(BrokerError::Unauthenticated),
     };
     let caller = result.map_err(|error| match error {
-        // `bad-credentials` is reserved for login. Other routes report all credential failures the
-        // same way.
-        BrokerError::BadCredentials => BrokerError::Unauthenticated,
-        other => other,
+        // `bad-credentials` is reserved for login. Other routes use one code for all credential
+        // failures.
+        BrokerError::BadCredentials => Problem::new(codes::UNAUTHENTICATED, error.to_string()),
+        other => Problem::from(other),
     })?;
     let _ = ctx.user.set(caller.name.to_string());
     Ok(Some(caller))

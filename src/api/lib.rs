@@ -33,6 +33,7 @@ mod middleware;
 pub mod params;
 mod parsers;
 pub mod problem;
+mod problem_names;
 pub mod push;
 pub mod readiness;
 pub mod resources;

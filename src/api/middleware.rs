@@ -166,7 +166,7 @@ impl ApiEndpoint {
             Ok(Ok(response)) => check_response_status(response, ctx, route),
             Ok(Err(error)) => {
                 let template = route.map_or("", |route| route.template);
-                let problem = problem::from_error(&error).with_resource_name(template, uri.path());
+                let problem = problem::from_error(&error).with_path_names(template, uri.path());
                 if problem.status >= 500 && problem.code == codes::INTERNAL.id {
                     tracing::error!(request_id = ctx.request_id, %error, "request failed with an internal error");
                 }

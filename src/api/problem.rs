@@ -140,25 +140,6 @@ impl Problem {
         }
     }
 
-    /// Adds the name of the missing queue, topic or subscription to a not-found problem. The
-    /// name is taken from the request's `path`, which matches `template`.
-    #[must_use]
-    pub(super) fn with_resource_name(mut self, template: &str, path: &str) -> Self {
-        let Some(kind) = self.code.strip_suffix("-not-found") else { return self };
-        let parameter = match kind {
-            "queue" => "{queue}",
-            "topic" => "{topic}",
-            "subscription" => "{subscription}",
-            _ => return self,
-        };
-        let segment = template.split('/').zip(path.split('/')).find(|(it, _)| *it == parameter);
-        if let Some((_, name)) = segment {
-            let named = format!("{kind} `{}` not found", truncate(name, 200));
-            self.detail = self.detail.replacen(&format!("{kind} not found"), &named, 1);
-        }
-        self
-    }
-
     /// Overrides the default retry delay. The minimum is one second.
     #[must_use]
     pub fn retry_after(mut self, seconds: i32) -> Self {

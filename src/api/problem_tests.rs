@@ -79,12 +79,34 @@ fn not_found_names_the_resource_from_the_path() {
     let template = "/v1/topics/{topic}/subscriptions/{subscription}";
     let detail = |error| {
         Problem::from(error)
-            .with_resource_name(template, "/v1/topics/news/subscriptions/sports")
+            .with_path_names(template, "/v1/topics/news/subscriptions/sports")
             .detail
     };
     assert!(detail(BrokerError::TopicNotFound).starts_with("topic `news` not found; "));
     assert!(
         detail(BrokerError::SubscriptionNotFound).starts_with("subscription `sports` not found; ")
     );
-    assert!(detail(BrokerError::QueueNotFound).starts_with("queue not found; "));
+    let prefixed = "topic `news`, subscription `sports`: queue not found; ";
+    assert!(detail(BrokerError::QueueNotFound).starts_with(prefixed));
+}
+
+#[test]
+fn limits_name_the_resource_from_the_path() {
+    let quota = |resource| BrokerError::QuotaExceeded { resource, limit: 2 };
+    for error in [
+        quota("queues"),
+        quota("grants per queue or topic"),
+        quota("deduplication keys in this queue or topic"),
+        BrokerError::InFlightLimit,
+    ] {
+        let problem = Problem::from(error).with_path_names("/{queue}", "/orders");
+        assert!(problem.detail.contains("queue `orders`"), "{problem}");
+    }
+}
+
+#[test]
+fn secret_passed_as_an_id_is_not_echoed() {
+    let problem =
+        Problem::from(BrokerError::SessionNotFound).with_path_names("/{session_id}", "/tts_x");
+    assert!(problem.detail.starts_with("session not found; "), "{problem}");
 }

@@ -13,6 +13,7 @@ use crate::dto::settlements::ReleaseRequest;
 use crate::params::{MessageSegment, Path, QueueSegment};
 use crate::problem::Problem;
 use poem_openapi::OpenApi;
+use tertulia_broker::error::BrokerError;
 use tertulia_broker::messages::browse;
 use tertulia_broker::{Page, Source};
 
@@ -128,7 +129,13 @@ impl BrowseRoutes {
         let selection = RedriveRequest { max_messages, message_ids }.into();
         let future =
             auth.app.broker.messages.move_messages(&auth.caller, (&queue.0.0, &to), selection);
-        Ok(JsonResponse::ok(Box::pin(future).await?.into()))
+        let report = Box::pin(future).await.map_err(|error| match error {
+            BrokerError::Draining | BrokerError::Forbidden { required: "send" } => {
+                Problem::from(error).with_name("target queue", &to)
+            }
+            _ => Problem::from(error),
+        })?;
+        Ok(JsonResponse::ok(report.into()))
     }
 }
 

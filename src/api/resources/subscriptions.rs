@@ -9,6 +9,7 @@ use crate::params::{Cursor, IfMatch, Limit, Path, Query, SubscriptionSegment, To
 use crate::problem::Problem;
 use poem_openapi::OpenApi;
 use tertulia_broker::Entry;
+use tertulia_broker::error::BrokerError;
 use tertulia_protocol::record::Subscription;
 
 /// Handlers for `/topics/{topic}/subscriptions`.
@@ -46,10 +47,16 @@ impl SubscriptionRoutes {
         subscription: Path<SubscriptionSegment>,
         body: JsonBody<SubscriptionConfig>,
     ) -> Result<JsonResponse<SubscriptionView>, Problem> {
+        let deliver_to = body.0.deliver_to.clone();
         let (topic, name, config) = (&topic.0.0, &subscription.0.0, body.0.into());
         let broker = &auth.app.broker;
-        let (created, entry) =
-            broker.objects.put_subscription(&auth.caller, topic, name, &config).await?;
+        let result = broker.objects.put_subscription(&auth.caller, topic, name, &config).await;
+        let (created, entry) = result.map_err(|error| match (&error, deliver_to) {
+            (BrokerError::QueueNotFound | BrokerError::Draining, Some(queue)) => {
+                Problem::from(error).with_name("queue", &queue)
+            }
+            _ => Problem::from(error),
+        })?;
         Ok(subscription_response(
             if created { JsonResponse::created } else { JsonResponse::ok },
             &auth,

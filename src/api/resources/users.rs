@@ -2,6 +2,7 @@
 
 use crate::auth::{Auth, OptionalAuth};
 use crate::body::{EmptyResponse, JsonBody, JsonResponse};
+use crate::codes;
 use crate::dto::scalars::Secret;
 use crate::dto::users::{OwnedResources, Registration, UserPage, UserPatch, UserView};
 use crate::params::{Cursor, IfMatch, Limit, NewOwner, Path, Prefix, Query, UserSegment};
@@ -9,6 +10,7 @@ use crate::problem::Problem;
 use poem_openapi::OpenApi;
 use tertulia_base::names::UserName;
 use tertulia_broker as broker;
+use tertulia_broker::error::BrokerError;
 use tertulia_protocol::record::{Quotas, User};
 
 /// Handlers for `/users`.
@@ -29,7 +31,8 @@ impl UserRoutes {
         let user = broker
             .access
             .register_with_token(token, caller, origin, &username, password.as_str())
-            .await?;
+            .await
+            .map_err(|error| Problem::from(error).with_name("user", &username))?;
         Ok(user_response(JsonResponse::created, user))
     }
 
@@ -113,7 +116,16 @@ impl UserRoutes {
         let owned =
             parse_ownership_policy(owned.0.unwrap_or(OwnedResources::Fail), new_owner.text())?;
         let broker = &auth.app.broker;
-        broker.objects.delete_user(&auth.caller, &username.0.0, owned, if_match.etag()).await?;
+        let name = &username.0.0;
+        let result = broker.objects.delete_user(&auth.caller, name, owned, if_match.etag()).await;
+        result.map_err(|error| match (error, new_owner.text()) {
+            // The error does not say which of the two users is missing.
+            (BrokerError::UserNotFound, Some(new_owner)) => Problem::new(
+                codes::USER_NOT_FOUND,
+                format!("this user or the new owner `{new_owner}` was not found; check both names"),
+            ),
+            (error, _) => Problem::from(error),
+        })?;
         Ok(EmptyResponse::no_content())
     }
 }

@@ -71,8 +71,10 @@ impl Messaging {
             BrokerError::invalid(
                 "to",
                 "invalid",
-                "the target queue does not exist, is the source queue, or has a different owner; \
-                 choose another queue of the same owner",
+                format!(
+                    "target queue `{to}` does not exist, is the source queue, or has a different \
+                     owner; choose another queue of the same owner"
+                ),
             )
         };
         self.resolve_source(caller, Source::Queue(from), Permission::Manage).await?;

@@ -142,29 +142,30 @@ impl Objects {
     ) -> BrokerResult<()> {
         let Some(target) = target.filter(|name| !name.is_empty()) else { return Ok(()) };
         let reject =
-            |message: &str| Err(BrokerError::invalid("dead_letter_queue", "invalid", message));
+            |message: String| Err(BrokerError::invalid("dead_letter_queue", "invalid", message));
         let mut next = Some(target.to_owned());
         for hop in 0..=LINK_HOPS_MAX {
             let Some(name) = next else { return Ok(()) };
             if name == source.as_str() {
-                return reject(
-                    "the chain of dead-letter queues leads back to this queue; \
-                     choose a different dead-letter queue",
-                );
+                return reject(format!(
+                    "the chain of dead-letter queues from `{target}` leads back to `{name}`; \
+                     choose a different dead-letter queue"
+                ));
             }
             let record = QueueName::parse(&name).ok().and_then(|name| self.catalog.queue(&name));
             let queue = record.as_ref().and_then(|record| record.queue());
             if hop == 0 && queue.is_none_or(|queue| queue.owner != owner) {
-                return reject(
-                    "the dead-letter queue does not exist or has a different owner; \
-                     create it first, or choose a queue with the same owner",
-                );
+                return reject(format!(
+                    "dead-letter queue `{target}` does not exist or has a different owner; \
+                     create it first, or choose a queue with the same owner"
+                ));
             }
             next = queue.and_then(|queue| queue.config.dead_letter_queue.clone());
         }
-        reject(
-            "the chain of dead-letter queues is too long; shorten it or choose a different queue",
-        )
+        reject(format!(
+            "the chain of dead-letter queues from `{target}` exceeds the limit of {LINK_HOPS_MAX} \
+             queues; shorten it or choose a different queue"
+        ))
     }
 
     /// Requires the `send` permission on the dead-letter queue. Otherwise the caller could send to

@@ -159,10 +159,8 @@ fn fmt_rejected(f: &mut fmt::Formatter<'_>, response: &Response) -> fmt::Result 
     }
     write!(f, "{}", problem.detail)?;
     // The detail often repeats a single field error.
-    let is_in_detail = |field_error: &&FieldError<'_>| {
-        problem.detail == field_error.message
-            || problem.detail == format!("{}: {}", field_error.field, field_error.message)
-    };
+    let is_in_detail =
+        |field_error: &&FieldError<'_>| problem.detail.ends_with(&*field_error.message);
     for field_error in problem.errors.iter().filter(|field_error| !is_in_detail(field_error)) {
         write!(f, "\n  {}: {}", field_error.field, field_error.message)?;
     }

@@ -6,6 +6,7 @@ mod bench;
 mod command_line;
 #[path = "../../common/mod.rs"]
 mod common;
+mod error_details;
 mod permissions;
 mod processes;
 mod push;

@@ -1,0 +1,79 @@
+//! Triggers the main errors on the real binary, and checks that each `detail` names the object.
+
+use super::common::server::{Auth, TestServer};
+use serde_json::Value;
+
+const PASSWORD: &str = "a long enough password";
+const WRONG_PASSWORD: &str = "an incorrect password";
+
+/// Requests that must succeed, in the format `caller | method and path | body`.
+const SETUP: &str = r#"
+ana | PUT /v1/queues/orders | {}
+ana | PUT /v1/queues/retries | {"dead_letter_queue": "orders"}
+ana | POST /v1/queues/orders/messages | {"messages": [{"body": "a"}]}
+ana | PUT /v1/topics/news | {}
+ana | PUT /v1/topics/news/subscriptions/sports | {"deliver_to": "retries"}
+ana | PUT /v1/queues/retries/grants/bob | {"permissions": ["manage", "receive"]}
+"#;
+
+/// Requests that must fail, followed by the error code and a part of the detail.
+const CASES: &str = r#"
+ana | GET /v1/queues/missing | | queue-not-found | queue `missing` not found
+ana | GET /v1/topics/missing | | topic-not-found | topic `missing` not found
+ana | GET /v1/topics/news/subscriptions/missing | | subscription-not-found | subscription `missing`
+ana | PUT /v1/topics/news/subscriptions/new | {"deliver_to": "missing"} | queue-not-found | queue `missing`
+root | GET /v1/users/missing | | user-not-found | user `missing` not found
+ana | PUT /v1/queues/orders/grants/missing | {"permissions": ["send"]} | user-not-found | user `missing`
+root | DELETE /v1/users/ana?owned=transfer&new_owner=missing | | user-not-found | `missing`
+root | POST /v1/users | {"username": "ana", "password": "another password"} | already-exists | user `ana`
+bob | PUT /v1/queues/orders | {} | already-exists | queue `orders`: a queue with this name
+bob | PUT /v1/topics/news | {} | already-exists | topic `news`
+ana | PUT /v1/queues/orders | {"lease_seconds": 77} | config-conflict | queue `orders`
+ana | DELETE /v1/queues/orders?messages=if_empty | | not-empty | queue `orders`
+root | DELETE /v1/users/ana | | user-owns-resources | user `ana`
+bob | POST /v1/queues/orders/messages | {"messages": [{"body": "a"}]} | forbidden | queue `orders`
+bob | POST /v1/queues/retries/moves | {"to": "orders"} | forbidden | target queue `orders`
+bob | GET /v1/users/ana | | forbidden | user `ana`
+bob | DELETE /v1/queues/retries | | not-owner | queue `retries`
+ana | PATCH /v1/queues/orders | {"dead_letter_queue": "retries"} | validation-failed | leads back to `orders`
+ana | PATCH /v1/queues/orders | {"dead_letter_queue": "missing"} | validation-failed | queue `missing`
+"#;
+
+fn rows(table: &str) -> impl Iterator<Item = Vec<&str>> {
+    table.trim().lines().map(|line| line.split('|').map(str::trim).collect())
+}
+
+/// Sends the request in the first three columns of a row. Returns the status and the body.
+async fn send(server: &TestServer, row: &[&str]) -> (u16, Value) {
+    let auth = Auth::Basic(row[0].to_owned(), PASSWORD.to_owned());
+    let (method, path) = row[1].split_once(' ').unwrap();
+    let body: Option<Value> = (!row[2].is_empty()).then(|| serde_json::from_str(row[2]).unwrap());
+    let response = server.call(method, path, &auth, body.as_ref()).await;
+    (response.status, response.body)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn error_details_name_the_object() {
+    let server = TestServer::start("off").await;
+    for name in ["root", "ana", "bob"] {
+        let body = serde_json::json!({ "username": name, "password": PASSWORD });
+        let response = server.call("POST", "/v1/users", &Auth::Anonymous, Some(&body)).await;
+        assert_eq!(response.status, 201, "{response:?}");
+    }
+    for row in rows(SETUP) {
+        let (status, body) = send(&server, &row).await;
+        assert!(status < 300, "{row:?}: {body}");
+    }
+    for row in rows(CASES) {
+        let (_, problem) = send(&server, &row).await;
+        assert_eq!(problem["code"], row[3], "{row:?}: {problem}");
+        assert!(problem["detail"].as_str().unwrap().contains(row[4]), "{row:?}: {problem}");
+    }
+    // A wrong password and an unknown user must be indistinguishable.
+    for name in ["ana", "missing"] {
+        let auth = Auth::Basic(name.to_owned(), WRONG_PASSWORD.to_owned());
+        let problem = server.call("GET", "/v1/queues", &auth, None).await.body;
+        assert_eq!(problem["code"], "unauthenticated");
+        assert_eq!(problem["detail"], "incorrect username or password");
+    }
+}
