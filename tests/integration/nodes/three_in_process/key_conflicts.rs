@@ -64,16 +64,21 @@ async fn f2_conflict_with_minority_message_is_retryable() {
     assert_eq!(cluster.send_at(2, keyed("k", "two"), false).await, retryable);
 }
 
+/// Repair may copy a message while the coordinator stores it, so only a send that no replica
+/// accepted may be rejected.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn g7_coordinator_drops_its_copy_before_reporting_mismatch() {
+async fn h62_f2_losing_send_is_rejected_only_if_no_replica_accepted_it() {
     let cluster = ReplicaCluster::start().await;
     let dispatcher = cluster.replicas_and_others().0[0];
     cluster.disconnect(dispatcher);
     id_of(&cluster.send_at((dispatcher + 1) % 3, keyed("k", "yes"), false).await);
     cluster.reconnect(dispatcher).await;
     let conflicting = cluster.send_at(dispatcher, keyed("k", "no"), false).await;
-    assert_eq!(conflicting, StoreOutcome::NotStored(ReplicaError::ContentConflict));
+    assert_eq!(conflicting, StoreOutcome::Unknown);
     assert_eq!(cluster.count(dispatcher).await, 0);
+    cluster.catch_up(dispatcher, (dispatcher as u64 + 1) % 3).await;
+    let retried = cluster.send_at(dispatcher, keyed("k", "no"), false).await;
+    assert_eq!(retried, StoreOutcome::NotStored(ReplicaError::ContentConflict));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
