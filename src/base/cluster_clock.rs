@@ -118,6 +118,14 @@ impl ClusterClock {
         self.state().lower_bound = Some(diff_ms(wall_ms, self.boottime_ms()));
     }
 
+    /// Returns false if this node has other members and has not read any of their clocks since
+    /// [`Self::set_lower_bound`] was called at startup. The cluster time is then only a guess.
+    #[must_use]
+    pub fn is_synchronized(&self) -> bool {
+        let state = self.state();
+        state.lower_bound.is_none() || !state.peers.is_empty()
+    }
+
     /// Records a member's vote. `read_at` is the range of local boottimes, in ms, within which the
     /// member read its clock.
     ///

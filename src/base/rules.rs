@@ -100,7 +100,7 @@ rules! {
     }
     /// Rules that coordinators enforce. Tests disable one of them in a process that runs complete
     /// replicas.
-    COORDINATION: 17 = {
+    COORDINATION: 18 = {
         /// A vote counts only if it comes from the node that the request was sent to.
         OnlyReplicasVote = "R1",
         /// A corrupt replica does not vote until it has copied the stream again.
@@ -117,6 +117,8 @@ rules! {
         EmptyRequiresMajority = "R26",
         /// A read fails if a replica reports a layout that the coordinator does not have.
         ReadsRequireCurrentLayout = "F27",
+        /// A restarted node timestamps no message before it has read another member's clock.
+        SendsRequireClusterTime = "F33",
         /// A keyed publish is evaluated against the latest subscription set.
         KeyedPublishSeesAllReaders = "R36",
         /// A node that does not replicate a stream gives no evidence about it.

@@ -214,6 +214,7 @@ struct Member {
     /// The links to all nodes, by index. The link to this node itself is unused.
     links: Vec<Arc<Link>>,
     stream: StreamRef,
+    clock: Arc<ClusterClock>,
 }
 
 /// A cluster of replicas. A method with the suffix `_at` runs on the given node. Methods that take
@@ -429,6 +430,7 @@ impl ReplicaCluster {
                 clock: ClusterClock::new(clock.clone()),
                 rng: rng.clone(),
             };
+            let cluster_clock = deps.clock.clone();
             let replication = Replication::new(deps);
             let Replication { coordinator, repairer, operations, maintenance } = replication;
             let stream = coordinator.stream(STREAM, 1, &wrapped_key, 3).unwrap();
@@ -442,6 +444,7 @@ impl ReplicaCluster {
                 maintenance,
                 links,
                 stream,
+                clock: cluster_clock,
             });
         }
         let cluster =
@@ -603,6 +606,11 @@ impl ReplicaCluster {
     pub fn advance_time(&self, time: Duration) {
         let ms = u64::try_from(time.as_millis()).unwrap();
         self.0.offset_clock.0.fetch_add(ms, Ordering::SeqCst);
+    }
+
+    /// Returns the cluster clock of a node's coordinator.
+    pub fn clock(&self, node: usize) -> &ClusterClock {
+        &self.0.members[node].clock
     }
 
     /// Steps the wall clocks of all nodes forward.

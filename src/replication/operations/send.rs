@@ -11,19 +11,27 @@ use crate::replica::rows::ROW_BYTES;
 use crate::replica::store::{Assignment, IdSource};
 use crate::replica::stream_cell::StreamCell;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 use tertulia_base::clock::Clock;
 use tertulia_base::env::run_cpu_bound;
 use tertulia_base::ids::{SubscriptionId, UserId};
+use tertulia_base::rules::{Rule, rule_on};
 use tertulia_protocol::crdt::dot::{DedupKey, DedupWindow, KeyedId};
 use tertulia_protocol::message::envelope::{Content, Envelope, GroupHash, Header, Original};
 use tertulia_protocol::op::ReplicaError;
+use tertulia_protocol::quorum::is_quorum;
 use tertulia_protocol::stream::{MessageId, StreamKind};
 use tertulia_security::encryption::{content_mac, encrypt_message};
 use tertulia_store::WriteClass;
 
 /// Maximum number of times that filters are evaluated when the subscriptions keep changing.
 const FILTER_ATTEMPTS_MAX: usize = 64;
+
+/// Backoff schedule for a send that waits for the first reading of another member's clock. Members
+/// read each other's clocks every second.
+const CLOCK_BACKOFF_MS: [u64; 7] = [5, 15, 40, 100, 200, 400, 600];
 
 /// The user who sends a message.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -229,6 +237,9 @@ impl Operations {
         all_replicas: bool,
         on_early: &mut EarlyOutcomes<'_>,
     ) -> Result<Vec<StoreOutcome>, ReplicaError> {
+        if !self.coordinator.clock().is_synchronized() {
+            Box::pin(self.await_cluster_time(stream)).await?;
+        }
         for _ in 0..FILTER_ATTEMPTS_MAX {
             match self.originate(stream, messages).await {
                 // The subscriptions have changed, so evaluate the filters again.
@@ -243,6 +254,23 @@ impl Operations {
             }
         }
         Err(ReplicaError::StaleSubscriptions)
+    }
+
+    /// Waits until this node has read another member's clock, unless it is the stream's only
+    /// replica. A message with a wrong timestamp would be stored locally, and its retry would get a
+    /// different deduplication window [F33].
+    async fn await_cluster_time(&self, stream: &StreamRef) -> Result<(), ReplicaError> {
+        let is_sole_replica = is_quorum(&stream.view, &BTreeSet::from([self.replica.node()]));
+        if is_sole_replica || !rule_on(Rule::SendsRequireClusterTime) {
+            return Ok(());
+        }
+        for backoff in CLOCK_BACKOFF_MS.map(Duration::from_millis) {
+            tokio::time::sleep(backoff.min(stream.deadline.remaining())).await;
+            if self.coordinator.clock().is_synchronized() {
+                return Ok(());
+            }
+        }
+        Err(ReplicaError::Behind)
     }
 
     /// Sets each duplicate's `matched` to the number of subscriptions that received the first

@@ -3,6 +3,8 @@
 use super::{LEASE_MS, ReplicaCluster, content, id_of, keyed};
 use futures_util::future::join_all;
 use std::time::Duration;
+use tertulia_base::clock::Clock;
+use tertulia_base::ids::NodeId;
 use tertulia_protocol::op::{ReplicaError, SettleAction};
 use tertulia_replication::operations::send::StoreOutcome;
 use tertulia_replication::operations::settle::SettleOutcome;
@@ -140,4 +142,19 @@ async fn f1_reloaded_stream_distinguishes_messages_with_same_key() {
     cluster.unload(1);
     assert_eq!(cluster.settle(ack, false).await, SettleOutcome::Done);
     assert_eq!((cluster.count(0).await, cluster.count(1).await), (1, 1));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn h63_f33_restarted_node_waits_for_cluster_time() {
+    let cluster = ReplicaCluster::start().await;
+    let dispatcher = cluster.replicas_and_others().0[0];
+    let clock = cluster.clock(dispatcher);
+    clock.set_lower_bound(0);
+    let outcome = cluster.send_at(dispatcher, keyed("k", "one"), false).await;
+    assert_eq!(outcome, StoreOutcome::NotStored(ReplicaError::Behind));
+    assert_eq!(cluster.count(dispatcher).await, 0);
+
+    let (peer, now_ms) = (NodeId((dispatcher as u64 + 1) % 3), clock.boottime_ms());
+    clock.observe(peer, clock.wall_ms(), &(now_ms..=now_ms));
+    id_of(&cluster.send_at(dispatcher, keyed("k", "one"), false).await);
 }
