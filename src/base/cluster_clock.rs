@@ -326,7 +326,7 @@ mod tests {
 
     /// Only one clock is wrong at any time, but this node has not yet seen the peer's correction.
     #[test]
-    fn f31_local_clock_step_and_stale_peer_reading_do_not_form_majority() {
+    fn h60_f31_local_clock_step_and_stale_peer_reading_do_not_form_majority() {
         let local = ManualClock::new(NOW);
         let clock = ClusterClock::new(local.clone());
         clock.observe(NodeId(1), NOW, &(1_000..=1_000));
@@ -362,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn f32_clock_behind_stored_timestamp_abstains_while_a_member_is_missing() {
+    fn h61_f32_clock_behind_stored_timestamp_abstains_while_a_member_is_missing() {
         let stored = NOW - 60_000;
         for wrong in [NOW - DAY, NOW + DAY, 0] {
             assert_eq!(times_after_restart(&[(NOW, stored), (wrong, stored)]), [NOW; 2]);
@@ -394,9 +394,9 @@ mod tests {
         let fails = |rule, test: fn()| {
             crate::rules::without(rule, || std::panic::catch_unwind(test).is_err())
         };
-        let test = f31_local_clock_step_and_stale_peer_reading_do_not_form_majority;
+        let test = h60_f31_local_clock_step_and_stale_peer_reading_do_not_form_majority;
         assert!(fails(Rule::DelayClockSteps, test));
-        let test = f32_clock_behind_stored_timestamp_abstains_while_a_member_is_missing;
+        let test = h61_f32_clock_behind_stored_timestamp_abstains_while_a_member_is_missing;
         assert!(fails(Rule::ClockBehindStoreAbstains, test));
     }
 
