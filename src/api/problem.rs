@@ -150,7 +150,8 @@ impl Problem {
     /// Builds the HTTP response, including the headers that its status requires.
     #[must_use]
     pub fn to_response(&self) -> Response {
-        let body = serde_json::to_vec(self).expect("a problem always serializes");
+        let json = serde_json::to_string(self).expect("a problem always serializes");
+        let body = super::problem_names::redact_tokens(&json);
         let status = u16::try_from(self.status).ok().and_then(|s| StatusCode::from_u16(s).ok());
         let status = status.unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
         let mut response = Response::builder().status(status).content_type(CONTENT_TYPE).body(body);

@@ -1,4 +1,4 @@
-//! Adds the names of the requested objects to the `detail` of a problem.
+//! Adds the names of the requested objects to the `detail` of a problem, and removes tokens.
 //!
 //! Broker errors refer to an object only by its kind. Names come from the request, so a problem
 //! cannot reveal an object that the caller may not see.
@@ -6,10 +6,13 @@
 use super::codes;
 use super::problem::{Problem, truncate};
 use super::spec::routes::percent_decode;
-use tertulia_base::ids::{ApiKeyId, SessionId};
 
 /// The maximum length of a name in a problem.
 const NAME_CHARS_MAX: usize = 200;
+/// The prefixes of session tokens and API keys.
+const TOKEN_PREFIXES: [&str; 2] = ["tts_", "ttk_"];
+/// How many characters after such a prefix count as a secret. A token has 43.
+const SECRET_CHARS_MIN: usize = 32;
 
 impl Problem {
     /// Names the objects in the request's `path`, which matches `template`.
@@ -17,8 +20,7 @@ impl Problem {
     pub(super) fn with_path_names(self, template: &str, path: &str) -> Self {
         let segments = template.split('/').zip(path.split('/'));
         let objects = segments.filter_map(|(parameter, segment)| {
-            let name = percent_decode(segment)?;
-            Some((object_kind(parameter, &name)?, name.into_owned()))
+            Some((object_kind(parameter)?, percent_decode(segment)?.into_owned()))
         });
         self.with_names(&objects.collect::<Vec<_>>())
     }
@@ -37,9 +39,12 @@ impl Problem {
         }
         let describe =
             |(kind, name): &(&str, String)| format!("{kind} `{}`", truncate(name, NAME_CHARS_MAX));
-        let missing = objects.iter().find_map(|object| {
+        let missing = objects.iter().enumerate().find_map(|(index, object)| {
             let remedy = self.detail.strip_prefix(object.0)?.strip_prefix(" not found")?;
-            Some(format!("{} not found{remedy}", describe(object)))
+            // Unlike other names, those of subscriptions and messages are not global.
+            let parent = objects[..index].last().filter(|_| object.0 != "user");
+            let parent = parent.map_or_else(String::new, |it| format!(" in {}", describe(it)));
+            Some(format!("{} not found{parent}{remedy}", describe(object)))
         });
         self.detail = missing.unwrap_or_else(|| {
             let names: Vec<String> = objects.iter().map(describe).collect();
@@ -61,17 +66,33 @@ impl Problem {
     }
 }
 
-/// Returns the kind of object that a path parameter identifies, or `None` if its value must not
-/// appear in a problem. A malformed session or API key id may be the secret, passed by mistake.
-fn object_kind(parameter: &str, value: &str) -> Option<&'static str> {
+/// Returns the kind of object that a path parameter identifies.
+fn object_kind(parameter: &str) -> Option<&'static str> {
     match parameter {
         "{queue}" => Some("queue"),
         "{topic}" => Some("topic"),
         "{subscription}" => Some("subscription"),
         "{username}" => Some("user"),
         "{message_id}" => Some("message"),
-        "{session_id}" => SessionId::parse(value).map(|_| "session"),
-        "{api_key_id}" => ApiKeyId::parse(value).map(|_| "API key"),
+        "{session_id}" => Some("session"),
+        "{api_key_id}" => Some("API key"),
         _ => None,
     }
+}
+
+/// Redacts session tokens and API keys. Problems quote client input, in which a client may have
+/// passed a token by mistake.
+pub(super) fn redact_tokens(text: &str) -> String {
+    let is_token_char = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
+    let mut redacted = String::with_capacity(text.len());
+    for part in text.split_inclusive(|c| !is_token_char(c)) {
+        let word = part.trim_end_matches(|c| !is_token_char(c));
+        let secret_at =
+            TOKEN_PREFIXES.iter().filter_map(|it| Some(word.find(it)? + it.len())).min();
+        match secret_at.filter(|at| word.len() - at >= SECRET_CHARS_MIN) {
+            Some(at) => redacted.extend([&word[..at], "[redacted]", &part[word.len()..]]),
+            None => redacted.push_str(part),
+        }
+    }
+    redacted
 }

@@ -20,9 +20,7 @@ pub enum BrokerError {
     #[error("incorrect username or password")]
     BadCredentials,
     /// The caller lacks a permission or role.
-    #[error(
-        "this operation requires the `{required}` permission or role; ask the owner or an administrator for access"
-    )]
+    #[error("{}", forbidden_message(required))]
     Forbidden {
         /// The missing permission or role.
         required: &'static str,
@@ -35,7 +33,9 @@ pub enum BrokerError {
         /// The missing permission, or an operation that no scoped API key may use.
         required: &'static str,
     },
-    #[error("only the owner of this {kind} or an administrator can perform this operation")]
+    #[error(
+        "only the owner of this {kind} or an administrator can perform this operation; ask one of them to do it"
+    )]
     NotOwner {
         /// The kind of resource, such as `queue`.
         kind: &'static str,
@@ -91,7 +91,7 @@ pub enum BrokerError {
     )]
     NotEmpty,
     #[error(
-        "the user still owns {count} queues or topics; delete them first, or pass `owned=delete` or `owned=transfer`"
+        "the user still owns queues or topics ({count} in total); delete them first, or pass `owned=delete` or `owned=transfer`"
     )]
     UserOwnsResources { count: usize },
     /// The queue accepts no new messages and is deleted once it is empty.
@@ -221,6 +221,19 @@ pub enum Outcome {
     NotStored,
     /// The operation may or may not have taken effect.
     Unknown,
+}
+
+/// Returns the message for a missing role, a missing permission, or a list of permissions of which
+/// the caller has none.
+fn forbidden_message(required: &str) -> String {
+    const REMEDY: &str = "ask the owner or an administrator for access";
+    match required {
+        "admin" => "this operation requires the `admin` role; ask an administrator".to_owned(),
+        list if list.contains(' ') => {
+            format!("this operation requires one of the permissions {list}; {REMEDY}")
+        }
+        _ => format!("this operation requires the `{required}` permission; {REMEDY}"),
+    }
 }
 
 impl BrokerError {

@@ -44,7 +44,7 @@ EXPECTED_REJECTIONS = {
     "queues and topics have different permissions": [r"permission `\w+` does not apply to (a )?(queue|topic)"],
     "validity depends on another field, another object or the current time": [
         r"expires_at: API key expiry is in the past",
-        r"to: target queue .* does not exist",
+        r"to: target queue .* (does not exist|has a different owner|is the source queue)",
         r"exceeds the queue's (or topic's )?retention of",
         r"password must differ from the username",
         r"current_password: (password is incorrect|changing your own password requires)",

@@ -163,7 +163,12 @@ impl Serialize for Secret {
 
 impl<'de> Deserialize<'de> for Secret {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        String::deserialize(deserializer).map(|text| Self(Zeroizing::new(text)))
+        // The deserializer's own error would quote a secret that was sent as a number.
+        let text = String::deserialize(deserializer).map_err(|error| {
+            let is_type_error = error.to_string().starts_with("invalid type");
+            if is_type_error { serde::de::Error::custom("must be a string") } else { error }
+        })?;
+        Ok(Self(Zeroizing::new(text)))
     }
 }
 

@@ -142,7 +142,7 @@ impl Violations {
             return;
         };
         if !(min..=max).contains(&value) {
-            self.add(field, format!("must be a number from {min} to {max}"), "range");
+            self.add(field, format!("must be a number from {min} to {max}, not {value}"), "range");
         }
     }
 

@@ -67,29 +67,28 @@ impl Messaging {
     }
 
     async fn resolve_route(&self, caller: &Caller, from: &str, to: &str) -> BrokerResult<Route> {
-        let invalid_target = || {
-            BrokerError::invalid(
-                "to",
-                "invalid",
-                format!(
-                    "target queue `{to}` does not exist, is the source queue, or has a different \
-                     owner; choose another queue of the same owner"
-                ),
-            )
+        let invalid_target = |reason: &str| {
+            let message =
+                format!("target queue `{to}` {reason}; choose another queue of the same owner");
+            BrokerError::invalid("to", "invalid", message)
         };
+        let missing_target = || invalid_target("does not exist");
         self.resolve_source(caller, Source::Queue(from), Permission::Manage).await?;
         // Also require the receive permission. Otherwise the caller could read the messages by
         // moving them to a queue that it can receive from.
         let from = self.resolve_source(caller, Source::Queue(from), Permission::Receive).await?;
         let to = match self.resolve_source(caller, Source::Queue(to), Permission::Send).await {
-            Err(BrokerError::QueueNotFound) => return Err(invalid_target()),
+            Err(BrokerError::QueueNotFound) => return Err(missing_target()),
             other => other?,
         };
         let record = self.catalog.stream_by_generation(to.stream.generation);
         let queue =
-            record.as_ref().and_then(|(_, record)| record.queue()).ok_or_else(invalid_target)?;
-        if to.owner != from.owner || to.stream.generation == from.stream.generation {
-            return Err(invalid_target());
+            record.as_ref().and_then(|(_, record)| record.queue()).ok_or_else(missing_target)?;
+        if to.owner != from.owner {
+            return Err(invalid_target("has a different owner"));
+        }
+        if to.stream.generation == from.stream.generation {
+            return Err(invalid_target("is the source queue"));
         }
         if queue.deletion != DeletionState::NotRequested {
             return Err(BrokerError::Draining);

@@ -125,7 +125,7 @@ impl Setting {
     pub(super) fn validate(&self, value: &Value) -> Option<Violation> {
         let (code, message) = match (self.kind, value) {
             (Kind::Integer { min, max, .. }, Value::Integer(n)) if !(min..=max).contains(n) => {
-                ("range", format!("must be a number from {min} to {max}"))
+                ("range", format!("must be a number from {min} to {max}, not {n}"))
             }
             (Kind::QueueName, Value::Text(name)) if !name.is_empty() => {
                 ("name", QueueName::parse(name).err()?.to_string())

@@ -35,6 +35,10 @@ bob | POST /v1/queues/orders/messages | {"messages": [{"body": "a"}]} | forbidde
 bob | POST /v1/queues/retries/moves | {"to": "orders"} | forbidden | target queue `orders`
 bob | GET /v1/users/ana | | forbidden | user `ana`
 bob | DELETE /v1/queues/retries | | not-owner | queue `retries`
+ana | PATCH /v1/queues/orders | {"lease_seconds": 99999} | validation-failed | not 99999
+ana | POST /v1/queues/orders/leases | {"lease_seconds": 99999} | validation-failed | not 99999
+ana | POST /v1/queues/orders/moves | {"to": "orders"} | validation-failed | `orders` is the source queue
+ana | POST /v1/sessions | {"username": "ana", "password": 123456789} | validation-failed | password: must be a string
 ana | PATCH /v1/queues/orders | {"dead_letter_queue": "retries"} | validation-failed | leads back to `orders`
 ana | PATCH /v1/queues/orders | {"dead_letter_queue": "missing"} | validation-failed | queue `missing`
 "#;
@@ -68,6 +72,14 @@ async fn error_details_name_the_object() {
         let (_, problem) = send(&server, &row).await;
         assert_eq!(problem["code"], row[3], "{row:?}: {problem}");
         assert!(problem["detail"].as_str().unwrap().contains(row[4]), "{row:?}: {problem}");
+    }
+    let login = serde_json::json!({ "username": "ana", "password": PASSWORD });
+    let session = server.call("POST", "/v1/sessions", &Auth::Anonymous, Some(&login)).await.body;
+    let token = session["token"].as_str().unwrap();
+    for request in [format!("GET /v1/queues/{token}"), format!("GET /v1/queues?{token}=1")] {
+        let (_, problem) = send(&server, &["ana", &request, ""]).await;
+        let text = problem.to_string();
+        assert!(text.contains("tts_[redacted]") && !text.contains(token), "{text}");
     }
     // A wrong password and an unknown user must be indistinguishable.
     for name in ["ana", "missing"] {
