@@ -11,7 +11,7 @@ use poem_openapi::Object;
 use poem_openapi::error as openapi;
 use serde::Serialize;
 use tertulia_base::limits;
-use tertulia_broker::Quota;
+use tertulia_broker::{Quota, redact_tokens};
 
 use tertulia_broker::error::{BrokerError, FieldViolation, Outcome};
 
@@ -151,7 +151,7 @@ impl Problem {
     #[must_use]
     pub fn to_response(&self) -> Response {
         let json = serde_json::to_string(self).expect("a problem always serializes");
-        let body = super::problem_names::redact_tokens(&json);
+        let body = redact_tokens(&json);
         let status = u16::try_from(self.status).ok().and_then(|s| StatusCode::from_u16(s).ok());
         let status = status.unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
         let mut response = Response::builder().status(status).content_type(CONTENT_TYPE).body(body);
@@ -219,7 +219,8 @@ impl poem_openapi::ApiResponse for Problem {
 
 impl From<BrokerError> for Problem {
     fn from(error: BrokerError) -> Self {
-        let problem = Self::new(error_code(&error), error.to_string());
+        // WebSocket frames do not pass through `to_response`, so redact here too.
+        let problem = Self::new(error_code(&error), redact_tokens(&error.to_string()));
         match error {
             BrokerError::Invalid(violations) => Self::from_violations(violations),
             BrokerError::ConfigConflict(differences) => {
@@ -258,7 +259,7 @@ fn error_code(error: &BrokerError) -> Code {
         BrokerError::RegistrationClosed | BrokerError::SetupTokenRejected => {
             codes::REGISTRATION_CLOSED
         }
-        BrokerError::UserNotFound => codes::USER_NOT_FOUND,
+        BrokerError::UserNotFound | BrokerError::NewOwnerNotFound { .. } => codes::USER_NOT_FOUND,
         BrokerError::SessionNotFound => codes::SESSION_NOT_FOUND,
         BrokerError::ApiKeyNotFound => codes::API_KEY_NOT_FOUND,
         BrokerError::QueueNotFound => codes::QUEUE_NOT_FOUND,
@@ -280,8 +281,8 @@ fn error_code(error: &BrokerError) -> Code {
         BrokerError::InvalidReceipt => codes::INVALID_RECEIPT,
         BrokerError::DeliversToQueue => codes::DELIVERS_TO_QUEUE,
         BrokerError::Unroutable => codes::UNROUTABLE,
-        BrokerError::IdempotencyMismatch => codes::IDEMPOTENCY_MISMATCH,
-        BrokerError::InFlightLimit => codes::IN_FLIGHT_LIMIT,
+        BrokerError::IdempotencyMismatch { .. } => codes::IDEMPOTENCY_MISMATCH,
+        BrokerError::InFlightLimit { .. } => codes::IN_FLIGHT_LIMIT,
         BrokerError::NotEnoughReplicas { .. } => codes::NOT_ENOUGH_REPLICAS,
         BrokerError::Overloaded { .. } => codes::OVERLOADED,
         BrokerError::Internal => codes::INTERNAL,

@@ -12,6 +12,7 @@ fn errors_with_codes() -> Vec<(BrokerError, &'static str)> {
         (BrokerError::NotOwner { kind: "queue" }, "not-owner"),
         (BrokerError::RegistrationClosed, "registration-closed"),
         (BrokerError::UserNotFound, "user-not-found"),
+        (BrokerError::NewOwnerNotFound { name: "x".into() }, "user-not-found"),
         (BrokerError::SessionNotFound, "session-not-found"),
         (BrokerError::ApiKeyNotFound, "api-key-not-found"),
         (BrokerError::QueueNotFound, "queue-not-found"),
@@ -26,11 +27,11 @@ fn errors_with_codes() -> Vec<(BrokerError, &'static str)> {
         (BrokerError::WouldLoseData(AtRisk::default()), "would-lose-data"),
         (BrokerError::PreconditionFailed, "precondition-failed"),
         (BrokerError::Invalid(vec![violation]), "validation-failed"),
-        (BrokerError::TooLarge { limit: 7 }, "too-large"),
-        (BrokerError::IdempotencyMismatch, "idempotency-mismatch"),
+        (BrokerError::TooLarge { size: 8, limit: 7 }, "too-large"),
+        (BrokerError::IdempotencyMismatch { key: None }, "idempotency-mismatch"),
         (BrokerError::InvalidReceipt, "invalid-receipt"),
         (BrokerError::RateLimited { retry_after_seconds: 7 }, "rate-limited"),
-        (BrokerError::InFlightLimit, "in-flight-limit"),
+        (BrokerError::InFlightLimit { limit: 7 }, "in-flight-limit"),
         (BrokerError::QuotaExceeded { resource: "queues", limit: 2 }, "quota-exceeded"),
         (BrokerError::NotEnoughReplicas { outcome: Outcome::Unknown }, "not-enough-replicas"),
         (BrokerError::Overloaded { reason: "w" }, "overloaded"),
@@ -98,7 +99,7 @@ fn limits_name_the_resource_from_the_path() {
         quota("queues"),
         quota("grants per queue or topic"),
         quota("deduplication keys in this queue or topic"),
-        BrokerError::InFlightLimit,
+        BrokerError::InFlightLimit { limit: 7 },
     ] {
         let problem = Problem::from(error).with_path_names("/{queue}", "/orders");
         assert!(problem.detail.contains("queue `orders`"), "{problem}");

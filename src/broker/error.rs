@@ -54,6 +54,9 @@ pub enum BrokerError {
     SetupTokenRejected,
     #[error("user not found; check the username")]
     UserNotFound,
+    /// The user who should receive a deleted user's queues and topics does not exist.
+    #[error("the new owner `{name}` was not found; check the username")]
+    NewOwnerNotFound { name: String },
     /// The session does not exist or belongs to another user.
     #[error("session not found; list your sessions to check the id")]
     SessionNotFound,
@@ -129,11 +132,13 @@ pub enum BrokerError {
         Vec<FieldViolation>,
     ),
     #[error(
-        "the message's body, attributes and content type exceed {limit} bytes in total; send a \
-         smaller message or raise `max_message_bytes`"
+        "the message's body, attributes and content type total {size} bytes, which exceeds the \
+         limit of {limit} bytes; send a smaller message or raise `max_message_bytes`"
     )]
     TooLarge {
-        /// The maximum combined size of body, attributes and content type, in bytes.
+        /// The combined size of body, attributes and content type, in bytes.
+        size: usize,
+        /// The maximum size, in bytes.
         limit: i32,
     },
     #[error("the subscription delivers to a queue; receive from the queue named in `deliver_to`")]
@@ -144,9 +149,13 @@ pub enum BrokerError {
     )]
     Unroutable,
     #[error(
-        "the idempotency key was already used for a different message; use a new key, or resend the original message"
+        "the idempotency key{} was already used for a different message; use a new key, or resend the original message",
+        key.as_ref().map_or_else(String::new, |key| format!(" `{key}`"))
     )]
-    IdempotencyMismatch,
+    IdempotencyMismatch {
+        /// The message's `dedup_id` or the request's key, if the client supplied one.
+        key: Option<String>,
+    },
     #[error(
         "the receipt is not valid for this queue or subscription; use the receipt returned with the message"
     )]
@@ -155,9 +164,9 @@ pub enum BrokerError {
     #[error("too many attempts; retry in {retry_after_seconds} s")]
     RateLimited { retry_after_seconds: i32 },
     #[error(
-        "the limit on leased messages has been reached; ack or release some of them, or raise `max_in_flight`"
+        "the limit of {limit} leased messages has been reached; ack or release some of them, or raise `max_in_flight`"
     )]
-    InFlightLimit,
+    InFlightLimit { limit: i32 },
     /// A limit on the number or size of resources has been reached.
     #[error("the limit of {limit} {resource} has been reached; free up capacity and retry")]
     QuotaExceeded {

@@ -52,6 +52,7 @@ pub use tertulia_protocol::message::envelope::{
 };
 pub use tertulia_protocol::op::ReleaseOutcome;
 pub use tertulia_protocol::settings::{DeliveryChange, Difference, QueueChange, TopicChange};
+pub use tertulia_security::redact_tokens;
 
 use access::Access;
 use base64::Engine as _;

@@ -396,7 +396,9 @@ async fn match_counts_stay_aligned_after_rejected_message() {
     publish(vec![with_dedup_id("first")]).await;
     let results = publish(vec![with_dedup_id("another"), message("new", "sports")]).await;
     let mismatch = &results[0].result.status;
-    assert!(matches!(mismatch, SendStatus::Failed(BrokerError::IdempotencyMismatch)));
+    assert!(
+        matches!(mismatch, SendStatus::Failed(BrokerError::IdempotencyMismatch { key: Some(key) }) if key == "one")
+    );
     assert_eq!((results[0].matched, results[1].matched), (0, 1));
 }
 

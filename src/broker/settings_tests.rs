@@ -315,7 +315,7 @@ async fn max_in_flight_limits_concurrent_leases() {
     assert_eq!(texts(&received), ["a", "b"]);
     let request = ReceiveRequest { max_messages: 1, ..ReceiveRequest::default() };
     let error = try_receive(&broker, &ana, request).await.unwrap_err();
-    assert_eq!(error, BrokerError::InFlightLimit);
+    assert_eq!(error, BrokerError::InFlightLimit { limit: 2 });
     settle(&broker, &ana, &received[0], Action::Ack).await;
     assert_eq!(texts(&receive(&broker, &ana).await), ["c"]);
 }

@@ -14,6 +14,8 @@ const RANDOM_BYTES: usize = 32;
 const HASH_BYTES: usize = 16;
 /// The length of a token: its prefix plus 32 bytes in base64url.
 const TOKEN_CHARS: usize = PREFIX_CHARS + 43;
+/// How many characters after a prefix are redacted as a secret, even if the token is incomplete.
+const SECRET_CHARS_MIN: usize = 32;
 
 /// The type of a token. Each type has its own prefix, so that a leaked token can be recognized.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -25,6 +27,8 @@ pub enum TokenKind {
 }
 
 impl TokenKind {
+    const ALL: [Self; 2] = [Self::Session, Self::ApiKey];
+
     fn prefix(self) -> &'static str {
         match self {
             Self::Session => "tts_",
@@ -50,6 +54,26 @@ impl Token {
     }
 }
 
+/// Redacts the session tokens and API keys in `text`. Errors quote client input, in which a client
+/// may have passed a token by mistake.
+#[must_use]
+pub fn redact_tokens(text: &str) -> String {
+    let is_token_char = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
+    let mut redacted = String::with_capacity(text.len());
+    for part in text.split_inclusive(|c| !is_token_char(c)) {
+        let word = part.trim_end_matches(|c| !is_token_char(c));
+        let secret_at = TokenKind::ALL
+            .iter()
+            .filter_map(|it| Some(word.find(it.prefix())? + PREFIX_CHARS))
+            .min();
+        match secret_at.filter(|at| word.len() - at >= SECRET_CHARS_MIN) {
+            Some(at) => redacted.extend([&word[..at], "[redacted]", &part[word.len()..]]),
+            None => redacted.push_str(part),
+        }
+    }
+    redacted
+}
+
 impl Keys {
     /// Generates a token and returns it with the keyed hash under which it is stored.
     #[must_use]
@@ -68,9 +92,7 @@ impl Keys {
     /// that the token exists.
     #[must_use]
     pub fn token_hash(&self, text: &str) -> Option<(TokenKind, [u8; HASH_BYTES])> {
-        let kind = [TokenKind::Session, TokenKind::ApiKey]
-            .into_iter()
-            .find(|kind| text.starts_with(kind.prefix()))?;
+        let kind = TokenKind::ALL.into_iter().find(|kind| text.starts_with(kind.prefix()))?;
         if text.len() != TOKEN_CHARS {
             return None;
         }

@@ -44,14 +44,18 @@ pub(super) async fn execute(
             let key = frame.idempotency_key.as_deref();
             let result =
                 broker.messages.send(caller, &frame.queue, messages, Durability::Quorum, key).await;
-            send_response(result.map_err(to_frame_problem)?).map(FrameResult::Sent)
+            send_response(result.map_err(to_frame_problem)?, ("queue", &frame.queue))
+                .map(FrameResult::Sent)
+                .map_err(|problem| problem.with_name("queue", &frame.queue))
         }
         Op::Publish(frame) => {
             let messages = frame.messages.into_iter().map(Into::into).collect();
             let (durability, key) = (Durability::Quorum, frame.idempotency_key.as_deref());
             let publish =
                 broker.messages.publish(caller, &frame.topic, messages, durability, false, key);
-            publish_response(publish.await.map_err(to_frame_problem)?).map(FrameResult::Published)
+            publish_response(publish.await.map_err(to_frame_problem)?, &frame.topic)
+                .map(FrameResult::Published)
+                .map_err(|problem| problem.with_name("topic", &frame.topic))
         }
         Op::Ack(frame) => settle(Settlement::new(frame.receipt, Action::Ack))
             .await

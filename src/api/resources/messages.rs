@@ -11,6 +11,7 @@ use crate::dto::messages::{
 use crate::httpd::in_flight::SlotHandle;
 use crate::params::{Cursor, IdempotencyKey, Limit, Path, Query, QueueSegment};
 use crate::problem::{FieldError, Problem};
+use crate::problem_names::name_objects;
 use crate::trace::with_traceparent;
 use poem_openapi::OpenApi;
 use std::time::Duration;
@@ -42,17 +43,10 @@ impl MessageRoutes {
         let durability = durability.0.unwrap_or(Durability::Quorum).into();
         let messages = with_traceparent(body.0.messages, auth.traceparent.as_ref());
         let (broker, caller) = (&auth.app.broker, &auth.caller);
-        send_response(
-            Box::pin(broker.messages.send(
-                caller,
-                &queue.0.0,
-                messages,
-                durability,
-                key.0.as_deref(),
-            ))
-            .await?,
-        )
-        .map(JsonResponse::created)
+        let (queue, key) = (queue.0.0.as_str(), key.0.as_deref());
+        let results =
+            Box::pin(broker.messages.send(caller, queue, messages, durability, key)).await?;
+        send_response(results, ("queue", queue)).map(JsonResponse::created)
     }
 
     /// Browse messages
@@ -131,14 +125,22 @@ pub(super) async fn receive_from(
 }
 
 /// Builds the response to a batch send, with one result per message. If no message was stored,
-/// returns a problem that lists every failure instead.
-pub(crate) fn send_response(results: Vec<broker::SendResult>) -> Result<SendResponse, Problem> {
+/// returns a problem that lists every failure instead. `target` is the kind and name of the queue
+/// or topic.
+pub(crate) fn send_response(
+    results: Vec<broker::SendResult>,
+    target: (&str, &str),
+) -> Result<SendResponse, Problem> {
     let outcomes = results.into_iter().enumerate();
     let outcomes: Vec<_> = outcomes.map(|(i, result)| SendResult::new(i, result.status)).collect();
     let failed_count = outcomes.iter().filter(|(_, problem)| problem.is_some()).count();
     if failed_count < outcomes.len() || outcomes.is_empty() {
         let failed_count = i32::try_from(failed_count).unwrap_or(i32::MAX);
-        let results = outcomes.into_iter().map(|(result, _)| result).collect();
+        let with_names = |(result, problem): (SendResult, Option<Problem>)| SendResult {
+            detail: problem.map(|problem| name_objects(&problem.detail, &[target])),
+            ..result
+        };
+        let results = outcomes.into_iter().map(with_names).collect();
         return Ok(SendResponse { results, failed_count });
     }
     let problems: Vec<Problem> = outcomes.into_iter().filter_map(|(_, problem)| problem).collect();
@@ -167,6 +169,8 @@ mod tests {
     use tertulia_broker::SendStatus;
     use tertulia_broker::error::BrokerError;
 
+    const QUEUE: (&str, &str) = ("queue", "orders");
+
     fn result(status: SendStatus) -> broker::SendResult {
         broker::SendResult { status }
     }
@@ -179,7 +183,7 @@ mod tests {
     fn batch_with_one_stored_message_succeeds() {
         let stored =
             result(SendStatus::Stored { id: "a".into(), replicas: 1, is_duplicate: false });
-        let response = send_response(vec![failed(), stored]).unwrap();
+        let response = send_response(vec![failed(), stored], QUEUE).unwrap();
         assert_eq!(response.failed_count, 1);
         assert_eq!(response.results[0].code.as_deref(), Some("draining"));
         assert_eq!((response.results[1].index, response.results[1].status.as_str()), (1, "stored"));
@@ -187,14 +191,15 @@ mod tests {
 
     #[test]
     fn batch_with_no_stored_message_fails() {
-        let problem = send_response(vec![failed(), failed()]).unwrap_err();
+        let problem = send_response(vec![failed(), failed()], QUEUE).unwrap_err();
         assert_eq!((problem.status, problem.code.as_str()), (409, "draining"));
         assert_eq!(problem.errors.unwrap()[1].field, "messages[1]");
-        let mismatch = || result(SendStatus::Failed(BrokerError::IdempotencyMismatch));
-        let problem = send_response(vec![mismatch(), mismatch()]).unwrap_err();
+        let mismatch =
+            || result(SendStatus::Failed(BrokerError::IdempotencyMismatch { key: None }));
+        let problem = send_response(vec![mismatch(), mismatch()], QUEUE).unwrap_err();
         assert_eq!((problem.status, problem.code.as_str()), (422, "idempotency-mismatch"));
         let unknown = result(SendStatus::Unknown("late".into()));
-        let problem = send_response(vec![failed(), unknown]).unwrap_err();
+        let problem = send_response(vec![failed(), unknown], QUEUE).unwrap_err();
         assert_eq!((problem.status, problem.outcome.as_deref()), (503, Some("unknown")));
     }
 }

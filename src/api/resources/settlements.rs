@@ -10,6 +10,7 @@ use crate::dto::settlements::{
 };
 use crate::params::{Path, QueueSegment, ReceiptSegment};
 use crate::problem::Problem;
+use crate::problem_names::name_objects;
 use poem_openapi::OpenApi;
 use tertulia_broker::{
     Action, Broker, BrokerError, Caller, ExtendedLease, FieldViolation, Settlement, Source,
@@ -132,7 +133,15 @@ pub(super) async fn settle_all(
         return Err(batch_problem(problems, |i| format!("{}[{}]", locations[i].0, locations[i].1)));
     }
     let failed = outcomes.iter().filter(|(_, problem)| problem.is_some()).count();
-    let results = outcomes.into_iter().map(|(result, _)| result).collect();
+    let objects: &[(&str, &str)] = match source {
+        Source::Queue(name) => &[("queue", name)],
+        Source::Subscription { topic, name } => &[("topic", topic), ("subscription", name)],
+    };
+    let with_names = |(result, problem): (SettlementResult, Option<Problem>)| SettlementResult {
+        detail: problem.map(|problem| name_objects(&problem.detail, objects)),
+        ..result
+    };
+    let results = outcomes.into_iter().map(with_names).collect();
     let failed_count = i32::try_from(failed).unwrap_or(i32::MAX);
     Ok(JsonResponse::ok(SettlementResponse { results, failed_count }))
 }

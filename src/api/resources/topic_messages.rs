@@ -28,10 +28,13 @@ use tertulia_broker::{Action, PublishResult, Settlement, Source};
 pub struct TopicMessageRoutes;
 
 /// Builds the response to a publish, by the same rules as for a batch send.
-pub(crate) fn publish_response(outcomes: Vec<PublishResult>) -> Result<PublishResponse, Problem> {
+pub(crate) fn publish_response(
+    outcomes: Vec<PublishResult>,
+    topic: &str,
+) -> Result<PublishResponse, Problem> {
     let matched = outcomes.iter().map(|outcome| outcome.matched).collect();
     let results = outcomes.into_iter().map(|outcome| outcome.result).collect();
-    Ok(PublishResponse::new(send_response(results)?, matched))
+    Ok(PublishResponse::new(send_response(results, ("topic", topic))?, matched))
 }
 
 fn source<'a>(topic: &'a Path<TopicSegment>, name: &'a Path<SubscriptionSegment>) -> Source<'a> {
@@ -72,7 +75,7 @@ impl TopicMessageRoutes {
             key,
         ))
         .await?;
-        publish_response(results).map(JsonResponse::created)
+        publish_response(results, &topic.0.0).map(JsonResponse::created)
     }
 
     /// Browse a subscription's messages

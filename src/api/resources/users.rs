@@ -2,7 +2,6 @@
 
 use crate::auth::{Auth, OptionalAuth};
 use crate::body::{EmptyResponse, JsonBody, JsonResponse};
-use crate::codes;
 use crate::dto::scalars::Secret;
 use crate::dto::users::{OwnedResources, Registration, UserPage, UserPatch, UserView};
 use crate::params::{Cursor, IfMatch, Limit, NewOwner, Path, Prefix, Query, UserSegment};
@@ -10,7 +9,6 @@ use crate::problem::Problem;
 use poem_openapi::OpenApi;
 use tertulia_base::names::UserName;
 use tertulia_broker as broker;
-use tertulia_broker::error::BrokerError;
 use tertulia_protocol::record::{Quotas, User};
 
 /// Handlers for `/users`.
@@ -117,15 +115,7 @@ impl UserRoutes {
             parse_ownership_policy(owned.0.unwrap_or(OwnedResources::Fail), new_owner.text())?;
         let broker = &auth.app.broker;
         let name = &username.0.0;
-        let result = broker.objects.delete_user(&auth.caller, name, owned, if_match.etag()).await;
-        result.map_err(|error| match (error, new_owner.text()) {
-            // The error does not say which of the two users is missing.
-            (BrokerError::UserNotFound, Some(new_owner)) => Problem::new(
-                codes::USER_NOT_FOUND,
-                format!("this user or the new owner `{new_owner}` was not found; check both names"),
-            ),
-            (error, _) => Problem::from(error),
-        })?;
+        broker.objects.delete_user(&auth.caller, name, owned, if_match.etag()).await?;
         Ok(EmptyResponse::no_content())
     }
 }

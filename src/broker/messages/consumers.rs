@@ -467,7 +467,7 @@ impl Handle {
 fn is_transient(error: &BrokerError) -> bool {
     matches!(
         error,
-        BrokerError::InFlightLimit
+        BrokerError::InFlightLimit { .. }
             | BrokerError::Overloaded { .. }
             | BrokerError::NotEnoughReplicas { .. }
     )

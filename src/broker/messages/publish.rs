@@ -1,7 +1,7 @@
 //! Publishes messages to topics.
 
 use super::Messaging;
-use super::send::{Durability, OutgoingMessage, SendResult, SendStatus, SendTarget};
+use super::send::{Durability, OutgoingMessage, SendResult, SendStatus, SendTarget, Validation};
 use crate::{Address, BrokerError, BrokerResult, Caller};
 use tertulia_base::names::TopicName;
 use tertulia_protocol::record::{Permission, Record, Topic};
@@ -44,7 +44,7 @@ impl Messaging {
             purges: 0,
         };
         let stream = self.objects.stream_ref(&record, value)?;
-        let (accepted, errors) = self.prepare_batch(caller, &target, messages, key)?;
+        let (accepted, validations) = self.prepare_batch(caller, &target, messages, key)?;
         self.charge_owner(value.owner, &accepted).await?;
         let outcomes = if accepted.is_empty() {
             Vec::new()
@@ -56,11 +56,14 @@ impl Messaging {
         self.forward_published_messages(&record, value, &outcomes).await;
         // Messages that failed validation have no entry in `outcomes`.
         let mut match_counts = outcomes.iter().map(match_count);
-        let matched: Vec<i32> = errors
+        let matched: Vec<i32> = validations
             .iter()
-            .map(|error| if error.is_none() { match_counts.next().unwrap_or(0) } else { 0 })
+            .map(|validation| match validation {
+                Validation::Accepted { .. } => match_counts.next().unwrap_or(0),
+                Validation::Rejected(_) => 0,
+            })
             .collect();
-        let mut results = self.build_send_results(&target, outcomes, errors).await;
+        let mut results = self.build_send_results(&target, outcomes, validations, key).await;
         // The replicas store nothing for an unmatched message, not even its deduplication key.
         for (result, _) in results.iter_mut().zip(&matched).filter(|(_, count)| **count == 0) {
             if require_route && matches!(result.status, SendStatus::Stored { .. }) {

@@ -61,7 +61,7 @@ impl Messaging {
                 reason: "a node that stores this queue or topic has too many pending writes; \
                       retry later",
             },
-            op::ReplicaError::ContentConflict => BrokerError::IdempotencyMismatch,
+            op::ReplicaError::ContentConflict => BrokerError::IdempotencyMismatch { key: None },
             op::ReplicaError::Full => {
                 let limit = usize::try_from(self.bytes_max(address)).unwrap_or(0);
                 BrokerError::QuotaExceeded {

@@ -106,6 +106,12 @@ impl SendTarget {
     }
 }
 
+/// The result of validating one message of a batch.
+pub(crate) enum Validation {
+    Accepted { dedup_id: Option<String> },
+    Rejected(BrokerError),
+}
+
 impl Messaging {
     /// Sends messages to a queue and returns one result per message, in order. With an idempotency
     /// `key`, each message is deduplicated by caller, key and batch index for the duration of the
@@ -129,7 +135,7 @@ impl Messaging {
         let value = record.queue().ok_or(BrokerError::QueueNotFound)?;
         let target = SendTarget::for_queue(parse_queue_name(queue)?, record.generation, value);
         let stream = self.objects.stream_ref(&record, value)?;
-        let (accepted, errors) = self.prepare_batch(caller, &target, messages, key)?;
+        let (accepted, validations) = self.prepare_batch(caller, &target, messages, key)?;
         self.charge_owner(value.owner, &accepted).await?;
         let outcomes = if accepted.is_empty() {
             Vec::new()
@@ -138,22 +144,21 @@ impl Messaging {
             let wait_for_all = durability == Durability::All;
             self.operations.store(&stream, &sender, accepted, wait_for_all).await
         };
-        let results = self.build_send_results(&target, outcomes, errors).await;
+        let results = self.build_send_results(&target, outcomes, validations, key).await;
         let count =
             results.iter().filter(|r| matches!(r.status, SendStatus::Stored { .. })).count();
         metrics::counter!("tertulia_messages_sent_total").increment(count as u64);
         Ok(results)
     }
 
-    /// Validates a batch. Returns the accepted messages, and an optional error for each input
-    /// message.
+    /// Validates a batch. Returns the accepted messages, and the result for each input message.
     pub(crate) fn prepare_batch(
         &self,
         caller: &Caller,
         target: &SendTarget,
         messages: Vec<OutgoingMessage>,
         key: Option<&str>,
-    ) -> BrokerResult<(Vec<NewMessage>, Vec<Option<BrokerError>>)> {
+    ) -> BrokerResult<(Vec<NewMessage>, Vec<Validation>)> {
         check_batch(messages.len())?;
         if target.config.dedup_window_seconds == 0 {
             reject_dedup_keys(&messages, key)?;
@@ -162,17 +167,19 @@ impl Messaging {
         check_unique_dedup_ids(&messages)?;
         let limit = target.config.max_message_bytes;
         let max = usize::try_from(limit).unwrap_or(0);
-        let (mut accepted, mut errors) = (Vec::new(), Vec::new());
+        let (mut accepted, mut validations) = (Vec::new(), Vec::new());
         for (index, message) in (0u32..).zip(messages) {
+            let dedup_id = message.dedup_id.clone();
             let new_message = self.to_new_message(caller, target, message, key, index);
-            if new_message.content.size() > max {
-                errors.push(Some(BrokerError::TooLarge { limit }));
+            let size = new_message.content.size();
+            if size > max {
+                validations.push(Validation::Rejected(BrokerError::TooLarge { size, limit }));
             } else {
-                errors.push(None);
+                validations.push(Validation::Accepted { dedup_id });
                 accepted.push(new_message);
             }
         }
-        Ok((accepted, errors))
+        Ok((accepted, validations))
     }
 
     fn to_new_message(
@@ -218,21 +225,26 @@ impl Messaging {
         &self,
         target: &SendTarget,
         outcomes: Vec<StoreOutcome>,
-        errors: Vec<Option<BrokerError>>,
+        validations: Vec<Validation>,
+        key: Option<&str>,
     ) -> Vec<SendResult> {
         let is_sealed =
             |it: &StoreOutcome| matches!(it, StoreOutcome::NotStored(op::ReplicaError::Sealed));
         let translate =
             self.error_translator(&target.address, outcomes.iter().any(is_sealed)).await;
         let mut outcomes = outcomes.into_iter();
-        let to_status = |rejection: Option<BrokerError>| match rejection {
-            Some(error) => SendStatus::Failed(error),
-            None => match outcomes.next() {
+        let to_status = |validation: Validation| match validation {
+            Validation::Rejected(error) => SendStatus::Failed(error),
+            Validation::Accepted { dedup_id } => match outcomes.next() {
                 Some(StoreOutcome::Done { id, copies, is_duplicate, .. }) => SendStatus::Stored {
                     id: id.to_text(target.generation),
                     replicas: i32::try_from(copies).unwrap_or(i32::MAX),
                     is_duplicate,
                 },
+                Some(StoreOutcome::NotStored(op::ReplicaError::ContentConflict)) => {
+                    let key = dedup_id.or_else(|| key.map(str::to_owned));
+                    SendStatus::Failed(BrokerError::IdempotencyMismatch { key })
+                }
                 Some(StoreOutcome::NotStored(error)) => SendStatus::Failed(translate(error)),
                 Some(StoreOutcome::Unknown) | None => {
                     SendStatus::Unknown(UNKNOWN_OUTCOME_MESSAGE.to_owned())
@@ -240,7 +252,7 @@ impl Messaging {
             },
         };
         let results: Vec<SendResult> =
-            errors.into_iter().map(to_status).map(|status| SendResult { status }).collect();
+            validations.into_iter().map(to_status).map(|status| SendResult { status }).collect();
         let has_status =
             |predicate: fn(&SendStatus) -> bool| results.iter().any(|r| predicate(&r.status));
         let outcome = if has_status(|status| matches!(status, SendStatus::Stored { .. })) {

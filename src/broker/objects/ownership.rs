@@ -35,7 +35,7 @@ impl Objects {
     /// # Errors
     /// `LastAdmin`, `Forbidden` (also when a non-administrator requests a transfer),
     /// `UserNotFound`, `UserOwnsResources`, `Invalid`, `QuotaExceeded` (for the new owner),
-    /// `PreconditionFailed`, `Overloaded`, `NotEnoughReplicas`.
+    /// `NewOwnerNotFound`, `PreconditionFailed`, `Overloaded`, `NotEnoughReplicas`.
     pub async fn delete_user(
         &self,
         caller: &Caller,
@@ -180,8 +180,9 @@ impl Objects {
     /// Returns the id of the user who takes over the objects of `from`, checking that the user
     /// exists and stays within the limits.
     async fn resolve_new_owner(&self, from: UserId, to: &UserName) -> BrokerResult<UserId> {
-        let record = self.records.find(&user_key(to), BrokerError::UserNotFound).await?;
-        let new_owner = record.user().ok_or(BrokerError::UserNotFound)?.id;
+        let not_found = || BrokerError::NewOwnerNotFound { name: to.to_string() };
+        let record = self.records.find(&user_key(to), not_found()).await?;
+        let new_owner = record.user().ok_or_else(not_found)?.id;
         if new_owner == from {
             let message = "the new owner is the user being deleted; choose a different user";
             return Err(BrokerError::invalid("query.new_owner", "invalid", message));
@@ -228,7 +229,7 @@ impl Objects {
             self.records.confirm(&user_key(new_owner_name)).await?;
             if self.catalog.user_by_id(new_owner).is_none() {
                 self.transfer::<T>(&key, new_owner, from).await?;
-                return Err(BrokerError::UserNotFound);
+                return Err(BrokerError::NewOwnerNotFound { name: new_owner_name.to_string() });
             }
         }
         Ok(())

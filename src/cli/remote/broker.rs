@@ -16,6 +16,7 @@ use tertulia_client::{
     Authorization, Call, Client, ConnectError, Connection, Endpoint, FieldError, Problem,
     REQUEST_TIMEOUT, Response, TransportError, retry_delay,
 };
+use tertulia_security::redact_tokens;
 
 /// The maximum number of passes over all endpoints while requests fail with retryable errors.
 const ROUNDS_MAX: u32 = 3;
@@ -157,7 +158,15 @@ fn fmt_rejected(f: &mut fmt::Formatter<'_>, response: &Response) -> fmt::Result 
             response.status
         );
     }
-    write!(f, "{}", problem.detail)?;
+    match problem.detail.split_once("; ") {
+        // The broker's remedy refers to query parameters instead of flags.
+        Some((cause, _)) if problem.code == "user-owns-resources" => write!(
+            f,
+            "{cause}; delete them first, or pass `--owned delete` or \
+             `--owned transfer --new-owner USER`"
+        )?,
+        _ => write!(f, "{}", problem.detail)?,
+    }
     // The detail often repeats a single field error.
     let is_in_detail =
         |field_error: &&FieldError<'_>| problem.detail.ends_with(&*field_error.message);
@@ -338,6 +347,14 @@ impl RemoteBroker {
 async fn not_found_hint(broker: &mut RemoteBroker, code: &str, path: &str) -> Option<String> {
     let kind = code.strip_suffix("-not-found").filter(|kind| matches!(*kind, "queue" | "topic"))?;
     let name = path.strip_prefix(&format!("/v1/{kind}s/"))?.split(['/', '?']).next()?;
+    // Never repeat a token that was passed as a name.
+    if redact_tokens(name) != name {
+        return None;
+    }
+    let other_kind = if kind == "queue" { "topic" } else { "queue" };
+    if list_names(broker, &format!("{other_kind}s"), name).await.iter().any(|it| it == name) {
+        return Some(format!("{name} is a {other_kind}, not a {kind}; see `tertulia --help`"));
+    }
     let names = list_names(broker, &format!("{kind}s"), "").await;
     let distances = names.iter().map(|other| (strsim::osa_distance(name, other), other));
     Some(match distances.min().filter(|(distance, _)| *distance <= TYPO_DISTANCE_MAX) {

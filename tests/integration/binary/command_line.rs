@@ -124,6 +124,29 @@ impl Shell {
 }
 
 #[tokio::test]
+async fn errors_name_the_object_and_the_remedy() {
+    let shell = Shell::start().await;
+    shell.register_and_log_in();
+    for args in [["user", "create", "bob"].as_slice(), &["login", "bob"]] {
+        let result = shell.run(shell.command(args).env("TERTULIA_PASSWORD", PASSWORD), b"");
+        assert_eq!(result.code, Some(0), "{args:?}: {result:?}");
+    }
+    shell.run_ok("queue create orders");
+    shell.run_ok("topic create news");
+    for (line, expected) in [
+        ("ack orders bad", "queue `orders`: the receipt is not valid"),
+        ("queue show news", "news is a topic, not a queue"),
+        ("user delete bob", "`--owned delete`"),
+    ] {
+        let error = shell.run_failing(1, line);
+        assert!(error.contains(expected), "{line}: {error}");
+    }
+    let token = format!("tts_{}", "a".repeat(43));
+    let error = shell.run_failing(1, &format!("queue show {token}"));
+    assert!(error.contains("tts_[redacted]") && !error.contains(&token), "{error}");
+}
+
+#[tokio::test]
 async fn getting_started_workflow() {
     let alice = Shell::start().await;
     let url = alice.broker.url();

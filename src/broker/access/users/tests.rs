@@ -413,7 +413,10 @@ async fn deleting_user_applies_ownership_policy_to_its_queues() {
         Err(BrokerError::UserOwnsResources { count: 2 })
     );
     let transfer_to = |name: &str| OwnershipPolicy::Transfer(UserName::parse(name).unwrap());
-    assert_eq!(delete(transfer_to("unknown")).await, Err(BrokerError::UserNotFound));
+    assert_eq!(
+        delete(transfer_to("unknown")).await,
+        Err(BrokerError::NewOwnerNotFound { name: "unknown".into() })
+    );
     assert_eq!(invalid_field(&delete(transfer_to("ana")).await.unwrap_err()), "query.new_owner");
     delete(transfer_to("root")).await.unwrap();
     let names: Vec<_> =

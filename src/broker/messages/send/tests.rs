@@ -38,7 +38,7 @@ async fn retry_with_same_key_stores_only_missing_messages() {
     assert!(expect_stored(&retry[0]).1 && !expect_stored(&retry[1]).1);
     let mismatch = send(&broker, &ana, vec![message("c")], Some("k")).await.unwrap();
     assert!(
-        matches!(&mismatch[0], SendStatus::Failed(BrokerError::IdempotencyMismatch)),
+        matches!(&mismatch[0], SendStatus::Failed(BrokerError::IdempotencyMismatch { key: Some(key) }) if key == "k"),
         "{mismatch:?}"
     );
     let request = ReceiveRequest { max_messages: 10, ..ReceiveRequest::default() };

@@ -58,7 +58,7 @@ async fn transfer_to_deleted_user_is_rolled_back() {
     broker.objects.put_queue(&root, "q", QueueChange::default()).await.unwrap();
     broker.objects.delete_user(&root, "eva", OwnershipPolicy::Fail, None).await.unwrap();
     let result = broker.objects.transfer_all::<Queue>(root.user, eva.user, &eva.name).await;
-    assert_eq!(result, Err(BrokerError::UserNotFound));
+    assert_eq!(result, Err(BrokerError::NewOwnerNotFound { name: "eva".into() }));
     assert_eq!(queue_record(&broker, "q").queue().unwrap().owner, root.user);
 }
 
