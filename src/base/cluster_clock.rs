@@ -6,6 +6,7 @@
 use super::clock::Clock;
 use super::ids::NodeId;
 use super::rules::{Rule, rule_on};
+use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -20,6 +21,21 @@ const VALID_WALL_MS_MIN: u64 = 1_767_225_600_000;
 /// cluster time. Members read each other's clocks every second, so this leaves time for fresh
 /// readings.
 const STEP_DELAY_MS: u64 = 3_000;
+
+/// A relayed vote replaces the known one only if it is at least this much newer, in ms. Members
+/// read each other's clocks every second, so votes of reachable members are never replaced.
+const RELAY_LEAD_MS: i64 = 2_000;
+
+/// A member's vote, as one member reports it to another.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClockReport {
+    /// The member that cast the vote.
+    pub member: NodeId,
+    /// The estimated current value of the vote, in ms since the Unix epoch.
+    pub wall_ms: u64,
+    /// The time since the member itself reported the vote, in ms.
+    pub age_ms: u64,
+}
 
 /// A [`Clock`] that replaces the local wall time with the cluster's.
 ///
@@ -36,8 +52,8 @@ pub struct ClusterClock {
 #[derive(Default)]
 struct State {
     /// The vote of each other member that has reported one, including abstentions.
-    peers: BTreeMap<NodeId, i64>,
-    /// The values of `peers`, in ascending order.
+    peers: BTreeMap<NodeId, PeerVote>,
+    /// The offsets of `peers`, in ascending order.
     sorted: Vec<i64>,
     /// Whether the other members leave the local clock out of their median.
     is_observer: bool,
@@ -47,6 +63,12 @@ struct State {
     stepped_at_ms: Option<u64>,
     /// See [`ClusterClock::set_lower_bound`].
     lower_bound: Option<i64>,
+}
+
+struct PeerVote {
+    offset: i64,
+    /// The earliest boottime at which the member may have reported the vote.
+    reported_at_ms: i64,
 }
 
 impl State {
@@ -132,29 +154,37 @@ impl ClusterClock {
     /// The estimate of the member's clock moves only as far as needed to agree with the reading,
     /// because a slow response is imprecise.
     pub fn observe(&self, member: NodeId, wall_ms: u64, read_at: &RangeInclusive<u64>) {
-        let (earliest, latest) = offset_bounds(wall_ms, read_at);
-        self.update(|state| {
-            let offset = state.peers.entry(member).or_insert(earliest.midpoint(latest));
-            *offset = (*offset).clamp(earliest, latest);
-        });
+        self.record(member, offset_bounds(wall_ms, read_at), read_at.start().cast_signed());
     }
 
-    /// Records a member's vote as relayed by another member. The value is used until the member
-    /// responds itself. Otherwise this node would take the median of fewer clocks than the others.
-    pub fn observe_indirect(&self, member: NodeId, wall_ms: u64, read_at: &RangeInclusive<u64>) {
-        if !self.state().peers.contains_key(&member) {
-            self.observe(member, wall_ms, read_at);
+    /// Records a vote that another member relayed, if it is newer than the known one. Otherwise a
+    /// node that cannot reach a member would take the median of other votes than the rest.
+    pub fn observe_indirect(&self, report: &ClockReport, read_at: &RangeInclusive<u64>) {
+        let reported_at_ms = diff_ms(*read_at.start(), report.age_ms);
+        let is_outdated = |known: &PeerVote| known.reported_at_ms + RELAY_LEAD_MS <= reported_at_ms;
+        if self.state().peers.get(&report.member).is_none_or(is_outdated) {
+            self.record(report.member, offset_bounds(report.wall_ms, read_at), reported_at_ms);
         }
     }
 
-    /// Returns the estimated current vote, in ms, of each member that has reported one.
+    fn record(&self, member: NodeId, (earliest, latest): (i64, i64), reported_at_ms: i64) {
+        self.update(|state| {
+            let known = state.peers.get(&member).map(|vote| vote.offset);
+            let offset = known.unwrap_or(earliest.midpoint(latest)).clamp(earliest, latest);
+            state.peers.insert(member, PeerVote { offset, reported_at_ms });
+        });
+    }
+
+    /// Returns the vote of each other member that has reported one.
     #[must_use]
-    pub fn peer_times(&self) -> Vec<(NodeId, u64)> {
+    pub fn peer_reports(&self) -> Vec<ClockReport> {
         let boottime_ms = self.boottime_ms();
-        let to_time = |(member, offset): (&NodeId, &i64)| {
-            (*member, boottime_ms.saturating_add_signed(*offset))
+        let to_report = |(member, vote): (&NodeId, &PeerVote)| ClockReport {
+            member: *member,
+            wall_ms: boottime_ms.saturating_add_signed(vote.offset),
+            age_ms: boottime_ms.saturating_add_signed(-vote.reported_at_ms),
         };
-        self.state().peers.iter().map(to_time).collect()
+        self.state().peers.iter().map(to_report).collect()
     }
 
     /// Sets the other members, and forgets the clocks of all other nodes.
@@ -185,7 +215,7 @@ impl ClusterClock {
     fn update(&self, update: impl FnOnce(&mut State)) {
         let mut state = self.state();
         update(&mut state);
-        state.sorted = state.peers.values().copied().collect();
+        state.sorted = state.peers.values().map(|vote| vote.offset).collect();
         state.sorted.sort_unstable();
     }
 }
@@ -424,10 +454,28 @@ mod tests {
         let second = ClusterClock::new(ManualClock::new(behind));
         second.observe(NodeId(1), correct, &(1_000..=1_000));
         assert_eq!((first.wall_ms(), second.wall_ms()), (correct, behind));
-        for (member, wall_ms) in first.peer_times().into_iter().filter(|(member, _)| member.0 == 3)
-        {
-            second.observe_indirect(member, wall_ms, &(1_000..=1_000));
-        }
+        relay(&first, &second, NodeId(3));
         assert_eq!(second.wall_ms(), correct);
+    }
+
+    fn relay(from: &ClusterClock, to: &ClusterClock, member: NodeId) {
+        for report in from.peer_reports().iter().filter(|report| report.member == member) {
+            to.observe_indirect(report, &(to.boottime_ms()..=to.boottime_ms()));
+        }
+    }
+
+    /// The second node's clock is behind, and it cannot reach the third, which abstains at first.
+    #[test]
+    fn f24_relayed_vote_replaces_an_older_one() {
+        let locals = [ManualClock::new(NOW), ManualClock::new(NOW - DAY)];
+        let [first, second] = locals.clone().map(|local| ClusterClock::new(local));
+        second.observe(NodeId(1), NOW, &(1_000..=1_000));
+        second.observe(NodeId(3), 0, &(1_000..=1_000));
+        locals.iter().for_each(|local| local.advance(5_000));
+        first.observe(NodeId(3), NOW + 5_000, &(6_000..=6_000));
+        relay(&second, &first, NodeId(3));
+        assert_eq!(first.peer_reports()[0].wall_ms, NOW + 5_000, "an older vote is ignored");
+        relay(&first, &second, NodeId(3));
+        assert_eq!(second.wall_ms(), NOW + 5_000);
     }
 }

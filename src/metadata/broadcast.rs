@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tertulia_base::clock::Clock;
+use tertulia_base::cluster_clock::ClockReport;
 use tertulia_base::ids::NodeId;
 use tertulia_base::limits::{
     BROADCAST_TIMEOUT, CHANGES_POLL_INTERVAL, COMPARE_RECORDS_INTERVAL, DIGEST_MISMATCH_GRACE,
@@ -243,13 +244,13 @@ impl AcceptorClient {
     }
 
     /// Records the clock readings from a peer's response to a request sent at `sent_ms` (boottime).
-    fn record_clocks(&self, peer: NodeId, clocks: &[(NodeId, u64)], sent_ms: u64) {
+    fn record_clocks(&self, peer: NodeId, clocks: &[ClockReport], sent_ms: u64) {
         let clock = &self.deps.clock;
         let read_at = sent_ms..=clock.boottime_ms();
-        for (member, wall_ms) in clocks.iter().filter(|(member, _)| *member != self.deps.node) {
-            match *member == peer {
-                true => clock.observe(*member, *wall_ms, &read_at),
-                false => clock.observe_indirect(*member, *wall_ms, &read_at),
+        for report in clocks.iter().filter(|report| report.member != self.deps.node) {
+            match report.member == peer {
+                true => clock.observe(peer, report.wall_ms, &read_at),
+                false => clock.observe_indirect(report, &read_at),
             }
         }
         // A member may have left while the request was in flight.

@@ -5,6 +5,7 @@ use super::wire::{RecordEntry, Request, Response};
 use bytes::Bytes;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use tertulia_base::cluster_clock::ClockReport;
 use tertulia_base::limits::{CHANGES_BATCH_MAX, PULL_RECORDS_BYTES_MAX, PULL_RECORDS_MAX};
 use tertulia_net::rpc::Handler;
 use tertulia_protocol::layout::view::ViewId;
@@ -48,8 +49,9 @@ impl AcceptorClient {
             },
             Request::Changes { log_id, after } => {
                 let batch = self.changelog.read_after(log_id, after, CHANGES_BATCH_MAX);
-                let mut clocks = self.deps.clock.peer_times();
-                clocks.push((self.deps.node, self.deps.clock.vote_ms()));
+                let mut clocks = self.deps.clock.peer_reports();
+                let wall_ms = self.deps.clock.vote_ms();
+                clocks.push(ClockReport { member: self.deps.node, wall_ms, age_ms: 0 });
                 Response::Changes {
                     log_id: self.changelog.id,
                     next_position: batch.next_position,

@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
+use tertulia_base::cluster_clock::ClockReport;
 use tertulia_base::ids::NodeId;
 use tertulia_protocol::layout::view::ViewId;
 use tertulia_protocol::record::{Record, RecordKey};
@@ -76,13 +77,13 @@ pub(super) enum Response {
     /// The records, or later versions of them, are durable on the node.
     Learned,
     /// The changes up to `next_position`. If `changed` is `None`, the changelog does not go back
-    /// far enough and the caller must compare digests. `clocks` contains the wall times in ms of
-    /// the node and of the members that it cannot reach.
+    /// far enough and the caller must compare digests. `clocks` contains the votes on the cluster
+    /// time of the node and of the other members.
     Changes {
         log_id: u64,
         next_position: u64,
         changed: Option<Vec<KeyVersion>>,
-        clocks: Vec<(NodeId, u64)>,
+        clocks: Vec<ClockReport>,
     },
     /// One digest per bucket.
     Digests(Vec<u64>),
@@ -157,8 +158,8 @@ mod tests {
             log_id: 1,
             next_position: 2,
             changed: None,
-            clocks: vec![(NodeId(3), 4)],
+            clocks: vec![ClockReport { member: NodeId(3), wall_ms: 4, age_ms: 5 }],
         };
-        assert_eq!(response(&changes), [6, 1, 2, 0, 1, 3, 4]);
+        assert_eq!(response(&changes), [6, 1, 2, 0, 1, 3, 4, 5]);
     }
 }
