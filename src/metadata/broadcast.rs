@@ -177,6 +177,7 @@ impl AcceptorClient {
             let mode = if is_due { CompareMode::Always } else { CompareMode::IfNeeded };
             task.start_run();
             let result = self.sync_from(node, &mut cursor, mode).await;
+            self.uncontacted.send_if_modified(|nodes| nodes.remove(&node));
             task.finish_run(
                 0,
                 result.is_none().then(|| {

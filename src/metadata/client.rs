@@ -69,6 +69,8 @@ pub(super) struct AcceptorClient {
     pub(super) gc_retries: Mutex<BTreeSet<KeyVersion>>,
     /// When this node last fully synced with each other member.
     sync_times: Mutex<SyncTimes>,
+    /// The members at startup with which no sync has succeeded or failed yet.
+    pub(super) uncontacted: watch::Sender<BTreeSet<NodeId>>,
     /// Notified when `sync_times` changes.
     synced_notify: Notify,
     /// The latest layout version that has propagated. Every node, including those that the layout
@@ -112,6 +114,7 @@ impl AcceptorClient {
             locks: super::key_lock::KeyLocks::default(),
             gc_retries: Mutex::default(),
             sync_times: Mutex::default(),
+            uncontacted: watch::Sender::new(deps.layouts.peers()),
             synced_notify: Notify::new(),
             propagated_layout: AtomicU64::new(1),
             notice_listener: OnceLock::new(),

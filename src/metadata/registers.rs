@@ -165,6 +165,13 @@ impl Registers {
         tokio::time::timeout(timeout, self.client.wait_for_next_sync()).await.is_ok()
     }
 
+    /// Returns whether this node has tried to contact every other member since it started. From
+    /// then on, the reachable members no longer back off from this node [F37].
+    #[must_use]
+    pub fn has_contacted_peers(&self) -> bool {
+        self.client.uncontacted.borrow().is_disjoint(&self.client.deps.layouts.peers())
+    }
+
     /// Returns whether this node is behind, but enough other members appear to be up for it to
     /// catch up.
     #[must_use]

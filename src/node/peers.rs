@@ -100,6 +100,7 @@ impl PeerNetwork {
             handlers,
             non_member_handlers,
             addresses: address_rx.clone(),
+            clients: None,
             spawn,
         };
         let bootstrap_deps = (&listener.ready, &*deps.rng);
@@ -231,6 +232,7 @@ impl PeerNetwork {
             handlers: Arc::default(),
             non_member_handlers,
             addresses: self.addresses.clone(),
+            clients: None,
             spawn,
         }
     }
@@ -240,6 +242,7 @@ impl PeerNetwork {
         self,
         replication: &Replication,
         metadata_handler: Handler,
+        clients: ClientPool,
         spawn: &Arc<dyn Spawn>,
         task_registry: &Arc<TaskRegistry>,
     ) {
@@ -256,7 +259,7 @@ impl PeerNetwork {
         spawn.task(Box::pin(replication.maintenance.clone().run_repair(task_registry.clone())));
         let task = task_registry.register("orphan_leases");
         spawn.task(Box::pin(replication.maintenance.clone().run_grant_checks(task)));
-        let server = PeerServer { handlers: Arc::new(handlers), ..server };
+        let server = PeerServer { handlers: Arc::new(handlers), clients: Some(clients), ..server };
         // This task owns the port, so the port closes when the node stops.
         spawn.task(Box::pin(self.endpoint.serve(server)));
     }

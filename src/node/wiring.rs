@@ -268,8 +268,8 @@ fn connect_replication(
         clock,
         rng: deps.rng.clone(),
     });
-    spawn.task(Box::pin(reporter.run(clients, peers.layouts.clone())));
-    peers.serve(&replication, registers.handler(), spawn, task_registry);
+    spawn.task(Box::pin(reporter.run(clients.clone(), peers.layouts.clone())));
+    peers.serve(&replication, registers.handler(), clients, spawn, task_registry);
     let task = task_registry.register("dedup_key_gc");
     spawn.task(Box::pin(replication.maintenance.clone().run_key_gc(task)));
     Ok((registers, replication))
@@ -322,7 +322,8 @@ fn compute_readiness(
                 None => NOT_A_MEMBER.to_owned(),
             },
         ),
-        (true, true) => Readiness::Ready,
+        (true, true) if registers.has_contacted_peers() => Readiness::Ready,
+        (true, true) => Readiness::NotReady("this node is connecting to the other members".into()),
         (true, false) if registers.is_catching_up() => {
             Readiness::NotReady("this node is catching up on missed changes".into())
         }

@@ -317,6 +317,21 @@ def test_systemd_is_notified_and_requests_succeed_during_the_shutdown_delay(sand
     assert time.monotonic() - started > 3.5
 
 
+def test_a_restarted_node_is_usable_by_its_peers_once_it_is_ready(sandbox):
+    """Kills the next node as soon as the previous one is ready, so every request needs the node that just restarted."""
+    nodes = sandbox.cluster().start().nodes
+    add_admin_and_queue(nodes[0])
+    for victim in nodes * 5:
+        victim.kill()
+        for node in (node for node in nodes if node is not victim):
+            send(node, 1)
+            assert len(receive(node, auto_ack=True)) == 1
+            assert receive(node) == []
+        # Keep the node down while the other nodes' reconnect backoff grows.
+        time.sleep(1)
+        victim.start()
+
+
 def start_haproxy(sandbox, nodes):
     """Starts HAProxy with cluster/haproxy.cfg, adapted to this test's ports. Returns its port and its certificate."""
     port, directory = sandbox.allocate_ports(), sandbox.directory

@@ -4,6 +4,7 @@
 use super::dialer::{Dial, PeerAddress};
 use super::{Class, PeerClient, RpcClient, RpcError};
 use bytes::Bytes;
+use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use metrics::Counter;
 use std::sync::Arc;
@@ -12,7 +13,7 @@ use std::time::Duration;
 use tertulia_base::env::{Rng, Spawn};
 use tertulia_base::ids::NodeId;
 use tertulia_base::limits;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 /// The dependencies of a link.
@@ -62,6 +63,10 @@ impl RpcClient for PeerLink {
     fn is_up(&self) -> bool {
         self.connections.iter().all(|connection| connection.is_up())
     }
+
+    fn reconnect_now(&self) {
+        self.connections.iter().for_each(|connection| connection.reconnect_now());
+    }
 }
 
 /// The state of one class's connection.
@@ -72,7 +77,8 @@ enum LinkState {
     /// The connection is established.
     Up(Arc<PeerClient>),
     /// The last attempt failed. Holds the time of the next attempt and the address that was tried.
-    /// The next attempt starts early if the peer changes its address or restarts.
+    /// The next attempt starts early if the peer changes its address, restarts or connects to this
+    /// node.
     Down(Instant, Option<PeerAddress>),
     /// This node is shutting down.
     Stopped,
@@ -86,8 +92,9 @@ struct ClassConnection {
     /// Cached, because looking up a metric by name costs as much as sending a frame.
     calls: Counter,
     bytes: Counter,
-    /// Written only by the [`ReconnectTask`].
     state: watch::Sender<LinkState>,
+    /// Ends the current backoff, or the next one if an attempt is in progress.
+    reconnect: Notify,
 }
 
 /// Runs the reconnect loop, and resets the connection's state when the task exits.
@@ -125,7 +132,20 @@ impl ClassConnection {
         let name = class.name();
         let calls = metrics::counter!("tertulia_peer_calls_total", "class" => name);
         let bytes = metrics::counter!("tertulia_peer_bytes_total", "class" => name);
-        Arc::new(Self { deps, class, is_started: AtomicBool::new(false), calls, bytes, state })
+        let (is_started, reconnect) = (AtomicBool::new(false), Notify::new());
+        Arc::new(Self { deps, class, is_started, calls, bytes, state, reconnect })
+    }
+
+    fn reconnect_now(&self) {
+        // Change the state here, so that calls wait even if the reconnect task has not run yet.
+        self.state.send_if_modified(|state| {
+            let is_down = matches!(state, LinkState::Down(..));
+            if is_down {
+                *state = LinkState::Dialing { is_retry: true };
+            }
+            is_down
+        });
+        self.reconnect.notify_one();
     }
 
     fn is_up(&self) -> bool {
@@ -199,6 +219,7 @@ impl ClassConnection {
             if previous.is_some() && last_address.is_none() {
                 return;
             }
+            let attempted_at = Instant::now();
             match self.deps.dial.dial(node, self.class).await {
                 Ok(client) => {
                     last_error = None;
@@ -227,12 +248,10 @@ impl ClassConnection {
                     }
                 }
             }
-            self.back_off(backoff, last_address).await;
-            // A peer that just restarted may not be listening yet, so reset the backoff.
-            backoff = match self.address() == last_address {
-                true => (backoff * 2).min(limits::PEER_BACKOFF_MAX),
-                false => limits::PEER_BACKOFF_MIN,
-            };
+            backoff = self.back_off(backoff, last_address).await;
+            // If connections break right after the handshake, two nodes keep ending each other's
+            // backoff, so limit the rate of attempts.
+            tokio::time::sleep_until(attempted_at + limits::PEER_BACKOFF_MIN / 2).await;
         }
     }
 
@@ -241,8 +260,13 @@ impl ClassConnection {
         self.deps.dial.addresses().borrow().get(&self.deps.node).copied()
     }
 
-    /// Waits until the backoff has elapsed, or the peer changes its address or restarts.
-    async fn back_off(&self, backoff: Duration, last_address: Option<PeerAddress>) {
+    /// Waits until the backoff has elapsed, or the peer changes its address, restarts or connects to
+    /// this node. Returns the next backoff.
+    async fn back_off(&self, backoff: Duration, last_address: Option<PeerAddress>) -> Duration {
+        if self.reconnect.notified().now_or_never().is_some() {
+            self.state.send_replace(LinkState::Dialing { is_retry: true });
+            return limits::PEER_BACKOFF_MIN;
+        }
         let half = backoff / 2;
         let jitter_ms =
             (*self.deps.rng).u64() % u64::try_from(half.as_millis()).unwrap_or(1).max(1);
@@ -257,8 +281,15 @@ impl ClassConnection {
                 std::future::pending::<()>().await;
             }
         };
-        let _ = tokio::time::timeout_at(retry_at, changed).await;
+        // A peer that just restarted may not be listening yet, so its backoff starts over.
+        let next = tokio::select! {
+            biased;
+            () = changed => limits::PEER_BACKOFF_MIN,
+            () = self.reconnect.notified() => limits::PEER_BACKOFF_MIN,
+            () = tokio::time::sleep_until(retry_at) => (backoff * 2).min(limits::PEER_BACKOFF_MAX),
+        };
         self.state.send_replace(LinkState::Dialing { is_retry: true });
+        next
     }
 }
 

@@ -126,17 +126,39 @@ fn address(port: u16, incarnation: u64) -> PeerAddress {
 
 #[tokio::test]
 async fn calls_fail_fast_until_the_peer_address_changes() {
-    assert_immediate_reconnect(address(8, 1)).await;
+    assert_immediate_reconnect(|dialer, _| announce(dialer, address(8, 1))).await;
 }
 
 #[tokio::test]
 async fn restarted_peer_is_redialed_immediately() {
-    assert_immediate_reconnect(address(7, 2)).await;
+    assert_immediate_reconnect(|dialer, _| announce(dialer, address(7, 2))).await;
 }
 
-/// Makes the peer refuse connections until calls fail fast. Then announces `new_address` and
+#[tokio::test]
+async fn h66_f37_peer_that_connects_is_redialed_immediately() {
+    assert_immediate_reconnect(|_, link| link.reconnect_now()).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn ending_the_backoff_repeatedly_does_not_cause_a_dial_storm() {
+    let dialer = FakeDialer::new(PeerBehavior::Refusing);
+    let link = link(&dialer);
+    assert_eq!(call(&link, 1).await, Err(RpcError::NotSent));
+    for _ in 0..1_000 {
+        link.reconnect_now();
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+    let dials = dialer.dials.load(Ordering::SeqCst);
+    assert!((15..=25).contains(&dials), "{dials} dials in one second");
+}
+
+fn announce(dialer: &FakeDialer, address: PeerAddress) {
+    dialer.addresses.send_replace(BTreeMap::from([(NodeId(2), address)]));
+}
+
+/// Makes the peer refuse connections until calls fail fast. Then calls `signal_return` and
 /// asserts that the link reconnects immediately.
-async fn assert_immediate_reconnect(new_address: PeerAddress) {
+async fn assert_immediate_reconnect(signal_return: impl Fn(&FakeDialer, &PeerLink)) {
     let dialer = FakeDialer::new(PeerBehavior::Refusing);
     dialer.addresses.send_replace(BTreeMap::from([(NodeId(2), address(7, 1))]));
     let link = link(&dialer);
@@ -158,7 +180,7 @@ async fn assert_immediate_reconnect(new_address: PeerAddress) {
     assert_eq!(dialer.dials.load(Ordering::SeqCst), dials, "the call should not trigger a dial");
     assert!(!link.is_up());
     *dialer.behavior.lock().unwrap() = PeerBehavior::Responsive;
-    dialer.addresses.send_replace(BTreeMap::from([(NodeId(2), new_address)]));
+    signal_return(&dialer, &link);
     assert!(
         call(&link, 60_000).await.is_ok(),
         "the call should succeed even before the reconnect task sees the change"

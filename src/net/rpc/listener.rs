@@ -2,7 +2,7 @@
 //! serves calls.
 
 use super::handshake::{Handshake, HandshakeError, LocalIdentity, NO_CLUSTER};
-use super::{Class, Handler, PeerAddress, serve};
+use super::{Class, ClientPool, Handler, PeerAddress, serve};
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -30,6 +30,9 @@ pub struct PeerServer {
     /// The known node addresses. Connections from these addresses have their own pool of handshake
     /// slots.
     pub addresses: watch::Receiver<BTreeMap<NodeId, PeerAddress>>,
+    /// This node's clients for its peers, once it has them. When a peer connects, its client stops
+    /// backing off [F37].
+    pub clients: Option<ClientPool>,
     /// Runs the connection and call tasks until the node stops.
     pub spawn: Arc<dyn Spawn>,
 }
@@ -156,6 +159,12 @@ impl ServerState {
         drop(slot);
         match result {
             Ok((stream, peer, guard)) => {
+                // A peer without a cluster id is still starting, and rejects connections.
+                if let Some(clients) = &self.server.clients
+                    && peer.cluster != NO_CLUSTER
+                {
+                    clients.reconnect_now(peer.node);
+                }
                 let handlers = match peer.cluster {
                     NO_CLUSTER => self.server.non_member_handlers.clone(),
                     _ => self.server.handlers.clone(),
@@ -295,6 +304,7 @@ mod tests {
             handlers,
             non_member_handlers,
             addresses,
+            clients: None,
             spawn,
         };
         let (connect, accepted) = mpsc::channel(1);

@@ -101,6 +101,8 @@ pub trait RpcClient: Send + Sync {
     /// Returns whether the peer is expected to respond. Returns `false` while the peer is known to
     /// be unreachable or unresponsive.
     fn is_up(&self) -> bool;
+    /// Ends any reconnect backoff, because the peer has shown that it is running.
+    fn reconnect_now(&self) {}
 }
 
 /// The ways in which a call can fail.

@@ -23,6 +23,14 @@ impl ClientPool {
         Self(Arc::new(PoolInner { factory: Box::new(factory), clients: RwLock::default() }))
     }
 
+    /// Ends the reconnect backoff of a node's client, if it has one.
+    pub fn reconnect_now(&self, node: NodeId) {
+        let clients = self.0.clients.read().unwrap_or_else(PoisonError::into_inner);
+        if let Some(client) = clients.get(&node) {
+            client.reconnect_now();
+        }
+    }
+
     /// Returns the client for a node, creating it if necessary.
     #[must_use]
     pub fn get(&self, node: NodeId) -> Arc<dyn RpcClient> {
