@@ -288,6 +288,7 @@ impl Client {
             Reply::Response(204, _) => {
                 self.record(name, started_ns, NameOp::Deleted);
                 // A node that missed the deletion is most likely to serve a stale read now.
+                self.connection.disconnect();
                 self.get(index).await;
             }
             _ => self.record_failure(name, started_ns, &reply, Some(NameOp::Deleting)),
