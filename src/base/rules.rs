@@ -100,7 +100,7 @@ rules! {
     }
     /// Rules that coordinators enforce. Tests disable one of them in a process that runs complete
     /// replicas.
-    COORDINATION: 18 = {
+    COORDINATION: 20 = {
         /// A vote counts only if it comes from the node that the request was sent to.
         OnlyReplicasVote = "R1",
         /// A corrupt replica does not vote until it has copied the stream again.
@@ -119,6 +119,10 @@ rules! {
         ReadsRequireCurrentLayout = "F27",
         /// A restarted node timestamps no message before it has read another member's clock.
         SendsRequireClusterTime = "F33",
+        /// A dispatcher keeps delivering a message that the other replicas refuse to expire.
+        RejectedExpiryIsPostponed = "F35",
+        /// A forwarded receive that reaches no majority is retried on the next replica.
+        ReceivesFailOver = "F36",
         /// A keyed publish is evaluated against the latest subscription set.
         KeyedPublishSeesAllReaders = "R36",
         /// A node that does not replicate a stream gives no evidence about it.

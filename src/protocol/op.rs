@@ -421,8 +421,8 @@ pub enum LeaseVote {
     /// The message's state does not match the lease's purpose: it is not yet due, dead, not dead,
     /// or not expired [F11].
     Ineligible {
-        /// The time until the message is due on this replica in ms, or 0 if it is ineligible for
-        /// another reason.
+        /// The time in ms until the message is due for delivery or expiry on this replica, or 0 if
+        /// it is ineligible for another reason.
         due_in_ms: u64,
     },
     /// An older message in the same group must be delivered first [F25].

@@ -60,8 +60,10 @@ impl Operations {
         use ReplicaError::{Corrupt, DiskFull, NotMember, Overloaded, Stopping};
         match error {
             ReceiveError::Rejected(Corrupt | DiskFull | NotMember | Overloaded | Stopping) => true,
+            // Another replica may reach the nodes that this one cannot [F36].
+            ReceiveError::NoQuorum => rule_on(Rule::ReceivesFailOver),
             // A replica with a full disk may lack messages and cannot pull them.
-            ReceiveError::NoQuorum | ReceiveError::Rejected(_) => {
+            ReceiveError::Rejected(_) => {
                 self.replica.store().is_full() || !self.replica.is_healthy(stream.generation)
             }
             _ => false,

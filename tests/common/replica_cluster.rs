@@ -397,7 +397,8 @@ impl ReplicaCluster {
             let service_clock = Arc::new(ServiceClock::resume(clock.clone(), None));
             let timers = Timers::new(service_clock.clone());
             spawn.task(Box::pin(timers.clone().run()));
-            let hlc = Arc::new(HlcClock::new(clock.clone(), node, None));
+            let cluster_clock = ClusterClock::new(clock.clone());
+            let hlc = Arc::new(HlcClock::new(cluster_clock.clone(), node, None));
             let (incarnation, spawn, store_clone) =
                 (Incarnation(1), Arc::new(in_flight.clone()), store.clone());
             let layouts = Layouts::initial(node, &layout, true);
@@ -427,10 +428,9 @@ impl ReplicaCluster {
                 layouts,
                 members: watch::channel(Members::new()).1,
                 keys: keys.clone(),
-                clock: ClusterClock::new(clock.clone()),
+                clock: cluster_clock.clone(),
                 rng: rng.clone(),
             };
-            let cluster_clock = deps.clock.clone();
             let replication = Replication::new(deps);
             let Replication { coordinator, repairer, operations, maintenance } = replication;
             let stream = coordinator.stream(STREAM, 1, &wrapped_key, 3).unwrap();
@@ -977,6 +977,23 @@ impl ReplicaCluster {
         lease_ms: u64,
     ) -> Result<Vec<Delivery>, ReceiveError> {
         self.receive_as(node, (SubscriptionId::QUEUE, None), max, lease_ms).await
+    }
+
+    /// Receives one message, skipping those that are older than `retention_ms`.
+    pub async fn receive_retained_at(&self, node: usize, retention_ms: u64) -> Vec<Delivery> {
+        let Member { operations, stream, .. } = &self.0.members[node];
+        let options = receive_options((SubscriptionId::QUEUE, None), 1, 30_000);
+        let (stream, options) =
+            (stream.with_new_deadline(), ReceiveOptions { retention_ms, ..options });
+        let batch = self.run_and_wait_idle(operations.try_receive(&stream, &options)).await;
+        batch.unwrap().into_deliveries()
+    }
+
+    /// Makes a node expire the messages that it considers expired, and returns their number.
+    pub async fn expire_at(&self, node: usize) -> u64 {
+        let Member { maintenance, stream, .. } = &self.0.members[node];
+        let report = self.run_and_wait_idle(maintenance.maintain(stream, SubscriptionId::QUEUE));
+        report.await.unwrap().expired
     }
 
     /// Receives with an idempotency key.

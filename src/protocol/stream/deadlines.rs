@@ -1,7 +1,7 @@
 //! Due times and expiry times of messages [F11].
 
-use super::Stream;
-use super::reader::Reader;
+use super::reader::{DeliveryMeta, Reader};
+use super::{Position, Stream};
 use crate::crdt::dot::Dot;
 use crate::lease::Attempt;
 use crate::message::envelope::StoredMessage;
@@ -53,10 +53,33 @@ impl Stream {
             self.retained_until_ms(id, header.dot, retention_ms).unwrap_or_else(default_expiry);
         let was_dead_lettered =
             self.attempt(id, header.dot).is_some_and(Attempt::was_dead_lettered);
-        match header.ttl_ms {
+        let expires_at_ms = match header.ttl_ms {
             ttl_ms if ttl_ms == 0 || was_dead_lettered => retention_expiry_ms,
             ttl_ms => retention_expiry_ms
                 .min(message.entered_at().deadline_ms(ttl_ms, self.timers_offset)),
+        };
+        expires_at_ms.max(self.readers.get(&id).map_or(0, |it| it.postponed_until_ms(header.dot)))
+    }
+
+    /// Treats a message as unexpired until `until_ms` on the service clock, because other replicas
+    /// refused to expire it. A replica overestimates the age of a message that it copied while its
+    /// cluster clock was ahead, and would otherwise neither deliver nor drop the message [F35].
+    pub fn postpone_expiry(
+        &mut self,
+        id: SubscriptionId,
+        position: Position,
+        until_ms: u64,
+        now_ms: u64,
+    ) {
+        let (dot, meta) = (position.1, self.delivery_meta.get(&position.1));
+        let Some(reader) = self.readers.get_mut(&id).filter(|it| it.pending.contains(dot)) else {
+            return;
+        };
+        reader.stop_ttl_timer(dot, meta);
+        reader.postponed.insert(dot, until_ms);
+        meta.into_iter().for_each(|meta| reader.start_ttl_timer(dot, meta));
+        if reader.expired.remove(&position) {
+            reader.index(position, None, meta, now_ms);
         }
     }
 
@@ -92,6 +115,31 @@ pub(super) fn inherit_change_time(merged: Attempt, sources: [Option<Attempt>; 2]
 }
 
 impl Reader {
+    /// Returns the time at which a message's TTL expires, in ms on the service clock, or `None` if
+    /// it has no TTL.
+    pub(super) fn ttl_deadline_ms(&self, dot: Dot, meta: Option<&DeliveryMeta>) -> Option<u64> {
+        let meta = meta.filter(|meta| meta.ttl_ms > 0)?;
+        let deadline_ms = meta.enqueued_at.deadline_ms(meta.ttl_ms, self.offset);
+        Some(deadline_ms.max(self.postponed_until_ms(dot)))
+    }
+
+    fn postponed_until_ms(&self, dot: Dot) -> u64 {
+        self.postponed.get(&dot).copied().unwrap_or(0)
+    }
+
+    /// Starts the TTL timer of a message, if it has a TTL.
+    pub(super) fn start_ttl_timer(&mut self, dot: Dot, meta: &DeliveryMeta) {
+        self.expiries.extend(self.ttl_deadline_ms(dot, Some(meta)).map(|at_ms| (at_ms, dot)));
+    }
+
+    /// Stops the TTL timer of a message, and forgets that its expiry was postponed.
+    pub(super) fn stop_ttl_timer(&mut self, dot: Dot, meta: Option<&DeliveryMeta>) {
+        if let Some(at_ms) = self.ttl_deadline_ms(dot, meta) {
+            self.expiries.remove(&(at_ms, dot));
+        }
+        self.postponed.remove(&dot);
+    }
+
     /// Sets `changed_ms` of a message's next lease state to the time of its latest change on the
     /// local service clock.
     pub(super) fn with_change_time(&self, next: Attempt, now_ms: u64) -> Attempt {

@@ -235,6 +235,7 @@ impl Reader {
         self.delays.retain(|dot| pending.contains(dot));
         self.leases.retain(|(_, dot)| pending.contains(*dot));
         self.expiries.retain(|(_, dot)| pending.contains(*dot));
+        self.postponed.retain(|dot, _| pending.contains(*dot));
         self.dead.retain(|position| pending.contains(position.1));
         self.failed.retain(|position| pending.contains(position.1));
         self.expired.retain(|position| pending.contains(position.1));

@@ -45,11 +45,6 @@ impl DeliveryMeta {
             group: header.group,
         })
     }
-
-    /// Returns the TTL's expiry time, in ms on the service clock, or `None` if there is no TTL.
-    pub(super) fn expires_at_ms(&self, offset: ClockOffset) -> Option<u64> {
-        (self.ttl_ms > 0).then(|| self.enqueued_at.deadline_ms(self.ttl_ms, offset))
-    }
 }
 
 /// The state of a message for a reader.
@@ -133,6 +128,9 @@ pub(super) struct Reader {
     pub(super) delays: DelayQueue,
     /// Messages that have a TTL, ordered by expiry time.
     pub(super) expiries: BTreeSet<(u64, Dot)>,
+    /// The earliest expiry time of messages that other replicas refused to expire, in ms on the
+    /// service clock [F35]. Not persisted.
+    pub(super) postponed: BTreeMap<Dot, u64>,
     pub(super) dead: BTreeSet<Position>,
     /// Dead messages that a request has picked. Other requests skip them until they are granted or
     /// unpicked.
@@ -182,6 +180,7 @@ impl Reader {
             lease_check_cursor: None,
             delays: DelayQueue::default(),
             expiries: BTreeSet::new(),
+            postponed: BTreeMap::new(),
             dead: BTreeSet::new(),
             picked_dead: BTreeSet::new(),
             failed: BTreeSet::new(),
@@ -191,7 +190,6 @@ impl Reader {
             window: Window::default(),
             deferred: BTreeMap::new(),
             purged: DotSet::new(),
-
             withdrawn: BTreeMap::new(),
         }
     }
@@ -246,7 +244,7 @@ impl Reader {
         if attempt.is_some_and(|it| it.is_leased(now_ms)) {
             return MessageState::Leased;
         }
-        let expires_at_ms = meta.and_then(|meta| meta.expires_at_ms(self.offset));
+        let expires_at_ms = self.ttl_deadline_ms(dot, meta);
         if expires_at_ms.is_some_and(|expires_at_ms| expires_at_ms <= now_ms)
             && !attempt.is_some_and(Attempt::was_dead_lettered)
         {
@@ -280,12 +278,6 @@ impl Reader {
         let delayed_until_ms =
             delay.map_or(0, |(start, delay_ms)| start.deadline_ms(delay_ms, self.offset));
         delayed_until_ms.max(attempt.map_or(0, |it| it.due_ms(&self.rules)))
-    }
-
-    /// Starts the TTL timer of a message, if it has a TTL.
-    pub(super) fn start_ttl_timer(&mut self, dot: Dot, meta: &DeliveryMeta) {
-        self.expiries
-            .extend(meta.expires_at_ms(self.offset).map(|expires_at_ms| (expires_at_ms, dot)));
     }
 
     /// Returns whether the message's group has an older message, or another message under lease.

@@ -159,9 +159,7 @@ impl Stream {
             return;
         }
         reader.unindex(position);
-        if let Some(expires_at_ms) = meta.and_then(|meta| meta.expires_at_ms(reader.offset)) {
-            reader.expiries.remove(&(expires_at_ms, dot));
-        }
+        reader.stop_ttl_timer(dot, meta.as_ref());
         if let Some(entry) = reader.attempts.remove(&dot) {
             if entry.has_row {
                 ctx.changes.push(Change::DeleteAttempt(id, dot));

@@ -7,8 +7,10 @@ use super::wire::{ForwardRequest, ForwardResult};
 use crate::quorum::coordinator::{QuorumRequest, StreamRef};
 use crate::quorum::routing::Route;
 use crate::replica::stream_cell::StreamCell;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use tertulia_base::ids::{NodeId, RequesterId, SubscriptionId};
+use tertulia_base::rules::{Rule, rule_on};
 use tertulia_protocol::op::{
     LeaseDot, LeaseOp, LeaseVote, Purpose, ReplicaError, Request, Response, SettleAction,
     SettleItem,
@@ -20,6 +22,11 @@ use tertulia_protocol::stream::Position;
 pub(crate) const BATCH_MESSAGES: usize = 500;
 /// Duration of an internal lease.
 const LEASE_MS: u64 = 30_000;
+/// An expiry is postponed only if it is at least this far away on other replicas, in ms. Replicas
+/// normally agree to within the clock skew.
+const POSTPONE_MS_MIN: u64 = 1_000;
+/// The longest time for which an expiry is postponed before the replicas vote again, in ms.
+const POSTPONE_MS_MAX: u64 = 60_000;
 
 /// The result of one lease request.
 struct LeaseRound {
@@ -31,6 +38,8 @@ struct LeaseRound {
     /// Whether a replica rejected the fencing token as too low.
     is_outbid: bool,
     has_quorum: bool,
+    /// The shortest time, in ms, after which a replica that rejected a message would accept it.
+    due_in_ms: BTreeMap<Position, u64>,
 }
 
 impl Operations {
@@ -68,8 +77,13 @@ impl Operations {
         if positions.is_empty() {
             return Ok(Vec::new());
         }
-        let LeaseRound { won, lost, error, .. } =
+        let LeaseRound { won, lost, error, due_in_ms, is_outbid, .. } =
             self.lease_round(stream, reader, &positions, purpose).await?;
+        // A ballot that was too low says nothing about whether a majority agrees on the expiry.
+        if purpose.needs_expiry_check() && !is_outbid && rule_on(Rule::RejectedExpiryIsPostponed) {
+            let due = |it: &SettleItem| Some((it.position, *due_in_ms.get(&it.position)?));
+            self.postpone_expiries(stream, reader, lost.iter().filter_map(due).collect());
+        }
         // Withdraw the grants that missed a majority, or they would hide their messages until they
         // expire [R25].
         self.withdraw_items(stream, reader, lost);
@@ -77,6 +91,24 @@ impl Operations {
             Some(error) if won.is_empty() => Err(error),
             _ => Ok(won),
         }
+    }
+
+    /// Makes messages deliverable again after other replicas refused to expire them [F35]. Each
+    /// comes with the time that it has left on those replicas, in ms.
+    fn postpone_expiries(
+        &self,
+        stream: &StreamRef,
+        reader: SubscriptionId,
+        mut messages: Vec<(Position, u64)>,
+    ) {
+        messages.retain(|(_, left_ms)| *left_ms >= POSTPONE_MS_MIN);
+        let Some(cell) = self.replica.loaded_cell(stream.generation) else { return };
+        self.replica.decide(&cell, reader, |state, now_ms| {
+            for (position, left_ms) in messages {
+                let until_ms = now_ms + left_ms.min(POSTPONE_MS_MAX);
+                state.postpone_expiry(reader, position, until_ms, now_ms);
+            }
+        });
     }
 
     /// Leases messages like [`Self::lease_internal`], for a client that moves or reschedules them.
@@ -151,13 +183,14 @@ impl Operations {
         };
         let mut leases: Vec<_> =
             positions.iter().map(|position| (ack(position), voters.clone())).collect();
-        let (mut error, mut highest_counter) = (None, 0);
+        let (mut error, mut highest_counter, mut due_in_ms) = (None, 0, BTreeMap::new());
         let local = self.coordinator.local_vote(request.clone());
         self.coordinator
             .broadcast(stream, QuorumRequest::new(request), local, |node, response| {
                 if let Ok(Response::Leased(votes)) = response {
                     voters.record_yes(node);
                     highest_counter = highest_counter.max(count_votes(&mut leases, node, &votes));
+                    record_due_times(&mut due_in_ms, positions, &votes);
                 } else {
                     if let Ok(Response::Rejected(rejection)) = response {
                         error = Some(rejection);
@@ -179,7 +212,7 @@ impl Operations {
             .map(|(ack, _)| SettleItem { action: SettleAction::Withdraw, ..ack })
             .collect();
         let (is_outbid, has_quorum) = (highest_counter > 0, voters.has_quorum());
-        Ok(LeaseRound { won, lost, error, is_outbid, has_quorum })
+        Ok(LeaseRound { won, lost, error, is_outbid, has_quorum, due_in_ms })
     }
 }
 
@@ -189,6 +222,20 @@ pub(crate) fn positions_with_purpose(
     filter: Purpose,
 ) -> Vec<Position> {
     due.iter().filter(|(_, purpose)| *purpose == filter).map(|(position, _)| *position).collect()
+}
+
+/// Records the time after which a replica would accept each message that it rejected, unless
+/// another replica reported a shorter one.
+fn record_due_times(
+    due: &mut BTreeMap<Position, u64>,
+    positions: &[Position],
+    votes: &[LeaseVote],
+) {
+    for (position, vote) in positions.iter().zip(votes) {
+        if let LeaseVote::Ineligible { due_in_ms: due_in_ms @ 1.. } = *vote {
+            due.entry(*position).and_modify(|it| *it = due_in_ms.min(*it)).or_insert(due_in_ms);
+        }
+    }
 }
 
 /// Counts a replica's votes. Returns the highest fencing token that it reported when rejecting a

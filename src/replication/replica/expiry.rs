@@ -5,7 +5,7 @@ use super::stream_cell::StreamCell;
 use super::{Replica, settings};
 use tertulia_base::ids::SubscriptionId;
 use tertulia_protocol::message::envelope::StoredMessage;
-use tertulia_protocol::op::{LeaseOp, ReplicaError};
+use tertulia_protocol::op::{LeaseOp, LeaseVote, ReplicaError};
 use tertulia_protocol::stream::{Position, Stream};
 
 impl Replica {
@@ -21,14 +21,14 @@ impl Replica {
         })
     }
 
-    /// Returns, for each message of a lease request, whether it has expired on this replica. A
-    /// lease for dropping a message is granted only if the message has expired locally, so one node
-    /// with a fast clock cannot expire messages early [F18].
+    /// Returns, for each message of a lease request, the vote that rejects it, or `None` if it has
+    /// expired on this replica. A lease for dropping a message is granted only if the message has
+    /// expired locally, so one node with a fast clock cannot expire messages early [F18].
     pub(super) async fn check_expired(
         &self,
         cell: &StreamCell,
         op: &LeaseOp,
-    ) -> Result<Vec<bool>, ReplicaError> {
+    ) -> Result<Vec<Option<LeaseVote>>, ReplicaError> {
         let rules = settings::reader_rules(&self.deps.catalog, cell.generation, op.reader);
         self.deps.store.barrier().await.map_err(|_| ReplicaError::Stopping)?;
         // Use the local positions. When sends with the same key race, each replica stores the
@@ -37,12 +37,16 @@ impl Replica {
             |state: &Stream| op.dots.iter().map(|dot| state.local_position(dot.position)).collect();
         let positions: Vec<Position> = cell.decide(|state| local_positions(state));
         let rows = self.read_messages(cell.generation, positions).await?;
-        let is_expired = |row: &MessageRow| match row {
-            MessageRow::Intact(message) => {
-                self.has_expired(cell, (op.reader, rules.retention_ms), message)
+        let rejection = |row: &MessageRow| match row {
+            MessageRow::Intact(message) => self.with_state(cell, |state, now_ms| {
+                let expires_at_ms = state.expires_at_ms(op.reader, message, rules.retention_ms);
+                let due_in_ms = expires_at_ms.saturating_sub(now_ms);
+                (due_in_ms > 0).then_some(LeaseVote::Ineligible { due_in_ms })
+            }),
+            MessageRow::Absent | MessageRow::Corrupt => {
+                Some(LeaseVote::Ineligible { due_in_ms: 0 })
             }
-            MessageRow::Absent | MessageRow::Corrupt => false,
         };
-        Ok(rows.iter().map(is_expired).collect())
+        Ok(rows.iter().map(rejection).collect())
     }
 }

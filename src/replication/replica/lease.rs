@@ -22,16 +22,15 @@ impl Replica {
             let (ticket, votes) = self.lease_with_flush(&cell, &mut op, flush)?;
             return Ok((ticket, Response::Leased(votes)));
         }
-        let expired = self.check_expired(&cell, &op).await?;
-        let mut is_expired = expired.iter().copied();
+        let rejections = self.check_expired(&cell, &op).await?;
+        let mut is_expired = rejections.iter().map(Option::is_none);
         op.dots.retain(|_| is_expired.next().unwrap_or(false));
-        let (ticket, granted) = self.lease_with_flush(&cell, &mut op, flush)?;
-        let mut granted = granted.into_iter();
-        let vote = |is_expired| match is_expired {
-            true => granted.next().unwrap_or(LeaseVote::Ineligible { due_in_ms: 0 }),
-            false => LeaseVote::Ineligible { due_in_ms: 0 },
+        let (ticket, votes) = self.lease_with_flush(&cell, &mut op, flush)?;
+        let mut votes = votes.into_iter();
+        let vote = |rejection: Option<LeaseVote>| {
+            rejection.or_else(|| votes.next()).unwrap_or(LeaseVote::Ineligible { due_in_ms: 0 })
         };
-        Ok((ticket, Response::Leased(expired.into_iter().map(vote).collect())))
+        Ok((ticket, Response::Leased(rejections.into_iter().map(vote).collect())))
     }
 
     /// Returns a fencing token higher than any granted so far, including by replicas that were

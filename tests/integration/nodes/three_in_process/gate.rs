@@ -3,7 +3,7 @@
 use crate::common::gate::{Mutant, assert_caught, assert_documented};
 use tertulia_base::rules::Rule;
 
-const MUTANTS: [Mutant; 18] = [
+const MUTANTS: [Mutant; 20] = [
     (Rule::OnlyReplicasVote, "r1_node_responding_in_place_of_member_has_no_vote"),
     (
         Rule::CorruptReplicasDoNotVote,
@@ -22,6 +22,14 @@ const MUTANTS: [Mutant; 18] = [
     (Rule::EmptyRequiresMajority, "r26_empty_result_requires_majority"),
     (Rule::ReadsRequireCurrentLayout, "membership::h58_f27_browse_in_outdated_layout_fails"),
     (Rule::SendsRequireClusterTime, "key_conflicts::h63_f33_restarted_node_waits_for_cluster_time"),
+    (
+        Rule::RejectedExpiryIsPostponed,
+        "timing::h64_f35_message_expired_only_on_dispatcher_is_delivered",
+    ),
+    (
+        Rule::ReceivesFailOver,
+        "offline::h65_f36_receive_fails_over_if_dispatcher_cannot_reach_peers",
+    ),
     (
         Rule::KeyedPublishSeesAllReaders,
         "topics::r36_keyed_publish_reaches_subscription_unknown_to_coordinator",

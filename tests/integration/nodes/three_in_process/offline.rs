@@ -101,3 +101,20 @@ async fn f10_node_discovers_missed_release() {
     let bodies: Vec<_> = deliveries.iter().map(|delivery| &delivery.content).collect();
     assert_eq!(bodies, [&content("released")], "the other message is still leased");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn h65_f36_receive_fails_over_if_dispatcher_cannot_reach_peers() {
+    let cluster = ReplicaCluster::with_nodes(4).await;
+    let (replicas, others) = cluster.replicas_and_others();
+    let entry_nodes = [replicas[1], replicas[2], others[0]];
+    for node in entry_nodes {
+        cluster.send_at(node, NewMessage::new(content("x")), true).await;
+    }
+    entry_nodes.iter().for_each(|node| cluster.cut_one_way(replicas[0], *node));
+    for node in entry_nodes {
+        assert_eq!(cluster.receive_at(node, 1, LEASE_MS).await.unwrap().len(), 1);
+    }
+    for node in entry_nodes {
+        assert!(cluster.receive_at(node, 1, LEASE_MS).await.unwrap().is_empty());
+    }
+}

@@ -1,7 +1,9 @@
-//! Tests that a message keeps its remaining delay when repair copies it to another replica.
+//! Tests that a message keeps its deadlines when repair copies it to another replica.
 
 use super::{LEASE_MS, ReplicaCluster, content, keyed};
 use std::time::Duration;
+use tertulia_base::clock::Clock as _;
+use tertulia_base::ids::NodeId;
 use tertulia_replication::operations::send::{NewMessage, StoreOutcome};
 
 const HOUR: Duration = Duration::from_secs(3_600);
@@ -28,6 +30,39 @@ async fn f11_late_repair_preserves_remaining_delay() {
     cluster.advance_time(HOUR);
     let deliveries = cluster.receive_at(2, 1, LEASE_MS).await.unwrap();
     assert_eq!(deliveries.len(), 1, "the message should be due on both live replicas");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn h64_f35_message_expired_only_on_dispatcher_is_delivered() {
+    const DAY_MS: u64 = 86_400_000;
+    const RETENTION_MS: u64 = 14 * DAY_MS;
+    for (ttl_ms, is_consumed) in [(0, true), (DAY_MS, true), (0, false), (DAY_MS, false)] {
+        let cluster = ReplicaCluster::start().await;
+        let [dispatcher, other, third] = cluster.replicas_and_others().0[..] else {
+            panic!("expected three replicas")
+        };
+        cluster.disconnect(dispatcher);
+        cluster.send_at(other, NewMessage { ttl_ms, ..NewMessage::new(content("x")) }, false).await;
+        cluster.reconnect(dispatcher).await;
+        let set_cluster_time = |ahead_ms| {
+            let (clock, wall_ms) = (cluster.clock(dispatcher), cluster.clock(other).wall_ms());
+            let read_at = clock.boottime_ms()..=clock.boottime_ms();
+            for peer in [other, third] {
+                clock.observe(NodeId(peer as u64), wall_ms + ahead_ms, &read_at);
+            }
+        };
+        set_cluster_time(100 * DAY_MS);
+        cluster.catch_up(dispatcher, other as u64).await;
+        set_cluster_time(0);
+        assert!(cluster.receive_retained_at(dispatcher, RETENTION_MS).await.is_empty());
+        assert_eq!(cluster.expire_at(dispatcher).await, 0);
+        if !is_consumed {
+            cluster.advance_time(Duration::from_millis(RETENTION_MS) + HOUR);
+        }
+        let deliveries = cluster.receive_retained_at(dispatcher, RETENTION_MS).await;
+        assert_eq!(deliveries.len(), usize::from(is_consumed), "ttl_ms = {ttl_ms}");
+        assert_eq!(cluster.expire_at(dispatcher).await, u64::from(!is_consumed));
+    }
 }
 
 /// A retry could arrive after a short deduplication window has expired, and would then be stored as
