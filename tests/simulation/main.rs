@@ -41,6 +41,7 @@ mod workload;
 
 use cluster::{CLIENTS, Cluster};
 use common::check::invariants::{self, Bounds, Counts};
+use common::check::{Line, Op};
 use faults::{Fault, Schedule};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -157,6 +158,19 @@ fn has_accurate_clocks(seed: u64) -> bool {
     (seed / 16 + seed) % 4 != 3
 }
 
+/// Treats each keyed send as two sends without a key. A step of the cluster clock may end a
+/// deduplication window between a send and its retry, and a node that forwards a keyed send retries
+/// it too.
+fn allow_duplicates_of_keyed_sends(history: &mut Vec<Line>) {
+    let mut retries = Vec::new();
+    for line in history.iter_mut() {
+        if line.key.take().is_some() && line.op == Op::Send {
+            retries.push(line.clone());
+        }
+    }
+    history.extend(retries);
+}
+
 /// Builds the simulated network and time source for a run.
 fn build_sim(seed: u64) -> turmoil::Sim<'static> {
     turmoil::Builder::new()
@@ -220,8 +234,7 @@ fn run(seed: u64, schedule: &Schedule) -> Report {
     history = dead_letters::merge_queues(history, &shared);
     history.extend(shared.topics.borrow().sends());
     if !has_accurate_clocks(seed) {
-        // A clock step may expire a deduplication window between a send and its retry.
-        history.iter_mut().for_each(|line| line.key = None);
+        allow_duplicates_of_keyed_sends(&mut history);
     }
     let lossy_streams = shared.lossy_streams.borrow();
     // The scenarios' invariants do not apply once a majority of replicas has been lost.
