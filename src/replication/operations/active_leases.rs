@@ -116,8 +116,10 @@ impl LeaseReports {
     }
 
     /// Returns the reported leases that would have a majority if the unresponsive replicas had them
-    /// too, newest first.
+    /// too, newest first. During a layout change only the old replica set counts, because the new
+    /// one may not have copied the lease yet.
     fn candidates(&self, view: &View) -> Vec<Attempt> {
+        let view = &view.old_set_only();
         let is_candidate = |lease: &Attempt| {
             let may_have =
                 |node: &NodeId| self.0.get(node).is_none_or(|report| is_same_lease(report, lease));
@@ -130,5 +132,37 @@ impl LeaseReports {
         });
         leases.dedup_by_key(|it| (it.counter, it.requester));
         leases
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tertulia_base::hlc::Hlc;
+    use tertulia_base::ids::{Incarnation, RequesterId};
+    use tertulia_protocol::layout::view::ViewId;
+    use tertulia_protocol::lease::LeaseState;
+
+    /// Returns whether a lease is found during a change from `old` to `new` replicas, if all of
+    /// them respond and only `holders` have it.
+    fn is_found(old: &[u64], new: &[u64], holders: &[u64]) -> bool {
+        let node = NodeId(1);
+        let dot = Dot::Sequenced { node, incarnation: Incarnation(1), seq: 1 };
+        let position = (Hlc { wall_ms: 1, logical: 0, node }, dot);
+        let lease =
+            Attempt::new(position, RequesterId([1; 16]), 1, LeaseState::Leased { until_ms: 9 });
+        let sets = [old, new].map(|set| set.iter().copied().map(NodeId).collect());
+        let view = View::new(ViewId { version: 2, hash: 0 }, sets.into());
+        let report = |node: NodeId| (node, holders.contains(&node.0).then_some(lease));
+        let reports = LeaseReports(view.replicas().into_iter().map(report).collect());
+        !reports.candidates(&view).is_empty()
+    }
+
+    #[test]
+    fn r57_lease_from_before_a_layout_change_is_found() {
+        assert!(is_found(&[1], &[1, 2, 3], &[1]));
+        assert!(is_found(&[1, 2, 3], &[2, 3, 4], &[1, 2]));
+        assert!(is_found(&[1, 2, 3], &[3], &[1, 2]));
+        assert!(!is_found(&[1, 2, 3], &[2, 3, 4], &[2, 4]));
     }
 }
