@@ -168,7 +168,27 @@ fn allow_duplicates_of_keyed_sends(history: &mut Vec<Line>) {
             retries.push(line.clone());
         }
     }
+    for send in &retries {
+        separate_resent_message(history, send);
+    }
     history.extend(retries);
+}
+
+/// Gives a new id to the deliveries that may result from a keyed send after an ack. If the cluster
+/// clock steps away and back, the first message is forgotten, and the send stores a new message
+/// with the same id.
+fn separate_resent_message(history: &mut [Line], send: &Line) {
+    let end_ns = |line: &Line| line.returned_ns.unwrap_or(u64::MAX);
+    let is_same = |line: &Line| (&line.queue, &line.message) == (&send.queue, &send.message);
+    let acks = history.iter().filter(|it| is_same(it) && matches!(it.op, Op::Ack | Op::AutoAck));
+    let Some(acked_ns) = acks.map(|it| it.invoked_ns).filter(|ns| *ns < end_ns(send)).max() else {
+        return;
+    };
+    for line in history.iter_mut().filter(|it| is_same(it) && it.invoked_ns > acked_ns) {
+        if end_ns(line) > send.invoked_ns {
+            line.id.iter_mut().for_each(|id| id.push('+'));
+        }
+    }
 }
 
 /// Builds the simulated network and time source for a run.
