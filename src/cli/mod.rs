@@ -14,6 +14,7 @@ mod remote;
 mod restart;
 mod secrets;
 mod serve;
+mod shutdown;
 mod systemd;
 
 use clap::{CommandFactory as _, Parser, Subcommand};

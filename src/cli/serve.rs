@@ -3,7 +3,7 @@
 use super::env::CLIENT_VARIABLES;
 use super::exit::{CONFIGURATION, CliError, DATA_DIR, FAILURE};
 use super::process::{print, shutdown_signal};
-use super::{restart, systemd};
+use super::{restart, shutdown, systemd};
 use anyhow::{Context as _, anyhow};
 use clap::Args;
 use rustix::process::{Resource, Rlimit};
@@ -252,6 +252,7 @@ async fn run(mut settings: Settings, until_stdin_closes: bool) -> Result<(), Cli
         Some(_) => Some(signal(SignalKind::hangup()).map_err(fail)?),
         None => None,
     };
+    shutdown::enforce_deadline(&settings.shutdown).map_err(fail)?;
     let parent_exited = stdin_closed(until_stdin_closes);
     let mut deps = build_deps(&settings)?;
     if let Some(member) = MemberFile::awaiting_replacement(&settings.data_dir) {
