@@ -2,6 +2,9 @@
 //! that tracks it, if any. When a limit is "divided fairly", no user or address gets more than half
 //! of it; see [`crate::shares`].
 
+mod peers;
+
+pub use peers::*;
 use std::time::Duration;
 
 /// Maximum number of open client connections, divided fairly among addresses. Metric
@@ -424,49 +427,12 @@ pub const PAST_INCARNATIONS_MAX: usize = 3;
 pub const FOLD_INCARNATIONS_INTERVAL: Duration = Duration::from_secs(10);
 /// How often a node looks for keyed messages whose deduplication window has expired.
 pub const DEDUP_KEY_GC_INTERVAL: Duration = Duration::from_secs(10);
-/// Maximum number of concurrent stream reads and writes on one peer connection. The peer rejects
-/// further calls as `overloaded`. Each class of calls has its own connection.
-pub const DATA_CALLS_MAX: usize = 1_024;
-/// Maximum number of concurrent calls about records and the layout on one peer connection.
-pub const CONTROL_CALLS_MAX: usize = 256;
-/// Maximum number of concurrent repair calls per peer connection. Kept low because they are large.
-pub const REPAIR_CALLS_MAX: usize = 16;
-/// Maximum number of open inbound peer connections. Metric `tertulia_peer_connections`.
-pub const PEER_CONNECTIONS_MAX: usize = 1_024;
-/// Maximum number of peer connections that have not authenticated yet, divided fairly among
-/// addresses. The addresses of members have a separate pool of the same size.
-pub const PEER_HANDSHAKES_MAX: usize = 256;
-/// Timeout for connecting to a peer including the TLS handshake, and for the TLS handshake of an
-/// inbound connection.
-pub const PEER_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout for the RPC handshake on a peer connection, covering both directions.
-pub const PEER_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum size of an RPC handshake message.
-pub const PEER_HANDSHAKE_BYTES_MAX: usize = 1_024;
-/// How long a peer may stay silent while calls are pending. After that, the next call that times
-/// out closes the connection.
-pub const PEER_UNRESPONSIVE_AFTER: Duration = Duration::from_secs(2);
-/// Interval between heartbeats on a peer connection. The server sends them, with its clock reading.
-pub const PEER_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
-/// Either side closes a peer connection, dropping any data in flight, when it has read nothing for
-/// this long [R54].
-pub const PEER_IDLE_TIMEOUT: Duration = OPERATION_TIMEOUT;
-/// Added to a call's deadline when its age is checked. The age is measured from the last heartbeat,
-/// so it is overestimated by up to one heartbeat interval.
-pub const CALL_DEADLINE_SLACK: Duration = Duration::from_millis(500);
 /// Maximum number of fully withdrawn receive requests that a reader tracks until none of their
 /// messages can still arrive. Further withdrawals are rejected as `overloaded`.
 pub const WITHDRAWN_REQUESTS_MAX: usize = 4_096;
 /// Maximum number of tombstones of moved messages and removed dead letters per reader. Each is kept
 /// for an hour. Beyond the limit, every ack of a settled message under an older lease gets 409.
 pub const MOVE_TOMBSTONES_MAX: usize = 16_384;
-/// Backoff after the first failed attempt to connect to a peer. It doubles up to
-/// [`PEER_BACKOFF_MAX`], and jitter shortens it by up to half.
-pub const PEER_BACKOFF_MIN: Duration = Duration::from_millis(100);
-/// Maximum backoff between attempts to connect to a peer.
-pub const PEER_BACKOFF_MAX: Duration = Duration::from_secs(2);
-/// How long a call waits for a connection.
-pub const PEER_WAIT_TIMEOUT: Duration = Duration::from_millis(500);
 /// How often a node reports its commit count to its peers. If its data directory is restored from a
 /// backup, the loss of commits made since the last report goes undetected.
 pub const COMMIT_REPORT_INTERVAL: Duration = Duration::from_secs(1);

@@ -32,7 +32,7 @@ macro_rules! rules {
 rules! {
     /// Rules that replicas enforce. Tests run a schedule of replica decisions with one of them
     /// disabled.
-    REPLICA: 29 = {
+    REPLICA: 30 = {
         /// Sequence numbers are allocated under the incarnation of the running process.
         DotsIncludeIncarnation = "R10",
         /// A vote covers the content of a message as well as its id.
@@ -97,10 +97,12 @@ rules! {
         OldestInGroupFirst = "F25",
         /// A node that replaces a corrupt store never votes to bootstrap a new cluster.
         ReplacementsDoNotBootstrap = "R59",
+        /// A keyed message is not garbage-collected while a replica is pulling it.
+        PulledKeysAreNotRetired = "F40",
     }
     /// Rules that coordinators enforce. Tests disable one of them in a process that runs complete
     /// replicas.
-    COORDINATION: 20 = {
+    COORDINATION: 22 = {
         /// A vote counts only if it comes from the node that the request was sent to.
         OnlyReplicasVote = "R1",
         /// A corrupt replica does not vote until it has copied the stream again.
@@ -123,6 +125,10 @@ rules! {
         RejectedExpiryIsPostponed = "F35",
         /// A forwarded receive that reaches no majority is retried on the next replica.
         ReceivesFailOver = "F36",
+        /// Operations are routed around a node that cannot serve them, and stop waiting for it.
+        UnhealthyNodesAreAvoided = "F38",
+        /// A forwarded send whose outcome is unknown is retried only under the same message id.
+        RetriedSendsKeepTheirId = "F39",
         /// A keyed publish is evaluated against the latest subscription set.
         KeyedPublishSeesAllReaders = "R36",
         /// A node that does not replicate a stream gives no evidence about it.

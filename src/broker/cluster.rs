@@ -1,6 +1,7 @@
 //! Reports the cluster's members and their problems, as seen from this node.
 
 pub(super) mod exclusion;
+mod health_issues;
 pub mod layout;
 pub(super) mod layout_changes;
 pub(super) mod replacement;
@@ -8,13 +9,15 @@ pub(super) mod rollback;
 
 use super::access::Access;
 use super::{BrokerDeps, BrokerResult, Caller, Page};
-use std::collections::BTreeMap;
+use health_issues::{confirmed_issues, describe_issues, describe_links};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tertulia_base::env::Rng;
 use tertulia_base::ids::NodeId;
 use tertulia_base::names::Zone;
 use tertulia_base::tasks::{TaskRegistry, TaskState};
 use tertulia_metadata::{Catalog, Registers};
+pub use tertulia_net::health::HealthIssue;
 use tertulia_net::membership::{Health, Member, Members};
 use tertulia_protocol::layout::members::InitialLayout;
 use tertulia_protocol::layout::versions::Layout;
@@ -71,6 +74,8 @@ pub struct NodeState {
     pub lag: NodeLag,
     /// The node's disk and clock health.
     pub health: Health,
+    /// The disk and network issues that the node has reported. Empty if it is unreachable.
+    pub issues: BTreeSet<HealthIssue>,
     /// The member that this node replaces, after setting aside that member's corrupt store.
     pub replaces: Option<NodeId>,
 }
@@ -138,10 +143,44 @@ impl ClusterControl {
         Ok(Page { items: self.tasks.states(), next: None })
     }
 
-    /// Returns this node's problems that do not prevent it from serving requests.
+    /// Returns the problems of this node's disk, clock and gossip.
     #[must_use]
     pub fn local_problems(&self) -> Vec<String> {
-        health_problems(self.coordinator.health())
+        let mut problems = describe_issues(&self.issues_of(self.cluster.node));
+        problems.extend(health_problems(self.coordinator.health()));
+        problems
+    }
+
+    /// Returns the issues of a node that have lasted long enough to be reported to operators.
+    #[must_use]
+    pub fn issues_of(&self, node: NodeId) -> BTreeSet<HealthIssue> {
+        let mut issues = confirmed_issues(&self.coordinator.peers().health().current(), node);
+        let active = self.coordinator.layouts().current();
+        issues.retain(|issue| match issue {
+            HealthIssue::Unreachable(peer) => active.layout.is_participant(*peer),
+            _ => true,
+        });
+        issues
+    }
+
+    /// Describes the broken links between nodes that are running.
+    fn link_problems(&self, members: &[NodeState]) -> Vec<String> {
+        let running = || members.iter().filter(|it| it.liveness != NodeLiveness::Dead);
+        let is_broken = |from: &NodeState, to: &NodeState| {
+            // A refused connection is reported at once, because it is not a matter of timing.
+            let is_down = from.node == self.cluster.node
+                && to.role != NodeRole::NonMember
+                && !to.issues.contains(&HealthIssue::StalledDisk)
+                && !self.coordinator.is_up(to.node);
+            is_down || from.issues.contains(&HealthIssue::Unreachable(to.node))
+        };
+        let links = running().flat_map(|from| running().map(move |to| (from, to)));
+        let links = links.filter(|(from, to)| is_broken(from, to));
+        let label = |node| {
+            let member = members.iter().find(|it| it.node == node);
+            node_label(node, member.map_or("", |it| &it.address))
+        };
+        describe_links(links.map(|(from, to)| (from.node, to.node)), label)
     }
 
     /// Returns the other members that are not responding.
@@ -172,9 +211,16 @@ impl ClusterControl {
             .filter(|node| node.role != NodeRole::NonMember || node.liveness != NodeLiveness::Dead)
             .collect();
         let mut problems: Vec<String> = members.iter().filter_map(node_problem).collect();
+        problems.extend(self.link_problems(&members));
         for member in members.iter().filter(|member| member.liveness != NodeLiveness::Dead) {
-            let issues = health_problems(member.health);
+            let issues = [describe_issues(&member.issues), health_problems(member.health)].concat();
             let name = node_label(member.node, &member.address);
+            if member.liveness == NodeLiveness::Suspect && self.coordinator.is_up(member.node) {
+                problems.push(format!(
+                    "{name} responds over TCP, but no gossip arrives from it; if this persists, check that \
+                     firewalls allow UDP on the cluster port in both directions"
+                ));
+            }
             problems.extend(issues.iter().map(|problem| format!("{name}: {problem}")));
             if member.health.replicas_pending > 0 {
                 let pending = member.health.replicas_pending;
@@ -244,6 +290,7 @@ impl ClusterControl {
             replaces: gossiped
                 .and_then(|member| member.replaces)
                 .filter(|old| layout.is_member(*old)),
+            issues: self.issues_of(node),
             health: match is_local {
                 true => self.coordinator.health(),
                 false => gossiped.map(|member| member.health).unwrap_or_default(),
@@ -332,11 +379,11 @@ fn node_problem(state: &NodeState) -> Option<String> {
         (NodeLiveness::Alive, _) if state.role == NodeRole::Learner => {
             Some(format!("{node} is not a member yet and is still copying data"))
         }
-        (NodeLiveness::Alive, "") => None,
-        (NodeLiveness::Alive, lag) => Some(format!("{node} {lag}")),
-        (NodeLiveness::Suspect, "") => Some(format!("{node} is only partly reachable")),
-        (NodeLiveness::Suspect, lag) => Some(format!("{node} is only partly reachable and {lag}")),
-        (NodeLiveness::Dead, "") => Some(format!("{node} is unreachable")),
-        (NodeLiveness::Dead, lag) => Some(format!("{node} is unreachable and {lag}")),
+        (NodeLiveness::Alive | NodeLiveness::Suspect, "") => None,
+        (NodeLiveness::Alive | NodeLiveness::Suspect, lag) => Some(format!("{node} {lag}")),
+        (NodeLiveness::Dead, lag) => {
+            let and = if lag.is_empty() { "" } else { " and " };
+            Some(format!("{node} is unreachable{and}{lag}; check its process and its network"))
+        }
     }
 }

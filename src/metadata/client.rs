@@ -275,10 +275,14 @@ impl AcceptorClient {
     }
 
     /// Returns whether this node is responsible for cleaning up a record. That is the job of the
-    /// record's first acceptor that appears to be up.
+    /// record's first acceptor that appears to be up and has a quorum [F38].
     pub(super) fn is_cleanup_owner(&self, key: &RecordKey) -> bool {
-        let is_reachable = |acceptor: &NodeId| *acceptor == self.deps.node || self.is_up(*acceptor);
-        self.view_of(key).replicas().into_iter().find(is_reachable) == Some(self.deps.node)
+        let (view, health) = (self.view_of(key), self.deps.rpc_clients.health());
+        let can_work = |acceptor: &NodeId| {
+            (*acceptor == self.deps.node || self.is_up(*acceptor))
+                && health.current().has_quorum(*acceptor, &view)
+        };
+        view.replicas().into_iter().find(can_work) == Some(self.deps.node)
     }
 
     /// Returns a ballot counter above any seen so far. Starting from the wall clock makes

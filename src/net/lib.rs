@@ -1,5 +1,5 @@
-//! Communication between nodes: [`rpc`] carries calls over mutual TLS, and [`membership`] uses
-//! gossip to track which nodes appear to be alive.
+//! Communication between nodes: [`rpc`] carries calls over mutual TLS, [`membership`] uses gossip
+//! to track which nodes appear to be alive, and [`health`] tracks which of them can do their work.
 //!
 //! This crate must not interpret calls. A call consists of a kind and opaque bytes, and the wire
 //! types belong to the crate that sends them. Gossip is only a hint about which node to call first,
@@ -10,5 +10,6 @@
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 
+pub mod health;
 pub mod membership;
 pub mod rpc;

@@ -13,6 +13,8 @@ mod certificate;
 pub mod config;
 pub mod data_dir;
 pub mod deps;
+mod disk_monitor;
+mod health;
 mod http_listener;
 pub mod identity;
 mod lifecycle;

@@ -1,8 +1,8 @@
 //! Node startup and shutdown.
 
 use super::deps::NodeDeps;
+use super::health::HealthMonitor;
 use super::http_listener::HttpListener;
-use super::identity::NodeIdentity;
 use super::member_file::MemberFile;
 use super::peers::PeerNetwork;
 use super::seeds::Addresses;
@@ -21,10 +21,11 @@ use tertulia_base::ids::{Incarnation, NodeId};
 use tertulia_base::limits;
 use tertulia_broker::Broker;
 use tertulia_metadata::Registers;
+use tertulia_net::health::HealthIssue;
 use tertulia_net::membership::{Members, Membership};
 use tertulia_replication::Replication;
 use tertulia_security::Keys;
-use tertulia_store::{Store, WriteClass};
+use tertulia_store::Store;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -191,8 +192,9 @@ impl Node {
             }
         }
         startup_endpoint.serve(wiring::build_api(&node, &deps, &settings));
-        node.ready.send_replace(wiring::readiness(&node));
-        wiring::spawn_readiness_watcher(&node, &deps);
+        let mut monitor = HealthMonitor::new(&node);
+        monitor.update_readiness();
+        wiring::spawn_background(&deps, &node.tasks, &node.stop_tasks, Box::pin(monitor.run()));
         Ok(node)
     }
 
@@ -358,29 +360,13 @@ impl Node {
         self.stop_tasks.cancel();
         self.tasks.close();
         self.tasks.wait().await;
-        self.store.clone().close().await;
-        tracing::info!("stopped");
-    }
-
-    /// Persists the service clock periodically while the store is otherwise idle [F11].
-    pub(super) async fn persist_service_clock(
-        store: Store,
-        identity: NodeIdentity,
-        stop: CancellationToken,
-    ) {
-        let mut last = store.commit_number();
-        loop {
-            tokio::select! {
-                () = tokio::time::sleep(limits::SERVICE_CLOCK_PERSIST_INTERVAL) => {}
-                () = stop.cancelled() => return,
-            }
-            if store.commit_number() == last
-                && let Ok(admission) = store.admit(WriteClass::Reserve, 256)
-                && store.submit_internal(admission, vec![identity.put()]).await.is_err()
-            {
-                return;
-            }
-            last = store.commit_number();
+        let issues = self.replication.coordinator.peers().health().local_issues();
+        if issues.contains(&HealthIssue::StalledDisk) {
+            // Everything that was confirmed is durable, so the next start is only slower.
+            tracing::warn!("not closing the store, because the disk is stalled");
+        } else {
+            self.store.clone().close().await;
         }
+        tracing::info!("stopped");
     }
 }

@@ -20,6 +20,7 @@ use tertulia_base::env::{Rng, Spawn};
 use tertulia_base::ids::{Incarnation, NodeId};
 use tertulia_base::tasks::TaskRegistry;
 use tertulia_metadata::{Catalog, Layouts, RECORDS_CALL};
+use tertulia_net::health::HealthTracker;
 use tertulia_net::membership::{Health, Member, MembershipDeps};
 use tertulia_net::rpc::{
     ClientPool, Dialer, Handler, LinkDeps, LocalIdentity, NO_CLUSTER, PeerAddress, PeerLink,
@@ -211,9 +212,11 @@ impl PeerNetwork {
             local,
         });
         let (spawn, rng) = (spawn.clone(), deps.rng.clone());
-        ClientPool::new(move |node| {
+        // Health is tracked only once the node has finished starting.
+        let health = (local.cluster != NO_CLUSTER).then(|| HealthTracker::new(local.node));
+        ClientPool::with_health(health.clone().unwrap_or_default(), move |node| {
             let (dial, spawn, rng) = (dial.clone(), spawn.clone(), rng.clone());
-            PeerLink::new(&LinkDeps { node, dial, spawn, rng })
+            PeerLink::new(&LinkDeps { node, dial, spawn, rng, health: health.clone() })
         })
     }
 

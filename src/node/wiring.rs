@@ -1,12 +1,11 @@
 //! Constructs the node's components and connects them.
 
-use super::bootstrap::NOT_A_MEMBER;
 use super::deps::NodeDeps;
+use super::disk_monitor::DiskMonitor;
 use super::http_listener::HttpListener;
 use super::lifecycle::Node;
 use super::peers::PeerNetwork;
-use super::replacement_hint;
-use super::start_error::{RECOVERY_HINT, StartError};
+use super::start_error::StartError;
 use super::starts::StartReporter;
 use super::startup::StartupState;
 use crate::config::Settings;
@@ -14,16 +13,14 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 use tertulia_api::httpd::App;
-use tertulia_api::{self as api, ApiDeps, Readiness};
+use tertulia_api::{self as api, ApiDeps};
 use tertulia_base::cluster_clock::ClusterClock;
 use tertulia_base::env::Listener;
-use tertulia_base::ids::NodeId;
 use tertulia_base::limits;
 use tertulia_base::tasks::{Task, TaskRegistry};
 use tertulia_broker::cluster::ClusterDeps;
 use tertulia_broker::{Broker, BrokerDeps, BrokerError, BrokerSettings};
-use tertulia_metadata::{Layouts, Registers, RegistersDeps, TombstoneGcCursor};
-use tertulia_net::membership::Health;
+use tertulia_metadata::{Registers, RegistersDeps, TombstoneGcCursor};
 use tertulia_replication::Replication;
 use tertulia_replication::quorum::coordinator::CoordinatorDeps;
 use tertulia_replication::quorum::peers::Peers;
@@ -36,8 +33,6 @@ use tokio_util::task::TaskTracker;
 
 /// Interval between removals of expired sessions and API keys.
 const CREDENTIAL_GC_INTERVAL: Duration = Duration::from_secs(30);
-/// Interval between readiness checks.
-const READINESS_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Returns the host names for this node's certificate. Includes only names that the cluster CA
 /// permits, because a single other name would invalidate the whole certificate.
@@ -115,11 +110,8 @@ pub(super) fn assemble(
     spawn_task(Box::pin(timers.run()));
     spawn_broker_tasks(spawn_task, &broker, &registers, &listener.task_registry);
     spawn_task(scrubber_task(&replication, settings, &listener.task_registry));
-    spawn_task(Box::pin(Node::persist_service_clock(
-        store.clone(),
-        identity.clone(),
-        stop_tasks.clone(),
-    )));
+    let health = replication.coordinator.peers().health().clone();
+    spawn_task(Box::pin(DiskMonitor::new(store.clone(), identity.clone(), health).run()));
     Ok(Node {
         id: identity.node,
         incarnation,
@@ -292,101 +284,6 @@ pub(super) fn spawn_background(
         }
     };
     deps.spawn.task(Box::pin(tasks.track_future(cancellable)));
-}
-
-/// Computes the node's current readiness.
-pub(super) fn readiness(node: &Node) -> Readiness {
-    compute_readiness(
-        &node.registers,
-        node.replication.coordinator.layouts(),
-        &node.broker,
-        node.replaces,
-    )
-}
-
-fn compute_readiness(
-    registers: &Registers,
-    layouts: &Layouts,
-    broker: &Broker,
-    replaces: Option<NodeId>,
-) -> Readiness {
-    if layouts.is_joining() {
-        return Readiness::NotReady(
-            "this node is joining the cluster and is still copying data".into(),
-        );
-    }
-    match (layouts.is_voting_member(), registers.knows_layout()) {
-        (false, _) => Readiness::NotAMember(
-            match replaces.filter(|old| !layouts.current().layout.former_members.contains(old)) {
-                Some(old) => format!("this node is not a member yet. {}", replacement_hint(old)),
-                None => NOT_A_MEMBER.to_owned(),
-            },
-        ),
-        (true, true) if registers.has_contacted_peers() => Readiness::Ready,
-        (true, true) => Readiness::NotReady("this node is connecting to the other members".into()),
-        (true, false) if registers.is_catching_up() => {
-            Readiness::NotReady("this node is catching up on missed changes".into())
-        }
-        (true, false) => {
-            let unreachable: Vec<String> =
-                broker.cluster.offline_peers().iter().map(NodeId::to_string).collect();
-            let label = if unreachable.is_empty() { "" } else { "; unreachable: " };
-            let unreachable = unreachable.join(", ");
-            Readiness::NotReady(format!(
-                "too few members are reachable{label}{unreachable}. {RECOVERY_HINT}"
-            ))
-        }
-    }
-}
-
-/// Spawns a background task that keeps the node's readiness up to date. A node that is cut off from
-/// the majority is not ready.
-pub(super) fn spawn_readiness_watcher(node: &Node, deps: &NodeDeps) {
-    let (registers, ready) = (node.registers.clone(), node.ready.clone());
-    let layouts = node.replication.coordinator.layouts().clone();
-    let (stopping, broker) = (node.stopping.clone(), node.broker.clone());
-    let (coordinator, replaces) = (node.replication.coordinator.clone(), node.replaces);
-    let watch = async move {
-        let mut last_problems = Vec::new();
-        while !stopping.is_cancelled() {
-            export_health(coordinator.health());
-            let problems = broker.cluster.local_problems();
-            if problems != last_problems {
-                match problems.is_empty() {
-                    true => tracing::info!("all disk problems were resolved"),
-                    false => tracing::warn!("{}", problems.join("; ")),
-                }
-                last_problems = problems;
-                // Wake waiting consumers, because the disk problems affect whether this node or
-                // another one dispatches their queues.
-                coordinator.replica().loaded_cells().iter().for_each(|cell| cell.notify_all());
-            }
-            let current = compute_readiness(&registers, &layouts, &broker, replaces);
-            ready.send_if_modified(|published| {
-                let has_changed = *published != current && *published != Readiness::Stopping;
-                if has_changed {
-                    published.clone_from(&current);
-                }
-                has_changed
-            });
-            metrics::gauge!("tertulia_ready").set(u8::from(*ready.borrow() == Readiness::Ready));
-            tokio::time::sleep(READINESS_INTERVAL).await;
-        }
-    };
-    spawn_background(deps, &node.tasks, &node.stop_tasks, Box::pin(watch));
-}
-
-/// Exports the node's health as metrics.
-fn export_health(health: Health) {
-    metrics::gauge!("tertulia_store_full").set(u8::from(health.is_disk_full));
-    metrics::gauge!("tertulia_store_low").set(u8::from(health.is_disk_low));
-    metrics::gauge!("tertulia_metadata_corrupt").set(u8::from(health.had_corrupt_metadata));
-    metrics::gauge!("tertulia_streams_corrupt").set(health.corrupt_streams as f64);
-    metrics::gauge!("tertulia_replicas_pending").set(health.replicas_pending as f64);
-    metrics::gauge!("tertulia_scrub_remaining_streams").set(health.scrub_remaining as f64);
-    metrics::gauge!("tertulia_scrub_last_pass_timestamp_seconds")
-        .set((health.last_scrub_ms / 1_000) as f64);
-    metrics::gauge!("tertulia_clock_offset_seconds").set(health.clock_offset_seconds as f64);
 }
 
 /// Spawns a background task that creates the configured administrator once a quorum is available.

@@ -27,7 +27,7 @@ use super::replica::rows::ROW_BYTES;
 use super::replica::settings;
 use super::replica::stream_cell::StreamCell;
 pub use pull::SourceCompleteness;
-use pull::defer_rejection;
+use pull::{KeyedPull, defer_rejection};
 pub use scrubber::ScrubSettings;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -42,7 +42,7 @@ use tertulia_store::WriteClass;
 use tokio::sync::{Mutex, Semaphore};
 pub use wire::{RepairRequest, RepairResponse};
 
-/// The timeout for one repair call.
+/// A repair call fails after this long without any response data from the peer.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of keyed message summaries per response.
 const KEYED_SUMMARIES_MAX: usize = 2_048;
@@ -216,7 +216,11 @@ impl Repairer {
         peer: NodeId,
         ids: &[KeyedId],
     ) -> Result<(), RepairError> {
-        let mut remaining = ids;
+        if ids.is_empty() {
+            return Ok(());
+        }
+        let pull = KeyedPull::start(&self.replica, cell, ids);
+        let mut remaining = &pull.ids[..];
         while !remaining.is_empty() {
             drop(self.replica.admit(WriteClass::Growth, PULL_BYTES_MAX)?);
             let batch = &remaining[..remaining.len().min(PULL_IDS_MAX)];

@@ -31,6 +31,7 @@ mod page_checksum;
 mod page_map;
 mod paged_file;
 mod queue;
+mod reads;
 mod rebuild;
 mod record;
 mod schema;
@@ -55,7 +56,6 @@ pub use testing::{scratch, scratch_at, small_settings};
 
 use checkpoint::Checkpointer;
 use database::Rows;
-use mirror::RowCopy;
 use queue::QueueSender;
 use space::Space;
 use std::io;
@@ -285,6 +285,7 @@ impl OpenStore {
             last_commit: AtomicU64::new(last_commit),
             last_external_commit: AtomicU64::new(last_commit),
             failed: watch::Sender::new(false),
+            reads: reads::ActiveReads::default(),
         });
         let (queue, stopped) =
             Writer::start(spawn, shared.clone(), self.checkpointer, options.stamp);
@@ -422,47 +423,6 @@ impl Store {
         // If the writer has stopped, the submission is dropped, which fails the ticket.
         let _ = self.queue.send(WriterCommand::Submit(submission), flush);
         Ticket(ticket)
-    }
-
-    /// Returns the row for a key as of the last commit. Blocks on disk I/O if it is not cached.
-    ///
-    /// # Errors
-    /// See [`ReadError`]. `Ok(None)` is returned only if every page on the path to the key was
-    /// verified.
-    pub fn get(&self, table: Table, key: &[u8]) -> Result<Option<Row>, ReadError> {
-        self.shared.rows.get(table, key)
-    }
-
-    /// Returns the first `limit` intact rows between two bounds, along with any corrupt rows among
-    /// them, in key order and as of the last commit. To continue, scan from after the last key.
-    ///
-    /// # Errors
-    /// Returns [`ReadError`] for any failure other than a corrupt row.
-    pub fn scan(
-        &self,
-        table: Table,
-        from: Bound<&[u8]>,
-        to: Bound<&[u8]>,
-        limit: usize,
-    ) -> Result<Vec<ScannedRow>, ReadError> {
-        self.shared.rows.scan(table, (from, to), limit)
-    }
-
-    /// Like [`Store::scan`], but returns the size of each intact row instead of its bytes, so
-    /// payloads are not kept in memory. An unreadable payload has no size, like a corrupt one.
-    ///
-    /// # Errors
-    /// Returns [`ReadError`] for any failure other than a corrupt row.
-    pub fn keys(
-        &self,
-        table: Table,
-        from: Bound<&[u8]>,
-        to: Bound<&[u8]>,
-        limit: usize,
-    ) -> Result<Vec<ScannedKey>, ReadError> {
-        let rows =
-            self.shared.rows.scan_in((RowCopy::Table, table), (from, to), limit, |size| size)?;
-        Ok(rows.into_iter().map(|(key, size)| (key, size.ok())).collect())
     }
 
     /// Returns the number of the last durable commit.

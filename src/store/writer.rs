@@ -11,6 +11,7 @@ use super::journal::Appender;
 use super::memtable::{Changes, RowValue};
 use super::online_rebuild::RebuildJob;
 use super::queue::{QueueReceiver, QueueSender, queue};
+use super::reads::ActiveReads;
 use super::space::{Admission, Space, WRITER_REFRESH_INTERVAL};
 use super::{RowOp, Stamper, Table, record};
 use metrics::{Counter, Gauge, Histogram};
@@ -64,6 +65,7 @@ pub(super) struct StoreState {
     pub(super) last_external_commit: AtomicU64,
     /// Set before any ticket of a failed batch resolves.
     pub(super) failed: watch::Sender<bool>,
+    pub(super) reads: ActiveReads,
 }
 
 impl StoreState {

@@ -471,6 +471,7 @@ impl ReplicaCluster {
                     stream,
                     rpc::Class::Data,
                     handlers.clone(),
+                    tertulia_net::health::HealthTracker::default(),
                     spawner.clone(),
                 )));
             }

@@ -5,7 +5,7 @@ use super::scalars::Time;
 use poem_openapi::Object;
 use serde::Serialize;
 use tertulia_base::tasks::TaskState;
-use tertulia_broker::cluster;
+use tertulia_broker::cluster::{self, HealthIssue};
 
 /// The result of a successful liveness check.
 #[derive(Debug, Object, Serialize)]
@@ -19,7 +19,7 @@ pub struct Liveness {
 pub struct Readiness {
     /// Always true. A node that is not ready responds with 503 instead.
     pub ready: bool,
-    /// Human-readable descriptions of disk problems that do not prevent the node from accepting
+    /// Human-readable descriptions of problems that do not prevent the node from accepting
     /// requests. Omitted if there are none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub problems: Option<Vec<String>>,
@@ -73,6 +73,12 @@ pub struct MemberView {
     /// The disk space status. `ok`: there is enough free space. `low`: the disk is almost full.
     /// `full`: the node stores no new messages. New values may be added.
     pub disk: String,
+    /// The disk I/O status. `ok`: no problem is known. `slow`: reads or writes take more than a
+    /// second, so other nodes take over this node's work. `stalled`: a read or write takes more than
+    /// five seconds, and the node is not ready. New values may be added.
+    pub disk_io: String,
+    /// The ids of the members that this node reports it cannot reach over TCP.
+    pub unreachable_nodes: Vec<String>,
     /// The number of queues and topics that this node still has to copy for the latest layout
     /// change.
     pub replicas_pending: i32,
@@ -124,6 +130,16 @@ impl From<cluster::NodeState> for MemberView {
             (false, true) => "low",
             (false, false) => "ok",
         };
+        let has = |issue| state.issues.contains(&issue);
+        let disk_io = match (has(HealthIssue::StalledDisk), has(HealthIssue::SlowDisk)) {
+            (true, _) => "stalled",
+            (false, true) => "slow",
+            (false, false) => "ok",
+        };
+        let unreachable = |issue: &HealthIssue| match issue {
+            HealthIssue::Unreachable(node) => Some(node.to_string()),
+            _ => None,
+        };
         let to_i32 = |value| i32::try_from(value).unwrap_or(i32::MAX);
         Self {
             node: state.node.to_string(),
@@ -136,6 +152,8 @@ impl From<cluster::NodeState> for MemberView {
             under_replicated: to_i32(state.lag.streams),
             under_replicated_seconds: i64::try_from(state.lag.oldest.as_secs()).unwrap_or(i64::MAX),
             disk: disk.to_owned(),
+            disk_io: disk_io.to_owned(),
+            unreachable_nodes: state.issues.iter().filter_map(unreachable).collect(),
             replicas_pending: to_i32(health.replicas_pending),
             clock_offset_seconds: health.clock_offset_seconds,
             scrub_remaining: to_i32(health.scrub_remaining),

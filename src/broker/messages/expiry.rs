@@ -34,6 +34,7 @@ impl Messaging {
         let queue = self.coordinator.replica().maintenance_queue().clone();
         // Start with messages whose move between two streams was interrupted by a crash.
         self.schedule_linked_topics();
+        let mut health = self.coordinator.peers().health().subscribe();
         let mut cursor = None;
         let retries = RetrySet::default();
         let mut scan_timer = tokio::time::interval(RUN_INTERVAL);
@@ -41,6 +42,11 @@ impl Messaging {
         loop {
             tokio::select! {
                 () = queue.signal.notified() => task.start_run(),
+                // This node may have become the dispatcher of messages that were left unforwarded.
+                Ok(()) = health.changed() => {
+                    task.start_run();
+                    self.schedule_linked_topics();
+                }
                 _ = scan_timer.tick() => {
                     task.start_run();
                     cursor = self.scan_for_expired_messages(cursor).await;

@@ -1,18 +1,21 @@
 //! The client side of a connection.
 
-use super::frame::FrameCodec;
+use super::frame::{FrameCodec, Incoming};
+use super::liveness::Liveness;
 use super::{Class, Frame, RpcClient, RpcError, write_frames};
+use crate::health::HealthIssue;
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{SplitSink, SplitStream};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tertulia_base::env::{ByteStream, Spawn};
 use tertulia_base::limits;
-use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio::sync::{Notify, Semaphore, mpsc, oneshot, watch};
 use tokio::time::Instant;
 use tokio_util::codec::Framed;
 use tokio_util::sync::CancellationToken;
@@ -27,25 +30,52 @@ type ReplySender = oneshot::Sender<Result<Bytes, RpcError>>;
 #[derive(Default)]
 struct InFlightCalls {
     calls: BTreeMap<u64, ReplySender>,
-    /// When the peer last sent a frame, or when the first call started waiting if that is later.
-    /// Reset to `None` when a frame arrives and no call is waiting.
-    silent_since: Option<Instant>,
+    liveness: Liveness,
+    /// When part of a response last arrived.
+    progress_at: Option<Instant>,
 }
 
-impl InFlightCalls {
-    fn is_silent(&self) -> bool {
-        self.silent_since.is_some_and(|since| since.elapsed() >= limits::PEER_UNRESPONSIVE_AFTER)
+/// What a connection has revealed about the peer.
+#[derive(Clone, Debug, Default)]
+pub(super) struct PeerState {
+    /// Whether calls are waiting and the peer's heartbeats are overdue.
+    pub(super) is_stalled: bool,
+    /// The issues that the peer last reported. It reports them only on its control connection.
+    pub(super) issues: BTreeSet<HealthIssue>,
+}
+
+/// The state that a client shares with the tasks of its connection.
+struct Connection {
+    /// Set to `None` when the connection closes, which fails all calls.
+    in_flight: Mutex<Option<InFlightCalls>>,
+    /// Notified when the stall timer has to be started.
+    is_waiting: Notify,
+    /// The clock reading in the peer's last heartbeat.
+    heartbeat_ms: AtomicU64,
+    peer_state: watch::Sender<PeerState>,
+    /// Cancelled when the connection closes. Cancelling it closes the connection.
+    closed: CancellationToken,
+}
+
+impl Connection {
+    /// Runs `f` on the in-flight calls. Returns `None` if the connection is closed.
+    fn with<T>(&self, f: impl FnOnce(&mut InFlightCalls) -> T) -> Option<T> {
+        self.in_flight.lock().unwrap_or_else(PoisonError::into_inner).as_mut().map(f)
     }
-}
 
-/// The shared table of in-flight calls. It is set to `None` when the connection closes, which fails
-/// all of them.
-#[derive(Clone)]
-struct PendingCalls(Arc<Mutex<Option<InFlightCalls>>>);
+    fn close(&self) {
+        self.closed.cancel();
+        self.in_flight.lock().unwrap_or_else(PoisonError::into_inner).take();
+    }
 
-impl PendingCalls {
-    fn with<T>(&self, f: impl FnOnce(&mut Option<InFlightCalls>) -> T) -> T {
-        f(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
+    fn stalls_at(&self) -> Option<Instant> {
+        self.with(|state| state.liveness.stalls_at()).flatten()
+    }
+
+    /// Updates the stalled flag, and returns whether it changed.
+    fn set_stalled(&self, is_stalled: bool) -> bool {
+        self.peer_state
+            .send_if_modified(|it| std::mem::replace(&mut it.is_stalled, is_stalled) != is_stalled)
     }
 }
 
@@ -56,12 +86,8 @@ pub struct PeerClient {
     /// Limits in-flight repair calls. Further calls wait for a permit.
     permits: Semaphore,
     outbox: mpsc::Sender<Frame>,
-    pending: PendingCalls,
     next_id: AtomicU64,
-    /// The clock reading in the peer's last heartbeat.
-    heartbeat_ms: Arc<AtomicU64>,
-    /// Cancelled when the connection closes. Cancelling it closes the connection.
-    closed: CancellationToken,
+    connection: Arc<Connection>,
 }
 
 /// Unregisters a call when its caller is dropped, and sends a cancellation to the peer.
@@ -72,24 +98,18 @@ struct CallGuard<'a> {
 
 impl Drop for CallGuard<'_> {
     fn drop(&mut self) {
-        let remove_call =
-            |state: &mut Option<InFlightCalls>| state.as_mut()?.calls.remove(&self.id);
-        if self.client.pending.with(remove_call).is_some() {
+        if self.client.connection.with(|state| state.calls.remove(&self.id)).flatten().is_some() {
             let _ = self.client.outbox.try_send(Frame::Cancel { id: self.id });
         }
     }
 }
 
 /// Closes the connection when the owning task exits for any reason.
-struct ConnectionGuard {
-    pending: PendingCalls,
-    closed: CancellationToken,
-}
+struct ConnectionGuard(Arc<Connection>);
 
 impl Drop for ConnectionGuard {
     fn drop(&mut self) {
-        self.pending.with(Option::take);
-        self.closed.cancel();
+        self.0.close();
     }
 }
 
@@ -99,37 +119,44 @@ impl PeerClient {
     pub fn new(stream: Box<dyn ByteStream>, class: Class, spawn: &dyn Spawn) -> Self {
         let (sink, frames) = Framed::new(stream, FrameCodec::new()).split();
         let (outbox, outbox_rx) = mpsc::channel::<Frame>(OUTBOX_CAPACITY);
-        let pending = PendingCalls(Arc::new(Mutex::new(Some(InFlightCalls::default()))));
-        let closed = CancellationToken::new();
-        let guard = || ConnectionGuard { pending: pending.clone(), closed: closed.clone() };
+        let connection = Arc::new(Connection {
+            in_flight: Mutex::new(Some(InFlightCalls::default())),
+            is_waiting: Notify::new(),
+            heartbeat_ms: AtomicU64::new(0),
+            peer_state: watch::Sender::default(),
+            closed: CancellationToken::new(),
+        });
+        let guard = || ConnectionGuard(connection.clone());
         spawn.task(Box::pin(write_loop(sink, outbox_rx, guard())));
-        let heartbeat_ms = Arc::new(AtomicU64::new(0));
-        let heartbeats =
-            HeartbeatEcho { heartbeat_ms: heartbeat_ms.clone(), outbox: outbox.downgrade() };
-        spawn.task(Box::pin(read_loop(frames, heartbeats, guard())));
+        spawn.task(Box::pin(read_loop(frames, class, outbox.downgrade(), guard())));
         let permits = Semaphore::new(class.calls_max());
-        Self { class, permits, outbox, pending, next_id: AtomicU64::new(0), heartbeat_ms, closed }
+        Self { class, permits, outbox, next_id: AtomicU64::new(0), connection }
     }
 
     /// Returns whether the connection is still open.
     #[must_use]
     pub fn is_open(&self) -> bool {
-        !self.closed.is_cancelled()
+        !self.connection.closed.is_cancelled()
     }
 
     /// Waits until the connection is closed.
     pub async fn closed(&self) {
-        self.closed.cancelled().await;
+        self.connection.closed.cancelled().await;
     }
 
     /// Returns whether the connection is closed, or calls have been waiting for
-    /// [`limits::PEER_UNRESPONSIVE_AFTER`] without any frame being received.
+    /// [`limits::PEER_UNRESPONSIVE_AFTER`] without any data being received.
     #[must_use]
     pub fn is_silent(&self) -> bool {
-        self.pending.with(|state| state.as_ref().is_none_or(InFlightCalls::is_silent))
+        self.connection.with(|state| state.liveness.is_silent()).unwrap_or(true)
     }
 
-    /// Sends a call and waits up to `deadline` for the response.
+    pub(super) fn peer_state(&self) -> watch::Receiver<PeerState> {
+        self.connection.peer_state.subscribe()
+    }
+
+    /// Sends a call and waits up to `deadline` for the response. For a repair call, that time
+    /// starts over whenever part of any response arrives.
     ///
     /// # Errors
     /// Returns [`RpcError`]. `NotSent` and `Rejected(Overloaded)` guarantee that the call was not
@@ -140,65 +167,69 @@ impl PeerClient {
         body: Bytes,
         deadline: Duration,
     ) -> Result<Bytes, RpcError> {
-        let expires_at = Instant::now() + deadline;
+        let timeout = (Instant::now(), deadline);
         // Many consumers can trigger repairs concurrently, so these calls wait instead of failing.
         let _permit = match self.class {
-            Class::Repair => {
-                match tokio::time::timeout_at(expires_at, self.permits.acquire()).await {
-                    Ok(Ok(permit)) => Some(permit),
-                    _ => return Err(RpcError::NotSent),
-                }
-            }
+            Class::Repair => match self.wait(timeout, self.permits.acquire()).await {
+                Some(Ok(permit)) => Some(permit),
+                _ => return Err(RpcError::NotSent),
+            },
             Class::Control | Class::Data => None,
         };
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         let (reply_tx, reply_rx) = oneshot::channel();
-        self.pending.with(|state| {
-            let state = state.as_mut().ok_or(RpcError::NotSent)?;
-            if state.calls.len() >= self.class.calls_max() {
-                return Err(RpcError::NotSent);
-            }
-            state.calls.insert(id, reply_tx);
-            state.silent_since.get_or_insert_with(Instant::now);
-            Ok(())
-        })?;
+        let register = |state: &mut InFlightCalls| {
+            (state.calls.len() < self.class.calls_max()).then(|| {
+                state.calls.insert(id, reply_tx);
+                state.liveness.start_waiting()
+            })
+        };
+        if self.connection.with(register).flatten().ok_or(RpcError::NotSent)? {
+            self.connection.is_waiting.notify_one();
+        }
         let _guard = CallGuard { id, client: self };
         let deadline_ms = u32::try_from(deadline.as_millis()).unwrap_or(u32::MAX);
         // Read this before waiting for the outbox, so that the call's age is never
         // underestimated [R54].
-        let heartbeat_ms = self.heartbeat_ms.load(Ordering::Relaxed);
+        let heartbeat_ms = self.connection.heartbeat_ms.load(Ordering::Relaxed);
         let frame = Frame::Call { id, kind, deadline_ms, heartbeat_ms, body };
         // A call that got no outbox slot was definitely not sent.
-        match tokio::time::timeout_at(expires_at, self.outbox.reserve()).await {
-            Ok(Ok(slot)) => slot.send(frame),
-            Ok(Err(_)) => return Err(RpcError::NotSent),
-            Err(_) => {
-                self.close_if_silent();
-                return Err(RpcError::NotSent);
-            }
+        match self.wait(timeout, self.outbox.reserve()).await {
+            Some(Ok(slot)) => slot.send(frame),
+            _ => return Err(RpcError::NotSent),
         }
-        match tokio::time::timeout_at(expires_at, reply_rx).await {
-            Ok(result) => result.unwrap_or(Err(RpcError::Lost)),
-            Err(_) => {
-                self.close_if_silent();
-                Err(RpcError::Lost)
-            }
-        }
+        self.wait(timeout, reply_rx).await.and_then(Result::ok).unwrap_or(Err(RpcError::Lost))
     }
 
-    /// Closes the connection if the peer has gone silent, for example after a partition or power
-    /// loss.
-    fn close_if_silent(&self) {
-        if self.is_silent() {
-            self.closed.cancel();
-            self.pending.with(Option::take);
+    /// Awaits one step of a call, or returns `None` if the call times out. In that case, closes the
+    /// connection if the peer has gone silent, for example after a partition or power loss.
+    async fn wait<T>(
+        &self,
+        (mut since, timeout): (Instant, Duration),
+        step: impl Future<Output = T>,
+    ) -> Option<T> {
+        let mut step = pin!(step);
+        loop {
+            if let Ok(output) = tokio::time::timeout_at(since + timeout, &mut step).await {
+                return Some(output);
+            }
+            // The server responds to every call in time, so a transfer that waits behind other
+            // responses eventually gets its turn.
+            match self.connection.with(|state| state.progress_at).flatten() {
+                Some(at) if self.class == Class::Repair && at > since => since = at,
+                _ => break,
+            }
         }
+        if self.is_silent() {
+            self.connection.close();
+        }
+        None
     }
 }
 
 impl Drop for PeerClient {
     fn drop(&mut self) {
-        self.closed.cancel();
+        self.connection.closed.cancel();
     }
 }
 
@@ -225,57 +256,99 @@ async fn write_loop(
 ) {
     tokio::select! {
         () = write_frames(sink, outbox_rx) => {}
-        () = guard.closed.cancelled() => {}
+        () = guard.0.closed.cancelled() => {}
     }
 }
 
-/// Records heartbeats and echoes them to the server.
-struct HeartbeatEcho {
-    heartbeat_ms: Arc<AtomicU64>,
-    /// Weak, so that the read task alone does not keep the connection open.
-    outbox: mpsc::WeakSender<Frame>,
-}
-
-impl HeartbeatEcho {
-    fn receive(&self, at_ms: u64) {
-        self.heartbeat_ms.fetch_max(at_ms, Ordering::Relaxed);
-        if let Some(outbox) = self.outbox.upgrade() {
-            // If the outbox is full, the queued frames already show that this side is alive.
-            let _ = outbox.try_send(Frame::Heartbeat { at_ms });
-        }
-    }
-}
-
+/// Reads until the connection closes. `outbox` is weak, so that this task alone does not keep the
+/// connection open.
 async fn read_loop(
-    mut frames: SplitStream<Frames>,
-    heartbeats: HeartbeatEcho,
+    frames: SplitStream<Frames>,
+    class: Class,
+    outbox: mpsc::WeakSender<Frame>,
     guard: ConnectionGuard,
 ) {
-    let receive_frames = async {
-        let idle_timeout = limits::PEER_IDLE_TIMEOUT;
-        while let Ok(Some(Ok(frame))) = tokio::time::timeout(idle_timeout, frames.next()).await {
-            let response = match frame {
-                Frame::Response { id, body } => Some((id, body)),
-                Frame::Heartbeat { at_ms } => {
-                    heartbeats.receive(at_ms);
-                    None
+    let connection = &*guard.0;
+    tokio::select! {
+        // Data that has already arrived must be seen before the stall timer.
+        biased;
+        () = connection.closed.cancelled() => {}
+        () = receive_frames(frames, outbox, connection) => {}
+        () = detect_stalls(connection), if class.is_monitored() => {}
+    }
+}
+
+async fn receive_frames(
+    mut frames: SplitStream<Frames>,
+    outbox: mpsc::WeakSender<Frame>,
+    connection: &Connection,
+) {
+    let (idle_timeout, mut echoed_at) = (limits::PEER_IDLE_TIMEOUT, Instant::now());
+    while let Ok(Some(Ok(incoming))) = tokio::time::timeout(idle_timeout, frames.next()).await {
+        let now = Instant::now();
+        // Heartbeats can be stuck behind large responses, so show unprompted that this side is alive.
+        let mut should_echo = now > echoed_at + 2 * limits::PEER_HEARTBEAT_INTERVAL;
+        match incoming {
+            Incoming::Frame(Frame::Response { id, body }) => {
+                let take_call = |state: &mut InFlightCalls| {
+                    state.progress_at = Some(now);
+                    let reply_tx = state.calls.remove(&id);
+                    state.liveness.record_data(now, !state.calls.is_empty());
+                    reply_tx
+                };
+                if let Some(reply_tx) = connection.with(take_call).flatten() {
+                    let _ = reply_tx.send(body.map_err(RpcError::from));
                 }
-                _ => return,
-            };
-            let reply_tx = guard.pending.with(|state| {
-                let state = state.as_mut()?;
-                let reply_tx = response.as_ref().and_then(|(id, _)| state.calls.remove(id));
-                let has_pending = !state.calls.is_empty();
-                state.silent_since = has_pending.then(Instant::now);
-                reply_tx
-            });
-            if let (Some(reply_tx), Some((_, body))) = (reply_tx, response) {
-                let _ = reply_tx.send(body.map_err(RpcError::from));
+            }
+            Incoming::Partial => drop(connection.with(|state| {
+                state.progress_at = Some(now);
+                state.liveness.record_data(now, !state.calls.is_empty());
+            })),
+            Incoming::Frame(Frame::Heartbeat { at_ms, round_trip_ms }) => {
+                connection.heartbeat_ms.fetch_max(at_ms, Ordering::Relaxed);
+                connection.with(|state| {
+                    state.liveness.round_trip =
+                        round_trip_ms.map(|ms| Duration::from_millis(ms.into()));
+                    state.liveness.record_data(now, !state.calls.is_empty());
+                });
+                should_echo = true;
+            }
+            Incoming::Frame(Frame::Health { issues }) => {
+                let Ok(issues) = postcard::from_bytes(&issues) else { return };
+                connection.peer_state.send_modify(|state| state.issues = issues);
+                continue;
+            }
+            Incoming::Frame(Frame::Call { .. } | Frame::Cancel { .. }) => return,
+        }
+        if connection.peer_state.borrow().is_stalled && connection.set_stalled(false) {
+            connection.is_waiting.notify_one();
+        }
+        if should_echo && let Some(outbox) = outbox.upgrade() {
+            let at_ms = connection.heartbeat_ms.load(Ordering::Relaxed);
+            // If the outbox is full, the queued frames already show that this side is alive.
+            let _ = outbox.try_send(Frame::Heartbeat { at_ms, round_trip_ms: None });
+            echoed_at = now;
+        }
+    }
+}
+
+/// Marks the connection as stalled whenever the peer's heartbeats are overdue. Never returns.
+async fn detect_stalls(connection: &Connection) {
+    loop {
+        if let Some(stalls_at) = connection.stalls_at() {
+            tokio::time::sleep_until(stalls_at).await;
+            if connection.stalls_at() != Some(stalls_at) {
+                continue;
+            }
+            // A late timer means that this process was paused, so give the peer that time as well.
+            tokio::time::sleep(stalls_at.elapsed().min(limits::PEER_STALL_TIMEOUT_MIN)).await;
+            if connection.stalls_at() != Some(stalls_at) {
+                continue;
+            }
+            if connection.set_stalled(true) {
+                metrics::counter!("tertulia_peer_stalls_total").increment(1);
             }
         }
-    };
-    tokio::select! {
-        () = receive_frames => {}
-        () = guard.closed.cancelled() => {}
+        connection.is_waiting.notified().await;
     }
 }

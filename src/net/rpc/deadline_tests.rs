@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used)]
 
 use super::{CallRejection, Class, Handler, PeerClient, RpcError, serve};
+use crate::health::HealthTracker;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::io;
@@ -83,7 +84,13 @@ fn connect() -> (PeerClient, Freezer, Arc<AtomicUsize>) {
     });
     let handlers = Arc::new(BTreeMap::from([(1, echo)]));
     let server = Box::new(FreezableStream(server_stream, freezer.clone()));
-    tokio::spawn(serve(server, Class::Data, handlers, Arc::new(SystemSpawn)));
+    tokio::spawn(serve(
+        server,
+        Class::Data,
+        handlers,
+        HealthTracker::default(),
+        Arc::new(SystemSpawn),
+    ));
     (PeerClient::new(Box::new(client_stream), Class::Data, &SystemSpawn), freezer, calls_started)
 }
 

@@ -42,6 +42,13 @@ pub enum Frame<Body = Bytes> {
     Heartbeat {
         /// The age of the connection on the server's clock.
         at_ms: u64,
+        /// The round-trip time that the server has measured, if any. `None` in an echo.
+        round_trip_ms: Option<u32>,
+    },
+    /// Sent by the server of a control connection whenever its issues change. Initially it has none.
+    Health {
+        /// The encoded set of the server's [`HealthIssue`](crate::health::HealthIssue)s.
+        issues: Body,
     },
 }
 
@@ -49,7 +56,9 @@ impl Frame {
     /// Appends the encoded frame to `out`, without a length prefix.
     pub fn encode(&self, out: &mut BytesMut) {
         let body_len = match self {
-            Self::Call { body, .. } | Self::Response { body: Ok(body), .. } => body.len(),
+            Self::Call { body, .. }
+            | Self::Response { body: Ok(body), .. }
+            | Self::Health { issues: body } => body.len(),
             Self::Response { body: Err(_), .. } | Self::Cancel { .. } | Self::Heartbeat { .. } => 0,
         };
         out.reserve(body_len + HEADER_BYTES_MAX);
@@ -68,18 +77,32 @@ impl Frame {
             }
             Frame::Cancel { id } => Self::Cancel { id },
             Frame::Response { id, body } => Self::Response { id, body: body.map(slice) },
-            Frame::Heartbeat { at_ms } => Self::Heartbeat { at_ms },
+            Frame::Heartbeat { at_ms, round_trip_ms } => Self::Heartbeat { at_ms, round_trip_ms },
+            Frame::Health { issues } => Self::Health { issues: slice(issues) },
         })
     }
 }
 
+/// The result of a read from a connection.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Incoming {
+    Frame(Frame),
+    /// More of a frame has arrived, but it is still incomplete.
+    Partial,
+}
+
 /// A codec for length-prefixed frames. It copies a body only once, directly into the stream's
 /// buffer.
-pub(super) struct FrameCodec(LengthDelimitedCodec);
+pub(super) struct FrameCodec {
+    frames: LengthDelimitedCodec,
+    /// The number of buffered bytes that were already reported as [`Incoming::Partial`].
+    partial_len: usize,
+}
 
 impl FrameCodec {
     pub(super) fn new() -> Self {
-        Self(LengthDelimitedCodec::builder().max_frame_length(FRAME_BYTES_MAX).new_codec())
+        let frames = LengthDelimitedCodec::builder().max_frame_length(FRAME_BYTES_MAX).new_codec();
+        Self { frames, partial_len: 0 }
     }
 }
 
@@ -102,12 +125,17 @@ impl Encoder<Frame> for FrameCodec {
 }
 
 impl Decoder for FrameCodec {
-    type Item = Frame;
+    type Item = Incoming;
     type Error = io::Error;
 
-    fn decode(&mut self, bytes: &mut BytesMut) -> io::Result<Option<Frame>> {
-        let Some(frame) = self.0.decode(bytes)? else { return Ok(None) };
-        Frame::decode(&frame.freeze()).map(Some).ok_or_else(|| io::ErrorKind::InvalidData.into())
+    fn decode(&mut self, bytes: &mut BytesMut) -> io::Result<Option<Incoming>> {
+        let Some(frame) = self.frames.decode(bytes)? else {
+            let last_len = std::mem::replace(&mut self.partial_len, bytes.len());
+            return Ok((bytes.len() > last_len).then_some(Incoming::Partial));
+        };
+        self.partial_len = 0;
+        let frame = Frame::decode(&frame.freeze()).ok_or(io::ErrorKind::InvalidData)?;
+        Ok(Some(Incoming::Frame(frame)))
     }
 }
 
@@ -143,20 +171,23 @@ mod tests {
             body: Bytes::from_static(b"ab"),
         };
         let response = Frame::Response { id: 1, body: Err(CallRejection::Failed) };
-        let frames = [call, Frame::Cancel { id: 1 }, response, Frame::Heartbeat { at_ms: 5 }];
+        let heartbeat = Frame::Heartbeat { at_ms: 5, round_trip_ms: Some(6) };
+        let health = Frame::Health { issues: Bytes::from_static(&[1, 2]) };
+        let frames = [call, Frame::Cancel { id: 1 }, response, heartbeat, health];
         let (mut codec, mut bytes) = (FrameCodec::new(), BytesMut::new());
         for frame in &frames {
             codec.encode(frame.clone(), &mut bytes).unwrap();
         }
-        let golden: [&[u8]; 4] = [
+        let golden: [&[u8]; 5] = [
             &[0, 0, 0, 8, 0, 1, 2, 3, 4, 2, b'a', b'b'],
             &[0, 0, 0, 2, 1, 1],
             &[0, 0, 0, 4, 2, 1, 1, 2],
-            &[0, 0, 0, 2, 3, 5],
+            &[0, 0, 0, 4, 3, 5, 1, 6],
+            &[0, 0, 0, 4, 4, 2, 1, 2],
         ];
         assert_eq!(bytes, golden.concat());
         for frame in frames {
-            assert_eq!(codec.decode(&mut bytes).unwrap(), Some(frame));
+            assert_eq!(codec.decode(&mut bytes).unwrap(), Some(Incoming::Frame(frame)));
         }
     }
 

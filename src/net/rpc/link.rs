@@ -1,14 +1,17 @@
 //! A link to one peer, with one connection per class. A connection is opened on the first call, and
 //! reopened whenever it breaks, as long as the peer's address is known.
 
+use super::client::PeerState;
 use super::dialer::{Dial, PeerAddress};
 use super::{Class, PeerClient, RpcClient, RpcError};
+use crate::health::{HealthIssue, HealthTracker};
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use metrics::Counter;
-use std::sync::Arc;
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tertulia_base::env::{Rng, Spawn};
 use tertulia_base::ids::NodeId;
@@ -26,6 +29,9 @@ pub struct LinkDeps {
     pub spawn: Arc<dyn Spawn>,
     /// Adds jitter to the backoff, so that nodes do not dial in lockstep.
     pub rng: Arc<dyn Rng>,
+    /// Where to record whether the peer is reachable, and the issues that it reports. If set, the
+    /// first call opens all connections that are monitored.
+    pub health: Option<HealthTracker>,
 }
 
 /// A reconnecting RPC client for one peer.
@@ -37,9 +43,9 @@ impl PeerLink {
     /// Creates a link, which connects on the first call.
     #[must_use]
     pub fn new(deps: &LinkDeps) -> Arc<Self> {
-        Arc::new(Self {
-            connections: Class::ALL.map(|class| ClassConnection::new(deps.clone(), class)),
-        })
+        let failing = Arc::<Mutex<_>>::default();
+        let connection = |class| ClassConnection::new(deps.clone(), class, failing.clone());
+        Arc::new(Self { connections: Class::ALL.map(connection) })
     }
 
     fn connection(&self, class: Class) -> &Arc<ClassConnection> {
@@ -56,12 +62,18 @@ impl RpcClient for PeerLink {
         body: Bytes,
         deadline: Duration,
     ) -> BoxFuture<'_, Result<Bytes, RpcError>> {
-        Box::pin(self.connection(class).call(kind, body, deadline))
+        let connection = self.connection(class);
+        if connection.deps.health.is_some() {
+            self.connections.iter().filter(|it| it.class.is_monitored()).for_each(|it| it.start());
+        }
+        Box::pin(connection.call(kind, body, deadline))
     }
 
-    /// Also returns true for a peer that has never been called.
+    /// Returns true for a peer that has never been called, and false for one whose disk is stalled.
     fn is_up(&self) -> bool {
+        let LinkDeps { node, health, .. } = &self.connections[0].deps;
         self.connections.iter().all(|connection| connection.is_up())
+            && health.as_ref().is_none_or(|it| !it.current().has(*node, HealthIssue::StalledDisk))
     }
 
     fn reconnect_now(&self) {
@@ -72,7 +84,8 @@ impl RpcClient for PeerLink {
 /// The state of one class's connection.
 #[derive(Clone)]
 enum LinkState {
-    /// A connection attempt is in progress. `is_retry` is true if the previous attempt failed.
+    /// A connection attempt is in progress. `is_retry` is true if the previous attempt failed, or
+    /// if the previous connection stalled.
     Dialing { is_retry: bool },
     /// The connection is established.
     Up(Arc<PeerClient>),
@@ -95,6 +108,8 @@ struct ClassConnection {
     state: watch::Sender<LinkState>,
     /// Ends the current backoff, or the next one if an attempt is in progress.
     reconnect: Notify,
+    /// The monitored classes whose connection to the peer is closed or stalled. Shared by the link.
+    failing: Arc<Mutex<BTreeSet<Class>>>,
 }
 
 /// Runs the reconnect loop, and resets the connection's state when the task exits.
@@ -117,6 +132,7 @@ impl Drop for ReconnectTask {
         if self.is_peer_removed {
             // Return to the initial state. Set the state before clearing the flag, or it could
             // overwrite a new task's state.
+            self.connection.set_failing(false);
             self.connection.state.send_replace(LinkState::Dialing { is_retry: false });
             self.connection.is_started.store(false, Ordering::Release);
         } else {
@@ -127,13 +143,60 @@ impl Drop for ReconnectTask {
 }
 
 impl ClassConnection {
-    fn new(deps: LinkDeps, class: Class) -> Arc<Self> {
+    fn new(deps: LinkDeps, class: Class, failing: Arc<Mutex<BTreeSet<Class>>>) -> Arc<Self> {
         let (state, _) = watch::channel(LinkState::Dialing { is_retry: false });
         let name = class.name();
         let calls = metrics::counter!("tertulia_peer_calls_total", "class" => name);
         let bytes = metrics::counter!("tertulia_peer_bytes_total", "class" => name);
         let (is_started, reconnect) = (AtomicBool::new(false), Notify::new());
-        Arc::new(Self { deps, class, is_started, calls, bytes, state, reconnect })
+        Arc::new(Self { deps, class, is_started, calls, bytes, state, reconnect, failing })
+    }
+
+    /// Starts the reconnect task unless it is running.
+    fn start(self: &Arc<Self>) {
+        if !self.is_started.load(Ordering::Acquire)
+            && !self.is_started.swap(true, Ordering::Acquire)
+        {
+            self.set_failing(true);
+            let task = ReconnectTask { connection: self.clone(), is_peer_removed: false };
+            self.deps.spawn.task(Box::pin(task.run()));
+        }
+    }
+
+    fn set_failing(&self, is_failing: bool) {
+        let Some(health) = self.deps.health.as_ref().filter(|_| self.class.is_monitored()) else {
+            return;
+        };
+        let mut failing = self.failing.lock().unwrap_or_else(PoisonError::into_inner);
+        if is_failing {
+            failing.insert(self.class);
+        } else {
+            failing.remove(&self.class);
+        }
+        health.set(HealthIssue::Unreachable(self.deps.node), !failing.is_empty());
+    }
+
+    fn record_peer_state(&self, state: &PeerState) {
+        if let Some(health) = self.deps.health.as_ref().filter(|_| self.class == Class::Control) {
+            health.set_peer_issues(self.deps.node, &state.issues);
+        }
+        self.set_failing(state.is_stalled);
+    }
+
+    /// Records what a connection reveals about the peer until it closes. Returns whether it was
+    /// stalled at that point.
+    async fn monitor(&self, client: &PeerClient) -> bool {
+        let mut changes = client.peer_state();
+        loop {
+            let state = changes.borrow_and_update().clone();
+            self.record_peer_state(&state);
+            tokio::select! {
+                () = client.closed() => break,
+                _ = changes.changed() => {}
+            }
+        }
+        self.record_peer_state(&PeerState { is_stalled: true, issues: BTreeSet::new() });
+        changes.borrow().is_stalled
     }
 
     fn reconnect_now(&self) {
@@ -162,10 +225,7 @@ impl ClassConnection {
         body: Bytes,
         deadline: Duration,
     ) -> Result<Bytes, RpcError> {
-        if !self.is_started.swap(true, Ordering::Acquire) {
-            let task = ReconnectTask { connection: self.clone(), is_peer_removed: false };
-            self.deps.spawn.task(Box::pin(task.run()));
-        }
+        self.start();
         let now = Instant::now();
         let expires_at = now + deadline;
         let connect_by = expires_at.min(now + limits::PEER_WAIT_TIMEOUT);
@@ -226,12 +286,12 @@ impl ClassConnection {
                     let connected_at = Instant::now();
                     let client = Arc::new(client);
                     self.state.send_replace(LinkState::Up(client.clone()));
-                    client.closed().await;
+                    let was_stalled = self.monitor(&client).await;
                     metrics::counter!("tertulia_peer_disconnects_total").increment(1);
                     tracing::info!(%node, class = ?self.class, "peer connection closed");
                     if connected_at.elapsed() >= limits::PEER_BACKOFF_MAX {
                         backoff = limits::PEER_BACKOFF_MIN;
-                        self.state.send_replace(LinkState::Dialing { is_retry: false });
+                        self.state.send_replace(LinkState::Dialing { is_retry: was_stalled });
                         continue;
                     }
                 }

@@ -64,8 +64,13 @@ impl Dial for FakeDialer {
                 PeerBehavior::Responsive => {
                     let echo: Handler = Arc::new(|body, _| Box::pin(async move { Some(body) }));
                     let handlers = Arc::new(BTreeMap::from([(1, echo)]));
-                    let server =
-                        serve(Box::new(server_stream), class, handlers, Arc::new(SystemSpawn));
+                    let server = serve(
+                        Box::new(server_stream),
+                        class,
+                        handlers,
+                        HealthTracker::default(),
+                        Arc::new(SystemSpawn),
+                    );
                     SystemSpawn.task(Box::pin(server));
                 }
             }
@@ -84,6 +89,7 @@ fn link(dialer: &Arc<FakeDialer>) -> Arc<PeerLink> {
         dial: dialer.clone(),
         spawn: Arc::new(SystemSpawn),
         rng: Arc::new(SystemRng),
+        health: None,
     })
 }
 

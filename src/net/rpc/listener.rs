@@ -169,7 +169,10 @@ impl ServerState {
                     NO_CLUSTER => self.server.non_member_handlers.clone(),
                     _ => self.server.handlers.clone(),
                 };
-                let connection = serve(stream, peer.class, handlers, self.server.spawn.clone());
+                let health = self.server.clients.as_ref().map(|it| it.health().clone());
+                let spawn = self.server.spawn.clone();
+                let connection =
+                    serve(stream, peer.class, handlers, health.unwrap_or_default(), spawn);
                 tokio::select! {
                     () = connection => {}
                     () = guard.replaced.cancelled() => {}

@@ -21,13 +21,20 @@
 //! only the remaining time. A call therefore starts within 10.5 seconds of its operation, which is
 //! the operation timeout plus the slack. The caller echoes each heartbeat, and either side closes a
 //! connection on which it reads nothing for [`limits::PEER_IDLE_TIMEOUT`].
+//!
+//! # Repair calls time out on lack of progress
+//! The duration of a transfer depends on its size and on the link. A [`Class::Repair`] call
+//! therefore keeps waiting as long as response data arrives on its connection, and its age is not
+//! checked. Repair requests only read, and their callers must tolerate an old response [F40].
 
 mod client;
 mod dialer;
 mod frame;
 mod handshake;
+mod heartbeats;
 mod link;
 mod listener;
+mod liveness;
 mod pool;
 mod server;
 
@@ -71,6 +78,11 @@ impl Class {
             Self::Data => "data",
             Self::Repair => "repair",
         }
+    }
+
+    /// Returns whether a stalled connection of this class makes the peer count as unreachable.
+    fn is_monitored(self) -> bool {
+        self != Self::Repair
     }
 
     /// Returns the maximum number of concurrent calls on one connection of this class.

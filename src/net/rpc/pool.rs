@@ -1,6 +1,7 @@
 //! A pool of RPC clients, one per peer, each created on first use.
 
 use super::RpcClient;
+use crate::health::HealthTracker;
 use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError, RwLock};
 use tertulia_base::ids::NodeId;
@@ -13,6 +14,7 @@ pub struct ClientPool(Arc<PoolInner>);
 
 struct PoolInner {
     factory: ClientFactory,
+    health: HealthTracker,
     clients: RwLock<BTreeMap<NodeId, Arc<dyn RpcClient>>>,
 }
 
@@ -20,7 +22,22 @@ impl ClientPool {
     /// Creates an empty pool. `factory` creates a node's client on first use.
     #[must_use]
     pub fn new(factory: impl Fn(NodeId) -> Arc<dyn RpcClient> + Send + Sync + 'static) -> Self {
-        Self(Arc::new(PoolInner { factory: Box::new(factory), clients: RwLock::default() }))
+        Self::with_health(HealthTracker::default(), factory)
+    }
+
+    /// Like [`Self::new`], for clients that record what they observe in `health`.
+    #[must_use]
+    pub fn with_health(
+        health: HealthTracker,
+        factory: impl Fn(NodeId) -> Arc<dyn RpcClient> + Send + Sync + 'static,
+    ) -> Self {
+        Self(Arc::new(PoolInner { factory: Box::new(factory), health, clients: RwLock::default() }))
+    }
+
+    /// Returns the health of this node and its peers.
+    #[must_use]
+    pub fn health(&self) -> &HealthTracker {
+        &self.0.health
     }
 
     /// Ends the reconnect backoff of a node's client, if it has one.

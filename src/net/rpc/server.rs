@@ -1,17 +1,21 @@
 //! The server side of a connection.
 
-use super::frame::FrameCodec;
+use super::frame::{FrameCodec, Incoming};
+use super::heartbeats::Heartbeats;
 use super::{CallRejection, Class, Frame, write_frames};
+use crate::health::HealthTracker;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, StreamExt};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::pin::pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
+use tertulia_base::encode::encode;
 use tertulia_base::env::{ByteStream, Spawn};
 use tertulia_base::limits;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
-use tokio::time::{Instant, MissedTickBehavior};
+use tokio::time::Instant;
 use tokio_util::codec::Framed;
 use tokio_util::sync::CancellationToken;
 
@@ -21,81 +25,83 @@ pub type Handler = Arc<dyn Fn(Bytes, Duration) -> BoxFuture<'static, Option<Byte
 
 type RunningCalls = Arc<Mutex<BTreeMap<u64, CancellationToken>>>;
 
-/// Serves one connection until it closes, dispatching calls to `handlers` by kind. Dropping the
-/// future cancels all running calls.
+/// Serves one connection until it closes, dispatching calls to `handlers` by kind. On a control
+/// connection, also reports this node's issues from `health`. Dropping the future cancels all
+/// running calls.
 pub async fn serve(
     stream: Box<dyn ByteStream>,
     class: Class,
     handlers: Arc<BTreeMap<u16, Handler>>,
+    health: HealthTracker,
     spawn: Arc<dyn Spawn>,
 ) {
     let (sink, mut frames) = Framed::new(stream, FrameCodec::new()).split();
     let (outbox, outbox_rx) = mpsc::channel::<Frame>(class.calls_max());
-    let jobs = Jobs::new(class);
-    let cancel = jobs.cancel.clone();
-    let write_task = cancel.run_until_cancelled_owned(write_frames(sink, outbox_rx));
+    let jobs = Jobs::new(class, outbox.clone());
+    let write_task = jobs.cancel.clone().run_until_cancelled_owned(write_frames(sink, outbox_rx));
     spawn.task(Box::pin(write_task.map(drop)));
-    let started = Instant::now();
-    let mut heartbeats = tokio::time::interval(limits::PEER_HEARTBEAT_INTERVAL);
-    heartbeats.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut idle_deadline = started + limits::PEER_IDLE_TIMEOUT;
+    if class == Class::Control {
+        let reports = report_health(health, outbox.clone());
+        spawn.task(Box::pin(jobs.cancel.clone().run_until_cancelled_owned(reports).map(drop)));
+    }
+    let (mut heartbeats, mut read_at, mut is_receiving) =
+        (Heartbeats::new(), Instant::now(), false);
+    let mut timer = pin!(tokio::time::sleep_until(heartbeats.check_at));
     loop {
-        let frame = tokio::select! {
+        if timer.deadline() != heartbeats.check_at {
+            timer.as_mut().reset(heartbeats.check_at);
+        }
+        let incoming = tokio::select! {
             biased;
-            _ = heartbeats.tick() => {
+            () = &mut timer => {
+                let is_busy = class.is_monitored() && (is_receiving || jobs.count() > 0);
                 // Skip the heartbeat if the outbox is full. This is safe, because a missed
                 // heartbeat can only make calls look older than they are.
-                let _ = outbox.try_send(Frame::Heartbeat { at_ms: millis(started.elapsed()) });
+                let _ = heartbeats.poll(is_busy).map(|heartbeat| outbox.try_send(heartbeat));
                 continue;
             }
-            read = tokio::time::timeout_at(idle_deadline, frames.next()) => match read {
-                Ok(Some(Ok(frame))) => frame,
-                // The peer closed the connection, sent a malformed frame or timed out [R54].
-                _ => break,
-            },
+            read = tokio::time::timeout_at(read_at + limits::PEER_IDLE_TIMEOUT, frames.next()) => {
+                // Stop if the peer closed the connection, sent a malformed frame or timed out [R54].
+                let Ok(Some(Ok(incoming))) = read else { break };
+                incoming
+            }
         };
-        idle_deadline = Instant::now() + limits::PEER_IDLE_TIMEOUT;
-        match frame {
+        (read_at, is_receiving) = (Instant::now(), incoming == Incoming::Partial);
+        match incoming {
+            Incoming::Partial => heartbeats.start_work(),
             // Calls with duplicate ids would bypass the concurrency limit.
-            Frame::Call { id, .. } if jobs.is_running(id) => break,
-            Frame::Call { id, kind, deadline_ms, heartbeat_ms, body } => {
-                let remaining = remaining_time(started.elapsed(), heartbeat_ms, deadline_ms);
-                let admitted = match (handlers.get(&kind), remaining) {
-                    (None, _) => Err(CallRejection::UnknownKind),
-                    (_, None) => {
-                        metrics::counter!("tertulia_peer_calls_late_total").increment(1);
-                        Err(CallRejection::Late)
-                    }
-                    (Some(_), _) if is_full(&jobs.running, class) => Err(CallRejection::Overloaded),
-                    (Some(handler), Some(remaining)) => Ok((handler, remaining)),
+            Incoming::Frame(Frame::Call { id, .. }) if jobs.is_running(id) => break,
+            Incoming::Frame(Frame::Call { id, kind, deadline_ms, heartbeat_ms, body }) => {
+                heartbeats.start_work();
+                let remaining = match class {
+                    Class::Repair => Some(Duration::from_millis(deadline_ms.into())),
+                    _ => remaining_time(heartbeats.elapsed(), heartbeat_ms, deadline_ms),
                 };
-                match admitted {
-                    Err(error) => {
-                        let _ = outbox.send(Frame::Response { id, body: Err(error) }).await;
-                    }
-                    Ok((handler, remaining)) => {
-                        let job = jobs.register(id, outbox.clone()).await;
-                        spawn.task(Box::pin(job.run(handler(body, remaining), remaining)));
-                    }
-                }
+                jobs.start(id, (handlers.get(&kind), body), remaining, &*spawn).await;
             }
-            Frame::Cancel { id } => {
-                // Free the slot now, because the next call may follow immediately.
-                let mut running = jobs.running.lock().unwrap_or_else(PoisonError::into_inner);
-                if let Some(cancel) = running.remove(&id) {
-                    cancel.cancel();
-                }
-            }
-            // The echo of our own heartbeat, which shows that the peer is alive.
-            Frame::Heartbeat { .. } => {}
+            Incoming::Frame(Frame::Cancel { id }) => jobs.cancel(id),
+            Incoming::Frame(Frame::Heartbeat { at_ms, .. }) => heartbeats.record_echo(at_ms),
             // Any other frame is a protocol violation.
-            Frame::Response { .. } => break,
+            Incoming::Frame(Frame::Response { .. } | Frame::Health { .. }) => break,
         }
     }
 }
 
-fn millis(time: Duration) -> u64 {
-    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
+/// Sends this node's issues to the client whenever they change, until the connection closes.
+async fn report_health(health: HealthTracker, outbox: mpsc::Sender<Frame>) {
+    let (mut changes, mut reported) = (health.subscribe(), BTreeSet::new());
+    loop {
+        let issues = health.local_issues();
+        if issues != reported {
+            let frame = Frame::Health { issues: encode(&issues, 0).into() };
+            if outbox.send(frame).await.is_err() {
+                return;
+            }
+            reported = issues;
+        }
+        // This cannot fail, because `health` keeps the channel open.
+        let _ = changes.changed().await;
+    }
 }
 
 /// Returns the time remaining for a call, or `None` if it arrived too late [R54]. `heartbeat_ms` is
@@ -109,6 +115,8 @@ fn remaining_time(now: Duration, heartbeat_ms: u64, deadline_ms: u32) -> Option<
 /// The running calls of one connection. Dropping this cancels them and the task that writes
 /// responses.
 struct Jobs {
+    class: Class,
+    outbox: mpsc::Sender<Frame>,
     running: RunningCalls,
     cancel: CancellationToken,
     /// One permit per handler that exists, including canceled ones that have not stopped yet.
@@ -116,22 +124,63 @@ struct Jobs {
 }
 
 impl Jobs {
-    fn new(class: Class) -> Self {
+    fn new(class: Class, outbox: mpsc::Sender<Frame>) -> Self {
         let permits = Arc::new(Semaphore::new(class.calls_max()));
-        Self { running: RunningCalls::default(), cancel: CancellationToken::new(), permits }
+        Self {
+            class,
+            outbox,
+            running: RunningCalls::default(),
+            cancel: CancellationToken::new(),
+            permits,
+        }
+    }
+
+    /// Runs a call in the background, or rejects it. `remaining` is `None` if it arrived too late.
+    async fn start(
+        &self,
+        id: u64,
+        (handler, body): (Option<&Handler>, Bytes),
+        remaining: Option<Duration>,
+        spawn: &dyn Spawn,
+    ) {
+        let error = match (handler, remaining) {
+            (None, _) => CallRejection::UnknownKind,
+            (_, None) => {
+                metrics::counter!("tertulia_peer_calls_late_total").increment(1);
+                CallRejection::Late
+            }
+            _ if self.count() >= self.class.calls_max() => CallRejection::Overloaded,
+            (Some(handler), Some(remaining)) => {
+                let job = self.register(id).await;
+                return spawn.task(Box::pin(job.run(handler(body, remaining), remaining)));
+            }
+        };
+        let _ = self.outbox.send(Frame::Response { id, body: Err(error) }).await;
+    }
+
+    /// Cancels a call and frees its slot immediately, because the next call may follow at once.
+    fn cancel(&self, id: u64) {
+        let mut running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(cancel) = running.remove(&id) {
+            cancel.cancel();
+        }
+    }
+
+    fn count(&self) -> usize {
+        self.running.lock().unwrap_or_else(PoisonError::into_inner).len()
     }
 
     /// Registers a call before it is spawned, so that a burst of calls cannot bypass the
     /// concurrency limit. If canceled calls still hold the remaining permits, waits for one of them
     /// to stop, which it does when its task is next polled.
-    async fn register(&self, id: u64, outbox: mpsc::Sender<Frame>) -> Job {
+    async fn register(&self, id: u64) -> Job {
         let permit = match self.permits.clone().try_acquire_owned() {
             Ok(permit) => permit,
             Err(_) => self.permits.clone().acquire_owned().await.expect("the semaphore stays open"),
         };
         let (running, cancel) = (self.running.clone(), self.cancel.child_token());
         running.lock().unwrap_or_else(PoisonError::into_inner).insert(id, cancel.clone());
-        Job { id, running, cancel, outbox, permit }
+        Job { id, running, cancel, outbox: self.outbox.clone(), permit }
     }
 
     fn is_running(&self, id: u64) -> bool {
@@ -145,10 +194,6 @@ impl Drop for Jobs {
     }
 }
 
-fn is_full(running: &RunningCalls, class: Class) -> bool {
-    running.lock().unwrap_or_else(PoisonError::into_inner).len() >= class.calls_max()
-}
-
 struct Job {
     id: u64,
     running: RunningCalls,
@@ -160,8 +205,10 @@ struct Job {
 impl Job {
     async fn run(self, work: BoxFuture<'static, Option<Bytes>>, deadline: Duration) {
         let response = tokio::select! {
-            response = tokio::time::timeout(deadline, work) => response.ok().flatten(),
+            // After a pause, a call is often read together with its cancellation.
+            biased;
             () = self.cancel.cancelled() => None,
+            response = tokio::time::timeout(deadline, work) => response.ok().flatten(),
         };
         drop(self.permit);
         {

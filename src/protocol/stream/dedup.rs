@@ -216,6 +216,9 @@ impl Stream {
     ) -> Vec<bool> {
         let wall_ms = self.offset.wall_ms(now_ms);
         let may_forget = |(id, window): &(KeyedId, DedupWindow)| {
+            if self.deny_list.pulls.contains_key(id) && rule_on(Rule::PulledKeysAreNotRetired) {
+                return false;
+            }
             let is_needed = if self.dedup_keys.contains(*id) {
                 self.sizes.contains(Dot::Keyed(*id))
             } else {
@@ -230,6 +233,28 @@ impl Stream {
             window.is_expired(wall_ms) && !(is_needed && rule_on(Rule::KeyGcRequiresAllReplicas))
         };
         messages.iter().map(may_forget).collect()
+    }
+
+    /// Registers a pull of keyed messages, which prevents their garbage collection until
+    /// [`Self::finish_pull`] [F40]. Returns the messages to pull, omitting those that this replica
+    /// may already have allowed the other replicas to forget.
+    pub fn start_pull(&mut self, ids: &[KeyedId], now_ms: u64) -> Vec<KeyedId> {
+        let is_needed = |id: &KeyedId| match self.dedup_keys.contains(*id) {
+            true => self.sizes.contains(Dot::Keyed(*id)),
+            false => !self.deny_list.contains(*id, now_ms),
+        };
+        let ids: Vec<KeyedId> = ids.iter().copied().filter(is_needed).collect();
+        ids.iter().for_each(|id| *self.deny_list.pulls.entry(*id).or_default() += 1);
+        ids
+    }
+
+    /// Ends a pull of the messages that [`Self::start_pull`] returned.
+    pub fn finish_pull(&mut self, ids: &[KeyedId]) {
+        for id in ids {
+            if let Some(count) = self.deny_list.pulls.remove(id).filter(|count| *count > 1) {
+                self.deny_list.pulls.insert(*id, count - 1);
+            }
+        }
     }
 
     /// Returns, for each keyed message, whether it is settled on this replica and its payload is

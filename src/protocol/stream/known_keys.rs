@@ -157,6 +157,9 @@ pub(super) struct DenyList {
     since_ms: u64,
     current: BTreeSet<KeyedId>,
     previous: BTreeSet<KeyedId>,
+    /// The number of running pulls of each message. A pull can outlast [`MAX_IN_FLIGHT_MS`] on a
+    /// slow link, so these messages must not be forgotten at all [F40].
+    pub(super) pulls: BTreeMap<KeyedId, usize>,
 }
 
 impl DenyList {

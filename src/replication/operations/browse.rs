@@ -233,7 +233,7 @@ impl Operations {
         self.coordinator.preload(stream).await;
         if let Route::Remote(nodes) = self.coordinator.route_to_replica(stream) {
             let operation = ForwardRequest::Browse(stream.version(), reader, options, retention_ms);
-            return match self.forward_repeatable(nodes, stream.deadline, operation).await? {
+            return match self.forward_repeatable(nodes, stream, operation).await? {
                 ForwardResult::Browsed(page) => Ok(page),
                 _ => Err(ReplicaError::Overloaded),
             };
@@ -371,7 +371,7 @@ impl Operations {
         self.coordinator.preload(stream).await;
         if let Route::Remote(nodes) = self.coordinator.route_to_replica(stream) {
             let operation = ForwardRequest::Find(stream.version(), reader, id, retention_ms);
-            return match self.forward_repeatable(nodes, stream.deadline, operation).await? {
+            return match self.forward_repeatable(nodes, stream, operation).await? {
                 ForwardResult::Found(message) => Ok(message.map(|message| *message)),
                 _ => Err(ReplicaError::Overloaded),
             };

@@ -7,17 +7,19 @@
 
 use super::Operations;
 use super::receive::{LeasedBatch, ReceiveError, ReceiveOptions};
-use super::send::{NewMessage, Sender, StoreOutcome};
+use super::send::{Dedup, NewMessage, Sender, StoreOutcome};
+use super::send_ids::RETRY_WINDOW_MS;
 use super::wire::{DISPATCH_TIMEOUT, FORWARD_CALL, ForwardRequest, ForwardResult};
 use super::withdraw::WithdrawGuard;
 use crate::quorum::coordinator::StreamRef;
-use crate::quorum::deadline::Deadline;
+
 use crate::quorum::peers::CallError;
 use std::sync::Arc;
 use std::time::Duration;
 use tertulia_base::clock::Clock;
 use tertulia_base::ids::NodeId;
-use tertulia_base::limits::OPERATION_TIMEOUT;
+use tertulia_base::limits::PEER_UNRESPONSIVE_AFTER;
+use tertulia_base::rules::{Rule, rule_on};
 use tertulia_protocol::op::ReplicaError;
 
 impl Operations {
@@ -33,17 +35,35 @@ impl Operations {
         postcard::from_bytes(&result).map_err(|_| CallError::Lost)
     }
 
+    /// Forwards an operation on a stream, but gives up once the node has been unable to serve that
+    /// stream for `patience` while another replica can [F38].
+    pub(crate) async fn forward_while_healthy(
+        &self,
+        (node, stream): (NodeId, &StreamRef),
+        operation: ForwardRequest,
+        (timeout, patience): (Duration, Duration),
+    ) -> Result<ForwardResult, CallError> {
+        if self.coordinator.should_avoid(node, &stream.view) {
+            return Err(CallError::NotSent);
+        }
+        tokio::select! {
+            biased;
+            result = self.forward(node, operation, timeout) => result,
+            () = self.coordinator.wait_for_failure(node, &stream.view, patience) => Err(CallError::Lost),
+        }
+    }
+
     /// Forwards an operation that is safe to run twice, trying each node in turn until one
     /// responds.
     pub(crate) async fn forward_repeatable(
         &self,
         nodes: Vec<NodeId>,
-        deadline: Deadline,
+        stream: &StreamRef,
         operation: ForwardRequest,
     ) -> Result<ForwardResult, ReplicaError> {
         for node in nodes {
-            let timeout = deadline.remaining().min(operation.timeout());
-            match self.forward(node, operation.clone(), timeout).await {
+            let timeouts = (stream.deadline.remaining().min(operation.timeout()), Duration::ZERO);
+            match self.forward_while_healthy((node, stream), operation.clone(), timeouts).await {
                 Ok(ForwardResult::Rejected(ReplicaError::Behind)) | Err(_) => {}
                 Ok(ForwardResult::Rejected(error)) => return Err(error),
                 Ok(result) => return Ok(result),
@@ -52,14 +72,79 @@ impl Operations {
         Err(ReplicaError::Overloaded)
     }
 
+    /// Stores messages through the first of `nodes` that can run the send, or else through this
+    /// node's replica.
+    pub(super) async fn store_remote(
+        self: &Arc<Self>,
+        nodes: Vec<NodeId>,
+        stream: &StreamRef,
+        (sender, messages): (&Sender, Vec<NewMessage>),
+        all_replicas: bool,
+    ) -> Vec<StoreOutcome> {
+        let Some(with_ids) = self.with_send_ids(&messages) else {
+            return self.store_with_failover(nodes, stream, (sender, messages), all_replicas).await;
+        };
+        let send = (sender, with_ids);
+        let mut outcomes =
+            self.store_with_failover(nodes.clone(), stream, send, all_replicas).await;
+        let mut rejected = Vec::new();
+        for (i, (message, outcome)) in messages.into_iter().zip(&mut outcomes).enumerate() {
+            match outcome {
+                // Only this node has repeated the send, so it is new to the client.
+                StoreOutcome::Done { is_duplicate, .. } => *is_duplicate &= message.dedup.is_some(),
+                StoreOutcome::NotStored(ReplicaError::TooManyKeys) => rejected.push((i, message)),
+                _ => {}
+            }
+        }
+        // If the stream has no room for more ids, send those messages without one.
+        if !rejected.is_empty() {
+            let (indexes, messages): (Vec<_>, Vec<_>) = rejected.into_iter().unzip();
+            let retried = self.store_with_failover(nodes, stream, (sender, messages), all_replicas);
+            indexes.into_iter().zip(retried.await).for_each(|(i, outcome)| outcomes[i] = outcome);
+        }
+        outcomes
+    }
+
+    async fn store_with_failover(
+        self: &Arc<Self>,
+        nodes: Vec<NodeId>,
+        stream: &StreamRef,
+        (sender, messages): (&Sender, Vec<NewMessage>),
+        all_replicas: bool,
+    ) -> Vec<StoreOutcome> {
+        let mut may_have_been_stored = false;
+        let forwarding = self.forward_store(
+            nodes,
+            stream,
+            (sender, &messages),
+            all_replicas,
+            &mut may_have_been_stored,
+        );
+        let outcomes = match forwarding.await {
+            Ok(outcomes) => outcomes,
+            // The other nodes may have corrupt replicas or full disks, so this replica takes over.
+            Err(_)
+                if self.coordinator.is_replica(stream)
+                    && !stream.deadline.remaining().is_zero() =>
+            {
+                Box::pin(self.store_local(stream, sender, messages, all_replicas)).await
+            }
+            Err(error) => vec![StoreOutcome::NotStored(error); messages.len()],
+        };
+        match may_have_been_stored {
+            true => outcomes.into_iter().map(|it| StoreOutcome::Unknown.followed_by(it)).collect(),
+            false => outcomes,
+        }
+    }
+
     /// Forwards a send to the first of `nodes` that can run it. If a node does not respond, the
-    /// next one is tried only if all messages have deduplication keys that stay valid for the whole
-    /// operation. In that case `may_have_been_stored` is set, because the first node may have run
+    /// next one is tried only if all messages have ids or keys that stay valid for the whole
+    /// operation [F39]. In that case `may_have_been_stored` is set, because the first node may have run
     /// the send.
     ///
     /// # Errors
     /// Fails if none of the nodes could run the send. Another replica may still run it.
-    pub(crate) async fn forward_store(
+    async fn forward_store(
         &self,
         nodes: Vec<NodeId>,
         stream: &StreamRef,
@@ -70,9 +155,13 @@ impl Operations {
         let same_for_all = |outcome: StoreOutcome| Ok(vec![outcome; messages.len()]);
         let window_ms =
             self.replica.bounds(stream.generation).map_or(0, |(_, it)| it.dedup_window_ms);
-        let is_repeatable = messages.iter().all(NewMessage::has_key)
-            && Duration::from_millis(window_ms) >= 2 * OPERATION_TIMEOUT;
-        let timeout = if is_repeatable && !all_replicas { DISPATCH_TIMEOUT } else { Duration::MAX };
+        let is_repeatable = messages.iter().all(|message| match message.dedup {
+            Some(Dedup::Generated(_)) => true,
+            Some(Dedup::Key(_)) => window_ms >= RETRY_WINDOW_MS,
+            Some(Dedup::Copy(..)) | None => !rule_on(Rule::RetriedSendsKeepTheirId),
+        });
+        // Giving up on a send that cannot be retried fails it, so first make sure that the node is down.
+        let patience = if is_repeatable { Duration::ZERO } else { PEER_UNRESPONSIVE_AFTER };
         let mut error = ReplicaError::Overloaded;
         for node in nodes {
             let operation = ForwardRequest::Store(
@@ -81,7 +170,8 @@ impl Operations {
                 messages.to_vec(),
                 all_replicas,
             );
-            match self.forward(node, operation, stream.deadline.remaining().min(timeout)).await {
+            let timeouts = (stream.deadline.remaining(), patience);
+            match self.forward_while_healthy((node, stream), operation, timeouts).await {
                 Ok(ForwardResult::Stored(mut outcomes)) if outcomes.len() == messages.len() => {
                     // `is_local` was set by the node that ran the send. This node stores the
                     // message only if the `Store` request reaches it, so clear the flag.
@@ -121,8 +211,8 @@ impl Operations {
             let requester = self.requester_id(options);
             let operation = ForwardRequest::Receive(stream.version(), options.clone(), requester);
             let mut guard = WithdrawGuard::new(self, stream, options, requester);
-            let timeout = stream.deadline.remaining().min(DISPATCH_TIMEOUT);
-            let response = self.forward(node, operation, timeout).await;
+            let timeouts = (stream.deadline.remaining().min(DISPATCH_TIMEOUT), Duration::ZERO);
+            let response = self.forward_while_healthy((node, stream), operation, timeouts).await;
             if !matches!(response, Err(CallError::Lost)) {
                 guard.disarm();
             }

@@ -125,7 +125,7 @@ impl Operations {
         if let Route::Remote(nodes) = self.coordinator.route_to_dispatcher(stream) {
             let operation =
                 ForwardRequest::LeaseForMove(stream.version(), reader, positions.clone());
-            match self.forward_repeatable(nodes, stream.deadline, operation).await {
+            match self.forward_repeatable(nodes, stream, operation).await {
                 Ok(ForwardResult::Leased(won)) => return Ok(won),
                 Ok(_) | Err(ReplicaError::Overloaded) if self.coordinator.is_replica(stream) => {}
                 Ok(_) => return Err(ReplicaError::Overloaded),

@@ -18,6 +18,7 @@ pub mod receive;
 pub(super) mod refill;
 pub(super) mod rejected_grants;
 pub mod send;
+mod send_ids;
 pub mod settle;
 pub mod stats;
 mod store_rounds;
@@ -47,6 +48,7 @@ pub struct Operations {
     receives: Arc<Coalescer<CoalescedReceive>>,
     settlements: Arc<Coalescer<CoalescedSettlement>>,
     stats_cache: cluster_stats::StatsCache,
+    send_ids: send_ids::SendIdBudget,
 }
 
 impl Operations {
@@ -60,6 +62,7 @@ impl Operations {
             receives: Coalescer::new(coordinator.replica().spawn().clone()),
             settlements: Coalescer::new(coordinator.replica().spawn().clone()),
             stats_cache: cluster_stats::StatsCache::default(),
+            send_ids: send_ids::SendIdBudget::default(),
         })
     }
 }

@@ -191,7 +191,7 @@ impl Operations {
         self.coordinator.preload(stream).await;
         if let Route::Remote(nodes) = self.coordinator.route_to_dispatcher(stream) {
             let operation = ForwardRequest::Redrive(stream.version(), reader, max);
-            match self.forward_repeatable(nodes, stream.deadline, operation).await {
+            match self.forward_repeatable(nodes, stream, operation).await {
                 Ok(ForwardResult::Redriven(result)) => return Ok(result),
                 // The dispatcher is down, but the failure has not been detected yet. This replica
                 // takes over.

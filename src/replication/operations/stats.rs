@@ -113,7 +113,7 @@ impl Operations {
             return self.local_totals(stream).await;
         };
         match self
-            .forward_repeatable(nodes, stream.deadline, ForwardRequest::Totals(stream.version()))
+            .forward_repeatable(nodes, stream, ForwardRequest::Totals(stream.version()))
             .await?
         {
             ForwardResult::Totals(totals) => Ok(totals),
@@ -174,10 +174,8 @@ impl Operations {
                 return self.local_stats(stream, reader).await;
             }
             let operation = ForwardRequest::Stats(stream.version(), reader);
-            match self
-                .forward(node, operation, stream.deadline.remaining().min(COUNT_TIMEOUT))
-                .await
-            {
+            let timeouts = (stream.deadline.remaining().min(COUNT_TIMEOUT), Duration::ZERO);
+            match self.forward_while_healthy((node, stream), operation, timeouts).await {
                 Ok(ForwardResult::Stats(stats)) => Ok(stats),
                 Ok(ForwardResult::Rejected(error)) => Err(error),
                 _ => Err(ReplicaError::Overloaded),

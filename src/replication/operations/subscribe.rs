@@ -82,7 +82,7 @@ impl Operations {
         self.coordinator.preload(stream).await;
         if let Route::Remote(nodes) = self.coordinator.route_to_replica(stream) {
             let operation = ForwardRequest::Backfill(stream.version(), id, filter.clone());
-            return match self.forward_repeatable(nodes, stream.deadline, operation).await? {
+            return match self.forward_repeatable(nodes, stream, operation).await? {
                 ForwardResult::Backfilled(has_any) => Ok(has_any),
                 _ => Err(ReplicaError::Overloaded),
             };
@@ -216,9 +216,9 @@ impl Operations {
         }
         let query =
             |peer| async move { self.fetch_newer_subscriptions(cell, peer).await.map(|()| true) };
-        self.repairer
-            .query_quorum(stream, &cell.subscriptions_confirmed_at, Instant::now(), query)
-            .await
+        let confirmed_at = &cell.subscriptions_confirmed_at;
+        let round = self.repairer.query_quorum(stream, confirmed_at, Instant::now(), query);
+        tokio::time::timeout(stream.deadline.remaining(), round).await.unwrap_or(false)
     }
 
     async fn fetch_newer_subscriptions(

@@ -16,7 +16,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 /// Extra time allowed for the response to a watch, in addition to [`WATCH_TIMEOUT`].
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Minimum delay after a failed watch before the consumer polls again.
+/// Minimum delay before the next attempt, after the watch has failed on every replica.
 const RETRY_DELAY_MS: u64 = 500;
 
 /// A consumer waiting for messages from a stream.
@@ -104,8 +104,8 @@ impl Operations {
     }
 
     /// Signals the local notifier whenever a message may have become ready on a remote replica. The
-    /// watch is renewed every few seconds, and fails over to another replica if its replica is
-    /// unreachable.
+    /// watch is renewed every few seconds, and fails over to another replica if its replica
+    /// cannot serve the stream.
     fn watch(
         self: &Arc<Self>,
         nodes: Vec<NodeId>,
@@ -116,18 +116,24 @@ impl Operations {
     ) {
         let operations = self.clone();
         let watching = async move {
-            let mut nodes = nodes.into_iter().cycle();
-            let mut node = nodes.next();
-            while let Some(target) = node {
-                let operation = ForwardRequest::Watch(stream.version(), reader, side);
-                let result =
-                    operations.forward(target, operation, WATCH_TIMEOUT + RESPONSE_TIMEOUT).await;
-                if !matches!(result, Ok(ForwardResult::Watched)) {
-                    node = nodes.next();
-                    let jitter = operations.coordinator.rng().below(RETRY_DELAY_MS);
-                    tokio::time::sleep(Duration::from_millis(RETRY_DELAY_MS + jitter)).await;
+            let timeouts = (WATCH_TIMEOUT + RESPONSE_TIMEOUT, Duration::ZERO);
+            let request = ForwardRequest::Watch(stream.version(), reader, side);
+            loop {
+                for node in &nodes {
+                    let target = (*node, &stream);
+                    loop {
+                        let result = operations
+                            .forward_while_healthy(target, request.clone(), timeouts)
+                            .await;
+                        // After a failure, a message may have arrived unnoticed.
+                        notifier.signal.notify_one();
+                        if !matches!(result, Ok(ForwardResult::Watched)) {
+                            break;
+                        }
+                    }
                 }
-                notifier.signal.notify_one();
+                let jitter = operations.coordinator.rng().below(RETRY_DELAY_MS);
+                tokio::time::sleep(Duration::from_millis(RETRY_DELAY_MS + jitter)).await;
             }
         };
         self.replica.spawn().task(Box::pin(async move {

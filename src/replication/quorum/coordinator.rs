@@ -7,7 +7,7 @@
 use super::batching::{Batcher, PeerCall};
 use super::deadline::Deadline;
 use super::peers::{CallError, Peers};
-use super::responses::{NodeResponse, ResponseReceiver, response_channel};
+use super::responses::response_channel;
 use super::spares::{SpareRound, Spares};
 use crate::replica::{Replica, StoreFailed};
 use futures_util::FutureExt as _;
@@ -32,7 +32,6 @@ use tertulia_protocol::record::Value;
 use tertulia_security::encryption::decrypt_message;
 use tertulia_security::keys::{DataKey, Keys};
 use tokio::sync::watch;
-use tokio::time::Instant;
 
 /// The typical time for a layout change to reach another node.
 const LAYOUT_PROPAGATION_TIME: Duration = Duration::from_millis(100);
@@ -123,7 +122,7 @@ pub struct Coordinator {
     /// any time.
     streams: RwLock<BTreeMap<Generation, (DataKey, View)>>,
     batcher: Arc<Batcher>,
-    spares: Spares,
+    pub(super) spares: Spares,
 }
 
 impl Coordinator {
@@ -295,59 +294,7 @@ impl Coordinator {
             }
         }
         drop(sender);
-        self.collect(receiver, (&replicas, round), deadline, on_response).await;
-    }
-
-    /// Passes responses to `on_response` until the outcome is certain or the deadline expires.
-    /// Flushes the spares if their votes are needed.
-    async fn collect(
-        &self,
-        mut receiver: ResponseReceiver,
-        (replicas, mut round): (&[NodeId], Option<SpareRound>),
-        deadline: Deadline,
-        mut on_response: impl FnMut(NodeId, Result<Response, CallError>) -> bool + Send,
-    ) {
-        let (mut pending, expires_at) = (replicas.to_vec(), Instant::now() + deadline.remaining());
-        let mut process = |pending: &mut Vec<NodeId>, responses: Vec<NodeResponse>| {
-            responses.into_iter().any(|(node, response)| {
-                pending.retain(|n| *n != node);
-                on_response(node, response)
-            })
-        };
-        while !pending.is_empty() {
-            let flush_at = round.as_ref().filter(|it| it.has_spares()).map(|it| it.flush_at);
-            let until = flush_at.map_or(expires_at, |at| at.min(expires_at));
-            let is_late = match tokio::time::timeout_at(until, receiver.next()).await {
-                Err(_) if until == expires_at => break,
-                Err(_) => true,
-                Ok(responses) => {
-                    if process(&mut pending, responses) {
-                        return round
-                            .map_or((), |it| self.spares.finish_round(&it, replicas, pending));
-                    }
-                    false
-                }
-            };
-            if let Some(round) = round.as_mut().filter(|it| is_late || it.needs_spares(&pending)) {
-                self.flush_spares(
-                    round.next_flush().into_iter().filter(|it| pending.contains(it)),
-                    deadline,
-                );
-            }
-        }
-        if process(&mut pending, receiver.into_remaining()) {
-            return;
-        }
-        for node in pending {
-            on_response(node, Err(CallError::Lost));
-        }
-    }
-
-    fn flush_spares(&self, spares: impl Iterator<Item = NodeId>, deadline: Deadline) {
-        for peer in spares.filter_map(|node| self.deps.peers.get(node)) {
-            metrics::counter!("tertulia_deferred_syncs_forced_total").increment(1);
-            self.deps.replica.spawn().task(peer.flush(deadline.remaining()));
-        }
+        self.collect(receiver, (&replicas, round), (stream, needs_all), on_response).await;
     }
 
     /// Sends a request to one replica in the background.

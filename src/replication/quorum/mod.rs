@@ -7,6 +7,7 @@
 //! requests.
 
 pub(super) mod batching;
+mod collect;
 pub mod coordinator;
 pub mod deadline;
 pub mod peers;

@@ -8,6 +8,7 @@ use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 use tertulia_base::encode::encode;
 use tertulia_base::ids::NodeId;
+use tertulia_net::health::HealthTracker;
 use tertulia_net::rpc::{CallRejection as RpcRejection, Class, ClientPool, RpcClient, RpcError};
 use tertulia_protocol::op::{Request, VoterResponse};
 
@@ -86,6 +87,7 @@ pub struct Peers {
     cache: Arc<RwLock<BTreeMap<NodeId, Arc<dyn Peer>>>>,
     /// Provides clients for nodes that are not in `cache` yet.
     clients: Option<ClientPool>,
+    health: HealthTracker,
 }
 
 impl Peers {
@@ -98,7 +100,19 @@ impl Peers {
     /// Creates a set that contains every node reachable through `clients`.
     #[must_use]
     pub fn with_clients(clients: ClientPool) -> Self {
-        Self { cache: Arc::default(), clients: Some(clients) }
+        Self { cache: Arc::default(), health: clients.health().clone(), clients: Some(clients) }
+    }
+
+    /// Creates an empty set of peers whose health is tracked in `health`.
+    #[must_use]
+    pub fn with_health(health: HealthTracker) -> Self {
+        Self { health, ..Self::default() }
+    }
+
+    /// Returns the health of this node and its peers.
+    #[must_use]
+    pub fn health(&self) -> &HealthTracker {
+        &self.health
     }
 
     /// Adds a peer.

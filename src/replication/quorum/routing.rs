@@ -4,9 +4,13 @@
 use super::coordinator::{Coordinator, StreamRef};
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 use tertulia_base::ids::NodeId;
+use tertulia_base::rules::{Rule, rule_on};
 use tertulia_metadata::Layouts;
+use tertulia_net::health::{ClusterHealth, HealthIssue};
 use tertulia_net::membership::{Health, full_disks};
+use tertulia_protocol::layout::view::View;
 use tertulia_protocol::quorum::is_quorum;
 
 /// Where an operation runs.
@@ -17,7 +21,56 @@ pub(crate) enum Route {
     Remote(Vec<NodeId>),
 }
 
+/// How well a node can run the operations of a stream, from best to worst [F38].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Availability {
+    Available,
+    /// The node responds, but its disk is slow or it is cut off from the other replicas.
+    Degraded,
+    Unreachable,
+}
+
 impl Coordinator {
+    fn availability(&self, health: &ClusterHealth, node: NodeId, view: &View) -> Availability {
+        if !rule_on(Rule::UnhealthyNodesAreAvoided) {
+            Availability::Available
+        } else if health.has(self.deps.replica.node(), HealthIssue::Unreachable(node)) {
+            Availability::Unreachable
+        } else if health.can_serve(node, view) {
+            Availability::Available
+        } else {
+            Availability::Degraded
+        }
+    }
+
+    fn is_available(&self, node: NodeId, view: &View) -> bool {
+        self.availability(&self.deps.peers.health().current(), node, view)
+            == Availability::Available
+    }
+
+    /// Returns whether a node cannot serve a stream while another replica can.
+    fn has_better_replica(&self, health: &ClusterHealth, node: NodeId, view: &View) -> bool {
+        let is_available = |node| self.availability(health, node, view) == Availability::Available;
+        !is_available(node) && view.replicas().into_iter().any(is_available)
+    }
+
+    /// Returns whether an operation should skip a node and go to another replica.
+    pub(crate) fn should_avoid(&self, node: NodeId, view: &View) -> bool {
+        self.has_better_replica(&self.deps.peers.health().current(), node, view)
+    }
+
+    /// Waits until a node [should be avoided](Self::should_avoid), and still should `patience` later.
+    pub(crate) async fn wait_for_failure(&self, node: NodeId, view: &View, patience: Duration) {
+        let health = self.deps.peers.health();
+        loop {
+            health.wait_for(|health| self.has_better_replica(health, node, view)).await;
+            tokio::time::sleep(patience).await;
+            if self.should_avoid(node, view) {
+                return;
+            }
+        }
+    }
+
     /// Returns whether this node has a replica of the stream that is neither stale nor corrupt.
     #[must_use]
     pub fn is_replica(&self, stream: &StreamRef) -> bool {
@@ -32,11 +85,13 @@ impl Coordinator {
         node == self.deps.replica.node() || self.deps.peers.is_up(node)
     }
 
-    /// Routes an operation that any replica can run. Prefers another node if this node's disk is
-    /// full, because this replica then lacks recent messages and cannot store new ones.
+    /// Routes an operation that any replica can run. Prefers another node if this one cannot serve
+    /// the stream, or if its disk is full. This replica then probably lacks recent messages.
     pub(crate) fn route_to_replica(&self, stream: &StreamRef) -> Route {
         let replica = &self.deps.replica;
-        let is_local = self.is_replica(stream) && !replica.store().is_full();
+        let is_local = self.is_replica(stream)
+            && !replica.store().is_full()
+            && self.is_available(replica.node(), &stream.view);
         if stream.deadline.is_forwarded() || is_local {
             return Route::Local;
         }
@@ -49,7 +104,7 @@ impl Coordinator {
     }
 
     /// Routes an operation to the dispatcher, which is the first replica in preference order that
-    /// is up. That replica remains the dispatcher until it goes down.
+    /// can serve the stream [F38].
     pub(crate) fn route_to_dispatcher(&self, stream: &StreamRef) -> Route {
         if stream.deadline.is_forwarded() {
             return Route::Local;
@@ -57,7 +112,7 @@ impl Coordinator {
         let local_node = self.deps.replica.node();
         let mut nodes = self.replicas_by_preference(stream);
         if let Some(index) = nodes.iter().position(|node| *node == local_node) {
-            // Replicas later in the order dispatch only when this node is down.
+            // Replicas later in the order dispatch only when this node cannot.
             nodes.truncate(index);
             nodes.retain(|node| self.is_up(*node));
         }
@@ -70,13 +125,18 @@ impl Coordinator {
         matches!(self.route_to_dispatcher(stream), Route::Local)
     }
 
-    /// Returns the replicas sorted by whether they are up, then by whether they have disk space,
+    /// Returns the replicas sorted by their availability, then by whether they have disk space,
     /// then by preference order. Includes this node only if its replica is healthy.
     fn replicas_by_preference(&self, stream: &StreamRef) -> Vec<NodeId> {
         let (local_node, mut nodes) = (self.deps.replica.node(), stream.view.replicas());
         nodes.retain(|node| *node != local_node || self.is_replica(stream));
         let full = self.full_disks();
-        nodes.sort_by_key(|node| (!self.is_up(*node), full.contains(node)));
+        // `is_up` reads the health too, so the health must not stay borrowed.
+        let availability =
+            |node| self.availability(&self.deps.peers.health().current(), node, &stream.view);
+        nodes.sort_by_cached_key(|node| {
+            (!self.is_up(*node), availability(*node), full.contains(node))
+        });
         nodes
     }
 

@@ -3,6 +3,7 @@
 use super::Repairer;
 use super::{RepairError, RepairRequest, RepairResponse};
 use crate::quorum::coordinator::StreamRef;
+use crate::replica::Replica;
 use crate::replica::rows::ROW_BYTES;
 use crate::replica::stream_cell::StreamCell;
 use std::collections::BTreeSet;
@@ -35,6 +36,25 @@ impl Drop for Claim {
     fn drop(&mut self) {
         let mut missing = self.cell.missing.lock().unwrap_or_else(PoisonError::into_inner);
         missing.being_pulled.subtract(&self.messages);
+    }
+}
+
+/// Prevents the garbage collection of keyed messages while they are being pulled [F40].
+pub(super) struct KeyedPull<'a> {
+    cell: &'a StreamCell,
+    pub(super) ids: Vec<KeyedId>,
+}
+
+impl<'a> KeyedPull<'a> {
+    pub(super) fn start(replica: &Replica, cell: &'a StreamCell, ids: &[KeyedId]) -> Self {
+        let now_ms = replica.service_clock().now_ms();
+        Self { cell, ids: cell.decide(|state| state.start_pull(ids, now_ms)) }
+    }
+}
+
+impl Drop for KeyedPull<'_> {
+    fn drop(&mut self) {
+        self.cell.decide(|state| state.finish_pull(&self.ids));
     }
 }
 

@@ -11,7 +11,9 @@ use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tertulia_base::ids::NodeId;
-use tertulia_base::limits::{COMPARE_INTERVAL, COMPARE_SLOTS_INTERVAL, COMPARE_STREAMS_MAX};
+use tertulia_base::limits::{
+    COMPARE_INTERVAL, COMPARE_SLOTS_INTERVAL, COMPARE_STREAMS_MAX, OPERATION_TIMEOUT,
+};
 use tertulia_base::rules::{Rule, rule_on};
 use tertulia_base::tasks::{Task, TaskRegistry};
 use tertulia_protocol::layout::view::View;
@@ -178,7 +180,9 @@ impl Repairer {
             let (completeness, _) = self.sync_from(stream, peer, false).await?;
             Ok(completeness == SourceCompleteness::Complete)
         };
-        self.query_quorum(stream, &cell.confirmed_at, started_at, query).await
+        // Transfers over a slow link may take any time, but the caller has a deadline [R54].
+        let round = self.query_quorum(stream, &cell.confirmed_at, started_at, query);
+        tokio::time::timeout(OPERATION_TIMEOUT, round).await.unwrap_or(false)
     }
 
     /// Sends a request to every replica of a stream, including this one. Returns `None` unless all

@@ -24,6 +24,8 @@ pub enum IdSource {
     Explicit(KeyedId),
     /// The id is derived from the deduplication key and the content hash.
     Keyed(DedupKey, [u8; 32]),
+    /// Like `Keyed`, but the window is given, so that every coordinator derives the same id.
+    Generated(DedupWindow, [u8; 32]),
 }
 
 /// The values that a replica assigns to a new message.
@@ -69,21 +71,20 @@ impl Replica {
                     true => self.deps.hlc.monotonic(),
                     false => self.deps.hlc.now(),
                 };
-                let (position, dedup) = match *id_source {
+                let keyed = |window, content_mac| match stream.find_original(window, content_mac) {
+                    Some((id, first)) => ((first.hlc, Dot::Keyed(id)), Some(first.window)),
+                    None => ((hlc, Dot::Keyed(window.message_id(content_mac))), Some(window)),
+                };
+                let (position, dedup) = match id_source {
                     IdSource::Sequenced => {
                         allocated += 1;
                         ((hlc, stream.next_dot(allocated - 1)), None)
                     }
-                    IdSource::Explicit(id) => ((hlc, Dot::Keyed(id)), None),
+                    IdSource::Explicit(id) => ((hlc, Dot::Keyed(*id)), None),
                     IdSource::Keyed(key, content_mac) => {
-                        let window = DedupWindow::new(key, sent_ms, bounds.dedup_window_ms);
-                        match stream.find_original(window, &content_mac) {
-                            Some((id, first)) => ((first.hlc, Dot::Keyed(id)), Some(first.window)),
-                            None => {
-                                ((hlc, Dot::Keyed(window.message_id(&content_mac))), Some(window))
-                            }
-                        }
+                        keyed(DedupWindow::new(*key, sent_ms, bounds.dedup_window_ms), content_mac)
                     }
+                    IdSource::Generated(window, content_mac) => keyed(*window, content_mac),
                 };
                 envelopes.push(encrypt(i, Assignment { position, sent_ms, dedup }));
             }

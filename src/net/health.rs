@@ -1,0 +1,193 @@
+//! Tracks which nodes can do their share of the work [F38].
+//!
+//! Each node reports its own [`HealthIssue`]s to every peer that is connected to it, and reports
+//! again whenever they change. A node therefore knows about the disks of the nodes that it can
+//! reach, and about the links between them. Routing, background work, readiness, the cluster status
+//! and the metrics all read this one view. It is a hint that never affects safety.
+
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+use tertulia_base::ids::NodeId;
+use tertulia_protocol::layout::view::View;
+use tertulia_protocol::quorum::is_quorum;
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+/// A problem that a node has observed. Encoded with postcard, so variants may only be appended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum HealthIssue {
+    /// The node cannot connect to this peer, or the peer does not respond to its calls.
+    Unreachable(NodeId),
+    /// Commits take longer than `limits::DISK_SLOW_AFTER`.
+    SlowDisk,
+    /// A commit or a read takes longer than `limits::DISK_STALLED_AFTER`.
+    StalledDisk,
+    /// The node reaches other members over TCP, but receives no gossip from any of them.
+    NoGossip,
+}
+
+/// The known issues of all nodes, each with the time at which this node learned of it.
+#[derive(Clone, Debug, Default)]
+pub struct ClusterHealth(BTreeMap<(NodeId, HealthIssue), Instant>);
+
+impl ClusterHealth {
+    /// Returns whether a node has reported an issue.
+    #[must_use]
+    pub fn has(&self, node: NodeId, issue: HealthIssue) -> bool {
+        self.0.contains_key(&(node, issue))
+    }
+
+    /// Returns all issues, ordered by the node that reported them.
+    pub fn issues(&self) -> impl Iterator<Item = (NodeId, HealthIssue)> + '_ {
+        self.0.keys().copied()
+    }
+
+    /// Returns the issues that have lasted for at least `duration`.
+    #[must_use]
+    pub fn lasting(&self, duration: Duration) -> Self {
+        let mut issues = self.0.clone();
+        issues.retain(|_, since| since.elapsed() >= duration);
+        Self(issues)
+    }
+
+    /// Returns whether `from` can expect `to` to vote on its requests.
+    #[must_use]
+    pub fn can_call(&self, from: NodeId, to: NodeId) -> bool {
+        !self.has(from, HealthIssue::Unreachable(to)) && !self.has(to, HealthIssue::StalledDisk)
+    }
+
+    /// Returns whether a node and the nodes that it is connected to in both directions form a
+    /// quorum of a view.
+    #[must_use]
+    pub fn has_quorum(&self, node: NodeId, view: &View) -> bool {
+        let is_connected = |other: &NodeId| {
+            *other == node
+                || (self.can_call(node, *other)
+                    && !self.has(*other, HealthIssue::Unreachable(node)))
+        };
+        self.0.is_empty()
+            || is_quorum(view, &view.replicas().into_iter().filter(is_connected).collect())
+    }
+
+    /// Returns whether a node can run the operations of a view without delay, because its disk
+    /// keeps up and it [has a quorum](Self::has_quorum).
+    #[must_use]
+    pub fn can_serve(&self, node: NodeId, view: &View) -> bool {
+        !self.has(node, HealthIssue::SlowDisk) && self.has_quorum(node, view)
+    }
+
+    /// Returns the issues of one node.
+    #[must_use]
+    pub fn issues_of(&self, node: NodeId) -> BTreeSet<HealthIssue> {
+        self.issues().filter(|(reporter, _)| *reporter == node).map(|(_, issue)| issue).collect()
+    }
+}
+
+/// The shared handle through which a node updates and observes its [`ClusterHealth`].
+#[derive(Clone, Debug)]
+pub struct HealthTracker {
+    local_node: NodeId,
+    health: watch::Sender<ClusterHealth>,
+}
+
+impl Default for HealthTracker {
+    /// Creates a tracker for a component that runs without peers, and so never learns of an issue.
+    fn default() -> Self {
+        Self::new(NodeId(0))
+    }
+}
+
+impl HealthTracker {
+    /// Creates the tracker of a node, without any issues.
+    #[must_use]
+    pub fn new(local_node: NodeId) -> Self {
+        Self { local_node, health: watch::Sender::default() }
+    }
+
+    /// Returns the current health. Updates block until the returned guard is dropped.
+    #[must_use]
+    pub fn current(&self) -> watch::Ref<'_, ClusterHealth> {
+        self.health.borrow()
+    }
+
+    /// Returns a receiver that is notified of every later change.
+    #[must_use]
+    pub fn subscribe(&self) -> watch::Receiver<ClusterHealth> {
+        self.health.subscribe()
+    }
+
+    /// Waits until `condition` holds.
+    pub async fn wait_for(&self, condition: impl FnMut(&ClusterHealth) -> bool) {
+        // This cannot fail, because `self` keeps the channel open.
+        let _ = self.subscribe().wait_for(condition).await;
+    }
+
+    /// Returns this node's own issues.
+    #[must_use]
+    pub fn local_issues(&self) -> BTreeSet<HealthIssue> {
+        self.current().issues_of(self.local_node)
+    }
+
+    /// Records whether this node has an issue.
+    pub fn set(&self, issue: HealthIssue, is_present: bool) {
+        let key = (self.local_node, issue);
+        self.health.send_if_modified(|ClusterHealth(issues)| {
+            let was_present = issues.contains_key(&key);
+            if is_present {
+                issues.entry(key).or_insert_with(Instant::now);
+            } else {
+                issues.remove(&key);
+            }
+            was_present != is_present
+        });
+    }
+
+    /// Replaces the issues of a peer with those that it has reported.
+    pub fn set_peer_issues(&self, peer: NodeId, reported: &BTreeSet<HealthIssue>) {
+        self.health.send_if_modified(|health| {
+            let has_changed = health.issues_of(peer) != *reported;
+            health.0.retain(|(node, issue), _| *node != peer || reported.contains(issue));
+            for issue in reported {
+                health.0.entry((peer, *issue)).or_insert_with(Instant::now);
+            }
+            has_changed
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::HealthIssue::{SlowDisk, StalledDisk, Unreachable};
+    use super::*;
+    use tertulia_protocol::layout::view::ViewId;
+
+    const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
+
+    fn serving_nodes(issues: &[(NodeId, HealthIssue)]) -> Vec<NodeId> {
+        let health = ClusterHealth(issues.iter().map(|it| (*it, Instant::now())).collect());
+        let view = View::new(ViewId::NONE, vec![NODES.to_vec()]);
+        NODES.into_iter().filter(|node| health.can_serve(*node, &view)).collect()
+    }
+
+    #[test]
+    fn f38_node_needs_a_working_disk_and_a_quorum_in_both_directions() {
+        let [a, b, c] = NODES;
+        assert_eq!(serving_nodes(&[]), NODES);
+        assert_eq!(serving_nodes(&[(a, Unreachable(b)), (a, Unreachable(c))]), [b, c]);
+        assert_eq!(serving_nodes(&[(b, Unreachable(a)), (c, Unreachable(a))]), [b, c]);
+        assert_eq!(serving_nodes(&[(a, Unreachable(b)), (b, Unreachable(a))]), NODES);
+        assert_eq!(serving_nodes(&[(a, SlowDisk)]), [b, c]);
+        assert_eq!(serving_nodes(&[(a, SlowDisk), (a, StalledDisk), (b, Unreachable(c))]), []);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn repeated_report_does_not_restart_an_issue() {
+        let (tracker, second) = (HealthTracker::new(NODES[0]), Duration::from_secs(1));
+        tracker.set_peer_issues(NODES[1], &BTreeSet::from([SlowDisk]));
+        tokio::time::advance(second).await;
+        tracker.set_peer_issues(NODES[1], &BTreeSet::from([SlowDisk, StalledDisk]));
+        let lasting = tracker.current().lasting(second);
+        assert_eq!(lasting.issues().collect::<Vec<_>>(), [(NODES[1], SlowDisk)]);
+    }
+}

@@ -1,0 +1,83 @@
+//! Detects a disk that is slow or does not complete its I/O [F38], and persists the service clock
+//! while the store is otherwise idle [F11].
+
+use super::identity::NodeIdentity;
+use std::time::Duration;
+use tertulia_base::limits::{DISK_SLOW_AFTER, DISK_STALLED_AFTER, SERVICE_CLOCK_PERSIST_INTERVAL};
+use tertulia_net::health::{HealthIssue, HealthTracker};
+use tertulia_store::{Store, StoreClosed, WriteClass};
+use tokio::time::{Instant, sleep, timeout};
+
+/// The pause between two probes.
+const PROBE_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The background task that times the store's commits and reads.
+pub(super) struct DiskMonitor {
+    store: Store,
+    identity: NodeIdentity,
+    health: HealthTracker,
+    /// How long the last probe took.
+    commit_latency: Duration,
+    /// The oldest read in progress, and when it was first seen.
+    oldest_read: Option<(u64, Instant)>,
+}
+
+impl DiskMonitor {
+    pub(super) fn new(store: Store, identity: NodeIdentity, health: HealthTracker) -> Self {
+        Self { store, identity, health, commit_latency: Duration::ZERO, oldest_read: None }
+    }
+
+    /// Runs until the store stops.
+    pub(super) async fn run(mut self) {
+        let (mut commit, mut committed_at) = (self.store.commit_number(), Instant::now());
+        loop {
+            sleep(PROBE_INTERVAL).await;
+            if self.store.commit_number() != commit {
+                (commit, committed_at) = (self.store.commit_number(), Instant::now());
+            }
+            // Only a write can show that a slow disk has recovered.
+            let should_write = self.commit_latency >= DISK_SLOW_AFTER
+                || committed_at.elapsed() >= SERVICE_CLOCK_PERSIST_INTERVAL;
+            if self.probe(should_write).await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Measures how long it takes until all queued writes are durable. Unless `should_write` is
+    /// set, this causes no I/O of its own.
+    async fn probe(&mut self, should_write: bool) -> Result<(), StoreClosed> {
+        let admission = should_write.then(|| self.store.admit(WriteClass::Reserve, 256).ok());
+        let mut ticket = match admission.flatten() {
+            Some(admission) => self.store.submit_internal(admission, vec![self.identity.put()]),
+            None => self.store.barrier(),
+        };
+        // Count intervals instead of reading the clock, so that a pause of the whole process is not
+        // blamed on the disk.
+        let mut waited = Duration::ZERO;
+        let result = loop {
+            match timeout(PROBE_INTERVAL, &mut ticket).await {
+                Ok(result) => break result,
+                Err(_) => waited += PROBE_INTERVAL,
+            }
+            self.report(waited.max(self.commit_latency));
+        };
+        self.commit_latency = waited;
+        self.report(waited);
+        result.map(drop)
+    }
+
+    fn report(&mut self, commit_latency: Duration) {
+        let last = self.oldest_read;
+        let first_seen = |read| last.filter(|it| it.0 == read).unwrap_or((read, Instant::now()));
+        self.oldest_read = self.store.oldest_read().map(first_seen);
+        let read_latency = self.oldest_read.map_or(Duration::ZERO, |(_, since)| since.elapsed());
+        let latency = commit_latency.max(read_latency);
+        // A probe waits for one or two commits, so the latency of a very slow disk varies by a
+        // factor of two. Readiness must not flap because of that.
+        let was_stalled = self.health.local_issues().contains(&HealthIssue::StalledDisk);
+        let stalled_after = if was_stalled { DISK_STALLED_AFTER / 2 } else { DISK_STALLED_AFTER };
+        self.health.set(HealthIssue::SlowDisk, latency >= DISK_SLOW_AFTER);
+        self.health.set(HealthIssue::StalledDisk, latency >= stalled_after);
+    }
+}

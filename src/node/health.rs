@@ -1,0 +1,193 @@
+//! Derives the node's readiness from its health, and reports changes in the log and the metrics.
+
+use super::bootstrap::NOT_A_MEMBER;
+use super::lifecycle::Node;
+use super::replacement_hint;
+use super::start_error::RECOVERY_HINT;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+use tertulia_api::Readiness;
+use tertulia_base::ids::NodeId;
+use tertulia_base::limits::PEER_UNRESPONSIVE_AFTER;
+use tertulia_broker::Broker;
+use tertulia_metadata::Registers;
+use tertulia_net::health::HealthIssue;
+use tertulia_net::membership::{Health, Members};
+use tertulia_replication::quorum::coordinator::Coordinator;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+/// Interval between readiness checks.
+const READINESS_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The background task that keeps the node's readiness up to date.
+pub(super) struct HealthMonitor {
+    node: NodeId,
+    replaces: Option<NodeId>,
+    registers: Arc<Registers>,
+    coordinator: Arc<Coordinator>,
+    broker: Arc<Broker>,
+    members: watch::Receiver<Members>,
+    ready: watch::Sender<Readiness>,
+    stopping: CancellationToken,
+    /// Whether the node has been ready since it started.
+    was_ready: bool,
+}
+
+impl HealthMonitor {
+    pub(super) fn new(node: &Node) -> Self {
+        Self {
+            node: node.id,
+            replaces: node.replaces,
+            registers: node.registers.clone(),
+            coordinator: node.replication.coordinator.clone(),
+            broker: node.broker.clone(),
+            members: node.members(),
+            ready: node.ready.clone(),
+            stopping: node.stopping.clone(),
+            was_ready: false,
+        }
+    }
+
+    /// Runs until the node stops serving clients.
+    pub(super) async fn run(mut self) {
+        let mut last_problems = Vec::new();
+        while !self.stopping.is_cancelled() {
+            self.check_gossip();
+            export_health(self.coordinator.health());
+            export_issues(&self.broker.cluster.issues_of(self.node));
+            let problems = self.broker.cluster.local_problems();
+            if problems != last_problems {
+                match problems.is_empty() {
+                    true => tracing::info!("all problems of this node were resolved"),
+                    false => tracing::warn!("{}", problems.join("; ")),
+                }
+                last_problems = problems;
+                self.wake_consumers();
+            }
+            self.update_readiness();
+            tokio::time::sleep(READINESS_INTERVAL).await;
+        }
+    }
+
+    /// Wakes the waiting consumers, because another node may now have to serve them.
+    fn wake_consumers(&self) {
+        self.coordinator.replica().loaded_cells().iter().for_each(|cell| cell.notify_all());
+    }
+
+    /// Publishes the current readiness, unless the node is stopping.
+    pub(super) fn update_readiness(&mut self) {
+        let current = self.readiness();
+        let has_changed = self.ready.send_if_modified(|published| {
+            let has_changed = *published != current && *published != Readiness::Stopping;
+            if has_changed {
+                published.clone_from(&current);
+            }
+            has_changed
+        });
+        if has_changed && self.was_ready {
+            match &current {
+                Readiness::NotReady(reason) => tracing::warn!(reason, "the node is not ready"),
+                Readiness::Ready => tracing::info!("the node is ready again"),
+                _ => {}
+            }
+            self.wake_consumers();
+        }
+        self.was_ready |= current == Readiness::Ready;
+        metrics::gauge!("tertulia_ready").set(u8::from(*self.ready.borrow() == Readiness::Ready));
+    }
+
+    fn check_gossip(&self) {
+        let peers = self.coordinator.layouts().peers();
+        let has_gossip = |node| self.members.borrow().get(node).is_some_and(|it| it.is_alive);
+        let is_isolated =
+            !peers.iter().any(has_gossip) && peers.iter().any(|node| self.coordinator.is_up(*node));
+        self.coordinator.peers().health().set(HealthIssue::NoGossip, is_isolated);
+    }
+
+    fn readiness(&self) -> Readiness {
+        let layouts = self.coordinator.layouts();
+        if layouts.is_joining() {
+            return Readiness::NotReady(
+                "this node is joining the cluster and is still copying data".into(),
+            );
+        }
+        if !layouts.is_voting_member() {
+            let active = layouts.current();
+            let replaces = self.replaces.filter(|old| !active.layout.former_members.contains(old));
+            return Readiness::NotAMember(match replaces {
+                Some(old) => format!("this node is not a member yet. {}", replacement_hint(old)),
+                None => NOT_A_MEMBER.to_owned(),
+            });
+        }
+        self.reason_not_ready().map_or(Readiness::Ready, Readiness::NotReady)
+    }
+
+    /// Returns why a member cannot do its work [F38], or `None` if it can.
+    fn reason_not_ready(&self) -> Option<String> {
+        let health = self.coordinator.peers().health().current().clone();
+        if health.has(self.node, HealthIssue::StalledDisk) {
+            return Some(self.broker.cluster.local_problems().join("; "));
+        }
+        if self.registers.is_catching_up() {
+            return Some("this node is catching up on missed changes".into());
+        }
+        let (active, lasting) =
+            (self.coordinator.layouts().current(), health.lasting(PEER_UNRESPONSIVE_AFTER));
+        // A short interruption must not remove a node from its load balancer.
+        let relevant = if self.was_ready { &lasting } else { &health };
+        let has_quorum = relevant.has_quorum(self.node, &active.placement.members().old_set_only());
+        let (offline, incoming) =
+            (self.broker.cluster.offline_peers(), HealthIssue::Unreachable(self.node));
+        let blocked: Vec<NodeId> =
+            active.peers.iter().copied().filter(|peer| lasting.has(*peer, incoming)).collect();
+        if !has_quorum && !blocked.is_empty() {
+            return Some(format!(
+                "too few members can connect to this node; check that firewalls allow incoming TCP \
+                 connections to its cluster port from {}",
+                list(&blocked)
+            ));
+        }
+        if !self.registers.knows_layout() || (!has_quorum && self.was_ready) {
+            let label = if offline.is_empty() { "" } else { "; unreachable: " };
+            let offline = list(&offline);
+            return Some(format!("too few members are reachable{label}{offline}. {RECOVERY_HINT}"));
+        }
+        // The next node may be stopped as soon as this one is ready, so every member that is up
+        // must be able to use this node by then [F37].
+        let is_reconnecting =
+            |peer: &NodeId| health.has(*peer, incoming) && !blocked.contains(peer);
+        let is_connected = has_quorum
+            && self.registers.has_contacted_peers()
+            && (self.was_ready || !active.peers.iter().any(is_reconnecting));
+        (!is_connected).then(|| "this node is connecting to the other members".into())
+    }
+}
+
+fn list(nodes: &[NodeId]) -> String {
+    nodes.iter().map(NodeId::to_string).collect::<Vec<_>>().join(", ")
+}
+
+/// Exports the node's disk and network issues as metrics.
+fn export_issues(issues: &BTreeSet<HealthIssue>) {
+    let has = |issue| u8::from(issues.contains(&issue));
+    metrics::gauge!("tertulia_disk_slow").set(has(HealthIssue::SlowDisk));
+    metrics::gauge!("tertulia_disk_stalled").set(has(HealthIssue::StalledDisk));
+    metrics::gauge!("tertulia_gossip_isolated").set(has(HealthIssue::NoGossip));
+    let unreachable = issues.iter().filter(|issue| matches!(issue, HealthIssue::Unreachable(_)));
+    metrics::gauge!("tertulia_peers_unreachable").set(unreachable.count() as f64);
+}
+
+/// Exports the node's health as metrics.
+fn export_health(health: Health) {
+    metrics::gauge!("tertulia_store_full").set(u8::from(health.is_disk_full));
+    metrics::gauge!("tertulia_store_low").set(u8::from(health.is_disk_low));
+    metrics::gauge!("tertulia_metadata_corrupt").set(u8::from(health.had_corrupt_metadata));
+    metrics::gauge!("tertulia_streams_corrupt").set(health.corrupt_streams as f64);
+    metrics::gauge!("tertulia_replicas_pending").set(health.replicas_pending as f64);
+    metrics::gauge!("tertulia_scrub_remaining_streams").set(health.scrub_remaining as f64);
+    metrics::gauge!("tertulia_scrub_last_pass_timestamp_seconds")
+        .set((health.last_scrub_ms / 1_000) as f64);
+    metrics::gauge!("tertulia_clock_offset_seconds").set(health.clock_offset_seconds as f64);
+}

@@ -1,0 +1,82 @@
+//! Gives forwarded messages an id before they leave this node, so that their send can be retried on
+//! another replica without storing them twice [F39].
+//!
+//! Such a message is stored like one with a deduplication key, which costs more than a sequence
+//! number. Ids are therefore assigned only at light load, and a send that gets none is not retried.
+
+use super::Operations;
+use super::send::{Dedup, NewMessage};
+use crate::quorum::coordinator::StreamRef;
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+use tertulia_base::clock::Clock as _;
+use tertulia_base::limits::{OPERATION_TIMEOUT, SEND_IDS_PER_SECOND_MAX, SEND_IDS_PER_STREAM_MAX};
+use tertulia_protocol::crdt::dot::{DedupKey, DedupWindow};
+use tokio::time::Instant;
+
+/// The shortest deduplication window that covers all attempts of one send.
+pub(super) const RETRY_WINDOW_MS: u64 = 2 * OPERATION_TIMEOUT.as_secs() * 1_000;
+
+/// The start of the current second, and the number of ids assigned in it.
+#[derive(Default)]
+pub(super) struct SendIdBudget(Mutex<Option<(Instant, usize)>>);
+
+impl SendIdBudget {
+    fn try_take(&self, count: usize) -> bool {
+        let mut period = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        period.take_if(|(started, _)| started.elapsed() >= Duration::from_secs(1));
+        let (_, used) = period.get_or_insert_with(|| (Instant::now(), 0));
+        let has_room = *used + count <= SEND_IDS_PER_SECOND_MAX;
+        *used += if has_room { count } else { 0 };
+        has_room
+    }
+}
+
+impl Operations {
+    /// Returns a copy of `messages` in which those without a key have a generated id. Returns `None`
+    /// if none of them needs one, or if the budget is used up.
+    pub(super) fn with_send_ids(&self, messages: &[NewMessage]) -> Option<Vec<NewMessage>> {
+        let (clock, rng) = (self.coordinator.clock(), self.coordinator.rng());
+        let count = messages.iter().filter(|it| it.dedup.is_none()).count();
+        if count == 0 || !clock.is_synchronized() || !self.send_ids.try_take(count) {
+            return None;
+        }
+        let generate = || {
+            let key = (u128::from(rng.u64()) << 64) | u128::from(rng.u64());
+            let key = DedupKey(key.to_le_bytes());
+            Dedup::Generated(DedupWindow::new(key, clock.wall_ms(), RETRY_WINDOW_MS))
+        };
+        let mut messages = messages.to_vec();
+        for message in &mut messages {
+            message.dedup.get_or_insert_with(generate);
+        }
+        Some(messages)
+    }
+
+    /// Returns whether the local replica accepts the generated ids in `messages`, if there are any.
+    pub(super) fn has_room_for_send_ids(
+        &self,
+        stream: &StreamRef,
+        messages: &[NewMessage],
+    ) -> bool {
+        let key_count =
+            || Some(self.replica.loaded_cell(stream.generation)?.decide(|it| it.dedup_key_count()));
+        !messages.iter().any(|it| matches!(it.dedup, Some(Dedup::Generated(_))))
+            || key_count().unwrap_or(0) < SEND_IDS_PER_STREAM_MAX
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn budget_is_renewed_every_second() {
+        let budget = SendIdBudget::default();
+        assert!(budget.try_take(SEND_IDS_PER_SECOND_MAX - 1));
+        assert!(!budget.try_take(2));
+        assert!(budget.try_take(1));
+        tokio::time::advance(Duration::from_secs(1)).await;
+        assert!(budget.try_take(SEND_IDS_PER_SECOND_MAX));
+    }
+}

@@ -1,0 +1,87 @@
+//! Collects the responses to a request that was sent to all replicas.
+
+use super::coordinator::{Coordinator, StreamRef};
+use super::deadline::Deadline;
+use super::peers::CallError;
+use super::responses::{NodeResponse, ResponseReceiver};
+use super::spares::SpareRound;
+use tertulia_base::ids::NodeId;
+use tertulia_base::rules::{Rule, rule_on};
+use tertulia_protocol::op::Response;
+use tertulia_protocol::quorum::is_quorum;
+use tokio::time::Instant;
+
+impl Coordinator {
+    /// Passes responses to `on_response` until the outcome is certain or the deadline expires.
+    /// Flushes the spares if their votes are needed.
+    ///
+    /// If a majority has responded without agreeing, replicas that have stopped responding count as
+    /// lost, unless `needs_all` is set. Retrying is faster than waiting for them [F38].
+    pub(super) async fn collect(
+        &self,
+        mut receiver: ResponseReceiver,
+        (replicas, mut round): (&[NodeId], Option<SpareRound>),
+        (stream, needs_all): (&StreamRef, bool),
+        mut on_response: impl FnMut(NodeId, Result<Response, CallError>) -> bool + Send,
+    ) {
+        let expires_at = Instant::now() + stream.deadline.remaining();
+        let (mut pending, mut failed) = (replicas.to_vec(), Vec::new());
+        let mut process =
+            |pending: &mut Vec<_>, failed: &mut Vec<_>, responses: Vec<NodeResponse>| {
+                responses.into_iter().any(|(node, response)| {
+                    pending.retain(|n| *n != node);
+                    failed.extend(response.is_err().then_some(node));
+                    on_response(node, response)
+                })
+            };
+        let mut may_give_up = false;
+        while !pending.is_empty() {
+            let flush_at = round.as_ref().filter(|it| it.has_spares()).map(|it| it.flush_at);
+            let until = flush_at.map_or(expires_at, |at| at.min(expires_at));
+            let responses = tokio::select! {
+                biased;
+                responses = tokio::time::timeout_at(until, receiver.next()) => responses,
+                // Boxed so that this rare wait does not increase the size of every request's future.
+                () = async { Box::pin(self.wait_until_unresponsive(&pending)).await }, if may_give_up => break,
+            };
+            let is_late = responses.is_err();
+            if is_late && until == expires_at {
+                break;
+            }
+            if process(&mut pending, &mut failed, responses.unwrap_or_default()) {
+                return round.map_or((), |it| self.spares.finish_round(&it, replicas, pending));
+            }
+            let has_responded = |node: &&NodeId| !pending.contains(node) && !failed.contains(node);
+            may_give_up = !needs_all
+                && rule_on(Rule::UnhealthyNodesAreAvoided)
+                && is_quorum(
+                    &stream.view,
+                    &replicas.iter().filter(has_responded).copied().collect(),
+                );
+            if let Some(round) = round.as_mut().filter(|it| is_late || it.needs_spares(&pending)) {
+                let spares = round.next_flush().into_iter().filter(|it| pending.contains(it));
+                self.flush_spares(spares, stream.deadline);
+            }
+        }
+        if process(&mut pending, &mut failed, receiver.into_remaining()) {
+            return;
+        }
+        for node in pending {
+            on_response(node, Err(CallError::Lost));
+        }
+    }
+
+    async fn wait_until_unresponsive(&self, nodes: &[NodeId]) {
+        let (local_node, health) = (self.deps.replica.node(), self.deps.peers.health());
+        health
+            .wait_for(|health| nodes.iter().all(|node| !health.can_call(local_node, *node)))
+            .await;
+    }
+
+    fn flush_spares(&self, spares: impl Iterator<Item = NodeId>, deadline: Deadline) {
+        for peer in spares.filter_map(|node| self.deps.peers.get(node)) {
+            metrics::counter!("tertulia_deferred_syncs_forced_total").increment(1);
+            self.deps.replica.spawn().task(peer.flush(deadline.remaining()));
+        }
+    }
+}

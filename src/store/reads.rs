@@ -1,0 +1,86 @@
+//! Reads from a running store.
+
+use super::mirror::RowCopy;
+use super::{ReadError, Row, ScannedKey, ScannedRow, Store, Table};
+use std::collections::BTreeSet;
+use std::ops::Bound;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+/// The number of reads that have started, and the numbers of those that have not finished.
+#[derive(Default)]
+pub(super) struct ActiveReads(Mutex<(u64, BTreeSet<u64>)>);
+
+/// Marks a read as finished when dropped.
+struct ReadGuard<'a>(&'a ActiveReads, u64);
+
+impl Drop for ReadGuard<'_> {
+    fn drop(&mut self) {
+        self.0.lock().1.remove(&self.1);
+    }
+}
+
+impl ActiveReads {
+    fn lock(&self) -> MutexGuard<'_, (u64, BTreeSet<u64>)> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn start(&self) -> ReadGuard<'_> {
+        let (count, active) = &mut *self.lock();
+        *count += 1;
+        active.insert(*count);
+        ReadGuard(self, *count)
+    }
+}
+
+impl Store {
+    /// Returns the row for a key as of the last commit. Blocks on disk I/O if it is not cached.
+    ///
+    /// # Errors
+    /// See [`ReadError`]. `Ok(None)` is returned only if every page on the path to the key was
+    /// verified.
+    pub fn get(&self, table: Table, key: &[u8]) -> Result<Option<Row>, ReadError> {
+        let _read = self.shared.reads.start();
+        self.shared.rows.get(table, key)
+    }
+
+    /// Returns the first `limit` intact rows between two bounds, along with any corrupt rows among
+    /// them, in key order and as of the last commit. To continue, scan from after the last key.
+    ///
+    /// # Errors
+    /// Returns [`ReadError`] for any failure other than a corrupt row.
+    pub fn scan(
+        &self,
+        table: Table,
+        from: Bound<&[u8]>,
+        to: Bound<&[u8]>,
+        limit: usize,
+    ) -> Result<Vec<ScannedRow>, ReadError> {
+        let _read = self.shared.reads.start();
+        self.shared.rows.scan(table, (from, to), limit)
+    }
+
+    /// Like [`Store::scan`], but returns the size of each intact row instead of its bytes, so
+    /// payloads are not kept in memory. An unreadable payload has no size, like a corrupt one.
+    ///
+    /// # Errors
+    /// Returns [`ReadError`] for any failure other than a corrupt row.
+    pub fn keys(
+        &self,
+        table: Table,
+        from: Bound<&[u8]>,
+        to: Bound<&[u8]>,
+        limit: usize,
+    ) -> Result<Vec<ScannedKey>, ReadError> {
+        let _read = self.shared.reads.start();
+        let rows =
+            self.shared.rows.scan_in((RowCopy::Table, table), (from, to), limit, |size| size)?;
+        Ok(rows.into_iter().map(|(key, size)| (key, size.ok())).collect())
+    }
+
+    /// Returns a number that identifies the oldest read in progress. If it stays the same for a long
+    /// time, that read is stuck.
+    #[must_use]
+    pub fn oldest_read(&self) -> Option<u64> {
+        self.shared.reads.lock().1.first().copied()
+    }
+}
