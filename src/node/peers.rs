@@ -187,6 +187,7 @@ impl PeerNetwork {
             seeds: seeds.into_iter().collect(),
             socket,
             cipher,
+            clock: clock.clone(),
             status: Box::new(move || {
                 let offset_seconds = clock.offset_seconds();
                 (

@@ -11,8 +11,10 @@
 //! through a `watch` channel.
 
 mod fragments;
+mod ping;
 mod transport;
 
+pub use ping::{PingReply, ping};
 pub use transport::EncryptedTransport;
 
 use chitchat::{
@@ -20,7 +22,8 @@ use chitchat::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use tertulia_base::env::{DatagramSocket, Spawn};
+use std::sync::Arc;
+use tertulia_base::env::{Clock, DatagramSocket, Spawn};
 use tertulia_base::ids::{Incarnation, NodeId};
 use tertulia_base::limits;
 use tertulia_base::names::Zone;
@@ -118,6 +121,8 @@ pub struct MembershipDeps {
     pub socket: Box<dyn DatagramSocket>,
     /// Encrypts and decrypts the datagrams.
     pub cipher: DatagramCipher,
+    /// The cluster clock, which is reported in replies to a [`ping()`].
+    pub clock: Arc<dyn Clock>,
     /// Supplies the current `records` and `health` for each gossip round.
     pub status: StatusProvider,
 }
@@ -157,7 +162,7 @@ impl Membership {
         }
         let id = ChitchatId::new(deps.node.to_string(), local.incarnation.0, addr);
         let listen = deps.socket.local_addr();
-        let transport = EncryptedTransport::new(deps.socket, deps.cipher);
+        let transport = EncryptedTransport::new(deps.socket, deps.cipher, deps.clock);
         let config = chitchat_config(id, deps.cluster_name, deps.seeds, listen);
         let handle =
             chitchat::spawn_chitchat(config, entries, &transport).await.map_err(to_error)?;

@@ -6,6 +6,7 @@ use futures_util::future::BoxFuture;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
+use tertulia_base::clock::SystemClock;
 use tertulia_base::env::{Net as _, SystemNet, SystemSpawn};
 use tertulia_base::rng::SystemRng;
 use tertulia_base::sizes::assert_size;
@@ -78,6 +79,7 @@ async fn start(
         seeds: seeds.iter().map(ToString::to_string).collect(),
         socket,
         cipher: DatagramCipher::new(&keys, node, incarnation, &SystemRng),
+        clock: Arc::new(SystemClock),
         status: Box::new({
             let records = records.clone();
             let (is_disk_full, corrupt_streams) = (node.0 == 2, node.0);

@@ -1,13 +1,14 @@
 //! A chitchat transport over encrypted datagrams.
 
 use super::fragments::{Fragmenter, Reassembler};
+use super::ping;
 use async_trait::async_trait;
 use chitchat::transport::{Socket, Transport};
 use chitchat::{ChitchatMessage, Deserializable as _, Serializable as _};
 use std::net::SocketAddr;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
-use tertulia_base::env::DatagramSocket;
+use tertulia_base::env::{Clock, DatagramSocket};
 use tertulia_base::limits;
 use tertulia_security::DatagramCipher;
 
@@ -18,12 +19,18 @@ const RETRY_DELAY: Duration = Duration::from_millis(10);
 pub struct EncryptedTransport(Mutex<Option<EncryptedSocket>>);
 
 impl EncryptedTransport {
-    /// Wraps `socket`, encrypting and decrypting its datagrams with `cipher`.
+    /// Wraps `socket`, encrypting and decrypting its datagrams with `cipher`. Replies to pings
+    /// report the time of `clock`.
     #[must_use]
-    pub fn new(socket: Box<dyn DatagramSocket>, cipher: DatagramCipher) -> Self {
+    pub fn new(
+        socket: Box<dyn DatagramSocket>,
+        cipher: DatagramCipher,
+        clock: Arc<dyn Clock>,
+    ) -> Self {
         Self(Mutex::new(Some(EncryptedSocket {
             socket,
             cipher,
+            clock,
             fragmenter: Fragmenter::default(),
             reassembler: Reassembler::default(),
             buffer: vec![0; limits::DATAGRAM_BYTES_MAX + 1],
@@ -42,6 +49,7 @@ impl Transport for EncryptedTransport {
 struct EncryptedSocket {
     socket: Box<dyn DatagramSocket>,
     cipher: DatagramCipher,
+    clock: Arc<dyn Clock>,
     fragmenter: Fragmenter,
     /// Kept in a field so that partial messages survive when the `recv` future is cancelled.
     reassembler: Reassembler,
@@ -51,12 +59,18 @@ struct EncryptedSocket {
 }
 
 impl EncryptedSocket {
-    fn decode(&mut self, len: usize) -> Option<ChitchatMessage> {
+    /// Handles the datagram in the buffer, and returns a message if it completes one.
+    async fn handle_datagram(&mut self, len: usize, from: SocketAddr) -> Option<ChitchatMessage> {
         let decrypted = self.cipher.decrypt(&self.buffer[..len]);
         let Some((sender, fragment)) = decrypted else {
             metrics::counter!("tertulia_gossip_rejected_total").increment(1);
             return None;
         };
+        if let Some(reply) = ping::reply_to(&fragment, &*self.clock) {
+            // If the reply is lost or this future is cancelled, the sender pings again.
+            let _ = self.socket.send(&self.cipher.encrypt(&reply), from).await;
+            return None;
+        }
         let message = self.reassembler.push(sender, &fragment)?;
         let result = ChitchatMessage::deserialize(&mut &message[..]);
         if result.is_err() {
@@ -88,7 +102,7 @@ impl Socket for EncryptedSocket {
         loop {
             match self.socket.receive(&mut self.buffer).await {
                 Ok((len, from)) => {
-                    if let Some(message) = self.decode(len) {
+                    if let Some(message) = self.handle_datagram(len, from).await {
                         return Ok((from, message));
                     }
                 }

@@ -8,7 +8,8 @@ use futures_util::future::BoxFuture;
 use std::collections::VecDeque;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
+use tertulia_base::clock::SystemClock;
 use tertulia_base::env::DatagramSocket;
 use tertulia_base::ids::{Incarnation, NodeId};
 use tertulia_base::limits::DATAGRAM_BYTES_MAX;
@@ -65,6 +66,7 @@ fn check_faulty_member(input: &[u8]) {
     let transport = EncryptedTransport::new(
         Box::new(MockSocket(Mutex::new(datagrams))),
         cipher(&CLUSTER_KEYS, 1),
+        Arc::new(SystemClock),
     );
     let mut socket = transport.open(LOCAL_ADDR).now_or_never().unwrap().unwrap();
     let mut last = None;
