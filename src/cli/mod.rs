@@ -6,6 +6,7 @@
 mod allocator;
 mod bench;
 mod dev;
+mod doctor;
 mod env;
 mod exit;
 mod process;
@@ -52,6 +53,8 @@ enum Command {
     Ca(ServeFlags),
     /// Reclaim unused disk space in the store of a stopped node
     Compact(ServeFlags),
+    /// Check a node's configuration, machine and peers, and suggest fixes
+    Doctor(ServeFlags),
     /// Run a local multi-node cluster for development
     Dev(dev::DevFlags),
     #[command(flatten)]
@@ -79,6 +82,7 @@ pub fn run() -> u8 {
         }
         Some(Command::Ca(flags)) => serve::ca(&flags),
         Some(Command::Compact(flags)) => serve::compact(&flags),
+        Some(Command::Doctor(flags)) => doctor::doctor(&flags),
         Some(Command::Dev(flags)) => dev::dev(&flags),
         Some(Command::Remote(command)) => remote::run(*command),
         Some(Command::Bench(flags)) => bench::bench(&flags),

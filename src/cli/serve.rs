@@ -41,7 +41,7 @@ const BANNER_READY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The size of the store's page cache during compaction.
 const COMPACT_CACHE_BYTES: usize = 256 << 20;
 /// The minimum file descriptor limit that a node needs.
-const DESCRIPTORS_MIN: u64 = 256;
+pub(super) const DESCRIPTORS_MIN: u64 = 256;
 
 #[derive(Clone, Debug, Default, Args)]
 pub(super) struct ServeFlags {
@@ -99,14 +99,19 @@ pub(super) fn load_settings(flags: &ServeFlags) -> Result<Settings, CliError> {
         .map_err(|error| CliError::new(CONFIGURATION, error))
 }
 
-pub(super) fn load_secret(settings: &Settings) -> Result<ClusterSecret, CliError> {
-    let from_environment = match std::env::var(SECRET_VARIABLE) {
-        Ok(text) if !text.is_empty() => Some(Zeroizing::new(text)),
-        Ok(_) | Err(std::env::VarError::NotPresent) => None,
-        Err(error) => {
-            return Err(CliError::new(CONFIGURATION, anyhow!("{SECRET_VARIABLE}: {error}")));
+pub(super) fn secret_from_environment() -> Result<Option<Zeroizing<String>>, CliError> {
+    match std::env::var(SECRET_VARIABLE) {
+        Ok(text) if !text.is_empty() => Ok(Some(Zeroizing::new(text))),
+        Ok(_) | Err(std::env::VarError::NotPresent) => Ok(None),
+        // The error's own message would contain the value.
+        Err(_) => {
+            Err(CliError::new(CONFIGURATION, anyhow!("{SECRET_VARIABLE} is not valid UTF-8")))
         }
-    };
+    }
+}
+
+pub(super) fn load_secret(settings: &Settings) -> Result<ClusterSecret, CliError> {
+    let from_environment = secret_from_environment()?;
     let file = settings.secret_file.as_deref();
     data_dir::load_secret(&settings.data_dir, from_environment, file, &SystemRng)
         .map_err(|error| CliError::new(CONFIGURATION, error))
@@ -168,20 +173,29 @@ pub(super) fn serve(flags: &ServeFlags) -> Result<(), CliError> {
     result
 }
 
-fn check_clock_and_raise_file_limit() -> Result<(), CliError> {
+pub(super) fn check_clock() -> Result<(), CliError> {
     let now_ms = tertulia_base::clock::SystemClock.wall_ms();
     if now_ms < WALL_CLOCK_MIN_MS {
         let error = anyhow!("the system clock is earlier than this release; set the correct time");
         return Err(CliError::new(FAILURE, error));
     }
+    Ok(())
+}
+
+/// Raises the open file limit as far as possible and returns it, or `None` if it is unlimited.
+pub(super) fn raise_file_limit() -> Option<u64> {
     let limits = rustix::process::getrlimit(Resource::Nofile);
     // Each client needs a descriptor, and the usual soft limit is far below the hard limit.
     let raised = Rlimit { current: limits.maximum, maximum: limits.maximum };
-    let current = match rustix::process::setrlimit(Resource::Nofile, raised) {
+    match rustix::process::setrlimit(Resource::Nofile, raised) {
         Ok(()) => limits.maximum,
         Err(_) => limits.current,
-    };
-    if let Some(files) = current.filter(|files| *files < DESCRIPTORS_MIN) {
+    }
+}
+
+fn check_clock_and_raise_file_limit() -> Result<(), CliError> {
+    check_clock()?;
+    if let Some(files) = raise_file_limit().filter(|files| *files < DESCRIPTORS_MIN) {
         let error = anyhow!(
             "the open file limit is {files}, but a node needs {DESCRIPTORS_MIN}; raise `ulimit -n`"
         );
@@ -226,7 +240,7 @@ fn build_deps(settings: &Settings) -> Result<NodeDeps, CliError> {
 
 /// Reads the password of the configured administrator. The file is required only on the first
 /// start.
-fn admin_password(settings: &Settings) -> Result<Option<Zeroizing<String>>, CliError> {
+pub(super) fn admin_password(settings: &Settings) -> Result<Option<Zeroizing<String>>, CliError> {
     let Some(admin) = &settings.auth.first_admin else { return Ok(None) };
     // Use the PID file, not the store, to detect a first start. A member that has lost or replaced
     // its store gets the administrator from its peers.

@@ -203,7 +203,7 @@ fn count_reload(outcome: &'static str) {
     metrics::counter!("tertulia_certificate_reloads_total", "outcome" => outcome).increment(1);
 }
 
-fn format_timestamp(at_ms: u64) -> String {
+pub(super) fn format_timestamp(at_ms: u64) -> String {
     let time = i64::try_from(at_ms / 1_000).ok();
     let time = time.and_then(|seconds| OffsetDateTime::from_unix_timestamp(seconds).ok());
     time.and_then(|time| time.format(&Rfc3339).ok()).unwrap_or_else(|| format!("{at_ms} ms"))
@@ -240,6 +240,14 @@ impl PemFiles {
         let invalid = |error| CertificateError::Invalid { files: files.clone(), error };
         Certificate::parse(&self.chain, &self.key).map_err(invalid)
     }
+}
+
+/// Reads and parses the operator's certificate and key.
+pub(super) async fn load_files(
+    spawn: &dyn Spawn,
+    files: &CertificateFiles,
+) -> Result<Certificate, CertificateError> {
+    read_pem_files(spawn, files).await?.parse(files)
 }
 
 async fn read_pem_files(

@@ -53,10 +53,16 @@ fn io_error(path: &Path) -> impl FnOnce(io::Error) -> DataDirError {
 /// # Errors
 /// Returns [`DataDirError`] if the directory is inaccessible or has other contents.
 pub fn prepare(dir: &Path) -> Result<(), DataDirError> {
+    if inspect(dir)? {
+        return make_private(dir).map_err(io_error(dir));
+    }
+    DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(io_error(dir))
+}
+
+/// Checks that [`prepare`] would accept the directory, and returns whether it exists.
+pub(super) fn inspect(dir: &Path) -> Result<bool, DataDirError> {
     match fs::read_dir(dir) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(io_error(dir))
-        }
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
         Err(error) => Err(io_error(dir)(error)),
         Ok(entries) => {
             let names: Vec<_> = entries.flatten().map(|entry| entry.file_name()).collect();
@@ -72,7 +78,7 @@ pub fn prepare(dir: &Path) -> Result<(), DataDirError> {
             // The root of a dedicated file system contains `lost+found`.
             let is_empty = names.iter().all(|name| name == "lost+found");
             if is_empty || has_tertulia_data {
-                return make_private(dir).map_err(io_error(dir));
+                return Ok(true);
             }
             Err(DataDirError::Foreign(dir.to_owned()))
         }
@@ -159,7 +165,7 @@ pub fn write_info_file(path: &Path, text: &str, mode: u32) -> Result<(), DataDir
 }
 
 /// Returns whether the directory contains a non-empty store.
-fn has_data(dir: &Path) -> bool {
+pub(super) fn has_data(dir: &Path) -> bool {
     let has_bytes =
         |name| dir.join(STORE_DIR).join(name).metadata().is_ok_and(|file| file.len() > 0);
     FileDisk::FILES.into_iter().any(has_bytes)
@@ -190,23 +196,35 @@ pub fn load_secret(
     file: Option<&Path>,
     rng: &dyn Rng,
 ) -> Result<ClusterSecret, DataDirError> {
+    if let Some(secret) = read_secret(dir, configured, file)? {
+        return Ok(secret);
+    }
+    let secret = ClusterSecret::generate(rng);
+    let mut text = secret.to_base64();
+    text.push('\n');
+    replace_file(&dir.join(SECRET_FILE), text.as_bytes(), 0o600)?;
+    Ok(secret)
+}
+
+/// Like [`load_secret`], but returns `None` instead of generating a secret.
+pub(super) fn read_secret(
+    dir: &Path,
+    configured: Option<Zeroizing<String>>,
+    file: Option<&Path>,
+) -> Result<Option<ClusterSecret>, DataDirError> {
     if let Some(text) = configured {
-        return parse_secret(&text, Path::new("TERTULIA_SECRET"));
+        return parse_secret(&text, Path::new("TERTULIA_SECRET")).map(Some);
     }
     let path = file.map_or_else(|| dir.join(SECRET_FILE), Path::to_owned);
     match fs::read_to_string(&path) {
-        Ok(text) => parse_secret(&Zeroizing::new(text), &path),
+        Ok(text) => parse_secret(&Zeroizing::new(text), &path).map(Some),
         Err(error) if error.kind() == io::ErrorKind::NotFound && file.is_none() => {
             if has_data(dir) {
                 let reason = "the secret file is missing, and the existing data cannot be decrypted \
                               without it; restore the file";
                 return Err(DataDirError::Secret { path, reason: reason.to_owned() });
             }
-            let secret = ClusterSecret::generate(rng);
-            let mut text = secret.to_base64();
-            text.push('\n');
-            replace_file(&path, text.as_bytes(), 0o600)?;
-            Ok(secret)
+            Ok(None)
         }
         Err(error) => Err(io_error(&path)(error)),
     }

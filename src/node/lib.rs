@@ -15,6 +15,7 @@ pub mod data_dir;
 pub mod deps;
 mod disk_monitor;
 mod health;
+pub mod doctor;
 mod http_listener;
 pub mod identity;
 mod lifecycle;

@@ -50,7 +50,7 @@ pub use open_error::OpenError;
 pub use queue::{Flush, Ticket};
 pub use rebuild::LostRange;
 pub use settings::StoreSettings;
-pub use space::{Admission, NoSpace, WriteClass};
+pub use space::{Admission, CHECKPOINT_BYTES_MAX, NoSpace, WriteClass};
 #[cfg(any(test, feature = "checks"))]
 pub use testing::{scratch, scratch_at, small_settings};
 

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 
 /// The worst-case growth of the tables in one checkpoint: the values of a large commit, rounded up
 /// to pages of twice their size, plus a rewritten 4 KiB page per row.
-pub(super) const CHECKPOINT_BYTES_MAX: u64 =
+pub const CHECKPOINT_BYTES_MAX: u64 =
     2 * COMMIT_BYTES_MAX as u64 + (COMMIT_ROWS_MAX + MEMTABLE_ROWS_MAX) as u64 * 4096;
 /// Minimum interval between the writer's free space queries.
 pub(super) const WRITER_REFRESH_INTERVAL: Duration = Duration::from_millis(50);
