@@ -319,7 +319,8 @@ impl ClusterControl {
             _ => Err(BrokerError::invalid(
                 field,
                 "unknown",
-                "the node was not found in the cluster; start it and check its id with GET /v1/cluster",
+                "the node was not found in the cluster; start it, check its id with GET /v1/cluster, and \
+                 check that the `cluster.listen` port is open for UDP between the nodes",
             )),
         }
     }
