@@ -1,5 +1,6 @@
 //! Reports the cluster's members and their problems, as seen from this node.
 
+pub mod admission;
 pub(super) mod exclusion;
 mod health_issues;
 pub mod layout;

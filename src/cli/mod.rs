@@ -9,6 +9,7 @@ mod dev;
 mod doctor;
 mod env;
 mod exit;
+mod join_file;
 mod process;
 mod recover;
 mod remote;

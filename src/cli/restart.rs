@@ -1,6 +1,7 @@
 //! Restarts `tertulia serve` when the node needs a new store or has to repair its tables.
 
 use super::exit::{CliError, DATA_DIR, FAILURE};
+use super::join_file;
 use anyhow::anyhow;
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
@@ -15,11 +16,21 @@ use tertulia_node::{MemberState, Node, StartError, data_dir, telemetry};
 const MEMBER_FILE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Moves the store aside and restarts as a new node, if that is the remedy for `error`. Returns
-/// `None` if it is not; otherwise returns only on failure.
+/// `None` if it is not; otherwise returns only on failure, or if the operator has to decide.
 pub(super) fn restart_with_new_store(data_dir: &Path, error: &StartError) -> Option<CliError> {
     let obsolete_store_path =
         || data_dir.join(format!("{}.older-{}", data_dir::STORE_DIR, SystemClock.wall_ms()));
     let backup = match error {
+        // With a new store, the node would join again and undo its removal.
+        StartError::Replaced { node } if join_file::read(data_dir).is_some() => {
+            let store = data_dir.join(data_dir::STORE_DIR);
+            let error = anyhow!(
+                "node {node} was drained, removed or replaced, and does not rejoin; to add it again \
+                 as a new node, delete {} and start it with --join",
+                store.display()
+            );
+            return Some(CliError::new(DATA_DIR, error));
+        }
         // The cluster has replaced the node, or the node was never a member [R4, F14].
         StartError::Replaced { .. } | StartError::UnusedStore { .. } => obsolete_store_path(),
         // Without the `member` file, the node may be the only member and its store the only

@@ -3,7 +3,7 @@
 use super::env::CLIENT_VARIABLES;
 use super::exit::{CONFIGURATION, CliError, DATA_DIR, FAILURE};
 use super::process::{print, shutdown_signal};
-use super::{restart, shutdown, systemd};
+use super::{join_file, restart, shutdown, systemd};
 use anyhow::{Context as _, anyhow};
 use clap::Args;
 use rustix::process::{Resource, Rlimit};
@@ -54,6 +54,9 @@ pub(super) struct ServeFlags {
     /// File containing the cluster secret
     #[arg(long, value_name = "FILE")]
     secret_file: Option<PathBuf>,
+    /// Join the cluster of the member at this cluster address (port 7421 by default)
+    #[arg(long, value_name = "HOST:PORT")]
+    join: Option<String>,
     /// Cluster name
     #[arg(long, value_name = "NAME")]
     cluster_name: Option<String>,
@@ -81,6 +84,7 @@ impl ServeFlags {
             data_dir: flags.data_dir,
             secret_file: flags.secret_file,
             cluster_name: flags.cluster_name,
+            join: flags.join,
             http_listen: flags.http_listen,
             http_advertise: flags.http_advertise,
             log_format: flags.log_format,
@@ -113,6 +117,16 @@ pub(super) fn secret_from_environment() -> Result<Option<Zeroizing<String>>, Cli
 pub(super) fn load_secret(settings: &Settings) -> Result<ClusterSecret, CliError> {
     let from_environment = secret_from_environment()?;
     let file = settings.secret_file.as_deref();
+    let has_secret = from_environment.is_some()
+        || file.is_some()
+        || settings.data_dir.join(data_dir::SECRET_FILE).exists();
+    if settings.cluster.join.is_some() && !has_secret {
+        let error = anyhow!(
+            "joining a cluster requires its secret; copy a member's secret (by default the file \
+             `secret` in its data directory) and pass it with --secret-file"
+        );
+        return Err(CliError::new(CONFIGURATION, error));
+    }
     data_dir::load_secret(&settings.data_dir, from_environment, file, &SystemRng)
         .map_err(|error| CliError::new(CONFIGURATION, error))
 }
@@ -228,6 +242,8 @@ fn build_deps(settings: &Settings) -> Result<NodeDeps, CliError> {
     }));
     deps.spawn.task(Box::pin(systemd::report_readiness(deps.readiness.subscribe())));
     deps.admin_password = admin_password(settings)?;
+    join_file::write_for_new_store(settings)?;
+    deps.joined_through = join_file::read(data_dir);
     // Write the PID file before opening the store, which can be slow.
     data_dir::write_info_file(
         &data_dir.join(data_dir::PID_FILE),
@@ -284,6 +300,7 @@ async fn run(mut settings: Settings, until_stdin_closes: bool) -> Result<(), Cli
             return Err(restart_error.unwrap_or_else(|| CliError::new(exit_code(&error), error)));
         }
     };
+    join_file::write_after_start(&settings);
     let background = async {
         // Peers normally respond quickly. If they do not, the banner reports that the node is not
         // ready.
@@ -374,10 +391,13 @@ fn exit_code(error: &StartError) -> u8 {
     match error {
         StartError::WrongSecret { .. }
         | StartError::SeedsMissing
+        | StartError::JoinMissing { .. }
+        | StartError::OtherCluster { .. }
         | StartError::StaleData { .. } => DATA_DIR,
         StartError::Admin(_)
         | StartError::BootstrapSettings(_)
         | StartError::Certificate(_)
+        | StartError::Join(_)
         | StartError::Advertise { .. } => CONFIGURATION,
         _ => FAILURE,
     }

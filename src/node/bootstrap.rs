@@ -70,12 +70,11 @@ pub(super) async fn run(
 /// Returns [`StartError::StaleData`] if a seed has a newer layout, or [`StartError::UnusedStore`]
 /// if the seeds' cluster takes precedence.
 pub(super) async fn check_seeds(
-    (report_tx, server): (&ReportSender, PeerServer),
-    endpoint: &PeerEndpoint,
+    report_tx: &ReportSender,
     seeds: &mut Seeds,
 ) -> Result<(), StartError> {
     let bootstrap = Bootstrap::new(report_tx.borrow().clone());
-    let round = serve_during(server, endpoint, seeds.query_all()).await;
+    let round = seeds.query_all().await;
     match bootstrap.classify_peers(&round) {
         DiscoveredPeers::None => Ok(()),
         DiscoveredPeers::NewerLayout => {

@@ -20,6 +20,9 @@ pub const CA_FILE: &str = "ca.pem";
 pub const SECRET_FILE: &str = "secret";
 /// The token for registering the first administrator. Exists only until that registration.
 pub const SETUP_TOKEN_FILE: &str = "setup-token";
+/// The address that the node was set to join through. If this file exists, the node never
+/// bootstraps a cluster.
+pub const JOIN_FILE: &str = "join";
 /// The process id of the running node, in decimal.
 pub const PID_FILE: &str = "pid";
 
@@ -71,7 +74,8 @@ pub(super) fn inspect(dir: &Path) -> Result<bool, DataDirError> {
             }
             // Also accept a directory left by an interrupted start, or provisioned with a config
             // file or secret.
-            let known_files = [CA_FILE, SECRET_FILE, SETUP_TOKEN_FILE, PID_FILE, "tertulia.toml"];
+            let known_files =
+                [CA_FILE, SECRET_FILE, SETUP_TOKEN_FILE, PID_FILE, JOIN_FILE, "tertulia.toml"];
             let has_tertulia_data =
                 names.iter().any(|name| known_files.iter().any(|k| *name == **k))
                     || is_store(&dir.join(STORE_DIR));
@@ -165,7 +169,8 @@ pub fn write_info_file(path: &Path, text: &str, mode: u32) -> Result<(), DataDir
 }
 
 /// Returns whether the directory contains a non-empty store.
-pub(super) fn has_data(dir: &Path) -> bool {
+#[must_use]
+pub fn has_data(dir: &Path) -> bool {
     let has_bytes =
         |name| dir.join(STORE_DIR).join(name).metadata().is_ok_and(|file| file.len() > 0);
     FileDisk::FILES.into_iter().any(has_bytes)

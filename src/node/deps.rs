@@ -38,6 +38,9 @@ pub struct NodeDeps {
     /// The member that ran in this data directory until its store became corrupt. If set, the node
     /// joins the cluster as that member's replacement and never bootstraps a new cluster.
     pub replaces: Option<NodeId>,
+    /// The `cluster.join` address recorded in the data directory. If set, the node never bootstraps
+    /// a cluster, even if the setting has been removed.
+    pub joined_through: Option<String>,
     /// Called after the store is verified to belong to this node and before the API starts serving.
     /// The argument is true if the node knows of no administrator.
     pub before_serving: Option<BeforeServingHook>,
@@ -70,6 +73,7 @@ impl NodeDeps {
             metrics,
             peer_tls: true,
             replaces: None,
+            joined_through: None,
             before_serving: None,
             readiness: watch::Sender::default(),
         }

@@ -1,6 +1,7 @@
 //! Derives the node's readiness from its health, and reports changes in the log and the metrics.
 
 use super::bootstrap::NOT_A_MEMBER;
+use super::join::JoinStatus;
 use super::lifecycle::Node;
 use super::replacement_hint;
 use super::start_error::RECOVERY_HINT;
@@ -25,6 +26,7 @@ const READINESS_INTERVAL: Duration = Duration::from_millis(250);
 pub(super) struct HealthMonitor {
     node: NodeId,
     replaces: Option<NodeId>,
+    join_status: JoinStatus,
     registers: Arc<Registers>,
     coordinator: Arc<Coordinator>,
     broker: Arc<Broker>,
@@ -40,6 +42,7 @@ impl HealthMonitor {
         Self {
             node: node.id,
             replaces: node.replaces,
+            join_status: node.join_status.clone(),
             registers: node.registers.clone(),
             coordinator: node.replication.coordinator.clone(),
             broker: node.broker.clone(),
@@ -78,7 +81,7 @@ impl HealthMonitor {
 
     /// Publishes the current readiness, unless the node is stopping.
     pub(super) fn update_readiness(&mut self) {
-        let current = self.readiness();
+        let current = self.join_status.or(self.readiness());
         let has_changed = self.ready.send_if_modified(|published| {
             let has_changed = *published != current && *published != Readiness::Stopping;
             if has_changed {

@@ -3,6 +3,7 @@
 use super::deps::NodeDeps;
 use super::health::HealthMonitor;
 use super::http_listener::HttpListener;
+use super::join::JoinStatus;
 use super::member_file::MemberFile;
 use super::peers::PeerNetwork;
 use super::seeds::Addresses;
@@ -57,6 +58,7 @@ pub struct Node {
     pub(super) peer_listen_addr: Option<SocketAddr>,
     /// See [`NodeDeps::replaces`].
     pub(super) replaces: Option<NodeId>,
+    pub(super) join_status: JoinStatus,
     /// The last known peer addresses.
     pub(super) addresses: watch::Receiver<Addresses>,
     pub(super) gossip: Membership,

@@ -274,7 +274,7 @@ fn isolated_settings(settings: &Settings) -> Settings {
     (settings.http.listen, settings.http.advertise) = (ephemeral, None);
     (settings.cluster.listen, settings.cluster.advertise) = (Some(ephemeral), None);
     settings.cluster.seeds.clear();
-    settings.cluster.bootstrap_expect = None;
+    (settings.cluster.bootstrap_expect, settings.cluster.join) = (None, None);
     (settings.auth.first_admin, settings.auth.registration) = (None, RegistrationPolicy::Closed);
     settings
 }

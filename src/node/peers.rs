@@ -4,6 +4,7 @@ use super::bootstrap::{self, BOOTSTRAP_CALL, NOT_A_MEMBER};
 use super::deps::NodeDeps;
 use super::http_listener::HttpListener;
 use super::identity::{self, ADDRESSES_KEY};
+use super::join::{JOIN_CALL, JoinHandler, JoinStartup, Joiner};
 use super::ports::{GossipFactory, PeerEndpoint};
 use super::seeds::{Addresses, Seeds};
 use super::start_error::StartError;
@@ -54,6 +55,10 @@ pub(super) struct PeerNetwork {
     pub(super) addresses: watch::Receiver<Addresses>,
     /// Handlers for calls from nodes that have not joined a cluster.
     non_member_handlers: Handlers,
+    /// Handles other nodes' requests to join.
+    pub(super) join_handler: Arc<JoinHandler>,
+    /// Set if this node has yet to join through `cluster.join`.
+    pub(super) joiner: Option<Joiner>,
 }
 
 impl PeerNetwork {
@@ -93,28 +98,27 @@ impl PeerNetwork {
         };
         let address_rx = addresses.subscribe();
         let mut seeds = Seeds::new(settings.other_seeds(), dialer, addresses);
-        let spawn = listener.spawn.clone();
-        let (handlers, non_member_handlers) = (Arc::default(), Arc::default());
         let server = PeerServer {
             tls: tls.clone(),
             local,
-            handlers,
-            non_member_handlers,
+            handlers: Arc::default(),
+            non_member_handlers: Arc::default(),
             addresses: address_rx.clone(),
             clients: None,
-            spawn,
+            spawn: listener.spawn.clone(),
         };
-        let bootstrap_deps = (&listener.ready, &*deps.rng);
         let (initial_layout, layouts) = resolve_layouts(
             (startup, settings),
             stored,
             (server, &endpoint, &mut seeds),
-            bootstrap_deps,
+            (&listener.ready, &*deps.rng),
         )
         .await?;
         log_layout(node, &layouts);
-        let non_member_handlers =
+        let join_handler = JoinHandler::new(initial_layout.hash(), seeds.dialer());
+        let mut non_member_handlers =
             build_non_member_handlers(settings, (&initial_layout, &layouts), startup, local)?;
+        non_member_handlers.insert(JOIN_CALL, join_handler.clone().rpc_handler());
         let mut peers = Self {
             local: LocalIdentity { cluster: initial_layout.hash(), ..local },
             non_member_handlers,
@@ -123,7 +127,10 @@ impl PeerNetwork {
             endpoint,
             tls,
             addresses: address_rx,
+            join_handler,
+            joiner: None,
         };
+        peers.joiner = Joiner::new((startup, settings), seeds.dialer(), &peers);
         peers.start_discovery(deps, settings, keys, (startup, listener), seeds).await?;
         Ok(peers)
     }
@@ -146,7 +153,18 @@ impl PeerNetwork {
         )));
         let gossip = self.gossip_factory(deps, settings, keys, (startup, listener));
         self.endpoint.start_gossip(gossip, &**spawn).await?;
-        spawn.task(Box::pin(seeds.discover(self.layouts.clone(), deps.rng.clone())));
+        let (layouts, rng, is_joining) =
+            (self.layouts.clone(), deps.rng.clone(), self.joiner.is_some());
+        spawn.task(Box::pin(async move {
+            // Wait for the join to be accepted. A peer keeps only one non-member connection per
+            // node, so querying it as a seed would cut off the join request.
+            let mut active = layouts.current();
+            while is_joining && !active.layout.is_participant(node) {
+                active = layouts.wait_for_newer(active.layout.version).await;
+            }
+            drop(active);
+            seeds.discover(layouts, rng).await;
+        }));
         let persist =
             persist_addresses(startup.store.clone(), self.addresses.clone(), self.layouts.clone());
         spawn.task(Box::pin(persist));
@@ -289,14 +307,34 @@ async fn resolve_layouts(
         non_member_handlers: Arc::new(BTreeMap::from([(BOOTSTRAP_CALL, handler)])),
         ..server
     };
+    let join = JoinStartup::new((startup, settings), seeds.dialer(), bootstrap_deps);
     if let Some((initial, layouts)) = stored {
-        if layouts.is_single_node() && !seeds.is_empty() {
-            bootstrap::check_seeds((&report_tx, server), endpoint, seeds).await?;
+        let must_check_seeds = layouts.is_single_node() && !seeds.is_empty();
+        if must_check_seeds || join.is_some() {
+            let checks = async {
+                if let Some(join) = &join {
+                    join.check_cluster(&initial, layouts.is_single_node()).await?;
+                }
+                if must_check_seeds {
+                    bootstrap::check_seeds(&report_tx, seeds).await
+                } else {
+                    Ok(())
+                }
+            };
+            bootstrap::serve_during(server, endpoint, checks).await?;
         }
         return Ok((initial, layouts));
     }
-    let (initial, is_member) =
-        bootstrap::run((startup, report_tx, server), endpoint, seeds, bootstrap_deps).await?;
+    let (initial, is_member) = match join {
+        Some(join) => {
+            // This node never votes, so others must not count on it as an initial member.
+            report_tx.send_modify(|report| report.seeds.clear());
+            (bootstrap::serve_during(server, endpoint, join.adopt_cluster()).await?, false)
+        }
+        None => {
+            bootstrap::run((startup, report_tx, server), endpoint, seeds, bootstrap_deps).await?
+        }
+    };
     let layouts = open_layouts(startup, &initial, is_member)?;
     Ok((initial, layouts))
 }

@@ -67,6 +67,11 @@ impl PeerEndpoint {
         self.ports.as_ref().map(|ports| &*ports.rpc_listener)
     }
 
+    /// Returns the address advertised to peers, or `None` if the port is not bound yet.
+    pub(super) fn advertised_addr(&self) -> Option<SocketAddr> {
+        self.ports.as_ref().map(|ports| ports.advertised)
+    }
+
     /// Returns the live view of gossip membership.
     pub(super) fn membership(&self) -> &Membership {
         &self.membership
@@ -157,7 +162,7 @@ async fn local_addr_for_seeds(
     settings: &Settings,
     fallback: SocketAddr,
 ) -> SocketAddr {
-    for seed in &settings.cluster.seeds {
+    for seed in settings.cluster.seeds.iter().chain(&settings.cluster.join) {
         for remote in net.resolve(seed).await.unwrap_or_default() {
             let listen = settings.cluster_listen().ip();
             let is_usable = |local_ip: &IpAddr| {

@@ -26,7 +26,7 @@ const DUPLICATE_CLUSTER: &str = "found another cluster with the same cluster.nam
 /// The seeds other than this node, each with its most recent connection.
 pub(super) struct Seeds {
     connections: BTreeMap<String, Option<SeedConnection>>,
-    dialer: Dialer,
+    dialer: Arc<Dialer>,
     addresses: watch::Sender<Addresses>,
 }
 
@@ -43,7 +43,12 @@ impl Seeds {
         addresses: watch::Sender<Addresses>,
     ) -> Self {
         let connections = seeds.into_iter().map(|seed| (seed, None)).collect();
-        Self { connections, dialer, addresses }
+        Self { connections, dialer: Arc::new(dialer), addresses }
+    }
+
+    /// Returns the dialer, which identifies this node as one without a cluster.
+    pub(super) fn dialer(&self) -> Arc<Dialer> {
+        self.dialer.clone()
     }
 
     /// Returns whether there are no other seeds.
@@ -53,7 +58,7 @@ impl Seeds {
 
     /// Queries all seeds concurrently. Returns within [`limits::BOOTSTRAP_CALL_TIMEOUT`].
     pub(super) async fn query_all(&mut self) -> BootstrapRound {
-        let dialer = &self.dialer;
+        let dialer = &*self.dialer;
         let queries = self.connections.iter_mut().map(|(seed, connection)| async move {
             let request = query_seed(dialer, seed, connection);
             let response = tokio::time::timeout(limits::BOOTSTRAP_CALL_TIMEOUT, request).await;

@@ -2,6 +2,7 @@
 
 use super::certificate::CertificateError;
 use super::identity::CorruptIdentity;
+use super::join::JoinError;
 use crate::config::SettingsError;
 use std::net::SocketAddr;
 use tertulia_base::ids::NodeId;
@@ -76,6 +77,21 @@ pub enum StartError {
          cluster.seeds and cluster.bootstrap_expect, or choose another data_dir"
     )]
     SeedsMissing,
+    /// The node cannot join through `cluster.join` with these settings.
+    #[error(transparent)]
+    Join(#[from] JoinError),
+    /// The node was set to join a cluster earlier, has not found it, and `cluster.join` is unset.
+    #[error(
+        "this node was set up to join an existing cluster and does not create its own; start it with \
+         `--join {address}`, or delete the `join` file in the data directory to allow a new cluster"
+    )]
+    JoinMissing { address: String },
+    /// The node at `cluster.join` is in a different cluster than this node.
+    #[error(
+        "cannot join {address}: the data directory belongs to another cluster; start without --join \
+         to keep that cluster, or choose an empty data_dir"
+    )]
+    OtherCluster { address: String },
     /// The existing store cannot be used as it is, but contains no users or queues.
     #[error("{reason}, and this node has no users or queues")]
     UnusedStore {

@@ -25,6 +25,8 @@ pub(super) struct StartupState {
     pub is_fresh: bool,
     /// See [`NodeDeps::replaces`].
     pub replaces: Option<NodeId>,
+    /// See [`NodeDeps::joined_through`].
+    pub joined_through: Option<String>,
     /// Whether previously durable data that peers may rely on is missing.
     pub has_data_loss: bool,
     /// The current start.
@@ -66,8 +68,7 @@ impl StartupState {
             None => BootstrapState::Waiting,
         };
         check_secret_and_name(&identity, settings, keys, &bootstrap_state, &catalog)?;
-        let bootstrap_state =
-            initial_state(bootstrap_state, identity.node, settings, deps.replaces.is_some())?;
+        let bootstrap_state = initial_state(bootstrap_state, identity.node, settings, deps)?;
         let mut rows = vec![identity.put(), identity::put_bootstrap_state(&bootstrap_state)];
         let data_loss =
             handle_corruption(identity.node, &open, &catalog, &bootstrap_state, &mut rows)?;
@@ -103,6 +104,7 @@ impl StartupState {
             identity,
             is_fresh,
             replaces: deps.replaces,
+            joined_through: deps.joined_through.clone(),
             has_data_loss: data_loss.has_data_loss,
             start,
             starts,

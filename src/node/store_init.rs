@@ -82,17 +82,21 @@ pub(super) fn check_secret_and_name(
 }
 
 /// Returns the bootstrap state to start with, given the stored state and the settings. A node that
-/// has no seeds and has not voted becomes a single-node cluster.
+/// has no seeds and has not voted becomes a single-node cluster, unless it was set to join one.
 pub(super) fn initial_state(
     state: BootstrapState,
     node: NodeId,
     settings: &Settings,
-    is_replacement: bool,
+    deps: &NodeDeps,
 ) -> Result<BootstrapState, StartError> {
     let has_seeds = !settings.other_seeds().is_empty();
+    let is_joining = settings.cluster.join.is_some();
     match state {
-        BootstrapState::Voted(_) if !has_seeds => Err(StartError::SeedsMissing),
-        BootstrapState::Waiting if !is_replacement => {
+        BootstrapState::Voted(_) if !has_seeds || is_joining => Err(StartError::SeedsMissing),
+        BootstrapState::Waiting if deps.replaces.is_none() && !is_joining => {
+            if let Some(address) = deps.joined_through.clone() {
+                return Err(StartError::JoinMissing { address });
+            }
             settings.validate_for_bootstrap()?;
             Ok(if has_seeds { state } else { BootstrapState::single_node(node) })
         }

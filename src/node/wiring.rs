@@ -3,6 +3,7 @@
 use super::deps::NodeDeps;
 use super::disk_monitor::DiskMonitor;
 use super::http_listener::HttpListener;
+use super::join::{JoinHandler, JoinStatus, Joiner};
 use super::lifecycle::Node;
 use super::peers::PeerNetwork;
 use super::start_error::StartError;
@@ -78,7 +79,7 @@ pub(super) fn assemble(
     keys: Arc<Keys>,
     startup: StartupState,
     listener: HttpListener,
-    peers: PeerNetwork,
+    mut peers: PeerNetwork,
 ) -> Result<Node, StartError> {
     let timers = Timers::new(startup.service_clock.clone());
     let replica = build_replica(deps, &startup, &peers, timers.clone());
@@ -90,6 +91,7 @@ pub(super) fn assemble(
         (cluster_deps(settings, &peers, &listener), CancellationToken::new());
     let reporter =
         StartReporter::new(identity.node, (start, starts), (store.clone(), superseded.clone()));
+    let join = (peers.join_handler.clone(), peers.joiner.take());
     let (registers, replication) =
         connect_replication((deps, &listener, clock), peers, replica, keys.clone(), reporter)?;
     let broker = Arc::new(Broker::new(&BrokerDeps {
@@ -113,6 +115,7 @@ pub(super) fn assemble(
     let health = replication.coordinator.peers().health().clone();
     spawn_task(Box::pin(DiskMonitor::new(store.clone(), identity.clone(), health).run()));
     Ok(Node {
+        join_status: start_joins(join, (&broker, &replication), deps, spawn_task),
         id: identity.node,
         incarnation,
         local_addr: listener.local_addr,
@@ -153,6 +156,20 @@ fn build_replica(
         streams_max: limits::STREAMS_LOADED_MAX,
         corruption: startup.corruption.clone(),
     })
+}
+
+/// Starts admitting other nodes, and starts this node's own join if it has one.
+fn start_joins(
+    (handler, joiner): (Arc<JoinHandler>, Option<Joiner>),
+    (broker, replication): (&Arc<Broker>, &Replication),
+    deps: &NodeDeps,
+    spawn_task: impl Fn(TaskFuture),
+) -> JoinStatus {
+    handler.enable(broker.cluster.clone());
+    let Some(joiner) = joiner else { return JoinStatus::default() };
+    let status = joiner.status();
+    spawn_task(Box::pin(joiner.run(replication.coordinator.clone(), deps.rng.clone())));
+    status
 }
 
 fn scrubber_task(

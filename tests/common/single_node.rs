@@ -76,6 +76,7 @@ pub async fn start(disk: &FaultDisk, clock: &Arc<ManualClock>) -> Node {
         metrics: Arc::new(String::new),
         memory: tertulia_base::memory::MemoryPlan::for_limit(None),
         replaces: None,
+        joined_through: None,
         peer_tls: true,
         before_serving: None,
         readiness: Default::default(),

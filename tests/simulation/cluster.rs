@@ -198,6 +198,7 @@ impl Cluster {
             memory: tertulia_base::memory::MemoryPlan::for_limit(None),
             peer_tls: false,
             replaces: machine.replaces.get(),
+            joined_through: None,
             before_serving: None,
             readiness: Default::default(),
         }

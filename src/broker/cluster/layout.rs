@@ -21,7 +21,7 @@ use tertulia_protocol::quorum::is_read_quorum;
 use tertulia_protocol::record::{Kind as RecordKind, RecordKey, RecordState, Value};
 
 /// How long this node may take to discover a newly started node through gossip.
-const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(8);
+pub(super) const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The maximum number of at-risk queues and topics that a response lists by name.
 pub const AT_RISK_NAMES_MAX: usize = 100;

@@ -22,6 +22,9 @@ pub struct ClusterSettings {
     pub seeds: BTreeSet<String>,
     /// `cluster.bootstrap_expect`: the number of initial members.
     pub bootstrap_expect: Option<u64>,
+    /// `cluster.join`: the lowercase address of a member to join through. If set, the node never
+    /// bootstraps a cluster.
+    pub join: Option<String>,
     /// `cluster.zone`: the machine's failure domain.
     pub zone: Option<Zone>,
 }
@@ -34,6 +37,7 @@ impl Default for ClusterSettings {
             advertise: None,
             seeds: BTreeSet::new(),
             bootstrap_expect: None,
+            join: None,
             zone: None,
         }
     }
@@ -69,10 +73,11 @@ impl Settings {
         address.to_ascii_lowercase()
     }
 
-    /// Returns the seeds without this node's own address.
+    /// Returns the seeds and `cluster.join`, without this node's own address.
     #[must_use]
     pub fn other_seeds(&self) -> BTreeSet<String> {
         let mut seeds = self.cluster.seeds.clone();
+        seeds.extend(self.cluster.join.clone());
         seeds.remove(&self.advertised_peer_addr());
         seeds
     }
@@ -94,7 +99,8 @@ impl Settings {
             }
             None => {
                 let problem = format!("required because cluster.seeds lists {count} nodes");
-                return invalid("cluster.bootstrap_expect", problem, format!("set it to {count}"));
+                let fix = format!("set it to {count}, or use --join to join an existing cluster");
+                return invalid("cluster.bootstrap_expect", problem, fix);
             }
             Some(expected) if expected != count => {
                 let problem =
@@ -140,6 +146,7 @@ pub(super) fn check(
         }
     };
     let seeds = check_seeds(raw.seeds.as_deref().unwrap_or_default())?;
+    let join = raw.join.as_deref().map(check_join).transpose()?;
     let advertise = match (&raw.advertise, listen) {
         (Some(text), _) => {
             let ip = listen.map_or(http.listen.ip(), |listen| listen.ip());
@@ -152,7 +159,18 @@ pub(super) fn check(
         (None, _) => None,
     };
     let (name, bootstrap_expect) = (raw.name.clone(), raw.bootstrap_expect);
-    Ok(ClusterSettings { name, listen, advertise, seeds, bootstrap_expect, zone })
+    Ok(ClusterSettings { name, listen, advertise, seeds, bootstrap_expect, join, zone })
+}
+
+fn check_join(text: &str) -> Result<String, InvalidSetting> {
+    match HostPort::parse(text) {
+        Some(address) => Ok(address.to_string().to_ascii_lowercase()),
+        None => invalid(
+            "cluster.join",
+            format!("`{text}` is not a host and port"),
+            "use the cluster address of a member, such as broker1.example.com:7421",
+        ),
+    }
 }
 
 fn check_seeds(raw: &[String]) -> Result<BTreeSet<String>, InvalidSetting> {

@@ -35,6 +35,7 @@ const KEYS: &[(&str, ValueType)] = &[
     ("cluster.advertise", ValueType::String),
     ("cluster.seeds", ValueType::List),
     ("cluster.bootstrap_expect", ValueType::Number),
+    ("cluster.join", ValueType::String),
     ("cluster.zone", ValueType::String),
     ("http.listen", ValueType::String),
     ("http.advertise", ValueType::String),
@@ -102,6 +103,7 @@ raw! {
         advertise: Option<String>,
         seeds: Option<Vec<String>>,
         bootstrap_expect: Option<u64>,
+        join: Option<String>,
         zone: Option<String>,
     }
 }
@@ -161,6 +163,8 @@ pub struct Overrides {
     pub secret_file: Option<PathBuf>,
     /// `cluster.name`
     pub cluster_name: Option<String>,
+    /// `cluster.join`
+    pub join: Option<String>,
     /// `http.listen`
     pub http_listen: Option<String>,
     /// `http.advertise`
@@ -187,6 +191,7 @@ impl Overrides {
             ("data_dir", path(&self.data_dir)),
             ("secret_file", path(&self.secret_file)),
             ("cluster.name", text(&self.cluster_name)),
+            ("cluster.join", text(&self.join)),
             ("http.listen", text(&self.http_listen)),
             ("http.advertise", text(&self.http_advertise)),
             ("http.tls", self.http_tls.map(Value::from)),

@@ -1,0 +1,121 @@
+//! The joining node's side of a join request, and the progress that it reports.
+
+use super::contact::Contact;
+use super::handler::{JOIN_CALL, JoinRequest, JoinResponse};
+use crate::bootstrap::jittered;
+use crate::config::Settings;
+use crate::peers::PeerNetwork;
+use crate::startup::StartupState;
+use std::sync::Arc;
+use std::time::Duration;
+use tertulia_api::Readiness;
+use tertulia_base::env::Rng;
+use tertulia_base::limits;
+use tertulia_broker::cluster::admission::AdmissionError;
+use tertulia_net::rpc::Dialer;
+use tertulia_replication::quorum::coordinator::Coordinator;
+use tokio::sync::watch;
+
+/// Timeout for a join request. The member first connects back and waits for the node's gossip.
+const JOIN_CALL_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The progress of this node's join. Empty if the node is not joining.
+#[derive(Clone, Default)]
+pub(crate) struct JoinStatus(watch::Sender<Option<Readiness>>);
+
+impl JoinStatus {
+    /// Returns the progress of the join if there is one, and otherwise `readiness`.
+    pub(crate) fn or(&self, readiness: Readiness) -> Readiness {
+        self.0.borrow().clone().unwrap_or(readiness)
+    }
+
+    /// Publishes and logs the progress, if it has changed.
+    fn report(&self, progress: Readiness) {
+        if self.0.send_replace(Some(progress.clone())).as_ref() == Some(&progress) {
+            return;
+        }
+        match progress {
+            Readiness::NotAMember(message) => tracing::warn!("{message}"),
+            Readiness::NotReady(message) => tracing::info!("{message}"),
+            _ => {}
+        }
+    }
+}
+
+/// Makes this node a member.
+pub(crate) struct Joiner {
+    contact: Contact,
+    request: JoinRequest,
+    status: JoinStatus,
+}
+
+impl Joiner {
+    /// Returns `None` if the node is not asked to join or is already a member.
+    pub(crate) fn new(
+        (startup, settings): (&StartupState, &Settings),
+        dialer: Arc<Dialer>,
+        peers: &PeerNetwork,
+    ) -> Option<Self> {
+        let (node, cluster) = (peers.local.node, peers.local.cluster);
+        let contact = Contact::new(startup, settings, dialer)?;
+        if peers.layouts.current().layout.is_member(node) {
+            return None;
+        }
+        let request = JoinRequest { node, cluster, addr: peers.endpoint.advertised_addr()? };
+        let joiner = Self { contact, request, status: JoinStatus::default() };
+        joiner.status.report(joiner.progress("requesting membership"));
+        Some(joiner)
+    }
+
+    pub(crate) fn status(&self) -> JoinStatus {
+        self.status.clone()
+    }
+
+    /// Background task that requests membership and reports progress. Returns once the node is a
+    /// member or its join is canceled.
+    pub(crate) async fn run(self, coordinator: Arc<Coordinator>, rng: Arc<dyn Rng>) {
+        let (node, layouts) = (self.request.node, coordinator.layouts());
+        let mut backoff = limits::BOOTSTRAP_BACKOFF_MIN;
+        loop {
+            let active = layouts.current();
+            let layout = &active.layout;
+            if layout.is_member(node) {
+                tracing::info!(%node, members = layout.len(), "joined the cluster");
+                self.status.0.send_replace(None);
+                return;
+            }
+            if layout.former_members.contains(&node) {
+                self.status.report(self.rejection(&AdmissionError::Removed.to_string()));
+                return;
+            }
+            let progress = match (layout.is_joining(node), coordinator.health().replicas_pending) {
+                (false, _) => self.request_membership().await,
+                (true, 0) => self.progress("copying data"),
+                (true, remaining) => self
+                    .progress(&format!("copying data (queues and topics remaining: {remaining})")),
+            };
+            self.status.report(progress);
+            let newer = layouts.wait_for_newer(layout.version);
+            let _ = tokio::time::timeout(jittered(backoff, &*rng), newer).await;
+            backoff = (backoff * 2).min(limits::BOOTSTRAP_BACKOFF_MAX);
+        }
+    }
+
+    async fn request_membership(&self) -> Readiness {
+        match self.contact.call(JOIN_CALL, &self.request, JOIN_CALL_TIMEOUT).await {
+            Ok(JoinResponse::Accepted) => self.progress("accepted; waiting for the new layout"),
+            Ok(JoinResponse::Retry(reason)) => self.progress(&format!("{reason}; will retry")),
+            Ok(JoinResponse::Rejected(reason)) => self.rejection(&reason),
+            Err(error) => Readiness::NotReady(format!("waiting to join the cluster: {error}")),
+        }
+    }
+
+    fn progress(&self, step: &str) -> Readiness {
+        Readiness::NotReady(format!("joining the cluster through {}: {step}", self.contact.address))
+    }
+
+    fn rejection(&self, reason: &str) -> Readiness {
+        let address = &self.contact.address;
+        Readiness::NotAMember(format!("this node cannot join through {address}: {reason}"))
+    }
+}

@@ -1,0 +1,139 @@
+"""Joining a cluster with `tertulia --join`."""
+
+import base64
+import contextlib
+import os
+import select
+import shutil
+import socket
+import socketserver
+import threading
+
+from harness import NETWORK_ERRORS, wait_for_value, wait_until
+
+CONFIGURATION, DATA_DIR = 3, 4
+
+
+def new_secret():
+    return base64.b64encode(os.urandom(32)).decode()
+
+
+def address(node):
+    return f"127.0.0.1:{node.peer_port}"
+
+
+def wait_for_readyz(node, text):
+    """Waits until the problem at `/readyz` contains `text`, and returns it."""
+    def read():
+        try:
+            return node.client().request("GET", "/readyz").json or {}
+        except NETWORK_ERRORS:
+            return {}
+    return wait_until(lambda: f"{node.name} reports {text!r} (currently {read()})",
+                      lambda: text in (problem := read()).get("detail", "") and problem)
+
+
+def expect_exit(node, code, text, *args):
+    logged = len(node.log()) if node.process else 0
+    assert node.spawn(args).process.wait(30) == code, node.log()
+    assert text in node.log()[logged:]
+
+
+def test_nodes_join_once_and_do_not_return_silently(sandbox):
+    settings = {"SECRET": new_secret(), "SHUTDOWN__DELAY_SECONDS": 0}
+    first = sandbox.node(**settings)
+    second = sandbox.node(**settings, CLUSTER__JOIN=address(first))
+    third = sandbox.node(**settings, CLUSTER__JOIN=address(first))
+    wait_for_readyz(second.spawn(), "is not responding")
+    first.start()
+    third.start()
+    second.wait_until_ready()
+    admin = first.register("alice")
+    admin.expect(201, "PUT", "/v1/queues/orders", {})
+
+    def roles():
+        return {member["node"]: member["role"] for member in admin.expect(200, "GET", "/v1/cluster")["members"]}
+
+    def node_id(node):
+        node.tokens = first.tokens
+        return node.client("alice", retry_interval=0.1).expect(200, "GET", "/v1/cluster")["node"]
+
+    def change_layout(**change):
+        admin.expect(range(200, 300), "POST", "/v1/cluster/layout/changes", change)
+
+    ids = [node_id(node) for node in (first, second, third)]
+    wait_for_value("the roles", roles, dict.fromkeys(ids, "member"))
+    wait_until("the join is logged", lambda: "joined the cluster" in third.log())
+
+    # A member restarts with the same settings.
+    second.stop()
+    assert node_id(second.start()) == ids[1]
+
+    # A node with an emptied disk waits to replace its former self.
+    third.kill()
+    shutil.rmtree(third.data_dir)
+    problem = wait_for_readyz(third.spawn(), "the address of member")
+    assert f"`tertulia cluster replace {ids[2]} {problem['node']}`" in problem["detail"]
+
+    # So does one that has a new address as well.
+    third.kill()
+    moved = sandbox.node(**settings, CLUSTER__JOIN=address(second))
+    problem = wait_for_readyz(moved.spawn(), f"member {ids[2]} is offline")
+    assert roles()[ids[2]] == "member" and roles().get(problem["node"], "non_member") == "non_member"
+    change_layout(kind="replace", node=ids[2], new_node=problem["node"])
+    moved.wait_until_ready()
+
+    # A drained node neither rejoins nor bootstraps.
+    change_layout(kind="drain", node=ids[1])
+    wait_until("the drain completes", lambda: roles().get(ids[1], "non_member") == "non_member")
+    second.stop()
+    expect_exit(second, DATA_DIR, "does not rejoin")
+    del second.settings["CLUSTER__JOIN"]
+    expect_exit(second, DATA_DIR, "does not rejoin")
+
+
+def test_joining_nodes_never_bootstrap(sandbox):
+    secret = new_secret()
+    first, second = sandbox.node(SECRET=secret), sandbox.node(SECRET=secret)
+    first.spawn(["--join", address(second)])
+    second.spawn(["--join", address(first)])
+    for node in (first, second):
+        wait_for_readyz(node, "is not in a cluster yet")
+    first.stop()
+    expect_exit(first, DATA_DIR, f"--join {address(second)}")
+    expect_exit(first, CONFIGURATION, "own address", "--join", f"localhost:{first.peer_port}")
+
+
+def test_mistakes_are_explained(sandbox):
+    member = sandbox.node().start()
+    join, secret = ["--join", address(member)], ["--secret-file", member.data_dir / "secret"]
+    expect_exit(sandbox.node(), CONFIGURATION, "requires its secret", *join)
+    expect_exit(sandbox.node(SECRET=new_secret()), CONFIGURATION, "different secret", *join)
+    expect_exit(sandbox.node(), CONFIGURATION, "not a cluster port", "--join", f"127.0.0.1:{member.port}", *secret)
+    expect_exit(sandbox.node(), CONFIGURATION, "other machines cannot reach", "--join", "192.0.2.1:7421", *secret)
+
+    other = sandbox.node().start(args=secret)
+    other.register("alice")
+    other.stop()
+    expect_exit(other, DATA_DIR, "belongs to another cluster", *join, *secret)
+
+    unreachable = sandbox.node(CLUSTER__ADVERTISE=f"127.0.0.1:{sandbox.allocate_ports()}")
+    wait_for_readyz(unreachable.spawn([*join, *secret]), "the cluster cannot connect to this node")
+
+
+def test_blocked_udp_is_named(sandbox):
+    member = sandbox.node().start()
+
+    class TcpOnlyProxy(socketserver.BaseRequestHandler):
+        def handle(self):
+            with contextlib.suppress(OSError), socket.create_connection(("127.0.0.1", member.peer_port)) as upstream:
+                other = {self.request: upstream, upstream: self.request}
+                while data := (source := select.select(list(other), [], [])[0][0]).recv(65536):
+                    other[source].sendall(data)
+
+    proxy = sandbox.cleanup.enter_context(socketserver.ThreadingTCPServer(("127.0.0.1", 0), TcpOnlyProxy))
+    proxy.daemon_threads = True
+    threading.Thread(target=proxy.serve_forever, daemon=True).start()
+    sandbox.cleanup.callback(proxy.shutdown)
+    node = sandbox.node(SECRET_FILE=member.data_dir / "secret", CLUSTER__JOIN=f"127.0.0.1:{proxy.server_address[1]}")
+    wait_for_readyz(node.spawn(), "UDP is probably blocked")
