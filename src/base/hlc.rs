@@ -73,8 +73,9 @@ impl HlcClock {
     /// stay available: peers would otherwise reject this node's messages until the wall clock
     /// caught up [F24].
     pub fn now(&self) -> Hlc {
-        let wall = self.clock.wall_ms();
         let last = &mut self.state().last;
+        // Read the clock under the lock, or a stalled thread would see a jump that never happened.
+        let wall = self.clock.wall_ms();
         let ahead_ms = last.0.saturating_sub(wall);
         if ahead_ms > limits::HLC_SKEW_MS_MAX {
             tracing::warn!(ahead_ms, "wall clock jumped backwards; messages may be reordered");
