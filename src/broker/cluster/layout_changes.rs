@@ -29,15 +29,20 @@ impl ClusterControl {
     /// Runs the task that applies each new layout version. Never returns.
     pub async fn run_layout_changes(self: Arc<Self>, task: Task) {
         let layouts = self.coordinator.layouts().clone();
+        let mut postponed_version = None;
         loop {
             let active = layouts.current();
             task.start_run();
             let result = self.reconcile(&active).await;
-            task.finish_run(usize::from(result.is_err()), result.as_ref().err().cloned());
+            // Under load, the first attempt usually finds requests of the old layout in flight.
+            let is_retry = postponed_version == Some(active.layout.version);
+            let error = result.clone().err().filter(|_| is_retry);
+            task.finish_run(usize::from(result.is_err()), error);
             let Err(reason) = result else {
                 layouts.wait_for_newer(active.layout.version).await;
                 continue;
             };
+            postponed_version = Some(active.layout.version);
             tracing::info!(
                 reason,
                 version = active.layout.version,

@@ -3,7 +3,7 @@
 
 use super::Messaging;
 use crate::{BrokerError, BrokerResult};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tertulia_base::ids::{Generation, SubscriptionId};
@@ -11,6 +11,7 @@ use tertulia_base::tasks::Task;
 use tertulia_protocol::record::{Kind, Record, RecordKey, Value};
 use tertulia_replication::quorum::coordinator::StreamRef;
 use tertulia_replication::replica::settings;
+use tokio::time::Instant;
 
 /// The interval at which the task runs when it is not notified.
 const RUN_INTERVAL: Duration = Duration::from_secs(5);
@@ -18,6 +19,9 @@ const RUN_INTERVAL: Duration = Duration::from_secs(5);
 /// the same length is added. Without a backoff the task would spin, because releasing its leases
 /// notifies it again.
 const BACKOFF_MS: u64 = 100;
+/// How long a stream's maintenance must keep failing before that is reported. Brief failures are
+/// normal under backpressure and during layout changes.
+const FAILURE_GRACE: Duration = Duration::from_secs(10);
 /// The maximum number of streams whose first message is checked in one run.
 const STREAMS_PER_SCAN: usize = 1_000;
 
@@ -37,6 +41,8 @@ impl Messaging {
         let mut health = self.coordinator.peers().health().subscribe();
         let mut cursor = None;
         let retries = RetrySet::default();
+        // Failed streams are always retried, so each entry is eventually removed or reported.
+        let mut failing_since = BTreeMap::new();
         let mut scan_timer = tokio::time::interval(RUN_INTERVAL);
         scan_timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
@@ -57,12 +63,18 @@ impl Messaging {
             for generation in queue.take() {
                 let result = self.maintain_stream(generation).await;
                 has_remaining |= result.as_ref().is_ok_and(|remaining| *remaining);
-                if let Err(error) = result {
+                let Err(error) = result else {
+                    failing_since.remove(&generation);
+                    continue;
+                };
+                let since = failing_since.entry(generation).or_insert_with(Instant::now);
+                if since.elapsed() >= FAILURE_GRACE {
                     tracing::warn!(stream = %generation, %error, "maintenance of a queue or topic failed; will retry");
-                    metrics::counter!("tertulia_maintenance_errors_total").increment(1);
-                    (deferred_count, last_error) = (deferred_count + 1, Some(error.to_string()));
-                    self.retry_later(&retries, generation);
+                    last_error = Some(error.to_string());
                 }
+                metrics::counter!("tertulia_maintenance_errors_total").increment(1);
+                deferred_count += 1;
+                self.retry_later(&retries, generation);
             }
             task.finish_run(queue.len() + deferred_count, last_error);
             if has_remaining {
@@ -89,13 +101,16 @@ impl Messaging {
         }));
     }
 
-    /// Runs pending maintenance on a stream, if it still exists. Returns whether any message could
-    /// not be leased or moved.
+    /// Runs pending maintenance on a stream, if this node replicates it. Returns whether any
+    /// message could not be leased or moved.
     pub(crate) async fn maintain_stream(&self, generation: Generation) -> BrokerResult<bool> {
         let Some((key, record)) = self.catalog.stream_by_generation(generation) else {
             return Ok(false);
         };
         let Some(stream) = self.objects.live_stream(&record) else { return Ok(false) };
+        if !stream.view.contains(self.coordinator.replica().node()) {
+            return Ok(false);
+        }
         let mut has_remaining = false;
         let to_error = |error| {
             tracing::debug!(%error, stream = %generation, "replica rejected a maintenance request");

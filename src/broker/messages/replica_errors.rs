@@ -94,10 +94,12 @@ impl Messaging {
                 reason: "the node is shutting down; retry on another node",
             },
             op::ReplicaError::Sealed => CHANGED_CONCURRENTLY,
-            op::ReplicaError::ViewChanged
-            | op::ReplicaError::NotMember
-            | op::ReplicaError::StaleIncarnation
-            | op::ReplicaError::ClockAhead => {
+            // These are expected while the layout changes.
+            op::ReplicaError::ViewChanged | op::ReplicaError::NotMember => {
+                tracing::debug!(%error, "replica rejected a request from this node");
+                BrokerError::NotEnoughReplicas { outcome: Outcome::NotStored }
+            }
+            op::ReplicaError::StaleIncarnation | op::ReplicaError::ClockAhead => {
                 tracing::error!(%error, "replica rejected a request from this node");
                 BrokerError::NotEnoughReplicas { outcome: Outcome::NotStored }
             }
