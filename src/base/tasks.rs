@@ -40,6 +40,11 @@ impl TaskRegistry {
         Task { clock: self.clock.clone(), state }
     }
 
+    /// Removes a task that has ended, so that its last error is no longer reported.
+    pub fn unregister(&self, task: &Task) {
+        lock(&self.tasks).retain(|_, state| !Arc::ptr_eq(state, &task.state));
+    }
+
     /// Returns the state of each task, sorted by name.
     #[must_use]
     pub fn states(&self) -> Vec<(String, TaskState)> {
@@ -99,5 +104,15 @@ mod tests {
         let recovered = state();
         assert_eq!((recovered.is_failing, recovered.backlog), (false, 0));
         assert_eq!(recovered.last_error.as_deref(), Some("no response"));
+    }
+
+    #[test]
+    fn unregistering_a_task_keeps_its_successor() {
+        let registry = TaskRegistry::new(Arc::new(SystemClock));
+        let (old, new) = (registry.register("repair"), registry.register("repair"));
+        registry.unregister(&old);
+        assert_eq!(registry.states().len(), 1);
+        registry.unregister(&new);
+        assert!(registry.states().is_empty());
     }
 }

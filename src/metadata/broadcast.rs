@@ -194,6 +194,7 @@ impl AcceptorClient {
             let jitter_ms = (*self.deps.rng).u64() % (period_ms / 4);
             tokio::time::sleep(Duration::from_millis(period_ms - jitter_ms)).await;
         }
+        self.deps.tasks.unregister(&task);
     }
 
     fn mismatched_digests(&self, node: NodeId) -> Option<(u64, u64)> {
