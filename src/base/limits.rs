@@ -387,8 +387,8 @@ pub const FRAME_BYTES_MAX: usize = 32 << 20;
 pub const WATCH_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often replicas compare streams that have changed or have a waiting consumer.
 pub const COMPARE_INTERVAL: Duration = Duration::from_secs(1);
-/// A replica is reported as lagging when it has not been seen in sync with a stream for this long.
-pub const REPLICA_LAG_THRESHOLD: Duration = Duration::from_secs(3);
+/// A replica is reported as lagging if it lacks something that another replica had this long ago.
+pub const REPLICA_LAG_THRESHOLD: Duration = Duration::from_secs(10);
 /// Timeout for fetching message counts from a replica.
 pub const COUNT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum number of streams compared in one call.

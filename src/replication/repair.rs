@@ -11,6 +11,7 @@ mod corrupt_pages;
 pub(super) mod drop_moved;
 pub(super) mod handoff;
 pub(super) mod key_conflicts;
+pub(super) mod lag;
 pub(super) mod pull;
 mod resync;
 mod salvage;
@@ -113,6 +114,7 @@ pub struct Repairer {
     rewrite_lock: Mutex<()>,
     /// The highest layout version that a peer has reported.
     peer_layout_version: AtomicU64,
+    lag: lag::LagMonitor,
 }
 
 impl Repairer {
@@ -125,6 +127,7 @@ impl Repairer {
             majority_checks,
             rewrite_lock: Mutex::default(),
             peer_layout_version: AtomicU64::new(0),
+            lag: lag::LagMonitor::default(),
         })
     }
 
@@ -223,6 +226,7 @@ impl Repairer {
         let mut remaining = &pull.ids[..];
         while !remaining.is_empty() {
             drop(self.replica.admit(WriteClass::Growth, PULL_BYTES_MAX)?);
+            let _pulling = self.lag.start_pull();
             let batch = &remaining[..remaining.len().min(PULL_IDS_MAX)];
             let request = RepairRequest::PullKeyed(stream.generation, batch.to_vec());
             let RepairResponse::Messages(messages, next) = self.call_peer(peer, request).await?
@@ -248,6 +252,7 @@ impl Repairer {
         }
         // Do not pull while the disk is full, or the same messages would be transferred repeatedly.
         drop(self.replica.admit(WriteClass::Growth, PULL_BYTES_MAX)?);
+        let _pulling = self.lag.start_pull();
         let fetch_page = |after| async move {
             let request = RepairRequest::Pull(stream.generation, dots.clone(), after);
             match self.call_peer(peer, request).await? {

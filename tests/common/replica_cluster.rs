@@ -369,6 +369,11 @@ impl ReplicaCluster {
         self.0.members[node].replica.repair_queue().due_times(NodeId(peer)).is_empty()
     }
 
+    /// Returns whether `node` reports that the replica on `peer` is behind.
+    pub fn is_behind(&self, node: usize, peer: usize) -> bool {
+        self.0.members[node].operations.lag_of(NodeId(peer as u64)).streams > 0
+    }
+
     /// Starts three nodes whose stream is a topic.
     pub async fn with_topic() -> Self {
         Self::build(3, async |registers, key| put_topic(registers, key).await).await

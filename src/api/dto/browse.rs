@@ -329,8 +329,8 @@ pub struct QueueStats {
 pub struct ReplicaView {
     /// The id of the node that stores the replica.
     pub node: String,
-    /// The replication state. `in_sync`: the replica has the same data as its peers. `behind`: it
-    /// has not been confirmed in sync for several seconds. `unreachable`: the responding node
+    /// The replication state. `in_sync`: the replica is keeping up with its peers. `behind`: it
+    /// lacks data that the responding node had ten seconds ago. `unreachable`: the responding node
     /// cannot reach it. New values may be added.
     pub state: String,
 }

@@ -18,6 +18,7 @@ mod handoff;
 mod incarnations;
 mod key_conflicts;
 mod known_keys;
+mod lag;
 mod lease;
 mod link_copies;
 mod load;
@@ -44,6 +45,7 @@ pub use incarnations::{
 };
 pub use key_conflicts::{Conflict, KeyOccupant, KeyOccupants, Resolution};
 pub use known_keys::DedupEntry;
+pub use lag::Baseline;
 pub use lease::replica_lease_ms;
 pub use load::{LoadedReader, LoadedStream};
 pub use message_id::MessageId;

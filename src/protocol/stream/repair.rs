@@ -419,7 +419,7 @@ impl Reader {
         self.attempts.get(&dot).map(|entry| entry.attempt.dead_letter_state()).unwrap_or_default()
     }
 
-    fn dead_letter_states(&self) -> DeadLetterStates {
+    pub(super) fn dead_letter_states(&self) -> DeadLetterStates {
         let mut states = DeadLetterStates::new();
         for (dot, entry) in &self.attempts {
             let state = entry.attempt.dead_letter_state();

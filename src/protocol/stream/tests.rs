@@ -17,6 +17,7 @@ mod backfill;
 mod deadlines;
 mod groups;
 mod harness;
+mod lag;
 mod leases;
 mod lifecycle;
 mod link_copies;

@@ -10,6 +10,7 @@ use super::wire::{ForwardRequest, ForwardResult};
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use tertulia_base::env::blocking;
 use tertulia_base::ids::{Generation, NodeId, SubscriptionId};
@@ -70,8 +71,11 @@ impl Operations {
             let Some(stream) = stream.filter(|it| self.coordinator.is_replica(it)) else {
                 continue;
             };
-            let is_lagging =
-                |node: &_| self.sync_state(*node, cell.generation) != SyncState::InSync;
+            let is_lagging = |node: &NodeId| match self.sync_state(*node, cell.generation) {
+                SyncState::InSync => false,
+                SyncState::Behind => !stream.view.is_new(*node),
+                SyncState::Unreachable => true,
+            };
             let replicas_behind =
                 stream.view.replicas().into_iter().filter(is_lagging).count() as u64;
             let is_dispatcher = self.coordinator.is_dispatcher(&stream);
@@ -105,10 +109,7 @@ impl Operations {
     /// dispatches, limited to the [`STATS_ENTRIES_MAX`] with the largest backlogs.
     pub(crate) async fn dispatched_reader_stats(self: &Arc<Self>) -> Vec<ReaderStats> {
         let operations = self.clone();
-        let count = move || {
-            let readers = operations.loaded_reader_stats();
-            readers.iter().filter(|it| it.is_dispatcher).take(STATS_ENTRIES_MAX).copied().collect()
-        };
+        let count = move || dispatched(&operations.loaded_reader_stats());
         blocking(&**self.replica.spawn(), count).await
     }
 
@@ -124,8 +125,22 @@ impl Operations {
         };
         let mut peers: Vec<NodeId> = self.coordinator.layouts().peers().into_iter().collect();
         peers.retain(|node| self.coordinator.is_up(*node));
-        let (local, remote) =
-            tokio::join!(self.dispatched_reader_stats(), join_all(peers.into_iter().map(query)));
-        remote.into_iter().flatten().chain([(self.replica.node(), local)]).collect()
+        let operations = self.clone();
+        let count = blocking(&**self.replica.spawn(), move || operations.loaded_reader_stats());
+        let (local, remote) = tokio::join!(count, join_all(peers.into_iter().map(query)));
+        let mut remote: Vec<_> = remote.into_iter().flatten().collect();
+        // A dispatcher does not know when its own replica is behind, so add what this node sees.
+        let behind = local.iter().filter(|it| it.replicas_behind > 0);
+        let behind: BTreeMap<_, _> = behind.map(|it| (it.generation, it.replicas_behind)).collect();
+        for stats in remote.iter_mut().flat_map(|(_, readers)| readers) {
+            let seen_here = behind.get(&stats.generation).copied().unwrap_or(0);
+            stats.replicas_behind = stats.replicas_behind.max(seen_here);
+        }
+        remote.push((self.replica.node(), dispatched(&local)));
+        remote
     }
+}
+
+fn dispatched(readers: &[ReaderStats]) -> Vec<ReaderStats> {
+    readers.iter().filter(|it| it.is_dispatcher).take(STATS_ENTRIES_MAX).copied().collect()
 }

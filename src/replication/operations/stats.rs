@@ -8,12 +8,12 @@ use crate::quorum::coordinator::StreamRef;
 use crate::quorum::routing::Route;
 use futures_util::future::{BoxFuture, FutureExt as _, join_all};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tertulia_base::env::blocking;
 use tertulia_base::ids::{Generation, NodeId, SubscriptionId};
-use tertulia_base::limits::{COUNT_TIMEOUT, REPLICA_LAG_THRESHOLD};
+use tertulia_base::limits::COUNT_TIMEOUT;
 use tertulia_protocol::op::ReplicaError;
 
 /// A reader's message counts by state.
@@ -54,10 +54,11 @@ pub struct QuorumStats {
 /// The state of a replica, as observed by this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SyncState {
-    /// The replica has everything that this node has.
+    /// The replica is not known to be behind. It may lack changes that are younger than
+    /// [`tertulia_base::limits::REPLICA_LAG_THRESHOLD`], plus a few seconds to detect that.
     InSync,
-    /// The replica has not been confirmed in sync with this node for longer than
-    /// [`REPLICA_LAG_THRESHOLD`].
+    /// The replica lacks older changes, does not report what it has, or has not caught up since it
+    /// was unreachable.
     Behind,
     /// The replica's node does not respond.
     Unreachable,
@@ -66,9 +67,9 @@ pub enum SyncState {
 /// How far another node lags behind this one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct NodeLag {
-    /// Number of streams that are not confirmed in sync.
+    /// Number of streams on which the node is behind.
     pub streams: u64,
-    /// The longest time that any of these streams has been unconfirmed.
+    /// The longest time that any of these streams has been behind.
     pub oldest: Duration,
 }
 
@@ -213,23 +214,47 @@ impl Operations {
         if !self.coordinator.is_up(node) {
             return SyncState::Unreachable;
         }
-        let since = self.replica.repair_queue().due_since(node, stream);
-        match since.is_some_and(|since| since.elapsed() > REPLICA_LAG_THRESHOLD) {
+        match self.repairer.lagging().get(&node).is_some_and(|it| it.contains_key(&stream)) {
             true => SyncState::Behind,
             false => SyncState::InSync,
         }
     }
 
-    /// Returns how far `node` lags behind this node.
+    /// Returns how far `node` lags behind this node, on the streams that both replicate. Replicas
+    /// that the layout change in progress adds are not counted.
     #[must_use]
     pub fn lag_of(&self, node: NodeId) -> NodeLag {
-        let is_up = self.coordinator.is_up(node);
-        let since = self.replica.repair_queue().due_times(node);
-        let ages = since.into_iter().map(|since| since.elapsed());
-        ages.filter(|age| !is_up || *age > REPLICA_LAG_THRESHOLD).fold(
-            NodeLag::default(),
-            |acc, age| NodeLag { streams: acc.streams + 1, oldest: acc.oldest.max(age) },
-        )
+        let lagging = self.repairer.lagging();
+        let lags = lagging.get(&node).into_iter().flat_map(BTreeMap::values);
+        lags.filter(|lag| !lag.is_new_replica).fold(NodeLag::default(), |acc, lag| NodeLag {
+            streams: acc.streams + 1,
+            oldest: acc.oldest.max(lag.since.elapsed()),
+        })
+    }
+
+    /// Returns the number of streams that have a replica on an unreachable node, or that count
+    /// toward [`Self::lag_of`] for some node. Scans the catalog if a node is unreachable.
+    #[must_use]
+    pub fn under_replicated_count(&self) -> usize {
+        let layouts = self.coordinator.layouts();
+        let mut streams = BTreeSet::new();
+        for (stream, lag) in self.repairer.lagging().values().flatten() {
+            if !lag.is_new_replica {
+                streams.insert(*stream);
+            }
+        }
+        let mut offline = layouts.peers();
+        offline.retain(|node| !self.coordinator.is_up(*node));
+        if layouts.is_voter() && !offline.is_empty() {
+            let layout = layouts.current();
+            for (stream, factor) in self.replica.catalog().replication_factors() {
+                let view = layout.placement.view_of(stream, factor);
+                if offline.iter().any(|node| view.contains(*node)) {
+                    streams.insert(stream);
+                }
+            }
+        }
+        streams.len()
     }
 }
 

@@ -201,7 +201,11 @@ impl Repairer {
         Ok(())
     }
 
-    async fn summary_from(&self, peer: NodeId, stream: Generation) -> Result<Summary, RepairError> {
+    pub(super) async fn summary_from(
+        &self,
+        peer: NodeId,
+        stream: Generation,
+    ) -> Result<Summary, RepairError> {
         match self.call_peer(peer, RepairRequest::Summary(stream)).await? {
             RepairResponse::Summary(summary, _) => Ok(*summary),
             _ => Err(RepairError::NoResponse),

@@ -5,7 +5,7 @@ use super::Repairer;
 use super::pull::SourceCompleteness;
 use super::{RepairError, RepairRequest, RepairResponse};
 use crate::quorum::coordinator::StreamRef;
-use futures_util::future::join_all;
+use futures_util::future::{join, join_all};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -48,7 +48,11 @@ impl Repairer {
             // Each peer has its own loop, so a slow or unreachable peer does not delay the rest.
             for peer in peers.difference(&known_peers).copied() {
                 let task = tasks.register(format!("repair:{peer}"));
-                comparisons.push(self.run_comparisons(peer, task));
+                comparisons.push(async move {
+                    join(self.run_comparisons(peer, &task), self.run_lag_probes(peer)).await;
+                    replica.repair_queue().remove_peer(peer);
+                    tasks.unregister(&task);
+                });
             }
             known_peers = peers;
             let next = layouts.wait_for_newer(layouts.current().layout.version);
@@ -63,7 +67,7 @@ impl Repairer {
     }
 
     /// Compares streams with one peer for as long as the peer is in the layout.
-    async fn run_comparisons(&self, peer: NodeId, task: Task) {
+    async fn run_comparisons(&self, peer: NodeId, task: &Task) {
         let replica = &self.replica;
         let (signal, mut slots_compared_at) =
             (replica.repair_queue().signal_for(peer), None::<Instant>);
@@ -88,7 +92,6 @@ impl Repairer {
             }
             task.finish_run(replica.repair_queue().due_times(peer).len(), last_error);
         }
-        replica.repair_queue().remove_peer(peer);
     }
 
     /// Sleeps for about one second.
@@ -97,7 +100,7 @@ impl Repairer {
         tokio::time::sleep(COMPARE_INTERVAL - Duration::from_millis(100) + jitter).await;
     }
 
-    fn queue_changed_streams(&self) {
+    pub(super) fn queue_changed_streams(&self) {
         let local_node = self.replica.node();
         let (queue, now) = (self.replica.repair_queue(), Instant::now());
         for generation in queue.take_changed_streams() {
@@ -118,15 +121,17 @@ impl Repairer {
         let queue = replica.repair_queue();
         let mut due = queue.take_for(peer, COMPARE_STREAMS_MAX);
         // A peer that was down may not know yet that it no longer replicates a stream. Its data is
-        // stale, and may include messages that were settled and forgotten.
+        // stale, and may include messages that were settled and forgotten. If this node no longer
+        // replicates the stream, its emptied copy would differ forever.
         due.retain(|stream, _| {
-            self.coordinator.find_stream(*stream).is_none_or(|it| it.view.contains(peer))
+            let stream = self.coordinator.find_stream(*stream);
+            stream.is_none_or(|it| it.view.contains(peer) && it.view.contains(replica.node()))
         });
         if due.is_empty() {
             return None;
         }
         let (mut digests, mut with_corrupt_messages) = (Vec::with_capacity(due.len()), Vec::new());
-        for (generation, since) in &due {
+        for (generation, since) in &due.clone() {
             match replica.cell(*generation).await {
                 Ok(cell) => {
                     digests.push((*generation, replica.digest(&cell)));
@@ -135,7 +140,7 @@ impl Repairer {
                     }
                 }
                 // The stream was deleted.
-                Err(ReplicaError::Sealed) => {}
+                Err(ReplicaError::Sealed) => _ = due.remove(generation),
                 Err(_) => queue.requeue(peer, [(*generation, *since)]),
             }
         }
@@ -158,7 +163,16 @@ impl Repairer {
                 && let Err(error) = self.catch_up_in_background(&stream, peer).await
             {
                 tracing::debug!(%error, %peer, stream = %generation, "failed to catch up with a peer");
-                last_error = Some(error.to_string());
+                // Backpressure, layout changes and deletions are not failures of this task.
+                let is_expected = matches!(
+                    error,
+                    RepairError::Rejected(
+                        ReplicaError::Overloaded | ReplicaError::NotMember | ReplicaError::Sealed
+                    )
+                );
+                if !is_expected {
+                    last_error = Some(error.to_string());
+                }
             }
             // The stream stays due until a comparison finds no difference.
             queue.requeue(peer, due.get(&generation).map(|since| (generation, *since)));

@@ -95,22 +95,12 @@ impl RepairQueue {
         }
     }
 
-    /// Returns the time at which a stream became due for comparison with a peer, or `None` if it is
-    /// not due.
-    #[must_use]
-    pub fn due_since(&self, peer: NodeId, stream: Generation) -> Option<Instant> {
-        let peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
-        let due = peers.get(&peer)?;
-        due.in_progress.get(&stream).or_else(|| due.streams.get(&stream)).copied()
-    }
-
     /// Returns, for each stream that is due for comparison with a peer, when it became due.
     #[must_use]
-    pub fn due_times(&self, peer: NodeId) -> Vec<Instant> {
+    pub fn due_times(&self, peer: NodeId) -> BTreeMap<Generation, Instant> {
         let peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
-        let Some(due) = peers.get(&peer) else { return Vec::new() };
-        let streams: BTreeMap<_, _> = due.streams.iter().chain(&due.in_progress).collect();
-        streams.into_values().copied().collect()
+        let Some(due) = peers.get(&peer) else { return BTreeMap::new() };
+        due.streams.iter().chain(&due.in_progress).map(|(stream, at)| (*stream, *at)).collect()
     }
 
     /// Returns the number of streams queued for a peer.

@@ -10,6 +10,7 @@ mod dead_letters;
 mod force_release;
 mod gate;
 mod key_conflicts;
+mod lag;
 mod membership;
 mod offline;
 mod purges;
