@@ -6,8 +6,9 @@ groups:
   - name: tertulia
     rules:
       # A single rule covers both conditions, so that it also fires for a node in a crash loop.
+      # A joining node is not ready while it copies data. TertuliaRebalanceSlow covers that.
       - alert: TertuliaNodeDown
-        expr: up{job="tertulia"} == 0 or tertulia_ready == 0
+        expr: up{job="tertulia"} == 0 or (tertulia_ready == 0 unless tertulia_replicas_pending > 0)
         for: 2m
         labels: { severity: critical }
         annotations:
@@ -15,11 +16,11 @@ groups:
           next_step: Check the node's /readyz for the reason. If the node does not respond, check its log and restart it.
 
       - alert: TertuliaQueuesUnderReplicated
-        expr: sum(tertulia_queues_under_replicated) > 0
+        expr: max(tertulia_queues_under_replicated) > 0
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $value }} queues have an offline or lagging replica."
+          summary: "{{ $value }} queues and topics have an offline or lagging replica."
           next_step: Identify the node with `tertulia cluster status`, then restart or replace it. Do not stop any other node.
 
       - alert: TertuliaRebalanceSlow
@@ -44,8 +45,11 @@ groups:
           summary: "{{ $labels.instance }} has failed an internal consistency check ({{ $labels.kind }})."
           next_step: This should never happen. Save the logs of all nodes, and report it as a bug.
 
+      # The prediction needs an hour of history, because a new node's disk fills quickly at first.
       - alert: TertuliaDiskSpaceLow
-        expr: tertulia_store_low == 1 or predict_linear(tertulia_store_free_bytes[1h], 4 * 3600) < 0
+        expr: |
+          tertulia_store_low == 1
+          or (predict_linear(tertulia_store_free_bytes[1h], 4 * 3600) < 0 and tertulia_store_free_bytes offset 1h)
         for: 15m
         labels: { severity: warning }
         annotations:

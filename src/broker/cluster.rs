@@ -73,6 +73,9 @@ pub struct NodeState {
     pub replica_count: u64,
     /// How far the node may be behind on those queues and topics.
     pub lag: NodeLag,
+    /// The number of those queues and topics on which the node is behind, or all of them if it is
+    /// unreachable.
+    pub under_replicated: u64,
     /// The node's disk and clock health.
     pub health: Health,
     /// The disk and network issues that the node has reported. Empty if it is unreachable.
@@ -273,6 +276,8 @@ impl ClusterControl {
             _ => NodeLiveness::Suspect,
         };
         let if_local = |text: &str| if is_local { text.to_owned() } else { String::new() };
+        let replica_count = replica_counts.get(&node).copied().unwrap_or(0);
+        let lag = self.operations.lag_of(node);
         NodeState {
             node,
             address: gossiped.map_or_else(|| if_local(&deps.address), |member| member.http.clone()),
@@ -286,8 +291,9 @@ impl ClusterControl {
                 || if_local(env!("CARGO_PKG_VERSION")),
                 |member| member.version.clone(),
             ),
-            replica_count: replica_counts.get(&node).copied().unwrap_or(0),
-            lag: if is_local { NodeLag::default() } else { self.operations.lag_of(node) },
+            replica_count,
+            lag,
+            under_replicated: if is_rpc_up { lag.streams } else { replica_count },
             replaces: gossiped
                 .and_then(|member| member.replaces)
                 .filter(|old| layout.is_member(*old)),

@@ -152,7 +152,7 @@ def test_a_killed_node_causes_one_warning_per_peer_and_shows_in_the_metrics(node
     log_offsets = [len(node.log()) for node in (first, second)]
     third.kill()
     wait_until("the queue is reported as under-replicated",
-               lambda: total("tertulia_queues_under_replicated", (first, second)) == 1)
+               lambda: [node.metrics()["tertulia_queues_under_replicated"] for node in (first, second)] == [1, 1])
     for node, offset in zip((first, second), log_offsets):
         wait_until("the killed node is reported as dead",
                    lambda: "dead" in [it["state"] for it in node.admin.expect(200, "GET", "/v1/cluster")["members"]])

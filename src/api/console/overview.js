@@ -15,8 +15,6 @@ import { formatDuration, t } from "./text.js";
 const MAX_LISTED_ISSUES = 3;
 /** Number of rows scanned for stuck messages, and number of rows in the backlog table. */
 const [STUCK_SCAN_ROWS, BACKLOG_ROWS] = [50, 5];
-/** Brief replica lag is normal, so only longer lag is reported. */
-const REPLICA_LAG_SECONDS = 30;
 
 /**
  * @param {MemberView} member
@@ -47,8 +45,7 @@ function nodeIssues(member) {
     offset !== 0 && issue(offset > 0 ? "clockAhead" : "clockBehind", "warn"),
     pending > 0 && issue("replicating", "info", pending),
     !pending && member.role !== "member" && issue("changing", "info"),
-    status === "alive" && !pending && member.under_replicated_seconds >= REPLICA_LAG_SECONDS &&
-      issue("lagging", "warn", member.under_replicated),
+    status === "alive" && !pending && member.under_replicated > 0 && issue("lagging", "warn", member.under_replicated),
   ].filter((found) => found !== false);
 }
 
@@ -59,7 +56,6 @@ function nodeIssues(member) {
 function clusterIssues(cluster) {
   const found = cluster?.members.flatMap(nodeIssues) ?? [];
   if (!cluster || cluster.healthy || found.length > 0) return found;
-  if (cluster.members.some((member) => member.under_replicated > 0)) return [];
   // The node reports a problem that no member field explains. The cluster page shows its description.
   const [title, remedy, link] = [t("issue.other"), t("remedy.other"), t("open.cluster")];
   return [{ tone: "info", title, remedy, href: "#/cluster", link }];

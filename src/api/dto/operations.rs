@@ -65,10 +65,10 @@ pub struct MemberView {
     pub version: String,
     /// The number of queues and topics that have a replica on this node.
     pub replica_count: i32,
-    /// The number of queues and topics whose replica on this node may lag behind the responding
-    /// node's replica.
+    /// The number of queues and topics whose replica on this node is unreachable, or lags behind
+    /// the responding node's replica.
     pub under_replicated: i32,
-    /// The longest time that any of those queues and topics has been under-replicated, in seconds.
+    /// The longest time that any of those queues and topics has been lagging, in seconds.
     pub under_replicated_seconds: i64,
     /// The disk space status. `ok`: there is enough free space. `low`: the disk is almost full.
     /// `full`: the node stores no new messages. New values may be added.
@@ -149,7 +149,7 @@ impl From<cluster::NodeState> for MemberView {
             role: role.to_owned(),
             version: state.version,
             replica_count: to_i32(state.replica_count),
-            under_replicated: to_i32(state.lag.streams),
+            under_replicated: to_i32(state.under_replicated),
             under_replicated_seconds: i64::try_from(state.lag.oldest.as_secs()).unwrap_or(i64::MAX),
             disk: disk.to_owned(),
             disk_io: disk_io.to_owned(),

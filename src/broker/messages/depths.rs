@@ -30,7 +30,7 @@ pub struct Depth {
 }
 
 impl Messaging {
-    /// Updates the aggregate gauges, which have no queue label. Each stream is counted only by its
+    /// Updates the aggregate gauges, which have no queue label. Messages are counted only by their
     /// dispatcher, so a sum over all nodes counts each message once.
     pub fn update_total_metrics(&self) {
         let readers = self.operations.loaded_reader_stats();
@@ -42,8 +42,8 @@ impl Messaging {
         let oldest =
             self.age_seconds(locally_dispatched().filter_map(|stats| stats.oldest_sent_ms).min());
         metrics::gauge!("tertulia_oldest_message_age_seconds").set(oldest as f64);
-        let under_replicated =
-            locally_dispatched().filter(|stats| stats.replicas_behind > 0).count();
+        // Not limited to dispatched streams, because the dispatcher may be the one that is behind.
+        let under_replicated = self.operations.under_replicated_count();
         metrics::gauge!("tertulia_queues_under_replicated").set(under_replicated as f64);
     }
 

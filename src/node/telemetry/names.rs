@@ -74,7 +74,7 @@ pub const METRICS: &[Metric] = &[
     metric("tertulia_oldest_message_age_seconds", Gauge, Seconds, &[],
         "Age of the oldest ready or leased message in the queues and subscriptions that this node dispatches."),
     metric("tertulia_queues_under_replicated", Gauge, Count, &[],
-        "Number of queues and subscriptions dispatched by this node that have an offline or lagging replica."),
+        "Number of queues and topics that have an offline or lagging replica, as seen by this node."),
     metric("tertulia_replicas_pending", Gauge, Count, &[],
         "Number of queues and topics assigned to this node by a layout change that it has not copied yet."),
     metric("tertulia_clock_offset_seconds", Gauge, Seconds, &[],
