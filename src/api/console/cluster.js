@@ -27,12 +27,15 @@ const nodeNameById = (node) => state.cluster?.members.find((member) => member.no
 export function nodeBadges({ state: status, role, disk, corrupt, replicas_pending: pending, ...member }, excluded) {
   // The last status reported by a node that is down is stale, so hide it.
   const isUp = status !== "dead";
+  const { disk_io: diskIo, unreachable_nodes: unreachable } = member;
   return html`<div class="inline-list">
     ${badge(enumLabel("node", status), status === "alive" ? "good" : isUp ? "warn" : "bad")}
     ${role !== "member" && badge(enumLabel("role", role), "info")}
     ${excluded && badge(t("excluded"), "info")}
     ${isUp && pending ? badge(t("replicasPending", { n: pending }), "info") : null}
     ${isUp && disk && disk !== "ok" && badge(enumLabel("disk", disk), disk === "full" ? "bad" : "warn")}
+    ${isUp && diskIo !== "ok" && badge(enumLabel("diskIo", diskIo), diskIo === "stalled" ? "bad" : "warn")}
+    ${isUp && unreachable.length > 0 && badge(t("unreachablePeers", { n: unreachable.length }), "warn")}
     ${isUp && corrupt && badge(t("corrupt"), "bad")}
     ${isUp && member.clock_offset_seconds ? badge(t("clockSkew"), "warn") : null}
   </div>`;

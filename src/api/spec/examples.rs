@@ -147,6 +147,7 @@ const CLUSTER: &str = r#"{"cluster_id": "9c1f5a0b7e3d2846", "node": "5f0c1d2e3a4
     "members": [{"node": "5f0c1d2e3a4b5c6d", "address": "broker1.example.com:7420",
     "zone": "zone-a", "state": "alive", "role": "member", "version": "0.1.0", "replica_count": 2,
     "under_replicated": 0, "under_replicated_seconds": 0, "disk": "ok", "replicas_pending": 0,
+    "disk_io": "ok", "unreachable_nodes": [],
     "clock_offset_seconds": 0, "corrupt": false, "scrub_remaining": 0,
     "scrubbed_at": "2026-03-01T02:00:00Z"}]}"#;
 

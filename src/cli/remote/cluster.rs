@@ -24,6 +24,8 @@ const MEMBER_COLUMNS: &[Column] = &[
     ("VERSION", "/version"),
     ("REPLICAS", "/replica_count"),
     ("LAGGING", "/under_replicated"),
+    ("DISK IO", "/disk_io"),
+    ("CANNOT REACH", "/unreachable_nodes"),
     ("SCRUBBING", "/scrub_remaining"),
     ("SCRUBBED", "/scrubbed_at"),
 ];
