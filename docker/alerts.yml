@@ -63,6 +63,39 @@ groups:
           summary: "The disk of {{ $labels.instance }} is full, so the node cannot store new messages."
           next_step: Add disk space, or consume or purge messages. Both operations still work on a full disk.
 
+      - alert: TertuliaDiskStalled
+        expr: tertulia_disk_stalled == 1
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "The disk of {{ $labels.instance }} takes more than five seconds to complete a read or write."
+          next_step: Check the volume that holds the data directory, and the kernel log. Do not stop any other node.
+
+      - alert: TertuliaDiskSlow
+        expr: tertulia_disk_slow == 1 unless tertulia_disk_stalled == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The disk of {{ $labels.instance }} takes more than a second to complete a read or write."
+          next_step: Check the load on the volume that holds the data directory, and whether it is being throttled.
+
+      # Discounts nodes that are down, as in a rolling restart. TertuliaNodeDown covers those.
+      - alert: TertuliaPeersUnreachable
+        expr: tertulia_peers_unreachable > scalar(count(up{job="tertulia"} == 0) or vector(0))
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} cannot reach {{ $value }} of the other members over TCP."
+          next_step: Find the blocked direction with `tertulia cluster status`, and check the firewalls for the cluster port.
+
+      - alert: TertuliaGossipMissing
+        expr: tertulia_gossip_isolated == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} reaches other members over TCP, but receives no gossip."
+          next_step: Allow UDP on the cluster port in both directions, and verify it with `tertulia doctor` on that node.
+
       # One hour suits queues that are consumed promptly. The age of a delayed message includes its delay.
       - alert: TertuliaHighMessageAge
         expr: max(tertulia_oldest_message_age_seconds) > 3600
