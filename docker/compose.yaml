@@ -6,7 +6,8 @@ x-node: &node
     context: ..
     dockerfile: docker/Dockerfile
   restart: unless-stopped
-  # Must exceed shutdown.delay_seconds plus shutdown.grace_seconds.
+  # Must exceed shutdown.delay_seconds plus shutdown.grace_seconds by more than 2 seconds. The node
+  # exits by then, even if its disk hangs.
   stop_grace_period: 15s
   read_only: true
   cap_drop: [ALL]
