@@ -24,7 +24,7 @@ macro_rules! schedules {
     ($($rule:ident: $run:ident,)*) => { [$((Rule::$rule, stringify!($run), $run)),*] };
 }
 
-const SCHEDULES: [Schedule; 29] = schedules! {
+const SCHEDULES: [Schedule; 30] = schedules! {
     FencingTokensAreUnique: h25_late_withdrawal,
     ContextRequiresPayload: h13_context_without_payload,
     CorruptReplicasGiveNoEvidence: h14_repair_from_corrupt_replica,
@@ -54,6 +54,7 @@ const SCHEDULES: [Schedule; 29] = schedules! {
     RenewalsNeverShorten: h23_renewal_after_long_extension,
     DeadLetteringClearsTtl: h34_dead_letter_outlives_ttl,
     ReplacementsDoNotBootstrap: h57_all_stores_corrupt,
+    PulledKeysAreNotRetired: h69_pulled_page_arrives_after_key_gc,
 };
 
 /// A receive request that reaches replicas one at a time.
@@ -180,6 +181,31 @@ fn h16_key_forgotten_too_early() {
     cluster.retire_keys(0);
     cluster.retire_keys(1);
     cluster.now_ms += 30 * LEASE_MS;
+    cluster.repair(0, 2);
+    cluster.lease(2, Purpose::Deliver, position, A | C, 0);
+    cluster.converge();
+}
+
+fn h69_pulled_page_arrives_after_key_gc() {
+    let mut cluster = Cluster::new();
+    cluster.apply(Step::SendKeyed { node: 0, key: 1, mask: A | B });
+    let position = cluster.first_position(0);
+    // C pulls the message from A, whose response is delayed on a slow link.
+    let now_ms = cluster.now_ms;
+    let pulled = cluster.replicas[2].stream.start_pull(&[position.1.key().unwrap()], now_ms);
+    let envelope = cluster.stored_message(0, position).unwrap().envelope;
+    let page = [RepairMessage { envelope, pending: vec![Q], retained_from_ms: 0 }];
+    cluster.lease(0, Purpose::Deliver, position, A | B, 0);
+    cluster.settle(0, 0, A | B);
+    cluster.now_ms += 5 * LIMITS.dedup_window_ms;
+    cluster.retire_keys(0);
+    cluster.retire_keys(1);
+    // The page arrives after C's deny list has expired.
+    cluster.now_ms += 30 * LEASE_MS;
+    let now_ms = cluster.now_ms;
+    let changes = cluster.replicas[2].stream.merge_messages(&page, now_ms);
+    cluster.replicas[2].commit(changes);
+    cluster.replicas[2].stream.finish_pull(&pulled);
     cluster.repair(0, 2);
     cluster.lease(2, Purpose::Deliver, position, A | C, 0);
     cluster.converge();
