@@ -27,6 +27,7 @@ use tertulia_base::rng::{Rng, SystemRng};
 use tertulia_base::tasks::TaskRegistry;
 use tertulia_metadata::layouts::ActiveLayout;
 use tertulia_metadata::{Catalog, Draft, Layouts, Registers, RegistersDeps};
+use tertulia_net::health::HealthTracker;
 use tertulia_net::membership::Members;
 use tertulia_net::rpc;
 use tertulia_protocol::crdt::context::DotSet;
@@ -44,7 +45,7 @@ use tertulia_protocol::record::{
     DeletionState, Filter, Kind, Queue, Record, RecordKey, RecordState, Topic, Value,
 };
 use tertulia_protocol::settings::QueueConfig;
-use tertulia_protocol::stream::{MessageId, Position, SubscriptionSet};
+use tertulia_protocol::stream::{DedupEntry, KeyedSummary, MessageId, Position, SubscriptionSet};
 use tertulia_replication::Replication;
 use tertulia_replication::maintenance::Maintenance;
 use tertulia_replication::maintenance::links::{Link as DeliveryLink, Provenance};
@@ -422,7 +423,7 @@ impl ReplicaCluster {
             };
             let replica = Replica::new(deps);
             let links: Vec<Arc<Link>> = nodes.iter().map(|_| Link::new(&in_flight)).collect();
-            let mut peers = Peers::new();
+            let mut peers = Peers::with_health(HealthTracker::new(node));
             for to in nodes.iter().copied().filter(|to| *to != node) {
                 let index = usize::try_from(to.0).unwrap();
                 peers.insert(to, Arc::new(LinkPeer(links[index].clone())) as Arc<dyn Peer>);
@@ -476,7 +477,7 @@ impl ReplicaCluster {
                     stream,
                     rpc::Class::Data,
                     handlers.clone(),
-                    tertulia_net::health::HealthTracker::default(),
+                    HealthTracker::default(),
                     spawner.clone(),
                 )));
             }
@@ -518,6 +519,11 @@ impl ReplicaCluster {
         let members = &self.0.members;
         members[a].links[b].is_up.store(false, Ordering::SeqCst);
         members[b].links[a].is_up.store(false, Ordering::SeqCst);
+    }
+
+    /// Returns a node's view of the cluster's health. Only the test changes it, not the links.
+    pub fn health(&self, node: usize) -> &HealthTracker {
+        self.0.members[node].coordinator.peers().health()
     }
 
     /// Makes this node's responses to node 0 carry a different node id.
@@ -955,17 +961,20 @@ impl ReplicaCluster {
         operations.store(&stream, &sender, vec![message], false).await.remove(0)
     }
 
-    pub async fn send_batch_at(&self, node: usize, messages: Vec<NewMessage>) {
+    /// Sends a batch, and returns the outcome of each message.
+    pub async fn try_send_batch_at(
+        &self,
+        node: usize,
+        messages: Vec<NewMessage>,
+    ) -> Vec<StoreOutcome> {
         let sender = Sender { id: UserId([1; 16]), name: "alice".into() };
         let Member { operations, stream, .. } = &self.0.members[node];
-        let outcomes = self
-            .run_and_wait_idle(operations.store(
-                &stream.with_new_deadline(),
-                &sender,
-                messages,
-                false,
-            ))
-            .await;
+        let stream = stream.with_new_deadline();
+        self.run_and_wait_idle(operations.store(&stream, &sender, messages, false)).await
+    }
+
+    pub async fn send_batch_at(&self, node: usize, messages: Vec<NewMessage>) {
+        let outcomes = self.try_send_batch_at(node, messages).await;
         assert!(
             outcomes.iter().all(|outcome| matches!(outcome, StoreOutcome::Done { .. })),
             "{outcomes:?}"
@@ -1272,6 +1281,25 @@ impl ReplicaCluster {
             let (node, incarnation) = (NodeId(origin as u64), Incarnation(incarnation));
             summary.context.insert_range(Origin { route: None, node, incarnation }, 1, up_to);
             stream.merge_settlements(&summary, 0);
+        });
+    }
+
+    /// Makes `node` remember the keys of `count` settled messages, in memory only.
+    pub async fn remember_keys_at(&self, node: usize, count: usize) {
+        let hlc = Hlc { wall_ms: SystemClock.wall_ms(), logical: 0, node: NodeId(0) };
+        let content_mac = [0; 32];
+        let summarize = |n: usize| {
+            let window =
+                DedupWindow::new(DedupKey((n as u128).to_le_bytes()), hlc.wall_ms, 600_000);
+            let entry = DedupEntry { content_mac, hlc, window, original: None, matched_count: 0 };
+            let id = window.message_id(&content_mac);
+            KeyedSummary { id, entry, pending: Vec::new(), is_delivered: true }
+        };
+        let summaries: Vec<_> = (0..count).map(summarize).collect();
+        let cell = self.0.members[node].replica.cell(STREAM).await.unwrap();
+        cell.decide(|stream| {
+            let fingerprint = stream.summary(0).subscriptions;
+            stream.merge_keyed_summaries(fingerprint, &summaries, 0);
         });
     }
 

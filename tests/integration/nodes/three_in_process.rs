@@ -7,6 +7,7 @@ mod catch_up;
 mod coalescing;
 mod corruption;
 mod dead_letters;
+mod failover;
 mod force_release;
 mod gate;
 mod key_conflicts;

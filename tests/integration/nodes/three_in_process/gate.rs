@@ -3,7 +3,7 @@
 use crate::common::gate::{Mutant, assert_caught, assert_documented};
 use tertulia_base::rules::Rule;
 
-const MUTANTS: [Mutant; 20] = [
+const MUTANTS: [Mutant; 24] = [
     (Rule::OnlyReplicasVote, "r1_node_responding_in_place_of_member_has_no_vote"),
     (
         Rule::CorruptReplicasDoNotVote,
@@ -30,6 +30,16 @@ const MUTANTS: [Mutant; 20] = [
         Rule::ReceivesFailOver,
         "offline::h65_f36_receive_fails_over_if_dispatcher_cannot_reach_peers",
     ),
+    (
+        Rule::UnhealthyNodesAreAvoided,
+        "failover::h67_f38_operations_avoid_dispatcher_without_quorum",
+    ),
+    (
+        Rule::UnhealthyNodesAreAvoided,
+        "failover::h67_f38_receive_stops_waiting_for_frozen_dispatcher",
+    ),
+    (Rule::UnhealthyNodesAreAvoided, "failover::f38_split_vote_does_not_wait_for_frozen_replica"),
+    (Rule::RetriedSendsKeepTheirId, "failover::h68_f39_send_without_id_is_not_retried"),
     (
         Rule::KeyedPublishSeesAllReaders,
         "topics::r36_keyed_publish_reaches_subscription_unknown_to_coordinator",

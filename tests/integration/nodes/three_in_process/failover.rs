@@ -1,0 +1,109 @@
+//! Tests that operations move away from a node that cannot serve them, without storing a message
+//! twice.
+
+use super::{LEASE_MS, ReplicaCluster, content, dedup_key, id_of, keyed};
+use std::collections::BTreeSet;
+use std::time::Duration;
+use tertulia_base::ids::NodeId;
+use tertulia_base::limits::{OPERATION_TIMEOUT, SEND_IDS_PER_SECOND_MAX, SEND_IDS_PER_STREAM_MAX};
+use tertulia_net::health::HealthIssue;
+use tertulia_protocol::crdt::dot::Dot;
+use tertulia_replication::operations::send::{Dedup, NewMessage, StoreOutcome};
+use tokio::time::timeout;
+
+/// Shorter than an operation's deadline, which would end the wait for a frozen node anyway.
+const BEFORE_DEADLINE: Duration = Duration::from_secs(OPERATION_TIMEOUT.as_secs() - 3);
+
+fn unreachable(node: usize) -> HealthIssue {
+    HealthIssue::Unreachable(NodeId(node as u64))
+}
+
+/// The dispatcher still accepts calls, but its own calls are lost.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn h67_f38_operations_avoid_dispatcher_without_quorum() {
+    let cluster = ReplicaCluster::start().await;
+    let [a, b, c] = cluster.replicas_and_others().0[..] else { panic!("expected three replicas") };
+    let issues = BTreeSet::from([unreachable(b), unreachable(c)]);
+    for node in [b, c] {
+        cluster.cut_one_way(a, node);
+        cluster.health(node).set_peer_issues(NodeId(a as u64), &issues);
+    }
+    for node in [b, c] {
+        let outcome = cluster.send_at(node, keyed(&node.to_string(), "one"), false).await;
+        assert!(matches!(outcome, StoreOutcome::Done { .. }), "at {node}: {outcome:?}");
+    }
+    assert_eq!(cluster.receive_at(c, 10, LEASE_MS).await.unwrap().len(), 2);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn h67_f38_receive_stops_waiting_for_frozen_dispatcher() {
+    let cluster = ReplicaCluster::start().await;
+    let [a, b, c] = cluster.replicas_and_others().0[..] else { panic!("expected three replicas") };
+    cluster.hold_between(c, a);
+    let handle = cluster.clone();
+    let receive = tokio::spawn(async move { handle.receive_at(c, 1, LEASE_MS).await });
+    cluster.wait_for_response_between(c, a).await;
+    // The dispatcher found the queue empty, so only another replica can deliver this message.
+    cluster.send_at(b, NewMessage::new(content("one")), true).await;
+    cluster.health(c).set(unreachable(a), true);
+    let result = timeout(BEFORE_DEADLINE, receive).await.expect("the receive should fail over");
+    assert_eq!(result.unwrap().unwrap().len(), 1);
+}
+
+/// Node 0 accepts the message and node 1 rejects it, so the outcome depends on node 2.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn f38_split_vote_does_not_wait_for_frozen_replica() {
+    let cluster = ReplicaCluster::start().await;
+    let Some(Dedup::Key(key)) = dedup_key(1, "k") else { unreachable!() };
+    cluster.occupy_key_at(1, key).await;
+    cluster.hold(2);
+    let detect_freeze = async {
+        cluster.wait_for_response(1).await;
+        cluster.health(0).set(unreachable(2), true);
+    };
+    let send = timeout(BEFORE_DEADLINE, cluster.coordinate_at(0, keyed("k", "one")));
+    let (outcome, ()) = tokio::join!(send, detect_freeze);
+    assert_eq!(outcome.expect("the send should stop waiting"), StoreOutcome::Unknown);
+    cluster.health(0).set(unreachable(2), false);
+    cluster.release(2);
+    id_of(&cluster.coordinate_at(0, keyed("k", "one")).await);
+}
+
+/// The batch exceeds the budget for generated ids, so a retry would store every message again.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn h68_f39_send_without_id_is_not_retried() {
+    let cluster = ReplicaCluster::with_nodes(4).await;
+    let (replicas, others) = cluster.replicas_and_others();
+    cluster.drop_next_response(others[0], replicas[0]);
+    let count = SEND_IDS_PER_SECOND_MAX + 1;
+    let messages = vec![NewMessage::new(content("one")); count];
+    let outcomes = cluster.try_send_batch_at(others[0], messages).await;
+    assert_eq!(cluster.count(replicas[0]).await, count as u64, "each message is stored once");
+    assert_eq!(outcomes, vec![StoreOutcome::Unknown; count]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn h68_f39_send_with_generated_id_is_retried_and_stored_once() {
+    let cluster = ReplicaCluster::with_nodes(4).await;
+    let (replicas, others) = cluster.replicas_and_others();
+    cluster.drop_next_response(others[0], replicas[0]);
+    let outcome = cluster.send_at(others[0], NewMessage::new(content("one")), true).await;
+    assert!(matches!(outcome, StoreOutcome::Done { is_duplicate: false, .. }), "{outcome:?}");
+    for node in replicas {
+        assert_eq!(cluster.count(node).await, 1, "node {node}");
+    }
+    let deliveries = cluster.receive_at(others[0], 10, LEASE_MS).await.unwrap();
+    let dots: Vec<Dot> = deliveries.iter().map(|it| it.header.dot).collect();
+    assert_eq!(dots, [id_of(&outcome).dot()]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn f39_stream_without_room_for_ids_accepts_forwarded_sends() {
+    let cluster = ReplicaCluster::with_nodes(4).await;
+    let (replicas, others) = cluster.replicas_and_others();
+    let send = || cluster.send_at(others[0], NewMessage::new(content("one")), true);
+    assert!(matches!(id_of(&send().await).dot(), Dot::Keyed(_)));
+    cluster.remember_keys_at(replicas[0], SEND_IDS_PER_STREAM_MAX).await;
+    assert!(matches!(id_of(&send().await).dot(), Dot::Sequenced { .. }));
+    assert_eq!(cluster.count(replicas[1]).await, 2);
+}
