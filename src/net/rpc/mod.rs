@@ -155,3 +155,5 @@ async fn write_frames(mut sink: impl Sink<Frame> + Unpin, mut frames: mpsc::Rece
 
 #[cfg(test)]
 mod deadline_tests;
+#[cfg(test)]
+mod liveness_tests;
