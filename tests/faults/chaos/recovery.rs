@@ -40,6 +40,8 @@ async fn g17_last_surviving_member_recovers_as_single_node_cluster() {
     // can no longer log in.
     let last = NODES - 1;
     let offline_ids = [load.node_id(0).await, load.node_id(1).await];
+    // A node that has never been ready only reports that it is connecting.
+    cluster.wait_for_readyz(last, 200).await;
     (0..last).for_each(|node| cluster.node(node).kill());
     let detail = cluster.wait_for_readyz(last, 503).await["detail"].as_str().unwrap().to_owned();
     assert!(
