@@ -46,6 +46,7 @@ codes! {
     USER_NOT_FOUND = "user-not-found", 404, "User not found";
     SESSION_NOT_FOUND = "session-not-found", 404, "Session not found";
     API_KEY_NOT_FOUND = "api-key-not-found", 404, "API key not found";
+    NODE_NOT_FOUND = "node-not-found", 404, "Node not found";
     QUEUE_NOT_FOUND = "queue-not-found", 404, "Queue not found";
     TOPIC_NOT_FOUND = "topic-not-found", 404, "Topic not found";
     SUBSCRIPTION_NOT_FOUND = "subscription-not-found", 404, "Subscription not found";

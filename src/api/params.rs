@@ -33,7 +33,7 @@ pub fn is_opaque(text: &str, chars_max: usize) -> bool {
 }
 
 /// Returns the schema of a string with a pattern and length bounds.
-fn string_schema(pattern: &str, min: usize, max: usize) -> MetaSchema {
+pub(crate) fn string_schema(pattern: &str, min: usize, max: usize) -> MetaSchema {
     MetaSchema {
         pattern: Some(pattern.to_owned()),
         min_length: Some(min),

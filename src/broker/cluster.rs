@@ -5,6 +5,7 @@ pub(super) mod exclusion;
 mod health_issues;
 pub mod layout;
 pub(super) mod layout_changes;
+pub mod ok_to_stop;
 pub(super) mod replacement;
 pub(super) mod rollback;
 

@@ -3,6 +3,7 @@
 
 use super::access::quotas::Quota;
 use super::cluster::layout::AtRisk;
+use tertulia_base::ids::NodeId;
 use tertulia_protocol::settings::{Difference, Violation};
 
 /// The error returned when a resource was just created, or when a deletion of it started and was
@@ -63,6 +64,10 @@ pub enum BrokerError {
     /// The API key does not exist or belongs to another user.
     #[error("API key not found; list your API keys to check the id")]
     ApiKeyNotFound,
+    #[error(
+        "node {node} not found; list the node ids with `tertulia cluster status` or GET /v1/cluster"
+    )]
+    NodeNotFound { node: NodeId },
     #[error("queue not found; check the name or create the queue")]
     QueueNotFound,
     #[error("topic not found; check the name or create the topic")]

@@ -39,6 +39,17 @@ pub(super) struct HealthMonitor {
 
 impl HealthMonitor {
     pub(super) fn new(node: &Node) -> Self {
+        let (ready, layouts) =
+            (node.ready.subscribe(), node.replication.coordinator.layouts().clone());
+        node.replication.operations.set_readiness_probe(Box::new(move || {
+            let is_joining = layouts.is_joining();
+            match *ready.borrow() {
+                Readiness::Ready => true,
+                Readiness::Stopping => false,
+                // A joining node votes, although it does not serve clients yet.
+                _ => is_joining,
+            }
+        }));
         Self {
             node: node.id,
             replaces: node.replaces,

@@ -132,6 +132,7 @@ impl Operations {
             ForwardRequest::ClusterStats => {
                 ForwardResult::ClusterStats(self.dispatched_reader_stats().await)
             }
+            ForwardRequest::NodeReport => ForwardResult::NodeReport(self.local_report()),
             ForwardRequest::Backfill(target, reader, filter) => {
                 let stream = self.resolve_target(target, deadline).await?;
                 ForwardResult::Backfilled(self.backfill_reader(&stream, reader, &filter).await?)

@@ -171,7 +171,7 @@ def path_of(operation, names=None, **overrides):
     """Returns the operation's path with its parameters filled in. `names` and `overrides` replace the defaults."""
     path = operation.path
     values = {"queue": "orders", "username": "bob", "session_id": "AAAA", "api_key_id": "AAAA",
-              "receipt": "AAAA", "message_id": "AAAA",
+              "receipt": "AAAA", "message_id": "AAAA", "node": "0123456789abcdef",
               "topic": "news", "subscription": "sports", **(names or {}), **overrides}
     for name, value in values.items():
         path = path.replace("{" + name + "}", value)
@@ -452,6 +452,7 @@ def check_users(client, alice, bob):
     client.problem("forbidden", "DELETE", "/v1/users/alice", auth=alice)
     client.problem("session-not-found", "DELETE", "/v1/sessions/AAAA", auth=alice)
     client.problem("api-key-not-found", "DELETE", "/v1/api-keys/AAAA", auth=alice)
+    client.problem("node-not-found", "GET", "/v1/cluster/nodes/0123456789abcdef/ok-to-stop", auth=alice)
     key = client.ok(201, "POST", "/v1/api-keys", {"name": "one"}, bob).json
     client.problem("session-not-found", "DELETE", "/v1/sessions/current",
                    auth=bearer_header(key["secret"]))
@@ -724,11 +725,12 @@ def check_receipts(client, alice):
 
 def check_successful_responses(client, alice):
     """Sends valid requests, so that successful responses are validated too."""
+    node = client.ok(200, "GET", "/v1/cluster", auth=alice).json["node"]
     for operation in (o for o in client.operations if o.method == "GET"):
         # check_message_management covers message ids. Event streams never finish, so they are tested in
         # tests/integration/binary/push.rs.
         if "{message_id}" not in operation.path and not operation.id.startswith("stream_"):
-            client.ok(200, "GET", path_of(operation), auth=alice)
+            client.ok(200, "GET", path_of(operation, node=node), auth=alice)
     check_message_management(client, alice)
     for request_id in ("visible-~!", "a" * 64):
         client.ok(200, "GET", "/livez", headers={"x-request-id": request_id})

@@ -2,7 +2,7 @@
 import { ApiError, call } from "./api.js";
 import { actionColumn, badge, button, card, countCell, errorAlert, note, pageHeader } from "./components.js";
 import { propertyList, table, timestamp, whenLoaded } from "./components.js";
-import { checkField, field, showForm } from "./forms.js";
+import { checkField, Dialog, field, openDialog, showForm } from "./forms.js";
 import { h, html, useState } from "./lib.js";
 import { isAdmin, state, useLoad } from "./state.js";
 import { enumLabel, formatNumber, t } from "./text.js";
@@ -132,6 +132,24 @@ function layoutActions(member, cluster, layout) {
   });
 }
 
+/** @param {{member: MemberView, close: () => void}} props */
+function StopCheckDialog({ member, close }) {
+  const { node } = member;
+  const loaded = useLoad(() => call("get", "/v1/cluster/nodes/{node}/ok-to-stop", { path: { node } }), [], 5);
+  const result = whenLoaded(loaded, ({ ok_to_stop: isOk, unavailable_count: n, unavailable, problems }) =>
+    note(isOk ? "info" : "warn", html`<strong>${t(isOk ? "stop.ok" : "stop.notOk")}</strong>
+      ${!isOk && html`<p>${unavailable.slice(0, 10).join(", ")}${n > 10 && ` … (${formatNumber(n)})`}</p>`}
+      ${problems.map((problem) => html`<p lang="en">${problem}</p>`)}`));
+  return h(Dialog, { title: t("stop.title", { name: nodeName(member) }), close }, html`<div class="stack">
+    <div class="stack" role="status">${result}</div>
+    <div class="actions">${button(t("close"), close)}</div>
+  </div>`);
+}
+
+/** @param {MemberView} member */
+const stopCheckButton = (member) => button(
+  t("stop.check"), () => openDialog((close) => h(StopCheckDialog, { member, close })), "small", nodeName(member));
+
 /** @param {LayoutChange} change */
 const changeProgressCard = (change) => card(
   { title: t("change.running"), lead: `${t(`layoutAction.${change.kind}`)}: ${nodeNameById(change.node)}` },
@@ -167,7 +185,10 @@ function membersCard(cluster, layout) {
       { head: t("scrubbed"), style: "widest", cell: scrubCell },
       layout !== undefined &&
         { head: t("weight"), style: "widest number", cell: (member) => placement(member)?.weight },
-      layout !== undefined && actionColumn((member) => layoutActions(member, cluster, layout)),
+      layout !== undefined && actionColumn((member) => [
+        ...(member.state === "dead" ? [] : [stopCheckButton(member)]),
+        ...layoutActions(member, cluster, layout),
+      ]),
     ])}</div>`);
 }
 

@@ -185,6 +185,10 @@ export const ADMIN_TEXTS = {
   scrubbed: ["Last scrub", "Última verificación"],
   scrubbing: ["Scrubbing: {n} left", "Verificando: quedan {n}"],
   weight: ["Weight", "Peso"],
+  "stop.check": ["OK to stop?", "¿Se puede detener?"],
+  "stop.title": ["Can {name} be stopped now?", "¿Se puede detener {name} ahora?"],
+  "stop.ok": ["Yes. Everything stays available.", "Sí. Todo sigue disponible."],
+  "stop.notOk": ["No. The following would be unavailable:", "No. Lo siguiente no estaría disponible:"],
   "layoutAction.join": ["Join", "Añadir"],
   "layoutTitle.join": ["Add {name} to the cluster?", "¿Añadir {name} al clúster?"],
   "layoutText.join": [

@@ -263,6 +263,7 @@ export const COMMON_TEXTS = {
     "Esta sesión ya venció o fue revocada.",
   ],
   "problem.api-key-not-found": ["This API key no longer exists.", "Esta clave de API ya no existe."],
+  "problem.node-not-found": ["This node is no longer in the cluster.", "Este nodo ya no está en el clúster."],
   "problem.queue-not-found": ["Queue not found.", "No se encontró la cola."],
   "problem.topic-not-found": ["Topic not found.", "No se encontró el tópico."],
   "problem.subscription-not-found": ["Subscription not found.", "No se encontró la suscripción."],

@@ -9,6 +9,7 @@ pub mod grants;
 pub mod layout;
 pub mod messages;
 pub mod objects;
+pub mod ok_to_stop;
 pub mod operations;
 pub mod publish;
 pub mod queues;

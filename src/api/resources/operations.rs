@@ -4,9 +4,12 @@ use crate::auth::Auth;
 use crate::body::{JsonBody, JsonResponse, MetricsResponse};
 use crate::context::RequestContext;
 use crate::dto::layout::{LayoutChange, LayoutChangeRequest, LayoutView};
+use crate::dto::ok_to_stop::StopCheck;
 use crate::dto::operations::{ClusterView, Liveness, Readiness, TaskPage, TaskView};
+use crate::params::Path;
 use crate::problem::Problem;
 use poem_openapi::OpenApi;
+use tertulia_base::ids::NodeId;
 
 /// Handlers for `/v1/cluster`, the probes and `/metrics`.
 pub struct OperatorRoutes;
@@ -39,6 +42,22 @@ impl OperatorRoutes {
         } else {
             JsonResponse::accepted(change)
         })
+    }
+
+    /// Check whether a node can be stopped
+    #[oai(
+        path = "/v1/cluster/nodes/:node/ok-to-stop",
+        method = "get",
+        operation_id = "check_ok_to_stop"
+    )]
+    async fn ok_to_stop(
+        &self,
+        auth: Auth,
+        /// The id of the node, as listed by `GET /v1/cluster`.
+        node: Path<NodeId>,
+    ) -> Result<JsonResponse<StopCheck>, Problem> {
+        let impact = auth.app.broker.cluster.stop_impact(&auth.caller, node.0).await?;
+        Ok(JsonResponse::ok(impact.into()))
     }
 
     /// List the node's background tasks

@@ -95,6 +95,7 @@ pub fn path_parameter(operation: &str, name: &str) -> Option<&'static str> {
             "username",
         ) => "*",
         (_, "username") => "alice",
+        (_, "node") => "5f0c1d2e3a4b5c6d",
         (_, "queue") => "orders",
         (_, "topic") => "news",
         (_, "subscription") => "sports",
@@ -167,6 +168,9 @@ const LAYOUT_CHANGE: &str = r#"{"version": 2, "kind": "replace", "node": "5f0c1d
     "phase": "copy", "slots_done": 0, "slots_total": 256, "waiting_for": [], "at_risk_count": 0,
     "at_risk": []}"#;
 
+const STOP_CHECK: &str = r#"{"node": "5f0c1d2e3a4b5c6d", "ok_to_stop": false,
+    "unavailable_count": 1, "unavailable": ["queues/orders"], "problems": []}"#;
+
 const TASK: &str = r#"{"name": "repair:5f0c1d2e3a4b5c6d", "state": "failing",
     "backlog": 2, "last_run_at": "2026-01-02T03:04:05.678Z",
     "last_error": "the node is unreachable"}"#;
@@ -182,6 +186,7 @@ pub fn response(schema: &str) -> Option<String> {
         "FilterTestResult" => r#"{"subscriptions": ["sports"], "filter_matches": true}"#.to_owned(),
         "LayoutView" => LAYOUT.to_owned(),
         "LayoutChange" => LAYOUT_CHANGE.to_owned(),
+        "StopCheck" => STOP_CHECK.to_owned(),
         "TaskPage" => page(TASK),
         "UserView" => USER.to_owned(),
         "UserPage" => page(USER),

@@ -64,8 +64,8 @@ pub struct ChangeState {
     pub at_risk: AtRisk,
 }
 
-/// Queues and topics that have lost, or will lose, so many replicas that the remaining ones may
-/// lack the latest messages or settlements.
+/// Queues and topics that have lost, or will lose, so many replicas that the remaining ones have no
+/// quorum, or may lack the latest messages or settlements.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AtRisk {
     pub count: u64,
@@ -74,7 +74,7 @@ pub struct AtRisk {
 }
 
 impl AtRisk {
-    fn new(mut names: Vec<String>) -> Self {
+    pub(super) fn new(mut names: Vec<String>) -> Self {
         names.sort_unstable();
         let count = names.len() as u64;
         names.truncate(AT_RISK_NAMES_MAX);
@@ -260,11 +260,7 @@ impl ClusterControl {
             !is_read_quorum(&old_view, &remaining)
         };
         let streams = self.catalog.replication_factors().into_iter().filter(is_at_risk);
-        let to_path = |(stream, _)| {
-            let (key, _) = self.catalog.stream_by_generation(stream)?;
-            let kind = if key.kind == RecordKind::Topic { "topics" } else { "queues" };
-            Some(format!("{kind}/{}", String::from_utf8_lossy(&key.name)))
-        };
+        let to_path = |(stream, _)| self.stream_path(stream);
         let mut at_risk: BTreeSet<String> = streams.filter_map(to_path).collect();
         let lacks_quorum = |view: View| {
             let acceptors = view.old_set_only();
@@ -279,6 +275,13 @@ impl ClusterControl {
             at_risk.insert("metadata".to_owned());
         }
         at_risk
+    }
+
+    /// Returns the name of a stream as reported to operators, such as `queues/orders`.
+    pub(super) fn stream_path(&self, stream: Generation) -> Option<String> {
+        let (key, _) = self.catalog.stream_by_generation(stream)?;
+        let kind = if key.kind == RecordKind::Topic { "topics" } else { "queues" };
+        Some(format!("{kind}/{}", String::from_utf8_lossy(&key.name)))
     }
 
     /// Rejects a new node that is not discovered within [`DISCOVERY_TIMEOUT`], because its id is

@@ -34,6 +34,8 @@ const MEMBER_COLUMNS: &[Column] = &[
 pub(super) enum ClusterCommand {
     /// Show the nodes and any health issues; exits with 1 if the cluster is unhealthy
     Status,
+    /// Check whether a node can be stopped now; exits with 1 if anything would be unavailable
+    OkToStop(OkToStopFlags),
     #[command(flatten)]
     Change(ChangeCommand),
     /// Recover a single-node cluster from one member after a majority is permanently lost
@@ -54,6 +56,19 @@ pub(super) enum ChangeCommand {
     SetWeight(SetWeightFlags),
     /// Exclude an offline member and re-replicate its data to the remaining members
     Exclude(ExcludeFlags),
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Lists what the node replicates and has no working majority without it. The check reserves nothing,
+so stop only one node at a time.
+
+Example:
+  tertulia cluster ok-to-stop 5f0c1d2e3a4b5c6d && systemctl restart tertulia")]
+pub(super) struct OkToStopFlags {
+    /// ID of the node, as shown by `tertulia cluster status`
+    #[arg(value_parser = id)]
+    node: String,
 }
 
 /// Options for changes that remove a member.
@@ -224,6 +239,43 @@ async fn add_readiness_error(broker: &mut RemoteBroker, original: CliError) -> C
             CliError { error: anyhow!("{error}\n{:#}", original.error), ..original }
         }
         _ => original,
+    }
+}
+
+/// Runs `tertulia cluster ok-to-stop`.
+pub(super) async fn ok_to_stop(
+    broker: &mut RemoteBroker,
+    OkToStopFlags { node }: &OkToStopFlags,
+) -> Result<(), CliError> {
+    let path = format!("/v1/cluster/nodes/{node}/ok-to-stop");
+    let request = CliRequest::new(Method::GET, path, |_, check| format_stop_check(check));
+    let check = match request.execute(broker).await {
+        Ok(check) => check,
+        Err(error) => return Err(add_readiness_error(broker, error).await),
+    };
+    if check["ok_to_stop"] == true {
+        return Ok(());
+    }
+    let problems = check["problems"].as_array().map_or(&[][..], Vec::as_slice);
+    let reason = match problems {
+        [] => "too few other replicas exist; staying available takes at least three".to_owned(),
+        _ => problems.iter().map(format_value).collect::<Vec<_>>().join("; "),
+    };
+    Err(anyhow!("node {node} is not ok to stop: {reason}").into())
+}
+
+/// Formats what would be unavailable while a node is stopped.
+fn format_stop_check(check: &Value) -> String {
+    let node = format_value(&check["node"]);
+    if check["ok_to_stop"] == true {
+        return format!("node {node} is ok to stop\n");
+    }
+    let names = check["unavailable"].as_array().map_or(&[][..], Vec::as_slice);
+    let mut text = format!("unavailable while node {node} is stopped:\n");
+    names.iter().for_each(|name| text += &format!("  {}\n", format_value(name)));
+    match check["unavailable_count"].as_u64().unwrap_or(0).saturating_sub(names.len() as u64) {
+        0 => text,
+        omitted => format!("{text}  and {omitted} more\n"),
     }
 }
 

@@ -12,6 +12,7 @@ mod grant;
 pub(super) mod internal_leases;
 pub(super) mod keyed_receive;
 pub mod moves;
+pub mod node_reports;
 pub(super) mod payloads;
 pub mod purge;
 pub mod receive;
@@ -33,7 +34,7 @@ use super::repair::Repairer;
 use super::replica::Replica;
 use coalesced::{CoalescedReceive, CoalescedSend, CoalescedSettlement};
 use coalescer::Coalescer;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use tertulia_base::limits::LARGE_READS_BYTES_MAX;
 use tokio::sync::Semaphore;
 
@@ -49,6 +50,7 @@ pub struct Operations {
     settlements: Arc<Coalescer<CoalescedSettlement>>,
     stats_cache: cluster_stats::StatsCache,
     send_ids: send_ids::SendIdBudget,
+    readiness_probe: OnceLock<node_reports::ReadinessProbe>,
 }
 
 impl Operations {
@@ -63,6 +65,7 @@ impl Operations {
             settlements: Coalescer::new(coordinator.replica().spawn().clone()),
             stats_cache: cluster_stats::StatsCache::default(),
             send_ids: send_ids::SendIdBudget::default(),
+            readiness_probe: OnceLock::new(),
         })
     }
 }

@@ -54,6 +54,8 @@ pub enum ForwardRequest {
     ClusterStats,
     /// Lease messages to the broker, to move or reschedule them.
     LeaseForMove(StreamVersion, SubscriptionId, Vec<Position>),
+    /// Report whether the node can vote.
+    NodeReport,
 }
 
 impl ForwardRequest {
@@ -89,6 +91,7 @@ pub enum ForwardResult {
     ClusterStats(Vec<super::cluster_stats::ReaderStats>),
     /// A lease handle for each leased message. The caller uses it to settle the message.
     Leased(Vec<SettleItem>),
+    NodeReport(super::node_reports::NodeReport),
 }
 
 impl StreamRef {

@@ -290,6 +290,11 @@ impl Fixture {
             "delete_session" => {
                 path = path.replace("{session_id}", &self.log_in("owner").await.1);
             }
+            "check_ok_to_stop" => {
+                let owner = &self.callers["owner"];
+                let cluster = self.call_ok("GET", "/v1/cluster", owner, Value::Null).await;
+                path = path.replace("{node}", cluster["node"].as_str().unwrap());
+            }
             "delete_api_key" => {
                 let (_, id) = self.create_key("owner", json!({ "name": "k" })).await;
                 path = path.replace("{api_key_id}", &id);

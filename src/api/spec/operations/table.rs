@@ -383,6 +383,12 @@ operations! {
         merged into that change, so members that were lost together can be removed together. A \
         request that cannot be merged is rejected. Repeating a request has no effect. To cancel a \
         pending request, send the opposite one, such as `drain` for a `join`.";
+    check_ok_to_stop GET "/v1/cluster/nodes/{node}/ok-to-stop" operations Admin;
+        [200 "The result of the check, whether positive or negative."] [FORBIDDEN, NODE_NOT_FOUND]
+        "Reports what would be unavailable while the node is stopped: everything that it \
+        replicates and that has no working majority without it. The responding node queries all \
+        other members, and waits up to 2 seconds for them. A lagging replica counts towards a \
+        majority. The check reserves nothing, so stop only one node at a time.";
     list_tasks GET "/v1/cluster/tasks" operations Admin; [200 "The node's background tasks."] [FORBIDDEN]
         "Lists only the tasks of the responding node, so query each node separately. The repair \
         task for an offline node is `failing` as long as there is data to compare with that node.";
