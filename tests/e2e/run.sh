@@ -21,7 +21,7 @@ PATH=$PATH:/usr/sbin
 
 install_programs() {
   local entry missing=() sudo=()
-  for entry in chromium curl haproxy javac:default-jdk-headless jq npm openssl pkill:procps promtool:prometheus; do
+  for entry in cc:build-essential chromium curl haproxy javac:default-jdk-headless jq npm openssl pkill:procps promtool:prometheus; do
     command -v "${entry%:*}" >/dev/null || missing+=("${entry#*:}")
   done
   python3 -c 'import ensurepip' 2>/dev/null || missing+=(python3-venv)

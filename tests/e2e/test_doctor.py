@@ -1,17 +1,14 @@
 """Runs `tertulia doctor` against healthy and misconfigured nodes."""
 
 import base64
-import contextlib
 import os
 import re
-import select
-import socket
 import subprocess
-import threading
 
 import pytest
 
 from harness import wait_until
+from harness.proxy import Proxy
 
 
 def doctor(node, *args, wrapper=(), **settings):
@@ -29,21 +26,6 @@ def doctor(node, *args, wrapper=(), **settings):
 
 def address(port):
     return f"127.0.0.1:{port}"
-
-
-def start_tcp_proxy(sandbox, target_port):
-    """Forwards one TCP connection, and no datagrams. Returns the proxy's port."""
-    port = sandbox.allocate_ports()
-    listener = sandbox.cleanup.enter_context(socket.create_server(("127.0.0.1", port)))
-
-    def forward():
-        with contextlib.suppress(OSError), listener.accept()[0] as client:
-            with socket.create_connection(("127.0.0.1", target_port)) as server:
-                other = {client: server, server: client}
-                while data := (source := select.select(list(other), [], [])[0][0]).recv(65536):
-                    other[source].sendall(data)
-    threading.Thread(target=forward, daemon=True).start()
-    return port
 
 
 @pytest.fixture(scope="module")
@@ -72,7 +54,7 @@ def test_healthy_cluster_passes_and_is_not_disturbed(nodes):
 
 def test_network_faults_are_told_apart(nodes, sandbox):
     closed, http = address(sandbox.allocate_ports()), address(nodes[1].port)
-    proxy = address(start_tcp_proxy(sandbox, nodes[1].peer_port))
+    proxy = address(Proxy(sandbox, sandbox.allocate_ports(), nodes[1].peer_port).port)
     code, checks = doctor(nodes[0], CLUSTER__SEEDS=f"{closed},{http},{proxy},missing.invalid:7421")
     assert code == 1
     assert checks[f"{closed} tcp"] == "FAIL connection refused"

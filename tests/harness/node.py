@@ -18,6 +18,7 @@ class Node:
     """A node that can be stopped and restarted. Create it with `Sandbox.node`.
 
     `settings` are environment variables without the prefix `TERTULIA_`; a change applies at the next start.
+    `extra_env` holds other environment variables.
     `tokens` holds the session token of each user created by `register`.
     """
 
@@ -27,12 +28,12 @@ class Node:
         self.data_dir = Path(self.settings["DATA_DIR"])
         self.ca_file = self.data_dir / "ca.pem"
         self.url, self.peer_port = f"https://localhost:{port}", port + 1
-        self.process, self.tokens = None, {}
+        self.process, self.tokens, self.extra_env = None, {}, {}
 
     def environment(self):
         """Returns the node's complete environment. No settings are inherited from the calling shell."""
         inherited = {name: os.environ[name] for name in ("PATH", "RUST_BACKTRACE") if name in os.environ}
-        return inherited | {f"TERTULIA_{name}": str(value) for name, value in self.settings.items()}
+        return inherited | self.extra_env | {f"TERTULIA_{name}": str(value) for name, value in self.settings.items()}
 
     def spawn(self, args=("serve",), wrapper=(), env=(), output=None):
         """Starts the process without waiting. `wrapper` precedes the binary on the command line."""
