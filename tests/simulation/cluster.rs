@@ -90,7 +90,7 @@ struct Machine {
     disk_failure: Cell<Option<(u64, u64)>>,
 }
 
-/// Samples node state that clients cannot see, once per second.
+/// Samples node state that clients cannot see, by default once per second.
 fn monitor_internals(node: &Node, shared: Rc<Shared>) -> impl Future<Output = ()> + use<> {
     let id = node.id().0;
     let (registers, replica) =
@@ -98,7 +98,7 @@ fn monitor_internals(node: &Node, shared: Rc<Shared>) -> impl Future<Output = ()
     async move {
         let (mut last_floor, mut last_corrupt) = (registers.floor_version(), 0_usize);
         loop {
-            tokio::time::sleep(Duration::from_secs(1)).await;
+            tokio::time::sleep(shared.monitor_interval.unwrap_or(Duration::from_secs(1))).await;
             let floor = registers.floor_version();
             shared.hit(sometimes::TOMBSTONES_COLLECTED, u64::from(floor > last_floor));
             last_floor = floor;

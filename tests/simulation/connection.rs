@@ -87,7 +87,7 @@ pub struct Connection {
     nodes: usize,
     /// The index of the connected node.
     pub node: u64,
-    is_pinned: bool,
+    pinned_node: Option<u64>,
     rng: Xorshift,
     sender: Option<SendRequest<Full<Bytes>>>,
 }
@@ -96,7 +96,7 @@ impl Connection {
     pub fn new(shared: &Rc<Shared>, seed: u64, process: u64, nodes: usize) -> Self {
         let rng = Xorshift::new(seed.wrapping_mul(2_003).wrapping_add(process));
         let (shared, sender) = (shared.clone(), None);
-        Self { shared, process, nodes, node: 0, is_pinned: false, rng, sender }
+        Self { shared, process, nodes, node: 0, pinned_node: None, rng, sender }
     }
 
     /// Drops the connection, so that the next request goes to a random node.
@@ -105,20 +105,25 @@ impl Connection {
     }
 
     pub fn is_pinned(&self) -> bool {
-        self.is_pinned
+        self.pinned_node.is_some()
     }
 
     /// Sends all further requests to the first node if `is_pinned` is set, and to a random node
     /// otherwise.
     pub fn pin_to_first_node(&mut self, is_pinned: bool) {
-        (self.is_pinned, self.sender) = (is_pinned, None);
+        (self.pinned_node, self.sender) = (is_pinned.then_some(0), None);
+    }
+
+    /// Sends all further requests to one node.
+    pub fn pin_to(&mut self, node: usize) {
+        (self.pinned_node, self.sender) = (Some(node as u64), None);
     }
 
     async fn connect(&mut self) -> Option<SendRequest<Full<Bytes>>> {
         if let Some(existing) = self.sender.take().filter(|existing| !existing.is_closed()) {
             return Some(existing);
         }
-        let node_index = if self.is_pinned { 0 } else { self.rng.below(self.nodes as u64) };
+        let node_index = self.pinned_node.unwrap_or_else(|| self.rng.below(self.nodes as u64));
         self.node = node_index;
         let host = format!("n{node_index}");
         let tcp = TcpStream::connect((host.as_str(), HTTP_PORT));

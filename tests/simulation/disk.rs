@@ -103,13 +103,13 @@ const STREAM_TABLES: [Table; 7] = [
 /// The tables that hold metadata records and the node's own rows.
 pub const METADATA_TABLES: [Table; 3] = [Table::Node, Table::Records, Table::Acceptors];
 
-/// Selects the table to corrupt in a multi-node cluster: metadata a third of the time, and messages
-/// a fifth of the time.
+/// Selects the table to corrupt in a multi-node cluster: metadata a sixth of the time, because
+/// single nodes cover it too. Messages are also hit whenever the selected table is empty.
 pub fn select_table(selector: u64) -> Table {
-    match (selector >> 48) as usize % (3 * METADATA_TABLES.len()) {
+    match (selector >> 48) as usize % (6 * METADATA_TABLES.len()) {
         index if index < METADATA_TABLES.len() => METADATA_TABLES[index],
         _ => *STREAM_TABLES
-            .get((selector >> 40) as usize % (STREAM_TABLES.len() + 3))
+            .get((selector >> 40) as usize % (STREAM_TABLES.len() + 1))
             .unwrap_or(&Table::Messages),
     }
 }

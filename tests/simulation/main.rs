@@ -23,6 +23,7 @@ mod connection;
 mod coverage;
 mod data_loss;
 mod dead_letters;
+mod directed;
 mod disk;
 mod faults;
 mod log;
@@ -30,6 +31,7 @@ mod names;
 mod net;
 mod operator;
 mod persistence;
+mod rare_cases;
 mod recovery;
 mod rng;
 mod scenarios;
@@ -479,9 +481,11 @@ fn seeds() {
         count < SLOW_TIER_SEEDS || kinds.values().all(|hits| *hits > 0),
         "a fault kind was never injected: {kinds:?}"
     );
+    points.retain(|point, hits| *hits == 0 && !sometimes::DIRECTED.contains(&point.as_str()));
     assert!(
-        count < SLOW_TIER_SEEDS || points.values().all(|hits| *hits > 0),
-        "a coverage point was never reached: {points:?}"
+        count < SLOW_TIER_SEEDS || points.is_empty(),
+        "these coverage points were never reached: {:?}",
+        points.keys()
     );
 }
 
@@ -548,6 +552,7 @@ fn r4_stale_disk_is_detected_despite_slow_member() {
         std::fs::write(&faults, serde_json::to_string(&schedule).unwrap()).unwrap();
         let report = run_in_subprocess(1, &[("SIM_SCHEDULE", &faults), ("SIM_TRACE", &trace)]);
         assert!(report.violations.is_empty(), "{report:#?}");
+        assert!(report.coverage[sometimes::DISK_RESTORED] > 0, "{report:#?}");
         let trace = std::fs::read_to_string(&trace).unwrap();
         let is_detection =
             |line: &str| line.contains("n1 exited: ") && line.contains("its data is an older copy");

@@ -159,6 +159,11 @@ const POINTS: &[&str] = &[
     KEY_RACE,
 ];
 
+/// The points that a batch of random seeds may miss. Instead, `rare_cases` and the test for R4 must
+/// reach them.
+pub const DIRECTED: [&str; 4] =
+    [STALE_READ, CORRUPT_MESSAGE_FOUND, TWO_MEMBERS_LOST, DISK_RESTORED];
+
 /// Returns the coverage point for a completed layout change.
 pub fn point_for_change(kind: &str) -> &'static str {
     match kind {

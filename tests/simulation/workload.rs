@@ -86,6 +86,8 @@ pub struct Shared {
     pub has_accurate_clocks: Cell<bool>,
     /// Whether all scenarios run, instead of the half that the seed selects.
     pub runs_all_scenarios: bool,
+    /// Set in directed scenarios, which may sample the nodes more often than once per second.
+    pub monitor_interval: Option<Duration>,
     /// The invariant violations that `scenarios` found.
     pub violations: RefCell<Vec<String>>,
 }

@@ -5,6 +5,7 @@ use super::Cluster;
 use crate::common::fault_disk::READ_ERROR;
 use crate::disk::{Corruption, METADATA_TABLES, select_table};
 use crate::sometimes;
+use tertulia_store::Table;
 
 impl Cluster {
     /// Corrupts a row on a machine's disk. A single node stores metadata twice but messages only
@@ -21,6 +22,15 @@ impl Cluster {
             self.shared
                 .hit(sometimes::PAGE_ZEROED, u64::from(corruption == Corruption::ZeroedPage));
         }
+    }
+
+    /// Flips a bit in the first of a machine's messages. Their number must be a power of two.
+    pub fn corrupt_first_message(&self, index: usize) {
+        // The low bits select the row, and the next ones select the byte.
+        let selector = 100 << 20;
+        let mut disk = self.machines[index].disk.borrow_mut();
+        let table = disk.corrupt_row(Table::Messages, selector, Corruption::FlippedBit);
+        assert!(table.is_some(), "n{index} stores no message");
     }
 
     /// Fails the next `count` reads of a node that is up. A node that is still starting is skipped,

@@ -1,0 +1,171 @@
+//! Runs directed scenarios, in which one script both sends the requests and injects the faults.
+
+use crate::cluster::{CLIENTS, Cluster};
+use crate::connection::{ApiRequest, Connection, Reply};
+use crate::faults::Fault;
+use crate::workload::{Client, Shared};
+use crate::{TICK, env_number};
+use hyper::Method;
+use serde_json::Value;
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::time::Duration;
+use tertulia_base::limits::{OPERATION_TIMEOUT, RECORD_CACHE_TTL};
+use tokio::time::{Instant, sleep};
+use turmoil::Sim;
+
+const SEED: u64 = 1;
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// The duration of a fault that lasts until the cluster is healed.
+pub const UNTIL_HEALED_MS: u64 = u32::MAX as u64;
+
+/// The error describes what went wrong.
+pub type TestResult<T = ()> = Result<T, String>;
+type Command = Box<dyn FnOnce(&Cluster, &mut Sim<'static>)>;
+
+/// A scenario's handle to the cluster.
+pub struct Script {
+    pub shared: Rc<Shared>,
+    pub nodes: usize,
+    commands: RefCell<Vec<Command>>,
+}
+
+impl Script {
+    /// Runs `command` between two steps of the simulation, and waits until it has run.
+    pub async fn apply(&self, command: impl FnOnce(&Cluster, &mut Sim<'static>) + 'static) {
+        self.commands.borrow_mut().push(Box::new(command));
+        while !self.commands.borrow().is_empty() {
+            sleep(TICK).await;
+        }
+    }
+
+    /// Injects all faults at the same instant.
+    pub async fn inject(&self, faults: Vec<Fault>) {
+        self.apply(move |cluster, sim| faults.iter().for_each(|it| cluster.inject(sim, it))).await;
+    }
+
+    /// Clears all faults.
+    pub async fn heal(&self) {
+        self.apply(|cluster, sim| cluster.heal(sim)).await;
+    }
+
+    /// Sends a request to a node as the administrator. Fails unless the response is a success.
+    pub async fn call(
+        &self,
+        node: usize,
+        method: Method,
+        path: &str,
+        key: Option<&str>,
+        body: Option<Value>,
+    ) -> TestResult<Value> {
+        let (token, wait_s) = (self.shared.token.borrow().clone(), OPERATION_TIMEOUT.as_secs());
+        let request = ApiRequest { method: method.clone(), path, token: &token, key, body, wait_s };
+        let mut connection = Connection::new(&self.shared, SEED, 0, self.nodes);
+        connection.pin_to(node);
+        match connection.call(request).await {
+            Reply::Response(200..300, response) => Ok(response),
+            reply => Err(format!("{method} {path} on n{node} failed: {reply:?}")),
+        }
+    }
+
+    pub async fn get(&self, node: usize, path: &str) -> TestResult<Value> {
+        self.call(node, Method::GET, path, None, None).await
+    }
+
+    pub async fn put(&self, node: usize, path: &str, body: Value) -> TestResult<Value> {
+        self.call(node, Method::PUT, path, None, Some(body)).await
+    }
+
+    pub async fn post(&self, node: usize, path: &str, body: Value) -> TestResult<Value> {
+        self.call(node, Method::POST, path, None, Some(body)).await
+    }
+}
+
+/// Repeats `check` until it succeeds. Returns its last error after `timeout` of simulated time.
+pub async fn eventually<T>(
+    timeout: Duration,
+    check: impl AsyncFn() -> TestResult<T>,
+) -> TestResult<T> {
+    let deadline = Instant::now() + timeout;
+    loop {
+        match check().await {
+            Err(_) if Instant::now() < deadline => sleep(POLL_INTERVAL).await,
+            result => return result.map_err(|error| format!("after {timeout:?}: {error}")),
+        }
+    }
+}
+
+/// Starts a cluster on a fast network, registers the administrator and runs `scenario`. The nodes'
+/// internal state is sampled every `monitor_interval`.
+pub fn run<F: Future<Output = TestResult> + 'static>(
+    nodes: usize,
+    monitor_interval: Duration,
+    scenario: impl FnOnce(Rc<Script>) -> F,
+) -> TestResult {
+    let shared = Rc::new(Shared {
+        prints_trace: env_number("SIM_LIVE").is_some(),
+        has_accurate_clocks: true.into(),
+        monitor_interval: Some(monitor_interval),
+        ..Shared::default()
+    });
+    let mut sim = crate::build_sim(SEED);
+    sim.set_max_message_latency(Duration::from_millis(1));
+    let cluster = Cluster::new(SEED, (nodes, nodes), shared.clone());
+    cluster.add_hosts(&mut sim);
+    let script = Rc::new(Script { shared: shared.clone(), nodes, commands: RefCell::default() });
+    let scenario = scenario(script.clone());
+    sim.client(CLIENTS, async move {
+        Client::new(&shared, SEED, 0, nodes).register().await;
+        // Wait until every node has been in contact with its peers.
+        sleep(RECORD_CACHE_TTL).await;
+        scenario.await?;
+        Ok(())
+    });
+    while !sim.step().map_err(|error| error.to_string())? {
+        for command in script.commands.take() {
+            command(&cluster, &mut sim);
+        }
+        cluster.tick(&mut sim);
+    }
+    Ok(())
+}
+
+/// Runs a test in its own process, which makes it deterministic. `path` is the path of the test
+/// function, including the crate.
+pub fn isolate(path: &str, test: fn() -> TestResult) {
+    if env_number("SIM_SEED").is_some() {
+        return;
+    }
+    if env_number("SIM_ISOLATED").is_some() {
+        crate::log::init();
+        let panics = crate::collect_panics();
+        let work = move || {
+            crate::rng::seed_thread(SEED);
+            test()
+        };
+        let mut failures = Vec::from_iter(std::thread::spawn(work).join().unwrap().err());
+        failures.append(&mut panics.lock().unwrap());
+        assert!(failures.is_empty(), "{}", failures.join("\n"));
+        return;
+    }
+    let name = path.split_once("::").unwrap().1;
+    let mut command = std::process::Command::new(std::env::current_exe().unwrap());
+    command.args(["--exact", name, "--include-ignored", "--nocapture"]).env("SIM_ISOLATED", "1");
+    let output = command.output().unwrap();
+    let [out, err] = [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes));
+    println!("{out}");
+    assert!(output.status.success() && out.contains("1 passed"), "{name} failed:\n{err}");
+}
+
+/// Defines tests of the slow tier that each run in their own process.
+macro_rules! slow_tests {
+    ($($name:ident: $test:expr;)+) => {$(
+        #[test]
+        #[cfg_attr(debug_assertions, ignore = "slow")]
+        fn $name() {
+            let test = || -> $crate::directed::TestResult { $test };
+            $crate::directed::isolate(concat!(module_path!(), "::", stringify!($name)), test);
+        }
+    )+};
+}
+pub(crate) use slow_tests;
