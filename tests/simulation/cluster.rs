@@ -10,6 +10,7 @@ use crate::net::SimNet;
 use crate::rng::SimRng;
 use crate::sometimes;
 use crate::spawn::SimSpawn;
+use crate::stall::PartialFailures;
 use crate::workload::Shared;
 use std::cell::{Cell, RefCell};
 use std::net::Ipv4Addr;
@@ -92,9 +93,8 @@ struct Machine {
 
 /// Samples node state that clients cannot see, by default once per second.
 fn monitor_internals(node: &Node, shared: Rc<Shared>) -> impl Future<Output = ()> + use<> {
-    let id = node.id().0;
-    let (registers, replica) =
-        (node.registers().clone(), node.replication().coordinator.replica().clone());
+    let (id, coordinator) = (node.id().0, node.replication().coordinator.clone());
+    let (registers, replica) = (node.registers().clone(), coordinator.replica().clone());
     async move {
         let (mut last_floor, mut last_corrupt) = (registers.floor_version(), 0_usize);
         loop {
@@ -115,6 +115,12 @@ fn monitor_internals(node: &Node, shared: Rc<Shared>) -> impl Future<Output = ()
                     cell.decide(|s| (s.corrupt_count(), s.has_retired_incarnations()));
                 shared.hit(sometimes::CORRUPT_MESSAGE_FOUND, u64::from(corrupt_messages > 0));
                 shared.hit(sometimes::INCARNATIONS_RETIRED, u64::from(has_retired));
+                if shared.monitor_interval.is_some()
+                    && let Some(stream) = coordinator.find_stream(cell.generation)
+                    && coordinator.is_dispatcher(&stream)
+                {
+                    shared.dispatchers.borrow_mut().insert((cell.generation.to_string(), id));
+                }
             }
         }
     }
@@ -129,8 +135,9 @@ pub struct Cluster {
     shared: Rc<Shared>,
     /// Temporary faults, each with the time in ms at which it is cleared.
     active_faults: RefCell<Vec<(u64, Fault)>>,
-    /// The time at which the last network fault was cleared.
-    network_healed_ms: Cell<u64>,
+    partial_failures: PartialFailures,
+    /// The time at which the last fault that delays progress reports was cleared.
+    reports_resumed_ms: Cell<u64>,
     /// The total number of process starts on all machines.
     pub starts: Cell<u64>,
 }
@@ -167,14 +174,15 @@ impl Cluster {
         let zone = |index| if has_zones { format!("hall-{}", index % 3) } else { String::new() };
         *shared.zones.borrow_mut() = (0..nodes).map(zone).collect();
         shared.may_lose_one_member.set(initial_members >= 3);
-        let network_healed_ms = Cell::new(0);
+        let reports_resumed_ms = Cell::new(0);
         Rc::new(Self {
             seed,
             initial_members,
             machines,
             shared,
             active_faults,
-            network_healed_ms,
+            partial_failures: PartialFailures::default(),
+            reports_resumed_ms,
             starts,
         })
     }
@@ -186,11 +194,15 @@ impl Cluster {
         machine.start_count.set(start_count);
         self.starts.set(self.starts.get() + 1);
         NodeDeps {
-            net: Arc::new(SimNet),
+            net: Arc::new(SimNet { node: index, failures: self.partial_failures.clone() }),
             disk: Arc::new(machine.disk.borrow().current().clone()),
             clock: machine.clock.clone(),
             rng: Arc::new(SimRng::new(self.seed ^ (index as u64) << 48 ^ start_count << 32)),
-            spawn: Arc::new(SimSpawn(machine.latency.clone())),
+            spawn: Arc::new(SimSpawn {
+                node: index,
+                latency: machine.latency.clone(),
+                failures: self.partial_failures.clone(),
+            }),
             secret: secret(),
             admin_password: None,
             password_cost_log2: 1,
@@ -362,10 +374,10 @@ impl Cluster {
     /// would amount to two failures among three nodes.
     fn is_progress_known(&self, now_ms: u64) -> bool {
         let is_old_enough = |since_ms: u64| since_ms + PROGRESS_SYNC_MS <= now_ms;
-        let has_network_fault =
-            self.active_faults.borrow().iter().any(|(_, fault)| fault.is_network_fault());
-        !has_network_fault
-            && is_old_enough(self.network_healed_ms.get())
+        let are_reports_delayed =
+            self.active_faults.borrow().iter().any(|(_, fault)| fault.delays_progress_reports());
+        !are_reports_delayed
+            && is_old_enough(self.reports_resumed_ms.get())
             && self
                 .machines
                 .iter()
@@ -389,7 +401,13 @@ impl Cluster {
         let is_running = |index: usize| *self.machines[index].process.borrow() == Process::Running;
         let may_lose_one_member = self.shared.may_lose_one_member.get();
         let may_corrupt = may_lose_one_member || self.machines.len() == 1;
+        if let Some(ms) = fault.partial_failure_ms() {
+            self.partial_failures.add(fault);
+            clear_after(ms);
+        }
         match *fault {
+            // Some libraries spawn their own tasks, which keep running but must not be heard.
+            Fault::Freeze { node, .. } => self.hold_links(sim, node),
             Fault::Kill { node, down_ms } if is_running(node) => {
                 self.stop(sim, node, StopKind::Killed, down_ms);
             }
@@ -461,9 +479,7 @@ impl Cluster {
             }
             Fault::Pause { node, ms } => {
                 self.machines[node].latency.set(Some(ms));
-                (0..=self.machines.len()).filter(|to| *to != node).for_each(|to| {
-                    sim.hold(self.host(node), self.host(to));
-                });
+                self.hold_links(sim, node);
                 clear_after(ms);
             }
             Fault::Partition { from, to, is_one_way: true, ms } => {
@@ -488,14 +504,26 @@ impl Cluster {
                 sim.set_link_max_message_latency(self.host(from), self.host(to), max);
                 clear_after(ms);
             }
-            // Skip the fault: the node is not running, or the cluster cannot afford to lose it.
+            // Partial failures were added above. Any other fault is skipped, because the node is not
+            // running or the cluster cannot afford to lose it.
             _ => {}
         }
     }
 
+    fn hold_links(&self, sim: &Sim<'_>, node: usize) {
+        let others = (0..=self.machines.len()).filter(|to| *to != node);
+        others.for_each(|to| sim.hold(self.host(node), self.host(to)));
+    }
+
+    fn release_links(&self, sim: &Sim<'_>, node: usize) {
+        let others = (0..=self.machines.len()).filter(|to| *to != node);
+        others.for_each(|to| sim.release(self.host(node), self.host(to)));
+    }
+
     fn clear(&self, sim: &mut Sim<'_>, fault: &Fault) {
-        if fault.is_network_fault() {
-            self.network_healed_ms.set(sim.elapsed().as_millis() as u64);
+        self.partial_failures.remove(fault);
+        if fault.delays_progress_reports() {
+            self.reports_resumed_ms.set(sim.elapsed().as_millis() as u64);
         }
         match *fault {
             Fault::DiskFull { node, .. } => {
@@ -508,10 +536,9 @@ impl Cluster {
             Fault::SlowSync { node, .. } => self.machines[node].latency.set(None),
             Fault::Pause { node, .. } => {
                 self.machines[node].latency.set(None);
-                (0..=self.machines.len()).filter(|to| *to != node).for_each(|to| {
-                    sim.release(self.host(node), self.host(to));
-                });
+                self.release_links(sim, node);
             }
+            Fault::Freeze { node, .. } => self.release_links(sim, node),
             Fault::Partition { from, to, .. } => sim.repair(self.host(from), self.host(to)),
             Fault::Hold { from, to, .. } => sim.release(self.host(from), self.host(to)),
             Fault::Loss { from, to, .. } => {

@@ -27,7 +27,7 @@ pub fn now_ns() -> u64 {
 
 pub struct ApiRequest<'a> {
     pub method: Method,
-    /// The path relative to `/v1`.
+    /// The path relative to `/v1`, or `/readyz`.
     pub path: &'a str,
     /// The bearer token, or an empty string for an anonymous request.
     pub token: &'a str,
@@ -40,7 +40,8 @@ pub struct ApiRequest<'a> {
 fn build_request(
     ApiRequest { method, path, token, key, body, .. }: ApiRequest<'_>,
 ) -> Request<Full<Bytes>> {
-    let mut request = Request::builder().method(method).uri(format!("/v1{path}"));
+    let prefix = if path == "/readyz" { "" } else { "/v1" };
+    let mut request = Request::builder().method(method).uri(format!("{prefix}{path}"));
     request = request.header("host", "node");
     if !token.is_empty() {
         request = request.header("authorization", format!("Bearer {token}"));

@@ -57,6 +57,20 @@ pub enum Fault {
     KillTwo { nodes: [usize; 2], down_ms: u64 },
     /// Two nodes restart with empty disks.
     WipeTwo { nodes: [usize; 2], down_ms: u64 },
+    /// The node cannot open connections to other nodes, and those that it has opened go silent.
+    BlockOutgoing { node: usize, ms: u64 },
+    /// Other nodes cannot open connections to the node, and those that they have opened go silent.
+    BlockIncoming { node: usize, ms: u64 },
+    /// Datagrams from and to the node are dropped.
+    BlockUdp { node: usize, ms: u64 },
+    /// Each connection between the node and another node has this bandwidth in each direction.
+    ThinLink { node: usize, bytes_per_second: u64, ms: u64 },
+    /// The process is suspended. Unlike with `Pause`, its tasks do not run and its timers fire late.
+    Freeze { node: usize, ms: u64 },
+    /// No commit or checkpoint completes. Reads still succeed.
+    HungDisk { node: usize, ms: u64 },
+    /// Every commit takes exactly `commit_ms`.
+    SlowCommits { node: usize, commit_ms: u64, ms: u64 },
 }
 
 /// Faults, each with its simulated injection time in ms.
@@ -110,16 +124,31 @@ impl Fault {
         value["kind"].as_str().unwrap().to_owned()
     }
 
-    /// Returns whether the fault disrupts network traffic.
-    pub fn is_network_fault(&self) -> bool {
-        matches!(
-            self,
-            Self::Partition { .. }
-                | Self::Hold { .. }
-                | Self::Loss { .. }
-                | Self::Delay { .. }
-                | Self::Pause { .. }
-        )
+    /// Returns the duration in ms of a fault that `stall` implements, or `None` for other faults.
+    pub fn partial_failure_ms(&self) -> Option<u64> {
+        match *self {
+            Self::BlockOutgoing { ms, .. }
+            | Self::BlockIncoming { ms, .. }
+            | Self::BlockUdp { ms, .. }
+            | Self::ThinLink { ms, .. }
+            | Self::Freeze { ms, .. }
+            | Self::HungDisk { ms, .. }
+            | Self::SlowCommits { ms, .. } => Some(ms),
+            _ => None,
+        }
+    }
+
+    /// Returns whether the fault may keep nodes from learning each other's progress.
+    pub fn delays_progress_reports(&self) -> bool {
+        self.partial_failure_ms().is_some()
+            || matches!(
+                self,
+                Self::Partition { .. }
+                    | Self::Hold { .. }
+                    | Self::Loss { .. }
+                    | Self::Delay { .. }
+                    | Self::Pause { .. }
+            )
     }
 }
 

@@ -30,6 +30,7 @@ mod log;
 mod names;
 mod net;
 mod operator;
+mod partial_failures;
 mod persistence;
 mod rare_cases;
 mod recovery;
@@ -38,6 +39,7 @@ mod scenarios;
 mod sometimes;
 mod spares;
 mod spawn;
+mod stall;
 mod topics;
 mod workload;
 

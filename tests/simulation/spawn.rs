@@ -2,53 +2,49 @@
 //! determined by the seed.
 
 use crate::disk::DiskLatency;
+use crate::stall::{Gate, PartialFailures};
 use futures_util::future::BoxFuture;
-use std::future::Future;
-use std::pin::Pin;
+use std::future::poll_fn;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::ready;
 use tertulia_base::env::Spawn;
-use tokio::time::Sleep;
 
 /// Runs blocking work inline. Work that has a dedicated thread in production becomes a task that is
 /// delayed by the disk latency.
-pub struct SimSpawn(pub Arc<DiskLatency>);
+#[derive(Clone)]
+pub struct SimSpawn {
+    pub node: usize,
+    pub latency: Arc<DiskLatency>,
+    pub failures: PartialFailures,
+}
 
 impl Spawn for SimSpawn {
-    fn task(&self, task: BoxFuture<'static, ()>) {
-        tokio::spawn(task);
+    fn task(&self, mut task: BoxFuture<'static, ()>) {
+        let (node, failures, mut gate) = (self.node, self.failures.clone(), Gate::default());
+        tokio::spawn(poll_fn(move |context| {
+            ready!(gate.poll_open(context, failures.is_frozen(node)));
+            task.as_mut().poll(context)
+        }));
     }
 
     fn blocking(&self, work: Box<dyn FnOnce() + Send>) {
         work();
     }
 
-    fn dedicated(&self, _: &'static str, task: BoxFuture<'static, ()>) {
-        tokio::spawn(DelayedTask { task, latency: self.0.clone(), delay: None });
-    }
-}
-
-/// Applies the disk latency to the store's writer and checkpoints. Waiting inside a commit would
-/// block the only thread, so the task waits before each commit. Writes submitted during the wait
-/// join that commit.
-struct DelayedTask {
-    task: BoxFuture<'static, ()>,
-    latency: Arc<DiskLatency>,
-    delay: Option<Pin<Box<Sleep>>>,
-}
-
-impl Future for DelayedTask {
-    type Output = ();
-
-    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
-        let this = &mut *self;
-        let latency = this.latency.clone();
-        let delay =
-            this.delay.get_or_insert_with(|| Box::pin(tokio::time::sleep(latency.sample())));
-        if delay.as_mut().poll(context).is_pending() {
-            return Poll::Pending;
-        }
-        this.delay = None;
-        this.task.as_mut().poll(context)
+    /// Applies the disk latency to the store's writer and checkpoints. Waiting inside a commit would
+    /// block the only thread, so the task waits before each commit. Writes submitted during the wait
+    /// join that commit.
+    fn dedicated(&self, _: &'static str, mut task: BoxFuture<'static, ()>) {
+        let Self { node, latency, failures } = self.clone();
+        let (mut gate, mut is_waiting) = (Gate::default(), false);
+        self.task(Box::pin(poll_fn(move |context| {
+            if !is_waiting {
+                gate.close_for(failures.commit_time(node).unwrap_or_else(|| latency.sample()));
+                is_waiting = true;
+            }
+            ready!(gate.poll_open(context, failures.is_disk_hung(node)));
+            is_waiting = false;
+            task.as_mut().poll(context)
+        })));
     }
 }

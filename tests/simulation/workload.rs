@@ -88,6 +88,8 @@ pub struct Shared {
     pub runs_all_scenarios: bool,
     /// Set in directed scenarios, which may sample the nodes more often than once per second.
     pub monitor_interval: Option<Duration>,
+    /// Each stream with the id of every node that was seen dispatching it, in directed scenarios.
+    pub dispatchers: RefCell<BTreeSet<(String, u64)>>,
     /// The invariant violations that `scenarios` found.
     pub violations: RefCell<Vec<String>>,
 }
