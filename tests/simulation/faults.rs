@@ -76,8 +76,8 @@ pub enum Fault {
 /// Faults, each with its simulated injection time in ms.
 pub type Schedule = Vec<(u64, Fault)>;
 
-/// All fault kinds. Those at the end of the list destroy durable state or hit two nodes at once, so
-/// they apply only to larger clusters.
+/// The fault kinds that may recur within a run. Those at the end of the list destroy durable state or
+/// hit two nodes at once, so they apply only to larger clusters.
 const KINDS: [&str; 20] = [
     "kill",
     "restart",
@@ -100,6 +100,17 @@ const KINDS: [&str; 20] = [
     "kill_two",
     "wipe_two",
 ];
+/// The partial failures. A run with several nodes has at most one, but it may last long enough to be
+/// detected.
+pub const PARTIAL_KINDS: [&str; 7] = [
+    "block_outgoing",
+    "block_incoming",
+    "block_udp",
+    "thin_link",
+    "freeze",
+    "hung_disk",
+    "slow_commits",
+];
 const SINGLE_NODE_KIND_COUNT: usize = 15;
 const THREE_NODE_KIND_COUNT: usize = 18;
 /// The minimum mean interval between `kill_two` faults.
@@ -108,7 +119,7 @@ const KILL_TWO_INTERVAL_MIN_MS: f64 = 15_000.0;
 /// to lose two nodes.
 const WIPE_TWO_INTERVAL_MS: f64 = 5_000.0;
 
-/// Returns the fault kinds that apply to a cluster of `nodes` nodes.
+/// Returns the recurring fault kinds that apply to a cluster of `nodes` nodes.
 pub fn kinds(nodes: usize) -> Vec<&'static str> {
     let count = match nodes {
         5.. => KINDS.len(),
@@ -234,11 +245,34 @@ pub fn generate(seed: u64, nodes: usize, until_ms: u64) -> Schedule {
                 schedule.push((at_ms as u64, random_fault(kind, rng, seed, nodes)));
             }
         }
-        schedule.sort_by_key(|(at_ms, _)| *at_ms);
         if schedule.len() >= 3 {
+            schedule.extend(partial_failure(seed, nodes, until_ms));
+            schedule.sort_by_key(|(at_ms, _)| *at_ms);
             return schedule;
         }
     }
+}
+
+/// Returns a partial failure for two in three seeds with several nodes. It uses a separate
+/// generator, so that it does not affect the seed's other faults.
+fn partial_failure(seed: u64, nodes: usize, until_ms: u64) -> Option<(u64, Fault)> {
+    if nodes < 3 || seed.is_multiple_of(3) {
+        return None;
+    }
+    let mut rng = Xorshift::new(seed ^ 0x4a1f_dead);
+    let at_ms = FIRST_FAULT_MS + rng.below(until_ms - FIRST_FAULT_MS);
+    let (node, ms) = (rng.below(nodes as u64) as usize, 200 + rng.below(12_000));
+    let fault = match PARTIAL_KINDS[seed as usize % PARTIAL_KINDS.len()] {
+        "block_outgoing" => Fault::BlockOutgoing { node, ms },
+        "block_incoming" => Fault::BlockIncoming { node, ms },
+        "block_udp" => Fault::BlockUdp { node, ms },
+        "thin_link" => Fault::ThinLink { node, bytes_per_second: 2_048 << rng.below(5), ms },
+        "freeze" => Fault::Freeze { node, ms },
+        "hung_disk" => Fault::HungDisk { node, ms },
+        "slow_commits" => Fault::SlowCommits { node, commit_ms: 2_000, ms },
+        unknown => panic!("unknown fault kind: {unknown}"),
+    };
+    Some((at_ms, fault))
 }
 
 fn random_fault(kind: &str, rng: &mut Xorshift, seed: u64, nodes: usize) -> Fault {
@@ -318,7 +352,7 @@ pub fn count_by_kind(schedule: &Schedule) -> BTreeMap<String, u64> {
 /// halves, quarters and so on of the remaining faults.
 pub fn shrink(schedule: Schedule, fails: impl Fn(&Schedule) -> bool) -> Schedule {
     let mut smallest = schedule;
-    for kind in KINDS {
+    for kind in KINDS.into_iter().chain(PARTIAL_KINDS) {
         let candidate: Schedule =
             smallest.iter().filter(|(_, f)| f.kind() != kind).cloned().collect();
         if candidate.len() < smallest.len() && fails(&candidate) {

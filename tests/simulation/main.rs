@@ -423,8 +423,11 @@ fn seeds() {
     });
     let reports = reports.into_inner().unwrap();
     let sum = |field: fn(&Report) -> u64| reports.iter().map(field).sum::<u64>();
-    let mut kinds: BTreeMap<String, u64> =
-        faults::kinds(5).into_iter().map(|kind| (kind.to_owned(), 0)).collect();
+    let mut kinds: BTreeMap<String, u64> = faults::kinds(5)
+        .into_iter()
+        .chain(faults::PARTIAL_KINDS)
+        .map(|kind| (kind.to_owned(), 0))
+        .collect();
     for (kind, hits) in reports.iter().flat_map(|report| &report.faults) {
         *kinds.entry(kind.clone()).or_default() += hits;
     }
