@@ -1,11 +1,12 @@
-//! The fault matrix. Each cell runs one workload under one kind of fault, on three hosts that
+//! The fault matrix. Each cell runs one workload under one kind of fault, on hosts that
 //! `netns.sh` emulates on one machine. A cell gets its own cluster and appends its result to a file
 //! as one line. Cells that are already in that file are skipped.
 
 use crate::cluster::{CLOCK_FILE, Cluster, Endpoint, NODES};
 use crate::common::check::invariants::Counts;
 use crate::common::single_node::SeededRng;
-use crate::load::{Load, MIXES, Mix};
+use crate::degraded::{self, DEGRADATIONS, Degradation};
+use crate::load::{DEGRADED, Load, MIXES, Mix};
 use crate::{CLUSTER_LOCK, FaultWindow, check_history, grow};
 use serde_json::{Value, json};
 use std::fs::File;
@@ -57,6 +58,8 @@ const FAULTS: [Fault; 11] = [
 ];
 
 const DEFAULT_SECONDS: u64 = 20;
+const CLIENT_PORT: u16 = 7420;
+pub const PEER_PORT: u16 = CLIENT_PORT + 1;
 /// The size of a node's disk, which is a few times the maximum size of a commit.
 const DISK_MIB: u64 = 512;
 /// Mount options that delay file system commits for ten minutes. `netns.sh` also disables kernel
@@ -70,17 +73,21 @@ fn env_number(name: &str, default: u64) -> u64 {
     std::env::var(name).map_or(default, |text| text.parse().unwrap())
 }
 
-fn run_command(program: &str, args: &[&str]) {
+pub fn run_command(program: &str, args: &[&str]) {
     let output = Command::new(program).args(args).output().unwrap();
     assert!(output.status.success(), "{program} {args:?}: {output:?}");
 }
 
-fn host(node: usize) -> String {
+pub fn namespace(node: usize) -> String {
+    format!("tertulia-{}-{node}", env_number("CHAOS_LANE", 0))
+}
+
+pub fn host(node: usize) -> String {
     format!("10.77.0.{}", node + 1)
 }
 
 /// Drops the packets that match an nftables selector.
-fn drop_packets(selector: &[&str]) {
+pub fn drop_packets(selector: &[&str]) {
     let rule = ["add", "rule", "bridge", "fault", "forward", "ip"];
     run_command("nft", &[&rule[..], selector, &["drop"]].concat());
 }
@@ -93,11 +100,11 @@ fn partition_node(node: usize, is_both_ways: bool) {
 }
 
 /// Drops the packets from one node to another.
-fn cut_one_way(from: usize, to: usize) {
-    drop_packets(&["saddr", &host(from % NODES), "ip", "daddr", &host(to % NODES)]);
+pub fn cut_one_way(from: usize, to: usize) {
+    drop_packets(&["saddr", &host(from), "ip", "daddr", &host(to)]);
 }
 
-fn heal_network() {
+pub fn heal_network() {
     run_command("nft", &["flush", "chain", "bridge", "fault", "forward"]);
 }
 
@@ -129,28 +136,25 @@ fn fill_disk(path: &Path) {
     while file.write_all(&zeros).is_ok() {}
 }
 
-/// Starts three hosts with adjustable clocks and small disks. In power loss tests, the disks are
-/// image files. If `grow_from_one_node` is set, the first node starts as a single-node cluster and
-/// the other two start as non-members.
-async fn start_hosts(fault: Fault, grow_from_one_node: bool) -> Cluster {
+/// Creates a cluster of hosts with small disks, without starting its nodes. The disks are image
+/// files if `use_images` is set, and otherwise in memory.
+pub fn prepare_hosts(nodes: usize, use_images: bool, environment: &[(&str, &str)]) -> Cluster {
     let endpoint = |node: usize| Endpoint {
-        namespace: Some(format!("tertulia-{}-{node}", env_number("CHAOS_LANE", 0))),
-        address: SocketAddr::new(host(node).parse().unwrap(), 7420),
+        namespace: Some(namespace(node)),
+        address: SocketAddr::new(host(node).parse().unwrap(), CLIENT_PORT),
     };
     let settings = [
         ("TERTULIA_HTTP__CA_PERMITTED_NAMES", "10.0.0.0/8"),
         ("TERTULIA_STORE__RESERVE_BYTES", RESERVE_BYTES),
-        ("LD_PRELOAD", "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1"),
-        ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
-        ("FAKETIME_CACHE_DURATION", "1"),
     ];
-    let settings = settings.map(|(name, value)| (name.to_owned(), value.to_owned())).to_vec();
-    let mut cluster = Cluster::new((0..NODES).map(endpoint).collect(), settings);
-    for node in 0..NODES {
+    let settings = settings.into_iter().chain(environment.iter().copied());
+    let settings = settings.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
+    let cluster = Cluster::new((0..nodes).map(endpoint).collect(), settings);
+    for node in 0..nodes {
         let dir = cluster.node_dir(node);
         let disk = dir.join("data");
         std::fs::create_dir(&disk).unwrap();
-        if fault == Fault::PowerLoss {
+        if use_images {
             let image = dir.join("disk");
             File::create(&image).unwrap().set_len(DISK_MIB << 20).unwrap();
             run_command("mkfs.ext4", &["-q", "-F", &image.display().to_string()]);
@@ -162,7 +166,29 @@ async fn start_hosts(fault: Fault, grow_from_one_node: bool) -> Cluster {
                 &["-t", "tmpfs", "-o", &size, "tmpfs", &disk.display().to_string()],
             );
         }
-        std::fs::write(dir.join(CLOCK_FILE), "+0").unwrap();
+    }
+    cluster
+}
+
+/// Kills all nodes and unmounts their disks.
+pub fn stop_hosts(cluster: &mut Cluster) {
+    cluster.kill_all();
+    for node in 0..cluster.urls().len() {
+        run_command("umount", &[&cluster.node_dir(node).join("data").display().to_string()]);
+    }
+}
+
+/// Starts three hosts with adjustable clocks. If `grow_from_one_node` is set, the first node starts
+/// as a single-node cluster and the other two start as non-members.
+async fn start_hosts(fault: Fault, grow_from_one_node: bool) -> Cluster {
+    let environment = [
+        ("LD_PRELOAD", "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1"),
+        ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
+        ("FAKETIME_CACHE_DURATION", "1"),
+    ];
+    let mut cluster = prepare_hosts(NODES, fault == Fault::PowerLoss, &environment);
+    for node in 0..NODES {
+        std::fs::write(cluster.node_dir(node).join(CLOCK_FILE), "+0").unwrap();
     }
     match grow_from_one_node {
         true => cluster.start_single_node().await,
@@ -186,10 +212,12 @@ impl FaultInjection {
         match fault {
             Fault::Partition => partition_node(node, true),
             Fault::PartialPartition => {
-                cut_one_way(node, node + 1);
-                cut_one_way(node + 1, node);
+                cut_one_way(node, (node + 1) % NODES);
+                cut_one_way((node + 1) % NODES, node);
             }
-            Fault::RingPartition => (0..NODES).for_each(|from| cut_one_way(from, from + NODES - 1)),
+            Fault::RingPartition => {
+                (0..NODES).for_each(|from| cut_one_way(from, (from + NODES - 1) % NODES))
+            }
             Fault::OneWayPartition => partition_node(node, false),
             Fault::Isolated => run_command("ip", &["link", "set", &format!("port-{node}"), "down"]),
             Fault::FlappingPartition => {
@@ -263,10 +291,7 @@ async fn run_cell(mix: Mix, fault: Fault, duration: Duration, grow_from_one_node
         }
     }
     load.drain(clients, load.now_ns()).await;
-    cluster.kill_all();
-    for node in 0..NODES {
-        run_command("umount", &[&cluster.node_dir(node).join("data").display().to_string()]);
-    }
+    stop_hosts(&mut cluster);
     let history = load.history();
     let findings = check_history(&history);
     let min_acknowledged = windows.iter().map(|window| window.count_acknowledged(&history)).min();
@@ -279,12 +304,71 @@ async fn run_cell(mix: Mix, fault: Fault, duration: Duration, grow_from_one_node
     })
 }
 
-/// Returns whether a result line belongs to this cell.
-fn is_result_of(line: &str, mix: Mix, fault: Fault, grow_from_one_node: bool) -> bool {
-    let line: Value = serde_json::from_str(line).unwrap();
-    line["workload"] == mix.name
-        && line["fault"] == format!("{fault:?}")
-        && line["grown"] == grow_from_one_node
+/// One combination in the matrix.
+#[derive(Clone, Copy)]
+enum Cell {
+    /// A workload on three nodes, under repeated short faults at random nodes.
+    Repeated(Mix, Fault),
+    /// A lasting fault in a cluster with this many nodes.
+    Degraded(Degradation, usize),
+}
+
+impl Cell {
+    fn all(grow_from_one_node: bool) -> Vec<Self> {
+        let mut cells = Vec::new();
+        for mix in MIXES {
+            cells.extend(FAULTS.map(|fault| Self::Repeated(mix, fault)));
+        }
+        if !grow_from_one_node {
+            for nodes in [3, 5] {
+                cells.extend(DEGRADATIONS.map(|fault| Self::Degraded(fault, nodes)));
+            }
+        }
+        cells
+    }
+
+    /// Returns the name that `CHAOS_ONLY` is matched against.
+    fn name(self) -> String {
+        match self {
+            Self::Repeated(mix, fault) => format!("{} {fault:?}", mix.name),
+            Self::Degraded(fault, nodes) => format!("{} {fault:?} {nodes}-nodes", DEGRADED.name),
+        }
+    }
+
+    /// Returns whether a result line belongs to this cell.
+    fn has_result(self, line: &str, grow_from_one_node: bool) -> bool {
+        let line: Value = serde_json::from_str(line).unwrap();
+        match self {
+            Self::Repeated(mix, fault) => {
+                line["workload"] == mix.name
+                    && line["fault"] == format!("{fault:?}")
+                    && line["grown"] == grow_from_one_node
+            }
+            Self::Degraded(fault, nodes) => {
+                line["fault"] == format!("{fault:?}") && line["nodes"] == nodes
+            }
+        }
+    }
+
+    /// Runs the cell, and returns its result line and whether it passed.
+    async fn run(self, duration: Duration, grow_from_one_node: bool) -> (Value, bool) {
+        let (line, is_live) = match self {
+            Self::Repeated(mix, fault) => {
+                let line = run_cell(mix, fault, duration, grow_from_one_node).await;
+                // In a ring partition, no node can reach a majority, so no send can succeed.
+                let is_live =
+                    line["min_confirmed_during_fault"] != 0 || fault == Fault::RingPartition;
+                (line, is_live)
+            }
+            Self::Degraded(fault, nodes) => {
+                let line = degraded::run_cell(fault, nodes).await;
+                let is_live = line["failures"] == json!([]);
+                (line, is_live)
+            }
+        };
+        let has_passed = is_live && line["violations"] == json!([]);
+        (line, has_passed)
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -300,25 +384,18 @@ async fn cells() {
     let filter = std::env::var("CHAOS_ONLY").unwrap_or_default();
     let grow_from_one_node = env_number("CHAOS_GROWN", 0) == 1;
     let mut failed = Vec::new();
-    let combinations = MIXES.into_iter().flat_map(|mix| FAULTS.map(|fault| (mix, fault)));
-    for (mix, fault) in
-        (0..).zip(combinations).filter(|(index, _)| index % lanes == lane).map(|(_, cell)| cell)
-    {
+    let mut cells = Cell::all(grow_from_one_node);
+    cells.retain(|cell| filter.split(' ').all(|word| cell.name().contains(word)));
+    for (_, cell) in (0_u64..).zip(cells).filter(|(index, _)| index % lanes == lane) {
         let existing = std::fs::read_to_string(&results).unwrap_or_default();
-        let name = format!("{} {fault:?}", mix.name);
-        let is_selected = filter.split(' ').all(|word| name.contains(word));
-        if !is_selected
-            || existing.lines().any(|line| is_result_of(line, mix, fault, grow_from_one_node))
-        {
+        if existing.lines().any(|line| cell.has_result(line, grow_from_one_node)) {
             continue;
         }
-        let line = run_cell(mix, fault, duration, grow_from_one_node).await;
+        let (line, has_passed) = cell.run(duration, grow_from_one_node).await;
         println!("chaos: {line}");
         let mut file = File::options().create(true).append(true).open(&results).unwrap();
         file.write_all(format!("{line}\n").as_bytes()).unwrap();
-        // In a ring partition, no node can reach a majority, so no send is expected to succeed.
-        let has_progress = line["min_confirmed_during_fault"] != 0 || fault == Fault::RingPartition;
-        if line["violations"] != json!([]) || !has_progress {
+        if !has_passed {
             failed.push(line);
         }
     }

@@ -56,7 +56,11 @@ pub const MIXED: Mix = Mix {
     wait_s: 2,
 };
 
-/// All workloads.
+/// The workload that runs while a node is degraded. It combines all kinds of operations.
+pub const DEGRADED: Mix =
+    Mix { name: "degraded", keyed_sends: 1, publishes: 2, auto_acks: 2, ..MIXED };
+
+/// The workloads that run under repeated short faults.
 pub const MIXES: [Mix; 8] = [
     MIXED,
     Mix { name: "keyed", sends: 6, keyed_sends: 6, ..MIXED },

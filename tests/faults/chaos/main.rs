@@ -8,12 +8,14 @@ mod cells;
 mod cluster;
 #[path = "../../common/mod.rs"]
 mod common;
+mod degraded;
 mod disks;
 mod exclusion;
 mod five_nodes;
 mod gaps;
 mod growth;
 mod load;
+mod probes;
 mod recovery;
 
 use cluster::{Cluster, NODES};

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Runs chaos tests on three emulated hosts. Each node has its own network namespace. A fourth namespace holds the
-# bridge that connects them, runs the clients and injects the faults. Requires root on Linux, and ip, nft, jq and
-# libfaketime (Debian: iproute2 nftables jq faketime).
+# Runs chaos tests on up to five emulated hosts. Each node has its own network namespace. Another namespace holds the
+# bridge that connects them, runs the clients and injects the faults. Requires root on Linux, and ip, tc, nft, jq, cc
+# and libfaketime (Debian: iproute2 nftables jq gcc faketime).
 #
 #   tests/faults/chaos/netns.sh RESULTS [SECONDS [LANES]]
 #
@@ -9,11 +9,12 @@
 # (default 1). Each combination appends one line of JSON to RESULTS, and a rerun skips those already in that file.
 #
 # CHAOS_ONLY='TERM...' runs only the combinations whose workload and fault names contain every term.
+# CHAOS_ONLY=degraded runs only those in which one node stays partly broken. They ignore SECONDS.
 # CHAOS_GROWN=1 starts each cluster as a single node, and then adds the other two nodes.
 set -eu -o pipefail
 results=$(realpath "${1:?missing path of the results file}")
 cd "$(dirname "$0")/../../.."
-for tool in ip nft jq; do
+for tool in ip tc nft jq cc; do
   command -v $tool >/dev/null || { echo "netns: $tool is missing" >&2; exit 1; }
 done
 test=$(cargo test --release --test chaos --no-run --message-format=json |
@@ -36,7 +37,7 @@ cleanup() {
 trap cleanup EXIT
 trap 'exit 130' INT TERM
 
-# Creates the namespaces for three hosts and the bridge that connects them.
+# Creates the namespaces for five hosts and the bridge that connects them.
 create_network() {
   local prefix=tertulia-$1 host
   ip netns add $prefix-lan
@@ -45,7 +46,7 @@ create_network() {
   lan ip link add lan type bridge
   lan ip addr add 10.77.0.100/24 dev lan
   lan ip link set lan up
-  for host in 0 1 2; do
+  for host in 0 1 2 3 4; do
     ip netns add $prefix-$host
     lan ip link add port-$host type veth peer name eth0 netns $prefix-$host
     lan ip link set port-$host master lan up
@@ -55,6 +56,8 @@ create_network() {
   done
 }
 
+export CHAOS_SLOW_SYNC=$TMPDIR/slow_sync.so
+cc -shared -fPIC -o "$CHAOS_SLOW_SYNC" tests/faults/chaos/slow_sync.c
 echo 0 >$writeback
 export CHAOS_RESULTS=$results CHAOS_SECONDS=${2:-20} CHAOS_LANES=${3:-1}
 pids=()
