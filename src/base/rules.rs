@@ -95,6 +95,8 @@ rules! {
         ExpiredLeasesCountAsFailures = "F19",
         /// The oldest unsettled message of a group is delivered first.
         OldestInGroupFirst = "F25",
+        /// A keyed message with two timestamps is ordered within its group by the earlier one.
+        EarliestTimestampOrdersGroup = "F41",
         /// A node that replaces a corrupt store never votes to bootstrap a new cluster.
         ReplacementsDoNotBootstrap = "R59",
         /// A keyed message is not garbage-collected while a replica is pulling it.

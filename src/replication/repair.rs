@@ -38,7 +38,7 @@ use tertulia_base::limits::PULL_BYTES_MAX;
 use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::crdt::dot::{Dot, KeyedId};
 use tertulia_protocol::op::{Change, ReplicaError};
-use tertulia_protocol::stream::{RepairMessage, Stream};
+use tertulia_protocol::stream::{OrderKey, RepairMessage, Stream};
 use tertulia_store::WriteClass;
 use tokio::sync::{Mutex, Semaphore};
 pub use wire::{RepairRequest, RepairResponse};
@@ -170,13 +170,15 @@ impl Repairer {
     }
 
     /// Fetches and merges a peer's state for one bucket of keyed messages. Adds missing messages to
-    /// `missing_ids`, and pulls them whenever there are enough to fill a call.
+    /// `missing_ids`, and pulls them whenever there are enough to fill a call. Adds the keys for
+    /// [`Self::merge_order_keys`] to `order_keys`.
     pub(super) async fn fetch_keyed_summaries(
         &self,
         stream: &StreamRef,
         cell: &Arc<StreamCell>,
         (peer, bucket): (NodeId, u8),
         missing_ids: &mut Vec<KeyedId>,
+        order_keys: &mut Vec<OrderKey>,
     ) -> Result<(), RepairError> {
         let (mut after, mut deferred_error) = (None, None);
         loop {
@@ -195,6 +197,7 @@ impl Repairer {
                 .replica
                 .apply_repair(cell, size, |state, now_ms| {
                     let changes = state.merge_keyed_summaries(fingerprint, &summaries, now_ms);
+                    order_keys.extend(state.earlier_order_keys(&summaries));
                     (state.missing_keyed_ids(&summaries), changes)
                 })
                 .await?;
@@ -210,6 +213,24 @@ impl Repairer {
                 return deferred_error.map_or(Ok(()), Err);
             }
         }
+    }
+
+    /// Adopts a peer's order of grouped messages, in one commit for all buckets [F41].
+    pub(super) async fn merge_order_keys(
+        &self,
+        cell: &Arc<StreamCell>,
+        mut keys: Vec<OrderKey>,
+    ) -> Result<(), RepairError> {
+        cell.decide(|state| keys.retain(|key| state.is_earlier_order_key(*key)));
+        if !keys.is_empty() {
+            let size = (WriteClass::Reserve, keys.len() * ROW_BYTES);
+            self.replica
+                .apply_repair(cell, size, |state, now_ms| {
+                    ((), state.merge_order_keys(&keys, now_ms))
+                })
+                .await?;
+        }
+        Ok(())
     }
 
     pub(super) async fn pull_keyed_messages(

@@ -1293,7 +1293,7 @@ impl ReplicaCluster {
                 DedupWindow::new(DedupKey((n as u128).to_le_bytes()), hlc.wall_ms, 600_000);
             let entry = DedupEntry { content_mac, hlc, window, original: None, matched_count: 0 };
             let id = window.message_id(&content_mac);
-            KeyedSummary { id, entry, pending: Vec::new(), is_delivered: true }
+            KeyedSummary { id, entry, pending: Vec::new(), is_delivered: true, order_hlc: None }
         };
         let summaries: Vec<_> = (0..count).map(summarize).collect();
         let cell = self.0.members[node].replica.cell(STREAM).await.unwrap();

@@ -9,6 +9,7 @@ use crate::crdt::dot::{DedupWindow, Dot, KeyedId};
 use crate::op::Change;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use tertulia_base::hlc::Hlc;
 use tertulia_base::ids::SubscriptionId;
 use tertulia_base::rules::{Rule, rule_on};
 
@@ -22,6 +23,8 @@ pub struct KeyedSummary {
     pub pending: Vec<SubscriptionId>,
     /// Whether the replica has leased the message to a consumer, or a reader has settled it.
     pub is_delivered: bool,
+    /// The timestamp that orders the message within its group, if it has one and is pending [F41].
+    pub order_hlc: Option<Hlc>,
 }
 
 impl Stream {
@@ -86,6 +89,9 @@ impl Stream {
         };
         mix(&id.0);
         mix(&entry.window.until_ms.to_le_bytes());
+        if let Some(Hlc { wall_ms, logical, node }) = self.order_hlc(Dot::Keyed(id)) {
+            [wall_ms, logical.into(), node.0].iter().for_each(|word| mix(&word.to_le_bytes()));
+        }
         let readers = self.readers.iter();
         readers
             .filter(|(_, it)| it.pending.contains(Dot::Keyed(id)))
@@ -115,6 +121,7 @@ impl Stream {
             entry: entry.clone(),
             pending: self.pending_readers(Dot::Keyed(id)),
             is_delivered: self.is_delivered(id),
+            order_hlc: self.order_hlc(Dot::Keyed(id)),
         };
         self.dedup_keys.bucket(bucket, after).map(summarize).take(max).collect()
     }

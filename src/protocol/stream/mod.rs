@@ -38,6 +38,7 @@ mod window;
 
 pub use dedup::KeyedSummary;
 pub use gaps::{OriginProgress, ReaderProgress, settled_watermarks};
+pub use groups::OrderKey;
 pub use handoff::{IdleSnapshot, LeaseSnapshot};
 pub use incarnations::{
     CopyPath, IncarnationRanges, incarnations_to_forget, retirable_copy_incarnations,

@@ -1,5 +1,6 @@
 //! Purging messages, and adding and removing readers.
 
+use super::groups::Group;
 use super::reader::Reader;
 use super::{Position, Stream, SubscriptionSet, push_unique};
 use crate::crdt::context::DotSet;
@@ -73,8 +74,7 @@ impl Stream {
         reader.purged.merge(&settled);
         reader.forget_settled_messages(changes);
         push_unique(changes, Change::PutReader(id));
-        let heads: Vec<Position> =
-            reader.groups.values().filter_map(|positions| positions.first().copied()).collect();
+        let heads: Vec<Position> = reader.groups.values().filter_map(Group::head).collect();
         for head in heads {
             reader.index(head, None, self.delivery_meta.get(&head.1), now_ms);
         }
@@ -239,10 +239,10 @@ impl Reader {
         self.dead.retain(|position| pending.contains(position.1));
         self.failed.retain(|position| pending.contains(position.1));
         self.expired.retain(|position| pending.contains(position.1));
-        for positions in self.groups.values_mut() {
-            positions.retain(|position| pending.contains(position.1));
+        for group in self.groups.values_mut() {
+            group.retain(|dot| pending.contains(dot));
         }
-        self.groups.retain(|_, positions| !positions.is_empty());
+        self.groups.retain(|_, group| group.head().is_some());
         self.group_locks.retain(|_, dot| pending.contains(*dot));
         let settled: Vec<Dot> =
             self.attempts.keys().copied().filter(|dot| !pending.contains(*dot)).collect();

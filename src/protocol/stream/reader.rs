@@ -1,6 +1,7 @@
 //! The state of one reader: its pending messages and their leases, timers and groups.
 
 use super::delay_queue::DelayQueue;
+use super::groups::Group;
 use super::tombstones::{MoveTombstones, SettledLeases};
 use super::window::Window;
 use super::{Counts, Position, push_unique};
@@ -29,6 +30,9 @@ pub struct DeliveryMeta {
     /// The time from `enqueued_at` until the message expires, in ms. If 0, only retention applies.
     pub ttl_ms: u64,
     pub group: Option<GroupHash>,
+    /// The timestamp that orders the message within its group. It differs from `hlc` only if
+    /// another coordinator gave the same keyed message an earlier one [F41].
+    pub order_hlc: Hlc,
 }
 
 impl DeliveryMeta {
@@ -43,6 +47,7 @@ impl DeliveryMeta {
             delay_ms: header.delay_ms,
             ttl_ms: header.ttl_ms,
             group: header.group,
+            order_hlc: header.hlc,
         })
     }
 }
@@ -140,9 +145,8 @@ pub(super) struct Reader {
     pub(super) failed: BTreeSet<Position>,
     /// Expired messages. They are not delivered, and the broker drops them.
     pub(super) expired: BTreeSet<Position>,
-    /// The positions of each group's messages, excluding dead ones. Used only if the reader
-    /// enforces group order.
-    pub(super) groups: BTreeMap<GroupHash, BTreeSet<Position>>,
+    /// Each group's messages, excluding dead ones. Used only if the reader enforces group order.
+    pub(super) groups: BTreeMap<GroupHash, Group>,
     /// The most recently leased message of each group, unless it is dead. While its lease is
     /// active, no other message of the group is delivered, not even an older one that was
     /// redriven [F25].
@@ -291,13 +295,14 @@ impl Reader {
         let Some(group) = meta.and_then(|meta| meta.group).filter(|_| is_grouped) else {
             return false;
         };
-        let head = self.groups.get(&group).and_then(BTreeSet::first);
+        let head = self.groups.get(&group).and_then(Group::first_key);
+        let key = (meta.map_or(position.0, |meta| meta.order_hlc), position.1);
         let lock_holder =
             self.group_locks.get(&group).filter(|lock_holder| **lock_holder != position.1);
         let is_leased = |lock_holder: &Dot| {
             self.attempts.get(lock_holder).is_some_and(|it| it.attempt.is_leased(now_ms))
         };
-        head.is_some_and(|head| *head < position) || lock_holder.is_some_and(is_leased)
+        head.is_some_and(|head| head < key) || lock_holder.is_some_and(is_leased)
     }
 
     /// Records that a leased message blocks its group. Dead messages do not belong to a group. A
@@ -334,7 +339,7 @@ impl Reader {
             return None;
         }
         self.group_locks.remove(&group);
-        let head = self.groups.get(&group)?.first().copied();
+        let head = self.groups.get(&group)?.head();
         head.filter(|head| *head != position)
     }
 
@@ -418,7 +423,7 @@ impl Reader {
 
     pub(super) fn join_group(&mut self, position: Position, meta: &DeliveryMeta) {
         if let Some(group) = meta.group.filter(|_| self.rules.is_grouped) {
-            self.groups.entry(group).or_default().insert(position);
+            self.groups.entry(group).or_default().insert(position, meta);
         }
     }
 
@@ -431,10 +436,10 @@ impl Reader {
     ) -> Option<Position> {
         let unblocked = self.unlock_group(position, meta);
         let group = meta?.group?;
-        let positions = self.groups.get_mut(&group)?;
-        let was_head = positions.first() == Some(&position);
-        positions.remove(&position);
-        let next = positions.first().copied();
+        let members = self.groups.get_mut(&group)?;
+        let was_head = members.head() == Some(position);
+        members.remove(position.1, meta?);
+        let next = members.head();
         if next.is_none() {
             self.groups.remove(&group);
         }

@@ -162,6 +162,10 @@ impl Stream {
         changes: &mut Vec<Change>,
     ) -> StoreVote {
         let (header, dot) = (&envelope.header, envelope.header.dot);
+        if dot.key().is_some() {
+            // The vote promises that the message precedes later sends of its group [F41].
+            self.merge_order_key((header.hlc, dot), now_ms, changes);
+        }
         // A known message must still be stored if its payload was lost [F23].
         let sent_at = Moment::from_past(header.entered_ms(), now_ms, self.offset);
         if self.restore_corrupt_message(envelope, sent_at, now_ms, changes) {

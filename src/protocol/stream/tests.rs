@@ -416,8 +416,9 @@ fn lease_rows_match_golden_bytes() {
         delay_ms: 1,
         ttl_ms: 2,
         group: Some(GroupHash([3; 16])),
+        order_hlc: Hlc { logical: 0, ..position.0 },
     };
-    let bytes = [&[1, 2, 1, 4, 10, 1, 2, 1], &[3; 16][..]].concat();
+    let bytes = [&[1, 2, 1, 4, 10, 1, 2, 1], &[3; 16][..], &[1, 0, 1]].concat();
     assert_eq!(postcard::to_stdvec(&meta).unwrap(), bytes);
 }
 

@@ -14,6 +14,7 @@ use crate::replica::stream_cell::StreamCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tertulia_base::clock::Clock;
+use tertulia_base::hlc::Hlc;
 use tertulia_base::ids::{LinkId, SubscriptionId};
 use tertulia_base::limits::{LINK_HOPS_MAX, RECEIVE_BYTES_MAX};
 use tertulia_base::rules::{Rule, rule_on};
@@ -105,6 +106,10 @@ impl Maintenance {
         let cell = self.replica.cell(link.source.generation).await?;
         let eligible = self.filter_movable_messages(link, &cell, &positions).await?;
         let positions: Vec<Position> = eligible.iter().map(|(position, _)| *position).collect();
+        // Read in one step, so that a concurrent repair cannot change only some of them.
+        let order_hlcs: BTreeMap<Dot, Hlc> = cell.decide(|state| {
+            positions.iter().filter_map(|(_, dot)| Some((*dot, state.order_hlc(*dot)?))).collect()
+        });
         let reasons = match link.provenance {
             Provenance::DeadLetter(_) => {
                 let dots = positions.iter().map(|position| position.1).collect();
@@ -128,6 +133,7 @@ impl Maintenance {
                 link,
                 &cell,
                 pending.into_iter().zip(payloads),
+                &order_hlcs,
                 &mut blocked_groups,
             );
             let count = copies.len();
@@ -189,6 +195,7 @@ impl Maintenance {
         link: &Link,
         cell: &StreamCell,
         read: impl Iterator<Item = (((Position, Option<DeadLetterRecord>), Option<Reason>), Payload)>,
+        order_hlcs: &BTreeMap<Dot, Hlc>,
         blocked_groups: &mut BTreeSet<GroupHash>,
     ) -> Vec<LinkCopy> {
         let (mut copies, mut has_loop) = (Vec::new(), false);
@@ -208,7 +215,7 @@ impl Maintenance {
                 Some(Some(decrypted)) => {
                     copies.extend(self.build_copy(
                         link,
-                        position,
+                        (position, order_hlcs.get(&position.1).copied()),
                         decrypted,
                         (dead_letter, reason),
                     ));
@@ -340,7 +347,7 @@ impl Maintenance {
     fn build_copy(
         &self,
         link: &Link,
-        position: Position,
+        (position, order_hlc): (Position, Option<Hlc>),
         (mut content, message): (Content, StoredMessage),
         (dead_letter, detail): (Option<DeadLetterRecord>, Option<Reason>),
     ) -> Option<LinkCopy> {
@@ -385,6 +392,8 @@ impl Maintenance {
             source.ttl_ms.saturating_sub(now_ms.saturating_sub(source.entered_ms())).max(1);
         let header = Header {
             dot,
+            // The envelope may have a later timestamp than the one that orders its group [F41].
+            hlc: order_hlc.unwrap_or(source.hlc),
             content_mac: mac,
             group: self.operations.group_hash(&link.target, &content),
             // The delay already elapsed in the source.

@@ -136,21 +136,10 @@ impl Repairer {
             })
             .await?;
         let has_pulled = !(plan.messages.is_empty() && plan.buckets.is_empty());
-        // Start with the corrupt keyed messages, then add those from the peer's buckets. They are
-        // pulled whenever there are enough to fill a call.
-        let mut missing_ids: Vec<KeyedId> = plan.messages.keyed().collect();
         // A replica with a full disk cannot store messages, but it continues to merge settlements,
         // which free space.
         let mut deferred = None;
-        for bucket in plan.buckets {
-            let result =
-                self.fetch_keyed_summaries(stream, &cell, (peer, bucket), &mut missing_ids).await;
-            defer_rejection(result, &mut deferred)?;
-        }
-        defer_rejection(
-            self.pull_keyed_messages(stream, &cell, peer, &missing_ids).await,
-            &mut deferred,
-        )?;
+        defer_rejection(self.sync_keyed(stream, &cell, peer, &plan).await, &mut deferred)?;
         let sequenced = plan.messages.numbered();
         if skip_in_flight {
             let overdue = {
@@ -180,6 +169,38 @@ impl Repairer {
             if is_complete { SourceCompleteness::Complete } else { SourceCompleteness::Partial },
             plan.has_same_subscriptions,
         ))
+    }
+
+    /// Merges the peer's keyed messages in the buckets that differ.
+    async fn sync_keyed(
+        &self,
+        stream: &StreamRef,
+        cell: &Arc<StreamCell>,
+        peer: NodeId,
+        plan: &PullPlan,
+    ) -> Result<(), RepairError> {
+        // Start with the corrupt keyed messages, then add those from the peer's buckets. They are
+        // pulled whenever there are enough to fill a call.
+        let mut missing_ids: Vec<KeyedId> = plan.messages.keyed().collect();
+        let (mut order_keys, mut deferred) = (Vec::new(), None);
+        for bucket in &plan.buckets {
+            let result = self
+                .fetch_keyed_summaries(
+                    stream,
+                    cell,
+                    (peer, *bucket),
+                    &mut missing_ids,
+                    &mut order_keys,
+                )
+                .await;
+            defer_rejection(result, &mut deferred)?;
+        }
+        self.pull_keyed_messages(stream, cell, peer, &missing_ids).await?;
+        match deferred {
+            // Adopting only some of the keys could reorder the messages of a batch.
+            Some(error) => Err(error),
+            None => self.merge_order_keys(cell, order_keys).await,
+        }
     }
 
     /// Adopts a peer's subscription set if it is newer.

@@ -15,6 +15,7 @@ use tertulia_base::ids::RequesterId;
 
 mod convergence;
 mod gate;
+mod group_order;
 mod key_conflicts;
 mod moves;
 mod redrives;
@@ -321,6 +322,7 @@ impl Cluster {
         let changes = self.replicas[node].stream.merge_settlements(&summary, now_ms);
         self.replicas[node].commit(changes);
         let mut missing = self.replicas[node].stream.missing_messages(&summary);
+        let mut order_keys = Vec::new();
         for bucket in 0..=255 {
             let summaries = self.replicas[peer].stream.keyed_summaries(bucket, None, 100);
             self.resolve_conflicts(node, &summaries);
@@ -331,6 +333,7 @@ impl Cluster {
                 now_ms,
             );
             self.replicas[node].commit(changes);
+            order_keys.extend(self.replicas[node].stream.earlier_order_keys(&summaries));
             let ids = self.replicas[node].stream.missing_keyed_ids(&summaries);
             missing.merge(&ids.into_iter().map(Dot::Keyed).collect());
         }
@@ -347,6 +350,8 @@ impl Cluster {
             let changes = self.replicas[node].stream.merge_messages(&[repaired], now_ms);
             self.replicas[node].commit(changes);
         }
+        let changes = self.replicas[node].stream.merge_order_keys(&order_keys, now_ms);
+        self.replicas[node].commit(changes);
         for (reader, dots) in self.replicas[node].stream.outdated_dead_letter_states(&summary) {
             let attempts = self.replicas[peer].stream.export_attempts(reader, &dots, 100);
             let changes =

@@ -122,7 +122,8 @@ fn repair(stream: &mut Stream, remote: Inventory, third: Option<u8>, now_ms: u64
         let pending = if remote.pending >> send & 1 == 1 { vec![READER] } else { Vec::new() };
         let (entry, is_delivered) =
             (DedupEntry::from_envelope(id, &envelope), remote.delivered >> send & 1 == 1);
-        let summaries = [KeyedSummary { id, entry, pending: pending.clone(), is_delivered }];
+        let summaries =
+            [KeyedSummary { id, entry, pending: pending.clone(), is_delivered, order_hlc: None }];
         for conflict in stream.find_conflicts(&summaries) {
             let contains = |mask, id| sends_in(mask).any(|send| keyed_id(send) == id);
             let masks = [report(stream).stored, remote.stored].into_iter().chain(third);

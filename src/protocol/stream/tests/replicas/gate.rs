@@ -1,5 +1,6 @@
 //! Mutation tests for the protocol's safety rules. Each rule has a schedule, which is a fixed
 //! sequence of steps that violates an invariant when the rule is disabled.
+use super::group_order::h70_keyed_message_has_two_timestamps;
 use super::key_conflicts::h39_key_reused_while_replica_offline;
 use super::moves::h56_expired_lease_acked_after_move;
 use super::redrives::h28_repair_copies_active_lease;
@@ -48,6 +49,7 @@ const SCHEDULES: [Schedule; 30] = schedules! {
     DeadlinesRequireMajority: h32_one_fast_clock,
     MaintenanceRequiresLease: h33_expiry_of_leased_message,
     OldestInGroupFirst: h29_dispatcher_lacks_oldest_message,
+    EarliestTimestampOrdersGroup: h70_keyed_message_has_two_timestamps,
     OnlyHoldersRelease: h28_repair_copies_active_lease,
     KeyedIdsAreUniquePerSend: h39_key_reused_while_replica_offline,
     MovesInvalidateOldLeases: h56_expired_lease_acked_after_move,
