@@ -193,6 +193,9 @@ impl BlockFile for SystemFile {
 pub(super) struct GuardedFile {
     file: Arc<dyn BlockFile>,
     has_failed: Arc<AtomicBool>,
+    /// Held during an fsync. Linux reports a lost write to only one of two concurrent calls, and
+    /// the other would then confirm it [R7].
+    sync_lock: Arc<Mutex<()>>,
     pub(super) ballast: Arc<Ballast>,
 }
 
@@ -201,8 +204,12 @@ impl GuardedFile {
     pub(super) fn pair(disk: &dyn Disk, reserve_bytes: u64) -> [Self; 2] {
         let (has_failed, ballast) =
             (Arc::<AtomicBool>::default(), Arc::new(Ballast::new(disk, reserve_bytes)));
-        let guarded =
-            |file| Self { file, has_failed: has_failed.clone(), ballast: ballast.clone() };
+        let guarded = |file| Self {
+            file,
+            has_failed: has_failed.clone(),
+            sync_lock: Arc::default(),
+            ballast: ballast.clone(),
+        };
         [disk.tables(), disk.journal()].map(guarded)
     }
 
@@ -228,6 +235,7 @@ impl GuardedFile {
     }
 
     pub(super) fn sync(&self) -> io::Result<()> {
+        let _guard = self.sync_lock.lock().unwrap_or_else(PoisonError::into_inner);
         self.mutate(|file| file.sync())
     }
 
