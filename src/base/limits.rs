@@ -271,8 +271,11 @@ pub const MEMTABLE_ROWS_MAX: usize = 16_384;
 /// after a crash, a corrupt journal record loses a whole commit, but a corrupt table only one row.
 pub const SEGMENT_AGE_MAX: Duration = Duration::from_secs(60);
 /// Maximum number of journal segments that may stay less than a quarter full, because consumers may
-/// soon empty them. The payloads of any further sparse segments are moved into the tables.
+/// soon empty them. The payloads of any further sparse segments are copied together.
 pub const SPARSE_SEGMENTS_MAX: usize = 4;
+/// A running node shrinks `tables.redb` only while its rows take at most this many bytes, because
+/// reads wait for the compaction.
+pub const ONLINE_COMPACTION_BYTES_MAX: u64 = 8 << 20;
 /// When free disk space falls below this, sends fail with 503 `overloaded`, while settlements and
 /// deletes continue. Setting `store.reserve_bytes`. Metric `tertulia_store_free_bytes`.
 pub const DISK_RESERVE_BYTES: u64 = 256 << 20;

@@ -14,6 +14,7 @@ pub mod config;
 pub mod data_dir;
 pub mod deps;
 mod disk_monitor;
+mod disk_space;
 pub mod doctor;
 mod health;
 mod http_listener;

@@ -2,6 +2,7 @@
 
 use super::deps::NodeDeps;
 use super::disk_monitor::DiskMonitor;
+use super::disk_space::run_reclaim;
 use super::http_listener::HttpListener;
 use super::join::{JoinHandler, JoinStatus, Joiner};
 use super::lifecycle::Node;
@@ -114,6 +115,7 @@ pub(super) fn assemble(
     spawn_task(scrubber_task(&replication, settings, &listener.task_registry));
     let health = replication.coordinator.peers().health().clone();
     spawn_task(Box::pin(DiskMonitor::new(store.clone(), identity.clone(), health).run()));
+    spawn_task(Box::pin(run_reclaim(store.clone(), listener.task_registry.register("disk_space"))));
     Ok(Node {
         join_status: start_joins(join, (&broker, &replication), deps, spawn_task),
         id: identity.node,

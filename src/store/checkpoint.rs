@@ -3,8 +3,8 @@
 //!
 //! A message that is already settled never reaches the tables. Payloads stay in the journal,
 //! referenced from the tables, as long as they fill a quarter of their segment. The payloads of
-//! sparser segments are moved into the tables. A segment without payloads is free once the
-//! checkpoint that records this is durable.
+//! sparser segments are copied together into another segment (`relocator`). A segment without
+//! payloads is free once the checkpoint that records this is durable.
 
 use super::Table;
 use super::codec::{self, Extent, HEADER_BYTES};
@@ -12,14 +12,16 @@ use super::database::{Rows, definition};
 use super::journal::{Journal, JournalPosition, SegmentNumber};
 use super::memtable::{Changes, RowValue, TableChanges};
 use super::mirror;
+use super::paged_file::BLOCK_BYTES;
+use super::record::message_bytes;
+use super::relocator::{Relocator, Target};
 use super::schema::{position_row, segment_row};
-use super::space::PayloadSpace;
 use redb::WriteTransaction;
 use std::collections::{BTreeMap, BTreeSet};
 use tertulia_base::limits::SPARSE_SEGMENTS_MAX;
 
-/// Maximum number of sparse segments that one checkpoint evacuates, by moving their payloads into
-/// the tables. A checkpoint adds at most one sparse segment, so their number shrinks over time.
+/// Maximum number of sparse segments that one checkpoint evacuates, by copying their payloads. A
+/// checkpoint adds at most one sparse segment, so their number shrinks over time.
 const EVACUATIONS_MAX: usize = 2;
 
 type OpenTable<'a> = redb::Table<'a, &'static [u8], &'static [u8]>;
@@ -27,37 +29,34 @@ type OpenTable<'a> = redb::Table<'a, &'static [u8], &'static [u8]>;
 /// The source of a checkpoint's changes.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Checkpoint {
-    /// Changes that bypass the journal: a step of a sweep, or a commit too large for a segment. The
-    /// tables are brought up to date before such a commit.
+    /// Changes that bypass the journal: a step of a sweep or an evacuation, or a commit too large
+    /// for a segment. The tables are brought up to date before such a commit.
     Direct,
-    /// The changes of the first open segment, while the second one is being written.
-    SegmentEnd { next_record: u64, space: PayloadSpace },
+    /// The changes of the first open segment, while the second one is being written. Evacuations
+    /// may use `room_bytes` of disk space.
+    SegmentEnd { next_record: u64, room_bytes: u64 },
     /// The changes of both open segments, at startup.
     Replay { next_record: u64 },
-}
-
-/// Bytes of messages that a checkpoint removed from and added to the tables file.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct TableTurnover {
-    pub(super) removed_bytes: u64,
-    pub(super) added_bytes: u64,
 }
 
 /// The only writer of the tables. After an error its state is invalid, and the store fails [R7].
 pub(super) struct Checkpointer {
     /// The journal position that is stored in the tables.
     pub(super) position: JournalPosition,
-    /// The closed segments, each with the number of bytes that the tables reference in it.
+    /// The closed segments, each with the size of the messages that the tables reference in it.
     live: BTreeMap<SegmentNumber, u64>,
-    /// Segments that were evacuated. One that is still live afterwards has a corrupt pointer or
-    /// index, so evacuation is not attempted again.
+    /// Segments that were evacuated. One that is still live afterwards has a corrupt pointer,
+    /// payload or index, so evacuation is not attempted again.
     evacuated: BTreeSet<SegmentNumber>,
-    turnover: TableTurnover,
+    /// The segment that receives copied payloads. It is in `live`.
+    target: Option<Target>,
+    /// Whether the tables have changed since they were last considered for a compaction.
+    pub(super) may_need_compaction: bool,
 }
 
 impl Checkpointer {
     pub(super) fn new(position: JournalPosition, live: BTreeMap<SegmentNumber, u64>) -> Self {
-        Self { position, live, evacuated: BTreeSet::new(), turnover: TableTurnover::default() }
+        Self { position, live, evacuated: BTreeSet::new(), target: None, may_need_compaction: true }
     }
 
     /// Returns, in order, the closed segments that still hold payloads.
@@ -76,31 +75,24 @@ impl Checkpointer {
         rows: &Rows,
         changes: &Changes,
         kind: Checkpoint,
-    ) -> Result<TableTurnover, redb::Error> {
-        let (journal, live_before, used_segments) =
+    ) -> Result<(), redb::Error> {
+        let (journal, live_before, mut used_segments) =
             (&rows.journal, self.live.clone(), self.used_segments());
-        let payloads_to_move = match kind {
-            Checkpoint::SegmentEnd { space, .. } if space != PayloadSpace::None => {
-                self.select_for_evacuation(rows)
-            }
-            _ => Vec::new(),
-        };
-        let retained = match kind {
-            Checkpoint::SegmentEnd { space: PayloadSpace::InTables, .. } => BTreeSet::new(),
-            _ => dense_segments(journal, changes),
-        };
+        let moved = self.relocate(rows, changes, kind, &mut used_segments)?;
         rows.commit(|transaction| {
-            // Move payloads first, because the changes may replace or remove these messages.
-            let mut messages = transaction.open_table(definition(Table::Messages))?;
-            for (key, extent) in payloads_to_move {
-                self.move_payload(&mut messages, journal, &key, extent)?;
-            }
-            drop(messages);
             for (table, table_changes) in changes {
-                self.put_rows(transaction, (journal, &retained), *table, table_changes)?;
+                if *table == Table::Node {
+                    mirror::put_rows(transaction, table_changes)?;
+                    continue;
+                }
+                let is_moved = |key: &[u8]| *table == Table::Messages && moved.contains_key(key);
+                let unmoved = table_changes.iter().filter(|(key, _)| !is_moved(key));
+                self.put_rows(transaction, journal, *table, unmoved)?;
             }
+            self.put_rows(transaction, journal, Table::Messages, moved.iter())?;
             self.live.retain(|_, bytes| *bytes > 0);
             self.evacuated.retain(|segment| self.live.contains_key(segment));
+            self.target = self.target.filter(|target| self.live.contains_key(&target.segment));
             self.advance(kind);
             let segments = live_before.keys().chain(self.live.keys());
             let changed =
@@ -119,7 +111,8 @@ impl Checkpointer {
             self.trim(journal)?;
         }
         metrics::gauge!("tertulia_journal_segments").set(self.used_segments().len() as f64);
-        Ok(std::mem::take(&mut self.turnover))
+        self.may_need_compaction = true;
+        Ok(())
     }
 
     /// Releases the disk space of all free segments.
@@ -127,23 +120,95 @@ impl Checkpointer {
         journal.trim(self.used_segments().into_iter())
     }
 
-    /// Returns the live messages of the emptiest segments if too many segments are sparse.
-    fn select_for_evacuation(&mut self, rows: &Rows) -> Vec<(Vec<u8>, Extent)> {
-        let candidates = self.live.iter().filter(|(segment, _)| !self.evacuated.contains(segment));
-        let sparse = candidates.filter(|(_, bytes)| is_sparse(&rows.journal, **bytes));
-        let sparse: BTreeSet<_> = sparse.map(|(segment, bytes)| (*bytes, *segment)).collect();
-        let count = sparse.len().saturating_sub(SPARSE_SEGMENTS_MAX).min(EVACUATIONS_MAX);
-        let mut messages = Vec::new();
-        for (_, segment) in sparse.into_iter().take(count) {
-            self.evacuated.insert(segment);
-            // An unreadable segment stays in use until its messages are removed.
-            for record in rows.journal.records(segment, 0).unwrap_or_default() {
-                messages.extend(
-                    journal_payloads(&record.changes).map(|(key, extent)| (key.clone(), extent)),
-                );
+    /// Durably copies the payloads that should not stay where they are, and returns the new values
+    /// of their rows. Adds the segments that receive them to `used_segments`.
+    fn relocate(
+        &mut self,
+        rows: &Rows,
+        changes: &Changes,
+        kind: Checkpoint,
+        used_segments: &mut BTreeSet<SegmentNumber>,
+    ) -> std::io::Result<TableChanges> {
+        let (journal, messages) = (&rows.journal, changes.get(&Table::Messages));
+        let (retained, mut evacuees) = match kind {
+            Checkpoint::Direct => (BTreeSet::new(), TableChanges::new()),
+            Checkpoint::Replay { .. } => (dense_segments(journal, changes), TableChanges::new()),
+            Checkpoint::SegmentEnd { room_bytes, .. } => {
+                (dense_segments(journal, changes), self.select_for_evacuation(rows, room_bytes))
+            }
+        };
+        // The changes may replace or remove these messages.
+        evacuees.retain(|key, _| messages.is_none_or(|messages| !messages.contains_key(key)));
+        let mut relocator = Relocator::new(journal, &mut self.target, used_segments);
+        for (key, value) in evacuees.iter().chain(messages.into_iter().flatten()) {
+            match value {
+                Some(RowValue::InJournal(extent))
+                    if retained.contains(&journal.segment_of(*extent)) => {}
+                Some(value) => relocator.add(key, value)?,
+                None => {}
             }
         }
-        rows.filter_referenced(messages)
+        relocator.finish()
+    }
+
+    /// Returns the segments that may be evacuated with their live bytes, the emptiest first.
+    fn candidates(&self) -> BTreeSet<(u64, SegmentNumber)> {
+        let target = self.target.map(|target| target.segment);
+        let segments = self.live.iter().map(|(segment, bytes)| (*bytes, *segment));
+        segments.filter(|(_, it)| !self.evacuated.contains(it) && Some(*it) != target).collect()
+    }
+
+    /// Returns the live messages of the emptiest segments if too many segments are sparse.
+    fn select_for_evacuation(&mut self, rows: &Rows, room_bytes: u64) -> TableChanges {
+        let mut sparse = self.candidates();
+        sparse.retain(|(bytes, _)| is_sparse(&rows.journal, *bytes));
+        let count = sparse.len().saturating_sub(SPARSE_SEGMENTS_MAX).min(EVACUATIONS_MAX);
+        let room_bytes = room_bytes / EVACUATIONS_MAX as u64;
+        let segments = sparse.into_iter().take(count);
+        segments.filter_map(|it| self.start_evacuation(rows, it, room_bytes)).flatten().collect()
+    }
+
+    /// Returns the live messages of the emptiest segment, for a [`Checkpoint::Direct`] to copy.
+    /// Returns `None` if every segment is full enough, or if `room_bytes` of disk space is too
+    /// little.
+    pub(super) fn select_for_reclaim(
+        &mut self,
+        rows: &Rows,
+        room_bytes: u64,
+    ) -> Option<TableChanges> {
+        // At three fifths, the journal and the pointers together stay below twice the live data.
+        let is_wasteful = |live_bytes: u64, bytes: u64| live_bytes < bytes / 5 * 3;
+        let segment_bytes = rows.journal.segment_bytes;
+        self.target.take_if(|Target { segment, written_bytes }| {
+            let live_bytes = self.live.get(segment).copied().unwrap_or(0);
+            *written_bytes > segment_bytes / 4 && is_wasteful(live_bytes, *written_bytes)
+        });
+        let emptiest = self.candidates().pop_first();
+        let emptiest = emptiest.filter(|(bytes, _)| is_wasteful(*bytes, segment_bytes))?;
+        self.start_evacuation(rows, emptiest, room_bytes)
+    }
+
+    /// Returns a segment's live messages, or `None` if moving them may need more than `room_bytes`.
+    fn start_evacuation(
+        &mut self,
+        rows: &Rows,
+        (live_bytes, segment): (u64, SegmentNumber),
+        room_bytes: u64,
+    ) -> Option<TableChanges> {
+        // A payload may be rounded up to twice its size, and each row may rewrite a page.
+        let rows_max = room_bytes.checked_sub(2 * live_bytes)? / BLOCK_BYTES;
+        let mut messages = Vec::new();
+        // An unreadable segment stays in use until its messages are removed.
+        for record in rows.journal.records(segment, 0).unwrap_or_default() {
+            let payloads = journal_payloads(&record.changes);
+            messages.extend(payloads.map(|(key, extent)| (key.clone(), extent)));
+        }
+        let messages = rows.filter_referenced(messages);
+        if messages.len() as u64 > rows_max {
+            return None;
+        }
+        self.evacuated.insert(segment);
+        Some(messages.into_iter().map(|(key, it)| (key, Some(RowValue::InJournal(it)))).collect())
     }
 
     /// Advances the journal position, replacing the segments that the checkpoint closes with the
@@ -164,26 +229,19 @@ impl Checkpointer {
         self.position.next_record = next_record;
     }
 
-    fn put_rows(
+    /// Writes rows to any table but [`Table::Node`].
+    fn put_rows<'a>(
         &mut self,
         transaction: &WriteTransaction,
-        (journal, retained): (&Journal, &BTreeSet<SegmentNumber>),
+        journal: &Journal,
         table: Table,
-        rows: &TableChanges,
+        rows: impl Iterator<Item = (&'a Vec<u8>, &'a Option<RowValue>)>,
     ) -> Result<(), redb::Error> {
-        if table == Table::Node {
-            return mirror::put_rows(transaction, rows);
-        }
         let mut target = transaction.open_table(definition(table))?;
         for (key, value) in rows {
             match value {
-                Some(RowValue::InJournal(extent))
-                    if retained.contains(&journal.segment_of(*extent)) =>
-                {
-                    self.put_pointer(&mut target, journal, key, *extent)?;
-                }
                 Some(RowValue::InJournal(extent)) => {
-                    self.move_payload(&mut target, journal, key, *extent)?
+                    self.put_pointer(&mut target, journal, key, *extent)?;
                 }
                 Some(RowValue::Inline(tag, bytes)) if table == Table::Messages => {
                     let mut stored = vec![0; HEADER_BYTES + bytes.len()];
@@ -203,21 +261,6 @@ impl Checkpointer {
         Ok(())
     }
 
-    /// Copies a payload into the tables verbatim, even if it is corrupt. An unreadable payload
-    /// stays in the journal.
-    fn move_payload(
-        &mut self,
-        messages: &mut OpenTable,
-        journal: &Journal,
-        key: &[u8],
-        extent: Extent,
-    ) -> Result<(), redb::Error> {
-        match journal.payload(extent) {
-            Ok(stored) => self.put_message(messages, journal, key, Some(&stored)),
-            Err(_) => self.put_pointer(messages, journal, key, extent),
-        }
-    }
-
     /// Points a message's row at its payload in the journal, which keeps the segment in use.
     fn put_pointer(
         &mut self,
@@ -226,7 +269,8 @@ impl Checkpointer {
         key: &[u8],
         extent: Extent,
     ) -> Result<(), redb::Error> {
-        *self.live.entry(journal.segment_of(extent)).or_default() += u64::from(extent.len);
+        *self.live.entry(journal.segment_of(extent)).or_default() +=
+            message_bytes(key, extent.len as usize);
         self.put_message(messages, journal, key, Some(&codec::encode_pointer(key, extent)))
     }
 
@@ -238,17 +282,15 @@ impl Checkpointer {
         key: &[u8],
         stored: Option<&[u8]>,
     ) -> Result<(), redb::Error> {
-        self.turnover.added_bytes += stored.map_or(0, |stored| stored.len() as u64);
         let old = match stored {
             Some(stored) => messages.insert(key, stored)?,
             None => messages.remove(key)?,
         };
         let Some(old) = old else { return Ok(()) };
-        self.turnover.removed_bytes += old.value().len() as u64;
         if let Some(extent) = codec::parse_pointer(key, old.value())
             && let Some(live) = self.live.get_mut(&journal.segment_of(extent))
         {
-            *live = live.saturating_sub(extent.len.into());
+            *live = live.saturating_sub(message_bytes(key, extent.len as usize));
         }
         Ok(())
     }
@@ -261,8 +303,9 @@ fn is_sparse(journal: &Journal, live_bytes: u64) -> bool {
 /// Returns the segments that are dense enough for the payloads of `changes` to stay in them.
 fn dense_segments(journal: &Journal, changes: &Changes) -> BTreeSet<SegmentNumber> {
     let mut bytes = BTreeMap::<SegmentNumber, u64>::new();
-    for (_, extent) in journal_payloads(changes) {
-        *bytes.entry(journal.segment_of(extent)).or_default() += u64::from(extent.len);
+    for (key, extent) in journal_payloads(changes) {
+        *bytes.entry(journal.segment_of(extent)).or_default() +=
+            message_bytes(key, extent.len as usize);
     }
     bytes.retain(|_, bytes| !is_sparse(journal, *bytes));
     bytes.into_keys().collect()

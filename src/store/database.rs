@@ -258,6 +258,27 @@ impl Rows {
         })
     }
 
+    /// Compacts the tables of a running store if their pages take less than `bytes_max`. Reads wait
+    /// meanwhile, but commits to the journal do not. The caller must have verified all rows.
+    pub(super) fn compact_if_below(&self, bytes_max: u64) -> Result<(), redb::Error> {
+        let transaction =
+            begin_durable(read_lock(&self.database).as_ref().ok_or(redb::Error::DatabaseClosed)?)?;
+        let stats = transaction.stats()?;
+        transaction.abort()?;
+        if stats.allocated_pages() * stats.page_size() as u64 >= bytes_max {
+            return Ok(());
+        }
+        let result =
+            write_lock(&self.database).as_mut().ok_or(redb::Error::DatabaseClosed)?.compact();
+        match result {
+            // A search for corrupt pages holds a snapshot.
+            Err(redb::CompactionError::TransactionInProgress) => Ok(()),
+            Err(error) => Err(error.into()),
+            // Record the pages in use again, so that a crash needs no full verification.
+            Ok(_) => self.commit(|_| Ok(())),
+        }
+    }
+
     /// Shuts redb down cleanly, so that the next open is fast, and releases the file. Later reads
     /// fail. After a failed write, redb leaves the file untouched [R7].
     pub(super) fn close(&self) -> Result<(), String> {

@@ -126,6 +126,23 @@ impl Journal {
         Ok(records)
     }
 
+    /// Writes and syncs a record of copied payloads at `offset` in a closed segment, and returns
+    /// its size. Replaces the payloads in `changes` with pointers. Commits are numbered from 1 and
+    /// this record is numbered 0, so it is never replayed.
+    pub(super) fn write_copies(
+        &self,
+        segment: SegmentNumber,
+        offset: u64,
+        changes: &mut Changes,
+    ) -> io::Result<u64> {
+        let position = self.start_of(segment) + offset;
+        let bytes = record::encode(&self.id, 0, changes, position);
+        assert!(offset + bytes.len() as u64 <= self.segment_bytes, "a record exceeds its segment");
+        self.file.write(position, &bytes)?;
+        self.file.sync()?;
+        Ok(bytes.len() as u64)
+    }
+
     /// Reads the records that have not been applied to the tables.
     pub(super) fn replay(&self, position: &JournalPosition) -> io::Result<Unapplied> {
         // New records are written only to the open segments.

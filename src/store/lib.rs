@@ -33,7 +33,9 @@ mod paged_file;
 mod queue;
 mod reads;
 mod rebuild;
+mod reclaim;
 mod record;
+mod relocator;
 mod schema;
 mod search;
 mod settings;
@@ -276,12 +278,10 @@ impl OpenStore {
     #[must_use]
     pub fn start(self, spawn: &dyn Spawn, options: StoreOptions, last_commit: u64) -> Store {
         let ballast = self.rows.journal.file.ballast.clone();
+        let query_free = Box::new(move || ballast.usable_bytes());
         let shared = Arc::new(StoreState {
             rows: self.rows,
-            space: Arc::new(Space::new(
-                Box::new(move || ballast.usable_bytes()),
-                options.reserve_bytes,
-            )),
+            space: Arc::new(Space::new(query_free, options.reserve_bytes)),
             last_commit: AtomicU64::new(last_commit),
             last_external_commit: AtomicU64::new(last_commit),
             failed: watch::Sender::new(false),

@@ -109,7 +109,7 @@ fn replay_journal(rows: &Rows, checkpointer: &mut Checkpointer) -> Result<(), re
         tracing::error!("a journal record is corrupt; the writes in it are lost");
         changes.entry(Table::Node).or_default().extend([own_row(DATA_LOSS_KEY, Vec::new())]);
     }
-    checkpointer.run(rows, &changes, Checkpoint::Replay { next_record }).map(drop)
+    checkpointer.run(rows, &changes, Checkpoint::Replay { next_record })
 }
 
 /// Reads one copy of the node's own rows. A corrupt row is returned without a value. Returns `None`

@@ -12,7 +12,7 @@ use super::memtable::{Changes, RowValue};
 /// page with older durable records.
 pub(super) const PAGE_BYTES: usize = 4096;
 /// Size of the header: checksum, store id, record number, index length and payload length.
-const HEADER_BYTES: usize = 4 + 16 + 8 + 4 + 4;
+pub(super) const HEADER_BYTES: usize = 4 + 16 + 8 + 4 + 4;
 const ROW_REMOVED: u8 = 0;
 const VALUE_IN_INDEX: u8 = 1;
 const VALUE_IN_PAYLOADS: u8 = 2;
@@ -50,6 +50,12 @@ fn section_sizes(changes: &Changes) -> (usize, usize) {
         }
     }
     (index, payloads)
+}
+
+/// Returns the bytes that a message takes in a record: its index entry and its encoded payload.
+/// Segments' stored live bytes are sums of this, so changing it requires a new schema version.
+pub(super) fn message_bytes(key: &[u8], payload_bytes: usize) -> u64 {
+    (2 + 4 + key.len() + 4 + payload_bytes) as u64
 }
 
 /// Returns the size of a commit's record in bytes.
@@ -191,6 +197,9 @@ mod tests {
         assert_eq!((&page[4..20], &page[HEADER_BYTES..end]), (&ID[..], &index[..]));
         let extent = Extent { offset: 8_192 + end as u64, len: 7 };
         assert_eq!(changes[&Table::Messages][&b"m"[..]], Some(RowValue::InJournal(extent)));
+        let only_message = [(b"m".to_vec(), Some(RowValue::Inline(7, vec![5, 5])))];
+        let (head, payloads) = section_sizes(&[(Table::Messages, only_message.into())].into());
+        assert_eq!((head + payloads - HEADER_BYTES) as u64, message_bytes(b"m", 7));
         let expected = JournalRecord { number: 2, changes, is_intact: true, bytes: PAGE_BYTES };
         assert_eq!(parse(&ID, 2, &page, 8_192), Some(expected));
         assert_eq!(Table::ALL.map(Table::number), [0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10]);

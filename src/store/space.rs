@@ -47,19 +47,6 @@ pub enum NoSpace {
     DiskFull,
 }
 
-/// Where a checkpoint has space for payloads.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum PayloadSpace {
-    /// The disk has space. Payloads stay in the journal, and sparse segments may be evacuated into
-    /// the tables.
-    OnDisk,
-    /// The disk is nearly full, but removed messages have left space in the tables, so payloads go
-    /// there.
-    InTables,
-    /// There is no space, so payloads are moved only if necessary.
-    None,
-}
-
 /// Queries how many bytes the store can still write to the disk.
 type FreeBytesFn = Box<dyn Fn() -> io::Result<u64> + Send + Sync>;
 
@@ -71,9 +58,6 @@ pub(super) struct Space {
     waiting: AtomicUsize,
     /// The last reading of the free space, or 0 if the query failed.
     free: AtomicU64,
-    /// Bytes of messages removed from the tables since they were opened and not yet reused. The
-    /// file does not shrink, and new rows fill this space.
-    reusable: AtomicU64,
     /// The time until which a nearly full disk still counts as full, in ms since `created_at`.
     full_until_ms: AtomicU64,
     created_at: Instant,
@@ -114,18 +98,9 @@ impl Space {
         let free = AtomicU64::new(query_free_bytes(&query_free));
         let created_at = Instant::now();
         let read_at = Mutex::new(created_at);
-        let (waiting, reusable) = (AtomicUsize::new(0), AtomicU64::new(0));
+        let waiting = AtomicUsize::new(0);
         let full_until_ms = AtomicU64::new(0);
-        Self {
-            query_free,
-            reserve_bytes,
-            waiting,
-            free,
-            reusable,
-            full_until_ms,
-            created_at,
-            read_at,
-        }
+        Self { query_free, reserve_bytes, waiting, free, full_until_ms, created_at, read_at }
     }
 
     pub(super) fn admit(
@@ -147,20 +122,11 @@ impl Space {
             self.refresh(IDLE_REFRESH_INTERVAL);
             // Account for the queued bytes and for the batch that is being written.
             let pending_bytes = (before + bytes) as u64 + CHECKPOINT_BYTES_MAX;
-            if self.free_bytes() < self.min_free_bytes().saturating_add(pending_bytes) {
+            if self.free_bytes() < self.reserve_bytes.saturating_add(pending_bytes) {
                 return Err(NoSpace::DiskFull);
             }
         }
         Ok(admission)
-    }
-
-    /// Returns the part of the reserve that must be free on the disk. Reusable space in the tables
-    /// file covers the rest. Only half of the reusable space counts, because pages are shared and
-    /// rounded up. It may cover at most half of the reserve, so that settlements still have the
-    /// other half if the estimate is too high.
-    fn min_free_bytes(&self) -> u64 {
-        let reusable = self.reusable.load(Ordering::Acquire) / 2;
-        self.reserve_bytes - reusable.min(self.reserve_bytes / 2)
     }
 
     /// Returns whether the disk is full, meaning that only the reserved space is left. A full disk
@@ -168,7 +134,7 @@ impl Space {
     /// nodes act on this flag and it should not flap with every message.
     pub(super) fn is_full(&self) -> bool {
         self.refresh(IDLE_REFRESH_INTERVAL);
-        let min_free = self.min_free_bytes().saturating_add(CHECKPOINT_BYTES_MAX);
+        let min_free = self.reserve_bytes.saturating_add(CHECKPOINT_BYTES_MAX);
         let free = self.free_bytes();
         if free >= min_free.saturating_add(CHECKPOINT_BYTES_MAX) {
             return false;
@@ -193,20 +159,7 @@ impl Space {
     /// Returns whether the disk is full or nearly full, so that the space of removed messages is
     /// needed immediately.
     pub(super) fn is_nearly_full(&self) -> bool {
-        self.free_bytes() < self.min_free_bytes().saturating_add(2 * CHECKPOINT_BYTES_MAX)
-    }
-
-    /// Returns where there is space for the payloads of a segment of this size.
-    pub(super) fn payload_space(&self, segment_bytes: u64) -> PayloadSpace {
-        if self.free_bytes() <= CHECKPOINT_BYTES_MAX {
-            PayloadSpace::None
-        } else if self.is_nearly_full()
-            && self.reusable.load(Ordering::Acquire) >= 2 * segment_bytes
-        {
-            PayloadSpace::InTables
-        } else {
-            PayloadSpace::OnDisk
-        }
+        self.free_bytes() < self.reserve_bytes.saturating_add(2 * CHECKPOINT_BYTES_MAX)
     }
 
     /// Queries the free space if the last reading is older than `max_age`.
@@ -219,13 +172,6 @@ impl Space {
             *read_at = now;
             self.free.store(query_free_bytes(&self.query_free), Ordering::Release);
         }
-    }
-
-    /// Records the bytes of messages that a checkpoint removed and added. Checkpoints never run
-    /// concurrently.
-    pub(super) fn record_turnover(&self, removed_bytes: u64, added_bytes: u64) {
-        let reusable = self.reusable.load(Ordering::Acquire) + removed_bytes;
-        self.reusable.store(reusable.saturating_sub(added_bytes), Ordering::Release);
     }
 
     pub(super) fn waiting_bytes(&self) -> usize {

@@ -186,7 +186,7 @@ async fn r7_panic_in_a_commit_fails_the_store() {
 #[tokio::test]
 async fn schema_mismatch_is_rejected_with_a_remedy() {
     for (schema, remedy) in
-        [(10u32, "start the version that wrote it"), (6, "move or delete the data directory")]
+        [(11u32, "start the version that wrote it"), (6, "move or delete the data directory")]
     {
         let dir = TestDir::new();
         let store = dir.start(0);
@@ -324,4 +324,65 @@ async fn compaction_frees_the_space_of_removed_rows() {
     Store::compact(&*dir.disk(), &small_settings()).unwrap();
     assert!(allocated() < before / 2, "{before}");
     assert_eq!(value(&dir.start(21), Table::Messages, &[19]).unwrap().len(), 500_000);
+}
+
+impl TestDir {
+    fn allocated_bytes(&self) -> u64 {
+        FileDisk::allocated_bytes(&self.0.path().join("store")).unwrap()
+    }
+}
+
+/// The first call may stop early because of the writes before it.
+async fn reclaim(store: &Store) {
+    for _ in 0..2 {
+        store.reclaim(Duration::ZERO).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn reclaim_releases_segments_that_a_remainder_is_spread_over() {
+    const COUNT: u32 = 4_000;
+    let body = |n: u32| n.to_be_bytes().repeat(250);
+    // Batches of 500 are too large for a segment.
+    for (batch, keep_every) in [(50, 100), (50, 3), (500, 3), (4, 100)] {
+        let dir = TestDir::new();
+        let store = dir.start(0);
+        for first in (0..COUNT).step_by(batch as usize) {
+            let message = |n: u32| put(Table::Messages, &n.to_be_bytes(), &body(n));
+            submit(&store, (first..first + batch).map(message).collect()).await.unwrap();
+        }
+        let removed = (0..COUNT).filter(|n| n % keep_every != 0);
+        let removals = removed.map(|n| delete(Table::Messages, &n.to_be_bytes()));
+        submit(&store, removals.collect()).await.unwrap();
+        reclaim(&store).await;
+        let bytes_max = u64::from(2 * COUNT / keep_every * 1_000) + (1 << 20);
+        assert!(dir.allocated_bytes() < bytes_max, "{batch}: {}", dir.allocated_bytes());
+        let files = || dir.files().map(|path| std::fs::read(path).unwrap());
+        let before = files();
+        reclaim(&store).await;
+        assert!(files() == before, "an idle store should not be written to");
+        store.close().await;
+        let store = dir.start(0);
+        for n in 0..COUNT {
+            let expected = (n % keep_every == 0).then(|| body(n));
+            assert!(value(&store, Table::Messages, &n.to_be_bytes()) == expected, "message {n}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn reclaim_shrinks_the_tables_once_they_are_small() {
+    let dir = TestDir::new();
+    let store = dir.start(0);
+    let row = |n: u8| put(Table::Grants, &[u8::from(n % 5 == 4), n], &vec![n; 1_000_000]);
+    submit(&store, (0..50).map(row).collect()).await.unwrap();
+    store.sweep(Table::Grants, &[0], Duration::ZERO).await.unwrap();
+    reclaim(&store).await;
+    assert!(dir.allocated_bytes() > 30 << 20, "large tables should not be compacted");
+    submit(&store, (0..45).map(|n| delete(Table::Grants, &[1, n])).collect()).await.unwrap();
+    store.close().await;
+    let store = dir.start(0);
+    reclaim(&store).await;
+    assert!(dir.allocated_bytes() < 4 << 20, "{}", dir.allocated_bytes());
+    assert!(value(&store, Table::Grants, &[1, 49]) == Some(vec![49; 1_000_000]));
 }

@@ -12,7 +12,8 @@ use super::memtable::{Changes, RowValue};
 use super::online_rebuild::RebuildJob;
 use super::queue::{QueueReceiver, QueueSender, queue};
 use super::reads::ActiveReads;
-use super::space::{Admission, Space, WRITER_REFRESH_INTERVAL};
+use super::reclaim::ReclaimStep;
+use super::space::{Admission, CHECKPOINT_BYTES_MAX, Space, WRITER_REFRESH_INTERVAL};
 use super::{RowOp, Stamper, Table, record};
 use metrics::{Counter, Gauge, Histogram};
 use std::convert::Infallible;
@@ -51,6 +52,9 @@ pub(super) enum WriterCommand {
     Submit(Submission),
     Sweep(SweepStep),
     Rebuild(RebuildJob),
+    /// Starts a checkpoint after the current batch if the active segment removes a message.
+    CheckpointRemovals,
+    Reclaim(ReclaimStep),
     /// Stops accepting commands, commits the pending submissions and closes the files.
     Close,
 }
@@ -72,7 +76,7 @@ impl StoreState {
     /// Stops the store permanently. It is unknown what is durable, and a second fsync could report
     /// success for data that the first one lost. So nothing is retried, and the process must
     /// exit [R7].
-    fn fail(&self, reason: &str) {
+    pub(super) fn fail(&self, reason: &str) {
         self.rows.journal.file.fail();
         // Log first, because the process may exit as soon as the failure is signaled.
         if !*self.failed.borrow() {
@@ -82,7 +86,7 @@ impl StoreState {
     }
 
     /// Runs a checkpoint. If it fails, fails the store and returns `None`.
-    fn checkpoint(
+    pub(super) fn checkpoint(
         &self,
         mut checkpointer: Checkpointer,
         changes: &Changes,
@@ -90,9 +94,8 @@ impl StoreState {
     ) -> Option<Checkpointer> {
         let started = Instant::now();
         let result = catch_panic(|| checkpointer.run(&self.rows, changes, kind));
-        let turnover = result.inspect_err(|reason| self.fail(reason)).ok()?;
+        result.inspect_err(|reason| self.fail(reason)).ok()?;
         self.rows.journal.file.ballast.refill(0);
-        self.space.record_turnover(turnover.removed_bytes, turnover.added_bytes);
         self.space.refresh(Duration::ZERO);
         metrics::histogram!("tertulia_checkpoint_duration_seconds")
             .record(started.elapsed().as_secs_f64());
@@ -126,17 +129,19 @@ struct ActiveSegment {
     rows: usize,
     /// Whether it removes a message, whose space the checkpoint will reclaim.
     frees_space: bool,
+    /// Whether [`WriterCommand::CheckpointRemovals`] has asked for that space.
+    is_space_wanted: bool,
 }
 
 impl ActiveSegment {
     fn new() -> Self {
-        Self { started: Instant::now(), rows: 0, frees_space: false }
+        Self { started: Instant::now(), rows: 0, frees_space: false, is_space_wanted: false }
     }
 
     fn is_due(&self, space: &Space) -> bool {
         self.rows >= MEMTABLE_ROWS_MAX
             || self.started.elapsed() >= SEGMENT_AGE_MAX
-            || (self.frees_space && space.is_nearly_full())
+            || (self.frees_space && (self.is_space_wanted || space.is_nearly_full()))
     }
 }
 
@@ -154,6 +159,8 @@ pub(super) struct Writer {
     /// Whether the last batch had several submissions, which suggests that more submitters are
     /// waiting for a core.
     is_contended: bool,
+    /// Whether a segment has filled up since the last [`ReclaimStep`].
+    is_busy: bool,
     metrics: WriterMetrics,
     /// Dropped with the writer, which signals `close` that the writer has exited.
     _stopped: watch::Sender<()>,
@@ -266,6 +273,7 @@ impl Writer {
             checkpointer: ready_checkpointer(checkpointer),
             deferred: None,
             is_contended: false,
+            is_busy: false,
             metrics: WriterMetrics::new(),
             shared,
             queue,
@@ -344,6 +352,15 @@ impl Writer {
                 });
                 None
             }
+            WriterCommand::CheckpointRemovals => {
+                self.segment.is_space_wanted = self.segment.frees_space;
+                None
+            }
+            WriterCommand::Reclaim(step) => {
+                let is_busy = std::mem::take(&mut self.is_busy);
+                self.enqueue_job(move |shared, it| step.run(shared, it, is_busy));
+                None
+            }
             WriterCommand::Close => {
                 self.queue.close();
                 None
@@ -381,6 +398,7 @@ impl Writer {
     async fn commit(&mut self, mut changes: Changes) -> Result<(), String> {
         let bytes = record::size(&changes);
         if !self.appender.fits(bytes) {
+            self.is_busy = true;
             self.rotate_segment().await?;
         }
         if !self.appender.fits(bytes) {
@@ -393,6 +411,7 @@ impl Writer {
         let mut messages = changes.get(&Table::Messages).into_iter().flatten();
         self.segment.frees_space |= messages.any(|(_, value)| value.is_none());
         self.segment.rows = self.shared.rows.insert(changes);
+        self.is_busy |= self.segment.rows >= MEMTABLE_ROWS_MAX;
         Ok(())
     }
 
@@ -415,7 +434,7 @@ impl Writer {
         self.appender.switch(checkpointer.position.open[1]);
         let kind = Checkpoint::SegmentEnd {
             next_record: self.appender.next_record(),
-            space: self.shared.space.payload_space(self.shared.rows.journal.segment_bytes),
+            room_bytes: self.shared.space.free_bytes().saturating_sub(CHECKPOINT_BYTES_MAX),
         };
         let changes = self.shared.rows.freeze();
         self.checkpointer = ready_checkpointer(checkpointer);

@@ -115,6 +115,28 @@ def test_a_filling_disk_is_reported_early_and_blocks_only_sends(sandbox, disk):
     send(node, 1)
 
 
+def test_an_idle_node_returns_the_disk_space_of_a_purged_backlog(sandbox):
+    node = add_admin_and_queue(sandbox.node(STORE__SEGMENT_BYTES=MIB).start())
+    node.admin.expect(201, "PUT", "/v1/queues/backlog", {})
+    # A third of every segment stays in use.
+    bodies = [os.urandom(25_000).hex() for _ in range(100)]
+    for body in bodies:
+        send(node, 1, body)
+        send(node, 2, body, queue="backlog")
+
+    def store_bytes():
+        return sum((node.data_dir / "store" / name).stat().st_blocks * 512 for name in ("tables.redb", "journal"))
+
+    peak = store_bytes()
+    node.admin.expect(200, "DELETE", "/v1/queues/backlog/messages")
+    wait_until("the space is returned", lambda: store_bytes() < 0.6 * peak, timeout=60)
+    node.kill()
+    received = receive(node.start(), max_messages=100)
+    while batch := receive(node, max_messages=100):
+        received += batch
+    assert sorted(message["body"] for message in received) == sorted(bodies)
+
+
 def test_an_unread_log_blocks_nothing_and_reports_dropped_lines(sandbox):
     unread, output = os.pipe()
     node = add_admin_and_queue(sandbox.node().start(output=output))

@@ -492,17 +492,21 @@ mod tests {
     /// occurrence of `bytes` in its file.
     async fn corrupt_store(bytes: &[u8], offset: usize) -> (tempfile::TempDir, Store) {
         let dir = tempfile::tempdir().unwrap();
-        let (store, tables) = (scratch_at(dir.path()), dir.path().join(FileDisk::FILES[0]));
+        let store = scratch_at(dir.path());
         let mut ops: Vec<RowOp> = (1..=5).map(put_message).collect();
         ops.push(put(Table::Streams, STREAM.0.to_vec(), BODY.to_vec()));
         write(&store, ops).await;
         store.close().await;
-        let mut image = std::fs::read(&tables).unwrap();
-        let offsets = (0..image.len()).filter(|start| image[*start..].starts_with(bytes));
-        let offsets: Vec<usize> = offsets.collect();
-        assert!(!offsets.is_empty());
-        offsets.into_iter().for_each(|start| image[start + offset] ^= 0x40);
-        std::fs::write(tables, image).unwrap();
+        let mut count = 0;
+        for file in FileDisk::FILES[..2].iter().map(|name| dir.path().join(name)) {
+            let mut image = std::fs::read(&file).unwrap();
+            let offsets = (0..image.len()).filter(|start| image[*start..].starts_with(bytes));
+            let offsets: Vec<usize> = offsets.collect();
+            count += offsets.len();
+            offsets.into_iter().for_each(|start| image[start + offset] ^= 0x40);
+            std::fs::write(file, image).unwrap();
+        }
+        assert!(count > 0);
         let store = scratch_at(dir.path());
         (dir, store)
     }

@@ -165,7 +165,7 @@ class Workload:
         self.keyed_batch = self._send(node, [self.keyed], keyed)
         for source in self.sources[:-1]:
             self._lease_and_settle(node, source, rng)
-        # Fill journal segments so that checkpoints move rows, and the payloads of sparse segments, into the tables.
+        # Fill journal segments so that checkpoints move rows into the tables and copy the payloads of sparse segments.
         for _ in range(rng.randint(0, 2)):
             self._send(node, [self.bulk], [self._new_message(rng, 100_000) for _ in range(4)])
             self.deployment.retry(node, self.bulk.consume)

@@ -186,7 +186,8 @@ async fn r8_corrupt_page_affects_only_its_own_rows() {
         disk.cut_power_after(cut);
         let is_done = open(&disk).is_ok();
         let lost = check_rows(&open(&disk.power_loss(cut)).unwrap(), &model, "rebuilt").unwrap();
-        assert!((3..=3 * PAGE_BYTES / 70).contains(&lost), "{lost}");
+        // One page per table. A message's row is only a pointer, so its page holds more rows.
+        assert!((3..=2 * PAGE_BYTES / 70 + PAGE_BYTES / 34).contains(&lost), "{lost}");
         if is_done {
             break;
         }

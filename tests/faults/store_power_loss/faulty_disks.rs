@@ -32,7 +32,7 @@ async fn survives_failed_fsync(
     commit_random_ops(&store, &mut model, &mut rng, seed % 40).await;
     disk.fail_sync(true);
     // Fail the fsync of either a commit or the final checkpoint. The commit has enough payloads for
-    // them to stay in the journal instead of moving to the tables.
+    // them to stay in their segment instead of being copied.
     if !seed.is_multiple_of(4) {
         let ops = (100..190_u8).map(|key| put(Table::Messages, &[key], &[key; 1_000])).collect();
         assert!(submit(&store, WriteClass::Growth, ops).unwrap().await.is_err());

@@ -8,6 +8,7 @@ mod eventually;
 #[path = "../../common/fault_disk.rs"]
 mod fault_disk;
 mod faulty_disks;
+mod reclaim;
 mod segments;
 
 use fault_disk::{FaultDisk, SMALL_STORE, Xorshift};
@@ -332,7 +333,10 @@ async fn r9_full_disk_rejects_growth_but_accepts_settlements() {
         ];
         submit(&store, WriteClass::Reserve, ops).unwrap().await.unwrap();
     }
-    let has_space = async || store.admit(WriteClass::Growth, 10 << 20).is_ok();
+    let has_space = async || {
+        store.reclaim(Duration::ZERO).await.unwrap();
+        store.admit(WriteClass::Growth, 10 << 20).is_ok()
+    };
     eventually::eventually("disk space is reclaimed", Duration::from_secs(30), has_space).await;
     assert!(!*store.failed().borrow());
     println!(

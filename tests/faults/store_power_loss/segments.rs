@@ -16,19 +16,19 @@ fn contains(file: &[u8], bytes: &[u8]) -> bool {
     file.windows(bytes.len()).any(|it| it == bytes)
 }
 
-fn body(n: u32) -> Vec<u8> {
+pub fn body(n: u32) -> Vec<u8> {
     format!("<message {n:05}>").repeat(66).into_bytes()
 }
 
-fn message(n: u32) -> RowOp {
+pub fn message(n: u32) -> RowOp {
     put(Table::Messages, &n.to_be_bytes(), &body(n))
 }
 
-fn removal(n: u32) -> RowOp {
+pub fn removal(n: u32) -> RowOp {
     RowOp::Delete { table: Table::Messages, key: n.to_be_bytes().to_vec() }
 }
 
-async fn commit(store: &Store, ops: impl IntoIterator<Item = RowOp>) {
+pub async fn commit(store: &Store, ops: impl IntoIterator<Item = RowOp>) {
     submit(store, WriteClass::Growth, ops.into_iter().collect()).unwrap().await.unwrap();
 }
 
@@ -57,20 +57,17 @@ async fn commit_syncs_once_and_writes_payloads_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn short_lived_messages_use_two_segments_and_skip_the_tables() {
+async fn short_lived_messages_use_three_segments_and_skip_the_tables() {
     let disk = FaultDisk::new();
     let store = start(open(&disk).unwrap(), 0, 0);
     commit(&store, [message(0)]).await;
     for n in 1..1_000 {
         commit(&store, [message(n), removal(n - 1)]).await;
-        assert!(disk.journal_bytes() <= 2 * SEGMENT_BYTES + 4_096);
+        // The third holds the messages that were still present when their segment was closed.
+        assert!(disk.journal_bytes() <= 3 * SEGMENT_BYTES + 4_096);
     }
     store.close().await;
-    let image = disk.image();
-    // Only a message that is still present when its segment is closed reaches the tables.
-    let in_tables =
-        (0..1_000).filter(|n| contains(split_image(&image)[0], &body(*n)[..15])).count();
-    assert!((1..=20).contains(&in_tables), "{in_tables}");
+    assert!(!contains(split_image(&disk.image())[0], b"<message "));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -101,7 +98,7 @@ async fn r8_unreadable_segments_keep_payloads_and_do_not_block_checkpoints() {
     let disk = FaultDisk::new();
     let store = start(open(&disk).unwrap(), 0, 0);
     disk.fail_journal_reads(true);
-    // Each segment is sparse, so its payloads would normally move into the tables.
+    // Each segment is sparse, so its payloads would normally be copied.
     for n in 0..40 {
         commit(&store, [message(n), put(Table::Grants, b"other", &[0; 60_000])]).await;
     }
@@ -129,10 +126,9 @@ async fn r9_free_segments_are_released_despite_power_loss() {
     }
 }
 
-/// The tables file cannot shrink while any data remains near its end, so the store must count the
-/// free space inside the file as available.
+/// The last row is near the end of the tables file, which therefore shrinks only by compaction.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r9_full_disk_reuses_space_freed_in_the_tables() {
+async fn r9_space_freed_in_the_tables_admits_writes_before_and_after_a_restart() {
     let disk = FaultDisk::new();
     disk.set_capacity(Some(200 << 20));
     let store = start(open(&disk).unwrap(), 0, 8 << 20);
@@ -145,13 +141,11 @@ async fn r9_full_disk_reuses_space_freed_in_the_tables() {
         .unwrap()
         .await
         .unwrap();
-    let has_space = async || store.admit(WriteClass::Growth, 1 << 20).is_ok();
-    crate::eventually::eventually(
-        "disk space is reclaimed",
-        std::time::Duration::from_secs(30),
-        has_space,
-    )
-    .await;
+    store.reclaim(Duration::ZERO).await.unwrap();
+    store.reclaim(Duration::ZERO).await.unwrap();
+    assert!(store.admit(WriteClass::Growth, 40 << 20).is_ok());
+    let store = start(open(&disk.after_crash()).unwrap(), 1_000, 8 << 20);
+    assert!(store.admit(WriteClass::Growth, 40 << 20).is_ok());
     for first in (1_000..13_000).step_by(50) {
         commit(&store, (first..first + 50).map(message)).await;
     }
