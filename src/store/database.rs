@@ -253,7 +253,7 @@ impl Rows {
             return Err("tables.redb has corrupt pages, so it cannot be compacted".to_owned());
         }
         catch_panic(|| -> Result<(), redb::CompactionError> {
-            while database.compact()? {}
+            while self.file.with_deferred_headers(|| database.compact())? {}
             Ok(())
         })
     }
@@ -268,8 +268,11 @@ impl Rows {
         if stats.allocated_pages() * stats.page_size() as u64 >= bytes_max {
             return Ok(());
         }
-        let result =
-            write_lock(&self.database).as_mut().ok_or(redb::Error::DatabaseClosed)?.compact();
+        let result = {
+            let mut database = write_lock(&self.database);
+            let database = database.as_mut().ok_or(redb::Error::DatabaseClosed)?;
+            self.file.with_deferred_headers(|| database.compact())
+        };
         match result {
             // A search for corrupt pages holds a snapshot.
             Err(redb::CompactionError::TransactionInProgress) => Ok(()),

@@ -92,11 +92,21 @@ struct Pages {
     corrupt_count: usize,
 }
 
+/// When a header that redb writes reaches the file.
+#[derive(Debug, Default)]
+enum HeaderWrites {
+    #[default]
+    Immediate,
+    /// During the next sync, once the pages are durable. Holds the header until then.
+    Deferred(Option<Vec<u8>>),
+}
+
 /// redb's storage backend. Clones refer to the same file.
 #[derive(Clone, Debug)]
 pub(super) struct PagedFile {
     file: GuardedFile,
     header: Arc<Mutex<Header>>,
+    header_writes: Arc<Mutex<HeaderWrites>>,
     pages: Arc<Mutex<Pages>>,
     /// The pages that redb may have cached. This is also locked during a write, so that a
     /// half-written page is never verified.
@@ -181,6 +191,7 @@ impl PagedFile {
         Ok(Self {
             file,
             header: Arc::new(Mutex::new(header)),
+            header_writes: Arc::default(),
             pages: Arc::default(),
             cached: Arc::default(),
         })
@@ -204,6 +215,20 @@ impl PagedFile {
         }
         self.update_header(|header| header.needs_rebuild = needs_rebuild)?;
         self.file.sync()
+    }
+
+    /// Runs a compaction. redb syncs some of its commits together with their header, and expects to
+    /// detect torn pages itself after a power loss. Here they would count as corrupt and prevent
+    /// the next open, so each header is held back until its pages are durable.
+    pub(super) fn with_deferred_headers<T>(&self, compact: impl FnOnce() -> T) -> T {
+        *lock(&self.header_writes) = HeaderWrites::Deferred(None);
+        let result = compact();
+        *lock(&self.header_writes) = HeaderWrites::Immediate;
+        result
+    }
+
+    fn write_redb_header(&self, data: &[u8]) -> io::Result<()> {
+        self.update_header(|header| header.redb[..data.len()].copy_from_slice(data))
     }
 
     fn update_header(&self, update: impl FnOnce(&mut Header)) -> io::Result<()> {
@@ -345,12 +370,24 @@ impl redb::StorageBackend for PagedFile {
 
     fn sync_data(&self) -> io::Result<()> {
         self.write_checksums()?;
+        let header = match &mut *lock(&self.header_writes) {
+            HeaderWrites::Immediate => None,
+            HeaderWrites::Deferred(header) => header.take(),
+        };
+        if let Some(header) = header {
+            self.file.sync()?;
+            self.write_redb_header(&header)?;
+        }
         self.file.sync()
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         if offset == 0 && data.len() <= REDB_HEADER_BYTES {
-            return self.update_header(|header| header.redb[..data.len()].copy_from_slice(data));
+            if let HeaderWrites::Deferred(header) = &mut *lock(&self.header_writes) {
+                *header = Some(data.to_vec());
+                return Ok(());
+            }
+            return self.write_redb_header(data);
         }
         if offset == 0 || !offset.is_multiple_of(BLOCK_BYTES) {
             return Err(io::Error::other("redb attempted a write that is not page-aligned"));
