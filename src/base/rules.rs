@@ -32,7 +32,7 @@ macro_rules! rules {
 rules! {
     /// Rules that replicas enforce. Tests run a schedule of replica decisions with one of them
     /// disabled.
-    REPLICA: 30 = {
+    REPLICA: 31 = {
         /// Sequence numbers are allocated under the incarnation of the running process.
         DotsIncludeIncarnation = "R10",
         /// A vote covers the content of a message as well as its id.

@@ -25,15 +25,16 @@ pub(super) fn enforce_deadline(settings: &ShutdownSettings) -> io::Result<()> {
         tokio::time::sleep(timeout).await;
         io::Result::Ok(())
     };
+    let message = format!(
+        "tertulia: the node did not stop within {} s, so it exits without closing its store; \
+         no confirmed data is lost, but check the disk\n",
+        timeout.as_secs()
+    );
     SystemSpawn.blocking(Box::new(move || {
         if runtime.block_on(wait).is_ok() {
-            flush_log(&format!(
-                "tertulia: the node did not stop within {} s, so it exits without closing its store; \
-                 no confirmed data is lost, but check the disk\n",
-                timeout.as_secs()
-            ));
+            flush_log(&message);
             std::process::exit(FAILURE.into());
         }
-}));
+    }));
     Ok(())
 }

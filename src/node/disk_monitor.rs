@@ -11,6 +11,10 @@ use tokio::time::{Instant, sleep, timeout};
 /// The pause between two probes.
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 
+/// How long a disk still counts as slow after its last slow read or write, so that routing does not
+/// flap if the latency is close to the threshold.
+const RECOVERY_TIME: Duration = Duration::from_secs(2);
+
 /// The background task that times the store's commits and reads.
 pub(super) struct DiskMonitor {
     store: Store,
@@ -18,13 +22,22 @@ pub(super) struct DiskMonitor {
     health: HealthTracker,
     /// How long the last probe took.
     commit_latency: Duration,
+    /// When the disk was last seen to be slow, unless it has recovered.
+    slow_at: Option<Instant>,
     /// The oldest read in progress, and when it was first seen.
     oldest_read: Option<(u64, Instant)>,
 }
 
 impl DiskMonitor {
     pub(super) fn new(store: Store, identity: NodeIdentity, health: HealthTracker) -> Self {
-        Self { store, identity, health, commit_latency: Duration::ZERO, oldest_read: None }
+        Self {
+            store,
+            identity,
+            health,
+            commit_latency: Duration::ZERO,
+            slow_at: None,
+            oldest_read: None,
+        }
     }
 
     /// Runs until the store stops.
@@ -36,8 +49,8 @@ impl DiskMonitor {
                 (commit, committed_at) = (self.store.commit_number(), Instant::now());
             }
             // Only a write can show that a slow disk has recovered.
-            let should_write = self.commit_latency >= DISK_SLOW_AFTER
-                || committed_at.elapsed() >= SERVICE_CLOCK_PERSIST_INTERVAL;
+            let should_write =
+                self.slow_at.is_some() || committed_at.elapsed() >= SERVICE_CLOCK_PERSIST_INTERVAL;
             if self.probe(should_write).await.is_err() {
                 return;
             }
@@ -77,7 +90,11 @@ impl DiskMonitor {
         // factor of two. Readiness must not flap because of that.
         let was_stalled = self.health.local_issues().contains(&HealthIssue::StalledDisk);
         let stalled_after = if was_stalled { DISK_STALLED_AFTER / 2 } else { DISK_STALLED_AFTER };
-        self.health.set(HealthIssue::SlowDisk, latency >= DISK_SLOW_AFTER);
+        self.slow_at = match latency >= DISK_SLOW_AFTER {
+            true => Some(Instant::now()),
+            false => self.slow_at.filter(|at| at.elapsed() < RECOVERY_TIME),
+        };
+        self.health.set(HealthIssue::SlowDisk, self.slow_at.is_some());
         self.health.set(HealthIssue::StalledDisk, latency >= stalled_after);
     }
 }

@@ -66,7 +66,7 @@ impl HealthMonitor {
 
     /// Runs until the node stops serving clients.
     pub(super) async fn run(mut self) {
-        let mut last_problems = Vec::new();
+        let (mut last_problems, mut could_serve) = (Vec::new(), true);
         while !self.stopping.is_cancelled() {
             self.check_gossip();
             export_health(self.coordinator.health());
@@ -78,6 +78,12 @@ impl HealthMonitor {
                     false => tracing::warn!("{}", problems.join("; ")),
                 }
                 last_problems = problems;
+                self.wake_consumers();
+            }
+            let active = self.coordinator.layouts().current();
+            let health = self.coordinator.peers().health();
+            let can_serve = health.current().can_serve(self.node, active.placement.members());
+            if std::mem::replace(&mut could_serve, can_serve) != can_serve {
                 self.wake_consumers();
             }
             self.update_readiness();
@@ -106,7 +112,6 @@ impl HealthMonitor {
                 Readiness::Ready => tracing::info!("the node is ready again"),
                 _ => {}
             }
-            self.wake_consumers();
         }
         self.was_ready |= current == Readiness::Ready;
         metrics::gauge!("tertulia_ready").set(u8::from(*self.ready.borrow() == Readiness::Ready));

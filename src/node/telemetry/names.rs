@@ -65,6 +65,8 @@ pub const METRICS: &[Metric] = &[
         "Whether the node reaches other members over TCP but receives no gossip. 1 if so, 0 otherwise."),
     metric("tertulia_peers_unreachable", Gauge, Count, &[],
         "Number of members that this node has been unable to reach over TCP for at least two seconds."),
+    metric("tertulia_failovers_total", Counter, Count, &[],
+        "Total number of forwarded operations that were abandoned because their replica could no longer serve them."),
     metric("tertulia_peer_stalls_total", Counter, Count, &[],
         "Total number of times that a peer stopped responding on an open connection, so that requests were routed around it."),
     metric("tertulia_log_lines_dropped_total", Counter, Count, &[],

@@ -43,13 +43,16 @@ impl Operations {
         operation: ForwardRequest,
         (timeout, patience): (Duration, Duration),
     ) -> Result<ForwardResult, CallError> {
-        if self.coordinator.should_avoid(node, &stream.view) {
+        if self.coordinator.should_avoid(node, stream) {
             return Err(CallError::NotSent);
         }
         tokio::select! {
             biased;
             result = self.forward(node, operation, timeout) => result,
-            () = self.coordinator.wait_for_failure(node, &stream.view, patience) => Err(CallError::Lost),
+            () = self.coordinator.wait_for_failure(node, stream, patience) => {
+                metrics::counter!("tertulia_failovers_total").increment(1);
+                Err(CallError::Lost)
+            }
         }
     }
 
@@ -96,7 +99,7 @@ impl Operations {
                 _ => {}
             }
         }
-        // If the stream has no room for more ids, send those messages without one.
+        // If the stream accepts no more ids, send those messages without one.
         if !rejected.is_empty() {
             let (indexes, messages): (Vec<_>, Vec<_>) = rejected.into_iter().unzip();
             let retried = self.store_with_failover(nodes, stream, (sender, messages), all_replicas);

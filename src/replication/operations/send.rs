@@ -166,7 +166,7 @@ impl Operations {
         all_replicas: bool,
     ) -> Vec<StoreOutcome> {
         let (operations, count) = (self.clone(), messages.len());
-        if !self.has_room_for_send_ids(stream, &messages) {
+        if !self.accepts_send_ids(stream, &messages) {
             return vec![StoreOutcome::NotStored(ReplicaError::TooManyKeys); count];
         }
         let send =

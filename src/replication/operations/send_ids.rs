@@ -54,11 +54,7 @@ impl Operations {
     }
 
     /// Returns whether the local replica accepts the generated ids in `messages`, if there are any.
-    pub(super) fn has_room_for_send_ids(
-        &self,
-        stream: &StreamRef,
-        messages: &[NewMessage],
-    ) -> bool {
+    pub(super) fn accepts_send_ids(&self, stream: &StreamRef, messages: &[NewMessage]) -> bool {
         let key_count =
             || Some(self.replica.loaded_cell(stream.generation)?.decide(|it| it.dedup_key_count()));
         !messages.iter().any(|it| matches!(it.dedup, Some(Dedup::Generated(_))))

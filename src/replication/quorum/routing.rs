@@ -49,23 +49,31 @@ impl Coordinator {
     }
 
     /// Returns whether a node cannot serve a stream while another replica can.
-    fn has_better_replica(&self, health: &ClusterHealth, node: NodeId, view: &View) -> bool {
-        let is_available = |node| self.availability(health, node, view) == Availability::Available;
-        !is_available(node) && view.replicas().into_iter().any(is_available)
+    fn has_better_replica(&self, health: &ClusterHealth, node: NodeId, stream: &StreamRef) -> bool {
+        let is_available = |node| {
+            self.availability(health, node, &stream.view) == Availability::Available
+                && (node != self.deps.replica.node() || self.is_replica(stream))
+        };
+        !is_available(node) && stream.view.replicas().into_iter().any(is_available)
     }
 
     /// Returns whether an operation should skip a node and go to another replica.
-    pub(crate) fn should_avoid(&self, node: NodeId, view: &View) -> bool {
-        self.has_better_replica(&self.deps.peers.health().current(), node, view)
+    pub(crate) fn should_avoid(&self, node: NodeId, stream: &StreamRef) -> bool {
+        self.has_better_replica(&self.deps.peers.health().current(), node, stream)
     }
 
     /// Waits until a node [should be avoided](Self::should_avoid), and still should `patience` later.
-    pub(crate) async fn wait_for_failure(&self, node: NodeId, view: &View, patience: Duration) {
+    pub(crate) async fn wait_for_failure(
+        &self,
+        node: NodeId,
+        stream: &StreamRef,
+        patience: Duration,
+    ) {
         let health = self.deps.peers.health();
         loop {
-            health.wait_for(|health| self.has_better_replica(health, node, view)).await;
+            health.wait_for(|health| self.has_better_replica(health, node, stream)).await;
             tokio::time::sleep(patience).await;
-            if self.should_avoid(node, view) {
+            if self.should_avoid(node, stream) {
                 return;
             }
         }

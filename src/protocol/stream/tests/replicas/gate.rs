@@ -25,7 +25,7 @@ macro_rules! schedules {
     ($($rule:ident: $run:ident,)*) => { [$((Rule::$rule, stringify!($run), $run)),*] };
 }
 
-const SCHEDULES: [Schedule; 30] = schedules! {
+const SCHEDULES: [Schedule; 31] = schedules! {
     FencingTokensAreUnique: h25_late_withdrawal,
     ContextRequiresPayload: h13_context_without_payload,
     CorruptReplicasGiveNoEvidence: h14_repair_from_corrupt_replica,
