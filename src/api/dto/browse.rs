@@ -232,7 +232,8 @@ impl Validate for MoveRequest {
 pub struct RedriveResult {
     /// The number of messages redriven or moved.
     pub moved_count: i64,
-    /// The number of messages left to process. Repeat the request until this is 0.
+    /// The number of messages left to process. Repeat the request until this is 0. It may include
+    /// skipped messages, but drops to 0 once only those are left.
     pub remaining_count: i64,
     /// The number of messages skipped. A redrive skips a dead letter if it is leased, if its source
     /// queue or subscription no longer exists, or if you lack permission to send to the source. It

@@ -33,7 +33,8 @@ pub enum Selection {
 pub struct RedriveReport {
     /// The number of messages that were redriven or moved.
     pub moved: i64,
-    /// The number of messages that another call may redrive or move.
+    /// An upper bound on the number of messages that another call may redrive or move. It includes
+    /// skipped messages until a call reaches the end of the queue.
     pub remaining: i64,
     /// The number of messages that were examined but left in place. A message is skipped if it is
     /// leased, if its target does not accept it, or if a redrive selects it by id and it is not a
@@ -108,7 +109,8 @@ impl Messaging {
             let stats = self.translate_result(&from.address, stats_query.await).await?;
             let QueueStats { ready, delayed, leased, dead, .. } =
                 self.to_queue_stats(stats, &from.stream);
-            let movable = (ready + delayed + leased - report.skipped).max(0);
+            // Do not subtract the skipped messages, which may have been acknowledged meanwhile.
+            let movable = ready + delayed + leased;
             report.remaining = if scan_result == Ok(true) { dead } else { (dead + movable).max(1) };
         }
         scan_result.map(drop)

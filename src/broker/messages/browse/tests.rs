@@ -371,7 +371,7 @@ async fn move_skips_leased_and_oversized_messages() {
     for invalid_target in ["q", "foreign", "missing"] {
         assert_eq!(invalid_field(&move_to(invalid_target, 1).await.unwrap_err()), "to");
     }
-    assert_eq!(move_to("to", 1).await, Ok(RedriveReport { moved: 1, remaining: 3, skipped: 1 }));
+    assert_eq!(move_to("to", 1).await, Ok(RedriveReport { moved: 1, remaining: 4, skipped: 1 }));
     assert_eq!(move_to("to", 9).await, Ok(RedriveReport { moved: 2, remaining: 0, skipped: 2 }));
     assert_eq!(browse_all(&broker, &ana, None).await.len(), 2);
     let target_messages =
@@ -388,6 +388,26 @@ async fn move_skips_leased_and_oversized_messages() {
         let result = broker.messages.move_messages(&ana, ("to", "q"), selection.clone()).await;
         assert_eq!(result, Ok(RedriveReport { moved, remaining: 0, skipped }));
     }
+}
+
+#[tokio::test]
+async fn acks_of_skipped_messages_do_not_end_a_move_early() {
+    let broker = broker();
+    let ana = create_two_queues(&broker).await;
+    for text in ["acked", "acked", "leased", "first", "second"] {
+        send(&broker, &ana, text, Due::Default).await;
+    }
+    let leased = receive(&broker, &ana, 3).await;
+    let ack = |it: &ReceivedMessage| Settlement::new(it.receipt.clone().unwrap(), Action::Ack);
+    let acks = leased[..2].iter().map(ack).collect();
+    let move_oldest = async |max| {
+        broker.messages.move_messages(&ana, ("q", "to"), Selection::Oldest(max)).await.unwrap()
+    };
+    let (report, settled) = tokio::join!(move_oldest(1), broker.messages.settle(&ana, Q, acks));
+    settled.unwrap();
+    // In any interleaving, the count covers the two messages that are still in the queue.
+    assert!(report.moved == 1 && report.remaining >= 2, "{report:?}");
+    assert_eq!(move_oldest(1).await, RedriveReport { moved: 1, remaining: 0, skipped: 1 });
 }
 
 /// Creates the user `ana` and her queues `q` and `to`.
