@@ -38,6 +38,9 @@ pub const CALL_DEADLINE_SLACK: Duration = Duration::from_millis(500);
 pub const PEER_BACKOFF_MIN: Duration = Duration::from_millis(100);
 /// Maximum backoff between attempts to connect to a peer.
 pub const PEER_BACKOFF_MAX: Duration = Duration::from_secs(2);
+/// How long a peer may appear to be starting before failures to connect to it are logged as
+/// warnings.
+pub const PEER_START_GRACE: Duration = Duration::from_secs(10);
 /// How long a call waits for a connection.
 pub const PEER_WAIT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Interval between heartbeats while the server is working on a call.

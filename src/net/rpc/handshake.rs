@@ -68,6 +68,9 @@ pub enum HandshakeError {
     },
     #[error("the peer has not joined a cluster yet")]
     NoCluster,
+    /// This node does not know its cluster id yet, so it cannot serve members.
+    #[error("this node is still starting")]
+    Starting,
     #[error("the peer belongs to another cluster")]
     ClusterMismatch,
     /// The peer's node id differs from the one in its certificate, or from the node that was
@@ -147,6 +150,7 @@ impl LocalIdentity {
         match peer.cluster {
             NO_CLUSTER if peer.class == Class::Control => Ok(peer),
             NO_CLUSTER => Err(HandshakeError::NoCluster),
+            _ if self.cluster == NO_CLUSTER => Err(HandshakeError::Starting),
             cluster if cluster != self.cluster => Err(HandshakeError::ClusterMismatch),
             _ => Ok(peer),
         }

@@ -57,7 +57,7 @@ async fn f13_node_without_cluster_can_only_make_control_calls() {
         run_handshake(CLIENT, server, NodeId(2), Some(NodeId(1))).await;
     assert!(matches!(
         (client_result, server_result),
-        (Err(HandshakeError::NoCluster), Err(HandshakeError::ClusterMismatch))
+        (Err(HandshakeError::NoCluster), Err(HandshakeError::Starting))
     ));
 }
 

@@ -2,6 +2,7 @@
 //! reopened whenever it breaks, as long as the peer's address is known.
 
 use super::client::PeerState;
+use super::dial_failures::DialFailures;
 use super::dialer::{Dial, PeerAddress};
 use super::{Class, PeerClient, RpcClient, RpcError};
 use crate::health::{HealthIssue, HealthTracker};
@@ -269,8 +270,7 @@ impl ClassConnection {
     async fn reconnect_loop(&self) {
         let node = self.deps.node;
         let mut backoff = limits::PEER_BACKOFF_MIN;
-        // The last logged error, so that it is not repeated on every attempt.
-        let mut last_error = None;
+        let mut failures = DialFailures::new();
         let mut last_address = None;
         loop {
             // Read the address before dialing, so that a change during the attempt triggers an
@@ -279,10 +279,13 @@ impl ClassConnection {
             if previous.is_some() && last_address.is_none() {
                 return;
             }
+            if previous != last_address {
+                failures.restart_grace();
+            }
             let attempted_at = Instant::now();
             match self.deps.dial.dial(node, self.class).await {
                 Ok(client) => {
-                    last_error = None;
+                    failures.record_success();
                     let connected_at = Instant::now();
                     let client = Arc::new(client);
                     self.state.send_replace(LinkState::Up(client.clone()));
@@ -296,15 +299,11 @@ impl ClassConnection {
                     }
                 }
                 Err(error) => {
-                    let reason = error.to_string();
-                    if last_error.as_ref() != Some(&reason) {
-                        // Warn once per peer, not once per connection.
-                        if self.class == Class::Control {
-                            tracing::warn!(%node, error = reason, "failed to connect to peer");
-                        } else {
-                            tracing::debug!(%node, class = ?self.class, error = reason, "failed to connect to peer");
-                        }
-                        last_error = Some(reason);
+                    // Warn once per peer, not once per connection.
+                    if failures.should_warn(&error) && self.class == Class::Control {
+                        tracing::warn!(%node, error = error.to_string(), "failed to connect to peer");
+                    } else {
+                        tracing::debug!(%node, class = ?self.class, %error, "failed to connect to peer");
                     }
                 }
             }

@@ -179,6 +179,10 @@ impl ServerState {
                     () = self.closed.cancelled() => {}
                 }
             }
+            // The peer retries, and warns if this node takes too long to start.
+            Err(AcceptError::Handshake(HandshakeError::Starting)) => {
+                tracing::debug!(%from, "closed peer connection because this node is still starting");
+            }
             Err(error) => {
                 let reason = error.reason();
                 metrics::counter!("tertulia_peer_rejected_total", "reason" => reason).increment(1);

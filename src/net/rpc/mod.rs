@@ -28,6 +28,7 @@
 //! checked. Repair requests only read, and their callers must tolerate an old response [F40].
 
 mod client;
+mod dial_failures;
 mod dialer;
 mod frame;
 mod handshake;

@@ -1,0 +1,93 @@
+//! Decides which failures to connect to a peer deserve a warning.
+
+use super::dialer::DialError;
+use super::handshake::HandshakeError;
+use std::io::ErrorKind;
+use tertulia_base::limits::PEER_START_GRACE;
+use tokio::time::Instant;
+
+/// The recent failures of one connection.
+pub(super) struct DialFailures {
+    /// When the first attempt was made, or `None` once an attempt has succeeded.
+    first_attempt_at: Option<Instant>,
+    /// Since when every failure has suggested that the peer is starting.
+    starting_since: Option<Instant>,
+    /// The last warning, so that it is not repeated on every attempt.
+    last_warning: Option<String>,
+}
+
+impl DialFailures {
+    pub(super) fn new() -> Self {
+        Self { first_attempt_at: Some(Instant::now()), starting_since: None, last_warning: None }
+    }
+
+    pub(super) fn record_success(&mut self) {
+        *self = Self { first_attempt_at: None, starting_since: None, last_warning: None };
+    }
+
+    /// Gives a peer that has just moved or restarted time to start.
+    pub(super) fn restart_grace(&mut self) {
+        self.starting_since = None;
+    }
+
+    /// Records a failure. Returns false if it repeats the last warning, or if the peer may be
+    /// starting and [`PEER_START_GRACE`] has not elapsed.
+    pub(super) fn should_warn(&mut self, error: &DialError) -> bool {
+        let may_be_starting = match error {
+            DialError::NoAddress => true,
+            DialError::Handshake { error, .. } => {
+                matches!(error, HandshakeError::NoCluster | HandshakeError::Io(_))
+            }
+            // Nodes that start together do not all listen at the same moment.
+            DialError::Unreachable { error, .. } => {
+                error.kind() == ErrorKind::ConnectionRefused
+                    && self.first_attempt_at.is_some_and(|at| at.elapsed() < PEER_START_GRACE)
+            }
+        };
+        if !may_be_starting {
+            self.starting_since = None;
+        } else if self.starting_since.get_or_insert_with(Instant::now).elapsed() < PEER_START_GRACE
+        {
+            return false;
+        }
+        let warning = Some(error.to_string());
+        let is_new = self.last_warning != warning;
+        self.last_warning = warning;
+        is_new
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::net::SocketAddr;
+
+    fn addr() -> SocketAddr {
+        SocketAddr::from(([192, 0, 2, 1], 7421))
+    }
+
+    fn refused() -> DialError {
+        DialError::Unreachable { addr: addr(), error: ErrorKind::ConnectionRefused.into() }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn starting_peer_causes_one_warning_after_the_grace_period() {
+        let no_cluster = DialError::Handshake { addr: addr(), error: HandshakeError::NoCluster };
+        for error in [DialError::NoAddress, no_cluster, refused()] {
+            let mut failures = DialFailures::new();
+            assert!(!failures.should_warn(&error), "{error}");
+            tokio::time::advance(PEER_START_GRACE).await;
+            assert!(failures.should_warn(&error), "{error}");
+            assert!(!failures.should_warn(&error), "{error}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn another_cluster_or_a_lost_peer_causes_a_warning_immediately() {
+        let mut failures = DialFailures::new();
+        let error = HandshakeError::ClusterMismatch;
+        assert!(failures.should_warn(&DialError::Handshake { addr: addr(), error }));
+        failures.record_success();
+        assert!(failures.should_warn(&refused()));
+    }
+}
