@@ -1,9 +1,10 @@
 //! Tracks corrupt messages, and resets the context of a replica that has lost rows [R13].
 
 use super::settle::SettleContext;
-use super::{Position, Stream, StreamMeta};
+use super::{DeliveryMeta, Position, Stream, StreamMeta};
 use crate::crdt::context::DotSet;
 use crate::crdt::dot::Dot;
+use crate::message::envelope::StoredMessage;
 use crate::op::Change;
 use tertulia_base::ids::SubscriptionId;
 use tertulia_base::rules::{Rule, rule_on};
@@ -32,6 +33,36 @@ impl Stream {
     /// Returns the positions of the corrupt messages in ascending order.
     pub fn corrupt_positions(&self) -> impl Iterator<Item = Position> + '_ {
         self.corrupt.iter().copied()
+    }
+
+    /// Rebuilds the delay, TTL and group of a restored message if they were lost together with its
+    /// payload, in which case salvage could not derive them. The caller must reindex the message.
+    pub(super) fn restore_delivery_meta(
+        &mut self,
+        position @ (hlc, dot): Position,
+        message: &StoredMessage,
+        now_ms: u64,
+        changes: &mut Vec<Change>,
+    ) {
+        if self.delivery_meta.contains_key(&dot) {
+            return;
+        }
+        let Some(meta) = DeliveryMeta::from_message(message) else { return };
+        // A keyed message keeps the timestamp that this replica saw first.
+        let meta = DeliveryMeta { hlc, ..meta };
+        self.delivery_meta.insert(dot, meta);
+        changes.push(Change::PutDeliveryMeta(dot, meta));
+        for reader in self.readers.values_mut().filter(|reader| reader.pending.contains(dot)) {
+            reader.unindex(position);
+            reader.start_ttl_timer(dot, &meta);
+            let attempt = reader.attempts.get(&dot).map(|entry| entry.attempt);
+            if attempt.is_none_or(|it| it.dead_letter.is_none()) {
+                reader.join_group(position, &meta);
+            }
+            if let Some(lease) = attempt.filter(|it| it.is_leased(now_ms)) {
+                reader.lock_group(&lease, Some(&meta), now_ms);
+            }
+        }
     }
 
     /// Settles the messages in `lost` that are still corrupt, for all readers, and returns their

@@ -257,8 +257,10 @@ impl Stream {
             return false;
         };
         self.corrupt.remove(&corrupt);
-        let row = StoredMessage { received_ms: enqueued_at.service_ms, envelope: envelope.clone() }
-            .to_bytes();
+        let message =
+            StoredMessage { received_ms: enqueued_at.service_ms, envelope: envelope.clone() };
+        self.restore_delivery_meta(corrupt, &message, now_ms, changes);
+        let row = message.to_bytes();
         let old_size = u64::from(self.sizes.get(dot));
         self.sizes.insert(dot, row.len());
         for reader in self.readers.values_mut().filter(|reader| reader.pending.contains(dot)) {

@@ -201,6 +201,37 @@ fn r13_corrupt_dead_letter_is_deliverable_after_repair() {
     assert_eq!(a.stream.pick_dead_letters(Q, 1), [(position, None)]);
 }
 
+/// Found by the corruption campaign: a message that had lost both its payload and its delivery
+/// metadata was restored without its delay, TTL and group [R13].
+#[test]
+fn r13_restored_message_keeps_delay_ttl_and_group() {
+    let (mut a, _) = replica_pair(StreamKind::Queue, DeliveryRules { is_grouped: true, ..rules() });
+    let group = Some(GroupHash([1; 16]));
+    let header = Header { group, sent_ms: 0, ..message_header(a.stream.next_dot(0), 1) };
+    let first = (header.hlc, header.dot);
+    let envelope = envelope_with(Header { delay_ms: 1_000, ttl_ms: 5_000, ..header });
+    a.store(envelope.clone(), 0);
+    a.send_with(2, 0, |header| header.group = group);
+    let second = *a.messages.keys().next_back().unwrap();
+
+    a.delivery_meta.remove(&first.1);
+    a.restart(Incarnation(2), 0);
+    assert!(a.stream.mark_corrupt(first));
+    let repaired = [RepairMessage { envelope, pending: vec![Q], retained_from_ms: 0 }];
+    let changes = a.stream.merge_messages(&repaired, 0);
+    a.commit(changes);
+
+    assert!(a.delivery_meta.contains_key(&first.1), "the metadata should be persisted");
+    assert_eq!(a.stream.message_state(Q, first, 0), MessageState::Delayed);
+    assert_eq!(a.stream.message_state(Q, second, 0), MessageState::Blocked);
+    assert!(a.stream.pick(Q, 2, 0).is_empty());
+    a.stream.wake(Q, 2_000);
+    assert_eq!(a.stream.pick(Q, 2, 2_000), [(first, None)]);
+    a.stream.wake(Q, 6_000);
+    let due = a.stream.due_for_maintenance(Q, 2);
+    assert!(matches!(due[..], [(position, Purpose::Expire)] if position == first));
+}
+
 /// The first message of a group reached only one replica, where it became corrupt [R13].
 #[test]
 fn r13_discarding_corrupt_message_unblocks_group() {
