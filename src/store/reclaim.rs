@@ -58,7 +58,7 @@ impl ReclaimStep {
         if !has_more && checkpointer.may_need_compaction {
             checkpointer.may_need_compaction = is_busy;
             let slack_bytes = if is_busy { BUSY_SLACK_BYTES } else { IDLE_SLACK_BYTES };
-            let result = catch_panic(|| compact_tables(rows, slack_bytes));
+            let result = catch_panic(|| compact_tables(rows, slack_bytes, room_bytes));
             result.inspect_err(|reason| shared.fail(reason)).ok()?;
             rows.journal.file.ballast.refill(0);
             space.refresh(Duration::ZERO);
@@ -69,9 +69,10 @@ impl ReclaimStep {
 }
 
 /// Compacts the tables file if more than half of it is unused, not counting `slack_bytes`. redb
-/// cannot do that in steps, so large tables are left alone.
-fn compact_tables(rows: &Rows, slack_bytes: u64) -> Result<(), redb::Error> {
-    let used_bytes_max = rows.file.len()?.saturating_sub(slack_bytes) / 2;
+/// cannot do that in steps, so large tables are left alone. Any page may be moved into a hole in
+/// the file, so all of them must also fit in `room_bytes` of disk space.
+fn compact_tables(rows: &Rows, slack_bytes: u64, room_bytes: u64) -> Result<(), redb::Error> {
+    let used_bytes_max = room_bytes.min(rows.file.len()?.saturating_sub(slack_bytes) / 2);
     if used_bytes_max == 0 || rows.file.needs_rebuild() {
         return Ok(());
     }
