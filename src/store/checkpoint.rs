@@ -48,6 +48,9 @@ pub(super) struct Checkpointer {
     /// Segments that were evacuated. One that is still live afterwards has a corrupt pointer,
     /// payload or index, so evacuation is not attempted again.
     evacuated: BTreeSet<SegmentNumber>,
+    /// The live bytes and the number of the last segment that had too many messages for the free
+    /// disk space, and that count. It is not read again until it changes or there is space.
+    postponed: Option<((u64, SegmentNumber), u64)>,
     /// The segment that receives copied payloads. It is in `live`.
     target: Option<Target>,
     /// Whether the tables have changed since they were last considered for a compaction.
@@ -56,7 +59,14 @@ pub(super) struct Checkpointer {
 
 impl Checkpointer {
     pub(super) fn new(position: JournalPosition, live: BTreeMap<SegmentNumber, u64>) -> Self {
-        Self { position, live, evacuated: BTreeSet::new(), target: None, may_need_compaction: true }
+        Self {
+            position,
+            live,
+            evacuated: BTreeSet::new(),
+            postponed: None,
+            target: None,
+            may_need_compaction: true,
+        }
     }
 
     /// Returns, in order, the closed segments that still hold payloads.
@@ -197,6 +207,10 @@ impl Checkpointer {
     ) -> Option<TableChanges> {
         // A payload may be rounded up to twice its size, and each row may rewrite a page.
         let rows_max = room_bytes.checked_sub(2 * live_bytes)? / BLOCK_BYTES;
+        if self.postponed.is_some_and(|(it, count)| it == (live_bytes, segment) && count > rows_max)
+        {
+            return None;
+        }
         let mut messages = Vec::new();
         // An unreadable segment stays in use until its messages are removed.
         for record in rows.journal.records(segment, 0).unwrap_or_default() {
@@ -205,6 +219,7 @@ impl Checkpointer {
         }
         let messages = rows.filter_referenced(messages);
         if messages.len() as u64 > rows_max {
+            self.postponed = Some(((live_bytes, segment), messages.len() as u64));
             return None;
         }
         self.evacuated.insert(segment);
