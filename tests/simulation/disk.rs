@@ -157,15 +157,22 @@ impl SimDisk {
         }
         // Never zero a block of the journal. At the end of the journal it would look like a torn
         // write, and the guarantees do not cover that case.
-        let journal_bytes =
-            if corruption == Corruption::ZeroedPage { split_image(&image)[1].len() } else { 0 };
-        let image = &image[..image.len() - journal_bytes];
+        let excluded_journal: &[u8] =
+            if corruption == Corruption::ZeroedPage { split_image(&image)[1] } else { &[] };
+        let image = &image[..image.len() - excluded_journal.len()];
         // A recent row may exist only in the journal. In that case, try the next row.
         let candidates = rows.iter().cycle().skip(selector as usize % rows.len().max(1));
         for row in candidates.take(rows.len().min(CANDIDATE_ROWS_MAX)) {
-            let offsets = find_row_offsets(image, row);
             let (byte, mask) = ((selector >> 20) as usize % row.len(), 1 << (selector >> 56 & 7));
-            for offset in offsets.iter().map(|row_offset| row_offset + byte) {
+            let mut offsets: Vec<usize> =
+                find_row_offsets(image, row).into_iter().map(|offset| offset + byte).collect();
+            // Payloads stay in the journal, so zero the page that points to this one instead.
+            for offset in find_row_offsets(excluded_journal, row) {
+                let (offset, len) = (offset as u64, row.len() as u32);
+                let pointer = [&offset.to_le_bytes()[..], &len.to_le_bytes()[..]].concat();
+                offsets.extend(find_row_offsets(image, &pointer));
+            }
+            for &offset in &offsets {
                 match corruption {
                     Corruption::FlippedBit => self.current.flip(offset, mask),
                     Corruption::ZeroedPage => self.current.zero_block(offset),
