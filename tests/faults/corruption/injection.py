@@ -54,7 +54,8 @@ class _Target:
         records = []
         for page in self.used_pages:
             store_id, number, index_bytes, payload_bytes = RECORD_HEADER.unpack_from(self.image, page)
-            if store_id == self.image[STORE_ID_IN_JOURNAL]:
+            # Records numbered 0 hold copied payloads, and are never replayed.
+            if store_id == self.image[STORE_ID_IN_JOURNAL] and number > 0:
                 # A seal is empty, and has the number of the record that follows it.
                 records.append((number, RECORD_HEADER.size + index_bytes + payload_bytes, page))
         _, size, start = max(records, default=(0, 0, 0))
