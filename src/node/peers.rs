@@ -114,7 +114,7 @@ impl PeerNetwork {
             (&listener.ready, &*deps.rng),
         )
         .await?;
-        log_layout(node, &layouts);
+        log_layout(node, &layouts, settings.cluster.join.is_some() && startup.replaces.is_none());
         let join_handler = JoinHandler::new(initial_layout.hash(), seeds.dialer());
         let mut non_member_handlers =
             build_non_member_handlers(settings, (&initial_layout, &layouts), startup, local)?;
@@ -346,12 +346,14 @@ fn load_addresses(store: &Store) -> Result<Addresses, StartError> {
     Ok(saved.into_iter().map(to_entry).collect())
 }
 
-/// Logs the size of the active layout, or warns that this node is not a member.
-fn log_layout(node: NodeId, layouts: &Layouts) {
+/// Logs the size of the active layout, or warns that this node is not a member. A node that joins
+/// by itself reports its own progress instead.
+fn log_layout(node: NodeId, layouts: &Layouts, joins_by_itself: bool) {
     match layouts.is_voter() {
         true => {
             tracing::info!(%node, members = layouts.current().layout.len(), "loaded the active layout")
         }
+        false if joins_by_itself => {}
         false => tracing::warn!(%node, "{NOT_A_MEMBER}"),
     }
 }
