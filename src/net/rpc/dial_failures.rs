@@ -2,14 +2,12 @@
 
 use super::dialer::DialError;
 use super::handshake::HandshakeError;
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use tertulia_base::limits::PEER_START_GRACE;
 use tokio::time::Instant;
 
 /// The recent failures of one connection.
 pub(super) struct DialFailures {
-    /// When the first attempt was made, or `None` once an attempt has succeeded.
-    first_attempt_at: Option<Instant>,
     /// Since when every failure has suggested that the peer is starting.
     starting_since: Option<Instant>,
     /// The last warning, so that it is not repeated on every attempt.
@@ -18,11 +16,11 @@ pub(super) struct DialFailures {
 
 impl DialFailures {
     pub(super) fn new() -> Self {
-        Self { first_attempt_at: Some(Instant::now()), starting_since: None, last_warning: None }
+        Self { starting_since: None, last_warning: None }
     }
 
     pub(super) fn record_success(&mut self) {
-        *self = Self { first_attempt_at: None, starting_since: None, last_warning: None };
+        *self = Self::new();
     }
 
     /// Gives a peer that has just moved or restarted time to start.
@@ -38,10 +36,9 @@ impl DialFailures {
             DialError::Handshake { error, .. } => {
                 matches!(error, HandshakeError::NoCluster | HandshakeError::Io(_))
             }
-            // Nodes that start together do not all listen at the same moment.
+            // A peer that restarts closes its port for a moment, possibly during a handshake.
             DialError::Unreachable { error, .. } => {
-                error.kind() == ErrorKind::ConnectionRefused
-                    && self.first_attempt_at.is_some_and(|at| at.elapsed() < PEER_START_GRACE)
+                error.kind() == ErrorKind::ConnectionRefused || is_hangup(error)
             }
         };
         if !may_be_starting {
@@ -55,6 +52,14 @@ impl DialFailures {
         self.last_warning = warning;
         is_new
     }
+}
+
+/// Returns whether `error` only says that the other side closed the connection.
+pub(super) fn is_hangup(error: &io::Error) -> bool {
+    matches!(
+        error.kind(),
+        ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset | ErrorKind::BrokenPipe
+    )
 }
 
 #[cfg(test)]
@@ -83,11 +88,11 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn another_cluster_or_a_lost_peer_causes_a_warning_immediately() {
+    async fn another_cluster_causes_a_warning_immediately_but_a_restart_does_not() {
         let mut failures = DialFailures::new();
         let error = HandshakeError::ClusterMismatch;
         assert!(failures.should_warn(&DialError::Handshake { addr: addr(), error }));
         failures.record_success();
-        assert!(failures.should_warn(&refused()));
+        assert!(!failures.should_warn(&refused()));
     }
 }
