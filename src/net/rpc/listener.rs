@@ -1,6 +1,7 @@
 //! Inbound connections from other nodes: accepts them, performs the TLS and RPC handshakes, and
 //! serves calls.
 
+use super::dial_failures::is_hangup;
 use super::handshake::{Handshake, HandshakeError, LocalIdentity, NO_CLUSTER};
 use super::{Class, ClientPool, Handler, PeerAddress, serve};
 use std::collections::BTreeMap;
@@ -182,6 +183,12 @@ impl ServerState {
             // The peer retries, and warns if this node takes too long to start.
             Err(AcceptError::Handshake(HandshakeError::Starting)) => {
                 tracing::debug!(%from, "closed peer connection because this node is still starting");
+            }
+            // The peer stopped or gave up, so this node has not rejected anything.
+            Err(AcceptError::Tls(error) | AcceptError::Handshake(HandshakeError::Io(error)))
+                if is_hangup(&error) =>
+            {
+                tracing::debug!(%from, %error, "peer closed the connection during the handshake");
             }
             Err(error) => {
                 let reason = error.reason();
