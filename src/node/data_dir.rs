@@ -226,7 +226,7 @@ pub(super) fn read_secret(
         Err(error) if error.kind() == io::ErrorKind::NotFound && file.is_none() => {
             if has_data(dir) {
                 let reason = "the secret file is missing, and the existing data cannot be decrypted \
-                              without it; restore the file";
+                              without it; restore the file, or pass the secret with --secret-file";
                 return Err(DataDirError::Secret { path, reason: reason.to_owned() });
             }
             Ok(None)
