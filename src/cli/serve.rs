@@ -54,7 +54,7 @@ pub(super) struct ServeFlags {
     /// File containing the cluster secret
     #[arg(long, value_name = "FILE")]
     secret_file: Option<PathBuf>,
-    /// Join the cluster of the member at this cluster address (port 7421 by default)
+    /// Join the cluster of the member at this cluster address, such as broker1:7421
     #[arg(long, value_name = "HOST:PORT")]
     join: Option<String>,
     /// Cluster name
