@@ -45,11 +45,16 @@ pub(super) async fn check_secret(
     (check, None)
 }
 
-/// Reports seeds that cannot bootstrap a cluster, unless the node is known to have joined one.
+/// Reports settings with which the node can neither bootstrap nor join a cluster, unless it is
+/// known to have joined one.
 async fn check_bootstrap(settings: &Settings) -> Option<Check> {
     const NAME: &str = "bootstrap";
-    let error = settings.validate_for_bootstrap().err()?;
-    let check = Check::from_error(NAME, error, "correct cluster.seeds");
+    let check = if settings.cluster.join == Some(settings.advertised_peer_addr()) {
+        let remedy = "set it to the cluster address of a member";
+        Check::failed(NAME, "cluster.join is this node's own address", remedy)
+    } else {
+        Check::from_error(NAME, settings.validate_for_bootstrap().err()?, "correct cluster.seeds")
+    };
     let dir = settings.data_dir.clone();
     let read_state = move || (MemberFile::read(&dir).is_some(), data_dir::has_data(&dir));
     match with_disk_timeout(NAME, read_state).await {
