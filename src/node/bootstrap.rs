@@ -19,6 +19,7 @@ use tertulia_protocol::layout::bootstrap::{
 use tertulia_protocol::layout::members::InitialLayout;
 use tertulia_store::{Store, WriteClass};
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 /// RPC kind that queries a node's bootstrap state. Kinds from 100 up are open to nodes that have
 /// not joined a cluster.
@@ -60,7 +61,14 @@ pub(super) async fn run(
 ) -> Result<(InitialLayout, bool), StartError> {
     let bootstrap =
         Bootstrap::new(report_tx.borrow().clone()).with_replaced_member(startup.replaces);
-    let bootstrapper = Bootstrapper { bootstrap, report_tx, store: &startup.store, ready };
+    let bootstrapper = Bootstrapper {
+        bootstrap,
+        report_tx,
+        store: &startup.store,
+        ready,
+        started_at: Instant::now(),
+        has_warned: false,
+    };
     serve_during(server, endpoint, bootstrapper.run(seeds, rng)).await
 }
 
@@ -100,6 +108,8 @@ struct Bootstrapper<'a> {
     report_tx: watch::Sender<BootstrapReport>,
     store: &'a Store,
     ready: &'a watch::Sender<Readiness>,
+    started_at: Instant,
+    has_warned: bool,
 }
 
 impl Bootstrapper<'_> {
@@ -151,7 +161,7 @@ impl Bootstrapper<'_> {
     }
 
     /// Reports the blockers at `/readyz`. Returns whether the report changed.
-    fn report_blockers(&self, blockers: &[Blocker]) -> bool {
+    fn report_blockers(&mut self, blockers: &[Blocker]) -> bool {
         let listed = blockers.iter().take(BLOCKERS_LISTED_MAX);
         let mut reason = listed.map(ToString::to_string).collect::<Vec<_>>().join("; ");
         if let Some(omitted) = blockers.len().checked_sub(BLOCKERS_LISTED_MAX).filter(|n| *n > 0) {
@@ -159,8 +169,15 @@ impl Bootstrapper<'_> {
         }
         let next = Readiness::Starting(format!("waiting for the cluster to bootstrap: {reason}"));
         let has_changed = *self.ready.borrow() != next;
-        if has_changed {
+        // Nodes that start together always wait for each other briefly.
+        let is_overdue = self.started_at.elapsed() >= limits::PEER_START_GRACE;
+        if is_overdue && (has_changed || !self.has_warned) {
             tracing::warn!(reason, "waiting for the cluster to bootstrap");
+            self.has_warned = true;
+        } else if has_changed {
+            tracing::info!(reason, "waiting for the cluster to bootstrap");
+        }
+        if has_changed {
             self.ready.send_replace(next);
         }
         has_changed
