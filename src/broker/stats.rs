@@ -1,10 +1,11 @@
-//! Current statistics and a one-hour history for queues and subscriptions. They are for monitoring
-//! only; no broker decision depends on them.
+//! Current statistics and a one-hour history for queues and subscriptions. They are for
+//! monitoring, and only one decision depends on them (see `backlogs`).
 //!
 //! Every node polls all members for their stats (`replication::operations::cluster_stats`) and
 //! caches the responses in memory. Any node can therefore sort all queues by depth without a remote
 //! call, and report how old the stats are.
 
+mod backlogs;
 mod history;
 mod listing;
 
@@ -209,6 +210,10 @@ impl StatsCollector {
             stats
                 .history
                 .trim(step, |generation| collector.objects.reader_record(generation).is_some());
+            let backlogged = backlogs::backlogged(&stats.history);
+            drop(stats);
+            let sources = backlogs::link_sources(&collector.catalog, backlogged);
+            collector.operations.suspend_send_ids(sources);
         };
         blocking(&**self.coordinator.replica().spawn(), merge).await;
         self.rounds.send_replace(Arc::default());

@@ -90,7 +90,7 @@ pub(super) struct Series {
 }
 
 impl Series {
-    fn level(&self) -> Level {
+    pub(super) fn level(&self) -> Level {
         self.points.last().map(|point| point.sum.level).unwrap_or_default()
     }
 

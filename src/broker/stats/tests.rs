@@ -6,6 +6,7 @@ use crate::{
     Body, Broker, Credential, Durability, MessagePolicy, OutgoingMessage, QueueChange,
     ReceiveRequest, SubscriptionChange, TopicChange,
 };
+use std::collections::BTreeSet;
 use tertulia_protocol::record::{Filter, Permission};
 
 fn messages(count: usize) -> Vec<OutgoingMessage> {
@@ -47,6 +48,27 @@ async fn list_rows(broker: &Broker, caller: &Caller, query: StatsQuery) -> Strin
 
 fn sorted_by(sort: StatsSort) -> StatsQuery {
     StatsQuery { sort, ..StatsQuery::default() }
+}
+
+#[tokio::test]
+async fn link_sources_include_topics_that_feed_a_queue_indirectly() {
+    let broker = broker();
+    let ana = user(&broker, "ana").await;
+    for name in ["failed", "mail"] {
+        create_queue(&broker, &ana, name, 0).await;
+    }
+    let change = QueueChange { dead_letter_queue: Some("failed".into()), ..QueueChange::default() };
+    broker.objects.update_queue(&ana, "mail", change, None).await.unwrap();
+    broker.objects.put_topic(&ana, "t", TopicChange::default()).await.unwrap();
+    let link = SubscriptionChange { deliver_to: Some("mail".into()), ..Default::default() };
+    broker.objects.put_subscription(&ana, "t", "s", &link).await.unwrap();
+    let failed = broker.objects.get_queue(&ana, "failed").await.unwrap().record.generation;
+    let mail = broker.objects.get_queue(&ana, "mail").await.unwrap().record.generation;
+    let topic = broker.objects.get_topic(&ana, "t").await.unwrap().record.generation;
+    let sources = |target| backlogs::link_sources(&broker.stats.catalog, vec![target]);
+    assert_eq!(sources(failed), BTreeSet::from([mail, topic]));
+    assert_eq!(sources(mail), BTreeSet::from([topic]));
+    assert!(sources(topic).is_empty());
 }
 
 #[tokio::test]

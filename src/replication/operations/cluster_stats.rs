@@ -1,5 +1,4 @@
-//! Stats for all streams in the cluster. They are for display only, and no decision depends on
-//! them.
+//! Stats for all streams in the cluster. They may be stale, so no safety rule depends on them.
 //!
 //! A node counts only its loaded replicas, so counting needs no disk or network I/O. It reports
 //! only the streams that it dispatches, so each stream is counted once across the cluster.

@@ -84,7 +84,7 @@ impl Operations {
         (sender, messages): (&Sender, Vec<NewMessage>),
         all_replicas: bool,
     ) -> Vec<StoreOutcome> {
-        let Some(with_ids) = self.with_send_ids(&messages) else {
+        let Some(with_ids) = self.with_send_ids(stream.generation, &messages) else {
             return self.store_with_failover(nodes, stream, (sender, messages), all_replicas).await;
         };
         let send = (sender, with_ids);

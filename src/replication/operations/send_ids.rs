@@ -7,9 +7,11 @@
 use super::Operations;
 use super::send::{Dedup, NewMessage};
 use crate::quorum::coordinator::StreamRef;
+use std::collections::BTreeSet;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use tertulia_base::clock::Clock as _;
+use tertulia_base::ids::Generation;
 use tertulia_base::limits::{OPERATION_TIMEOUT, SEND_IDS_PER_SECOND_MAX, SEND_IDS_PER_STREAM_MAX};
 use tertulia_protocol::crdt::dot::{DedupKey, DedupWindow};
 use tokio::time::Instant;
@@ -17,13 +19,21 @@ use tokio::time::Instant;
 /// The shortest deduplication window that covers all attempts of one send.
 pub(super) const RETRY_WINDOW_MS: u64 = 2 * OPERATION_TIMEOUT.as_secs() * 1_000;
 
-/// The start of the current second, and the number of ids assigned in it.
+/// Decides which sends get ids.
 #[derive(Default)]
-pub(super) struct SendIdBudget(Mutex<Option<(Instant, usize)>>);
+pub(super) struct SendIdBudget {
+    /// The start of the current second, and the number of ids assigned in it.
+    period: Mutex<Option<(Instant, usize)>>,
+    /// The streams that get no ids.
+    suspended: Mutex<BTreeSet<Generation>>,
+}
 
 impl SendIdBudget {
-    fn try_take(&self, count: usize) -> bool {
-        let mut period = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+    fn try_take(&self, stream: Generation, count: usize) -> bool {
+        if self.suspended.lock().unwrap_or_else(PoisonError::into_inner).contains(&stream) {
+            return false;
+        }
+        let mut period = self.period.lock().unwrap_or_else(PoisonError::into_inner);
         period.take_if(|(started, _)| started.elapsed() >= Duration::from_secs(1));
         let (_, used) = period.get_or_insert_with(|| (Instant::now(), 0));
         let has_room = *used + count <= SEND_IDS_PER_SECOND_MAX;
@@ -33,12 +43,21 @@ impl SendIdBudget {
 }
 
 impl Operations {
+    /// Stops generating ids for sends to `streams`, and resumes it for all other streams.
+    pub fn suspend_send_ids(&self, streams: BTreeSet<Generation>) {
+        *self.send_ids.suspended.lock().unwrap_or_else(PoisonError::into_inner) = streams;
+    }
+
     /// Returns a copy of `messages` in which those without a key have a generated id. Returns `None`
-    /// if none of them needs one, or if the budget is used up.
-    pub(super) fn with_send_ids(&self, messages: &[NewMessage]) -> Option<Vec<NewMessage>> {
+    /// if none of them needs one, if the budget is used up, or if ids are suspended for `stream`.
+    pub(super) fn with_send_ids(
+        &self,
+        stream: Generation,
+        messages: &[NewMessage],
+    ) -> Option<Vec<NewMessage>> {
         let (clock, rng) = (self.coordinator.clock(), self.coordinator.rng());
         let count = messages.iter().filter(|it| it.dedup.is_none()).count();
-        if count == 0 || !clock.is_synchronized() || !self.send_ids.try_take(count) {
+        if count == 0 || !clock.is_synchronized() || !self.send_ids.try_take(stream, count) {
             return None;
         }
         let generate = || {
@@ -66,13 +85,23 @@ impl Operations {
 mod tests {
     use super::*;
 
+    const STREAM: Generation = Generation([1; 16]);
+
+    #[tokio::test]
+    async fn suspended_stream_gets_no_ids_and_uses_no_budget() {
+        let suspended = Mutex::new(BTreeSet::from([STREAM]));
+        let budget = SendIdBudget { suspended, ..SendIdBudget::default() };
+        assert!(!budget.try_take(STREAM, 1));
+        assert!(budget.try_take(Generation([2; 16]), SEND_IDS_PER_SECOND_MAX));
+    }
+
     #[tokio::test(start_paused = true)]
     async fn budget_is_renewed_every_second() {
         let budget = SendIdBudget::default();
-        assert!(budget.try_take(SEND_IDS_PER_SECOND_MAX - 1));
-        assert!(!budget.try_take(2));
-        assert!(budget.try_take(1));
+        assert!(budget.try_take(STREAM, SEND_IDS_PER_SECOND_MAX - 1));
+        assert!(!budget.try_take(STREAM, 2));
+        assert!(budget.try_take(STREAM, 1));
         tokio::time::advance(Duration::from_secs(1)).await;
-        assert!(budget.try_take(SEND_IDS_PER_SECOND_MAX));
+        assert!(budget.try_take(STREAM, SEND_IDS_PER_SECOND_MAX));
     }
 }
