@@ -2,7 +2,7 @@
 
 use super::Operations;
 use super::coalesced::{CoalescedSettlement, is_small};
-use crate::quorum::coordinator::{QuorumRequest, StreamRef};
+use crate::quorum::coordinator::{CATCH_UP_DELAY, QuorumRequest, StreamRef};
 use crate::quorum::peers::CallError;
 use std::sync::Arc;
 use tertulia_base::ids::SubscriptionId;
@@ -10,6 +10,7 @@ use tertulia_protocol::op::{
     QuorumOutcome, Reasons, ReplicaError, Request, Response, SettleItem, SettleOp, SettleVote,
 };
 use tertulia_protocol::quorum::Tally;
+use tokio::time::{Instant, timeout};
 
 /// The outcome of settling one message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,6 +54,53 @@ impl Operations {
     ) -> Vec<SettleOutcome> {
         let current = self.coordinator.with_current_view(stream);
         let stream = &*current;
+        if !self.coordinator.is_missing_a_replica(stream) {
+            return self.settle_once(stream, reader, items, is_late, reasons).await;
+        }
+        Box::pin(self.settle_with_catch_up(stream, reader, items, is_late, reasons)).await
+    }
+
+    /// Settles while a replica is unreachable, so that this replica's vote may be needed. It
+    /// abstains on a message that it has not received yet [F23], so an unknown outcome is retried
+    /// once after catching up.
+    async fn settle_with_catch_up(
+        self: &Arc<Self>,
+        stream: &StreamRef,
+        reader: SubscriptionId,
+        items: Vec<SettleItem>,
+        is_late: bool,
+        reasons: Reasons,
+    ) -> Vec<SettleOutcome> {
+        let mut outcomes =
+            self.settle_once(stream, reader, items.clone(), is_late, reasons.clone()).await;
+        if !outcomes.contains(&SettleOutcome::Unknown) || !self.coordinator.is_replica(stream) {
+            return outcomes;
+        }
+        let catch_up = self.repairer.sync_with_quorum(stream, Instant::now());
+        if timeout(stream.deadline.remaining().min(CATCH_UP_DELAY), catch_up).await != Ok(true) {
+            return outcomes;
+        }
+        let unknown =
+            outcomes.iter_mut().zip(items).filter(|(it, _)| **it == SettleOutcome::Unknown);
+        let (unknown, items): (Vec<_>, Vec<_>) = unknown.unzip();
+        let retried = self.settle_once(stream, reader, items, is_late, reasons).await;
+        // The first round may have been recorded, so only a success changes the outcome [G7].
+        for (outcome, _) in
+            unknown.into_iter().zip(retried).filter(|it| it.1 == SettleOutcome::Done)
+        {
+            *outcome = SettleOutcome::Done;
+        }
+        outcomes
+    }
+
+    async fn settle_once(
+        self: &Arc<Self>,
+        stream: &StreamRef,
+        reader: SubscriptionId,
+        items: Vec<SettleItem>,
+        is_late: bool,
+        reasons: Reasons,
+    ) -> Vec<SettleOutcome> {
         let has_single_replica = stream.view.replicas().len() == 1;
         if !is_late || has_single_replica {
             let (operations, count) = (self.clone(), items.len());

@@ -57,6 +57,14 @@ impl Coordinator {
         !is_available(node) && stream.view.replicas().into_iter().any(is_available)
     }
 
+    /// Returns whether this node has a quorum for a stream, but cannot use all of its replicas.
+    pub(crate) fn is_missing_a_replica(&self, stream: &StreamRef) -> bool {
+        let (local_node, health) = (self.deps.replica.node(), self.deps.peers.health().current());
+        let is_missing = |node: &NodeId| !health.can_call(local_node, *node);
+        stream.view.sets().iter().flatten().any(is_missing)
+            && health.has_quorum(local_node, &stream.view)
+    }
+
     /// Returns whether an operation should skip a node and go to another replica.
     pub(crate) fn should_avoid(&self, node: NodeId, stream: &StreamRef) -> bool {
         self.has_better_replica(&self.deps.peers.health().current(), node, stream)
