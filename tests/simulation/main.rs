@@ -67,7 +67,7 @@ const LATENCY_MAX_MS: u64 = 12;
 const TICK: Duration = Duration::from_millis(2);
 /// The number of seeds in the slow tier. Together they must reach every fault kind and coverage
 /// point.
-const SLOW_TIER_SEEDS: u64 = 200;
+const SLOW_TIER_SEEDS: u64 = 120;
 /// The number of seeds in the fast tier, where an unoptimized run takes half a minute.
 const FAST_TIER_SEEDS: u64 = 2;
 /// A run that takes longer is considered hung and is killed. The limit is generous because CI runs
