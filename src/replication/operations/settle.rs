@@ -7,7 +7,8 @@ use crate::quorum::peers::CallError;
 use std::sync::Arc;
 use tertulia_base::ids::SubscriptionId;
 use tertulia_protocol::op::{
-    QuorumOutcome, Reasons, ReplicaError, Request, Response, SettleItem, SettleOp, SettleVote,
+    QuorumOutcome, Reasons, ReplicaError, Request, Response, SettleAction, SettleItem, SettleOp,
+    SettleVote,
 };
 use tertulia_protocol::quorum::Tally;
 use tokio::time::{Instant, timeout};
@@ -54,13 +55,15 @@ impl Operations {
     ) -> Vec<SettleOutcome> {
         let current = self.coordinator.with_current_view(stream);
         let stream = &*current;
-        if !self.coordinator.is_missing_a_replica(stream) {
+        if !self.coordinator.is_missing_a_replica(stream)
+            || items.iter().any(|it| it.action != SettleAction::Ack)
+        {
             return self.settle_once(stream, reader, items, is_late, reasons).await;
         }
         Box::pin(self.settle_with_catch_up(stream, reader, items, is_late, reasons)).await
     }
 
-    /// Settles while a replica is unreachable, so that this replica's vote may be needed. It
+    /// Acknowledges while a replica is unreachable, so that this replica's vote may be needed. It
     /// abstains on a message that it has not received yet [F23], so an unknown outcome is retried
     /// once after catching up.
     async fn settle_with_catch_up(

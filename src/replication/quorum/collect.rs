@@ -5,6 +5,7 @@ use super::deadline::Deadline;
 use super::peers::CallError;
 use super::responses::{NodeResponse, ResponseReceiver};
 use super::spares::SpareRound;
+use std::time::Duration;
 use tertulia_base::ids::NodeId;
 use tertulia_base::rules::{Rule, rule_on};
 use tertulia_protocol::op::Response;
@@ -16,12 +17,12 @@ impl Coordinator {
     /// Flushes the spares if their votes are needed.
     ///
     /// If a majority has responded without agreeing, replicas that have stopped responding count as
-    /// lost, unless `needs_all` is set. Retrying is faster than waiting for them [F38].
+    /// lost after `patience` [F38]. If that is `None`, they are awaited until the deadline.
     pub(super) async fn collect(
         &self,
         mut receiver: ResponseReceiver,
         (replicas, mut round): (&[NodeId], Option<SpareRound>),
-        (stream, needs_all): (&StreamRef, bool),
+        (stream, patience): (&StreamRef, Option<Duration>),
         mut on_response: impl FnMut(NodeId, Result<Response, CallError>) -> bool + Send,
     ) {
         let expires_at = Instant::now() + stream.deadline.remaining();
@@ -42,7 +43,7 @@ impl Coordinator {
                 biased;
                 responses = tokio::time::timeout_at(until, receiver.next()) => responses,
                 // Boxed so that this rare wait does not increase the size of every request's future.
-                () = async { Box::pin(self.wait_until_unresponsive(&pending)).await }, if may_give_up => break,
+                () = async { Box::pin(self.wait_until_unresponsive(&pending, patience.unwrap_or_default())).await }, if may_give_up => break,
             };
             let is_late = responses.is_err();
             if is_late && until == expires_at {
@@ -52,7 +53,7 @@ impl Coordinator {
                 return round.map_or((), |it| self.spares.finish_round(&it, replicas, pending));
             }
             let has_responded = |node: &&NodeId| !pending.contains(node) && !failed.contains(node);
-            may_give_up = !needs_all
+            may_give_up = patience.is_some()
                 && rule_on(Rule::UnhealthyNodesAreAvoided)
                 && is_quorum(
                     &stream.view,
@@ -71,11 +72,12 @@ impl Coordinator {
         }
     }
 
-    async fn wait_until_unresponsive(&self, nodes: &[NodeId]) {
+    async fn wait_until_unresponsive(&self, nodes: &[NodeId], patience: Duration) {
         let (local_node, health) = (self.deps.replica.node(), self.deps.peers.health());
         health
             .wait_for(|health| nodes.iter().all(|node| !health.can_call(local_node, *node)))
             .await;
+        tokio::time::sleep(patience).await;
     }
 
     fn flush_spares(&self, spares: impl Iterator<Item = NodeId>, deadline: Deadline) {

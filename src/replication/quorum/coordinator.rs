@@ -19,6 +19,7 @@ use std::time::Duration;
 use tertulia_base::cluster_clock::ClusterClock;
 use tertulia_base::env::run_cpu_bound;
 use tertulia_base::ids::{Generation, NodeId};
+use tertulia_base::limits::PEER_UNRESPONSIVE_AFTER;
 use tertulia_base::rng::Rng;
 use tertulia_metadata::Layouts;
 use tertulia_net::membership::Members;
@@ -269,6 +270,10 @@ impl Coordinator {
             return;
         }
         let (sender, receiver) = response_channel(min_responses(&stream.view));
+        // A lease can be requested again at once. For other requests, wait long enough to learn that
+        // the call was never sent, which may turn an unknown outcome into a definite one [R30].
+        let is_lease = matches!(*request, Request::Lease(_));
+        let patience = if is_lease { Duration::ZERO } else { PEER_UNRESPONSIVE_AFTER };
         let spawn = self.deps.replica.spawn();
         let mut round = (!needs_all && Spares::is_eligible(&request))
             .then(|| self.spares.start_round(&replicas));
@@ -294,7 +299,8 @@ impl Coordinator {
             }
         }
         drop(sender);
-        self.collect(receiver, (&replicas, round), (stream, needs_all), on_response).await;
+        let patience = (!needs_all).then_some(patience);
+        self.collect(receiver, (&replicas, round), (stream, patience), on_response).await;
     }
 
     /// Sends a request to one replica in the background.
