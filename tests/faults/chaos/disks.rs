@@ -175,10 +175,17 @@ async fn r9_g19_full_disk_causes_no_outage_and_node_catches_up() {
         FaultWindow::until_acknowledged(&load, "another node killed".to_owned(), ACKS_PER_FAULT)
             .await,
     );
-    let request = json!({ "max_messages": 10, "wait_seconds": 5 });
-    let (_, response) =
-        load.call_ok(FAULTY_NODE, Method::POST, "queues/still/leases", request).await;
-    assert_eq!(response["messages"].as_array().unwrap().len(), NODES, "{response}");
+    // The node may still be catching up, so one receive need not return all messages.
+    let mut received = 0;
+    while received < NODES {
+        let request = json!({ "max_messages": 10, "wait_seconds": 5 });
+        let (_, response) =
+            load.call_ok(FAULTY_NODE, Method::POST, "queues/still/leases", request).await;
+        let count = response["messages"].as_array().unwrap().len();
+        assert!(count > 0, "only {received} of {NODES} messages were delivered");
+        received += count;
+    }
+    assert_eq!(received, NODES);
     cluster.start(0).await;
     drain_and_check(&load, clients, &windows).await;
 }
