@@ -52,7 +52,7 @@ def test_healthy_cluster_passes_and_is_not_disturbed(nodes):
     assert nodes[1].metric_sum("tertulia_gossip_rejected_total") == 0
 
 
-def test_network_faults_are_told_apart(nodes, sandbox):
+def test_network_faults_are_distinguished(nodes, sandbox):
     closed, http = address(sandbox.allocate_ports()), address(nodes[1].port)
     proxy = address(Proxy(sandbox, sandbox.allocate_ports(), nodes[1].peer_port).port)
     code, checks = doctor(nodes[0], CLUSTER__SEEDS=f"{closed},{http},{proxy},missing.invalid:7421")

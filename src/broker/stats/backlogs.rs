@@ -2,7 +2,7 @@
 //!
 //! A link's copy of a message with such an id occupies a key in the target queue until it is
 //! settled, while the source forgets its own key. The source's limit therefore does not protect a
-//! target that nobody consumes.
+//! target that has no consumers.
 
 use super::history::StatsHistory;
 use crate::objects::record_name;

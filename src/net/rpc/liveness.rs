@@ -70,7 +70,7 @@ mod tests {
     use super::*;
     use tokio::time::advance;
 
-    /// Simulates a call that is answered after `delay_ms`, and returns the timeout that it had.
+    /// Simulates a call whose response arrives after `delay_ms`, and returns the timeout that it had.
     async fn call(liveness: &mut Liveness, delay_ms: u64) -> Option<u128> {
         liveness.start_waiting();
         let timeout = liveness.stalls_at().map(|at| (at - Instant::now()).as_millis());

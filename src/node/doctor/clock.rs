@@ -47,7 +47,7 @@ mod tests {
     use crate::doctor::Status;
 
     #[test]
-    fn offset_is_judged_by_the_median() {
+    fn offset_check_uses_the_median() {
         let status = |offsets_ms: &[i64]| check_offset(offsets_ms.to_vec()).map(|it| it.status);
         assert!(status(&[]).is_none());
         assert!(matches!(status(&[2, 60_000, -1]), Some(Status::Passed)));

@@ -95,7 +95,7 @@ impl Prober<'_> {
             Ok(remote) => Check::passed(&name, format!("node {}", remote.node)),
             Err(failure) => Check::failed(&name, &failure.cause, failure.remedy),
         };
-        let udp_check = judge_udp(&format!("{peer} udp"), &udp, tcp.as_ref().ok());
+        let udp_check = check_ping_result(&format!("{peer} udp"), &udp, tcp.as_ref().ok());
         ([tcp_check, udp_check], udp.ok().flatten())
     }
 
@@ -136,8 +136,12 @@ fn random_identity() -> LocalIdentity {
     LocalIdentity { cluster: NO_CLUSTER, node: NodeId(rng.u64()), incarnation: Incarnation(0) }
 }
 
-/// Judges the result of a ping. `remote` is the peer's handshake, if the TCP check passed.
-fn judge_udp(name: &str, udp: &io::Result<Option<PingReply>>, remote: Option<&Handshake>) -> Check {
+/// Checks the result of a ping. `remote` is the peer's handshake, if the TCP check passed.
+fn check_ping_result(
+    name: &str,
+    udp: &io::Result<Option<PingReply>>,
+    remote: Option<&Handshake>,
+) -> Check {
     match (udp, remote) {
         (Ok(Some(reply)), _) => Check::passed(name, format!("replied in {:.1?}", reply.round_trip)),
         (Ok(None), Some(remote)) if remote.cluster == NO_CLUSTER => Check::warning(

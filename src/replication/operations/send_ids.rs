@@ -36,9 +36,9 @@ impl SendIdBudget {
         let mut period = self.period.lock().unwrap_or_else(PoisonError::into_inner);
         period.take_if(|(started, _)| started.elapsed() >= Duration::from_secs(1));
         let (_, used) = period.get_or_insert_with(|| (Instant::now(), 0));
-        let has_room = *used + count <= SEND_IDS_PER_SECOND_MAX;
-        *used += if has_room { count } else { 0 };
-        has_room
+        let fits = *used + count <= SEND_IDS_PER_SECOND_MAX;
+        *used += if fits { count } else { 0 };
+        fits
     }
 }
 
