@@ -32,7 +32,7 @@ macro_rules! rules {
 rules! {
     /// Rules that replicas enforce. Tests run a schedule of replica decisions with one of them
     /// disabled.
-    REPLICA: 31 = {
+    REPLICA: 32 = {
         /// Sequence numbers are allocated under the incarnation of the running process.
         DotsIncludeIncarnation = "R10",
         /// A vote covers the content of a message as well as its id.
@@ -97,6 +97,8 @@ rules! {
         OldestInGroupFirst = "F25",
         /// A keyed message with two timestamps is ordered within its group by the earlier one.
         EarliestTimestampOrdersGroup = "F41",
+        /// A replica that takes over leases does not revive one that was released.
+        HandoffPreservesReleases = "R60",
         /// A node that replaces a corrupt store never votes to bootstrap a new cluster.
         ReplacementsDoNotBootstrap = "R59",
         /// A keyed message is not garbage-collected while a replica is pulling it.

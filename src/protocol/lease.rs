@@ -203,6 +203,21 @@ impl Attempt {
         Self { requester: RequesterId([0; 16]), ..self }
     }
 
+    /// Returns whether this state proves that `lease` is over, because a holder has released that
+    /// lease or a later one. Only a lease that a majority granted has a holder [R60].
+    #[must_use]
+    pub fn supersedes(&self, lease: &Self) -> bool {
+        let is_released =
+            !matches!(self.state, LeaseState::Leased { .. }) && *self != self.without_holder();
+        let is_same = (self.requester, self.counter) == (lease.requester, lease.counter);
+        // A single replica can dead-letter a message, so neither that nor a redrive proves anything
+        // about an earlier lease.
+        let is_later = self.counter > lease.counter
+            && self.dead_letter.is_none()
+            && self.redrives <= lease.redrives;
+        rule_on(Rule::HandoffPreservesReleases) && is_released && (is_same || is_later)
+    }
+
     /// Returns whether a consumer's lease has expired.
     #[must_use]
     pub fn is_lease_expired(&self, now_ms: u64) -> bool {
@@ -360,7 +375,7 @@ pub fn decide_settle(
 /// Merges a message's lease state from an old replica (`remote`) into that of a new replica
 /// (`local`). Returns `None` if nothing changes. If both leases are active, the new replica retains
 /// its own until both have expired, so it never grants a lease that any old replica would
-/// reject [R49].
+/// reject [R49]. A lease that is known to have been released is dropped [R60].
 ///
 /// If only one side knows that the message was dead-lettered or redriven, an active lease on the
 /// other side inherits that change. The lease may come from a replica that missed its release, and
@@ -382,7 +397,13 @@ fn merge_dead_letter_state(local: Attempt, remote: Attempt, now_ms: u64) -> Opti
         return chosen;
     }
     let Attempt { dead_letter, redrives, redriven_ms, failure_count, .. } = later;
-    Some(Attempt { dead_letter, redrives, redriven_ms, failure_count, ..chosen.unwrap_or(local) })
+    let next = chosen.unwrap_or(local);
+    let state = match next.state {
+        LeaseState::Leased { .. } => next.state,
+        _ if dead_letter.is_some() => LeaseState::Dead,
+        _ => LeaseState::Released { ready_ms: now_ms },
+    };
+    Some(Attempt { state, dead_letter, redrives, redriven_ms, failure_count, ..next })
 }
 
 /// Returns the lease state that a new replica should use, or `None` if its own is unchanged.
@@ -394,11 +415,14 @@ fn choose_lease(local: Attempt, remote: Attempt, now_ms: u64) -> Option<Attempt>
             let longer = LeaseState::Leased { until_ms: remote_ms };
             (remote_ms > until_ms).then_some(Attempt { state: longer, ..local })
         }
-        _ if local.is_leased(now_ms) => None,
-        _ if remote.is_leased(now_ms) => Some(remote),
+        _ if local.is_leased(now_ms) => remote.supersedes(&local).then_some(remote),
+        _ if remote.is_leased(now_ms) => (!local.supersedes(&remote)).then_some(remote),
         _ => {
-            let order = |it: &Attempt| (it.redrives, it.dead_letter.is_some(), it.counter);
-            (order(&remote) > order(&local)).then_some(remote)
+            // The receipt of an expired lease is still valid, unless the lease was released.
+            let order = |it: &Attempt, other| {
+                (it.redrives, it.dead_letter.is_some(), it.counter, it.supersedes(other))
+            };
+            (order(&remote, &local) > order(&local, &remote)).then_some(remote)
         }
     }
 }
@@ -644,8 +668,8 @@ mod tests {
         let stale = attempt(X, 5, until(200));
         let dead = Attempt { dead_letter, ..attempt(Y, 6, LeaseState::Dead) };
         let moving = Attempt { dead_letter, ..attempt(Y, 7, until(900)) };
-        let redriven =
-            Attempt { redrives: 1, ..attempt(Y, 7, LeaseState::Released { ready_ms: 0 }) };
+        let released = attempt(Y, 7, LeaseState::Released { ready_ms: 0 });
+        let redriven = Attempt { redrives: 1, ..released.without_holder() };
         for (first, second, is_dead) in
             [(stale, dead, true), (stale, moving, true), (moving, redriven, false)]
         {
@@ -654,6 +678,20 @@ mod tests {
                 assert!(merged.is_leased(199), "{local:?}, {remote:?}");
                 assert_eq!(merged.is_dead(1_000), is_dead, "{local:?}, {remote:?}");
             }
+        }
+    }
+
+    /// The replica that recorded the release has missed an earlier redrive.
+    #[test]
+    fn r60_release_inherits_redrive_from_superseded_lease() {
+        let dead_letter =
+            Some(DeadLetterRecord { reason: DeadLetterReason::Poison, dead_lettered_ms: 1 });
+        let stale = Attempt { redrives: 1, ..attempt(X, 5, LeaseState::Leased { until_ms: 200 }) };
+        let dead = Attempt { dead_letter, ..attempt(X, 5, LeaseState::Dead) };
+        for (local, remote) in [(stale, dead), (dead, stale)] {
+            let merged = merge_attempts(Some(local), remote, 100).expect("both sides change");
+            assert_eq!(merged.state, LeaseState::Released { ready_ms: 100 });
+            assert_eq!((merged.counter, merged.dead_letter_state()), (5, (1, false, 0)));
         }
     }
 }

@@ -11,6 +11,7 @@ use crate::op::Change;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use tertulia_base::ids::SubscriptionId;
+use tertulia_base::rules::{Rule, rule_on};
 
 /// The complete state that a new replica needs for a stream without pending messages. Encoded with
 /// postcard, so the fields must not change.
@@ -112,7 +113,7 @@ impl Stream {
         }
     }
 
-    /// Merges another replica's leases. If a message has two active leases, the local one stays
+    /// Merges another replica's leases. If a message has two active leases, it stays leased
     /// until both have expired, so no requester gets a message that any replica would deny it.
     /// Every later lease has a higher fencing token than all earlier ones [R24].
     pub fn merge_leases(
@@ -131,30 +132,58 @@ impl Stream {
                 ..snapshot.to_local_clock(remote, now_ms)
             };
             let Some(reader) = self.readers.get(&id) else { break };
-            if !reader.pending.contains(remote.position.1) {
-                continue;
-            }
-            let local = reader.attempts.get(&remote.position.1).map(|entry| entry.attempt);
-            let remote = reader.import_attempt(remote, now_ms);
-            let next = merge_attempts(local, remote, now_ms)
-                .map(|next| inherit_change_time(next, [Some(remote), local]));
-            let is_competing = |local: Attempt| {
-                let is_same =
-                    (local.requester, local.counter) == (remote.requester, remote.counter);
-                local.is_leased(now_ms) && remote.is_leased(now_ms) && !is_same
-            };
-            if local.is_some_and(is_competing) {
-                self.merge_competing_lease(id, remote, next, now_ms, &mut changes);
-                continue;
-            }
-            let Some(next) = next else { continue };
-            let meta = self.delivery_meta.get(&remote.position.1).copied();
-            self.put_attempt(id, next, now_ms, &mut changes);
-            if let Some(reader) = self.readers.get_mut(&id) {
-                reader.lock_group(&remote, meta.as_ref(), now_ms);
+            if reader.pending.contains(remote.position.1) {
+                let remote = reader.import_attempt(remote, now_ms);
+                self.merge_lease(id, remote, now_ms, &mut changes);
             }
         }
         changes
+    }
+
+    fn merge_lease(
+        &mut self,
+        id: SubscriptionId,
+        remote: Attempt,
+        now_ms: u64,
+        changes: &mut Vec<Change>,
+    ) {
+        let dot = remote.position.1;
+        let entry = self.readers.get(&id).and_then(|reader| reader.attempts.get(&dot));
+        let local = entry.map(|entry| entry.attempt);
+        let is_copy = entry.is_some_and(|entry| entry.grant.is_none());
+        let displaced = entry.and_then(|entry| entry.displaced.as_deref().copied());
+        let merge = |local, remote| {
+            merge_attempts(local, remote, now_ms)
+                .map(|next| inherit_change_time(next, [Some(remote), local]))
+        };
+        let is_competing = |local: &Attempt| {
+            let is_same = (local.requester, local.counter) == (remote.requester, remote.counter);
+            local.is_leased(now_ms) && remote.is_leased(now_ms) && !is_same
+        };
+        if let Some(local) = local.filter(is_competing) {
+            // Of two copied leases, the earlier one may have been released on a replica that has
+            // since granted the later one. Only the later one's receipt is accepted [R60].
+            let is_stale = is_copy
+                && local.counter < remote.counter
+                && rule_on(Rule::HandoffPreservesReleases);
+            let (current, other) = if is_stale { (remote, local) } else { (local, remote) };
+            if is_stale {
+                self.put_attempt(id, current, now_ms, changes);
+            }
+            self.merge_competing_lease(id, other, merge(Some(current), other), now_ms, changes);
+            return;
+        }
+        let Some(next) = merge(local, remote) else { return };
+        self.put_attempt(id, next, now_ms, changes);
+        let Some(reader) = self.readers.get_mut(&id) else { return };
+        reader.lock_group(&next, self.delivery_meta.get(&dot), now_ms);
+        if let Some(replaced) = local.filter(|local| local.counter > next.counter) {
+            reader.raise_floor(replaced.counter, changes);
+        }
+        // An active lease that competed with the replaced state still counts.
+        if let Some(active) = displaced.filter(|it| it.is_leased(now_ms)) {
+            self.merge_lease(id, active, now_ms, changes);
+        }
     }
 
     /// Merges two active leases on one message. The local lease stays, either as `next` or

@@ -4,6 +4,7 @@ use super::group_order::h70_keyed_message_has_two_timestamps;
 use super::key_conflicts::h39_key_reused_while_replica_offline;
 use super::moves::h56_expired_lease_acked_after_move;
 use super::redrives::h28_repair_copies_active_lease;
+use super::withdrawals::h71_handoff_from_replica_that_missed_release;
 use super::*;
 use crate::layout::bootstrap::{Bootstrap, BootstrapReport, BootstrapState, BootstrapStep};
 use crate::layout::view::{View, ViewId};
@@ -25,7 +26,7 @@ macro_rules! schedules {
     ($($rule:ident: $run:ident,)*) => { [$((Rule::$rule, stringify!($run), $run)),*] };
 }
 
-const SCHEDULES: [Schedule; 31] = schedules! {
+const SCHEDULES: [Schedule; 32] = schedules! {
     FencingTokensAreUnique: h25_late_withdrawal,
     ContextRequiresPayload: h13_context_without_payload,
     CorruptReplicasGiveNoEvidence: h14_repair_from_corrupt_replica,
@@ -50,6 +51,7 @@ const SCHEDULES: [Schedule; 31] = schedules! {
     MaintenanceRequiresLease: h33_expiry_of_leased_message,
     OldestInGroupFirst: h29_dispatcher_lacks_oldest_message,
     EarliestTimestampOrdersGroup: h70_keyed_message_has_two_timestamps,
+    HandoffPreservesReleases: h71_handoff_from_replica_that_missed_release,
     OnlyHoldersRelease: h28_repair_copies_active_lease,
     KeyedIdsAreUniquePerSend: h39_key_reused_while_replica_offline,
     MovesInvalidateOldLeases: h56_expired_lease_acked_after_move,

@@ -110,20 +110,114 @@ fn r49_copied_lease_survives_withdrawal_of_local_grant() {
         let (mut cluster, position) = with_one_message();
         request_lease(&mut cluster, position, 1, &[0, 1]);
         let y = request_lease(&mut cluster, position, 2, &[2]);
-        let now_ms = cluster.now_ms;
-        let snapshot = cluster.replicas[0].stream.lease_snapshot(Q, None, 9, now_ms);
+        take_over_leases(&mut cluster, &[0]);
+        if should_restart {
+            cluster.apply(Step::Restart { node: 2 });
+        }
+        settle_on(&mut cluster, y, SettleAction::Withdraw, &[2]);
+        assert_eq!(
+            vote_of_c(&mut cluster, position, 3),
+            LeaseVote::AlreadyLeased,
+            "should_restart: {should_restart}"
+        );
+    }
+}
+
+/// Makes C take over the leases of the given replicas, in that order.
+fn take_over_leases(cluster: &mut Cluster, sources: &[usize]) {
+    let now_ms = cluster.now_ms;
+    for source in sources {
+        let snapshot = cluster.replicas[*source].stream.lease_snapshot(Q, None, 9, now_ms);
         let changes = cluster.replicas[2].stream.merge_leases(Q, &snapshot, now_ms);
+        cluster.replicas[2].commit(changes);
+    }
+}
+
+fn vote_of_c(cluster: &mut Cluster, position: Position, counter: u64) -> LeaseVote {
+    let request = request_lease(cluster, position, counter, &[]);
+    cluster.wake(2);
+    cluster.lease_at(2, &lease_op(request))
+}
+
+/// X releases its lease, but A misses the release. C then takes over the leases of A and B.
+pub(super) fn h71_handoff_from_replica_that_missed_release() {
+    for (sources, releasing) in [([0, 1], &[1][..]), ([1, 0], &[1]), ([0, 0], &[1, 2])] {
+        let (mut cluster, position) = with_one_message();
+        let x = request_lease(&mut cluster, position, 1, &[0, 1]);
+        settle_on(&mut cluster, x, REQUEUE, releasing);
+        take_over_leases(&mut cluster, &sources);
+        cluster.apply(Step::Restart { node: 2 });
+        let votes = settle_on(&mut cluster, x, SettleAction::Ack, &[2]);
+        assert!(votes == 0, "G3: a released lease is valid again after copying {sources:?}");
+        assert!(matches!(vote_of_c(&mut cluster, position, 2), LeaseVote::Granted { .. }));
+    }
+}
+
+/// A misses the release of X's lease, and also Y's lease, which may have been released as well.
+#[test]
+fn r60_later_lease_supersedes_copied_lease() {
+    for (sources, is_released) in [([0, 1], false), ([1, 0], false), ([0, 1], true), ([1, 0], true)]
+    {
+        let (mut cluster, position) = with_one_message();
+        let x = request_lease(&mut cluster, position, 1, &[0, 1]);
+        settle_on(&mut cluster, x, REQUEUE, &[1]);
+        let y = request_lease(&mut cluster, position, 2, &[1]);
+        if is_released {
+            settle_on(&mut cluster, y, REQUEUE, &[1]);
+        }
+        take_over_leases(&mut cluster, &sources);
+        let case = format!("sources: {sources:?}, is_released: {is_released}");
+        assert_eq!(settle_on(&mut cluster, x, SettleAction::Ack, &[2]), 0, "{case}");
+        let votes = settle_on(&mut cluster, y, SettleAction::Ack, &[2]);
+        assert_eq!(votes, usize::from(!is_released), "{case}");
+    }
+}
+
+/// C has granted X's lease and missed its release. It learns of Y's lease from B before it learns
+/// of the release from A.
+#[test]
+fn r60_release_does_not_end_competing_lease() {
+    let (mut cluster, position) = with_one_message();
+    let x = request_lease(&mut cluster, position, 1, &[0, 1, 2]);
+    settle_on(&mut cluster, x, REQUEUE, &[0, 1]);
+    let y = request_lease(&mut cluster, position, 2, &[1]);
+    take_over_leases(&mut cluster, &[1, 0]);
+    assert_eq!(vote_of_c(&mut cluster, position, 3), LeaseVote::AlreadyLeased);
+    assert_eq!(settle_on(&mut cluster, y, SettleAction::Ack, &[2]), 1);
+}
+
+/// X's lease has expired on C, which then takes over an extended lease with a lower token.
+#[test]
+fn r24_handoff_does_not_lower_fencing_token() {
+    let (mut cluster, position) = with_one_message();
+    let w = request_lease(&mut cluster, position, 1, &[0, 1]);
+    settle_on(&mut cluster, w, SettleAction::Extend { duration_ms: 3 * LEASE_MS }, &[0, 1]);
+    let x = request_lease(&mut cluster, position, 5, &[]);
+    settle_on(&mut cluster, x, SettleAction::Extend { duration_ms: LEASE_MS }, &[2]);
+    cluster.now_ms += 2 * LEASE_MS;
+    take_over_leases(&mut cluster, &[0]);
+    cluster.now_ms += 3 * LEASE_MS;
+    assert_eq!(vote_of_c(&mut cluster, position, 4), LeaseVote::LowBallot { max_rejected: 5 });
+}
+
+/// X has a lease granted by A. Only B has granted Y's request. C copies Y's grant twice, the second
+/// time with a later expiry, before Y withdraws.
+#[test]
+fn r49_withdrawal_of_copied_grant_keeps_competing_lease() {
+    for should_restart in [false, true] {
+        let (mut cluster, position) = with_one_message();
+        request_lease(&mut cluster, position, 1, &[0]);
+        let y = request_lease(&mut cluster, position, 2, &[1]);
+        take_over_leases(&mut cluster, &[0, 1]);
+        let now_ms = cluster.now_ms;
+        let snapshot = cluster.replicas[1].stream.lease_snapshot(Q, None, 9, now_ms);
+        let changes = cluster.replicas[2].stream.merge_leases(Q, &snapshot, now_ms + 1);
         cluster.replicas[2].commit(changes);
         if should_restart {
             cluster.apply(Step::Restart { node: 2 });
         }
         settle_on(&mut cluster, y, SettleAction::Withdraw, &[2]);
-        let z = request_lease(&mut cluster, position, 3, &[]);
-        cluster.wake(2);
-        assert_eq!(
-            cluster.lease_at(2, &lease_op(z)),
-            LeaseVote::AlreadyLeased,
-            "should_restart: {should_restart}"
-        );
+        let vote = vote_of_c(&mut cluster, position, 3);
+        assert_eq!(vote, LeaseVote::AlreadyLeased, "should_restart: {should_restart}");
     }
 }
