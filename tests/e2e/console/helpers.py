@@ -186,7 +186,8 @@ class ConsoleTab:
 
     def close_dialog(self, name="Close"):
         before = self.page.locator("dialog[open]").count()
-        self.press(name)
+        # A dialog may have a Close button at the bottom as well as in its title bar.
+        self.button(name).last.click()
         expect(self.page.locator("dialog[open]")).to_have_count(before - 1)
 
     def submit(self, name, message):

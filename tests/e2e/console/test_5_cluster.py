@@ -127,11 +127,33 @@ def test_node_failure_and_recovery(admin_tab, open_tab, api, cluster):
     admin_tab.go("queues/orders", "orders")
     admin_tab.open_dialog("Send message", {"Body": "with two of three"})
     admin_tab.submit("Send", "Message sent.")
+    admin_tab.go("cluster", "Cluster")
+    admin_tab.open_dialog(f"OK to stop?: 127.0.0.1:{cluster.nodes[1].port}")
+    admin_tab.expect_text("No. The following would be unavailable:", "does not respond")
+    admin_tab.audit("cluster-not-ok-to-stop")
+    admin_tab.close_dialog()
     node.spawn()
     expect(third.page.locator(".connection")).to_have_text("Live")
     third.expect_text("orders")
-    admin_tab.go("cluster", "Cluster")
     expect(admin_tab.row(f":{node.port}").first).to_contain_text("Alive")
+
+
+def test_stop_check_of_a_forgotten_node(admin_tab, cluster):
+    """A node that never joined is known only through gossip, so the cluster forgets it when all members restart."""
+    members, extra = cluster.nodes[:3], cluster.spawn_extra_node()
+    admin_tab.go("cluster", "Cluster")
+    admin_tab.open_dialog(f"OK to stop?: 127.0.0.1:{extra.port}")
+    admin_tab.expect_text("Yes. Everything stays available.")
+    admin_tab.audit("cluster-ok-to-stop")
+    for node in (extra, *members):
+        node.kill()
+    for node in members:
+        node.spawn()
+    admin_tab.expect_error("This node is no longer in the cluster.")
+    admin_tab.close_dialog()
+    for node in members:
+        node.wait_until_ready()
+        expect(admin_tab.row(f":{node.port}").first).to_contain_text("Alive")
 
 
 def test_replace_a_node(admin_tab, api, cluster):
