@@ -115,6 +115,8 @@ def run_schemathesis(sandbox, node, document, options):
         "--tls-verify", node.ca_file, "--auth", f"{ADMIN}:{PASSWORD}",
         "--continue-on-failure", "--seed", str(options.fuzz_seed),
         "--max-examples", str(options.fuzz_examples), "--request-timeout", "45",
+        # The stateful phase would shrink every failed check, including the many that `ignore_reason` accepts.
+        "--no-shrink",
         "--report", "ndjson", "--report-ndjson-path", report,
     ]
     if options.fuzz_seconds:
