@@ -18,6 +18,8 @@ root=$(realpath "$here/../..")
 tools=$root/target/e2e
 # HAProxy is in sbin, which is not on the PATH of an ordinary Debian user.
 PATH=$PATH:/usr/sbin
+# Packages are installed without bytecode. Unless Python may cache it, every process compiles every module it imports.
+unset PYTHONDONTWRITEBYTECODE
 
 install_programs() {
   local entry missing=() sudo=()

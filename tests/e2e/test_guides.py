@@ -76,7 +76,8 @@ def run_blocks(sandbox, commands):
     write_executable(checkout / "target/release/tertulia", wrapper)
     stub = remap_ports(CARGO_STUB, sandbox.first_port)
     (checkout / "script").write_text(stub + f"echo {SEPARATOR}\n".join(commands))
-    env = {"XDG_CONFIG_HOME": f"{checkout}/config"}
+    # By default, pip compiles every module that it installs, although a guide imports few of them.
+    env = {"XDG_CONFIG_HOME": f"{checkout}/config", "PIP_COMPILE": "0"}
     _, left_running = sandbox.run("guide", ["bash", "script"], TIMEOUT_SECONDS, env=env, cwd=checkout)
     assert left_running == 0, "the guide left processes running"
     return sandbox.log("guide").split(SEPARATOR + "\n")
