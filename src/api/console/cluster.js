@@ -136,7 +136,9 @@ function layoutActions(member, cluster, layout) {
 function StopCheckDialog({ member, close }) {
   const { node } = member;
   const loaded = useLoad(() => call("get", "/v1/cluster/nodes/{node}/ok-to-stop", { path: { node } }), [], 5);
-  const result = whenLoaded(loaded, ({ ok_to_stop: isOk, unavailable_count: n, unavailable, problems }) =>
+  // An earlier result may no longer be true, so it is hidden when a refresh fails.
+  const current = loaded.error ? { ...loaded, data: undefined } : loaded;
+  const result = whenLoaded(current, ({ ok_to_stop: isOk, unavailable_count: n, unavailable, problems }) =>
     note(isOk ? "info" : "warn", html`<strong>${t(isOk ? "stop.ok" : "stop.notOk")}</strong>
       ${!isOk && html`<p>${unavailable.slice(0, 10).join(", ")}${n > 10 && ` … (${formatNumber(n)})`}</p>`}
       ${problems.map((problem) => html`<p lang="en">${problem}</p>`)}`));
