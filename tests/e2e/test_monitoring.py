@@ -3,18 +3,15 @@
 Requires `prometheus` and `promtool`. Prometheus uses docker/prometheus.yml, first without an API key and then with one.
 """
 
-import contextlib
 import functools
 import json
 import re
-import urllib.parse
-import urllib.request
 
 import pytest
 
-from harness import ROOT, wait_for_value
+from harness import wait_for_value
+from harness.prometheus import DOCKER, Prometheus
 
-DOCKER = ROOT / "docker"
 # The message counts to set up in each queue. All totals differ, so a query for the wrong state cannot pass by accident.
 QUEUES = {
     "orders": {"ready": 11, "leased": 5, "delayed": 3, "dead": 2},
@@ -29,50 +26,16 @@ IGNORED_ALERTS = {"TertuliaDiskSpaceLow", "TertuliaNewDeadLetters"}
 wait_for = functools.partial(wait_for_value, timeout=30, interval=0.3)
 
 
-class Prometheus:
-    """A Prometheus server that scrapes the nodes every second, using the API key in `key_file`."""
-
-    def __init__(self, sandbox, nodes):
-        directory = sandbox.directory
-        self.address, self.key_file = f"127.0.0.1:{sandbox.allocate_ports()}", directory / "api-key"
-        config = (DOCKER / "prometheus.yml").read_text().replace(": 5s", ": 1s")
-        config = config.replace("alerts.yml", json.dumps(str(DOCKER / "alerts.yml")))
-        config = config.replace("/trust/", f"{nodes[0].data_dir}/").replace("/prometheus/", f"{directory}/")
-        for number, node in enumerate(nodes, 1):
-            config = config.replace(f"node-{number}:7420", f"localhost:{node.port}")
-        (directory / "prometheus.yml").write_text(config)
-        self.key_file.write_text("\n")
-        sandbox.spawn("prometheus", [
-            "prometheus", f"--config.file={directory}/prometheus.yml", "--log.level=error",
-            f"--storage.tsdb.path={directory}/series", f"--web.listen-address={self.address}"])
-
-    def get(self, path, **query):
-        url = f"http://{self.address}/api/v1/{path}?{urllib.parse.urlencode(query)}"
-        with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(url, timeout=10) as response:
-            return json.load(response)["data"]
-
-    def values(self, query, label=""):
-        """Returns the current results of a query, keyed by the value of `label`."""
-        series = self.get("query", query=query.replace("$__rate_interval", "1m"))["result"]
-        return {it["metric"].get(label, ""): float(it["value"][1]) for it in series if it["value"][1] != "NaN"}
-
-    def nodes_up(self):
-        with contextlib.suppress(OSError):
-            return self.values("sum(up)").get("")
-
-    def rules(self):
-        return [rule for group in self.get("rules")["groups"] for rule in group["rules"]]
-
-    def alerts(self):
-        """Returns the names of the pending and firing alerts."""
-        return {it["name"] for it in self.rules() if it["state"] != "inactive"} - IGNORED_ALERTS
-
-
 @pytest.fixture
 def prometheus(sandbox, cluster):
-    prometheus = Prometheus(sandbox, cluster.nodes)
+    prometheus = Prometheus(sandbox, cluster.nodes, interval_seconds=1)
     wait_for("scrape targets up", prometheus.nodes_up, len(cluster.nodes))
     return prometheus
+
+
+def active_alerts(prometheus):
+    """Returns the names of the pending and firing alerts."""
+    return {it["name"] for it in prometheus.rules() if it["state"] != "inactive"} - IGNORED_ALERTS
 
 
 def post(client, path, body, status):
@@ -111,7 +74,7 @@ def test_alert_rules_are_valid(sandbox):
 
 
 def test_dashboard_and_alerts_reflect_the_cluster(cluster, prometheus):
-    values, rules, alerts = prometheus.values, prometheus.rules, prometheus.alerts
+    values, rules, alerts = prometheus.values, prometheus.rules, functools.partial(active_alerts, prometheus)
     clients = [node.client("alice", timeout=60, retry_interval=1) for node in cluster.nodes]
     panels = json.loads((DOCKER / "dashboard.json").read_text())["panels"]
     panels = {it["title"]: [target["expr"] for target in it["targets"]] for it in panels}
