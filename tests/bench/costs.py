@@ -59,11 +59,16 @@ def resource_usage(cluster):
     return cpu_seconds(cluster) * 1e6, flushes, int(sectors) * 0.512 / 3
 
 
-def run_bench(cluster, flags, seconds, queue="q"):
+def bench_command(cluster, flags, seconds, queue):
+    """Returns the command line and the environment for `tertulia bench`."""
     first, endpoints = cluster.nodes[0], [f"--endpoint={node.url}" for node in cluster.nodes]
     command = [first.binary, "bench", *endpoints, f"--ca={first.ca_file}", f"--queue={queue}", "--json",
                f"--size={MESSAGE_BYTES}", f"--seconds={seconds}", *flags.split()]
-    env = {"TERTULIA_BENCH_TOKEN": cluster.tokens["alice"], "LLVM_PROFILE_FILE": os.devnull}
+    return command, {"TERTULIA_BENCH_TOKEN": cluster.tokens["alice"], "LLVM_PROFILE_FILE": os.devnull}
+
+
+def run_bench(cluster, flags, seconds, queue="q"):
+    command, env = bench_command(cluster, flags, seconds, queue)
     return json.loads(subprocess.run(command, env=env, stdout=subprocess.PIPE, check=True).stdout)
 
 
@@ -76,7 +81,7 @@ def for_each(cluster, work, items, clients=CLIENTS):
             return next(items, None)
 
     def run_client(n):
-        node = cluster.nodes[n % 3]
+        node = cluster.nodes[n % len(cluster.nodes)]
         with contextlib.closing(node.client(keep_alive=True, retry_interval=0.1)) as client:
             def call(method, path, body, user="alice"):
                 headers = {"authorization": node.authorization(user)}
@@ -90,6 +95,7 @@ def consume(call, queue, count, wait_seconds=5, **options):
     leased = call("POST", f"{queue}/leases", {"max_messages": count, "wait_seconds": wait_seconds}, **options)["messages"]
     if leased:
         call("POST", f"{queue}/settlements", {"ack": [message["receipt"] for message in leased]}, **options)
+    return len(leased)
 
 
 def measure(binary, flags, seconds):

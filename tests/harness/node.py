@@ -125,6 +125,10 @@ class Node:
         status = Path(f"/proc/{self.process.pid}/status").read_text()
         return int(re.search(rf"{field}:\s*(\d+)", status)[1]) * 1024
 
+    def store_bytes(self):
+        """Returns the disk space allocated to the store, excluding the ballast file."""
+        return sum(path.stat().st_blocks * 512 for path in (self.data_dir / "store").iterdir() if path.name != "ballast")
+
     def cpu_seconds(self):
         fields = Path(f"/proc/{self.process.pid}/stat").read_text().rpartition(")")[2].split()
         return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")

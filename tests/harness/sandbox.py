@@ -19,14 +19,17 @@ PORTS_PER_NODE = 10
 
 
 class Sandbox:
-    """A context manager. On exit it kills its processes, deletes its directory and releases its ports."""
+    """A context manager. On exit it kills its processes, deletes its directory and releases its ports.
 
-    def __init__(self, binary):
-        self.binary, self.cleanup = Path(binary).resolve(), contextlib.ExitStack()
+    It reserves the first hundred consecutive ports in `ports` that are free.
+    """
+
+    def __init__(self, binary, ports=PORTS):
+        self.binary, self.ports, self.cleanup = Path(binary).resolve(), ports, contextlib.ExitStack()
         self._node_count = 0
 
     def __enter__(self):
-        self.first_port, lock = _reserve_port_range()
+        self.first_port, lock = _reserve_port_range(self.ports)
         self._next_port = self.first_port
         self.cleanup.enter_context(lock)
         self.directory = Path(self.cleanup.enter_context(tempfile.TemporaryDirectory(prefix="tertulia-test-")))
@@ -92,9 +95,9 @@ def exit_on_sigterm():
     signal.signal(signal.SIGTERM, signal.default_int_handler)
 
 
-def _reserve_port_range():
+def _reserve_port_range(ports):
     """Returns the first port of a free range, and a socket bound to its last port that acts as a cross-process lock."""
-    for first in PORTS[::PORTS_PER_SANDBOX]:
+    for first in ports[::PORTS_PER_SANDBOX]:
         last = first + PORTS_PER_SANDBOX - 1
         with contextlib.suppress(OSError), contextlib.ExitStack() as on_error:
             lock = on_error.enter_context(socket.socket())
@@ -103,7 +106,7 @@ def _reserve_port_range():
                 socket.create_server(("127.0.0.1", port)).close()
             on_error.pop_all()
             return first, lock
-    raise RuntimeError(f"no {PORTS_PER_SANDBOX} consecutive ports are free in {PORTS}")
+    raise RuntimeError(f"no {PORTS_PER_SANDBOX} consecutive ports are free in {ports}")
 
 
 def _kill_session(leader):
