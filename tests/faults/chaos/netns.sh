@@ -11,14 +11,19 @@
 # CHAOS_ONLY='TERM...' runs only the combinations whose workload and fault names contain every term.
 # CHAOS_ONLY=degraded runs only those in which one node stays partly broken. They ignore SECONDS.
 # CHAOS_GROWN=1 starts each cluster as a single node, and then adds the other two nodes.
+# CHAOS_EXECUTABLE=FILE runs an existing build of the chaos test instead of calling cargo. The broker binary must still
+# be where that build put it.
 set -eu -o pipefail
 results=$(realpath "${1:?missing path of the results file}")
+test=${CHAOS_EXECUTABLE:+$(realpath -e "$CHAOS_EXECUTABLE")}
 cd "$(dirname "$0")/../../.."
 for tool in ip tc nft jq cc; do
   command -v $tool >/dev/null || { echo "netns: $tool is missing" >&2; exit 1; }
 done
-test=$(cargo test --release --test chaos --no-run --message-format=json |
-  jq -r 'select(.target.name == "chaos" and .executable) | .executable')
+if [[ -z $test ]]; then
+  test=$(cargo test --release --test chaos --no-run --message-format=json |
+    jq -r 'select(.target.name == "chaos" and .executable) | .executable')
+fi
 
 export TMPDIR
 TMPDIR=$(mktemp -d)
