@@ -6,10 +6,11 @@ use crate::faults::Fault;
 use crate::workload::{Client, Shared};
 use crate::{TICK, env_number};
 use hyper::Method;
-use serde_json::Value;
+use serde_json::{Value, json};
 use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
+use tertulia_base::ids::NodeId;
 use tertulia_base::limits::{OPERATION_TIMEOUT, RECORD_CACHE_TTL};
 use tokio::time::{Instant, sleep};
 use turmoil::Sim;
@@ -31,6 +32,11 @@ pub struct Script {
 }
 
 impl Script {
+    /// Returns the id of the node on a machine, as the API formats it. The node must have started.
+    pub fn node_id(&self, node: usize) -> String {
+        NodeId(self.shared.nodes.borrow()[node].unwrap()).to_string()
+    }
+
     /// Runs `command` between two steps of the simulation, and waits until it has run.
     pub async fn apply(&self, command: impl FnOnce(&Cluster, &mut Sim<'static>) + 'static) {
         self.commands.borrow_mut().push(Box::new(command));
@@ -78,6 +84,14 @@ impl Script {
 
     pub async fn post(&self, node: usize, path: &str, body: Value) -> TestResult<Value> {
         self.call(node, Method::POST, path, None, Some(body)).await
+    }
+
+    /// Receives with `auto_ack`, waiting for up to a second, and returns the message bodies.
+    pub async fn receive(&self, node: usize, queue_path: &str) -> TestResult<Vec<String>> {
+        let request = json!({ "max_messages": 100, "auto_ack": true, "wait_seconds": 1 });
+        let response = self.post(node, &format!("{queue_path}/leases"), request).await?;
+        let messages = response["messages"].as_array().unwrap();
+        Ok(messages.iter().map(|it| it["body"].as_str().unwrap().to_owned()).collect())
     }
 }
 

@@ -29,6 +29,7 @@ mod faults;
 mod log;
 mod names;
 mod net;
+mod ok_to_stop;
 mod operator;
 mod partial_failures;
 mod persistence;

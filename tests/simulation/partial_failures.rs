@@ -11,7 +11,6 @@ use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
-use tertulia_base::ids::NodeId;
 use tertulia_base::rules::{Rule, without};
 use tokio::time::sleep;
 
@@ -155,13 +154,9 @@ async fn wait(duration: Duration) -> TestResult {
     Ok(())
 }
 
-fn node_id(script: &Script, node: usize) -> u64 {
-    script.shared.nodes.borrow()[node].unwrap()
-}
-
 fn busiest_dispatcher(script: &Script) -> usize {
-    let dispatchers = script.shared.dispatchers.borrow();
-    let count = |node| dispatchers.iter().filter(|(_, id)| *id == node_id(script, node)).count();
+    let (dispatchers, ids) = (script.shared.dispatchers.borrow(), script.shared.nodes.borrow());
+    let count = |node: usize| dispatchers.iter().filter(|(_, id)| Some(*id) == ids[node]).count();
     (0..script.nodes).max_by_key(|node| count(*node)).unwrap()
 }
 
@@ -171,7 +166,7 @@ async fn check_diagnosis(script: &Script, failure: Failure, faulty: usize) -> Te
     // This node is at neither end of a cut link.
     let observer = (faulty + 2) % script.nodes;
     if let Some(cause) = failure.cause() {
-        let id = NodeId(node_id(script, faulty)).to_string();
+        let id = script.node_id(faulty);
         let status = script.get(observer, "/cluster").await?;
         let problems = &status["problems"];
         let mut texts = problems.as_array().unwrap().iter().filter_map(|it| it.as_str());
