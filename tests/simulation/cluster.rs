@@ -233,6 +233,11 @@ impl Cluster {
         let host = address(&self.machines[index].name);
         settings.http.advertise = Some(HostPort { host, port: HTTP_PORT });
         settings.cluster.listen = Some((Ipv4Addr::UNSPECIFIED, PEER_PORT).into());
+        if self.shared.uses_join_setting && index >= self.initial_members {
+            let member = &self.machines[index % self.initial_members];
+            settings.cluster.join = Some(format!("{}:{PEER_PORT}", address(&member.name)));
+            return settings;
+        }
         // Initial members list only each other as seeds, and a sole initial member has none. Nodes
         // that join later list all machines.
         let seed_count =

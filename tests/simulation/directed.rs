@@ -116,20 +116,34 @@ pub fn run<F: Future<Output = TestResult> + 'static>(
     monitor_interval: Duration,
     scenario: impl FnOnce(Rc<Script>) -> F,
 ) -> TestResult {
+    run_with_joiners((nodes, nodes), monitor_interval, scenario)
+}
+
+/// Like [`run`], but only the first `initial_members` machines bootstrap the cluster. The others
+/// start when the scenario calls [`Script::heal`], and then join through `cluster.join`.
+pub fn run_with_joiners<F: Future<Output = TestResult> + 'static>(
+    (nodes, initial_members): (usize, usize),
+    monitor_interval: Duration,
+    scenario: impl FnOnce(Rc<Script>) -> F,
+) -> TestResult {
     let shared = Rc::new(Shared {
         prints_trace: env_number("SIM_LIVE").is_some(),
         has_accurate_clocks: true.into(),
+        uses_join_setting: true,
         monitor_interval: Some(monitor_interval),
         ..Shared::default()
     });
     let mut sim = crate::build_sim(SEED);
     sim.set_max_message_latency(Duration::from_millis(1));
-    let cluster = Cluster::new(SEED, (nodes, nodes), shared.clone());
+    let cluster = Cluster::new(SEED, (nodes, initial_members), shared.clone());
     cluster.add_hosts(&mut sim);
+    for node in initial_members..nodes {
+        cluster.inject(&mut sim, &Fault::Kill { node, down_ms: UNTIL_HEALED_MS });
+    }
     let script = Rc::new(Script { shared: shared.clone(), nodes, commands: RefCell::default() });
     let scenario = scenario(script.clone());
     sim.client(CLIENTS, async move {
-        Client::new(&shared, SEED, 0, nodes).register().await;
+        Client::new(&shared, SEED, 0, initial_members).register().await;
         // Wait until every node has been in contact with its peers.
         sleep(RECORD_CACHE_TTL).await;
         scenario.await?;

@@ -26,6 +26,7 @@ mod dead_letters;
 mod directed;
 mod disk;
 mod faults;
+mod joins;
 mod log;
 mod names;
 mod net;

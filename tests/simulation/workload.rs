@@ -86,6 +86,9 @@ pub struct Shared {
     pub has_accurate_clocks: Cell<bool>,
     /// Whether all scenarios run, instead of the half that the seed selects.
     pub runs_all_scenarios: bool,
+    /// Whether the nodes that are not initial members set `cluster.join`, instead of waiting for
+    /// the operator to add them.
+    pub uses_join_setting: bool,
     /// Set in directed scenarios, which may sample the nodes more often than once per second.
     pub monitor_interval: Option<Duration>,
     /// Each stream with the id of every node that was seen dispatching it, in directed scenarios.
