@@ -128,7 +128,7 @@ impl Cluster {
             .address(index.unwrap_or_else(|| self.ports_used.fetch_add(1, Ordering::SeqCst)));
         let mut settings = Settings::default();
         settings.store.segment_bytes = SMALL_STORE.segment_bytes;
-        settings.http.listen = ANY_PORT;
+        (settings.http.listen, settings.http.tls) = (ANY_PORT, false);
         settings.cluster.listen = Some(addr);
         settings.cluster.seeds =
             self.peers.iter().chain([&addr]).map(ToString::to_string).collect();

@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod corrupt_disks;
+mod lost_leases;
 
 use super::common::eventually::eventually;
 use super::common::fault_disk::FaultDisk;
