@@ -181,8 +181,11 @@ pub fn stop_hosts(cluster: &mut Cluster) {
 /// Starts three hosts with adjustable clocks. If `grow_from_one_node` is set, the first node starts
 /// as a single-node cluster and the other two start as non-members.
 async fn start_hosts(fault: Fault, grow_from_one_node: bool) -> Cluster {
+    let library = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1";
+    // The loader ignores a missing library, so the cell would pass without any clock jump.
+    assert!(fault != Fault::ClockJump || Path::new(library).exists(), "{library} is missing");
     let environment = [
-        ("LD_PRELOAD", "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1"),
+        ("LD_PRELOAD", library),
         ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
         ("FAKETIME_CACHE_DURATION", "1"),
     ];
