@@ -234,12 +234,14 @@ impl Replica {
     ) -> T {
         let rules = settings::reader_rules(&self.deps.catalog, cell.generation, reader);
         let (result, ready, dead, has_work, next) = self.with_state(cell, |stream, now_ms| {
-            let before = stream.counts(reader);
+            let (before, transitions) = (stream.counts(reader), stream.ready_transitions(reader));
             stream.apply_rules(reader, rules, now_ms);
             stream.wake(reader, now_ms);
             let result = f(stream, now_ms);
             let after = stream.counts(reader);
-            let ready = after.ready.saturating_sub(before.ready);
+            // The ready count does not change when a group's next message is unblocked.
+            let became_ready = stream.ready_transitions(reader).saturating_sub(transitions);
+            let ready = after.ready.saturating_sub(before.ready).max(became_ready);
             let dead = after.dead.saturating_sub(before.dead);
             // Dead messages may have to be moved to a dead-letter queue.
             let has_work = stream.has_maintenance_due(reader) || dead > 0;

@@ -353,6 +353,7 @@ mod tests {
     use std::collections::BTreeSet;
     use tertulia_protocol::message::envelope::Body;
     use tertulia_protocol::record::Permission;
+    use tertulia_protocol::settings::Ordering;
 
     fn long_poll() -> ReceiveRequest {
         ReceiveRequest { max_messages: 1, wait_seconds: 30, ..ReceiveRequest::default() }
@@ -555,6 +556,30 @@ mod tests {
         let settlements = vec![Settlement::new(receipt, action)];
         broker.messages.settle(&ana, Source::Queue("q"), settlements).await.unwrap();
         assert_eq!(join_with_timeout(second).await.unwrap()[0].id, messages[0].id);
+    }
+
+    /// The test broker runs no periodic maintenance, so only the settlement can wake the receive.
+    #[tokio::test]
+    async fn long_poll_wakes_when_its_group_is_unblocked() {
+        let poison = Action::Release { outcome: ReleaseOutcome::Poison, delay_seconds: None };
+        for action in [Action::Ack, poison] {
+            let broker = broker();
+            let (ana, q) = (user(&broker, "ana").await, Source::Queue("q"));
+            let ordered = QueueChange { ordering: Some(Ordering::Group), ..QueueChange::default() };
+            broker.objects.put_queue(&ana, "q", ordered).await.unwrap();
+            let messages = Vec::from(["first", "second"].map(|text| {
+                let mut message = OutgoingMessage::from_body(Body::Text(text.to_owned()));
+                message.content.group = Some("g".to_owned());
+                message
+            }));
+            broker.messages.send(&ana, "q", messages, Durability::Quorum, None).await.unwrap();
+            let mut first = broker.messages.receive(&ana, q, long_poll(), || {}).await.unwrap();
+            let waiting = spawn_receive(&broker, &ana).await;
+            let settlement = Settlement::new(first.remove(0).receipt.unwrap(), action);
+            broker.messages.settle(&ana, q, vec![settlement]).await.unwrap();
+            let second = join_with_timeout(waiting).await.unwrap();
+            assert_eq!(second[0].content.body, Body::Text("second".to_owned()), "{action:?}");
+        }
     }
 
     #[tokio::test]

@@ -66,6 +66,14 @@ impl Stream {
         ready
     }
 
+    /// Returns how many times a stored message has become ready for a reader since the stream was
+    /// loaded. This includes a message that its group stops blocking, which [`Stream::counts`]
+    /// reports as ready both before and after.
+    #[must_use]
+    pub fn ready_transitions(&self, id: SubscriptionId) -> u64 {
+        self.readers.get(&id).map_or(0, |reader| reader.ready_transitions)
+    }
+
     /// Takes up to `max` ready messages from the reader's window. The caller must grant or unpick
     /// each one, because no other request can get them until then.
     pub fn pick(&mut self, id: SubscriptionId, max: usize, now_ms: u64) -> Vec<PickedMessage> {

@@ -118,6 +118,8 @@ pub(super) struct Reader {
     /// The number of messages stored for this reader, used for rates. Not persisted; see
     /// [`super::Stream::sample_arrivals`].
     pub(super) arrivals: u64,
+    /// Not persisted; see [`super::Stream::ready_transitions`].
+    pub(super) ready_transitions: u64,
     /// Fencing tokens at or below this value are rejected [R24].
     pub(super) floor: u64,
     /// The highest fencing token that this replica has granted or rejected.
@@ -175,6 +177,7 @@ impl Reader {
             pending_count: 0,
             bytes: 0,
             arrivals: 0,
+            ready_transitions: 0,
             floor: 0,
             max_counter: 0,
             attempts: BTreeMap::new(),
@@ -393,6 +396,7 @@ impl Reader {
                     true => self.window.requeue(position, self.counts().ready.saturating_sub(1)),
                     false => self.window.insert(position, payload),
                 }
+                self.ready_transitions += 1;
                 true
             }
         }
