@@ -1,0 +1,204 @@
+"""Combines concurrent operations on one path into batches, without a timer.
+
+An item goes out immediately if fewer than `REQUESTS_MAX` requests are in flight, and otherwise
+with the next request. Every item has a caller that waits for it, so the number of callers bounds
+the backlog. Items succeed, fail and time out individually.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+from abc import ABC, abstractmethod
+from collections import OrderedDict, deque
+from collections.abc import Hashable
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from ._errors import (
+    InvalidRequest,
+    OutcomeUnknown,
+    TertuliaError,
+    Unavailable,
+    entry_error,
+    outcome_unknown,
+)
+from ._tasks import cancel_all, now, spawn, wait_all
+from ._transport import ATTEMPT_SECONDS, Failover, Request, Transport
+
+REQUESTS_MAX = 4
+BATCH_BYTES_MAX = 1 << 20
+
+
+@dataclass(eq=False, repr=False)
+class Item:
+    """One message or settlement."""
+
+    payload: bytes
+    # Only items with equal keys share a request.
+    batch_key: Hashable = None
+    # At most one item of a group is in flight, so that retries cannot reorder the group.
+    group: str | None = None
+    dedup_id: str | None = None
+    traceparent: str | None = None
+    action: str = ""
+    attempt_seconds: float = ATTEMPT_SECONDS
+
+    deadline: float = field(init=False)
+    result: asyncio.Future[dict[str, Any]] = field(init=False)
+    last_error: TertuliaError | None = None
+    # Whether the item is part of a request that was written and has no response yet.
+    is_written: bool = False
+    # Whether an earlier attempt may have taken effect.
+    is_ambiguous: bool = False
+
+    def record(self, error: TertuliaError) -> None:
+        """Records a failed attempt, and fails the item if the error is permanent."""
+        self.is_written = False
+        self.is_ambiguous |= isinstance(error, OutcomeUnknown)
+        self.last_error = error
+        if not error.retryable:
+            self.fail()
+
+    def fail(self) -> None:
+        if self.result.done():
+            return
+        error = self.last_error or Unavailable(
+            "timed out waiting for the broker; check the nodes, or increase the client's timeout",
+            code="timeout",
+            retryable=True,
+        )
+        if self.is_written or self.is_ambiguous:
+            error = outcome_unknown(error, self.dedup_id)
+        # The items of a batch share their error, but each caller needs its own traceback.
+        self.result.set_exception(copy.copy(error))
+
+
+class _StaleBatch(Exception):
+    """An item timed out or was cancelled while its request was waiting for a connection."""
+
+
+class Batcher(ABC):
+    items_max: int
+
+    def __init__(self, transport: Transport, path: str) -> None:
+        self._transport = transport
+        self._path = path
+        # The items that can be sent now, by batch key. No queue is empty.
+        self._ready: OrderedDict[Hashable, deque[Item]] = OrderedDict()
+        # For each group with an item that is ready or in flight, the items behind that one.
+        self._blocked: dict[str, deque[Item]] = {}
+        self._results: set[asyncio.Future[dict[str, Any]]] = set()
+        self._workers: set[asyncio.Task[Any]] = set()
+
+    @abstractmethod
+    def _request(self, batch: list[Item]) -> Request:
+        """Builds the request. It may reorder `batch` to match the order of the results."""
+
+    async def _submit(self, item: Item, deadline: float) -> dict[str, Any]:
+        """Returns the item's entry in the response. Cancelling this drops an unsent item."""
+        loop = asyncio.get_running_loop()
+        item.deadline, item.result = deadline, loop.create_future()
+        if item.group in self._blocked:
+            self._blocked[item.group].append(item)
+        else:
+            if item.group is not None:
+                self._blocked[item.group] = deque()
+            self._enqueue(item)
+        timer = loop.call_at(deadline, item.fail)
+        self._results.add(item.result)
+        try:
+            return await item.result
+        finally:
+            timer.cancel()
+            self._results.discard(item.result)
+
+    async def close(self) -> None:
+        """Waits for the pending items, each of which has a deadline."""
+        await wait_all(self._results)
+        await cancel_all(self._workers)
+
+    def _enqueue(self, item: Item) -> None:
+        self._ready.setdefault(item.batch_key, deque()).append(item)
+        if sum(not worker.done() for worker in self._workers) < REQUESTS_MAX:
+            spawn(self._workers, self._work())
+
+    def _unblock_group(self, item: Item) -> None:
+        if item.group is None:
+            return
+        if blocked := self._blocked[item.group]:
+            self._enqueue(blocked.popleft())
+        else:
+            del self._blocked[item.group]
+
+    def _take_batch(self) -> list[Item]:
+        key, items = self._ready.popitem(last=False)
+        batch: list[Item] = []
+        size = 0
+        while items and len(batch) < self.items_max:
+            size += len(items[0].payload)
+            if batch and size > BATCH_BYTES_MAX:
+                break
+            batch.append(items.popleft())
+        if items:
+            self._ready[key] = items
+        return batch
+
+    async def _work(self) -> None:
+        while self._ready:
+            batch = self._take_batch()
+            failover = Failover(self._transport)
+            while batch := self._drop_finished(batch):
+                try:
+                    await self._attempt(batch, failover)
+                except _StaleBatch:
+                    continue
+                except Exception as error:  # Unexpected, so the callers must see it.
+                    for item in batch:
+                        if not item.result.done():
+                            item.result.set_exception(error)
+
+    def _drop_finished(self, batch: list[Item]) -> list[Item]:
+        for item in batch:
+            if item.result.done():
+                self._unblock_group(item)
+        return [item for item in batch if not item.result.done()]
+
+    async def _attempt(self, batch: list[Item], failover: Failover) -> None:
+        """Sends the batch once. Afterwards, its unfinished items are due for a retry."""
+
+        def on_write() -> None:
+            # A caller that got `Unavailable` relies on its message never being sent.
+            if any(item.result.done() for item in batch):
+                raise _StaleBatch
+            for item in batch:
+                item.is_written = True
+
+        request = replace(self._request(batch), expects="results", on_write=on_write)
+        deadline = max(item.deadline for item in batch)
+        timeout = min(deadline - now(), *(item.attempt_seconds for item in batch))
+        try:
+            response = await failover.attempt(request, timeout)
+        except TertuliaError as error:
+            if isinstance(error, InvalidRequest) and len(batch) > 1:
+                self._split(batch)
+                return
+            for item in batch:
+                item.record(error)
+        else:
+            for item, entry in zip(batch, response.entries, strict=True):
+                if entry.get("status") not in ("stored", "duplicate", "done"):
+                    item.record(entry_error(entry, response.request_id))
+                elif not item.result.done():
+                    item.result.set_result(entry)
+        # Finished items must not hold up their groups during the backoff.
+        batch[:] = self._drop_finished(batch)
+        if batch and batch[0].last_error:
+            await failover.back_off(batch[0].last_error, deadline)
+
+    def _split(self, batch: list[Item]) -> None:
+        """Resends the items individually, because one invalid item fails a whole request."""
+        for item in batch:
+            item.is_written, item.batch_key = False, item
+            self._enqueue(item)
+        batch.clear()

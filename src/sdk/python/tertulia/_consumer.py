@@ -1,0 +1,335 @@
+"""Polls for messages, runs their handlers, keeps their leases alive and settles them.
+
+Everything here runs on one event loop. A `Runner` decides where the handlers run.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import logging
+import math
+import random
+import secrets
+from collections import deque
+from collections.abc import Callable, Coroutine
+from dataclasses import dataclass, field
+from typing import Any, Protocol
+
+from ._errors import LeaseLost, OutcomeUnknown, Reject, Retry, TertuliaError
+from ._message import BaseMessage
+from ._settler import Settler
+from ._tasks import cancel_all, now, spawn, wait_all
+from ._transport import ATTEMPT_SECONDS, Failover, Request, Transport, encode
+
+POLL_SECONDS = 20
+POLL_MESSAGES_MAX = 100
+# How long a shutdown tries to find out what an aborted poll has leased.
+RECOVERY_SECONDS = 10
+# How long a shutdown waits for cancelled handlers to stop.
+CANCEL_SECONDS = 2
+
+logger = logging.getLogger("tertulia")
+
+ErrorCallback = Callable[[BaseException], object]
+# Resolves to the exception that a handler raised, or to None if it returned.
+Outcome = asyncio.Future[BaseException | None]
+
+
+class Runner(Protocol):
+    def message(self, fields: dict[str, Any]) -> BaseMessage[Any]: ...
+
+    def start(self, message: Any) -> Outcome: ...
+
+    def interrupt(self, outcome: Outcome) -> None:
+        """Interrupts a running handler, if that is possible."""
+
+
+@dataclass(frozen=True)
+class Options:
+    concurrency: int
+    prefetch: int
+    max_processing: float
+    grace: float
+    on_error: ErrorCallback | None
+
+    def __post_init__(self) -> None:
+        if not (self.concurrency >= 1 and self.max_processing > 0):
+            raise ValueError("concurrency and max_processing must be positive")
+        if not (self.prefetch >= 0 and self.grace >= 0):
+            raise ValueError("prefetch and grace must not be negative")
+        if inspect.iscoroutinefunction(self.on_error):
+            raise TypeError("on_error must be a plain function, not a coroutine function")
+
+
+def report(on_error: ErrorCallback | None, error: BaseException) -> None:
+    """Passes an error to the application's callback, or logs it if there is none."""
+    if on_error is None:
+        if isinstance(error, TertuliaError):
+            logger.warning("%s", error)
+        else:
+            logger.error("a message handler failed", exc_info=error)
+        return
+    try:
+        on_error(error)
+    except Exception:
+        logger.exception("on_error raised an exception")
+
+
+@dataclass(eq=False, repr=False)
+class _Lease:
+    message: BaseMessage[Any]
+    receipt: str
+    # Extends the lease until it is cancelled.
+    keeper: asyncio.Task[None] = field(init=False)
+    is_lost: bool = False
+    # Whether the lease has been settled or abandoned, so that nothing more may be sent for it.
+    is_closed: bool = False
+
+
+class Consumer:
+    def __init__(self, transport: Transport, path: str, runner: Runner, options: Options) -> None:
+        self._transport = transport
+        self._path = path
+        self._runner = runner
+        self._options = options
+        self._settler = Settler(transport, path)
+        # A lease counts against the capacity while it is unsettled or its handler is running.
+        self._unsettled: set[_Lease] = set()
+        self._running: dict[_Lease, Outcome] = {}
+        self._prefetched: deque[_Lease] = deque()
+        self._capacity_freed = asyncio.Event()
+        self._keepers: set[asyncio.Task[Any]] = set()
+        self._settlements: set[asyncio.Task[Any]] = set()
+        # The key and size of a poll that has been written and not answered.
+        self._open_poll: tuple[str, int] | None = None
+        self._lease_seconds = 1
+        loop = asyncio.get_running_loop()
+        self._stopping: asyncio.Future[None] = loop.create_future()
+        self._grace_over: asyncio.Future[None] = loop.create_future()
+        self._signals = 0
+
+    def stop(self, *, skip_grace: bool = False) -> None:
+        if not self._stopping.done():
+            self._stopping.set_result(None)
+        if skip_grace and not self._grace_over.done():
+            self._grace_over.set_result(None)
+
+    def signal(self) -> None:
+        """Stops the consumer. The second call skips the grace period."""
+        self._signals += 1
+        self.stop(skip_grace=self._signals > 1)
+
+    async def run(self) -> None:
+        """Consumes until `stop` or a permanent error, then shuts down."""
+        poller = asyncio.create_task(self._poll_forever())
+        try:
+            await asyncio.wait([poller, self._stopping], return_when=asyncio.FIRST_COMPLETED)
+        except asyncio.CancelledError:
+            self.stop(skip_grace=True)
+            raise
+        finally:
+            self.stop()
+            try:
+                await cancel_all([poller])
+                await asyncio.gather(self._requeue_unstarted(), self._drain_handlers())
+                await wait_all(self._settlements)
+            finally:
+                await cancel_all(self._keepers | self._settlements)
+                await self._settler.close()
+        if not poller.cancelled():
+            poller.result()
+
+    async def _poll_forever(self) -> None:
+        capacity = self._options.concurrency + self._options.prefetch
+        while not self._stopping.done():
+            free = capacity - len(self._unsettled | self._running.keys())
+            if free <= 0:
+                self._capacity_freed.clear()
+                await self._capacity_freed.wait()
+                continue
+            started = now()
+            if not await self._poll(min(free, POLL_MESSAGES_MAX)) and now() - started < 1:
+                # A node that is shutting down answers long polls immediately.
+                await asyncio.sleep(random.uniform(0.1, 0.2))
+
+    async def _poll(self, count: int) -> bool:
+        """Retries one poll until it is answered, and returns whether it got any messages."""
+        request = self._poll_request(secrets.token_hex(16), count, POLL_SECONDS)
+        failover = Failover(self._transport)
+        is_replay = False
+        while True:
+            try:
+                response = await failover.attempt(request, ATTEMPT_SECONDS + POLL_SECONDS)
+            except TertuliaError as error:
+                is_replay |= isinstance(error, OutcomeUnknown)
+                if not (is_replay and error.retryable):
+                    self._open_poll = None
+                if not error.retryable:
+                    raise
+                self._report(error)
+                await failover.back_off(error, math.inf)
+            else:
+                self._accept(response.entries, is_replay)
+                return bool(response.entries)
+
+    def _poll_request(self, key: str, count: int, wait_seconds: int) -> Request:
+        def on_write() -> None:
+            self._open_poll = key, count
+
+        body = encode({"max_messages": count, "wait_seconds": wait_seconds})
+        headers = {"Idempotency-Key": key}
+        return Request("POST", f"{self._path}/leases", body, headers, "messages", on_write)
+
+    def _accept(self, entries: list[dict[str, Any]], is_replay: bool) -> None:
+        self._open_poll = None
+        for fields in entries:
+            remaining = fields["lease_remaining_ms"] / 1000
+            # A replayed lease is already partly used, so it understates the queue's setting.
+            self._lease_seconds = max(math.ceil(remaining), self._lease_seconds if is_replay else 1)
+            lease = _Lease(self._runner.message(fields), fields["receipt"])
+            keep = self._keep(lease, self._lease_seconds, now() + remaining)
+            lease.keeper = spawn(self._keepers, keep)
+            self._unsettled.add(lease)
+            self._prefetched.append(lease)
+        self._start_handlers()
+
+    async def _keep(self, lease: _Lease, seconds: int, expiry: float) -> None:
+        """Extends a lease each time a third of it has passed."""
+        while (remaining := expiry - now()) > 0:
+            await asyncio.sleep(remaining - seconds * 2 / 3)
+            try:
+                remaining = await self._settler.extend(lease.receipt, seconds, expiry)
+                expiry = now() + remaining
+            except TertuliaError as error:
+                self._lose(lease, f"its lease could not be extended ({error.code})")
+                return
+        self._lose(lease, "its lease expired; increase the queue's lease_seconds")
+
+    def _lose(self, lease: _Lease, reason: str) -> None:
+        lease.is_lost = True
+        lease.message.cancelled.set()
+        self._report(_lease_lost(lease, reason))
+        if lease not in self._running:
+            self._prefetched.remove(lease)
+            self._close(lease)
+
+    def _start_handlers(self) -> None:
+        while self._prefetched and len(self._running) < self._options.concurrency:
+            if self._stopping.done():
+                return
+            self._start_handler(self._prefetched.popleft())
+
+    def _start_handler(self, lease: _Lease) -> None:
+        def on_done(outcome: Outcome) -> None:
+            timer.cancel()
+            del self._running[lease]
+            self._capacity_freed.set()
+            self._start_handlers()
+            self._finish(
+                lease, asyncio.CancelledError() if outcome.cancelled() else outcome.result()
+            )
+
+        outcome = self._running[lease] = self._runner.start(lease.message)
+        timer = outcome.get_loop().call_later(self._options.max_processing, self._time_out, lease)
+        outcome.add_done_callback(on_done)
+
+    def _finish(self, lease: _Lease, error: BaseException | None) -> None:
+        """Settles a lease according to how its handler ended."""
+        receipt, release = lease.receipt, self._settler.release
+        # `asyncio.run` cancels every task when it exits, including the handlers.
+        is_torn_down = isinstance(error, asyncio.CancelledError) and self._stopping.done()
+        if lease.is_closed:
+            return
+        if error is None:
+            self._close(lease, self._settler.ack(receipt))  # The broker may accept a late ack.
+        elif lease.is_lost:
+            self._close(lease)
+        elif isinstance(error, Reject):
+            self._close(lease, release(receipt, "poison", _describe(error.reason)))
+        elif isinstance(error, Retry):
+            self._close(lease, release(receipt, "failed", delay=error.delay))
+        elif lease.message.cancelled.is_set() or is_torn_down:
+            self._close(lease, release(receipt, "requeue"))
+        else:
+            reason = f"{type(error).__name__}: {_describe(error)}"
+            self._close(lease, release(receipt, "failed", reason))
+            self._report(error)
+
+    def _time_out(self, lease: _Lease) -> None:
+        if self._running[lease].done():
+            return
+        self._cancel_handler(lease)
+        if not lease.is_lost and not lease.is_closed:
+            reason = f"the handler exceeded max_processing ({self._options.max_processing:g} s)"
+            self._close(lease, self._settler.release(lease.receipt, "failed", reason))
+            self._report(_lease_lost(lease, reason))
+
+    def _cancel_handler(self, lease: _Lease) -> None:
+        lease.message.cancelled.set()
+        self._runner.interrupt(self._running[lease])
+
+    def _close(self, lease: _Lease, settlement: Coroutine[Any, Any, None] | None = None) -> None:
+        """Stops extending a lease, and frees its capacity once `settlement` has ended."""
+        lease.is_closed = True
+        lease.keeper.cancel()
+        spawn(self._settlements, self._settle(lease, settlement))
+
+    async def _settle(self, lease: _Lease, settlement: Coroutine[Any, Any, None] | None) -> None:
+        try:
+            if settlement:
+                await settlement
+        except TertuliaError as error:
+            if error.code != "lease-lost":
+                self._report(error)
+            elif not lease.is_lost:
+                self._report(_lease_lost(lease, "its lease ended before it was settled"))
+        finally:
+            self._unsettled.discard(lease)
+            self._capacity_freed.set()
+
+    async def _requeue_unstarted(self) -> None:
+        # The poll is repeated first, or it would lease the released messages again.
+        if self._open_poll:
+            request = self._poll_request(*self._open_poll, wait_seconds=0)
+            try:
+                timeout = min(self._transport.timeout, RECOVERY_SECONDS)
+                response = await self._transport.call(request, timeout, RECOVERY_SECONDS / 2)
+                self._accept(response.entries, is_replay=True)
+            except TertuliaError as error:
+                self._report(error)
+        while self._prefetched:
+            lease = self._prefetched.popleft()
+            self._close(lease, self._settler.release(lease.receipt, "requeue"))
+
+    async def _drain_handlers(self) -> None:
+        finished = asyncio.create_task(wait_all(self._running.values(), self._options.grace))
+        await asyncio.wait([finished, self._grace_over], return_when=asyncio.FIRST_COMPLETED)
+        await cancel_all([finished])
+        for lease, outcome in self._running.items():
+            if not outcome.done():
+                self._cancel_handler(lease)
+        await wait_all(self._running.values(), CANCEL_SECONDS)
+        for lease, outcome in list(self._running.items()):
+            # A handler that is still running may yet have effects, so its lease is left to expire.
+            if outcome.cancel() and not lease.is_closed:
+                self._close(lease)
+                self._report(_lease_lost(lease, "its handler was still running at shutdown"))
+        await asyncio.sleep(0)  # Runs the callbacks of the handlers that have just ended.
+
+    def _report(self, error: BaseException) -> None:
+        report(self._options.on_error, error)
+
+
+def _lease_lost(lease: _Lease, reason: str) -> LeaseLost:
+    detail = f"message {lease.message.id} may be delivered again, because {reason}"
+    error = LeaseLost(detail, code="lease-lost")
+    error.message_id = lease.message.id
+    return error
+
+
+def _describe(value: object) -> str:
+    try:
+        return str(value)
+    except Exception:  # A broken `__str__` must not leave the message unsettled.
+        return "(no description)"

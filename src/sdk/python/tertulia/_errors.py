@@ -1,0 +1,168 @@
+"""The errors that the client raises, and the exceptions with which a handler fails a message."""
+
+from __future__ import annotations
+
+import math
+
+DELAY_MAX_SECONDS = 315_360_000
+
+
+class TertuliaError(Exception):
+    """The base class of all errors that come from the broker or the network."""
+
+    def __init__(
+        self,
+        detail: str,
+        *,
+        code: str = "unknown",
+        status: int | None = None,
+        request_id: str | None = None,
+        retryable: bool = False,
+        retry_after: float = 0,
+    ) -> None:
+        super().__init__(detail)
+        self.detail = detail
+        self.code = code
+        self.status = status
+        self.request_id = request_id
+        self.retryable = retryable
+        self.retry_after = retry_after
+
+    def __str__(self) -> str:
+        request = f", request {self.request_id}" if self.request_id else ""
+        return f"{self.detail} ({self.code}{request})"
+
+
+class AuthenticationError(TertuliaError):
+    """The token is missing, expired or revoked."""
+
+
+class PermissionDenied(TertuliaError):
+    """The token lacks a permission."""
+
+
+class NotFound(TertuliaError):
+    """The queue, topic or subscription does not exist."""
+
+
+class InvalidRequest(TertuliaError):
+    """The broker rejected a value, or the message is too large."""
+
+
+class Conflict(TertuliaError):
+    """The request conflicts with the state or the settings of a queue."""
+
+
+class RateLimited(TertuliaError):
+    """A rate limit or quota was still exceeded when the call timed out."""
+
+
+class LeaseLost(TertuliaError):
+    """This consumer no longer holds a message, so another consumer may receive it."""
+
+    message_id: str | None = None
+
+
+class Unavailable(TertuliaError):
+    """No node could serve the request. It certainly did not take effect."""
+
+
+class OutcomeUnknown(TertuliaError):
+    """The request may have taken effect. Sending again with the same `dedup_id` is safe."""
+
+    dedup_id: str | None = None
+
+
+class Retry(Exception):
+    """Raise this in a handler to count a failure and redeliver after `delay` seconds."""
+
+    def __init__(self, delay: float) -> None:
+        if not 0 <= delay <= DELAY_MAX_SECONDS:
+            raise ValueError(f"delay must be between 0 and {DELAY_MAX_SECONDS} seconds")
+        super().__init__(delay)
+        self.delay = math.ceil(delay)
+
+
+class Reject(Exception):
+    """Raise this in a handler to dead-letter the message immediately."""
+
+    def __init__(self, reason: str) -> None:
+        super().__init__(reason)
+        self.reason = reason
+
+
+_CLASSES: dict[int, type[TertuliaError]] = {
+    400: InvalidRequest,
+    401: AuthenticationError,
+    403: PermissionDenied,
+    404: NotFound,
+    408: Unavailable,
+    409: Conflict,
+    413: InvalidRequest,
+    422: InvalidRequest,
+    429: RateLimited,
+    503: Unavailable,
+}
+
+# An entry of a batch response has a code but no HTTP status.
+_ENTRY_STATUSES = {
+    "unauthenticated": 401,
+    "forbidden": 403,
+    "queue-not-found": 404,
+    "topic-not-found": 404,
+    "subscription-not-found": 404,
+    "draining": 409,
+    "lease-lost": 409,
+    "too-large": 413,
+    "validation-failed": 422,
+    "idempotency-mismatch": 422,
+    "unroutable": 422,
+    "invalid-receipt": 422,
+    "rate-limited": 429,
+    "quota-exceeded": 429,
+    "internal": 500,
+    "not-enough-replicas": 503,
+    "overloaded": 503,
+}
+
+
+def error_class(status: int | None, outcome: str | None) -> type[TertuliaError]:
+    """Selects the class for an HTTP status and the `outcome` of a problem, if it has one."""
+    if outcome not in (None, "not_stored"):
+        return OutcomeUnknown
+    if status is not None and status >= 500 and status != 503:
+        return Unavailable if outcome else OutcomeUnknown
+    return _CLASSES.get(status or 0, TertuliaError)
+
+
+def entry_error(entry: dict[str, object], request_id: str | None) -> TertuliaError:
+    """Converts an unsuccessful entry of a send or settlement response."""
+    code = str(entry.get("code", "unknown"))
+    status = _ENTRY_STATUSES.get(code)
+    is_definite = entry.get("status") in ("failed", "lost", "invalid", "rejected")
+    kind = error_class(status, "not_stored" if is_definite else "unknown")
+    is_transient = not is_definite or kind in (RateLimited, Unavailable)
+    return (LeaseLost if entry.get("status") == "lost" else kind)(
+        str(entry.get("detail", "the broker gave no details")),
+        code=code,
+        status=status,
+        request_id=request_id,
+        retryable=bool(entry.get("retryable", is_transient)),
+    )
+
+
+def outcome_unknown(cause: TertuliaError, dedup_id: str | None = None) -> OutcomeUnknown:
+    """Returns the error for a call that failed with `cause` after an ambiguous attempt."""
+    error = OutcomeUnknown(
+        f"the request may have taken effect, so repeat it only if that is safe: {cause.detail}",
+        code=cause.code,
+        status=cause.status,
+        request_id=cause.request_id,
+        retryable=cause.retryable,
+    )
+    error.dedup_id = dedup_id
+    return error
+
+
+def closed_error() -> RuntimeError:
+    return RuntimeError("the client is closed; connect again to get a new one")

@@ -1,0 +1,162 @@
+"""The threads behind the blocking client: one for the event loop, and pools for handlers.
+
+All are daemon threads, so that neither a stuck handler nor an unclosed client keeps the process
+from exiting.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import queue
+import threading
+from collections.abc import Callable, Coroutine
+from concurrent.futures import Future, ThreadPoolExecutor
+from functools import partial
+from typing import Any, Generic, TypeVar
+
+from ._client import Core
+from ._config import Config
+from ._errors import closed_error
+
+T = TypeVar("T")
+
+# How often a blocked caller wakes up. Python runs signal handlers only while the main thread is
+# awake, and cannot wait for a future and a `threading.Event` at once.
+WAKE_SECONDS = 0.05
+
+
+class DaemonPool(ThreadPoolExecutor):
+    """An executor that starts a daemon thread whenever none is idle. Callers bound its size.
+
+    The standard executor waits for its threads at exit, and rejects work as soon as the main
+    thread has ended. It is the base class only because asyncio requires that.
+    """
+
+    def __init__(self) -> None:
+        self._jobs: queue.SimpleQueue[tuple[Future[Any], Callable[[], Any]] | None]
+        self._jobs = queue.SimpleQueue()
+        self._idle = threading.Semaphore(0)
+        self._workers: list[threading.Thread] = []
+        self._busy: set[threading.Thread] = set()
+
+    def submit(self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
+        if not self._idle.acquire(blocking=False):
+            thread = threading.Thread(target=self._work, name="tertulia-worker", daemon=True)
+            thread.start()
+            self._workers.append(thread)
+        future: Future[T] = Future()
+        self._jobs.put((future, partial(fn, *args, **kwargs)))
+        return future
+
+    def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
+        """Ends the threads, without waiting for those that are still running a job."""
+        for _ in self._workers:
+            self._jobs.put(None)
+        for thread in self._workers:
+            if wait and thread not in self._busy:
+                thread.join(timeout=1)
+
+    def _work(self) -> None:
+        while job := self._jobs.get():
+            future, function = job
+            self._busy.add(threading.current_thread())
+            finish: Callable[[], object] = future.cancel
+            if future.set_running_or_notify_cancel():
+                try:
+                    finish = partial(future.set_result, function())
+                except BaseException as error:
+                    finish = partial(future.set_exception, error)
+            # Become idle first, so that the job which the result triggers reuses this thread.
+            self._busy.discard(threading.current_thread())
+            self._idle.release()
+            finish()
+
+
+class Call(Generic[T]):
+    """A coroutine that runs on the event loop thread."""
+
+    def __init__(self, future: Future[T], thread: threading.Thread) -> None:
+        self.future = future
+        self._thread = thread
+        self._has_ended = False
+        # Waiting on the future would take a lock that the loop needs, and a signal handler or a
+        # KeyboardInterrupt could then leave it held.
+        self._wakeups: queue.SimpleQueue[None] = queue.SimpleQueue()
+        future.add_done_callback(self._end)
+
+    def _end(self, _: Future[T]) -> None:
+        self._has_ended = True
+        self._wakeups.put(None)
+
+    def poll(self) -> bool:
+        """Waits briefly, and returns whether the coroutine has ended."""
+        is_alive = self._thread.is_alive()
+        if not self._has_ended:
+            with contextlib.suppress(queue.Empty):
+                self._wakeups.get(timeout=WAKE_SECONDS)
+        if not is_alive and not self._has_ended:
+            raise closed_error()
+        return self._has_ended
+
+
+class Runtime:
+    """A `Core` on its own event loop thread."""
+
+    def __init__(self, config: Config) -> None:
+        self.pid = os.getpid()
+        self.core = Core(config)
+        self._loop = asyncio.new_event_loop()
+        self._resolver = DaemonPool()
+        self._loop.set_default_executor(self._resolver)
+        self._closing = asyncio.Event()
+        self._thread = threading.Thread(target=self._run, name="tertulia-io", daemon=True)
+        self._thread.start()
+
+    def _run(self) -> None:
+        try:
+            self._loop.run_until_complete(self._serve())
+            self._loop.run_until_complete(self._loop.shutdown_asyncgens())
+        finally:
+            self._loop.close()
+            self._resolver.shutdown()
+
+    async def _serve(self) -> None:
+        await self._closing.wait()
+        await self.core.close()
+        # Deliver the results of the last calls. New calls fail immediately by now.
+        if calls := asyncio.all_tasks() - {asyncio.current_task()}:
+            await asyncio.wait(calls, timeout=1)
+
+    def call_soon(self, callback: Callable[[], object]) -> None:
+        """Runs `callback` on the loop, unless that has ended. Safe in a signal handler."""
+        with contextlib.suppress(RuntimeError):
+            self._loop.call_soon_threadsafe(callback)
+
+    def submit(self, work: Coroutine[Any, Any, T]) -> Call[T]:
+        try:
+            return Call(asyncio.run_coroutine_threadsafe(work, self._loop), self._thread)
+        except RuntimeError:
+            work.close()
+            raise closed_error() from None
+
+    def call(self, work: Coroutine[Any, Any, T]) -> T:
+        call = self.submit(work)
+        try:
+            while not call.poll():
+                pass
+        except BaseException:  # KeyboardInterrupt, for example.
+            self.call_soon(call.future.cancel)
+            raise
+        return call.future.result()
+
+    def begin_close(self) -> None:
+        # After a fork, the loop belongs to the parent process.
+        if self.pid == os.getpid():
+            self.call_soon(self._closing.set)
+
+    def close(self) -> None:
+        self.begin_close()
+        while self.pid == os.getpid() and self._thread.is_alive():
+            self._thread.join(WAKE_SECONDS)

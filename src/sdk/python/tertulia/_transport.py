@@ -1,0 +1,221 @@
+"""Sends HTTP requests, classifies their failures, and chooses where and when to retry."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import random
+import re
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+import httpx
+
+from ._config import Config
+from ._errors import (
+    InvalidRequest,
+    OutcomeUnknown,
+    RateLimited,
+    TertuliaError,
+    Unavailable,
+    error_class,
+    outcome_unknown,
+)
+from ._tasks import cancel_all, now
+
+ATTEMPT_SECONDS = 15.0
+BACKOFF_MIN_SECONDS = 0.1
+BACKOFF_MAX_SECONDS = 5.0
+
+
+def encode(value: object) -> bytes:
+    return json.dumps(value, ensure_ascii=False, allow_nan=False, separators=(",", ":")).encode()
+
+
+def source_path(source: str | tuple[str, str]) -> str:
+    """Returns the path of a queue, or of a subscription given as (topic, subscription)."""
+    if isinstance(source, str):
+        return f"/v1/queues/{_check_name(source)}"
+    topic, subscription = source
+    return f"{topic_path(topic)}/subscriptions/{_check_name(subscription)}"
+
+
+def topic_path(topic: str) -> str:
+    return f"/v1/topics/{_check_name(topic)}"
+
+
+def _check_name(name: str) -> str:
+    # A name such as ".." would address a different resource, even if it were escaped.
+    if not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}", name):
+        raise InvalidRequest(
+            f"invalid name {name!r}: use 1 to 128 characters from A-Z a-z 0-9 . _ - "
+            "and start with a letter or digit",
+            code="validation-failed",
+        )
+    return name
+
+
+@dataclass(frozen=True, repr=False)
+class Request:
+    method: str
+    path: str
+    body: bytes
+    headers: Mapping[str, str]
+    # A list that every successful response to this request contains.
+    expects: str | None = None
+    # Called just before the first byte is written. It may raise to prevent that.
+    on_write: Callable[[], None] = lambda: None
+
+
+@dataclass(frozen=True, repr=False)
+class Response:
+    entries: list[dict[str, Any]]
+    request_id: str | None
+
+
+class Transport:
+    """The connection pool, and the endpoint that all requests currently use."""
+
+    def __init__(self, config: Config) -> None:
+        self.timeout = config.timeout
+        self.endpoints = config.endpoints
+        self.current = random.randrange(len(self.endpoints))
+        self._http = httpx.AsyncClient(
+            headers={"Authorization": f"Bearer {config.token}", "Content-Type": "application/json"},
+            verify=config.tls,
+            # Callers limit their own requests. A shared limit would let polls starve settlements.
+            limits=httpx.Limits(max_connections=None, keepalive_expiry=30),
+            timeout=None,
+            trust_env=False,
+        )
+
+    async def close(self) -> None:
+        await self._http.aclose()
+
+    async def call(
+        self, request: Request, timeout: float, attempt_seconds: float = ATTEMPT_SECONDS
+    ) -> Response:
+        """Retries a request until it succeeds, fails permanently, or `timeout` has passed."""
+        deadline = now() + timeout
+        failover = Failover(self)
+        is_ambiguous = False
+        while True:
+            try:
+                return await failover.attempt(request, min(attempt_seconds, deadline - now()))
+            except TertuliaError as error:
+                if not error.retryable:
+                    raise
+                is_ambiguous |= isinstance(error, OutcomeUnknown)
+                await failover.back_off(error, deadline)
+                if now() >= deadline:
+                    raise (outcome_unknown(error) if is_ambiguous else error) from None
+
+    async def exchange(self, endpoint: str, request: Request, timeout: float) -> Response:
+        """Makes one attempt. Raises `OutcomeUnknown` if it may have taken effect."""
+        is_written = False
+        handshaking: Any = None
+
+        async def trace(event: str, info: dict[str, Any]) -> None:
+            nonlocal is_written, handshaking
+            if event == "connection.connect_tcp.complete":
+                handshaking = info["return_value"]
+            elif event.endswith(".send_request_headers.started"):
+                handshaking = None
+                request.on_write()
+                is_written = True
+
+        task = asyncio.create_task(
+            self._http.request(
+                request.method,
+                endpoint + request.path,
+                content=request.body,
+                headers=request.headers,
+                extensions={"trace": trace},
+            )
+        )
+        try:
+            if (await asyncio.wait([task], timeout=timeout))[0]:
+                return _parse(endpoint, request, task.result())
+            code, cause = "timeout", "timed out"
+        except (httpx.HTTPError, OSError) as error:
+            # A protocol error can quote the response, which may contain receipts.
+            is_safe = isinstance(error, httpx.NetworkError | OSError) and str(error)
+            code, cause = "connection-failed", str(error) if is_safe else type(error).__name__
+        finally:
+            await cancel_all([task])
+            if not task.cancelled():
+                task.exception()  # Keeps asyncio from logging the error of an aborted attempt.
+            if handshaking:
+                await handshaking.aclose()  # httpx leaves the socket of a cancelled handshake open.
+        remedy = "check that the node is running and reachable"
+        if "CERTIFICATE_VERIFY_FAILED" in cause:
+            remedy = "pass the cluster's CA certificate as ca= or in TERTULIA_CA"
+        kind = OutcomeUnknown if is_written else Unavailable
+        raise kind(f"no response from {endpoint}: {cause}; {remedy}", code=code, retryable=True)
+
+
+class Failover:
+    """The retry state of one call."""
+
+    def __init__(self, transport: Transport) -> None:
+        self._transport = transport
+        self._index = transport.current
+        self._failures = 0
+        self._retry_after = 0.0
+        self._backoff = BACKOFF_MIN_SECONDS
+
+    async def attempt(self, request: Request, timeout: float) -> Response:
+        self._index = self._transport.current
+        endpoint = self._transport.endpoints[self._index]
+        return await self._transport.exchange(endpoint, request, timeout)
+
+    async def back_off(self, error: TertuliaError, deadline: float) -> None:
+        """Prepares the attempt after a retryable error. Returns by `deadline`."""
+        transport = self._transport
+        self._retry_after = max(self._retry_after, error.retry_after)
+        if not isinstance(error, RateLimited):
+            # Concurrent calls that fail on the same endpoint must move on only once.
+            if transport.current == self._index:
+                transport.current = (self._index + 1) % len(transport.endpoints)
+            self._failures += 1
+            if self._failures % len(transport.endpoints):
+                return
+        delay = max(self._backoff, self._retry_after) + random.uniform(0, self._backoff)
+        self._backoff = min(2 * self._backoff, BACKOFF_MAX_SECONDS / 2)
+        self._retry_after = 0
+        await asyncio.sleep(min(delay, deadline - now()))
+
+
+def _parse(endpoint: str, request: Request, response: httpx.Response) -> Response:
+    try:
+        body = response.json()
+    except ValueError:
+        body = None
+    status, request_id = response.status_code, response.headers.get("X-Request-Id")
+    if response.is_success and isinstance(body, dict):
+        entries = body.get(request.expects) if request.expects else []
+        if isinstance(entries, list):
+            return Response(entries, request_id)
+
+    if isinstance(body, dict) and isinstance(body.get("code"), str):
+        kind = error_class(status, body.get("outcome"))
+        code, detail = body["code"], str(body.get("detail", ""))
+        retryable = bool(body.get("retryable"))
+        request_id = body.get("request_id", request_id)
+    else:
+        # A proxy responded, and it may have forwarded the request first.
+        is_ambiguous = response.is_success or response.is_server_error
+        kind = error_class(status, "unknown" if is_ambiguous else None)
+        code = "unexpected-response"
+        detail = f"unexpected HTTP {status} response from {endpoint}; check the URL and any proxy"
+        retryable = is_ambiguous or status in (408, 429)
+    retry_after = response.headers.get("Retry-After", "")
+    raise kind(
+        detail,
+        code=code,
+        status=status,
+        request_id=request_id,
+        retryable=retryable,
+        retry_after=int(retry_after) if retry_after.isdecimal() else 0,
+    )
