@@ -28,6 +28,7 @@ POLL_MESSAGES_MAX = 100
 RECOVERY_SECONDS = 10
 # How long a shutdown waits for cancelled handlers to stop.
 CANCEL_SECONDS = 2
+EXPIRED = "its lease expired; increase the queue's lease_seconds"
 
 logger = logging.getLogger("tertulia")
 
@@ -80,6 +81,7 @@ def report(on_error: ErrorCallback | None, error: BaseException) -> None:
 class _Lease:
     message: BaseMessage[Any]
     receipt: str
+    expiry: float
     # Extends the lease until it is cancelled.
     keeper: asyncio.Task[None] = field(init=False)
     is_lost: bool = False
@@ -101,7 +103,7 @@ class Consumer:
         self._capacity_freed = asyncio.Event()
         self._keepers: set[asyncio.Task[Any]] = set()
         self._settlements: set[asyncio.Task[Any]] = set()
-        # The key and size of a poll that has been written and not answered.
+        # The key and size of a poll that has been written and has no response yet.
         self._open_poll: tuple[str, int] | None = None
         self._lease_seconds = 1
         loop = asyncio.get_running_loop()
@@ -150,11 +152,11 @@ class Consumer:
                 continue
             started = now()
             if not await self._poll(min(free, POLL_MESSAGES_MAX)) and now() - started < 1:
-                # A node that is shutting down answers long polls immediately.
+                # A node that is shutting down ends long polls immediately.
                 await asyncio.sleep(random.uniform(0.1, 0.2))
 
     async def _poll(self, count: int) -> bool:
-        """Retries one poll until it is answered, and returns whether it got any messages."""
+        """Retries one poll until it succeeds, and returns whether it got any messages."""
         request = self._poll_request(secrets.token_hex(16), count, POLL_SECONDS)
         failover = Failover(self._transport)
         is_replay = False
@@ -187,24 +189,23 @@ class Consumer:
             remaining = fields["lease_remaining_ms"] / 1000
             # A replayed lease is already partly used, so it understates the queue's setting.
             self._lease_seconds = max(math.ceil(remaining), self._lease_seconds if is_replay else 1)
-            lease = _Lease(self._runner.message(fields), fields["receipt"])
-            keep = self._keep(lease, self._lease_seconds, now() + remaining)
-            lease.keeper = spawn(self._keepers, keep)
+            lease = _Lease(self._runner.message(fields), fields["receipt"], now() + remaining)
+            lease.keeper = spawn(self._keepers, self._keep(lease, self._lease_seconds))
             self._unsettled.add(lease)
             self._prefetched.append(lease)
         self._start_handlers()
 
-    async def _keep(self, lease: _Lease, seconds: int, expiry: float) -> None:
+    async def _keep(self, lease: _Lease, seconds: int) -> None:
         """Extends a lease each time a third of it has passed."""
-        while (remaining := expiry - now()) > 0:
+        while (remaining := lease.expiry - now()) > 0:
             await asyncio.sleep(remaining - seconds * 2 / 3)
             try:
-                remaining = await self._settler.extend(lease.receipt, seconds, expiry)
-                expiry = now() + remaining
+                remaining = await self._settler.extend(lease.receipt, seconds, lease.expiry)
+                lease.expiry = now() + remaining
             except TertuliaError as error:
                 self._lose(lease, f"its lease could not be extended ({error.code})")
                 return
-        self._lose(lease, "its lease expired; increase the queue's lease_seconds")
+        self._lose(lease, EXPIRED)
 
     def _lose(self, lease: _Lease, reason: str) -> None:
         lease.is_lost = True
@@ -218,7 +219,10 @@ class Consumer:
         while self._prefetched and len(self._running) < self._options.concurrency:
             if self._stopping.done():
                 return
-            self._start_handler(self._prefetched.popleft())
+            if self._prefetched[0].expiry > now():
+                self._start_handler(self._prefetched.popleft())
+            else:  # The event loop was blocked, so the keeper has not noticed yet.
+                self._lose(self._prefetched[0], EXPIRED)
 
     def _start_handler(self, lease: _Lease) -> None:
         def on_done(outcome: Outcome) -> None:
@@ -248,7 +252,7 @@ class Consumer:
         elif isinstance(error, Reject):
             self._close(lease, release(receipt, "poison", _describe(error.reason)))
         elif isinstance(error, Retry):
-            self._close(lease, release(receipt, "failed", delay=error.delay))
+            self._close(lease, release(receipt, "failed", f"Retry: {error}", error.delay))
         elif lease.message.cancelled.is_set() or is_torn_down:
             self._close(lease, release(receipt, "requeue"))
         else:
@@ -263,7 +267,7 @@ class Consumer:
         if not lease.is_lost and not lease.is_closed:
             reason = f"the handler exceeded max_processing ({self._options.max_processing:g} s)"
             self._close(lease, self._settler.release(lease.receipt, "failed", reason))
-            self._report(_lease_lost(lease, reason))
+            self._report(_lease_lost(lease, reason, "max-processing"))
 
     def _cancel_handler(self, lease: _Lease) -> None:
         lease.message.cancelled.set()
@@ -321,9 +325,9 @@ class Consumer:
         report(self._options.on_error, error)
 
 
-def _lease_lost(lease: _Lease, reason: str) -> LeaseLost:
+def _lease_lost(lease: _Lease, reason: str, code: str = "lease-lost") -> LeaseLost:
     detail = f"message {lease.message.id} may be delivered again, because {reason}"
-    error = LeaseLost(detail, code="lease-lost")
+    error = LeaseLost(detail, code=code)
     error.message_id = lease.message.id
     return error
 

@@ -82,6 +82,9 @@ class Retry(Exception):
         super().__init__(delay)
         self.delay = math.ceil(delay)
 
+    def __str__(self) -> str:
+        return f"the handler requested a retry in {self.delay} seconds"
+
 
 class Reject(Exception):
     """Raise this in a handler to dead-letter the message immediately."""

@@ -189,10 +189,7 @@ class Client:
         dedup_id: str | None = None,
         idempotent: bool = False,
     ) -> str:
-        """Publishes a message to a topic, with the same rules as `send`.
-
-        Returns the message's id, or an empty string if it matched no subscription.
-        """
+        """Publishes a message to a topic, with the same rules as `send`."""
         item = prepare(
             self._tracer, body, routing_key, attributes, group, delay, ttl, dedup_id, idempotent
         )
