@@ -109,6 +109,6 @@ export function createError(fields: ErrorFields): TertuliaError {
     fields.code === "lease-lost"
       ? LeaseLost
       : (CLASS_BY_STATUS[status ?? 0] ?? (retryable ? Unavailable : TertuliaError));
-  const remedy = status === 401 ? "; set TERTULIA_TOKEN or run `tertulia login`" : "";
+  const remedy = status === 401 ? ". Check the token option or TERTULIA_TOKEN" : "";
   return new errorClass({ ...fields, detail: fields.detail + remedy, status, retryable });
 }
