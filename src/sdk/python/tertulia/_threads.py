@@ -25,6 +25,9 @@ T = TypeVar("T")
 # How often a blocked caller wakes up. Python runs signal handlers only while the main thread is
 # awake, and cannot wait for a future and a `threading.Event` at once.
 WAKE_SECONDS = 0.05
+# A call on another thread wakes up only to notice that the client was closed under it. There may
+# be thousands of such threads, and waking them often would starve the event loop.
+WORKER_WAKE_SECONDS = 5.0
 
 
 class DaemonPool(ThreadPoolExecutor):
@@ -90,12 +93,12 @@ class Call(Generic[T]):
         self._has_ended = True
         self._wakeups.put(None)
 
-    def poll(self) -> bool:
-        """Waits briefly, and returns whether the coroutine has ended."""
+    def poll(self, seconds: float = WAKE_SECONDS) -> bool:
+        """Waits up to `seconds`, and returns whether the coroutine has ended."""
         is_alive = self._thread.is_alive()
         if not self._has_ended:
             with contextlib.suppress(queue.Empty):
-                self._wakeups.get(timeout=WAKE_SECONDS)
+                self._wakeups.get(timeout=seconds)
         if not is_alive and not self._has_ended:
             raise closed_error()
         return self._has_ended
@@ -143,8 +146,9 @@ class Runtime:
 
     def call(self, work: Coroutine[Any, Any, T]) -> T:
         call = self.submit(work)
+        is_main = threading.current_thread() is threading.main_thread()
         try:
-            while not call.poll():
+            while not call.poll(WAKE_SECONDS if is_main else WORKER_WAKE_SECONDS):
                 pass
         except BaseException:  # KeyboardInterrupt, for example.
             self.call_soon(call.future.cancel)
