@@ -15,7 +15,7 @@ HERE = Path(__file__).parent
 # Modules start in this order, longest first, so that the workers finish at about the same time. The rest follow.
 # The fifth module is short on purpose: xdist immediately queues it behind the fuzzer, which has only two tests.
 LONGEST_FIRST = [
-    "console", "test_api_fuzzing", "test_generated_clients", "test_guides", "test_security", "test_health",
+    "console", "test_api_fuzzing", "test_generated_clients", "sdk", "test_security", "test_guides", "test_health",
     "test_partial_failures", "test_swagger_ui", "test_expectations", "test_scripts", "test_problems",
 ]
 LOG_TAIL_LINES = 25
@@ -64,6 +64,8 @@ def pytest_collection_modifyitems(config, items):
             item.add_marker(pytest.mark.xdist_group(group(item)))
         if item.get_closest_marker("root") and os.geteuid() != 0:
             item.add_marker(pytest.mark.skip(reason="needs root to mount file systems or switch users"))
+        if group(item) == "sdk":
+            item.add_marker(pytest.mark.timeout(900))
         if group(item) == "test_api_fuzzing":
             item.add_marker(pytest.mark.timeout(1800 + config.option.fuzz_seconds))
 

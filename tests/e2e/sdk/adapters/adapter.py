@@ -1,0 +1,221 @@
+"""Runs the Python client for the driver: `adapter.py sync|asyncio SOCKET`. See driver.py for the protocol."""
+
+import asyncio
+import base64
+import contextlib
+import gc
+import json
+import os
+import queue
+import signal
+import socket
+import sys
+import threading
+import time
+
+import tertulia
+
+POLL_SECONDS = 0.05
+# How long the threads and sockets of a closed client may take to disappear.
+CLEANUP_SECONDS = 30
+
+driver = socket.socket(socket.AF_UNIX)
+driver.connect(sys.argv[2])
+write_lock, running, finished = threading.Lock(), set(), threading.Event()
+
+
+def emit(event, **fields):
+    with write_lock:
+        driver.sendall(json.dumps({"event": event} | fields).encode() + b"\n")
+
+
+def describe(error):
+    fields = {name: getattr(error, name, None) for name in ("code", "status", "request_id", "retryable", "dedup_id")}
+    return fields | {"type": type(error).__name__, "text": str(error)}
+
+
+@contextlib.contextmanager
+def recorded(call):
+    """Yields the body of a call. Runs the call in its trace, and records its error."""
+    with contextlib.ExitStack() as stack:
+        if "traceparent" in call:
+            from opentelemetry import context, propagate
+            stack.callback(context.detach, context.attach(propagate.extract(call)))
+        try:
+            yield base64.b64decode(call["base64"]) if "base64" in call else call["body"]
+        except tertulia.TertuliaError as error:
+            call["result"] = {"error": describe(error)}
+
+
+def current_traceparent():
+    if "opentelemetry.context" not in sys.modules:
+        return None
+    from opentelemetry import propagate
+    propagate.inject(carrier := {})
+    return carrier.get("traceparent")
+
+
+@contextlib.contextmanager
+def handling(message, default_action):
+    """Reports a message and performs its action. Yields a function that says whether the handler must keep waiting."""
+    def must_wait():
+        if action == "wait" and message.cancelled.is_set():
+            raise InterruptedError
+        return action in ("wait", "ignore") and not finished.is_set()
+    action = message.attributes.get("action", default_action)
+    running.add(message)
+    try:
+        fields = {name: getattr(message, name) for name in ("id", "content_type", "attributes", "group", "failure_count")}
+        emit("handling", **fields, base64=base64.b64encode(message.body).decode(), running=len(running),
+             json=message.json() if message.content_type == "application/json" else None, traceparent=current_traceparent())
+        if action == "raise":
+            raise RuntimeError("é" * 5000)
+        if action == "retry" and message.failure_count == 0:
+            raise tertulia.Retry(2)
+        if action == "reject":
+            raise tertulia.Reject("out of coffee")
+        yield must_wait
+    finally:
+        running.remove(message)
+        if message.cancelled.is_set():
+            emit("cancelled", id=message.id)
+
+
+def consume_arguments(command, stop):
+    options = {"stop": None if command["signals"] else stop, "on_error": lambda error: emit("error", **describe(error))}
+    return command["source"] if isinstance(command["source"], str) else tuple(command["source"]), command["options"] | options
+
+
+@contextlib.contextmanager
+def reporting_stop():
+    try:
+        yield
+        emit("stopped")
+    except tertulia.TertuliaError as error:
+        emit("stopped", error=describe(error))
+
+
+def resources():
+    """Returns the threads, open files and signal handlers of this process. asyncio keeps its own threads for DNS lookups."""
+    gc.collect()
+    found = {thread.name for thread in threading.enumerate() if not thread.name.startswith("asyncio")}
+    for descriptor in os.listdir("/proc/self/fd"):
+        with contextlib.suppress(FileNotFoundError):
+            found.add(os.readlink(f"/proc/self/fd/{descriptor}"))
+    return found | {signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)}
+
+
+class Sync:
+    """Consumes on the main thread, which gets the signals, and reads commands on another."""
+
+    def run(self):
+        self.stop, commands = threading.Event(), queue.SimpleQueue()
+        threading.Thread(target=self.read, args=[commands], daemon=True).start()
+        baseline = resources()
+        self.client = tertulia.connect(**commands.get()["options"])
+        emit("connected")
+        while (command := commands.get())["command"] == "consume":
+            self.consume(command)
+        self.client.close()
+        deadline = time.monotonic() + CLEANUP_SECONDS
+        while (leaks := resources() - baseline) and time.monotonic() < deadline:
+            time.sleep(POLL_SECONDS)
+        emit("closed", leaks=list(map(str, leaks)))
+
+    def read(self, commands):
+        for command in map(json.loads, driver.makefile(encoding="utf-8")):
+            match command["command"]:
+                case "call": threading.Thread(target=self.call, args=[command]).start()
+                case "finish": finished.set()
+                case "stop": self.stop.set()
+                case _: commands.put(command)
+
+    def call(self, command):
+        def work(calls):
+            for call in calls:
+                with recorded(call) as body:
+                    call["result"] = {"id": getattr(self.client, command["method"])(command["target"], body, **call["options"])}
+        calls, parallel = command["calls"], command["parallel"]
+        threads = [Caller(target=work, args=[calls[index::parallel]]) for index in range(parallel)]
+        for thread in threads:
+            thread.start()
+        emit("started", tag=command["tag"])
+        for thread in threads:
+            thread.join()
+        emit("returned", tag=command["tag"], results=[call["result"] for call in calls])
+
+    def consume(self, command):
+        def handler(message):
+            with handling(message, command["action"]) as must_wait:
+                while must_wait():
+                    time.sleep(POLL_SECONDS)
+        source, options = consume_arguments(command, self.stop)
+        with reporting_stop():
+            self.client.consume(source, handler, **options)
+
+
+class Caller(threading.Thread):
+    """A thread whose `start` returns once its first call has been handed to the client's event loop.
+
+    A blocking call gives no other sign that it has been queued, and so is ordered before later calls.
+    """
+
+    def start(self):
+        self.submitted = threading.Event()
+        super().start()
+        self.submitted.wait()
+
+    @staticmethod
+    def submit(coroutine, loop, original=asyncio.run_coroutine_threadsafe):
+        future = original(coroutine, loop)
+        if isinstance(thread := threading.current_thread(), Caller):
+            thread.submitted.set()
+        return future
+
+
+class Async:
+    async def run(self):
+        self.stop, commands = asyncio.Event(), driver.makefile(encoding="utf-8")
+        baseline = resources()
+        self.client = await tertulia.connect_async(**json.loads(commands.readline())["options"])
+        emit("connected")
+        async with asyncio.TaskGroup() as tasks:
+            while (command := json.loads(await asyncio.to_thread(commands.readline)))["command"] != "close":
+                match command["command"]:
+                    case "call": tasks.create_task(self.call(command))
+                    case "consume": tasks.create_task(self.consume(command))
+                    case "finish": finished.set()
+                    case "stop": self.stop.set()
+            await self.client.close()
+        deadline, own = time.monotonic() + CLEANUP_SECONDS, {asyncio.current_task()}
+        while (leaks := resources() - baseline | asyncio.all_tasks() - own) and time.monotonic() < deadline:
+            await asyncio.sleep(POLL_SECONDS)
+        emit("closed", leaks=list(map(str, leaks)))
+
+    async def call(self, command):
+        async def work(calls):
+            for call in calls:
+                with recorded(call) as body:
+                    call["result"] = {"id": await getattr(self.client, command["method"])(command["target"], body, **call["options"])}
+        calls, parallel = command["calls"], command["parallel"]
+        workers = asyncio.gather(*(work(calls[index::parallel]) for index in range(parallel)))
+        await asyncio.sleep(0)
+        emit("started", tag=command["tag"])
+        await workers
+        emit("returned", tag=command["tag"], results=[call["result"] for call in calls])
+
+    async def consume(self, command):
+        async def handler(message):
+            with handling(message, command["action"]) as must_wait:
+                while must_wait():
+                    await asyncio.sleep(POLL_SECONDS)
+        source, options = consume_arguments(command, self.stop)
+        with reporting_stop():
+            await self.client.consume(source, handler, **options)
+
+
+if sys.argv[1] == "sync":
+    asyncio.run_coroutine_threadsafe = Caller.submit
+    Sync().run()
+else:
+    asyncio.run(Async().run())

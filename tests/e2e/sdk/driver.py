@@ -1,0 +1,264 @@
+"""Controls the clients under test, and inspects their queues.
+
+The driver and an adapter exchange JSON objects, one per line, over a Unix socket. Names are those of the Python package.
+
+| command | effect | events |
+| --- | --- | --- |
+| connect | calls `connect` | connected |
+| call | calls one method several times, up to `parallel` at once | started, once every call has been made; returned |
+| consume | runs a consumer, which handles signals itself if `signals` is set | handling, cancelled, error; stopped |
+| finish | lets waiting handlers return, now and in future | |
+| stop | stops the consumer | |
+| close | closes the client and exits | closed, with a list of leaked resources |
+
+A message's `action` attribute, or else the consumer's `action`, selects what the handler does: `return`, `wait` for
+`finish` or cancellation, `ignore` cancellation and wait for `finish`, `raise`, `reject`, or `retry` once.
+"""
+
+import base64
+import contextlib
+import json
+import socket
+import threading
+import time
+import uuid
+from collections import Counter, defaultdict
+
+from harness import run_concurrently, wait_for_value, wait_until
+
+from .proxy import Proxy
+
+LANGUAGES = ["sync", "asyncio", "typescript"]
+# Only a failing test waits this long.
+TIMEOUT_SECONDS = 180
+# A lease that outlasts any test, so that a redelivery is never caused by a slow machine.
+LONG_LEASE_SECONDS = 3600
+
+
+def eventually(description, condition, interval=0.1):
+    __tracebackhide__ = True
+    return wait_until(description, condition, TIMEOUT_SECONDS, interval)
+
+
+def administrator(cluster):
+    """Returns a client for the tests' own requests, which it retries after a 429 or 503."""
+    return cluster.nodes[0].client("alice", retry_interval=0.2, timeout=TIMEOUT_SECONDS)
+
+
+def concurrently(scenario, drivers):
+    """Runs `scenario(driver)` for all drivers at once and returns the results. Reports the failure of every client."""
+    def run(index):
+        try:
+            return scenario(drivers[index])
+        except Exception as error:
+            error.add_note(f"client: {drivers[index].language}")
+            return error
+    results = run_concurrently(len(drivers), run)
+    if errors := [result for result in results if isinstance(result, Exception)]:
+        raise errors[0] if len(errors) == 1 else ExceptionGroup("several clients failed", errors)
+    return results
+
+
+def for_all_clients(scenario):
+    """Turns `scenario(driver)` into a test that runs it for all clients at once, so that they share its waiting time."""
+    def test(drivers):
+        concurrently(scenario, drivers)
+    test.__doc__ = scenario.__doc__
+    return test
+
+
+def message(body, **options):
+    """Describes the arguments of a `send` or `publish`. The body is text, bytes, or a value to be sent as JSON."""
+    if isinstance(body, bytes):
+        return {"base64": base64.b64encode(body).decode(), "options": options}
+    return {"body": body, "options": options}
+
+
+class Queue:
+    """Creates a queue, and accesses it without a proxy."""
+
+    def __init__(self, admin, name=None, **config):
+        self.name = name or f"queue-{uuid.uuid4().hex[:12]}"
+        self.admin, self.path = admin, f"/v1/queues/{self.name}"
+        admin.expect(range(200, 202), "PUT", self.path, {"lease_seconds": LONG_LEASE_SECONDS} | config)
+
+    def fill(self, count, **attributes):
+        """Stores `count` messages exactly once, and returns their bodies."""
+        bodies = [uuid.uuid4().hex for _ in range(count)]
+        for start in range(0, count, 100):
+            request = {"messages": [{"body": body, "dedup_id": body, "attributes": attributes} for body in bodies[start:start + 100]]}
+            eventually("the messages are stored",
+                       lambda: self.admin.expect(201, "POST", f"{self.path}/messages", request)["failed_count"] == 0)
+        return bodies
+
+    def messages(self):
+        found, query = [], ""
+        while True:
+            page = self.admin.expect(200, "GET", f"{self.path}/messages?include=body{query}")
+            found += page["items"]
+            if "next_cursor" not in page:
+                return found
+            query = f"&cursor={page['next_cursor']}"
+
+    def expect(self, failure_count=0, **states):
+        """Waits until the queue holds this many messages in each state and no others, each with `failure_count` failures."""
+        __tracebackhide__ = True
+        wait_for_value(f"the states and failure counts in {self.name}",
+                       lambda: Counter((item["state"], item["failure_count"]) for item in self.messages()),
+                       Counter({(state, failure_count): count for state, count in states.items()}),
+                       timeout=TIMEOUT_SECONDS, interval=0.2)
+
+    def expect_empty(self):
+        self.expect()
+
+    def force_release(self, message_id):
+        """Fails the current delivery. After a 503, the retry may find that the first attempt has succeeded."""
+        path = f"{self.path}/messages/{message_id}/releases"
+        eventually("the message is released", lambda: self.admin.request("POST", path, {"outcome": "failed"}).status in (204, 409))
+
+    def delete(self):
+        _delete(self.admin, self.path)
+
+
+def _delete(admin, path):
+    # After a 503, the retry may find that the first attempt has succeeded.
+    eventually(f"{path} is deleted", lambda: admin.request("DELETE", path).status in (204, 404))
+
+
+class Driver:
+    """Starts clients of one language for one test. By default they connect through `proxy`."""
+
+    def __init__(self, language, installation, sandbox, cluster):
+        self.language, self.installation, self.sandbox, self.cluster = language, installation, sandbox, cluster
+        self.admin = administrator(cluster)
+        self.proxy, self._started = self.new_proxy(), 0
+
+    def new_proxy(self):
+        return Proxy(self.sandbox, self.cluster.nodes, self.sandbox.allocate_ports())
+
+    def queue(self, **config):
+        return Queue(self.admin, **config)
+
+    def create_api_key(self, **fields):
+        return self.admin.expect(201, "POST", "/v1/api-keys", {"name": self.language} | fields)
+
+    def revoke(self, api_key):
+        _delete(self.admin, f"/v1/api-keys/{api_key['api_key_id']}")
+
+    def connect(self, proxy=None, **options):
+        defaults = {"endpoints": (proxy or self.proxy).urls, "token": self.cluster.tokens["alice"], "timeout": TIMEOUT_SECONDS}
+        # Without a CA, Python would spend time on loading those of the system.
+        return self._start(defaults | options, {"TERTULIA_CA": str(self.cluster.nodes[0].ca_file)})
+
+    def connect_directly(self):
+        """Starts a client that connects to the nodes over TLS, with the credentials from its environment."""
+        options = {"endpoints": [node.url for node in self.cluster.nodes], "timeout": TIMEOUT_SECONDS}
+        return self._start(options, environment(self.cluster))
+
+    def _start(self, options, env):
+        self._started += 1
+        return Adapter(self.sandbox, f"{self.language}-{self._started}", self.installation.adapter(self.language), options, env)
+
+
+def environment(cluster):
+    """Returns the variables with which a client connects to the first node."""
+    node = cluster.nodes[0]
+    return {"TERTULIA_ENDPOINT": node.url, "TERTULIA_TOKEN": cluster.tokens["alice"], "TERTULIA_CA": str(node.ca_file),
+            "NODE_EXTRA_CA_CERTS": str(node.ca_file)}
+
+
+class Adapter:
+    """A connected client in its own process. `events` holds what it has reported so far, by kind."""
+
+    def __init__(self, sandbox, name, command, options, env):
+        self.name, self.events, self._sandbox, self._calls = name, defaultdict(list), sandbox, 0
+        self._changed, self._disconnected = threading.Condition(), False
+        path = str(sandbox.directory / f"{name}.socket")
+        with socket.create_server(path, family=socket.AF_UNIX) as listener:
+            listener.settimeout(TIMEOUT_SECONDS)
+            self.process = sandbox.spawn(name, [*command, path], {"HOME": str(sandbox.directory)} | env)
+            self._socket = sandbox.cleanup.enter_context(listener.accept()[0])
+        threading.Thread(target=self._read_events, daemon=True).start()
+        self.command("connect", options=options)
+        self.wait_for("connected")
+
+    def _read_events(self):
+        with contextlib.suppress(OSError), self._socket.makefile(encoding="utf-8") as lines:
+            for line in lines:
+                event = json.loads(line) | {"at": time.monotonic()}
+                with self._changed:
+                    self.events[event.pop("event")].append(event)
+                    self._changed.notify_all()
+        with self._changed:
+            self._disconnected = True
+            self._changed.notify_all()
+
+    def command(self, name, **arguments):
+        self._socket.sendall(json.dumps({"command": name} | arguments).encode() + b"\n")
+
+    def wait_for(self, kind, count=1, **fields):
+        """Waits for `count` events of this kind that have these fields, and returns all such events."""
+        __tracebackhide__ = True
+
+        def matching():
+            return [event for event in self.events[kind] if fields.items() <= event.items()] if fields else self.events[kind]
+        with self._changed:
+            # The timeout applies to each event, so a slow machine only needs to make progress.
+            while (seen := len(matching())) < count and not self._disconnected:
+                if not self._changed.wait_for(lambda: len(matching()) > seen or self._disconnected, TIMEOUT_SECONDS):
+                    break
+            assert seen >= count, (
+                f"{self.name} reported {seen} of {count} `{kind}` events {fields or ''}; "
+                f"errors: {self.events['error'][-3:]}; stopped: {self.events['stopped']}")
+            return list(matching())
+
+    def start_calls(self, method, target, calls, parallel=None):
+        """Starts the calls in order, and returns a function that waits for their results: each has an `id` or an `error`."""
+        self._calls += 1
+        tag = self._calls
+        self.command("call", tag=tag, method=method, target=target, calls=calls, parallel=parallel or len(calls))
+        if not parallel:
+            self.wait_for("started", tag=tag)
+        return lambda: self.wait_for("returned", tag=tag)[0]["results"]
+
+    def start_sends(self, queue, messages, parallel=None):
+        return self.start_calls("send", queue.name, messages, parallel)
+
+    def send(self, queue, body, **options):
+        return self.start_sends(queue, [message(body, **options)])()[0]
+
+    def consume(self, source, action="return", signals=False, **options):
+        """Starts a consumer of a `Queue`, or of a topic and subscription."""
+        self.command("consume", source=getattr(source, "name", source), action=action, signals=signals, options=options)
+        return self
+
+    def bodies(self):
+        """Returns the bodies that the handler has received so far, as text."""
+        return [base64.b64decode(event["base64"]).decode() for event in list(self.events["handling"])]
+
+    def errors(self, kind):
+        """Returns the errors of this type that `on_error` has received so far."""
+        return [event for event in list(self.events["error"]) if event["type"] == kind]
+
+    def stop(self):
+        self.command("stop")
+        self.expect_clean_exit()
+
+    def expect_clean_exit(self):
+        """Waits until `consume` returns without an error, then closes the client."""
+        assert self.wait_for("stopped")[0].get("error") is None
+        self.close()
+
+    def close(self):
+        """Closes the client, and checks that it leaves nothing behind and that its process ends without being told to."""
+        self.command("close")
+        assert self.wait_for("closed")[0]["leaks"] == []
+        assert self.process.wait(TIMEOUT_SECONDS) == 0
+        assert self._sandbox.log(self.name) == ""
+
+
+def ids(results):
+    """Returns the ids of calls that must all have succeeded."""
+    __tracebackhide__ = True
+    assert [result["error"] for result in results if "error" in result][:3] == []
+    return [result["id"] for result in results]

@@ -1,0 +1,82 @@
+"""Builds both packages into archives, and installs them from there into clean directories.
+
+Nothing is downloaded: tools and dependencies are those that run.sh has installed in their pinned versions.
+"""
+
+import importlib.metadata
+import os
+import shutil
+import sys
+import sysconfig
+import venv
+from pathlib import Path
+
+from packaging.requirements import Requirement
+
+from harness import ROOT
+
+SOURCES = ROOT / "src/sdk"
+ADAPTERS = Path(__file__).parent / "adapters"
+BUILD_TIMEOUT_SECONDS = 280
+PIP = [sys.executable, "-m", "pip", "--disable-pip-version-check", "--no-cache-dir"]
+
+
+class Packages:
+    """Copies of the sources in `python` and `typescript`, and the archives built from them."""
+
+    def __init__(self, sandbox, node_modules):
+        self.sandbox, self.node_modules = sandbox, node_modules
+        self.python, self.typescript = sandbox.directory / "sdk/python", sandbox.directory / "sdk/typescript"
+        ignored = shutil.ignore_patterns("node_modules", "dist", "*.tgz", "__pycache__", ".*_cache", ".venv")
+        shutil.copytree(SOURCES, sandbox.directory / "sdk", ignore=ignored)
+        (self.typescript / "node_modules").symlink_to(node_modules)
+        self.run("wheel", [*PIP, "wheel", "--no-index", "--no-deps", "--no-build-isolation", "."], self.python)
+        self.run("npm-pack", ["npm", "pack"], self.typescript)
+        [self.wheel], [self.tarball] = self.python.glob("*.whl"), self.typescript.glob("*.tgz")
+
+    def run(self, name, command, cwd):
+        __tracebackhide__ = True
+        env = {"npm_config_offline": "true", "npm_config_update_notifier": "false",
+               "npm_config_cache": str(self.sandbox.directory / "npm-cache")}
+        return self.sandbox.check(name, command, BUILD_TIMEOUT_SECONDS, env=env, cwd=cwd)
+
+
+class Installation:
+    """A directory with a virtual environment and an npm project, which hold only the packages and their dependencies."""
+
+    def __init__(self, packages, name, opentelemetry=False):
+        self.directory = packages.sandbox.directory / name
+        self.python, self.node = self.directory / "venv/bin/python", shutil.which("node")
+        shutil.copytree(ADAPTERS, self.directory)
+
+        venv.create(self.directory / "venv", symlinks=True)
+        packages.run("pip-install", [*PIP, "--python", self.python, "install", "--no-index", "--no-deps", packages.wheel], self.directory)
+        self.site_packages = Path(sysconfig.get_path("purelib", "venv", {"base": self.directory / "venv"}))
+        [installed] = importlib.metadata.distributions(path=[str(self.site_packages)])
+        self._link_dependencies(installed, "opentelemetry" if opentelemetry else "")
+
+        (self.directory / "package.json").write_text('{"private": true, "type": "module"}')
+        packages.run("npm-install", ["npm", "install", "--no-audit", "--no-fund", packages.tarball], self.directory)
+        for scope in ["@types", "@opentelemetry"] if opentelemetry else ["@types"]:
+            (self.directory / "node_modules" / scope).symlink_to(packages.node_modules / scope)
+
+    def _link_dependencies(self, distribution, extra=""):
+        for requirement in map(Requirement, distribution.requires or []):
+            if requirement.marker and not requirement.marker.evaluate({"extra": extra}):
+                continue
+            dependency = importlib.metadata.distribution(requirement.name)
+            assert dependency.version in requirement.specifier, f"tests/e2e/requirements.txt does not satisfy {requirement}"
+            for name in {file.parts[0] for file in dependency.files} - {os.pardir, "__pycache__"}:
+                if not (self.site_packages / name).exists():
+                    (self.site_packages / name).symlink_to(dependency.locate_file(name))
+            self._link_dependencies(dependency)
+
+    def adapter(self, language):
+        """Returns the command that starts the adapter for `sync`, `asyncio` or `typescript`."""
+        if language == "typescript":
+            return self.command(self.directory / "adapter.mjs")
+        return [*self.command(self.directory / "adapter.py"), language]
+
+    def command(self, program):
+        """Returns the command that runs a program in this directory."""
+        return [self.python, "-u", program] if program.suffix == ".py" else [self.node, program]

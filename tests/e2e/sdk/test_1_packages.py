@@ -1,0 +1,105 @@
+"""Checks the packages, and runs their examples and the programs in the documentation from the installed archives."""
+
+import json
+import re
+import shutil
+import sys
+import tomllib
+
+import pytest
+
+from harness import PASSWORD, ROOT
+
+from .driver import TIMEOUT_SECONDS, Queue, administrator, environment, eventually
+from .packages import SOURCES
+
+PROGRAM = re.compile(r"^```(python|js)\n(import .*?)^```$", re.S | re.M)
+SUFFIXES = {"python": ".py", "js": ".mjs"}
+README_WORKER_LINES_MAX = 6
+
+
+def test_tools_have_the_versions_that_the_packages_pin():
+    python = tomllib.loads((SOURCES / "python/pyproject.toml").read_text())["project"]["optional-dependencies"]["dev"]
+    assert set(python) <= set((ROOT / "tests/e2e/requirements.txt").read_text().splitlines())
+    typescript = json.loads((SOURCES / "typescript/package.json").read_text())["devDependencies"]
+    assert typescript.items() <= json.loads((ROOT / "tests/e2e/package.json").read_text())["dependencies"].items()
+
+
+@pytest.mark.parametrize("tool", ["ruff check", "ruff format --check", "mypy"])
+def test_python_package_passes(packages, tool):
+    packages.run(tool.replace(" ", "-"), [sys.executable, "-m", *tool.split()], packages.python)
+
+
+def test_wheel_declares_its_types(installation):
+    assert (installation.site_packages / "tertulia/py.typed").is_file()
+
+
+def test_typescript_package_passes_lint(packages):
+    """`npm pack` has already type-checked the sources."""
+    packages.run("biome", [packages.node_modules / ".bin/biome", "ci", "--error-on-warnings", "."], packages.typescript)
+
+
+def test_typescript_examples_match_the_installed_types(packages, installation):
+    examples = shutil.copytree(packages.typescript / "examples", installation.directory / "typed-examples")
+    options = "--strict --allowJs --checkJs --noEmit --skipLibCheck --target es2022 --lib es2022 --module nodenext --types node"
+    packages.run("tsc", [packages.node_modules / ".bin/tsc", *options.split(), *examples.glob("*.mjs")], installation.directory)
+
+
+def start(sandbox, installation, name, source, env):
+    path = installation.directory / f"program-{name}"
+    path.write_text(source)
+    return sandbox.spawn(name, installation.command(path), {"HOME": str(sandbox.directory)} | env)
+
+
+def expect_exit(sandbox, name, process):
+    assert process.wait(TIMEOUT_SECONDS) == 0, sandbox.log(name)
+
+
+def stop_after_output(sandbox, name, process, text):
+    eventually(f"{name} prints {text!r}", lambda: text in sandbox.log(name) or process.poll() is not None)
+    process.terminate()
+    expect_exit(sandbox, name, process)
+    assert text in sandbox.log(name)
+
+
+@pytest.mark.parametrize(("package", "last_lines"), [
+    ("python", {"async_pipeline.py": "handled 100 messages"}),
+    ("typescript", {"ordered.mjs": "table-4: flan"}),
+])
+def test_examples_run(sandbox, installation, cluster, package, last_lines):
+    """`send` and `worker` exist in both packages. The other examples end by themselves."""
+    examples = {path.name: path for suffix in SUFFIXES.values() for path in (SOURCES / package / "examples").glob(f"*{suffix}")}
+    send, worker = sorted(examples.keys() - last_lines.keys())
+
+    def run(name):
+        return start(sandbox, installation, name, examples[name].read_text(), environment(cluster))
+    expect_exit(sandbox, send, run(send))
+    process, emails = run(worker), Queue(administrator(cluster), "emails", lease_seconds=30)
+    eventually("only the invalid address is left", lambda: [item["state"] for item in emails.messages()] == ["dead"])
+    stop_after_output(sandbox, worker, process, "emailed ana@example.com")
+    emails.delete()
+    for name, line in last_lines.items():
+        expect_exit(sandbox, name, run(name))
+        assert line in sandbox.log(name).splitlines()
+
+
+@pytest.mark.parametrize("page", ["README.md", "README.es.md", "docs/workers.md"])
+def test_21_programs_run_as_printed(sandbox, installation, cluster, page):
+    """Each program finds the broker through the CLI's profile. A worker must print a message, and exit on SIGTERM."""
+    node, programs = cluster.nodes[0], PROGRAM.findall((ROOT / page).read_text())
+    profile = {"TERTULIA_PROFILE": str(sandbox.directory / "profile.json")}
+    login = profile | {"TERTULIA_ENDPOINT": node.url, "TERTULIA_CA": str(node.ca_file), "TERTULIA_PASSWORD": PASSWORD}
+    sandbox.check("login", [sandbox.binary, "login", "alice"], TIMEOUT_SECONDS, env=login)
+    assert {language for language, _ in programs} == SUFFIXES.keys()
+    for index, (language, source) in enumerate(programs):
+        assert page.startswith("docs/") or len(source.splitlines()) <= README_WORKER_LINES_MAX
+        name = f"{index}{SUFFIXES[language]}"
+        queue = Queue(administrator(cluster), "pedidos" if page == "README.es.md" else "orders", lease_seconds=30)
+        process = start(sandbox, installation, name, source, profile | {"NODE_EXTRA_CA_CERTS": str(node.ca_file)})
+        if ".consume(" in source:
+            stop_after_output(sandbox, name, process, queue.fill(1)[0])
+            queue.expect_empty()
+        else:
+            expect_exit(sandbox, name, process)
+            assert queue.messages() != []
+        queue.delete()

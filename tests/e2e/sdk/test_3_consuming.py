@@ -1,0 +1,231 @@
+"""Scenarios for consuming: leases, failures, limits and shutdown."""
+
+import signal
+import time
+
+import pytest
+
+from .driver import LANGUAGES, Driver, concurrently, eventually, for_all_clients
+from .proxy import DropResponses, delay, hang, only_if, shift_clock
+
+# A client extends its leases after a third of this, which leaves the rest for an overloaded machine.
+SHORT_LEASE_SECONDS = 15
+LEASE_PERIODS = 5
+
+
+@for_all_clients
+def test_10_messages_are_recovered_if_a_receive_response_is_dropped(driver):
+    queue, fault = driver.queue(), driver.proxy.inject("leases", DropResponses(lambda exchange: exchange.messages))
+    bodies = queue.fill(3)
+    client = driver.connect().consume(queue, concurrency=3)
+    queue.expect_empty()
+    client.stop()
+    assert len(fault.dropped) == 1
+    assert sorted(client.bodies()) == sorted(bodies)
+    assert [event["failure_count"] for event in client.events["handling"]] == [0, 0, 0]
+
+
+class SlowJobs:
+    """Two consumers with waiting handlers, and clocks that are an hour behind and ahead.
+
+    The first has also prefetched a message. The second has free slots, so it would receive a message whose lease expired.
+    """
+
+    def __init__(self, driver):
+        self.language, self.queue = driver.language, driver.queue(lease_seconds=SHORT_LEASE_SECONDS)
+        other_proxy = driver.new_proxy()
+        for operation in "leases", "settlements":
+            driver.proxy.inject(operation, shift_clock(3600))
+            other_proxy.inject(operation, shift_clock(-3600))
+        self.clients, self.bodies = [driver.connect(), driver.connect(other_proxy)], self.queue.fill(3)
+        self.clients[0].consume(self.queue, "wait", prefetch=1)
+        self.queue.expect(leased=2, ready=1)
+        self.clients[1].consume(self.queue, "wait", concurrency=4).wait_for("handling")
+        self.ends_at = time.monotonic() + LEASE_PERIODS * SHORT_LEASE_SECONDS
+
+
+@pytest.fixture(scope="module")
+def slow_jobs(open_sandbox, installation, shared_cluster):
+    """Scenario 11 mostly waits, so it starts early and the other tests of this module run in the meantime."""
+    with open_sandbox() as sandbox:
+        yield concurrently(SlowJobs, [Driver(language, installation, sandbox, shared_cluster) for language in LANGUAGES])
+
+
+def test_11_slow_handlers_start(slow_jobs):
+    for jobs in slow_jobs:
+        jobs.queue.expect(leased=3)
+
+
+@for_all_clients
+def test_13_handler_errors_fail_only_their_own_message(driver):
+    queue = driver.queue(max_failures=2, backoff_min_seconds=0)
+    [raising], [retried], [rejected] = (queue.fill(1, action=action) for action in ("raise", "retry", "reject"))
+    client = driver.connect().consume(queue, concurrency=3)
+    eventually("two dead letters are left", lambda: [item["state"] for item in queue.messages()] == ["dead", "dead"])
+    [healthy] = queue.fill(1)
+    client.wait_for("handling", 6)
+    client.stop()
+    assert sorted(client.bodies()) == sorted([raising, raising, retried, retried, rejected, healthy])
+
+    dead = {item["body"]: (item["dead_letter"]["reason"], item["dead_letter"]["detail"]) for item in queue.messages()}
+    kind = "RangeError" if driver.language == "typescript" else "RuntimeError"
+    assert dead == {raising: ("max_failures", f"{kind}: ".ljust(1024, "é")), rejected: ("poison", "out of coffee")}
+    assert len(client.errors(kind)) == 2
+    [first, *_, last] = [at for at, item in driver.proxy.deliveries() if item["body"] == retried]
+    # The queue has no backoff. The margin allows for the nodes' estimates of each other's clocks.
+    assert last - first >= 1.5
+
+
+@for_all_clients
+def test_14_handler_is_cancelled_if_another_consumer_takes_its_message(driver):
+    queue = driver.queue(lease_seconds=SHORT_LEASE_SECONDS, backoff_min_seconds=0)
+    loser, winner = driver.connect(), driver.connect(driver.new_proxy())
+    queue.fill(1)
+    [event] = loser.consume(queue, "wait").wait_for("handling")
+    # The loser has a free slot once it is cancelled, and must not win the message back.
+    driver.proxy.inject("leases", hang)
+    queue.force_release(event["id"])
+    winner.consume(queue, "wait").wait_for("handling", failure_count=1)
+    loser.wait_for("cancelled")
+    loser.wait_for("error", type="LeaseLost")
+    assert driver.proxy.settlements("extend", "lost")
+    queue.expect(leased=1, failure_count=1)
+    winner.command("finish")
+    queue.expect_empty()
+
+
+@for_all_clients
+def test_14_handler_is_cancelled_after_max_processing(driver):
+    queue = driver.queue(backoff_min_seconds=3600, backoff_max_seconds=3600)
+    queue.fill(1)
+    client = driver.connect().consume(queue, "wait", max_processing=1)
+    client.wait_for("cancelled")
+    client.wait_for("error", type="LeaseLost")
+    client.stop()
+    queue.expect(delayed=1, failure_count=1)
+
+
+@for_all_clients
+def test_14_success_is_acknowledged_even_after_the_lease_ran_out(driver):
+    async def shorten_leases(exchange, forward):
+        await forward()
+        for item in exchange.messages:
+            item["lease_remaining_ms"] = 3000
+    queue = driver.queue()
+    driver.proxy.inject("leases", shorten_leases)
+    driver.proxy.inject("settlements", only_if(lambda exchange: exchange.request.get("extend"), hang))
+    queue.fill(1)
+    client = driver.connect().consume(queue, "ignore")
+    client.wait_for("error", type="LeaseLost")
+    client.command("finish")
+    client.wait_for("cancelled")
+    queue.expect_empty()
+
+
+@for_all_clients
+def test_15_handlers_and_leases_are_bounded(driver):
+    queue = driver.queue()
+    queue.fill(1000)
+    client = driver.connect().consume(queue, "wait", concurrency=4, prefetch=2)
+    client.wait_for("handling", 4)
+    eventually("six messages are leased", lambda: len(driver.proxy.deliveries()) >= 6)
+    client.command("finish")
+    client.wait_for("handling", 100)
+    client.stop()
+    assert max(event["running"] for event in client.events["handling"]) == 4
+
+    changes = [(at, set.add, item["receipt"]) for at, item in driver.proxy.deliveries()]
+    changes += [(exchange.arrived_at, set.discard, receipt) for exchange in driver.proxy.exchanges("settlements")
+                for receipt in exchange.request.get("ack", [])]
+    held, peak = set(), 0
+    for _, apply, receipt in sorted(changes, key=lambda change: change[0]):
+        apply(held, receipt)
+        peak = max(peak, len(held))
+    assert peak == 6
+    queue.expect(ready=1000 - len(client.bodies()))
+
+
+@for_all_clients
+def test_16_acknowledgments_are_batched(driver):
+    queue = driver.queue()
+    queue.fill(1000)
+    # Batches form while requests are in flight. The latency ensures that for a client that gets little CPU time.
+    driver.proxy.inject("settlements", delay(0.3))
+    client = driver.connect().consume(queue, concurrency=100)
+    client.wait_for("handling", 1000)
+    client.stop()
+    queue.expect_empty()
+    assert len(driver.proxy.exchanges("settlements")) <= 200
+
+
+@for_all_clients
+def test_17_sigterm_while_idle_requeues_what_the_open_poll_has_leased(driver):
+    async def withhold_messages(exchange, forward):
+        await forward()
+        if exchange.messages and exchange.request["wait_seconds"]:
+            await hang(exchange, forward)
+    queue = driver.queue()
+    driver.proxy.inject("leases", withhold_messages)
+    client = driver.connect().consume(queue, signals=True)
+    eventually("a poll is open", lambda: driver.proxy.exchanges("leases"))
+    queue.fill(1)
+    eventually("the poll has leased the message", lambda: any(poll.messages for poll in driver.proxy.exchanges("leases")))
+    client.process.terminate()
+    client.expect_clean_exit()
+    assert client.bodies() == []
+    queue.expect(ready=1)
+
+
+def start_busy_consumer(driver, grace):
+    """Returns a queue with five messages, and a client that handles two of them and has prefetched two."""
+    queue = driver.queue()
+    queue.fill(5)
+    client = driver.connect().consume(queue, "wait", signals=True, concurrency=2, prefetch=2, grace=grace)
+    client.wait_for("handling", 2)
+    queue.expect(leased=4, ready=1)
+    return queue, client
+
+
+@for_all_clients
+def test_17_sigterm_while_busy_lets_handlers_finish(driver):
+    queue, client = start_busy_consumer(driver, grace=3600)
+    client.process.terminate()
+    queue.expect(leased=2, ready=3)
+    client.command("finish")
+    client.expect_clean_exit()
+    assert (len(client.bodies()), client.events["cancelled"]) == (2, [])
+    queue.expect(ready=3)
+
+
+@for_all_clients
+def test_17_handlers_are_cancelled_after_the_grace_period(driver):
+    queue, client = start_busy_consumer(driver, grace=1)
+    terminated_at = time.monotonic()
+    client.process.terminate()
+    client.expect_clean_exit()
+    assert [event["at"] - terminated_at >= 0.99 for event in client.events["cancelled"]] == [True, True]
+    queue.expect(ready=5)
+
+
+@for_all_clients
+def test_17_second_signal_skips_the_grace_period(driver):
+    queue, client = start_busy_consumer(driver, grace=3600)
+    client.process.send_signal(signal.SIGINT)
+    queue.expect(leased=2, ready=3)
+    client.process.send_signal(signal.SIGINT)
+    client.expect_clean_exit()
+    queue.expect(ready=5)
+
+
+def test_11_slow_handlers_keep_their_leases_whatever_the_clock_says(slow_jobs):
+    def finish(jobs):
+        time.sleep(max(0, jobs.ends_at - time.monotonic()))
+        jobs.queue.expect(leased=3)
+        for client in jobs.clients:
+            client.command("finish")
+        jobs.queue.expect_empty()
+        for client in jobs.clients:
+            client.stop()
+            assert client.events["cancelled"] == client.errors("LeaseLost") == []
+        assert sorted(body for client in jobs.clients for body in client.bodies()) == sorted(jobs.bodies)
+    concurrently(finish, slow_jobs)
