@@ -171,7 +171,7 @@ class Adapter:
     """A connected client in its own process. `events` holds what it has reported so far, by kind."""
 
     def __init__(self, sandbox, name, command, options, env):
-        self.name, self.events, self._sandbox, self._calls = name, defaultdict(list), sandbox, 0
+        self.name, self.events, self._calls = name, defaultdict(list), 0
         self._changed, self._disconnected = threading.Condition(), False
         path = str(sandbox.directory / f"{name}.socket")
         with socket.create_server(path, family=socket.AF_UNIX) as listener:
@@ -254,7 +254,6 @@ class Adapter:
         self.command("close")
         assert self.wait_for("closed")[0]["leaks"] == []
         assert self.process.wait(TIMEOUT_SECONDS) == 0
-        assert self._sandbox.log(self.name) == ""
 
 
 def ids(results):

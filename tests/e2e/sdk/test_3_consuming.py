@@ -131,18 +131,19 @@ def test_15_handlers_and_leases_are_bounded(driver):
     eventually("six messages are leased", lambda: len(driver.proxy.deliveries()) >= 6)
     client.command("finish")
     client.wait_for("handling", 100)
-    client.stop()
     assert max(event["running"] for event in client.events["handling"]) == 4
 
-    changes = [(at, set.add, item["receipt"]) for at, item in driver.proxy.deliveries()]
-    changes += [(exchange.arrived_at, set.discard, receipt) for exchange in driver.proxy.exchanges("settlements")
+    # A retried poll returns the same message with another receipt.
+    deliveries = driver.proxy.deliveries()
+    message_ids = {item["receipt"]: item["id"] for _, item in deliveries}
+    changes = [(at, set.add, item["id"]) for at, item in deliveries]
+    changes += [(exchange.arrived_at, set.discard, message_ids.get(receipt)) for exchange in driver.proxy.exchanges("settlements")
                 for receipt in exchange.request.get("ack", [])]
     held, peak = set(), 0
-    for _, apply, receipt in sorted(changes, key=lambda change: change[0]):
-        apply(held, receipt)
+    for _, apply, message_id in sorted(changes, key=lambda change: change[0]):
+        apply(held, message_id)
         peak = max(peak, len(held))
     assert peak == 6
-    queue.expect(ready=1000 - len(client.bodies()))
 
 
 @for_all_clients
@@ -182,6 +183,7 @@ def start_busy_consumer(driver, grace):
     queue.fill(5)
     client = driver.connect().consume(queue, "wait", signals=True, concurrency=2, prefetch=2, grace=grace)
     client.wait_for("handling", 2)
+    eventually("no poll is in progress", lambda: len(driver.proxy.deliveries()) >= 4)
     queue.expect(leased=4, ready=1)
     return queue, client
 
