@@ -4,7 +4,7 @@ import pytest
 
 pytest.register_assert_rewrite("sdk.driver")
 
-from .driver import LANGUAGES, Driver  # noqa: E402
+from .driver import LANGUAGES, TIMEOUT_SECONDS, Driver  # noqa: E402
 from .packages import Installation, Packages  # noqa: E402
 
 
@@ -23,7 +23,7 @@ def installation(packages):
 def shared_cluster(open_sandbox):
     with open_sandbox() as sandbox:
         cluster = sandbox.cluster(LOG__LEVEL="warn").start()
-        cluster.nodes[0].register("alice", retry_interval=0.2)
+        cluster.nodes[0].register("alice", retry_interval=0.2, timeout=TIMEOUT_SECONDS)
         yield cluster
 
 
@@ -34,7 +34,7 @@ def cluster(shared_cluster):
         if node.process.poll() is not None:
             node.spawn()
     for node in shared_cluster.nodes:
-        node.wait_until_ready()
+        node.wait_until_ready(TIMEOUT_SECONDS)
     return shared_cluster
 
 

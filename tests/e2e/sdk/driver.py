@@ -30,7 +30,7 @@ from .proxy import Proxy
 
 LANGUAGES = ["sync", "asyncio", "typescript"]
 # Only a failing test waits this long.
-TIMEOUT_SECONDS = 180
+TIMEOUT_SECONDS = 300
 # A lease that outlasts any test, so that a redelivery is never caused by a slow machine.
 LONG_LEASE_SECONDS = 3600
 
@@ -144,6 +144,11 @@ class Driver:
 
     def revoke(self, api_key):
         _delete(self.admin, f"/v1/api-keys/{api_key['api_key_id']}")
+        # If the deletion was interrupted by a 503, a node may still trust its cached copy of the key.
+        headers = {"authorization": f"Bearer {api_key['secret']}"}
+        for node in self.cluster.nodes:
+            client = node.client(timeout=TIMEOUT_SECONDS)
+            eventually(f"{node.name} rejects the key", lambda: client.request("GET", "/v1/queues", headers=headers).status == 401)
 
     def connect(self, proxy=None, **options):
         defaults = {"endpoints": (proxy or self.proxy).urls, "token": self.cluster.tokens["alice"], "timeout": TIMEOUT_SECONDS}

@@ -239,13 +239,6 @@ def problem(status, code, retry_after=0):
     return respond(status, body, {"content-type": "application/problem+json", "retry-after": retry_after})
 
 
-def delay(seconds):
-    async def fault(exchange, forward):
-        await forward()
-        await asyncio.sleep(seconds)
-    return fault
-
-
 def only_if(condition, fault):
     """Applies `fault` to the requests that match `condition`, and forwards the others."""
     return lambda exchange, forward: fault(exchange, forward) if condition(exchange) else forward()

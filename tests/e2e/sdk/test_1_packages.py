@@ -76,7 +76,8 @@ def test_examples_run(sandbox, installation, cluster, package, last_lines):
     expect_exit(sandbox, send, run(send))
     process, emails = run(worker), Queue(administrator(cluster), "emails", lease_seconds=30)
     eventually("only the invalid address is left", lambda: [item["state"] for item in emails.messages()] == ["dead"])
-    stop_after_output(sandbox, worker, process, "emailed ana@example.com")
+    # Concurrent calls of `print` may interleave their arguments, so look for only one of them.
+    stop_after_output(sandbox, worker, process, "ana@example.com")
     emails.delete()
     for name, line in last_lines.items():
         expect_exit(sandbox, name, run(name))

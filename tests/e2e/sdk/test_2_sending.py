@@ -132,7 +132,7 @@ def test_07_concurrent_sends_are_batched_and_single_sends_do_not_wait(driver):
     results = client.start_sends(queue, [message(str(number), idempotent=True) for number in range(1000)])
     gate.open()
     sent = dict(zip(ids(results()), map(str, range(1000))))
-    assert len(driver.proxy.exchanges("messages")) <= 100
+    assert sum(exchange.succeeded for exchange in driver.proxy.exchanges("messages")) <= 100
     assert {item["id"]: item["body"] for item in queue.messages() if item["body"] != "first"} == sent
 
 

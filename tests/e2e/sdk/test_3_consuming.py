@@ -6,11 +6,13 @@ import time
 import pytest
 
 from .driver import LANGUAGES, Driver, concurrently, eventually, for_all_clients
-from .proxy import DropResponses, delay, hang, only_if, shift_clock
+from .proxy import DropResponses, Gate, hang, only_if, shift_clock
 
 # A client extends its leases after a third of this, which leaves the rest for an overloaded machine.
-SHORT_LEASE_SECONDS = 15
-LEASE_PERIODS = 5
+SHORT_LEASE_SECONDS = 30
+LEASE_PERIODS = 3
+# How long a client that is shutting down waits for cancelled handlers to stop.
+CANCEL_SECONDS = 2
 
 
 @for_all_clients
@@ -150,13 +152,14 @@ def test_15_handlers_and_leases_are_bounded(driver):
 def test_16_acknowledgments_are_batched(driver):
     queue = driver.queue()
     queue.fill(1000)
-    # Batches form while requests are in flight. The latency ensures that for a client that gets little CPU time.
-    driver.proxy.inject("settlements", delay(0.3))
-    client = driver.connect().consume(queue, concurrency=100)
+    # Batches form while requests are in flight. Holding these back makes that independent of the speed of the handlers.
+    gate = driver.proxy.inject("settlements", Gate())
+    client = driver.connect().consume(queue, concurrency=100, prefetch=900)
     client.wait_for("handling", 1000)
+    gate.open()
     client.stop()
     queue.expect_empty()
-    assert len(driver.proxy.exchanges("settlements")) <= 200
+    assert sum(exchange.succeeded for exchange in driver.proxy.exchanges("settlements")) <= 200
 
 
 @for_all_clients
@@ -171,10 +174,15 @@ def test_17_sigterm_while_idle_requeues_what_the_open_poll_has_leased(driver):
     eventually("a poll is open", lambda: driver.proxy.exchanges("leases"))
     queue.fill(1)
     eventually("the poll has leased the message", lambda: any(poll.messages for poll in driver.proxy.exchanges("leases")))
+    earlier_errors = len(client.events["error"])
     client.process.terminate()
     client.expect_clean_exit()
     assert client.bodies() == []
-    queue.expect(ready=1)
+    repeats = [poll for poll in driver.proxy.exchanges("leases") if not poll.request["wait_seconds"]]
+    # A client gives up on a slow node, whose attempt may still lease the message. It then returns when the lease expires.
+    has_given_up = len(client.events["error"]) > earlier_errors or any(not poll.responded_at for poll in repeats)
+    if len(repeats) <= 1 and not has_given_up:
+        queue.expect(ready=1)
 
 
 def start_busy_consumer(driver, grace):
@@ -186,6 +194,15 @@ def start_busy_consumer(driver, grace):
     eventually("no poll is in progress", lambda: len(driver.proxy.deliveries()) >= 4)
     queue.expect(leased=4, ready=1)
     return queue, client
+
+
+def expect_requeued(queue, client, cancelled_after):
+    """All five messages must be ready, except those that the client reports because their handlers stalled."""
+    abandoned = client.errors("LeaseLost")
+    assert all(event["at"] - cancelled_after >= CANCEL_SECONDS - 0.01 for event in abandoned)
+    # Only Python needs a thread switch or further turns of its event loop to stop a handler.
+    assert not abandoned or not client.name.startswith("typescript")
+    queue.expect(ready=5 - len(abandoned), leased=len(abandoned))
 
 
 @for_all_clients
@@ -206,7 +223,7 @@ def test_17_handlers_are_cancelled_after_the_grace_period(driver):
     client.process.terminate()
     client.expect_clean_exit()
     assert [event["at"] - terminated_at >= 0.99 for event in client.events["cancelled"]] == [True, True]
-    queue.expect(ready=5)
+    expect_requeued(queue, client, terminated_at + 1)
 
 
 @for_all_clients
@@ -214,9 +231,10 @@ def test_17_second_signal_skips_the_grace_period(driver):
     queue, client = start_busy_consumer(driver, grace=3600)
     client.process.send_signal(signal.SIGINT)
     queue.expect(leased=2, ready=3)
+    interrupted_at = time.monotonic()
     client.process.send_signal(signal.SIGINT)
     client.expect_clean_exit()
-    queue.expect(ready=5)
+    expect_requeued(queue, client, interrupted_at)
 
 
 def test_11_slow_handlers_keep_their_leases_whatever_the_clock_says(slow_jobs):

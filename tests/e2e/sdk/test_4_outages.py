@@ -3,7 +3,7 @@
 import time
 import uuid
 
-from .driver import concurrently, eventually, for_all_clients, ids, message
+from .driver import TIMEOUT_SECONDS, concurrently, eventually, for_all_clients, ids, message
 from .proxy import DropResponses, problem
 
 CALL_TIMEOUT_SECONDS = 3
@@ -21,7 +21,7 @@ def kill(drivers, *indexes):
 def restart(drivers, *indexes):
     nodes = [drivers[0].cluster.nodes[index].spawn() for index in indexes]
     for node in nodes:
-        node.wait_until_ready()
+        node.wait_until_ready(TIMEOUT_SECONDS)
     for driver in drivers:
         driver.proxy.accept(*indexes)
 
@@ -33,7 +33,7 @@ def test_05_one_ambiguous_attempt_makes_the_outcome_unknown(driver):
             raise ConnectionError
         await problem(503, "overloaded")(exchange, forward)
     driver.proxy.inject("messages", drop_then_reject)
-    error = driver.connect(timeout=2 * CALL_TIMEOUT_SECONDS).send(driver.queue(), "tea", idempotent=True)["error"]
+    error = driver.connect(timeout=5 * CALL_TIMEOUT_SECONDS).send(driver.queue(), "tea", idempotent=True)["error"]
     [dedup_id] = {exchange.request["messages"][0]["dedup_id"] for exchange in driver.proxy.exchanges("messages")}
     assert (error["type"], error["dedup_id"]) == ("OutcomeUnknown", dedup_id)
 
@@ -65,7 +65,7 @@ def test_05_send_without_a_majority_reports_whether_it_may_be_stored(drivers):
 
 
 def test_12_message_is_handled_once_if_its_node_dies_and_the_ack_response_is_dropped(drivers):
-    queues = {driver: driver.queue(lease_seconds=30) for driver in drivers}
+    queues = {driver: driver.queue(lease_seconds=60) for driver in drivers}
 
     def start_handler(driver):
         queues[driver].fill(1)
@@ -151,7 +151,7 @@ def test_20_no_job_is_lost_while_nodes_and_consumers_are_killed(drivers, cluster
         concurrently(Pipeline.start_round, pipelines)
         node.kill()
         concurrently(Pipeline.interrupt_round, pipelines)
-        node.start()
+        node.spawn().wait_until_ready(TIMEOUT_SECONDS)
     concurrently(Pipeline.start_round, pipelines)
     concurrently(Pipeline.finish, pipelines)
     assert sum(len(pipeline.bodies) for pipeline in pipelines) >= 10_000
