@@ -6,7 +6,7 @@ import time
 import pytest
 
 from .driver import LANGUAGES, Driver, concurrently, eventually, for_all_clients
-from .proxy import DropResponses, Gate, hang, only_if, shift_clock
+from .proxy import DropResponses, Gate, hang, only_if, respond, shift_clock
 
 # A client extends its leases after a third of this, which leaves the rest for an overloaded machine.
 SHORT_LEASE_SECONDS = 30
@@ -72,7 +72,7 @@ def test_13_handler_errors_fail_only_their_own_message(driver):
     dead = {item["body"]: (item["dead_letter"]["reason"], item["dead_letter"]["detail"]) for item in queue.messages()}
     kind = "RangeError" if driver.language == "typescript" else "RuntimeError"
     assert dead == {raising: ("max_failures", f"{kind}: ".ljust(1024, "é")), rejected: ("poison", "out of coffee")}
-    assert len(client.errors(kind)) == 2
+    assert [error["id"] for error in client.errors(kind)] == 2 * [item["id"] for item in queue.messages() if item["body"] == raising]
     [first, *_, last] = [at for at, item in driver.proxy.deliveries() if item["body"] == retried]
     # The queue has no backoff. The margin allows for the nodes' estimates of each other's clocks.
     assert last - first >= 1.5
@@ -101,18 +101,31 @@ def test_14_handler_is_cancelled_after_max_processing(driver):
     queue = driver.queue(backoff_min_seconds=3600, backoff_max_seconds=3600)
     queue.fill(1)
     client = driver.connect().consume(queue, "wait", max_processing=1)
-    client.wait_for("cancelled")
-    client.wait_for("error", type="LeaseLost")
+    [event] = client.wait_for("cancelled")
+    client.wait_for("error", type="LeaseLost", code="lease-lost", id=event["id"])
     client.stop()
     queue.expect(delayed=1, failure_count=1)
 
 
+async def shorten_leases(exchange, forward):
+    await forward()
+    for item in exchange.messages:
+        item["lease_remaining_ms"] = 3000
+
+
+@for_all_clients
+def test_14_lease_is_kept_until_it_expires_if_a_proxy_refuses_the_extension(driver):
+    queue = driver.queue()
+    driver.proxy.inject("leases", shorten_leases)
+    driver.proxy.inject("settlements", respond(403, "Forbidden", {}))
+    queue.fill(1)
+    [event] = driver.connect().consume(queue, "wait").wait_for("cancelled")
+    [(delivered_at, _), *_] = driver.proxy.deliveries()
+    assert event["at"] - delivered_at >= 2.9
+
+
 @for_all_clients
 def test_14_success_is_acknowledged_even_after_the_lease_ran_out(driver):
-    async def shorten_leases(exchange, forward):
-        await forward()
-        for item in exchange.messages:
-            item["lease_remaining_ms"] = 3000
     queue = driver.queue()
     driver.proxy.inject("leases", shorten_leases)
     driver.proxy.inject("settlements", only_if(lambda exchange: exchange.request.get("extend"), hang))

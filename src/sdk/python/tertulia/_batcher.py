@@ -27,7 +27,10 @@ from ._tasks import cancel_all, now, spawn, wait_all
 from ._transport import ATTEMPT_SECONDS, Failover, Request, Transport
 
 REQUESTS_MAX = 4
-BATCH_BYTES_MAX = 1 << 20
+# Leaves room for the enclosing JSON within 1 MiB, which is the limit of a settlement request.
+BATCH_BYTES_MAX = (1 << 20) - 4096
+# The slowest upload that the timeout of an attempt allows for.
+UPLOAD_BYTES_PER_SECOND = 256 << 10
 
 
 @dataclass(eq=False, repr=False)
@@ -176,7 +179,8 @@ class Batcher(ABC):
 
         request = replace(self._request(batch), expects="results", on_write=on_write)
         deadline = max(item.deadline for item in batch)
-        timeout = min(deadline - now(), *(item.attempt_seconds for item in batch))
+        timeout = min(item.attempt_seconds for item in batch)
+        timeout = min(timeout + len(request.body) / UPLOAD_BYTES_PER_SECOND, deadline - now())
         try:
             response = await failover.attempt(request, timeout)
         except TertuliaError as error:

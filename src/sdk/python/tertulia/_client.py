@@ -11,7 +11,7 @@ from typing import Any
 
 from ._batcher import Item
 from ._config import Config, resolve
-from ._consumer import Consumer, ErrorCallback, Options, Outcome, Runner
+from ._consumer import Consumer, Options, Outcome, Runner
 from ._errors import closed_error
 from ._message import AsyncMessage
 from ._sender import Sender, prepare
@@ -163,7 +163,7 @@ class AsyncClient:
         max_processing: float = 1800,
         grace: float = 25,
         stop: asyncio.Event | None = None,
-        on_error: ErrorCallback | None = None,
+        on_error: Callable[[BaseException, AsyncMessage | None], object] | None = None,
     ) -> None:
         """Runs `handler` in a task for each message, until shutdown. See `Client.consume`.
 

@@ -32,7 +32,8 @@ EXPIRED = "its lease expired; increase the queue's lease_seconds"
 
 logger = logging.getLogger("tertulia")
 
-ErrorCallback = Callable[[BaseException], object]
+# Takes an error and the message that it concerns, which is None for a failed poll.
+ErrorCallback = Callable[[BaseException, Any], object]
 # Resolves to the exception that a handler raised, or to None if it returned.
 Outcome = asyncio.Future[BaseException | None]
 
@@ -63,16 +64,19 @@ class Options:
             raise TypeError("on_error must be a plain function, not a coroutine function")
 
 
-def report(on_error: ErrorCallback | None, error: BaseException) -> None:
+def report(
+    on_error: ErrorCallback | None, error: BaseException, message: BaseMessage[Any] | None
+) -> None:
     """Passes an error to the application's callback, or logs it if there is none."""
     if on_error is None:
+        subject = f"message {message.id}: " if message else ""
         if isinstance(error, TertuliaError):
-            logger.warning("%s", error)
+            logger.warning("%s%s", subject, error)
         else:
-            logger.error("a message handler failed", exc_info=error)
+            logger.error("%sthe handler failed", subject, exc_info=error)
         return
     try:
-        on_error(error)
+        on_error(error, message)
     except Exception:
         logger.exception("on_error raised an exception")
 
@@ -203,6 +207,8 @@ class Consumer:
                 remaining = await self._settler.extend(lease.receipt, seconds, lease.expiry)
                 lease.expiry = now() + remaining
             except TertuliaError as error:
+                if error.code != "lease-lost":  # The lease is still valid until it expires.
+                    await asyncio.sleep(lease.expiry - now())
                 self._lose(lease, f"its lease could not be extended ({error.code})")
                 return
         self._lose(lease, EXPIRED)
@@ -210,7 +216,7 @@ class Consumer:
     def _lose(self, lease: _Lease, reason: str) -> None:
         lease.is_lost = True
         lease.message.cancelled.set()
-        self._report(_lease_lost(lease, reason))
+        self._report_lost(lease, reason)
         if lease not in self._running:
             self._prefetched.remove(lease)
             self._close(lease)
@@ -258,7 +264,7 @@ class Consumer:
         else:
             reason = f"{type(error).__name__}: {_describe(error)}"
             self._close(lease, release(receipt, "failed", reason))
-            self._report(error)
+            self._report(error, lease.message)
 
     def _time_out(self, lease: _Lease) -> None:
         if self._running[lease].done():
@@ -267,7 +273,7 @@ class Consumer:
         if not lease.is_lost and not lease.is_closed:
             reason = f"the handler exceeded max_processing ({self._options.max_processing:g} s)"
             self._close(lease, self._settler.release(lease.receipt, "failed", reason))
-            self._report(_lease_lost(lease, reason, "max-processing"))
+            self._report_lost(lease, reason)
 
     def _cancel_handler(self, lease: _Lease) -> None:
         lease.message.cancelled.set()
@@ -285,9 +291,9 @@ class Consumer:
                 await settlement
         except TertuliaError as error:
             if error.code != "lease-lost":
-                self._report(error)
+                self._report(error, lease.message)
             elif not lease.is_lost:
-                self._report(_lease_lost(lease, "its lease ended before it was settled"))
+                self._report_lost(lease, "its lease ended before it was settled")
         finally:
             self._unsettled.discard(lease)
             self._capacity_freed.set()
@@ -318,18 +324,15 @@ class Consumer:
             # A handler that is still running may yet have effects, so its lease is left to expire.
             if outcome.cancel() and not lease.is_closed:
                 self._close(lease)
-                self._report(_lease_lost(lease, "its handler was still running at shutdown"))
+                self._report_lost(lease, "its handler was still running at shutdown")
         await asyncio.sleep(0)  # Runs the callbacks of the handlers that have just ended.
 
-    def _report(self, error: BaseException) -> None:
-        report(self._options.on_error, error)
+    def _report(self, error: BaseException, message: BaseMessage[Any] | None = None) -> None:
+        report(self._options.on_error, error, message)
 
-
-def _lease_lost(lease: _Lease, reason: str, code: str = "lease-lost") -> LeaseLost:
-    detail = f"message {lease.message.id} may be delivered again, because {reason}"
-    error = LeaseLost(detail, code=code)
-    error.message_id = lease.message.id
-    return error
+    def _report_lost(self, lease: _Lease, reason: str) -> None:
+        detail = f"the message may be delivered again, because {reason}"
+        self._report(LeaseLost(detail, code="lease-lost"), lease.message)
 
 
 def _describe(value: object) -> str:

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import math
 
-DELAY_MAX_SECONDS = 315_360_000
-
 
 class TertuliaError(Exception):
     """The base class of all errors that come from the broker or the network."""
@@ -60,8 +58,6 @@ class RateLimited(TertuliaError):
 class LeaseLost(TertuliaError):
     """This consumer no longer holds a message, so another consumer may receive it."""
 
-    message_id: str | None = None
-
 
 class Unavailable(TertuliaError):
     """No node could serve the request. It certainly did not take effect."""
@@ -76,14 +72,14 @@ class OutcomeUnknown(TertuliaError):
 class Retry(Exception):
     """Raise this in a handler to count a failure and redeliver after `delay` seconds."""
 
-    def __init__(self, delay: float) -> None:
-        if not 0 <= delay <= DELAY_MAX_SECONDS:
-            raise ValueError(f"delay must be between 0 and {DELAY_MAX_SECONDS} seconds")
+    def __init__(self, delay: float | None = None) -> None:
+        if delay is not None and not 0 <= delay < math.inf:
+            raise ValueError("delay must be a finite, non-negative number of seconds")
         super().__init__(delay)
-        self.delay = math.ceil(delay)
+        self.delay = None if delay is None else math.ceil(delay)
 
     def __str__(self) -> str:
-        return f"the handler requested a retry in {self.delay} seconds"
+        return "the handler requested a retry"
 
 
 class Reject(Exception):

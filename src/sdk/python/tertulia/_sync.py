@@ -16,7 +16,7 @@ from functools import partial
 from typing import Any
 
 from ._config import Config, resolve
-from ._consumer import Consumer, ErrorCallback, Options, Outcome, report
+from ._consumer import Consumer, Options, Outcome, report
 from ._errors import closed_error
 from ._message import Message
 from ._sender import prepare
@@ -74,7 +74,8 @@ class _Consumption:
     def __init__(self, runtime: Runtime, options: Options) -> None:
         self._runtime = runtime
         self._options = options
-        self._errors: queue.Queue[BaseException] = queue.Queue(PENDING_ERRORS_MAX)
+        self._errors: queue.Queue[tuple[BaseException, Message | None]]
+        self._errors = queue.Queue(PENDING_ERRORS_MAX)
 
     def run(
         self, source: str | tuple[str, str], runner: _ThreadRunner, stop: threading.Event | None
@@ -106,15 +107,15 @@ class _Consumption:
         options = replace(self._options, on_error=self._queue_error)
         return self._runtime.core.consumer(source, runner, options)
 
-    def _queue_error(self, error: BaseException) -> None:
+    def _queue_error(self, error: BaseException, message: Message | None) -> None:
         try:
-            self._errors.put_nowait(error)
+            self._errors.put_nowait((error, message))
         except queue.Full:
-            report(None, error)
+            report(None, error, message)
 
     def _deliver_errors(self) -> None:
         for _ in range(self._errors.qsize()):
-            report(self._options.on_error, self._errors.get_nowait())
+            report(self._options.on_error, *self._errors.get_nowait())
 
 
 class Client:
@@ -206,7 +207,7 @@ class Client:
         max_processing: float = 1800,
         grace: float = 25,
         stop: threading.Event | None = None,
-        on_error: ErrorCallback | None = None,
+        on_error: Callable[[BaseException, Message | None], object] | None = None,
     ) -> None:
         """Runs `handler` on a worker thread for each message, until shutdown.
 
@@ -216,7 +217,8 @@ class Client:
 
         The consumer shuts down when `stop` is set or, if there is none, on SIGTERM or SIGINT.
         Running handlers then have `grace` seconds to finish. Errors that the consumer recovers
-        from go to `on_error`, or to the `tertulia` logger. Permanent errors are raised.
+        from go to `on_error(error, message)`, or to the `tertulia` logger. Permanent errors are
+        raised.
         """
         options = Options(concurrency, prefetch, max_processing, grace, on_error)
         runner = _ThreadRunner(handler, self._tracer)

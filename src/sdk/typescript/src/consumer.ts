@@ -238,7 +238,9 @@ export class Consumer {
       return "ack";
     } catch (error) {
       if (error instanceof Reject) return { outcome: "poison", reason: error.message };
-      if (error instanceof Retry) return { outcome: "failed", delaySeconds: error.delay };
+      if (error instanceof Retry) {
+        return { outcome: "failed", reason: describe(error), delaySeconds: error.delay };
+      }
       // A handler that was asked to stop has not failed.
       if (signal.aborted) return { outcome: "requeue" };
       this.#report(error, message);
@@ -248,7 +250,7 @@ export class Consumer {
 
   #timeOut(lease: Lease): void {
     const reason = `the handler exceeded maxProcessing (${this.#maxProcessingMs / 1000} s)`;
-    const error = leaseLost(lease.message, reason);
+    const error = leaseLost(reason);
     void lease.settle({ outcome: "failed", reason });
     lease.cancel(error);
     this.#report(error, lease.message);
@@ -282,7 +284,7 @@ export class Consumer {
     for (const lease of this.#running) {
       // The handler may yet have effects, so its lease is left to expire.
       if (lease.isHeld) {
-        const error = leaseLost(lease.message, "its handler was still running at shutdown");
+        const error = leaseLost("its handler was still running at shutdown");
         this.#report(error, lease.message);
       }
       lease.abandon();

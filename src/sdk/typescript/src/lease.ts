@@ -127,7 +127,7 @@ export class Lease {
     const reason =
       "its lease expired; check that the broker is reachable and that no handler blocks the " +
       "event loop";
-    this.#lose(leaseLost(this.message, reason, this.#extensionError));
+    this.#lose(leaseLost(reason, this.#extensionError));
   }
 
   #lose(error: LeaseLost): void {
@@ -146,8 +146,8 @@ export class Lease {
   }
 }
 
-export function leaseLost(message: Message, reason: string, cause?: unknown): LeaseLost {
-  const detail = `message ${message.id} may be delivered again, because ${reason}`;
+export function leaseLost(reason: string, cause?: unknown): LeaseLost {
+  const detail = `the message may be delivered again, because ${reason}`;
   return new LeaseLost({ code: "lease-lost", detail, cause });
 }
 

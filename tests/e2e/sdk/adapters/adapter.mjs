@@ -96,7 +96,11 @@ const commands = {
     const consumed = client.consume(
       typeof source === "string" ? source : { topic: source[0], subscription: source[1] },
       (message) => handle(message, action),
-      { ...camelCase(options), stop: signals ? undefined : stop.signal, onError: (error) => emit("error", describe(error)) },
+      {
+        ...camelCase(options),
+        stop: signals ? undefined : stop.signal,
+        onError: (error, message) => emit("error", { ...describe(error), id: message?.id }),
+      },
     );
     emit("stopped", await consumed.catch(report));
   },

@@ -82,7 +82,9 @@ def handling(message, default_action):
 
 
 def consume_arguments(command, stop):
-    options = {"stop": None if command["signals"] else stop, "on_error": lambda error: emit("error", **describe(error))}
+    def on_error(error, message):
+        emit("error", **describe(error), id=message and message.id)
+    options = {"stop": None if command["signals"] else stop, "on_error": on_error}
     return command["source"] if isinstance(command["source"], str) else tuple(command["source"]), command["options"] | options
 
 
