@@ -103,7 +103,7 @@ async fn create(script: &Script, queue: &str) -> TestResult<BTreeSet<usize>> {
     Ok(replicas)
 }
 
-/// Sends messages meanwhile, because a node detects a hung disk only if it uses the disk.
+/// Sends messages meanwhile, so that the fault hits writes in progress.
 async fn wait_until_not_ready(script: &Script, faulty: usize, sender: usize) -> TestResult {
     eventually(DETECTION_TIMEOUT, async || {
         send(script, sender, QUEUES[0], "before the stop").await?;
