@@ -88,6 +88,14 @@ groups:
           summary: "{{ $labels.instance }} cannot reach {{ $value }} of the other members over TCP."
           next_step: Find the blocked direction with `tertulia cluster status`, and check the firewalls for the cluster port.
 
+      - alert: TertuliaLinkCongested
+        expr: tertulia_peers_congested > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Round trips from {{ $labels.instance }} to {{ $value }} of the other members take more than a second."
+          next_step: Find the link with `tertulia cluster status`, and check its bandwidth and packet loss.
+
       - alert: TertuliaGossipMissing
         expr: tertulia_gossip_isolated == 1
         for: 5m

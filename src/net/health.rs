@@ -25,6 +25,8 @@ pub enum HealthIssue {
     StalledDisk,
     /// The node reaches other members over TCP, but receives no gossip from any of them.
     NoGossip,
+    /// Calls to this peer wait behind queued data for longer than `limits::PEER_CONGESTED_AFTER`.
+    Congested(NodeId),
 }
 
 /// The known issues of all nodes, each with the time at which this node learned of it.
@@ -70,11 +72,27 @@ impl ClusterHealth {
             || is_quorum(view, &view.replicas().into_iter().filter(is_connected).collect())
     }
 
-    /// Returns whether a node can run the operations of a view without delay, because its disk
-    /// keeps up and it [has a quorum](Self::has_quorum).
+    /// Returns whether a node is the likely cause of a congested link. That is the end with more
+    /// congested links, or the target if both have as many.
+    fn is_congested(&self, node: NodeId) -> bool {
+        let links = || {
+            self.issues().filter_map(|(from, issue)| match issue {
+                HealthIssue::Congested(to) => Some([from, to]),
+                _ => None,
+            })
+        };
+        let count = |end| links().filter(|link| link.contains(&end)).count();
+        let cause = |[from, to]: [NodeId; 2]| if count(from) > count(to) { from } else { to };
+        links().any(|link| link.contains(&node) && cause(link) == node)
+    }
+
+    /// Returns whether a node can run the operations of a view without delay, because its disk and
+    /// its network keep up and it [has a quorum](Self::has_quorum).
     #[must_use]
     pub fn can_serve(&self, node: NodeId, view: &View) -> bool {
-        !self.has(node, HealthIssue::SlowDisk) && self.has_quorum(node, view)
+        !self.has(node, HealthIssue::SlowDisk)
+            && !self.is_congested(node)
+            && self.has_quorum(node, view)
     }
 
     /// Returns the issues of one node.
@@ -158,7 +176,7 @@ impl HealthTracker {
 
 #[cfg(test)]
 mod tests {
-    use super::HealthIssue::{SlowDisk, StalledDisk, Unreachable};
+    use super::HealthIssue::{Congested, SlowDisk, StalledDisk, Unreachable};
     use super::*;
     use tertulia_protocol::layout::view::ViewId;
 
@@ -179,6 +197,15 @@ mod tests {
         assert_eq!(serving_nodes(&[(a, Unreachable(b)), (b, Unreachable(a))]), NODES);
         assert_eq!(serving_nodes(&[(a, SlowDisk)]), [b, c]);
         assert_eq!(serving_nodes(&[(a, SlowDisk), (a, StalledDisk), (b, Unreachable(c))]), []);
+    }
+
+    #[test]
+    fn h76_congestion_is_attributed_to_the_node_with_the_thin_link() {
+        let [a, b, c] = NODES;
+        assert_eq!(serving_nodes(&[(b, Congested(a))]), [b, c]);
+        assert_eq!(serving_nodes(&[(b, Congested(a)), (c, Congested(a))]), [b, c]);
+        assert_eq!(serving_nodes(&[(a, Congested(b)), (a, Congested(c))]), [b, c]);
+        assert_eq!(serving_nodes(&[(a, Congested(b)), (b, Congested(a))]), [c]);
     }
 
     #[tokio::test(start_paused = true)]

@@ -196,6 +196,8 @@ fn export_issues(issues: &BTreeSet<HealthIssue>) {
     metrics::gauge!("tertulia_gossip_isolated").set(has(HealthIssue::NoGossip));
     let unreachable = issues.iter().filter(|issue| matches!(issue, HealthIssue::Unreachable(_)));
     metrics::gauge!("tertulia_peers_unreachable").set(unreachable.count() as f64);
+    let congested = issues.iter().filter(|issue| matches!(issue, HealthIssue::Congested(_)));
+    metrics::gauge!("tertulia_peers_congested").set(congested.count() as f64);
 }
 
 /// Exports the node's health as metrics.

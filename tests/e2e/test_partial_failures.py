@@ -14,7 +14,8 @@ from harness import MIB, wait_for_value, wait_until
 from harness.faults import Faults
 from harness.traffic import Traffic
 
-HEALTH_METRICS = ("tertulia_disk_slow", "tertulia_disk_stalled", "tertulia_gossip_isolated", "tertulia_peers_unreachable")
+HEALTH_METRICS = ("tertulia_disk_slow", "tertulia_disk_stalled", "tertulia_gossip_isolated", "tertulia_peers_congested",
+                  "tertulia_peers_unreachable")
 RECOVERY_TIMEOUT_SECONDS = 60
 
 

@@ -8,6 +8,7 @@ use crate::directed::{self, Script, TestResult, UNTIL_HEALED_MS, eventually, slo
 use crate::faults::Fault;
 use load::{DELAY_MAX, Load};
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
+use serde_json::json;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
@@ -35,6 +36,8 @@ enum Failure {
     HungDisk,
     SlowDisk,
     ThinLink,
+    /// A thin link with a backlog of messages.
+    CongestedLink,
     UdpBlocked,
 }
 
@@ -53,7 +56,9 @@ impl Failure {
             Self::Frozen => vec![Fault::Freeze { node, ms }],
             Self::HungDisk => vec![Fault::HungDisk { node, ms }],
             Self::SlowDisk => vec![Fault::SlowCommits { node, commit_ms: 2_000, ms }],
-            Self::ThinLink => vec![Fault::ThinLink { node, bytes_per_second: 32 << 10, ms }],
+            Self::ThinLink | Self::CongestedLink => {
+                vec![Fault::ThinLink { node, bytes_per_second: 32 << 10, ms }]
+            }
             Self::UdpBlocked => vec![Fault::BlockUdp { node, ms }],
         }
     }
@@ -68,17 +73,29 @@ impl Failure {
             Self::HungDisk => Some("the disk has not completed"),
             Self::SlowDisk => Some("the disk is slow"),
             Self::ThinLink => None,
+            Self::CongestedLink => Some("is congested"),
             Self::UdpBlocked => Some("UDP"),
         }
     }
 
     fn stays_ready(self) -> bool {
-        matches!(self, Self::LinkCut | Self::SlowDisk | Self::ThinLink | Self::UdpBlocked)
+        matches!(
+            self,
+            Self::LinkCut
+                | Self::SlowDisk
+                | Self::ThinLink
+                | Self::CongestedLink
+                | Self::UdpBlocked
+        )
     }
 
     fn latency_max(self) -> Duration {
         match self {
-            Self::LinkCut | Self::HungDisk | Self::SlowDisk | Self::ThinLink => DELAY_MAX,
+            Self::LinkCut
+            | Self::HungDisk
+            | Self::SlowDisk
+            | Self::ThinLink
+            | Self::CongestedLink => DELAY_MAX,
             _ => FAILOVER_MAX,
         }
     }
@@ -107,11 +124,14 @@ slow_tests! {
     slow_disk_5_nodes: check(Failure::SlowDisk, 5);
     thin_link_3_nodes: check(Failure::ThinLink, 3);
     thin_link_5_nodes: check(Failure::ThinLink, 5);
+    congested_link_3_nodes: check(Failure::CongestedLink, 3);
+    congested_link_5_nodes: check(Failure::CongestedLink, 5);
     udp_blocked_3_nodes: check(Failure::UdpBlocked, 3);
     udp_blocked_5_nodes: check(Failure::UdpBlocked, 5);
     distant_3_nodes: check_distant_nodes(3);
     distant_5_nodes: check_distant_nodes(5);
-    f38_mutant_waits_for_frozen_node: check_mutant();
+    f38_mutant_waits_for_frozen_node: check_mutant(Failure::Frozen, 3, " took ");
+    h76_mutant_waits_behind_backlog: check_mutant(Failure::CongestedLink, 5, " failed");
 }
 
 fn check(failure: Failure, nodes: usize) -> TestResult {
@@ -119,10 +139,10 @@ fn check(failure: Failure, nodes: usize) -> TestResult {
         .map_err(|error| format!("{failure:?}, {nodes} nodes: {error}"))
 }
 
-fn check_mutant() -> TestResult {
-    match without(Rule::UnhealthyNodesAreAvoided, || check(Failure::Frozen, 3)) {
-        Err(error) if error.contains(DURING_FAULT) && error.contains(" took ") => Ok(()),
-        other => Err(format!("expected a pause without F38, got {other:?}")),
+fn check_mutant(failure: Failure, nodes: usize, symptom: &str) -> TestResult {
+    match without(Rule::UnhealthyNodesAreAvoided, || check(failure, nodes)) {
+        Err(error) if error.contains(DURING_FAULT) && error.contains(symptom) => Ok(()),
+        other => Err(format!("expected {symptom:?} without F38, got {other:?}")),
     }
 }
 
@@ -134,6 +154,9 @@ async fn survive(script: Rc<Script>, failure: Failure) -> TestResult {
     script.inject(failure.faults(node, script.nodes)).await;
     let diagnose = async || check_diagnosis(&script, failure, node).await;
     let observe = async {
+        if matches!(failure, Failure::CongestedLink) {
+            send_backlog(&script, node).await?;
+        }
         let (diagnosis, ()) =
             tokio::join!(eventually(DIAGNOSIS_TIMEOUT, &diagnose), sleep(FAULT_DURATION));
         diagnosis?;
@@ -147,6 +170,28 @@ async fn survive(script: Rc<Script>, failure: Failure) -> TestResult {
         eventually(RECOVERY_TIMEOUT, async || check_healthy(&script).await).await
     };
     load.run(&format!("after the fault on n{node}"), None, recover).await
+}
+
+/// Sends 1 MiB through each of the other replicas of a queue that `faulty` replicates.
+async fn send_backlog(script: &Script, faulty: usize) -> TestResult {
+    let healthy = || (0..script.nodes).filter(|node| *node != faulty);
+    let request = json!({ "messages": vec![json!({ "body": "x".repeat(64 << 10) }); 4] });
+    let entry = (faulty + 1) % script.nodes;
+    for number in 0..20 {
+        let queue = format!("/queues/backlog-{number}");
+        script.put(entry, &queue, json!({})).await?;
+        let view = script.get(entry, &queue).await?;
+        let replicas = view["stats"]["replicas"].as_array().unwrap();
+        let is_replica =
+            |node: &usize| replicas.iter().any(|it| it["node"] == script.node_id(*node));
+        if is_replica(&faulty) {
+            for node in healthy().filter(is_replica).flat_map(|node| [node; 4]) {
+                script.post(node, &format!("{queue}/messages"), request.clone()).await?;
+            }
+            return Ok(());
+        }
+    }
+    Err(format!("n{faulty} replicates none of the queues"))
 }
 
 async fn wait(duration: Duration) -> TestResult {

@@ -49,6 +49,9 @@ pub const BUSY_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(50);
 /// The measured round trip and recent delays extend it, up to [`PEER_UNRESPONSIVE_AFTER`]. Metric
 /// `tertulia_peer_stalls_total`.
 pub const PEER_STALL_TIMEOUT_MIN: Duration = Duration::from_millis(150);
+/// The round-trip time, including the time spent behind queued data, at which a connection counts
+/// as congested. It recovers at half of this time. Metric `tertulia_peers_congested`.
+pub const PEER_CONGESTED_AFTER: Duration = Duration::from_secs(1);
 /// How long a commit or a read may take before requests are routed around the node. Metric
 /// `tertulia_disk_slow`.
 pub const DISK_SLOW_AFTER: Duration = Duration::from_secs(1);

@@ -3,10 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tertulia_base::ids::NodeId;
-use tertulia_base::limits::{DISK_SLOW_AFTER, DISK_STALLED_AFTER, PEER_UNRESPONSIVE_AFTER};
+use tertulia_base::limits::{
+    DISK_SLOW_AFTER, DISK_STALLED_AFTER, PEER_CONGESTED_AFTER, PEER_UNRESPONSIVE_AFTER,
+};
 use tertulia_net::health::{ClusterHealth, HealthIssue};
 
-/// How long a slow disk or missing gossip is tolerated before it is reported.
+/// How long a slow disk, congestion or missing gossip is tolerated before it is reported.
 const REPORT_AFTER: Duration = Duration::from_secs(5);
 
 /// Returns the issues of a node that have lasted long enough to be reported to operators. Routing
@@ -17,12 +19,14 @@ pub(super) fn confirmed_issues(health: &ClusterHealth, node: NodeId) -> BTreeSet
     issues.retain(|issue| match issue {
         HealthIssue::StalledDisk => true,
         HealthIssue::Unreachable(_) => links.has(node, *issue),
-        HealthIssue::SlowDisk | HealthIssue::NoGossip => others.has(node, *issue),
+        HealthIssue::SlowDisk | HealthIssue::NoGossip | HealthIssue::Congested(_) => {
+            others.has(node, *issue)
+        }
     });
     issues
 }
 
-/// Describes the issues that concern only the node itself.
+/// Describes the issues of a node, except for unreachable peers.
 pub(super) fn describe_issues(issues: &BTreeSet<HealthIssue>) -> Vec<String> {
     let disk = if issues.contains(&HealthIssue::StalledDisk) {
         Some(format!(
@@ -44,7 +48,15 @@ pub(super) fn describe_issues(issues: &BTreeSet<HealthIssue>) -> Vec<String> {
          allow UDP on the cluster port in both directions"
             .to_owned()
     });
-    disk.into_iter().chain(gossip).collect()
+    let congested = issues.iter().filter_map(|issue| match issue {
+        HealthIssue::Congested(peer) => Some(format!(
+            "the link to {peer} is congested, and a round trip takes more than {} s; check the \
+             bandwidth and packet loss between the two nodes",
+            PEER_CONGESTED_AFTER.as_secs()
+        )),
+        _ => None,
+    });
+    disk.into_iter().chain(gossip).chain(congested).collect()
 }
 
 /// Describes the links, given as (from, to), on which calls get no response. Links that share a

@@ -40,6 +40,8 @@ struct InFlightCalls {
 pub(super) struct PeerState {
     /// Whether calls are waiting and the peer's heartbeats are overdue.
     pub(super) is_stalled: bool,
+    /// Whether data still arrives, but the round trip exceeds [`limits::PEER_CONGESTED_AFTER`].
+    pub(super) is_congested: bool,
     /// The issues that the peer last reported. It reports them only on its control connection.
     pub(super) issues: BTreeSet<HealthIssue>,
 }
@@ -76,6 +78,16 @@ impl Connection {
     fn set_stalled(&self, is_stalled: bool) -> bool {
         self.peer_state
             .send_if_modified(|it| std::mem::replace(&mut it.is_stalled, is_stalled) != is_stalled)
+    }
+
+    /// Records the round-trip time that the peer has reported.
+    fn record_round_trip(&self, round_trip: Option<Duration>) {
+        self.with(|state| state.liveness.round_trip = round_trip);
+        self.peer_state.send_if_modified(|state| {
+            let limit = limits::PEER_CONGESTED_AFTER / if state.is_congested { 2 } else { 1 };
+            let is_congested = round_trip >= Some(limit);
+            std::mem::replace(&mut state.is_congested, is_congested) != is_congested
+        });
     }
 }
 
@@ -306,11 +318,9 @@ async fn receive_frames(
             })),
             Incoming::Frame(Frame::Heartbeat { at_ms, round_trip_ms }) => {
                 connection.heartbeat_ms.fetch_max(at_ms, Ordering::Relaxed);
-                connection.with(|state| {
-                    state.liveness.round_trip =
-                        round_trip_ms.map(|ms| Duration::from_millis(ms.into()));
-                    state.liveness.record_data(now, !state.calls.is_empty());
-                });
+                connection
+                    .record_round_trip(round_trip_ms.map(|ms| Duration::from_millis(ms.into())));
+                connection.with(|state| state.liveness.record_data(now, !state.calls.is_empty()));
                 should_echo = true;
             }
             Incoming::Frame(Frame::Health { issues }) => {

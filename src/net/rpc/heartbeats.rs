@@ -2,7 +2,9 @@
 
 use super::Frame;
 use std::time::Duration;
-use tertulia_base::limits::{BUSY_HEARTBEAT_INTERVAL, PEER_HEARTBEAT_INTERVAL};
+use tertulia_base::limits::{
+    BUSY_HEARTBEAT_INTERVAL, PEER_CONGESTED_AFTER, PEER_HEARTBEAT_INTERVAL,
+};
 use tokio::time::Instant;
 
 /// The heartbeat state of one connection.
@@ -49,8 +51,17 @@ impl Heartbeats {
             self.due_at = now + PEER_HEARTBEAT_INTERVAL;
         }
         self.check_at = if is_busy { now + BUSY_HEARTBEAT_INTERVAL } else { self.due_at };
-        let round_trip_ms = self.round_trips_ms.into_iter().flatten().min();
+        let round_trip_ms = self.round_trips_ms.into_iter().flatten().min().max(self.overdue_ms());
         is_due.then(|| Frame::Heartbeat { at_ms: self.elapsed_ms(), round_trip_ms })
+    }
+
+    /// Returns a lower bound on the current round trip, if it shows congestion. An echo travels
+    /// behind the client's queued calls, so waiting for it could take as long as the congestion.
+    fn overdue_ms(&self) -> Option<u32> {
+        let next_sent_by = Duration::from_millis(self.echoed_ms.unwrap_or(0))
+            .saturating_add(PEER_HEARTBEAT_INTERVAL);
+        let overdue = self.elapsed().saturating_sub(next_sent_by);
+        u32::try_from(overdue.as_millis()).ok().filter(|_| overdue >= PEER_CONGESTED_AFTER)
     }
 
     /// Records the echo of the heartbeat with the reading `at_ms`. A client that is receiving a

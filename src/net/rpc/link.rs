@@ -44,8 +44,8 @@ impl PeerLink {
     /// Creates a link, which connects on the first call.
     #[must_use]
     pub fn new(deps: &LinkDeps) -> Arc<Self> {
-        let failing = Arc::<Mutex<_>>::default();
-        let connection = |class| ClassConnection::new(deps.clone(), class, failing.clone());
+        let issues = Arc::<Mutex<_>>::default();
+        let connection = |class| ClassConnection::new(deps.clone(), class, issues.clone());
         Arc::new(Self { connections: Class::ALL.map(connection) })
     }
 
@@ -109,8 +109,8 @@ struct ClassConnection {
     state: watch::Sender<LinkState>,
     /// Ends the current backoff, or the next one if an attempt is in progress.
     reconnect: Notify,
-    /// The monitored classes whose connection to the peer is closed or stalled. Shared by the link.
-    failing: Arc<Mutex<BTreeSet<Class>>>,
+    /// The issues of the monitored connections to the peer. Shared by the link.
+    issues: Arc<Mutex<BTreeSet<(HealthIssue, Class)>>>,
 }
 
 /// Runs the reconnect loop, and resets the connection's state when the task exits.
@@ -144,13 +144,17 @@ impl Drop for ReconnectTask {
 }
 
 impl ClassConnection {
-    fn new(deps: LinkDeps, class: Class, failing: Arc<Mutex<BTreeSet<Class>>>) -> Arc<Self> {
+    fn new(
+        deps: LinkDeps,
+        class: Class,
+        issues: Arc<Mutex<BTreeSet<(HealthIssue, Class)>>>,
+    ) -> Arc<Self> {
         let (state, _) = watch::channel(LinkState::Dialing { is_retry: false });
         let name = class.name();
         let calls = metrics::counter!("tertulia_peer_calls_total", "class" => name);
         let bytes = metrics::counter!("tertulia_peer_bytes_total", "class" => name);
         let (is_started, reconnect) = (AtomicBool::new(false), Notify::new());
-        Arc::new(Self { deps, class, is_started, calls, bytes, state, reconnect, failing })
+        Arc::new(Self { deps, class, is_started, calls, bytes, state, reconnect, issues })
     }
 
     /// Starts the reconnect task unless it is running.
@@ -165,16 +169,21 @@ impl ClassConnection {
     }
 
     fn set_failing(&self, is_failing: bool) {
+        self.set_issue(HealthIssue::Unreachable(self.deps.node), is_failing);
+    }
+
+    /// Records whether this connection has an issue. The link has it if any connection does.
+    fn set_issue(&self, issue: HealthIssue, is_present: bool) {
         let Some(health) = self.deps.health.as_ref().filter(|_| self.class.is_monitored()) else {
             return;
         };
-        let mut failing = self.failing.lock().unwrap_or_else(PoisonError::into_inner);
-        if is_failing {
-            failing.insert(self.class);
+        let mut issues = self.issues.lock().unwrap_or_else(PoisonError::into_inner);
+        if is_present {
+            issues.insert((issue, self.class));
         } else {
-            failing.remove(&self.class);
+            issues.remove(&(issue, self.class));
         }
-        health.set(HealthIssue::Unreachable(self.deps.node), !failing.is_empty());
+        health.set(issue, issues.iter().any(|(other, _)| *other == issue));
     }
 
     fn record_peer_state(&self, state: &PeerState) {
@@ -182,6 +191,7 @@ impl ClassConnection {
             health.set_peer_issues(self.deps.node, &state.issues);
         }
         self.set_failing(state.is_stalled);
+        self.set_issue(HealthIssue::Congested(self.deps.node), state.is_congested);
     }
 
     /// Records what a connection reveals about the peer until it closes. Returns whether it was
@@ -196,7 +206,7 @@ impl ClassConnection {
                 _ = changes.changed() => {}
             }
         }
-        self.record_peer_state(&PeerState { is_stalled: true, issues: BTreeSet::new() });
+        self.record_peer_state(&PeerState { is_stalled: true, ..PeerState::default() });
         changes.borrow().is_stalled
     }
 

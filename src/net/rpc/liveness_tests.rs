@@ -134,6 +134,20 @@ async fn f38_high_latency_does_not_stall_the_connection() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn h76_queued_calls_make_the_connection_congested_until_they_are_sent() {
+    let client = Network::throttled().connect(Class::Data);
+    let mut state = client.peer_state();
+    assert_eq!(call(&client, FAST).await, Ok(0));
+    let large_call = client.call(FAST, vec![0; LARGE_BYTES].into(), CALL_TIMEOUT);
+    let congested = timeout(Duration::from_secs(2), state.wait_for(|it| it.is_congested));
+    let (_, is_congested) = tokio::join!(large_call, async { congested.await.is_ok() });
+    assert!(is_congested, "the connection should be congested before the call has arrived");
+    let recovered = timeout(Duration::from_secs(20), state.wait_for(|it| !it.is_congested));
+    assert!(recovered.await.is_ok(), "the connection should recover");
+    assert_eq!(call(&client, FAST).await, Ok(0));
+}
+
+#[tokio::test(start_paused = true)]
 async fn repair_calls_outlast_their_timeout_while_data_arrives() {
     let client = Network::throttled().connect(Class::Repair);
     let started = Instant::now();

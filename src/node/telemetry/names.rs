@@ -65,6 +65,8 @@ pub const METRICS: &[Metric] = &[
         "Whether the node reaches other members over TCP but receives no gossip. 1 if so, 0 otherwise."),
     metric("tertulia_peers_unreachable", Gauge, Count, &[],
         "Number of members that this node has been unable to reach over TCP for at least two seconds."),
+    metric("tertulia_peers_congested", Gauge, Count, &[],
+        "Number of members to which the round trip has exceeded one second for at least five seconds."),
     metric("tertulia_failovers_total", Counter, Count, &[],
         "Total number of forwarded operations that were abandoned because their replica could no longer serve them."),
     metric("tertulia_peer_stalls_total", Counter, Count, &[],

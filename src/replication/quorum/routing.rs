@@ -25,7 +25,7 @@ pub(crate) enum Route {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Availability {
     Available,
-    /// The node responds, but its disk is slow or it is cut off from the other replicas.
+    /// The node responds, but its disk or network is slow, or it is cut off from the other replicas.
     Degraded,
     Unreachable,
 }

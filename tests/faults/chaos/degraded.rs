@@ -176,7 +176,7 @@ impl Scenario {
             Degradation::SlowDisk => {
                 is_about("the disk is slow") || is_about("the disk has not completed")
             }
-            Degradation::ThinLink => is_about("behind") || is_not_responding,
+            Degradation::ThinLink => has(&format!("the link to {id} is congested")),
             Degradation::UdpBlocked => is_about("UDP"),
         }
     }
@@ -205,12 +205,7 @@ impl Scenario {
         load: &Load,
         since: Instant,
     ) -> (Option<u64>, Vec<Vec<String>>) {
-        // Lag is visible only to the other replicas of a queue.
-        let is_observer = |node: &usize| match self.fault {
-            Degradation::ThinLink => *node == self.peer,
-            _ => *node != self.node,
-        };
-        let observers: Vec<usize> = (0..self.ids.len()).filter(is_observer).collect();
+        let observers: Vec<usize> = (0..self.ids.len()).filter(|it| *it != self.node).collect();
         loop {
             let statuses = join_all(observers.iter().map(|node| problems(load, *node))).await;
             let is_named = statuses.iter().all(|it| it.iter().any(|text| self.is_named_by(text)));

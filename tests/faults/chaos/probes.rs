@@ -155,7 +155,7 @@ impl Probe {
                 report.check("ack", reply);
             }
             if received.iter().any(|message| message["body"] == body) {
-                return true;
+                return started_at.elapsed() < DELIVERY_TIMEOUT;
             }
             if received.is_empty() {
                 tokio::time::sleep(INTERVAL).await;
