@@ -1,5 +1,7 @@
 //! The environment variables of the client commands.
 
+use std::ffi::OsStr;
+
 pub(super) const ENDPOINT_VARIABLE: &str = "TERTULIA_ENDPOINT";
 pub(super) const CA_VARIABLE: &str = "TERTULIA_CA";
 pub(super) const TOKEN_VARIABLE: &str = "TERTULIA_TOKEN";
@@ -7,10 +9,10 @@ pub(super) const PASSWORD_VARIABLE: &str = "TERTULIA_PASSWORD";
 pub(super) const PROFILE_VARIABLE: &str = "TERTULIA_PROFILE";
 pub(super) const BENCH_PASSWORD_VARIABLE: &str = "TERTULIA_BENCH_PASSWORD";
 pub(super) const BENCH_TOKEN_VARIABLE: &str = "TERTULIA_BENCH_TOKEN";
+/// The prefix of the variables in which `consume` describes a message to its command.
+pub(super) const MESSAGE_PREFIX: &str = "TERTULIA_MESSAGE_";
 
-/// These variables share the `TERTULIA_` prefix with a node's settings, so `serve` has to ignore
-/// them.
-pub(super) const CLIENT_VARIABLES: [&str; 7] = [
+const CLIENT_VARIABLES: [&str; 7] = [
     ENDPOINT_VARIABLE,
     CA_VARIABLE,
     TOKEN_VARIABLE,
@@ -19,3 +21,10 @@ pub(super) const CLIENT_VARIABLES: [&str; 7] = [
     BENCH_PASSWORD_VARIABLE,
     BENCH_TOKEN_VARIABLE,
 ];
+
+/// Returns whether a variable belongs to the client commands. These share the `TERTULIA_` prefix
+/// with a node's settings, so `serve` has to ignore them.
+pub(super) fn is_client_variable(name: &OsStr) -> bool {
+    name.to_str()
+        .is_some_and(|name| CLIENT_VARIABLES.contains(&name) || name.starts_with(MESSAGE_PREFIX))
+}

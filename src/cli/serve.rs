@@ -1,13 +1,12 @@
 //! `tertulia serve`: loads the configuration, runs a node and shuts it down.
 
-use super::env::CLIENT_VARIABLES;
+use super::env::is_client_variable;
 use super::exit::{CONFIGURATION, CliError, DATA_DIR, FAILURE};
 use super::process::{print, shutdown_signal};
 use super::{join_file, restart, shutdown, systemd};
 use anyhow::{Context as _, anyhow};
 use clap::Args;
 use rustix::process::{Resource, Rlimit};
-use std::ffi::OsStr;
 use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::pin::pin;
@@ -96,8 +95,6 @@ impl ServeFlags {
 
 pub(super) fn load_settings(flags: &ServeFlags) -> Result<Settings, CliError> {
     // A shell that is set up for the client commands must still be able to start a broker.
-    let is_client_variable =
-        |name: &OsStr| CLIENT_VARIABLES.iter().any(|variable| *name == **variable);
     let variables = std::env::vars_os().filter(|(name, _)| !is_client_variable(name));
     config::load(flags.config.as_deref(), variables, &flags.overrides())
         .map_err(|error| CliError::new(CONFIGURATION, error))

@@ -131,6 +131,12 @@ impl Connection {
         self.authorization = Some(authorization.0.clone());
     }
 
+    /// Returns another lazily opened connection with the same endpoint and authorization.
+    #[must_use]
+    pub fn fork(&self) -> Self {
+        Self { authorization: self.authorization.clone(), ..self.client.connection(self.endpoint) }
+    }
+
     /// Returns the endpoint for the next request.
     #[must_use]
     pub fn endpoint(&self) -> &Endpoint {

@@ -33,6 +33,8 @@ pub(super) struct RemoteBroker {
     has_token: bool,
     /// The path of the last request, from which a "not found" hint takes the queue or topic name.
     last_path: String,
+    /// The timeout of one attempt, excluding upload and long-poll time.
+    pub request_timeout: Duration,
     pub output: Output,
 }
 
@@ -87,6 +89,14 @@ impl RequestError {
             Cause::Rejected(response) => {
                 Problem::parse(response).detail.replace("messages[0].", "")
             }
+        }
+    }
+
+    /// Returns the error response, or `None` if no node responded.
+    pub fn response(&self) -> Option<&Response> {
+        match &self.cause {
+            Cause::Unreachable(_) => None,
+            Cause::Rejected(response) => Some(response),
         }
     }
 
@@ -199,6 +209,7 @@ impl RemoteBroker {
             has_token,
             output,
             last_path: String::new(),
+            request_timeout: REQUEST_TIMEOUT,
         };
         if let Some(token) = token {
             broker.authorize(&token)?;
@@ -213,6 +224,16 @@ impl RemoteBroker {
         self.connection.authorize(&authorization);
         self.has_token = true;
         Ok(())
+    }
+
+    /// Returns a client with the same settings and its own connection, for concurrent requests.
+    pub(super) fn fork(&self) -> Self {
+        let (connection, username) = (self.connection.fork(), self.username.clone());
+        Self { connection, username, last_path: String::new(), ..*self }
+    }
+
+    pub(super) fn switch_to_next_endpoint(&mut self) {
+        self.connection.switch_to_next_endpoint();
     }
 
     /// Returns the current endpoint, which after a successful request is the one that responded.
@@ -230,7 +251,7 @@ impl RemoteBroker {
         wait: Duration,
     ) -> Result<Response, RequestError> {
         let upload_time = Duration::from_secs((call.body.len() / UPLOAD_BYTES_PER_SECOND) as u64);
-        let timeout = REQUEST_TIMEOUT + upload_time + wait;
+        let timeout = self.request_timeout + upload_time + wait;
         let (mut round, mut is_outcome_unknown) = (1, false);
         call.path.clone_into(&mut self.last_path);
         loop {

@@ -10,6 +10,7 @@ mod api_keys;
 mod broker;
 mod browse;
 mod cluster;
+mod consume;
 mod grants;
 mod last_received;
 mod lines;
@@ -81,6 +82,8 @@ pub(super) enum RemoteCommand {
     Send(RemoteArgs<send::SendFlags>),
     /// Receive messages from a queue or a subscription
     Receive(RemoteArgs<receive::ReceiveFlags>),
+    /// Run a command for each message in a queue or a subscription
+    Consume(RemoteArgs<consume::ConsumeFlags>),
     /// Acknowledge processed messages
     Ack(RemoteArgs<settle::AckFlags>),
     /// Release leased messages for redelivery
@@ -143,6 +146,9 @@ async fn dispatch(command: RemoteCommand) -> Result<(), CliError> {
         RemoteCommand::Receive(args) => {
             let last = last_received(&args.access);
             return receive::receive(&mut broker(&args.access)?, args.flags, &last).await;
+        }
+        RemoteCommand::Consume(args) => {
+            return consume::consume(broker(&args.access)?, args.flags).await;
         }
         RemoteCommand::Ack(args) => {
             let last = last_received(&args.access);

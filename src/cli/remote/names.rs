@@ -53,8 +53,8 @@ pub(super) async fn complete(broker: &mut RemoteBroker, flags: NamesFlags) -> Re
     let kind = match before[..] {
         ["queue" | "topic", "create" | "list"] => return Ok(()),
         [
-            "send" | "receive" | "ack" | "release" | "extend" | "browse" | "redrive" | "reschedule"
-            | "purge",
+            "send" | "receive" | "consume" | "ack" | "release" | "extend" | "browse" | "redrive"
+            | "reschedule" | "purge",
         ]
         | ["queue", _] => "queues",
         ["publish"] | ["topic" | "subscription", _] => "topics",

@@ -406,7 +406,7 @@ impl ReceiveFlags {
 }
 
 /// Returns the raw bytes of a message's body.
-fn decode_body(message: &Value) -> Vec<u8> {
+pub(super) fn decode_body(message: &Value) -> Vec<u8> {
     match message["body_base64"].as_str() {
         Some(bytes) => STANDARD.decode(bytes).unwrap_or_default(),
         None => message["body"].as_str().unwrap_or_default().as_bytes().to_vec(),

@@ -1,0 +1,262 @@
+"""`tertulia consume` against a three-node cluster."""
+
+import base64
+import itertools
+import os
+import signal
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from harness import MIB, wait_until
+from sdk.driver import Queue
+from sdk.proxy import DropResponses, Proxy, hang, only_if, respond
+
+TIMEOUT_SECONDS = 120
+# Long enough for a busy machine to extend it in time.
+SHORT_LEASE_SECONDS = 9
+NO_RETRY = {"backoff_min_seconds": 3600, "backoff_max_seconds": 3600}
+# Records the pid of a grandchild, and succeeds once the file `finish` exists.
+WAITING = "sh -c 'echo $$ >>started; until [ -e finish ]; do sleep 0.1; done'; echo done >>finished"
+
+
+def eventually(description, condition):
+    __tracebackhide__ = True
+    return wait_until(description, condition, TIMEOUT_SECONDS)
+
+
+def is_running(pid):
+    try:
+        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
+    except OSError:
+        return False
+
+
+@pytest.fixture(scope="module")
+def shared_cluster(open_sandbox):
+    with open_sandbox() as sandbox:
+        cluster = sandbox.cluster().start()
+        cluster.nodes[0].register("alice", retry_interval=0.2, timeout=TIMEOUT_SECONDS)
+        yield cluster
+
+
+class Workers:
+    """Starts workers whose commands write to files in the sandbox."""
+
+    def __init__(self, sandbox, cluster):
+        self.sandbox, self.nodes, self.token = sandbox, cluster.nodes, cluster.tokens["alice"]
+        self.admin = self.nodes[-1].client("alice", retry_interval=0.2, timeout=TIMEOUT_SECONDS)
+        self.urls, self._numbers = [node.url for node in self.nodes], itertools.count()
+
+    def proxy(self):
+        """Routes later workers through a proxy."""
+        proxy = Proxy(self.sandbox, self.nodes, self.sandbox.allocate_ports())
+        self.urls = proxy.urls
+        return proxy
+
+    def start(self, source, script, *flags, shell=("sh", "-c"), output=None):
+        self.name = f"worker-{next(self._numbers)}"
+        env = {"PATH": os.environ["PATH"], "TERTULIA_ENDPOINT": ",".join(self.urls), "TERTULIA_TOKEN": self.token,
+               "TERTULIA_CA": str(self.nodes[0].ca_file), "TERTULIA_PASSWORD": "hunter22", "TERTULIA_MESSAGE_GROUP_ID": "old"}
+        return self.sandbox.spawn(self.name, [self.sandbox.binary, "consume", source, *flags, "--", *shell, script], env, output)
+
+    def log(self):
+        """Returns the output of the worker that was started last."""
+        return self.sandbox.log(self.name)
+
+    def lines(self, name, count=0):
+        """Waits until a file has at least `count` lines, and returns all of them."""
+        path = self.sandbox.directory / name
+        path.touch()
+        eventually(f"{name} has {count} lines", lambda: path.read_text().count("\n") >= count)
+        return path.read_text().splitlines()
+
+    def finish(self):
+        (self.sandbox.directory / "finish").touch()
+
+    def send(self, queue, *messages):
+        batch = [message | {"dedup_id": str(index)} for index, message in enumerate(messages)]
+        eventually("the messages are stored",
+                   lambda: self.admin.expect(201, "POST", f"{queue.path}/messages", {"messages": batch})["failed_count"] == 0)
+
+
+@pytest.fixture
+def workers(sandbox, shared_cluster):
+    for node in shared_cluster.nodes:
+        if node.process.poll() is not None:
+            node.spawn()
+    for node in shared_cluster.nodes:
+        node.wait_until_ready(TIMEOUT_SECONDS)
+    return Workers(sandbox, shared_cluster)
+
+
+def stop(worker):
+    worker.terminate()
+    assert worker.wait(TIMEOUT_SECONDS) == 0
+
+
+def test_command_gets_the_body_and_metadata_but_no_secret(workers, sandbox):
+    queue, body = Queue(workers.admin), os.urandom(MIB // 8)
+    workers.send(queue, {"body_base64": base64.b64encode(body).decode(), "attributes": {"table-id": "4", "odd": "a\0b"}})
+    [stored], proxy = queue.messages(), workers.proxy()
+    worker = workers.start(queue.name, "cat >body; env >env; echo to-stdout; echo to-stderr >&2")
+    queue.expect_empty()
+    stop(worker)
+    assert (sandbox.directory / "body").read_bytes() == body
+    assert workers.log().splitlines()[:2] == ["to-stdout", "to-stderr"]
+    env = dict(line.split("=", 1) for line in workers.lines("env"))
+    expected = {"ID": stored["id"], "SOURCE": queue.name, "SENDER": "alice", "RECEIVE_COUNT": "1", "FAILURE_COUNT": "0",
+                "ATTRIBUTE_TABLE_ID": "4", "ATTRIBUTE_ODD": "a\ufffdb", "GROUP_ID": None}
+    assert {name: env.get(f"TERTULIA_MESSAGE_{name}") for name in expected} == expected
+    [(_, delivered)] = proxy.deliveries()
+    assert [secret for secret in (workers.token, "hunter22", delivered["receipt"]) if secret in str(env)] == []
+
+
+def test_subscription_is_consumed_until_it_is_deleted(workers):
+    workers.admin.expect(range(200, 202), "PUT", "/v1/topics/news", {})
+    workers.admin.expect(range(200, 202), "PUT", "/v1/topics/news/subscriptions/all", {})
+    workers.admin.expect(201, "POST", "/v1/topics/news/messages", {"messages": [{"body": "goal"}]})
+    worker = workers.start("news/all", 'echo "$TERTULIA_MESSAGE_SOURCE $(cat)" >>seen')
+    assert workers.lines("seen", 1)[0] == "news/all goal"
+    workers.admin.expect(range(200, 205), "DELETE", "/v1/topics/news/subscriptions/all")
+    assert worker.wait(TIMEOUT_SECONDS) == 1
+    assert "not-found" in workers.log()
+
+
+def test_exit_code_and_stderr_settle_the_message(workers):
+    queue = Queue(workers.admin, max_failures=1)
+    expected = {
+        "echo out of milk >&2; exit 65": ("poison", "out of milk"),
+        "seq 50000 >&2; exit 1": ("max_failures", "\n".join(map(str, range(49831, 50001)))),
+        r"printf 'bad \377' >&2; exit 1": ("max_failures", "bad \ufffd"),
+        "exit 3": ("max_failures", "the command ended with exit status: 3"),
+        "echo oops >&2; kill -9 $$": ("max_failures", "the command ended with signal: 9 (SIGKILL)\noops"),
+        "sleep 999 & echo $! >>leftover; echo no cups >&2; exit 1": ("max_failures", "no cups"),
+    }
+    # The last command leaves its input unread, and a process that holds its standard error.
+    workers.send(queue, *({"body": body} for body in [*expected, "sleep 999 & echo $! >>daemon; exit\n" + "#" * (MIB // 8)]))
+    worker = workers.start(queue.name, "/dev/stdin", "--concurrency", "3", shell=["sh"])
+    eventually("only dead letters are left", lambda: {item["state"] for item in queue.messages()} == {"dead"})
+    stop(worker)
+    [daemon] = workers.lines("daemon")
+    assert is_running(daemon)
+    os.kill(int(daemon), signal.SIGKILL)
+    assert {item["body"]: (item["dead_letter"]["reason"], item["dead_letter"]["detail"]) for item in queue.messages()} == expected
+    assert not is_running(workers.lines("leftover")[0])
+    assert workers.log().count("\n") > 50000
+
+
+def test_command_that_cannot_run_stops_the_worker(workers):
+    queue = Queue(workers.admin, **NO_RETRY)
+    queue.fill(5)
+    assert workers.start(queue.name, "./missing", "--concurrency", "2", shell=[]).wait(TIMEOUT_SECONDS) == 1
+    assert "cannot run ./missing" in workers.log()
+    queue.expect(ready=5)
+    assert workers.start(queue.name, "./missing").wait(TIMEOUT_SECONDS) == 1
+    assert sorted(item["failure_count"] for item in queue.messages()) == [0, 0, 0, 0, 1]
+
+
+def test_command_is_killed_after_max_processing(workers):
+    queue = Queue(workers.admin, max_failures=1)
+    queue.fill(1)
+    worker = workers.start(queue.name, f"trap '' TERM; {WAITING}", "--max-processing", "2s")
+    queue.expect(dead=1, failure_count=1)
+    assert queue.messages()[0]["dead_letter"]["detail"] == "the command exceeded --max-processing (2s)"
+    assert not is_running(workers.lines("started", 1)[0])
+    stop(worker)
+
+
+def test_command_is_killed_when_its_lease_is_lost(workers):
+    queue = Queue(workers.admin, lease_seconds=SHORT_LEASE_SECONDS, **NO_RETRY)
+    queue.fill(1)
+    worker = workers.start(queue.name, f"trap 'exit 0' TERM; {WAITING}")
+    [pid] = workers.lines("started", 1)
+    queue.force_release(queue.messages()[0]["id"])
+    eventually("the command is killed", lambda: not is_running(pid))
+    stop(worker)
+    assert [item["failure_count"] for item in queue.messages()] == [1]
+
+
+def test_ctrl_c_lets_running_commands_finish(workers):
+    queue = Queue(workers.admin)
+    queue.fill(5)
+    worker = workers.start(queue.name, WAITING, "--concurrency", "2", "--grace", "1h")
+    workers.lines("started", 2)
+    # A terminal signals its whole foreground process group.
+    os.killpg(worker.pid, signal.SIGINT)
+    eventually("the worker is shutting down", lambda: "shutting down" in workers.log())
+    queue.expect(leased=2, ready=3)
+    workers.finish()
+    assert worker.wait(TIMEOUT_SECONDS) == 0
+    assert len(workers.lines("finished")) == 2
+    queue.expect(ready=3)
+
+
+@pytest.mark.parametrize("end", ["grace", "second signal", "service manager"])
+def test_interrupted_commands_count_no_failure(workers, end):
+    queue = Queue(workers.admin)
+    queue.fill(2)
+    script = WAITING if end == "service manager" else f"trap 'exit 0' TERM; {WAITING}"
+    worker = workers.start(queue.name, script, "--concurrency", "3", "--grace", "1s" if end == "grace" else "1h")
+    pids = workers.lines("started", 2)
+    worker.terminate()
+    eventually("the worker is shutting down", lambda: "shutting down" in workers.log())
+    if end == "second signal":
+        worker.terminate()
+    if end == "service manager":
+        for pid in pids:
+            os.killpg(os.getpgid(int(pid)), signal.SIGTERM)
+    assert worker.wait(TIMEOUT_SECONDS) == 0
+    assert not any(map(is_running, pids))
+    queue.expect(ready=2)
+
+
+def test_shutdown_requeues_the_messages_of_an_aborted_poll(workers):
+    async def withhold_response(exchange, forward):
+        await forward()
+        if exchange.request["wait_seconds"]:
+            await hang(exchange, forward)
+
+    queue = Queue(workers.admin)
+    queue.fill(1)
+    workers.proxy().inject("leases", withhold_response)
+    worker = workers.start(queue.name, WAITING)
+    queue.expect(leased=1)
+    stop(worker)
+    queue.expect(ready=1)
+    assert workers.lines("started") == []
+
+
+def test_outages_and_lost_responses_repeat_no_work(workers):
+    queue, proxy = Queue(workers.admin), workers.proxy()
+    bodies = queue.fill(3)
+    proxy.refuse(0, 1, 2)
+    worker = workers.start(queue.name, 'echo "$(cat)" >>seen')
+    eventually("the worker reports the outage", lambda: "retrying" in workers.log())
+    proxy.inject("leases", only_if(lambda exchange: exchange.endpoint == 0, respond(502, "Bad Gateway", {})))
+    proxy.accept(0)
+    eventually("the worker gets a 502", lambda: "502" in workers.log())
+    polls = proxy.inject("leases", DropResponses(lambda exchange: exchange.messages))
+    acks = proxy.inject("settlements", DropResponses())
+    proxy.accept(1, 2)
+    queue.expect_empty()
+    stop(worker)
+    assert sorted(workers.lines("seen")) == sorted(bodies)
+    assert polls.dropped and acks.dropped
+
+
+def test_long_jobs_survive_a_node_kill_and_a_blocked_stderr(workers):
+    queue, proxy = Queue(workers.admin, lease_seconds=2 * SHORT_LEASE_SECONDS), workers.proxy()
+    queue.fill(2)
+    worker = workers.start(queue.name, f"yes >&2 & {WAITING}; kill $!", "--concurrency", "2", output=subprocess.PIPE)
+    workers.lines("started", 2)
+    workers.nodes[0].kill()
+    # Three extensions take a whole lease period.
+    eventually("both leases are extended three times", lambda: len(proxy.settlements("extend", "done")) >= 6)
+    queue.expect(leased=2)
+    workers.finish()
+    queue.expect_empty()
+    stop(worker)
+    worker.stdout.close()
+    assert len(workers.lines("started")) == len(workers.lines("finished")) == 2
