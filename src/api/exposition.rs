@@ -7,7 +7,7 @@ use crate::MetricsAccess;
 use futures_util::future::join_all;
 use poem::Request;
 use std::fmt::Write as _;
-use tertulia_broker::messages::depths::STATES;
+use tertulia_broker::messages::browse::MessageStatus;
 use tertulia_broker::{Broker, Caller, Quota};
 
 /// Returns whether a request may read the metrics without credentials.
@@ -38,9 +38,13 @@ pub(super) async fn render(request: &Request) -> Result<String, problem::Problem
     Ok(text)
 }
 
-/// Returns the `HELP` and `TYPE` lines of a gauge.
+/// Returns the `HELP` and `TYPE` lines of a metric.
+fn header(name: &str, kind: &str, help: &str) -> String {
+    format!("# HELP {name} {help}\n# TYPE {name} {kind}\n")
+}
+
 fn gauge_header(name: &str, help: &str) -> String {
-    format!("# HELP {name} {help}\n# TYPE {name} gauge\n")
+    header(name, "gauge", help)
 }
 
 /// Renders the series of the queues and subscriptions that the caller may see. Each node that
@@ -57,7 +61,12 @@ fn queue_series(broker: &Broker, caller: &Caller) -> String {
     );
     let mut ages = gauge_header(
         "tertulia_queue_oldest_age_seconds",
-        "Age of the oldest ready or leased message in the queue or subscription.",
+        "Time since the oldest unsettled message, other than a dead letter, first became due.",
+    );
+    let mut failures = header(
+        "tertulia_queue_failures_total",
+        "counter",
+        "Total number of leases that expired or were released as failed or poison.",
     );
     let mut replicas_behind = gauge_header(
         "tertulia_queue_replicas_behind",
@@ -66,10 +75,13 @@ fn queue_series(broker: &Broker, caller: &Caller) -> String {
     for depth in depths {
         // Names contain no characters that need escaping in a label.
         let queue = format!("queue=\"{}\"", depth.name);
-        for (state, count) in STATES.into_iter().zip(depth.messages) {
+        for (state, count) in
+            MessageStatus::ALL.map(MessageStatus::as_str).into_iter().zip(depth.messages)
+        {
             let _ =
                 writeln!(messages, "tertulia_queue_messages{{{queue},state=\"{state}\"}} {count}");
         }
+        let _ = writeln!(failures, "tertulia_queue_failures_total{{{queue}}} {}", depth.failures);
         let _ = writeln!(bytes, "tertulia_queue_bytes{{{queue}}} {}", depth.bytes);
         let _ = writeln!(
             ages,
@@ -87,7 +99,7 @@ fn queue_series(broker: &Broker, caller: &Caller) -> String {
         "Number of queues and subscriptions omitted from the per-queue series, which cover only those with the most messages.",
     );
     format!(
-        "{messages}{bytes}{ages}{replicas_behind}{omitted_header}tertulia_queues_left_out {omitted}\n"
+        "{messages}{bytes}{ages}{failures}{replicas_behind}{omitted_header}tertulia_queues_left_out {omitted}\n"
     )
 }
 

@@ -153,7 +153,7 @@ impl Broker {
         let memory = deps.memory.clone();
         let messages = Arc::new(Messaging::new(deps, &records, &access, &objects, &memory));
         let cluster = Arc::new(ClusterControl::new(deps, &access));
-        let stats = Arc::new(StatsCollector::new(deps, &access, &objects, &cluster));
+        let stats = Arc::new(StatsCollector::new(deps, &access, &objects, &messages, &cluster));
         Self {
             #[cfg(any(test, feature = "checks"))]
             records,

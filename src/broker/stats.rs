@@ -14,6 +14,8 @@ pub use listing::{ResourceKind, ResourceStats, StatsPage, StatsQuery, StatsSort}
 
 use super::access::Access;
 use super::cluster::{ClusterControl, ClusterState};
+use super::messages::Messaging;
+use super::messages::depths::age_seconds;
 use super::objects::Objects;
 use super::{BrokerDeps, BrokerError, BrokerResult, Caller, Source};
 use history::{STEPS, Series, StatsHistory, Sum};
@@ -54,22 +56,26 @@ pub struct Sample {
     pub in_per_second: f64,
     /// Messages settled, expired, moved or purged per second.
     pub out_per_second: f64,
+    /// Leases that expired or were released as failed or poison, per second.
+    pub failures_per_second: f64,
 }
 
 impl Sample {
     fn from_sum(sum: &Sum, span_ms: u64, at_ms: u64) -> Self {
         let rate = |messages: f64| (messages * 100_000. / span_ms.max(1) as f64).round() / 100.;
-        let (in_per_second, out_per_second) = (rate(sum.messages_in), rate(sum.messages_out));
-        Self { at_ms, level: sum.level, in_per_second, out_per_second }
+        Self {
+            at_ms,
+            level: sum.level,
+            in_per_second: rate(sum.flow.added),
+            out_per_second: rate(sum.flow.removed),
+            failures_per_second: rate(sum.flow.failed),
+        }
     }
 
-    /// Returns the age of the oldest ready or leased message in seconds, or 0 if there is none.
+    /// Returns the oldest age at the time of the sample. See [`age_seconds`].
     #[must_use]
     pub fn oldest_age_seconds(&self) -> u64 {
-        match self.level.oldest_sent_ms {
-            0 => 0,
-            sent_ms => self.at_ms.saturating_sub(sent_ms) / 1_000,
-        }
+        age_seconds(self.level.oldest_due_ms, self.at_ms)
     }
 }
 
@@ -120,12 +126,21 @@ impl PeerStats {
         series.for_each(|series| sum.add(&series.recent(self.step())));
         Sample::from_sum(&sum, self.round_ms - self.step().saturating_sub(2) * STEP_MS, now_ms)
     }
+
+    /// Returns the nonzero failure rates.
+    fn failure_rates(&self) -> BTreeMap<Generation, f64> {
+        let rates = self.history.series.iter().map(|(generation, series)| {
+            (*generation, self.current_sample(std::iter::once(series), 0).failures_per_second)
+        });
+        rates.filter(|(_, rate)| *rate > 0.).collect()
+    }
 }
 
 /// Collects stats from all members and serves queries on them.
 pub struct StatsCollector {
     access: Arc<Access>,
     objects: Arc<Objects>,
+    messages: Arc<Messaging>,
     cluster: Arc<ClusterControl>,
     catalog: Arc<Catalog>,
     coordinator: Arc<Coordinator>,
@@ -153,11 +168,13 @@ impl StatsCollector {
         deps: &BrokerDeps,
         access: &Arc<Access>,
         objects: &Arc<Objects>,
+        messages: &Arc<Messaging>,
         cluster: &Arc<ClusterControl>,
     ) -> Self {
         Self {
             access: access.clone(),
             objects: objects.clone(),
+            messages: messages.clone(),
             cluster: cluster.clone(),
             catalog: deps.registers.catalog().clone(),
             coordinator: deps.replication.coordinator.clone(),
@@ -210,6 +227,9 @@ impl StatsCollector {
             stats
                 .history
                 .trim(step, |generation| collector.objects.reader_record(generation).is_some());
+            collector.messages.failure_rates.set(stats.failure_rates());
+            let failing = stats.history.series.values().filter(|it| it.is_failing(step)).count();
+            metrics::gauge!("tertulia_queues_failing").set(failing as f64);
             let backlogged = backlogs::backlogged(&stats.history);
             drop(stats);
             let sources = backlogs::link_sources(&collector.catalog, backlogged);

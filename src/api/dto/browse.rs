@@ -26,7 +26,9 @@ pub enum MessageState {
     Leased,
     /// Waiting for its delay to elapse.
     Delayed,
-    /// Dead-lettered.
+    /// Has failed, and is waiting for its next attempt.
+    Retrying,
+    /// Dead-lettered, or moved to this queue as a dead letter.
     Dead,
 }
 
@@ -36,6 +38,7 @@ impl From<MessageState> for browse::MessageStatus {
             MessageState::Ready => Self::Ready,
             MessageState::Leased => Self::Leased,
             MessageState::Delayed => Self::Delayed,
+            MessageState::Retrying => Self::Retrying,
             MessageState::Dead => Self::Dead,
         }
     }
@@ -80,9 +83,10 @@ pub struct BrowsedMessage {
     pub receive_count: i32,
     /// The number of leases that expired or were released as `failed`.
     pub failure_count: i32,
-    /// The delivery state: `ready`, `leased`, `delayed` or `dead`. New values may be added.
+    /// The delivery state: `ready`, `leased`, `delayed`, `retrying` or `dead`. New values may be
+    /// added.
     pub state: String,
-    /// The time at which the message becomes ready. Present only for delayed messages.
+    /// The time at which the message becomes ready. Present only for delayed and retrying messages.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ready_at: Option<Time>,
     /// The username of the lease holder. Present only for leased messages.
@@ -113,12 +117,6 @@ impl BrowsedMessage {
         let content = message.content;
         let (body, body_base64) =
             if include_body { split_body(content.body) } else { (None, None) };
-        let state = match message.state {
-            browse::MessageStatus::Ready => "ready",
-            browse::MessageStatus::Leased => "leased",
-            browse::MessageStatus::Delayed => "delayed",
-            browse::MessageStatus::Dead => "dead",
-        };
         Self {
             id: message.id,
             body,
@@ -131,7 +129,7 @@ impl BrowsedMessage {
             sent_at: Time(message.sent_ms),
             receive_count: message.receive_count,
             failure_count: message.failure_count,
-            state: state.to_owned(),
+            state: message.state.as_str().to_owned(),
             ready_at: message.ready_ms.map(Time),
             leased_by: message.leased_by,
             lease_expires_at: message.lease_expires_ms.map(Time),
@@ -305,16 +303,30 @@ pub struct QueueStats {
     /// The number of messages waiting to be received, including those blocked by an earlier message
     /// in their group.
     pub ready: i64,
+    /// The number of ready messages that are blocked by an earlier message in their group.
+    pub blocked: i64,
     /// The number of messages currently leased to consumers.
     pub leased: i64,
-    /// The number of messages whose delay has not elapsed yet.
+    /// The number of messages whose delay has not elapsed yet, except retrying ones.
     pub delayed: i64,
-    /// The number of dead letters.
+    /// The number of messages that have failed and are waiting for their next attempt.
+    pub retrying: i64,
+    /// The number of dead letters. In a dead-letter queue, those that were moved there count as dead
+    /// rather than ready.
     pub dead: i64,
+    /// The number of dead letters that were moved from here to the `dead_letter_queue` and are still
+    /// in it. They are not included in `dead`. Omitted if there is no dead-letter queue, or if none
+    /// of its replicas responds.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub in_dead_letter_queue: Option<i64>,
     /// The total stored size of all messages, in bytes.
     pub bytes: i64,
-    /// The age of the oldest message, in seconds, or 0 if there is none.
+    /// The time since the oldest unsettled message first became due, in seconds, or 0 if there is
+    /// none. It covers ready, blocked, leased and retrying messages, but not dead letters.
     pub oldest_age_seconds: i64,
+    /// Leases that expired or were released as `failed` or `poison`, per second, averaged over the
+    /// last 10 to 20 seconds.
+    pub failures_per_second: f64,
     /// The number of consumers waiting for messages.
     pub consumers_waiting: i32,
     /// The nodes that store a replica.
@@ -347,11 +359,15 @@ impl From<stats::QueueStats> for QueueStats {
             |(node, sync_state)| ReplicaView { node, state: state(sync_state).to_owned() };
         Self {
             ready: stats.ready,
+            blocked: stats.blocked,
             leased: stats.leased,
             delayed: stats.delayed,
+            retrying: stats.retrying,
             dead: stats.dead,
+            in_dead_letter_queue: stats.in_dead_letter_queue,
             bytes: stats.bytes,
             oldest_age_seconds: stats.oldest_age_seconds,
+            failures_per_second: stats.failures_per_second,
             consumers_waiting: stats.consumers_waiting,
             replicas: stats.replicas.into_iter().map(replica).collect(),
             approximate: stats.approximate,

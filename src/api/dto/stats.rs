@@ -36,8 +36,8 @@ pub enum StatsSort {
     Ready,
     Leased,
     Delayed,
+    Retrying,
     Dead,
-    DeadLetters,
     Bytes,
     OldestAge,
 }
@@ -49,8 +49,8 @@ impl From<StatsSort> for stats::StatsSort {
             StatsSort::Ready => Self::Ready,
             StatsSort::Leased => Self::Leased,
             StatsSort::Delayed => Self::Delayed,
+            StatsSort::Retrying => Self::Retrying,
             StatsSort::Dead => Self::Dead,
-            StatsSort::DeadLetters => Self::DeadLetters,
             StatsSort::Bytes => Self::Bytes,
             StatsSort::OldestAge => Self::OldestAge,
         }
@@ -70,17 +70,30 @@ pub struct ResourceStats {
     pub paused: bool,
     /// The number of messages waiting to be received.
     pub ready: i64,
+    /// The number of ready messages that are blocked by an earlier message in their group.
+    pub blocked: i64,
     /// The number of messages currently leased to consumers.
     pub leased: i64,
-    /// The number of messages whose delay has not elapsed yet.
+    /// The number of messages whose delay has not elapsed yet, except retrying ones.
     pub delayed: i64,
-    /// The number of messages that were dead-lettered in this resource and remain in it.
+    /// The number of messages that have failed and are waiting for their next attempt.
+    pub retrying: i64,
+    /// The number of dead letters. In a dead-letter queue, those that were moved there count as dead
+    /// rather than ready.
     pub dead: i64,
+    /// The name of the resource's dead-letter queue. Omitted if it has none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub dead_letter_queue: Option<String>,
+    /// The number of dead letters that were moved from this resource to its `dead_letter_queue` and
+    /// are still in it. They are not included in `dead`. Omitted if there is no dead-letter queue.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub in_dead_letter_queue: Option<i64>,
     /// Whether this queue is the `dead_letter_queue` of another queue or subscription.
     pub is_dead_letter_queue: bool,
     /// The total stored size of all messages, in bytes.
     pub bytes: i64,
-    /// The age of the oldest ready or leased message, in seconds, or 0 if there is none.
+    /// The time since the oldest unsettled message first became due, in seconds, or 0 if there is
+    /// none. It covers ready, blocked, leased and retrying messages, but not dead letters.
     pub oldest_age_seconds: i64,
     /// The number of consumers waiting for messages.
     pub consumers_waiting: i64,
@@ -91,6 +104,9 @@ pub struct ResourceStats {
     /// Messages settled, expired, moved or purged per second, averaged over the last 10 to 20
     /// seconds.
     pub out_per_second: f64,
+    /// Leases that expired or were released as `failed` or `poison`, per second, averaged over the
+    /// last 10 to 20 seconds.
+    pub failures_per_second: f64,
     /// The age of these statistics, in milliseconds. Omitted if no node has reported statistics for
     /// the resource yet; its counts are then 0. A node reports statistics for every resource that
     /// has been used since the node started. Shortly after startup, it adds all other resources
@@ -143,16 +159,21 @@ impl ResourceStats {
             stats::ResourceKind::Topic => "topic",
             stats::ResourceKind::Subscription => "subscription",
         };
-        let [ready, leased, delayed, dead] = row.sample.level.messages.map(to_i64);
+        let [ready, leased, delayed, retrying, dead] = row.sample.level.messages.map(to_i64);
+        let (dead_letter_queue, in_dead_letter_queue) = row.in_dead_letter_queue.unzip();
         Self {
             kind: kind.to_owned(),
             name: row.name,
             owner: broker.access.user_name(row.owner).unwrap_or_default(),
             paused: row.is_paused,
             ready,
+            blocked: to_i64(row.blocked),
             leased,
             delayed,
+            retrying,
             dead,
+            dead_letter_queue,
+            in_dead_letter_queue: in_dead_letter_queue.map(to_i64),
             is_dead_letter_queue: row.is_dead_letter_queue,
             bytes: to_i64(row.sample.level.bytes),
             oldest_age_seconds: to_i64(row.sample.oldest_age_seconds()),
@@ -160,6 +181,7 @@ impl ResourceStats {
             replicas_behind: to_i64(row.replicas_behind),
             in_per_second: row.sample.in_per_second,
             out_per_second: row.sample.out_per_second,
+            failures_per_second: row.sample.failures_per_second,
             stats_age_ms: row.stats_age_ms.map(to_i64),
         }
     }
@@ -175,34 +197,41 @@ pub struct StatsSample {
     pub ready: i64,
     /// The number of messages leased to consumers.
     pub leased: i64,
-    /// The number of messages whose delay had not elapsed.
+    /// The number of messages whose delay had not elapsed, except retrying ones.
     pub delayed: i64,
-    /// The number of dead letters that remained in their source queue or subscription.
+    /// The number of messages that had failed and were waiting for their next attempt.
+    pub retrying: i64,
+    /// The number of dead letters, including those in dead-letter queues.
     pub dead: i64,
     /// The total stored size of all messages, in bytes.
     pub bytes: i64,
-    /// The age of the oldest ready or leased message, in seconds, or 0 if there was none.
+    /// The time since the oldest unsettled message first became due, in seconds, or 0 if there was
+    /// none. It covers ready, blocked, leased and retrying messages, but not dead letters.
     pub oldest_age_seconds: i64,
     /// Messages stored per second. A published message counts once for each subscription that it
     /// matches.
     pub in_per_second: f64,
     /// Messages settled, expired, moved or purged per second.
     pub out_per_second: f64,
+    /// Leases that expired or were released as `failed` or `poison`, per second.
+    pub failures_per_second: f64,
 }
 
 impl From<stats::Sample> for StatsSample {
     fn from(sample: stats::Sample) -> Self {
-        let [ready, leased, delayed, dead] = sample.level.messages.map(to_i64);
+        let [ready, leased, delayed, retrying, dead] = sample.level.messages.map(to_i64);
         Self {
             at: Time(sample.at_ms),
             ready,
             leased,
             delayed,
+            retrying,
             dead,
             bytes: to_i64(sample.level.bytes),
             oldest_age_seconds: to_i64(sample.oldest_age_seconds()),
             in_per_second: sample.in_per_second,
             out_per_second: sample.out_per_second,
+            failures_per_second: sample.failures_per_second,
         }
     }
 }

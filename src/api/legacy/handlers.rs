@@ -276,7 +276,7 @@ impl UserCall<'_> {
                     "nameQueue": entry.name,
                     "associated": associated,
                     "type": kind,
-                    "messages": stats.ready + stats.leased + stats.delayed,
+                    "messages": stats.ready + stats.leased + stats.delayed + stats.retrying,
                 }));
             }
             cursor = page.next;

@@ -87,7 +87,7 @@ fn list_schemas() -> Vec<(String, Json)> {
         "associated": string_schema("The associated exchange or topic, or an empty string."),
         "type": string_schema("`direct` for an exchange, `topic`, or an empty string."),
         "messages": { "type": "integer", "format": "int64",
-            "description": "The number of ready, delayed and leased messages." },
+            "description": "The number of ready, delayed, retrying and leased messages." },
     });
     let topic = json!({
         "nameTopic": string_schema("The topic name."),

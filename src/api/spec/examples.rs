@@ -119,8 +119,8 @@ const QUEUE: &str = r#"{"name": "orders", "owner": "alice", "state": "live",
     "created_at": "2026-01-02T03:04:05.678Z", "updated_at": "2026-01-02T03:04:05.678Z",
     "etag": "MQ", "my_permissions": ["send", "receive", "browse", "manage"],
     "config": {$SETTINGS},
-    "stats": {"ready": 1, "leased": 0, "delayed": 0, "dead": 0, "bytes": 312,
-    "oldest_age_seconds": 7, "consumers_waiting": 0,
+    "stats": {"ready": 1, "blocked": 0, "leased": 0, "delayed": 0, "retrying": 0, "dead": 0,
+    "bytes": 312, "oldest_age_seconds": 7, "failures_per_second": 0, "consumers_waiting": 0,
     "replicas": [{"node": "5f0c1d2e3a4b5c6d", "state": "in_sync"}], "approximate": false}}"#;
 const MESSAGE: &str = r#"{"id": "Xk2abcdefgh", "body": "hello",
     "content_type": "text/plain;charset=utf-8", "attributes": {"source": "web"},
@@ -137,8 +137,8 @@ const SUBSCRIPTION: &str = r#"{"topic": "news", "name": "sports", "owner": "alic
     "status": "active", "created_at": "2026-01-02T03:04:05.678Z",
     "updated_at": "2026-01-02T03:04:05.678Z", "etag": "MQ",
     "config": {"filter": {"routing_key": "sports.#"}, "start": "new", $SETTINGS},
-    "stats": {"ready": 1, "leased": 0, "delayed": 0, "dead": 0, "bytes": 312,
-    "oldest_age_seconds": 7, "consumers_waiting": 0,
+    "stats": {"ready": 1, "blocked": 0, "leased": 0, "delayed": 0, "retrying": 0, "dead": 0,
+    "bytes": 312, "oldest_age_seconds": 7, "failures_per_second": 0, "consumers_waiting": 0,
     "replicas": [{"node": "5f0c1d2e3a4b5c6d", "state": "in_sync"}], "approximate": false}}"#;
 const GRANT: &str = r#"{"username": "*", "permissions": ["send", "receive"], "granted_by": "alice",
     "granted_at": "2026-01-02T03:04:05.678Z"}"#;
@@ -153,13 +153,13 @@ const CLUSTER: &str = r#"{"cluster_id": "9c1f5a0b7e3d2846", "node": "5f0c1d2e3a4
     "scrubbed_at": "2026-03-01T02:00:00Z"}]}"#;
 
 const STATS: &str = r#"{"items": [{"kind": "queue", "name": "orders", "owner": "alice",
-    "paused": false, "ready": 1, "leased": 0, "delayed": 0, "dead": 0,
+    "paused": false, "ready": 1, "blocked": 0, "leased": 0, "delayed": 0, "retrying": 0, "dead": 0,
     "is_dead_letter_queue": false, "bytes": 312, "oldest_age_seconds": 7, "consumers_waiting": 0,
-    "replicas_behind": 0, "in_per_second": 0.1, "out_per_second": 0, "stats_age_ms": 840}],
-    "total_count": 1, "stats_age_ms": 840}"#;
+    "replicas_behind": 0, "in_per_second": 0.1, "out_per_second": 0, "failures_per_second": 0,
+    "stats_age_ms": 840}], "total_count": 1, "stats_age_ms": 840}"#;
 const STATS_HISTORY: &str = r#"{"step_seconds": 10, "samples": [{"at": "2026-01-02T03:04:12.678Z",
-    "ready": 1, "leased": 0, "delayed": 0, "dead": 0, "bytes": 312, "oldest_age_seconds": 7,
-    "in_per_second": 0.1, "out_per_second": 0}]}"#;
+    "ready": 1, "leased": 0, "delayed": 0, "retrying": 0, "dead": 0, "bytes": 312,
+    "oldest_age_seconds": 7, "in_per_second": 0.1, "out_per_second": 0, "failures_per_second": 0}]}"#;
 
 const LAYOUT: &str = r#"{"version": 1, "replicas": 3, "slots": 256,
     "members": [{"node": "5f0c1d2e3a4b5c6d", "zone": "zone-a", "weight": 1, "excluded": false}]}"#;

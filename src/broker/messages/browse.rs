@@ -9,21 +9,10 @@ use std::sync::Arc;
 use tertulia_base::memory::Reservation;
 use tertulia_protocol::message::envelope::{Content, DeadLetterReason};
 use tertulia_protocol::record::Permission;
+pub use tertulia_protocol::stream::MessageStatus;
 use tertulia_protocol::stream::{MessageId, MessageState, Position};
 use tertulia_replication::operations::browse::{BrowseOptions, MessageSnapshot};
 use tertulia_replication::operations::settle::SettleOutcome;
-
-/// The state of a message as reported to users.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum MessageStatus {
-    /// Available for delivery, or blocked by an older message in its group.
-    Ready,
-    Leased,
-    /// Not yet due.
-    Delayed,
-    /// Dead-lettered.
-    Dead,
-}
 
 #[derive(Clone, Debug)]
 pub struct BrowsedMessage {
@@ -39,7 +28,7 @@ pub struct BrowsedMessage {
     /// The number of failed deliveries.
     pub failure_count: i32,
     pub state: MessageStatus,
-    /// When the message is due (wall clock, ms). Set only while it is delayed.
+    /// When the message is due (wall clock, ms). Set only while it is delayed or retrying.
     pub ready_ms: Option<u64>,
     /// The lease holder's user name. Set only while the message is leased.
     pub leased_by: Option<String>,
@@ -66,14 +55,14 @@ impl Messaging {
     ) -> BrokerResult<Page<BrowsedMessage>> {
         let info = self.resolve_source(caller, source, Permission::Browse).await?;
         let limit = page_limit(limit)?;
-        let state_name: &[u8] = state.map_or(b"", |state| status_name(state).as_bytes());
+        let state_name: &[u8] = state.map_or(b"", |state| state.as_str().as_bytes());
         let parts: [&[u8]; 4] =
             [b"messages", &info.stream.generation.0, &info.reader.0, state_name];
         let paginator = Paginator::new(&parts);
         // A cursor that does not decode to a position comes from another version and is ignored.
         let decode = |bytes: Vec<u8>| postcard::from_bytes::<Position>(&bytes).ok();
         let options = BrowseOptions {
-            state: state.map(to_message_state),
+            state,
             only_dead_letters: false,
             after: paginator.decode_cursor(&self.keys, cursor)?.and_then(decode),
             limit,
@@ -201,13 +190,7 @@ impl Messaging {
         snapshot: MessageSnapshot,
         memory: &Option<Arc<Reservation>>,
     ) -> Option<BrowsedMessage> {
-        let state = match snapshot.state {
-            MessageState::Settled | MessageState::Expired => return None,
-            MessageState::Ready | MessageState::Blocked => MessageStatus::Ready,
-            MessageState::Leased => MessageStatus::Leased,
-            MessageState::Delayed => MessageStatus::Delayed,
-            MessageState::Dead | MessageState::Failed => MessageStatus::Dead,
-        };
+        let state = snapshot.status?;
         let explanation = explain(&snapshot, info.is_paused);
         let wall_ms = self.clock.wall_ms();
         let local_dead_letter = snapshot
@@ -234,24 +217,6 @@ impl Messaging {
     }
 }
 
-fn to_message_state(state: MessageStatus) -> MessageState {
-    match state {
-        MessageStatus::Ready => MessageState::Ready,
-        MessageStatus::Leased => MessageState::Leased,
-        MessageStatus::Delayed => MessageState::Delayed,
-        MessageStatus::Dead => MessageState::Dead,
-    }
-}
-
-fn status_name(state: MessageStatus) -> &'static str {
-    match state {
-        MessageStatus::Ready => "ready",
-        MessageStatus::Leased => "leased",
-        MessageStatus::Delayed => "delayed",
-        MessageStatus::Dead => "dead",
-    }
-}
-
 /// Explains why a message can or cannot be delivered.
 fn explain(snapshot: &MessageSnapshot, is_paused: bool) -> String {
     let failures = match snapshot.failure_count {
@@ -268,12 +233,10 @@ fn explain(snapshot: &MessageSnapshot, is_paused: bool) -> String {
         }
         MessageState::Delayed => {
             let duration = format_duration(snapshot.due_in_ms.unwrap_or(0));
-            let suffix = if snapshot.failure_count > 0 {
-                format!(", after {failures}")
-            } else {
-                String::new()
-            };
-            format!("delayed for another {duration}{suffix}")
+            match snapshot.failure_count {
+                0 => format!("delayed for another {duration}"),
+                _ => format!("retrying in {duration}, after {failures}"),
+            }
         }
         MessageState::Dead | MessageState::Failed => {
             let cause = match snapshot.dead_letter.map(|record| record.reason) {
@@ -286,6 +249,11 @@ fn explain(snapshot: &MessageSnapshot, is_paused: bool) -> String {
                 }
             };
             format!("{cause}; redrive it, receive it with from=dead, or delete it")
+        }
+        MessageState::Ready | MessageState::Blocked
+            if snapshot.status == Some(MessageStatus::Dead) =>
+        {
+            "moved here as a dead letter; redrive it, receive it, or delete it".to_owned()
         }
         MessageState::Blocked => "blocked by an older message in its group".to_owned(),
         MessageState::Ready if is_paused => "ready, but the queue is paused".to_owned(),

@@ -9,22 +9,29 @@ use crate::Caller;
 use crate::objects::record_name;
 use tertulia_base::limits::METRICS_QUEUES_MAX;
 use tertulia_protocol::record::{Record, Value};
+use tertulia_protocol::stream::MessageStatus;
 use tertulia_replication::operations::cluster_stats::ReaderStats;
 
-/// The message states, in the order of [`Depth::messages`].
-pub const STATES: [&str; 4] = ["ready", "leased", "delayed", "dead"];
+/// Returns the oldest age that all APIs and metrics report: the time since the oldest unsettled
+/// message that is not a dead letter first became due, or 0 if there is none.
+#[must_use]
+pub fn age_seconds(oldest_due_ms: Option<u64>, wall_ms: u64) -> u64 {
+    oldest_due_ms.map_or(0, |due_ms| wall_ms.saturating_sub(due_ms) / 1_000)
+}
 
 /// The depth of a queue or subscription according to the local replica.
 #[derive(Clone, Debug)]
 pub struct Depth {
     /// The name of the queue, or `topic/subscription`.
     pub name: String,
-    /// Message counts, indexed like [`STATES`].
-    pub messages: [u64; 4],
+    /// Message counts, indexed like [`MessageStatus::ALL`].
+    pub messages: [u64; 5],
     /// The stored size of all messages.
     pub bytes: u64,
-    /// The age of the oldest ready or leased message, or 0 if there is none.
+    /// See [`age_seconds`].
     pub oldest_age_seconds: u64,
+    /// The number of failed deliveries since the replica was loaded.
+    pub failures: u64,
     /// The number of replicas that are offline or lagging.
     pub replicas_behind: u64,
 }
@@ -35,12 +42,12 @@ impl Messaging {
     pub fn update_total_metrics(&self) {
         let readers = self.operations.loaded_reader_stats();
         let locally_dispatched = || readers.iter().filter(|stats| stats.is_dispatcher);
-        for (index, state) in STATES.into_iter().enumerate() {
-            let count: u64 = locally_dispatched().map(|stats| stats.messages[index]).sum();
-            metrics::gauge!("tertulia_messages", "state" => state).set(count as f64);
+        for status in MessageStatus::ALL {
+            let count: u64 = locally_dispatched().map(|stats| stats.depth.count(status)).sum();
+            metrics::gauge!("tertulia_messages", "state" => status.as_str()).set(count as f64);
         }
-        let oldest =
-            self.age_seconds(locally_dispatched().filter_map(|stats| stats.oldest_sent_ms).min());
+        let due_ms = locally_dispatched().filter_map(|stats| stats.depth.oldest_due_ms).min();
+        let oldest = age_seconds(due_ms, self.clock.wall_ms());
         metrics::gauge!("tertulia_oldest_message_age_seconds").set(oldest as f64);
         // Not limited to dispatched streams, because the dispatcher may be the one that is behind.
         let under_replicated = self.operations.under_replicated_count();
@@ -62,18 +69,15 @@ impl Messaging {
             let (key, record) = self.objects.reader_record(stats.generation)?;
             is_visible(&record).then(|| Depth {
                 name: record_name(&key),
-                messages: stats.messages,
-                bytes: stats.bytes,
-                oldest_age_seconds: self.age_seconds(stats.oldest_sent_ms),
+                messages: stats.depth.messages,
+                bytes: stats.depth.bytes,
+                oldest_age_seconds: age_seconds(stats.depth.oldest_due_ms, self.clock.wall_ms()),
+                failures: stats.failures,
                 replicas_behind: stats.replicas_behind,
             })
         };
         let readers = self.operations.loaded_reader_stats();
         let mut depths = readers.iter().filter_map(to_depth);
         (depths.by_ref().take(METRICS_QUEUES_MAX).collect(), depths.count())
-    }
-
-    fn age_seconds(&self, sent_ms: Option<u64>) -> u64 {
-        sent_ms.map_or(0, |ms| self.clock.wall_ms().saturating_sub(ms) / 1_000)
     }
 }

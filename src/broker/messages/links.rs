@@ -9,8 +9,9 @@ use crate::object::Object;
 use futures_util::future::join_all;
 use sha2::{Digest as _, Sha256};
 use std::sync::Arc;
-use tertulia_base::ids::{LinkId, SubscriptionId, UserId};
+use tertulia_base::ids::{LinkId, SubscriptionId};
 use tertulia_base::names::QueueName;
+use tertulia_metadata::Catalog;
 use tertulia_protocol::op;
 use tertulia_protocol::record::{Phase, Queue, Record, RecordKey, RecordState, Topic, Value};
 use tertulia_protocol::stream::MessageId;
@@ -24,6 +25,54 @@ const BATCH_SIZE: usize = 100;
 /// The maximum number of consecutive batches without progress. When it is reached, the remaining
 /// messages wait for a later run.
 const STALLED_BATCHES_MAX: usize = 10;
+
+/// The way from a queue or subscription to its dead-letter queue.
+pub(crate) struct DeadLetterRoute {
+    pub(crate) link: LinkId,
+    /// The reader whose dead letters are moved.
+    reader: SubscriptionId,
+    /// The record of the dead-letter queue.
+    pub(crate) target: Arc<Record>,
+}
+
+impl DeadLetterRoute {
+    /// Returns the route of a queue or subscription, or `None` if it has no dead-letter queue.
+    pub(crate) fn of(catalog: &Catalog, record: &Record) -> Option<Self> {
+        let name = QueueName::parse(Self::target_name(record)?).ok()?;
+        let (stream, reader, owner) = match &record.value {
+            Value::Queue(queue) => (record.generation, SubscriptionId::QUEUE, queue.owner),
+            Value::Subscription(sub) => {
+                (sub.topic, SubscriptionId::from_generation(record.generation), sub.owner)
+            }
+            _ => return None,
+        };
+        // The queue may have been recreated by another owner.
+        let has_same_owner = |it: &Arc<Record>| it.queue().is_some_and(|it| it.owner == owner);
+        let target = catalog.queue(&name).filter(has_same_owner)?;
+        let hash = Sha256::new()
+            .chain_update(b"tertulia/1 dead")
+            .chain_update(stream.0)
+            .chain_update(reader.0)
+            .chain_update(target.generation.0)
+            .finalize();
+        let link = LinkId::for_dead_letters(hash[..16].try_into().expect("the slice has 16 bytes"));
+        Some(Self { link, reader, target })
+    }
+
+    /// Returns the `dead_letter_queue` setting of a queue or subscription.
+    pub(crate) fn target_name(record: &Record) -> Option<&str> {
+        match &record.value {
+            Value::Queue(queue) => queue.config.dead_letter_queue.as_deref(),
+            Value::Subscription(sub) => sub.config.dead_letter_queue.as_deref(),
+            _ => None,
+        }
+    }
+
+    /// Returns this route's entry in the dead-letter queue's counts by link.
+    pub(crate) fn count_in(&self, by_link: &[(LinkId, u64)]) -> u64 {
+        by_link.iter().find(|(link, _)| *link == self.link).map_or(0, |(_, count)| *count)
+    }
+}
 
 impl Messaging {
     /// Returns the link of a subscription that delivers into a queue, or `None` if it cannot
@@ -164,60 +213,20 @@ impl Messaging {
         }
     }
 
-    /// Returns the link that moves a reader's dead letters to another queue with the same owner.
-    fn dead_letter_link(
-        &self,
-        source: StreamRef,
-        reader: SubscriptionId,
-        (origin, owner): (String, UserId),
-        target: &str,
-    ) -> Option<Link> {
-        let name = QueueName::parse(target).ok()?;
-        let record = self.catalog.queue(&name)?;
-        // The queue may have been recreated by another owner.
-        let queue = record.queue().filter(|queue| queue.owner == owner)?;
-        let hash = Sha256::new()
-            .chain_update(b"tertulia/1 dead")
-            .chain_update(source.generation.0)
-            .chain_update(reader.0)
-            .chain_update(record.generation.0)
-            .finalize();
-        let id = LinkId::for_dead_letters(hash[..16].try_into().expect("the slice has 16 bytes"));
-        let target = self.objects.stream_ref(&record, queue).ok()?;
-        Some(Link { id, source, reader, target, provenance: Provenance::DeadLetter(origin) })
-    }
-
     /// Returns the links that move a stream's dead letters to their dead-letter queues.
     fn dead_letter_links(&self, key: &RecordKey, record: &Record, source: &StreamRef) -> Vec<Link> {
-        let name = crate::objects::record_name(key);
-        match &record.value {
-            Value::Queue(queue) => {
-                let link = queue.config.dead_letter_queue.as_ref().and_then(|target| {
-                    let origin = (name, queue.owner);
-                    self.dead_letter_link(source.clone(), SubscriptionId::QUEUE, origin, target)
-                });
-                link.into_iter().collect()
-            }
-            Value::Topic(_) => {
-                let to_link = |(key, sub): &(RecordKey, Arc<Record>)| {
-                    let subscription = sub.subscription()?;
-                    let target = subscription.config.dead_letter_queue.as_ref()?;
-                    let origin = (crate::objects::record_name(key), subscription.owner);
-                    self.dead_letter_link(
-                        source.clone(),
-                        SubscriptionId::from_generation(sub.generation),
-                        origin,
-                        target,
-                    )
-                };
-                self.catalog
-                    .subscriptions_of(record.generation)
-                    .iter()
-                    .filter_map(to_link)
-                    .collect()
-            }
-            _ => Vec::new(),
+        let to_link = |key: &RecordKey, record: &Record| {
+            let DeadLetterRoute { link, reader, target } =
+                DeadLetterRoute::of(&self.catalog, record)?;
+            let target = self.objects.stream_ref(&target, target.queue()?).ok()?;
+            let provenance = Provenance::DeadLetter(crate::objects::record_name(key));
+            Some(Link { id: link, source: source.clone(), reader, target, provenance })
+        };
+        if record.topic().is_none() {
+            return to_link(key, record).into_iter().collect();
         }
+        let subscriptions = self.catalog.subscriptions_of(record.generation);
+        subscriptions.iter().filter_map(|(key, record)| to_link(key, record)).collect()
     }
 
     /// Moves dead letters to their dead-letter queues. Those that cannot be moved stay in

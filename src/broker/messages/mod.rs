@@ -62,6 +62,7 @@ pub struct Messaging {
     delay_permits: Semaphore,
     memory: Memory,
     meters: usage::Meters,
+    pub(super) failure_rates: stats::FailureRates,
 }
 
 impl Messaging {
@@ -91,6 +92,7 @@ impl Messaging {
             delay_permits: Semaphore::new(receive::DELAYED_RECEIVES_MAX),
             memory: memory.clone(),
             meters: usage::Meters::default(),
+            failure_rates: stats::FailureRates::default(),
         }
     }
 

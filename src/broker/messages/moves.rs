@@ -135,7 +135,7 @@ impl Messaging {
         }
         let stats_query = self.operations.stats(&from.stream, from.reader);
         let stats = self.translate_result(&from.address, stats_query.await).await?.stats;
-        let total = saturating_i64(stats.ready + stats.leased + stats.delayed + stats.dead);
+        let total = saturating_i64(stats.depth.total());
         // Only a call that reaches the end of the queue may report 0. Do not subtract the skipped
         // messages: those that were acknowledged meanwhile are already missing from the total.
         report.remaining = total.max(1);

@@ -5,7 +5,6 @@ use super::Messaging;
 use super::browse::saturating_i64;
 use super::reschedule::copy_for_move;
 use super::sources::{Source, SourceInfo};
-use super::stats::QueueStats;
 use crate::{BrokerError, BrokerResult, Caller, Outcome};
 use std::collections::{BTreeMap, BTreeSet};
 use tertulia_base::limits::{OPERATION_TIMEOUT, REDRIVE_BATCH_MAX};
@@ -107,11 +106,11 @@ impl Messaging {
         if moves_left == 0 || scan_result != Ok(true) {
             let stats_query = self.operations.stats(&from.stream, from.reader);
             let stats = self.translate_result(&from.address, stats_query.await).await?;
-            let QueueStats { ready, delayed, leased, dead, .. } =
-                self.to_queue_stats(stats, &from.stream);
+            let depth = stats.stats.depth;
             // Do not subtract the skipped messages, which may have been acknowledged meanwhile.
-            let movable = ready + delayed + leased;
-            report.remaining = if scan_result == Ok(true) { dead } else { (dead + movable).max(1) };
+            let remaining =
+                if scan_result == Ok(true) { depth.dead_in_place } else { depth.total().max(1) };
+            report.remaining = saturating_i64(remaining);
         }
         scan_result.map(drop)
     }

@@ -170,7 +170,7 @@ pub(super) fn copy_for_move(
     to: &SourceInfo,
 ) -> NewMessage {
     let (stream, dot) = (from.stream.generation, snapshot.position.1);
-    let original = Arc::new(Original { stream, reader: from.reader, dot, is_dead_letter: false });
+    let original = Arc::new(Original { stream, reader: from.reader, dot, dead_letter_link: None });
     let dedup = Some(Dedup::Copy(dot.moved_id(stream, to.purges), original));
     let mut copy = NewMessage { dedup, ..NewMessage::new(snapshot.content.clone()) };
     // Clear the dead-letter details, or a redrive of the target queue would treat the moved message

@@ -2,12 +2,17 @@
 
 use super::Messaging;
 use super::browse::saturating_i64;
+use super::depths::age_seconds;
+use super::links::DeadLetterRoute;
 use super::sources::Address;
 use crate::{BrokerError, BrokerResult, Entry};
 use futures_util::future::{FutureExt as _, join_all};
-use tertulia_base::ids::SubscriptionId;
+use std::collections::BTreeMap;
+use std::sync::{Mutex, PoisonError};
+use tertulia_base::ids::{Generation, SubscriptionId};
 use tertulia_base::names::QueueName;
-use tertulia_protocol::record::{Queue, Subscription, Topic};
+use tertulia_protocol::op::ReplicaError;
+use tertulia_protocol::record::{Queue, Record, Subscription, Topic};
 use tertulia_replication::operations::stats::QuorumStats;
 pub use tertulia_replication::operations::stats::SyncState;
 use tertulia_replication::quorum::coordinator::StreamRef;
@@ -15,19 +20,43 @@ use tertulia_replication::quorum::coordinator::StreamRef;
 /// The maximum number of queues whose stats are queried concurrently.
 const STATS_CONCURRENCY: usize = 32;
 
+/// The nonzero failure rates of all queues and subscriptions, as of the last polling round.
+#[derive(Default)]
+pub(crate) struct FailureRates(Mutex<BTreeMap<Generation, f64>>);
+
+impl FailureRates {
+    pub(crate) fn set(&self, rates: BTreeMap<Generation, f64>) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = rates;
+    }
+
+    fn get(&self, generation: Generation) -> f64 {
+        let rates = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        rates.get(&generation).copied().unwrap_or(0.)
+    }
+}
+
 /// The message counts of a queue or subscription, by state.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct QueueStats {
     /// Messages that are available for delivery, or blocked by an older message in their group.
     pub ready: i64,
+    /// The ready messages that are blocked by an older message in their group.
+    pub blocked: i64,
     pub leased: i64,
-    /// Messages that are not yet due.
+    /// Messages that are not yet due, and have not failed.
     pub delayed: i64,
+    /// Messages that have failed, and are not yet due again.
+    pub retrying: i64,
+    /// Dead letters, including those that were moved here from other queues and subscriptions.
     pub dead: i64,
+    /// The dead letters that were moved from here and are in the dead-letter queue, if there is one.
+    pub in_dead_letter_queue: Option<i64>,
     /// The stored size of all messages.
     pub bytes: i64,
-    /// The age of the oldest message, or 0 if there is none.
+    /// See [`age_seconds`].
     pub oldest_age_seconds: i64,
+    /// Failed deliveries per second, as of the last polling round.
+    pub failures_per_second: f64,
     /// The number of consumers waiting on all nodes.
     pub consumers_waiting: i32,
     /// The node id and observed sync state of each replica.
@@ -56,9 +85,9 @@ impl Messaging {
     /// `QueueNotFound`, `Overloaded`.
     pub async fn queue_stats(&self, entry: &Entry<Queue>) -> BrokerResult<QueueStats> {
         let stream = self.objects.stream_ref(&entry.record, &entry.value)?;
-        let query = self.operations.stats(&stream, SubscriptionId::QUEUE);
+        let query = self.reader_stats(&entry.record, &stream, SubscriptionId::QUEUE);
         match (query.await, QueueName::parse(&entry.name)) {
-            (Ok(quorum_stats), _) => Ok(self.to_queue_stats(quorum_stats, &stream)),
+            (Ok(stats), _) => Ok(stats),
             (Err(error), Ok(name)) => Err(self.translate_error(&Address::Queue(name), error).await),
             (Err(_), Err(_)) => Err(BrokerError::QueueNotFound),
         }
@@ -89,9 +118,8 @@ impl Messaging {
         let (_, stream) =
             self.objects.topic_stream(&entry.record).ok_or(BrokerError::TopicNotFound)?;
         let reader = SubscriptionId::from_generation(entry.record.generation);
-        let stats = self.operations.stats(&stream, reader).await;
-        let stats = self.objects.map_topic_error(stream.generation, stats).await?;
-        Ok(self.to_queue_stats(stats, &stream))
+        let stats = self.reader_stats(&entry.record, &stream, reader).await;
+        self.objects.map_topic_error(stream.generation, stats).await
     }
 
     /// Returns the stats of a topic, counting each message once. The caller must already be
@@ -111,24 +139,44 @@ impl Messaging {
         })
     }
 
-    pub(super) fn to_queue_stats(
+    /// Returns how many of the dead letters of a queue or subscription are in its dead-letter
+    /// queue, or `None` if it has none or no replica of that queue responds.
+    async fn count_in_dead_letter_queue(&self, record: &Record) -> Option<i64> {
+        let route = DeadLetterRoute::of(&self.catalog, record)?;
+        let stream = self.objects.live_stream(&route.target)?;
+        let stats = self.operations.stats(&stream, SubscriptionId::QUEUE).await.ok()?.stats;
+        Some(saturating_i64(route.count_in(&stats.depth.dead_letters_by_link)))
+    }
+
+    async fn reader_stats(
         &self,
-        quorum_stats: QuorumStats,
+        record: &Record,
         stream: &StreamRef,
-    ) -> QueueStats {
-        let QuorumStats { stats, is_estimate } = quorum_stats;
+        reader: SubscriptionId,
+    ) -> Result<QueueStats, ReplicaError> {
+        let (quorum_stats, in_dead_letter_queue) = tokio::join!(
+            self.operations.stats(stream, reader),
+            self.count_in_dead_letter_queue(record).boxed(),
+        );
+        let QuorumStats { stats, is_estimate } = quorum_stats?;
+        let [ready, leased, delayed, retrying, dead] = stats.depth.messages.map(saturating_i64);
         let state = |node| self.operations.sync_state(node, stream.generation);
         let replicas = stream.view.replicas();
-        QueueStats {
-            ready: saturating_i64(stats.ready),
-            leased: saturating_i64(stats.leased),
-            delayed: saturating_i64(stats.delayed),
-            dead: saturating_i64(stats.dead),
-            bytes: saturating_i64(stats.bytes),
-            oldest_age_seconds: saturating_i64(stats.oldest_age_ms / 1_000),
+        let age = age_seconds(stats.depth.oldest_due_ms, self.clock.wall_ms());
+        Ok(QueueStats {
+            ready,
+            blocked: saturating_i64(stats.depth.blocked),
+            leased,
+            delayed,
+            retrying,
+            dead,
+            in_dead_letter_queue,
+            bytes: saturating_i64(stats.depth.bytes),
+            oldest_age_seconds: saturating_i64(age),
+            failures_per_second: self.failure_rates.get(record.generation),
             consumers_waiting: i32::try_from(stats.waiting).unwrap_or(i32::MAX),
             replicas: replicas.into_iter().map(|node| (node.to_string(), state(node))).collect(),
             approximate: is_estimate,
-        }
+        })
     }
 }

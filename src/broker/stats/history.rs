@@ -7,29 +7,41 @@
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
-use tertulia_base::ids::{Generation, NodeId};
+use tertulia_base::ids::{Generation, LinkId, NodeId};
+use tertulia_protocol::stream::MessageStatus;
 use tertulia_replication::operations::cluster_stats::ReaderStats;
 
 /// The number of steps retained, which amounts to one hour.
 pub(super) const STEPS: u64 = 360;
-/// The maximum number of points (80 bytes each) across all series, not counting the first point of
+/// The maximum number of points (104 bytes each) across all series, not counting the first point of
 /// each. Downsampling may leave a series with up to five points, even if that exceeds the limit.
 const POINTS_MAX: usize = 60_000;
 /// Reported counts are clamped to this value, so that no report can make a sum overflow.
 const COUNT_MAX: u64 = 1 << 42;
+/// The number of steps over which failures are compared with removals. It amounts to ten minutes,
+/// which is the longest backoff by default.
+const FAILING_STEPS: u64 = 60;
+/// The number of failures in [`FAILING_STEPS`] below which a queue does not count as failing.
+const FAILING_FAILURES_MIN: f64 = 5.;
 
 /// The depth of one or more queues and subscriptions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Level {
-    /// The numbers of ready, leased, delayed and dead messages, in that order.
-    pub messages: [u64; 4],
+    /// The number of messages in each state, in the order of [`MessageStatus::ALL`].
+    pub messages: [u64; 5],
     /// The stored size of these messages, in bytes.
     pub bytes: u64,
-    /// The wall-clock send time of the oldest ready or leased message in ms, or 0 if there is none.
-    pub oldest_sent_ms: u64,
+    /// When the oldest message that is not a dead letter first became due (wall clock, ms).
+    pub oldest_due_ms: Option<u64>,
 }
 
 impl Level {
+    /// Returns the number of messages in one state.
+    #[must_use]
+    pub fn count(&self, status: MessageStatus) -> u64 {
+        self.messages[status as usize]
+    }
+
     /// Returns the number of messages in all states.
     #[must_use]
     pub fn total(&self) -> u64 {
@@ -37,12 +49,32 @@ impl Level {
     }
 }
 
-/// A level, and the numbers of messages added and removed during the preceding interval.
+/// The numbers of messages added and removed, and of failed deliveries, during an interval.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub(super) struct Flow {
+    pub(super) added: f64,
+    pub(super) removed: f64,
+    pub(super) failed: f64,
+}
+
+impl Flow {
+    fn add(&mut self, other: Self) {
+        self.added += other.added;
+        self.removed += other.removed;
+        self.failed += other.failed;
+    }
+
+    fn divided_by(self, steps: f64) -> Self {
+        let Self { added, removed, failed } = self;
+        Self { added: added / steps, removed: removed / steps, failed: failed / steps }
+    }
+}
+
+/// A level, and the flow during the preceding interval.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(super) struct Sum {
     pub(super) level: Level,
-    pub(super) messages_in: f64,
-    pub(super) messages_out: f64,
+    pub(super) flow: Flow,
 }
 
 impl Sum {
@@ -50,10 +82,8 @@ impl Sum {
         let (total, added) = (&mut self.level, &other.level);
         total.messages = std::array::from_fn(|index| total.messages[index] + added.messages[index]);
         total.bytes += added.bytes;
-        let sent_times = [total.oldest_sent_ms, added.oldest_sent_ms];
-        total.oldest_sent_ms = sent_times.into_iter().filter(|ms| *ms > 0).min().unwrap_or(0);
-        self.messages_in += other.messages_in;
-        self.messages_out += other.messages_out;
+        total.oldest_due_ms = total.oldest_due_ms.into_iter().chain(added.oldest_due_ms).min();
+        self.flow.add(other.flow);
     }
 }
 
@@ -69,12 +99,8 @@ struct Point {
 impl Point {
     /// Merges the following point into this one.
     fn merge(&mut self, next: &Self) {
-        let (messages_in, messages_out) = (
-            self.sum.messages_in + next.sum.messages_in,
-            self.sum.messages_out + next.sum.messages_out,
-        );
-        (self.last, self.sum) =
-            (next.last, Sum { level: next.sum.level, messages_in, messages_out });
+        (self.last, self.sum.level) = (next.last, next.sum.level);
+        self.sum.flow.add(next.sum.flow);
     }
 }
 
@@ -85,6 +111,8 @@ pub(super) struct Series {
     points: Vec<Point>,
     pub(super) consumers_waiting: u64,
     pub(super) replicas_behind: u64,
+    pub(super) blocked: u64,
+    pub(super) dead_letters_by_link: Vec<(LinkId, u64)>,
     /// The time of the last report, in ms on the caller's clock.
     pub(super) updated_ms: u64,
 }
@@ -96,28 +124,43 @@ impl Series {
 
     /// Records a level. The number of removed messages is derived: previous total plus arrivals,
     /// minus new total.
-    fn record(&mut self, step: u64, level: Level, messages_in: u64) {
+    fn record(&mut self, step: u64, level: Level, added: u64, failed: u64) {
         let previous = self.level();
-        if level == previous && messages_in == 0 {
+        if level == previous && added == 0 && failed == 0 {
             return;
         }
-        let messages_out = (previous.total() + messages_in).saturating_sub(level.total());
-        let sum = Sum { level, messages_in: messages_in as f64, messages_out: messages_out as f64 };
-        let point = Point { first: step, last: step, sum };
+        let removed = (previous.total() + added).saturating_sub(level.total());
+        let flow = Flow { added: added as f64, removed: removed as f64, failed: failed as f64 };
+        let point = Point { first: step, last: step, sum: Sum { level, flow } };
         match self.points.last_mut() {
             Some(last) if last.last == step => last.merge(&point),
             _ => self.points.push(point),
         }
     }
 
-    /// Returns the current level, and the messages added and removed since the start of the
-    /// previous step.
-    pub(super) fn recent(&self, step: u64) -> Sum {
-        let mut sum = Sum { level: self.level(), ..Sum::default() };
-        for point in self.points.iter().rev().take_while(|point| point.last + 1 >= step) {
-            sum.add(&Sum { level: Level::default(), ..point.sum });
+    /// Returns the flow since the start of step `first`.
+    fn flow_since(&self, first: u64) -> Flow {
+        let mut flow = Flow::default();
+        for point in self.points.iter().rev().take_while(|point| point.last >= first) {
+            flow.add(point.sum.flow);
         }
-        sum
+        flow
+    }
+
+    /// Returns the current level, and the flow since the start of the previous step.
+    pub(super) fn recent(&self, step: u64) -> Sum {
+        Sum { level: self.level(), flow: self.flow_since(step.saturating_sub(1)) }
+    }
+
+    /// Returns whether messages are still failing, and more deliveries have failed than messages
+    /// have been removed in the last ten minutes. Occasional failures in a busy queue do not count.
+    pub(super) fn is_failing(&self, step: u64) -> bool {
+        let Sum { level, flow } = self.recent(step);
+        if level.count(MessageStatus::Retrying) == 0 && flow.failed < 1. {
+            return false;
+        }
+        let flow = self.flow_since(step.saturating_sub(FAILING_STEPS));
+        flow.failed >= FAILING_FAILURES_MIN && flow.failed > flow.removed
     }
 
     /// Adds this series to `sums`, which has one entry per step, starting at step `first`. Only the
@@ -134,12 +177,7 @@ impl Series {
             }
             sum.add(&match points.peek().filter(|point| point.first <= step) {
                 Some(Point { first, last, sum }) => {
-                    let steps = (last - first + 1) as f64;
-                    Sum {
-                        level: sum.level,
-                        messages_in: sum.messages_in / steps,
-                        messages_out: sum.messages_out / steps,
-                    }
+                    Sum { level: sum.level, flow: sum.flow.divided_by((last - first + 1) as f64) }
                 }
                 None => Sum { level, ..Sum::default() },
             });
@@ -187,13 +225,13 @@ pub(super) fn sums<'a>(
 #[derive(Debug, Default)]
 pub(super) struct StatsHistory {
     pub(super) series: BTreeMap<Generation, Series>,
-    /// The nonzero arrival counters from each node's last response.
-    arrivals: BTreeMap<NodeId, BTreeMap<Generation, u64>>,
+    /// The nonzero counters of arrivals and failures from each node's last response.
+    counters: BTreeMap<NodeId, BTreeMap<Generation, [u64; 2]>>,
 }
 
 impl StatsHistory {
-    /// Records a node's response. The first response from a node adds no arrivals, because it is
-    /// unknown when the messages in its counters arrived.
+    /// Records a node's response. The first response from a node adds no arrivals or failures,
+    /// because it is unknown when they happened.
     pub(super) fn record(
         &mut self,
         node: NodeId,
@@ -201,29 +239,36 @@ impl StatsHistory {
         step: u64,
         now_ms: u64,
     ) {
-        let counters =
-            reader_stats.iter().filter(|it| it.arrivals > 0).map(|it| (it.generation, it.arrivals));
-        let previous = self.arrivals.insert(node, counters.collect());
+        let counters = |it: &ReaderStats| [it.arrivals, it.dispatched_failures];
+        let current = reader_stats.iter().map(|it| (it.generation, counters(it)));
+        let previous = self.counters.insert(node, current.filter(|it| it.1 != [0; 2]).collect());
         for stats in reader_stats {
-            let new_arrivals = |previous: &BTreeMap<Generation, u64>| {
-                let previous = previous.get(&stats.generation).copied().unwrap_or(0);
-                // A counter that decreased was reset.
-                stats.arrivals.checked_sub(previous).unwrap_or(stats.arrivals)
+            let after = counters(stats);
+            let before = previous
+                .as_ref()
+                .map_or(after, |it| it.get(&stats.generation).copied().unwrap_or_default());
+            // A counter that decreased was reset.
+            let increase =
+                |i: usize| after[i].checked_sub(before[i]).unwrap_or(after[i]).min(COUNT_MAX);
+            let depth = &stats.depth;
+            let level = Level {
+                messages: depth.messages.map(|count| count.min(COUNT_MAX / 8)),
+                bytes: depth.bytes.min(COUNT_MAX),
+                oldest_due_ms: depth.oldest_due_ms,
             };
-            let oldest_sent_ms = stats.oldest_sent_ms.unwrap_or(0);
-            let messages = stats.messages.map(|count| count.min(COUNT_MAX / 4));
-            let level = Level { messages, bytes: stats.bytes.min(COUNT_MAX), oldest_sent_ms };
             let series = self.series.entry(stats.generation).or_default();
-            series.record(step, level, previous.as_ref().map_or(0, new_arrivals).min(COUNT_MAX));
+            series.record(step, level, increase(0), increase(1));
             (series.consumers_waiting, series.replicas_behind) =
                 (stats.waiting.min(COUNT_MAX), stats.replicas_behind);
+            series.blocked = depth.blocked.min(COUNT_MAX);
+            series.dead_letters_by_link.clone_from(&depth.dead_letters_by_link);
             series.updated_ms = now_ms;
         }
     }
 
     /// Drops the counters of nodes that are no longer members.
     pub(super) fn retain_nodes(&mut self, is_member: impl Fn(NodeId) -> bool) {
-        self.arrivals.retain(|node, _| is_member(*node));
+        self.counters.retain(|node, _| is_member(*node));
     }
 
     /// Drops expired points and downsamples the rest to stay within `POINTS_MAX`. A deleted queue's
@@ -240,7 +285,7 @@ impl StatsHistory {
                 return true;
             }
             let is_retained = !is_full && (has_recent_points || series.level().total() > 0);
-            series.record(step, Level::default(), 0);
+            series.record(step, Level::default(), 0, 0);
             is_retained
         });
         let mut block_steps = 1;
@@ -262,6 +307,7 @@ impl StatsHistory {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use tertulia_protocol::stream::Depth;
 
     const A: NodeId = NodeId(1);
     const B: NodeId = NodeId(2);
@@ -273,9 +319,9 @@ mod tests {
     fn stats(number: u32, ready: u64, arrivals: u64) -> ReaderStats {
         ReaderStats {
             generation: queue(number),
-            messages: [ready, 0, 0, 0],
-            bytes: ready,
-            oldest_sent_ms: None,
+            depth: Depth { messages: [ready, 0, 0, 0, 0], bytes: ready, ..Depth::default() },
+            failures: 0,
+            dispatched_failures: 0,
             arrivals,
             waiting: 0,
             replicas_behind: 0,
@@ -286,7 +332,7 @@ mod tests {
     /// Returns the ready, added and removed messages of all series for each step.
     fn totals(history: &StatsHistory, steps: RangeInclusive<u64>) -> Vec<(u64, f64, f64)> {
         let sums = sums(history.series.values(), steps);
-        sums.iter().map(|sum| (sum.level.messages[0], sum.messages_in, sum.messages_out)).collect()
+        sums.iter().map(|sum| (sum.level.messages[0], sum.flow.added, sum.flow.removed)).collect()
     }
 
     #[test]
@@ -302,8 +348,23 @@ mod tests {
         assert_eq!(totals(&history, 0..=5), expected);
         assert_eq!(totals(&history, 1..=3), expected[1..=3]);
         assert_eq!(history.point_count(), 2);
-        let recent = |step| history.series[&queue(1)].recent(step).messages_out;
+        let recent = |step| history.series[&queue(1)].recent(step).flow.removed;
         assert_eq!([recent(4), recent(5), recent(6)], [7., 7., 0.]);
+    }
+
+    #[test]
+    fn queue_is_failing_only_while_failures_exceed_removals() {
+        let mut history = StatsHistory::default();
+        let mut is_failing = |step, ready, arrivals, dispatched_failures| {
+            let report = ReaderStats { dispatched_failures, ..stats(1, ready, arrivals) };
+            history.record(A, &[report], step, 0);
+            history.series[&queue(1)].is_failing(step)
+        };
+        assert!(!is_failing(0, 9, 0, 500), "failures in the first report have no known time");
+        assert!(!is_failing(1, 9, 1_000, 800), "a busy queue with some failures is healthy");
+        assert!(!is_failing(100, 9, 1_000, 804));
+        assert!(is_failing(101, 9, 1_000, 805));
+        assert!(!is_failing(104, 0, 1_000, 805), "the queue has recovered");
     }
 
     #[test]

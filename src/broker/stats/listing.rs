@@ -2,12 +2,14 @@
 
 use super::{PeerStats, Sample, StatsCollector};
 use crate::cursors::{Paginator, page_limit};
+use crate::messages::links::DeadLetterRoute;
 use crate::objects::record_name;
 use crate::{BrokerResult, Caller, Page};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tertulia_base::ids::{Generation, UserId};
 use tertulia_protocol::record::{Kind, Permission, Record, RecordKey, Value};
+use tertulia_protocol::stream::MessageStatus;
 
 /// The kind of resource that a row describes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,8 +31,8 @@ pub enum StatsSort {
     Ready,
     Leased,
     Delayed,
+    Retrying,
     Dead,
-    DeadLetters,
     Bytes,
     OldestAge,
 }
@@ -65,6 +67,10 @@ pub struct ResourceStats {
     pub sample: Sample,
     /// Whether another queue or a subscription sends its dead letters to this queue.
     pub is_dead_letter_queue: bool,
+    /// The name of the dead-letter queue, and how many of this resource's dead letters are in it.
+    pub in_dead_letter_queue: Option<(String, u64)>,
+    /// The number of ready messages that are blocked by an older message in their group.
+    pub blocked: u64,
     /// The number of consumers waiting for messages.
     pub consumers_waiting: u64,
     /// The number of replicas that are offline or lagging.
@@ -81,14 +87,14 @@ impl ResourceStats {
         let level = &self.sample.level;
         let number = match sort {
             StatsSort::Name => 0,
-            StatsSort::Ready => level.messages[0],
-            StatsSort::Leased => level.messages[1],
-            StatsSort::Delayed => level.messages[2],
-            StatsSort::DeadLetters if self.is_dead_letter_queue => level.total(),
-            StatsSort::Dead | StatsSort::DeadLetters => level.messages[3],
+            StatsSort::Ready => level.count(MessageStatus::Ready),
+            StatsSort::Leased => level.count(MessageStatus::Leased),
+            StatsSort::Delayed => level.count(MessageStatus::Delayed),
+            StatsSort::Retrying => level.count(MessageStatus::Retrying),
+            StatsSort::Dead => level.count(MessageStatus::Dead),
             StatsSort::Bytes => level.bytes,
-            // Sort by send time rather than age, because the age changes between pages.
-            StatsSort::OldestAge => level.oldest_sent_ms.wrapping_neg(),
+            // Sort by due time rather than age, because the age changes between pages.
+            StatsSort::OldestAge => level.oldest_due_ms.map_or(0, u64::wrapping_neg),
         };
         (!number, self.name.as_bytes())
     }
@@ -116,9 +122,12 @@ pub(super) struct StatsTable {
     rows: Vec<ResourceStats>,
 }
 
-/// The names of the queues used as dead-letter queues by other queues or subscriptions, keyed by
-/// owner.
-type DeadLetterQueues = BTreeMap<UserId, BTreeSet<Vec<u8>>>;
+/// The routes of all queues and subscriptions that have a dead-letter queue.
+#[derive(Default)]
+struct DeadLetterRoutes {
+    by_source: BTreeMap<Generation, DeadLetterRoute>,
+    targets: BTreeSet<Generation>,
+}
 
 impl StatsCollector {
     /// Returns a page of the rows visible to the caller. A row whose stats change between two page
@@ -196,16 +205,10 @@ impl StatsCollector {
         if let Some(table) = stats.table.take().filter(|table| table.cache_key == cache_key) {
             return stats.table.insert(table).clone();
         }
-        let (dead_letter_queues, built_ms) = (self.dead_letter_queues(), self.uptime_ms());
+        let (routes, built_ms) = (self.dead_letter_routes(), self.uptime_ms());
         let mut rows = Vec::new();
         self.for_each_visible_record(caller, kind, &mut |key, record, generations| {
-            rows.extend(build_row(
-                stats,
-                (key, record),
-                generations,
-                &dead_letter_queues,
-                built_ms,
-            ));
+            rows.extend(build_row(stats, (key, record), generations, &routes, built_ms));
         });
         stats.table.insert(Arc::new(StatsTable { cache_key, built_ms, rows })).clone()
     }
@@ -255,21 +258,19 @@ impl StatsCollector {
         }
     }
 
-    fn dead_letter_queues(&self) -> DeadLetterQueues {
-        let mut queues = DeadLetterQueues::new();
+    fn dead_letter_routes(&self) -> DeadLetterRoutes {
+        let has_route =
+            |_: &RecordKey, record: &Record| DeadLetterRoute::target_name(record).is_some();
+        let mut routes = DeadLetterRoutes::default();
         for kind in [Kind::Queue, Kind::Subscription] {
-            self.catalog.for_each_live(kind, |_, record| {
-                let (owner, target) = match &record.value {
-                    Value::Queue(queue) => (queue.owner, &queue.config.dead_letter_queue),
-                    Value::Subscription(sub) => (sub.owner, &sub.config.dead_letter_queue),
-                    _ => return,
-                };
-                if let Some(name) = target {
-                    queues.entry(owner).or_default().insert(name.as_bytes().to_vec());
+            for (_, record) in self.catalog.page(kind, b"", None, usize::MAX, &has_route) {
+                if let Some(route) = DeadLetterRoute::of(&self.catalog, &record) {
+                    routes.targets.insert(route.target.generation);
+                    routes.by_source.insert(record.generation, route);
                 }
-            });
+            }
         }
-        queues
+        routes
     }
 }
 
@@ -279,7 +280,7 @@ fn build_row(
     stats: &PeerStats,
     (key, record): (&RecordKey, &Record),
     generations: &[Generation],
-    dead_letter_queues: &DeadLetterQueues,
+    routes: &DeadLetterRoutes,
     uptime_ms: u64,
 ) -> Option<ResourceStats> {
     let (kind, owner, is_paused) = match &record.value {
@@ -288,22 +289,28 @@ fn build_row(
         Value::Subscription(it) => (ResourceKind::Subscription, it.owner, it.config.paused),
         _ => return None,
     };
-    let (mut consumers_waiting, mut replicas_behind, mut max_age_ms) = (0, 0, None);
+    let (mut consumers_waiting, mut blocked, mut replicas_behind, mut max_age_ms) = (0, 0, 0, None);
     let series = stats.series(Some(generations)).inspect(|series| {
         consumers_waiting += series.consumers_waiting;
+        blocked += series.blocked;
         replicas_behind = series.replicas_behind.max(replicas_behind);
         max_age_ms = max_age_ms.max(Some(uptime_ms.saturating_sub(series.updated_ms)));
     });
     let sample = stats.current_sample(series, 0);
-    let is_dead_letter_queue = kind == ResourceKind::Queue
-        && dead_letter_queues.get(&owner).is_some_and(|names| names.contains(&key.name));
+    let in_dead_letter_queue = routes.by_source.get(&record.generation).and_then(|route| {
+        let target = stats.history.series.get(&route.target.generation);
+        let count = target.map_or(0, |series| route.count_in(&series.dead_letters_by_link));
+        Some((DeadLetterRoute::target_name(record)?.to_owned(), count))
+    });
     Some(ResourceStats {
         kind,
         name: record_name(key),
         owner,
         is_paused,
         sample,
-        is_dead_letter_queue,
+        is_dead_letter_queue: routes.targets.contains(&record.generation),
+        in_dead_letter_queue,
+        blocked,
         consumers_waiting,
         replicas_behind,
         stats_age_ms: max_age_ms,

@@ -89,7 +89,7 @@ async fn table_supports_sort_search_and_pagination() {
         (StatsSort::Name, "Orders=2 failed=1 idle=0 mail=5 reorder=2"),
         (StatsSort::Ready, "mail=5 Orders=2 reorder=2 failed=1 idle=0"),
         (StatsSort::OldestAge, "Orders=2 failed=1 mail=5 reorder=2 idle=0"),
-        (StatsSort::DeadLetters, "failed=1 Orders=2 idle=0 mail=5 reorder=2"),
+        (StatsSort::Dead, "Orders=2 failed=1 idle=0 mail=5 reorder=2"),
     ] {
         assert_eq!(list_rows(&broker, &ana, sorted_by(sort)).await, expected, "{sort:?}");
     }

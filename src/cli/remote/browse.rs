@@ -28,6 +28,8 @@ enum StateFlag {
     Leased,
     /// Not due yet
     Delayed,
+    /// Failed, and waiting for its next attempt
+    Retrying,
     /// Failed too often, or released as poison
     Dead,
 }
@@ -66,6 +68,7 @@ impl BrowseFlags {
             Some(StateFlag::Ready) => "&state=ready",
             Some(StateFlag::Leased) => "&state=leased",
             Some(StateFlag::Delayed) => "&state=delayed",
+            Some(StateFlag::Retrying) => "&state=retrying",
             Some(StateFlag::Dead) => "&state=dead",
         };
         let path = self.source.path(&format!("messages?include=body&limit={}{state}", self.max));

@@ -15,7 +15,9 @@ const COLUMNS: &[Column] = &[
     ("READY", "/stats/ready"),
     ("LEASED", "/stats/leased"),
     ("DELAYED", "/stats/delayed"),
+    ("RETRYING", "/stats/retrying"),
     ("DEAD", "/stats/dead"),
+    ("IN DLQ", "/stats/in_dead_letter_queue"),
 ];
 const FIELDS: &[&str] = &[
     "name",
@@ -25,11 +27,15 @@ const FIELDS: &[&str] = &[
     "my_permissions",
     "source_subscriptions",
     "stats/ready",
+    "stats/blocked",
     "stats/leased",
     "stats/delayed",
+    "stats/retrying",
     "stats/dead",
+    "stats/in_dead_letter_queue",
     "stats/bytes",
     "stats/oldest_age_seconds",
+    "stats/failures_per_second",
     "stats/consumers_waiting",
     "config/*",
 ];

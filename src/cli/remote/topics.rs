@@ -44,10 +44,15 @@ const SUBSCRIPTION_FIELDS: &[&str] = &[
     "status_detail",
     "created_at",
     "stats/ready",
+    "stats/blocked",
     "stats/leased",
     "stats/delayed",
+    "stats/retrying",
     "stats/dead",
+    "stats/in_dead_letter_queue",
     "stats/bytes",
+    "stats/oldest_age_seconds",
+    "stats/failures_per_second",
     "config/*",
 ];
 

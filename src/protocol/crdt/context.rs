@@ -187,6 +187,12 @@ impl DotSet {
         self.numbered.values().map(dot_count).sum::<u64>() + self.keyed.len() as u64
     }
 
+    /// Returns the number of dots of one origin, or 0 if it is retired.
+    #[must_use]
+    pub fn len_of(&self, origin: Origin) -> u64 {
+        self.numbered.get(&origin).map_or(0, dot_count)
+    }
+
     /// Returns whether the set is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use tertulia_base::encode::encode;
 use tertulia_base::hlc::Hlc;
-use tertulia_base::ids::{Generation, SubscriptionId, UserId};
+use tertulia_base::ids::{Generation, LinkId, SubscriptionId, UserId};
 use tertulia_base::limits::ATTRIBUTE_KEY_CHARS_MAX;
 
 /// The version of the envelope format. It is part of the associated data.
@@ -20,7 +20,7 @@ const FORMAT: u8 = 2;
 const HEADER_BYTES: usize = 304;
 
 /// The maximum encoded size of an [`Original`], in bytes.
-const ORIGINAL_BYTES: usize = 96;
+const ORIGINAL_BYTES: usize = 104;
 
 /// The typical encoded size of a [`Content`] in bytes, excluding its body, media type and
 /// attributes.
@@ -293,8 +293,8 @@ pub struct Original {
     pub reader: SubscriptionId,
     /// The original's id in its stream.
     pub dot: Dot,
-    /// Whether the copy is a dead letter.
-    pub is_dead_letter: bool,
+    /// The link that made the copy, if the copy is a dead letter.
+    pub dead_letter_link: Option<LinkId>,
 }
 
 impl Header {
@@ -396,7 +396,7 @@ mod tests {
     fn associated_data_includes_the_generation() {
         let header = envelope().header;
         let (stream, reader) = (Generation([1; 16]), SubscriptionId([2; 16]));
-        let original = Original { stream, reader, dot: header.dot, is_dead_letter: false };
+        let original = Original { stream, reader, dot: header.dot, dead_letter_link: None };
         let aad = header.associated_data(Generation([1; 16]), None);
         assert_ne!(aad, header.associated_data(Generation([2; 16]), None));
         assert_ne!(aad, header.associated_data(Generation([1; 16]), Some(&original)));

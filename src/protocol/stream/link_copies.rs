@@ -7,7 +7,6 @@
 //! until every request that was in flight during the first has finished [R54].
 
 use super::Stream;
-use super::reader::Reader;
 use crate::crdt::dot::{Dot, KeyedId};
 use crate::message::envelope::Original;
 use std::ops::Bound;
@@ -70,28 +69,17 @@ impl Stream {
         retirable
     }
 
-    /// Returns whether a message may be a dead letter that a link moved into this stream. Does not
-    /// read the payload.
+    /// Returns whether a pending message may be a dead letter that a link moved into this stream.
+    /// Does not read the payload.
     #[must_use]
     pub fn may_be_dead_letter(&self, dot: Dot) -> bool {
-        match dot {
-            Dot::Sequenced { .. } => false,
-            Dot::Derived { link, .. } => link.may_carry_dead_letters(),
-            Dot::Keyed(id) => {
-                let original = self.dedup_keys.get(id).and_then(|it| it.original.as_ref());
-                original.is_some_and(|it| it.is_dead_letter)
-            }
-        }
+        self.readers.values().any(|reader| reader.tally.imports.contains(dot))
     }
 
     /// Returns whether [`Self::may_be_dead_letter`] is true for any of a reader's pending messages.
     #[must_use]
     pub fn may_have_dead_letters(&self, id: SubscriptionId) -> bool {
-        let Some(Reader { pending, .. }) = self.readers.get(&id) else { return false };
-        let mut links = pending.origins().filter_map(|origin| origin.route);
-        let mut copies = self.dedup_keys.copies.keys().map(|id| Dot::Keyed(*id));
-        links.any(|(link, _)| link.may_carry_dead_letters())
-            || copies.any(|dot| pending.contains(dot) && self.may_be_dead_letter(dot))
+        self.readers.get(&id).is_some_and(|reader| reader.tally.imports.count() > 0)
     }
 
     /// Returns `true` for each message that is not pending for the reader on this replica.

@@ -131,6 +131,12 @@ impl Stream {
         reader.bytes =
             if has_all_messages { self.sizes.total() } else { self.sizes.total_of(&pending) };
         reader.pending = pending;
+        for id in self.dedup_keys.copies.keys() {
+            let original = self.dedup_keys.get(*id).and_then(|entry| entry.original.as_deref());
+            reader.tally.imports.insert(Dot::Keyed(*id), original);
+        }
+        reader.tally.imports.recount(&reader.pending);
+        reader.tally.plain_from = read_to;
         let with_meta = self.pending_delivery_meta(&reader);
         for (dot, delivery) in &with_meta {
             reader.join_group((delivery.hlc, *dot), delivery);

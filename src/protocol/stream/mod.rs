@@ -12,9 +12,11 @@ mod corruption;
 mod deadlines;
 mod dedup;
 mod delay_queue;
+mod depth;
 mod gaps;
 mod groups;
 mod handoff;
+mod imports;
 mod incarnations;
 mod key_conflicts;
 mod known_keys;
@@ -37,6 +39,7 @@ mod tombstones;
 mod window;
 
 pub use dedup::KeyedSummary;
+pub use depth::{Depth, MessageStatus};
 pub use gaps::{OriginProgress, ReaderProgress, settled_watermarks};
 pub use groups::OrderKey;
 pub use handoff::{IdleSnapshot, LeaseSnapshot};
@@ -268,31 +271,6 @@ impl Stream {
             reader.arrivals = 0;
         }
         reader.arrivals
-    }
-
-    /// Returns the send time of a reader's oldest ready or leased message, as wall time in ms. Only
-    /// the 1,000 leases that expire first are considered.
-    ///
-    /// Only the dispatcher refills its in-memory window, so only its read position reflects the age
-    /// of the messages on disk. Other replicas ignore those messages.
-    #[must_use]
-    pub fn oldest_sent_ms(&self, id: SubscriptionId, is_dispatcher: bool) -> Option<u64> {
-        let reader = self.readers.get(&id)?;
-        let leased =
-            reader.leases.iter().take(1_000).filter_map(|(_, dot)| reader.attempts.get(dot));
-        let leased = leased
-            .filter(|entry| entry.attempt.dead_letter.is_none())
-            .map(|entry| entry.attempt.position);
-        let unread = reader.window.unread_after().filter(|_| is_dispatcher);
-        let ready = reader.window.oldest().or(unread).filter(|_| reader.counts().ready > 0);
-        // If the wall clock was set back, a grouped message's timestamp is later than its send
-        // time [G23].
-        let sent_ms = |(hlc, dot): Position| {
-            self.delivery_meta
-                .get(&dot)
-                .map_or(hlc.wall_ms, |meta| meta.enqueued_at.wall_ms.min(hlc.wall_ms))
-        };
-        leased.chain(ready).map(sent_ms).min()
     }
 
     /// Returns whether a message is stored on this replica.

@@ -230,6 +230,7 @@ impl Stream {
 impl Reader {
     /// Removes all state of messages that are no longer pending.
     fn forget_settled_messages(&mut self, changes: &mut Vec<Change>) {
+        self.uncount_purged_messages();
         let pending = &self.pending;
         self.window.retain(|position| pending.contains(position.1));
         self.delays.retain(|dot| pending.contains(dot));

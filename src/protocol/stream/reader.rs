@@ -1,10 +1,11 @@
 //! The state of one reader: its pending messages and their leases, timers and groups.
 
 use super::delay_queue::DelayQueue;
+use super::depth::Tally;
 use super::groups::Group;
 use super::tombstones::{MoveTombstones, SettledLeases};
 use super::window::Window;
-use super::{Counts, Position, push_unique};
+use super::{Position, push_unique};
 use crate::crdt::context::DotSet;
 use crate::crdt::dot::Dot;
 use crate::lease::{Attempt, DeliveryRules, GrantRow, LeaseState};
@@ -115,6 +116,7 @@ pub(super) struct Reader {
     /// The size of `pending`, cached because counting the set visits all its intervals.
     pub(super) pending_count: u64,
     pub(super) bytes: u64,
+    pub(super) tally: Tally,
     /// The number of messages stored for this reader, used for rates. Not persisted; see
     /// [`super::Stream::sample_arrivals`].
     pub(super) arrivals: u64,
@@ -176,6 +178,7 @@ impl Reader {
             pending: DotSet::new(),
             pending_count: 0,
             bytes: 0,
+            tally: Tally::default(),
             arrivals: 0,
             ready_transitions: 0,
             floor: 0,
@@ -217,16 +220,9 @@ impl Reader {
         if was_pending {
             self.pending_count -= 1;
             self.bytes -= bytes;
+            self.tally.forget(dot);
         }
         was_pending
-    }
-
-    pub(super) fn counts(&self) -> Counts {
-        let (leased, delayed) = (self.leases.len() as u64, self.delays.len() as u64);
-        let (dead, failed) = (self.dead.len() as u64, self.failed.len() as u64);
-        let not_ready = leased + delayed + dead + failed + self.expired.len() as u64;
-        let ready = self.pending_count.saturating_sub(not_ready);
-        Counts { ready, leased, delayed, dead, failed, bytes: self.bytes }
     }
 
     pub(super) fn next_wake_ms(&self) -> Option<u64> {
@@ -356,7 +352,9 @@ impl Reader {
         now_ms: u64,
     ) -> bool {
         let dot = position.1;
-        match self.message_state(position, meta, now_ms) {
+        let state = self.message_state(position, meta, now_ms);
+        self.count_message(position, meta, state, now_ms);
+        match state {
             MessageState::Settled | MessageState::Blocked => false,
             MessageState::Leased => {
                 if let Some(LeaseState::Leased { until_ms }) =

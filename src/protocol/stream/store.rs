@@ -279,13 +279,19 @@ impl Stream {
         }
         for id in readers {
             let Some(reader) = self.readers.get_mut(id) else { continue };
-            reader.arrivals += u64::from(reader.add_pending(position.1, bytes as u64) && is_fresh);
+            if reader.add_pending(position.1, bytes as u64) {
+                reader.arrivals += u64::from(is_fresh);
+                reader.tally.imports.insert(position.1, message.envelope.original.as_deref());
+            }
             if *id != SubscriptionId::QUEUE {
                 changes.push(Change::PutPending(*id, position));
             }
             let payload = should_cache.then(|| message.clone());
             match &meta {
-                None => reader.window.push(position, payload),
+                None => {
+                    reader.count_plain_message(position);
+                    reader.window.push(position, payload);
+                }
                 Some(meta) => {
                     reader.join_group(position, meta);
                     reader.start_ttl_timer(position.1, meta);

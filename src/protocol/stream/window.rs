@@ -42,11 +42,9 @@ impl Window {
         self.ready.keys().chain(self.requeue_positions.keys()).copied()
     }
 
-    /// Returns the earliest position in the window.
-    pub(super) fn oldest(&self) -> Option<Position> {
-        let heads =
-            self.ready.keys().next().into_iter().chain(self.requeue_positions.keys().next());
-        heads.min().copied()
+    /// Returns the positions from `from` onward in ascending order, except requeued ones.
+    pub(super) fn ready_from(&self, from: Position) -> impl Iterator<Item = Position> + '_ {
+        self.ready.range(from..).map(|(position, _)| *position)
     }
 
     fn last(&self) -> Option<Position> {

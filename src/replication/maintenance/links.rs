@@ -70,6 +70,15 @@ struct LinkCopy {
     envelope: Arc<Envelope>,
 }
 
+/// Returns the timestamp of a copy. Unless it must keep its place in the order, the copy of a
+/// delayed message gets its due time, because its age is measured from its timestamp.
+fn copy_timestamp(source: &Header, order_hlc: Option<Hlc>, keeps_order: bool) -> Hlc {
+    // The envelope may have a later timestamp than the one that orders its group [F41].
+    let hlc = order_hlc.unwrap_or(source.hlc);
+    let delay_ms = if keeps_order { 0 } else { source.delay_ms };
+    Hlc { wall_ms: hlc.wall_ms.saturating_add(delay_ms), ..hlc }
+}
+
 impl Maintenance {
     /// Like [`Maintenance::forward`], but for messages that an earlier attempt left in the source.
     /// A keyed message is skipped until a majority stores it, because a conflicting message may
@@ -385,15 +394,15 @@ impl Maintenance {
         // Only a keyed copy references its original. A sequenced copy's dot already identifies it.
         let original = dot.key().map(|_| {
             let (stream, reader) = (link.source.generation, link.reader);
-            Arc::new(Original { stream, reader, dot: source.dot, is_dead_letter })
+            let dead_letter_link = is_dead_letter.then_some(link.id);
+            Arc::new(Original { stream, reader, dot: source.dot, dead_letter_link })
         });
         let now_ms = self.coordinator.clock().wall_ms();
         let ttl_ms =
             source.ttl_ms.saturating_sub(now_ms.saturating_sub(source.entered_ms())).max(1);
         let header = Header {
             dot,
-            // The envelope may have a later timestamp than the one that orders its group [F41].
-            hlc: order_hlc.unwrap_or(source.hlc),
+            hlc: copy_timestamp(source, order_hlc, content.group.is_some() || is_dead_letter),
             content_mac: mac,
             group: self.operations.group_hash(&link.target, &content),
             // The delay already elapsed in the source.

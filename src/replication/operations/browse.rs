@@ -14,7 +14,7 @@ use tertulia_base::ids::{Generation, SubscriptionId};
 use tertulia_protocol::lease::{Attempt, DeadLetterRecord, LeaseState};
 use tertulia_protocol::message::envelope::{Content, Header, Reason, StoredMessage};
 use tertulia_protocol::op::{ReplicaError, SettleItem};
-use tertulia_protocol::stream::{MessageId, MessageState, Position};
+use tertulia_protocol::stream::{self, MessageId, MessageState, Position};
 
 /// Number of positions per disk scan.
 const POSITIONS_PER_SCAN: usize = 512;
@@ -26,7 +26,7 @@ const SCANS_MAX: usize = 64;
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct BrowseOptions {
     /// Only include messages in this state.
-    pub state: Option<MessageState>,
+    pub state: Option<stream::MessageStatus>,
     /// Only include messages that may be dead letters from other queues.
     pub only_dead_letters: bool,
     /// Only include messages after this position.
@@ -43,6 +43,8 @@ pub struct MessageSnapshot {
     /// Position in dispatch order.
     pub position: Position,
     pub state: MessageState,
+    /// The state that users see, or `None` if the message is settled or expired.
+    pub status: Option<stream::MessageStatus>,
     /// The unencrypted header.
     pub header: Header,
     pub content: Content,
@@ -78,6 +80,7 @@ pub struct BrowsePage {
 struct MessageStatus {
     position: Position,
     state: MessageState,
+    status: Option<stream::MessageStatus>,
     /// The receive count and the failure count.
     counts: (u32, u32),
     lease_expires_at_ms: Option<u64>,
@@ -107,6 +110,7 @@ fn read_statuses(
             MessageStatus {
                 position: *position,
                 state: status,
+                status: state.status(reader, *position, now_ms),
                 counts: attempt.map_or((0, 0), |a| (a.receive_count, a.failures(now_ms))),
                 lease_expires_at_ms,
                 due_ms: (status == MessageState::Delayed).then(|| state.due_ms(reader, dot)),
@@ -130,6 +134,7 @@ impl MessageStatus {
         MessageSnapshot {
             position: self.position,
             state: self.state,
+            status: self.status,
             header: stored.envelope.header.clone(),
             content,
             receive_count: self.counts.0,
@@ -145,14 +150,8 @@ impl MessageStatus {
     }
 
     /// Returns whether the message passes a state filter.
-    fn matches(&self, filter: Option<MessageState>) -> bool {
-        let visible = match self.state {
-            MessageState::Settled | MessageState::Expired => return false,
-            MessageState::Blocked => MessageState::Ready,
-            MessageState::Failed => MessageState::Dead,
-            other => other,
-        };
-        filter.is_none_or(|filter| filter == visible)
+    fn matches(&self, filter: Option<stream::MessageStatus>) -> bool {
+        self.status.is_some() && (filter.is_none() || filter == self.status)
     }
 }
 

@@ -1,10 +1,11 @@
 //! Stats for all streams in the cluster. They may be stale, so no safety rule depends on them.
 //!
 //! A node counts only its loaded replicas, so counting needs no disk or network I/O. It reports
-//! only the streams that it dispatches, so each stream is counted once across the cluster.
+//! only the streams that it dispatches, so each stream is counted once across the cluster. If a
+//! reader's oldest message is only on disk, each polling round looks it up before counting.
 
 use super::Operations;
-use super::stats::SyncState;
+use super::stats::{OLDEST_SCAN_TIMEOUT, SyncState};
 use super::wire::{ForwardRequest, ForwardResult};
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
@@ -14,19 +15,19 @@ use std::sync::{Arc, Mutex, PoisonError};
 use tertulia_base::env::blocking;
 use tertulia_base::ids::{Generation, NodeId, SubscriptionId};
 use tertulia_base::limits::{PEER_STATS_TIMEOUT, STATS_ENTRIES_MAX};
-use tokio::time::Instant;
+use tertulia_protocol::stream::Depth;
+use tokio::time::{Instant, timeout};
 
 /// The stats of a queue or subscription on one replica.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReaderStats {
     /// The generation of the queue's or the subscription's record.
     pub generation: Generation,
-    /// Numbers of ready, leased, delayed and dead messages.
-    pub messages: [u64; 4],
-    /// Total stored size of the messages.
-    pub bytes: u64,
-    /// Wall-clock send time of the oldest ready or leased message.
-    pub oldest_sent_ms: Option<u64>,
+    pub depth: Depth,
+    /// Number of failed deliveries since the stream was loaded.
+    pub failures: u64,
+    /// Number of deliveries that failed while this replica was the dispatcher.
+    pub dispatched_failures: u64,
     /// Number of messages stored while this replica was the dispatcher. Resets when the stream is
     /// reloaded.
     pub arrivals: u64,
@@ -79,20 +80,19 @@ impl Operations {
                 stream.view.replicas().into_iter().filter(is_lagging).count() as u64;
             let is_dispatcher = self.coordinator.is_dispatcher(&stream);
             for id in cell.inspect(|state| state.readers()) {
-                let (counts, oldest_sent_ms, arrivals) = cell.inspect(|state| {
-                    let oldest_sent_ms = state.oldest_sent_ms(id, is_dispatcher);
-                    (state.counts(id), oldest_sent_ms, state.sample_arrivals(id, is_dispatcher))
+                let (depth, arrivals, (failures, dispatched_failures)) = cell.inspect(|state| {
+                    let arrivals = state.sample_arrivals(id, is_dispatcher);
+                    (state.depth(id), arrivals, state.sample_failures(id, is_dispatcher))
                 });
-                let dead = counts.dead + counts.failed;
                 readers.push(ReaderStats {
                     generation: if id == SubscriptionId::QUEUE {
                         cell.generation
                     } else {
                         Generation(id.0)
                     },
-                    messages: [counts.ready, counts.leased, counts.delayed, dead],
-                    bytes: counts.bytes,
-                    oldest_sent_ms,
+                    depth,
+                    failures,
+                    dispatched_failures,
                     arrivals,
                     waiting: cell.waiter_count(id) as u64,
                     replicas_behind,
@@ -100,7 +100,7 @@ impl Operations {
                 });
             }
         }
-        readers.sort_by_key(|stats| Reverse(stats.messages.iter().sum::<u64>()));
+        readers.sort_by_key(|stats| Reverse(stats.depth.total()));
         readers
     }
 
@@ -110,6 +110,21 @@ impl Operations {
         let operations = self.clone();
         let count = move || dispatched(&operations.loaded_reader_stats());
         blocking(&**self.replica.spawn(), count).await
+    }
+
+    /// Finds the oldest message of each loaded reader that has it only on disk.
+    async fn scan_all_for_oldest(&self) {
+        for cell in self.replica.loaded_cells() {
+            let readers = cell.inspect(|state| {
+                let mut readers = state.readers();
+                readers.retain(|id| state.needs_oldest_scan(*id));
+                readers
+            });
+            for reader in readers {
+                let Some(stream) = self.coordinator.find_stream(cell.generation) else { break };
+                self.scan_for_oldest(&cell, &stream, reader).await;
+            }
+        }
     }
 
     /// Collects the stats of this node and of each member that responds within
@@ -125,7 +140,10 @@ impl Operations {
         let mut peers: Vec<NodeId> = self.coordinator.layouts().peers().into_iter().collect();
         peers.retain(|node| self.coordinator.is_up(*node));
         let operations = self.clone();
-        let count = blocking(&**self.replica.spawn(), move || operations.loaded_reader_stats());
+        let count = async {
+            _ = timeout(OLDEST_SCAN_TIMEOUT, self.scan_all_for_oldest()).await;
+            blocking(&**self.replica.spawn(), move || operations.loaded_reader_stats()).await
+        };
         let (local, remote) = tokio::join!(count, join_all(peers.into_iter().map(query)));
         let mut remote: Vec<_> = remote.into_iter().flatten().collect();
         // A dispatcher does not know when its own replica is behind, so add what this node sees.
@@ -141,5 +159,5 @@ impl Operations {
 }
 
 fn dispatched(readers: &[ReaderStats]) -> Vec<ReaderStats> {
-    readers.iter().filter(|it| it.is_dispatcher).take(STATS_ENTRIES_MAX).copied().collect()
+    readers.iter().filter(|it| it.is_dispatcher).take(STATS_ENTRIES_MAX).cloned().collect()
 }

@@ -2,10 +2,10 @@
 //! Every replica is queried, because any of them may have missed changes.
 
 use super::Operations;
-use super::payloads::Payload;
 use super::wire::{ForwardRequest, ForwardResult};
 use crate::quorum::coordinator::StreamRef;
 use crate::quorum::routing::Route;
+use crate::replica::stream_cell::{Side, StreamCell};
 use futures_util::future::{BoxFuture, FutureExt as _, join_all};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,22 +13,29 @@ use std::sync::Arc;
 use std::time::Duration;
 use tertulia_base::env::blocking;
 use tertulia_base::ids::{Generation, NodeId, SubscriptionId};
-use tertulia_base::limits::COUNT_TIMEOUT;
+use tertulia_base::limits::{COUNT_TIMEOUT, WINDOW_MESSAGES_MAX};
 use tertulia_protocol::op::ReplicaError;
+use tertulia_protocol::stream::{Depth, MessageStatus};
+use tokio::time::timeout;
+
+/// The time that a request may spend on disk to find the oldest message. A scan that takes longer
+/// continues with the next request.
+pub(super) const OLDEST_SCAN_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// A reader's message counts by state.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Stats {
-    pub ready: u64,
-    pub leased: u64,
-    pub delayed: u64,
-    pub dead: u64,
-    /// Total stored size of the messages.
-    pub bytes: u64,
-    /// Age of the oldest message, or 0 if there are no messages.
-    pub oldest_age_ms: u64,
+    pub depth: Depth,
     /// Number of consumers waiting on this node.
     pub waiting: usize,
+}
+
+impl Stats {
+    /// Returns the number of messages in one state.
+    #[must_use]
+    pub fn count(&self, status: MessageStatus) -> u64 {
+        self.depth.count(status)
+    }
 }
 
 /// A stream's totals across all its readers.
@@ -43,7 +50,7 @@ pub struct Totals {
 }
 
 /// The combined counts of a stream's replicas.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QuorumStats {
     /// The counts of the median replica.
     pub stats: Stats,
@@ -82,26 +89,33 @@ impl Operations {
     ) -> Result<Stats, ReplicaError> {
         let replica = &self.replica;
         let cell = replica.cell(stream.generation).await?;
-        let counts = replica.decide(&cell, reader, |state, _| state.counts(reader));
-        // Messages that failed too often count as dead, consistent with browsing.
-        let dead = counts.dead + counts.failed;
-        let mut oldest_age_ms = 0;
-        if counts.ready + counts.leased + counts.delayed + dead > 0 {
-            let first = self.scan_positions(stream, reader, None, 1).await?.0.first().copied();
-            let stored = self.read_payloads(stream, first.into_iter().collect(), 1).await.pop();
-            if let Some(Payload::Found(stored)) = stored {
-                oldest_age_ms = stored.age_ms(replica.service_clock().now_ms());
+        _ = timeout(OLDEST_SCAN_TIMEOUT, self.scan_for_oldest(&cell, stream, reader)).await;
+        let depth = replica.decide(&cell, reader, |state, _| state.depth(reader));
+        Ok(Stats { depth, waiting: cell.waiter_count(reader) })
+    }
+
+    /// Finds a reader's oldest message, if it is only on disk. This function may be canceled at any
+    /// point, and the next call continues from there.
+    pub(super) async fn scan_for_oldest(
+        &self,
+        cell: &StreamCell,
+        stream: &StreamRef,
+        reader: SubscriptionId,
+    ) {
+        // The oldest message is usually the first one.
+        let mut limit = 16;
+        while cell.inspect(|state| state.needs_oldest_scan(reader)) {
+            let notifier = cell.notifier(reader, Side::Ready);
+            let _lock = notifier.refill_lock.lock().await;
+            let Some(after) = cell.inspect(|state| state.start_oldest_scan(reader)) else { return };
+            let page = self.scan_positions(stream, reader, Some(after), limit).await;
+            let Ok((positions, next)) = page else { return };
+            cell.inspect(|state| state.finish_oldest_scan(reader, &positions));
+            if next.is_none() {
+                return;
             }
+            limit = WINDOW_MESSAGES_MAX;
         }
-        Ok(Stats {
-            ready: counts.ready,
-            leased: counts.leased,
-            delayed: counts.delayed,
-            dead,
-            bytes: counts.bytes,
-            oldest_age_ms,
-            waiting: cell.waiter_count(reader),
-        })
     }
 
     /// Returns a stream's totals across all its readers, counting each message once. Does not read
@@ -156,7 +170,8 @@ impl Operations {
             }
         }
         let Some(first) = reports.first() else { return Err(last_error) };
-        let is_equal = |other: &Stats| other.to_array()[..5] == first.to_array()[..5];
+        let counts = |stats: &Stats| (stats.depth.messages, stats.depth.bytes);
+        let is_equal = |other: &Stats| counts(other) == counts(first);
         Ok(QuorumStats {
             stats: median(&reports),
             is_estimate: reports.len() < count || !reports.iter().all(is_equal),
@@ -263,19 +278,10 @@ impl Operations {
 /// message that is ready on one replica, leased on another and dead on the third would not be
 /// counted at all. Waiting consumers are summed, because each waits on only one node.
 fn median(reports: &[Stats]) -> Stats {
-    let mut sorted = reports.to_vec();
-    sorted.sort_unstable_by_key(|stats| {
-        (stats.ready + stats.leased + stats.delayed + stats.dead, stats.to_array())
-    });
+    let mut sorted: Vec<&Depth> = reports.iter().map(|stats| &stats.depth).collect();
+    sorted.sort_unstable_by_key(|it| (it.total(), it.messages, it.bytes, it.oldest_due_ms));
     let waiting = reports.iter().map(|stats| stats.waiting).sum();
-    Stats { waiting, ..sorted[sorted.len() / 2] }
-}
-
-impl Stats {
-    /// Returns the message-related fields in declaration order.
-    fn to_array(self) -> [u64; 6] {
-        [self.ready, self.leased, self.delayed, self.dead, self.bytes, self.oldest_age_ms]
-    }
+    Stats { depth: Depth::clone(sorted[sorted.len() / 2]), waiting }
 }
 
 #[cfg(test)]
@@ -283,7 +289,8 @@ mod tests {
     use super::*;
 
     fn stats(ready: u64, leased: u64, waiting: usize) -> Stats {
-        Stats { ready, leased, waiting, bytes: 10, ..Stats::default() }
+        let messages = [ready, leased, 0, 0, 0];
+        Stats { depth: Depth { messages, bytes: 10, ..Depth::default() }, waiting }
     }
 
     #[test]
@@ -295,8 +302,9 @@ mod tests {
 
     #[test]
     fn message_in_a_different_state_on_each_replica_is_counted_once() {
-        let dead = Stats { dead: 3, ..stats(0, 0, 0) };
+        let mut dead = stats(0, 0, 0);
+        dead.depth.messages[MessageStatus::Dead as usize] = 3;
         let result = median(&[stats(3, 0, 0), stats(0, 3, 0), dead]);
-        assert_eq!(result.ready + result.leased + result.delayed + result.dead, 3);
+        assert_eq!(result.depth.total(), 3);
     }
 }

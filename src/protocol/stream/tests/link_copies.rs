@@ -12,7 +12,7 @@ fn forwarded_message(sent_ms: u64) -> Arc<Envelope> {
     let mut envelope = (*envelope(Dot::Keyed(ID), sent_ms)).clone();
     let (stream, reader) = (Generation([1; 16]), SubscriptionId([2; 16]));
     let dot = Dot::Keyed(KeyedId([3; 16]));
-    envelope.original = Some(Arc::new(Original { stream, reader, dot, is_dead_letter: false }));
+    envelope.original = Some(Arc::new(Original { stream, reader, dot, dead_letter_link: None }));
     envelope.header.dedup = None;
     Arc::new(envelope)
 }

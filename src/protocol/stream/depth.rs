@@ -1,0 +1,357 @@
+//! What users see of a reader: the number of messages in each state, the age of the oldest one, and
+//! the number of failed deliveries. Every API and metric reports these values, and no decision
+//! depends on them.
+//!
+//! All of them are updated as messages change state, so reading them visits no messages. The
+//! exception is the oldest *plain* message, which has no delay, TTL, group or lease state and may
+//! therefore be only on disk. The reader keeps a lower bound for its position, and advances it
+//! through the window or with a disk scan that never revisits a position.
+
+use super::imports::Imports;
+use super::reader::{DeliveryMeta, MessageState, Reader};
+use super::{Counts, Position, Stream};
+use crate::crdt::dot::Dot;
+use crate::lease::Attempt;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use tertulia_base::ids::{LinkId, SubscriptionId};
+
+/// The state of a message as reported to users.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum MessageStatus {
+    /// Available for delivery, or blocked by an older message in its group.
+    Ready,
+    Leased,
+    /// Not yet due, and has not failed.
+    Delayed,
+    /// Has failed, and is not yet due again.
+    Retrying,
+    /// Dead-lettered, either in this stream or in one that has this one as its dead-letter queue.
+    Dead,
+}
+
+impl MessageStatus {
+    /// All states, in the order of [`Depth::messages`].
+    pub const ALL: [Self; 5] =
+        [Self::Ready, Self::Leased, Self::Delayed, Self::Retrying, Self::Dead];
+
+    /// Returns the name that the API and the metrics use.
+    #[must_use]
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Ready => "ready",
+            Self::Leased => "leased",
+            Self::Delayed => "delayed",
+            Self::Retrying => "retrying",
+            Self::Dead => "dead",
+        }
+    }
+
+    /// Returns `None` for a message that users no longer see.
+    fn new(state: MessageState, failures: u32, is_import: bool) -> Option<Self> {
+        Some(match state {
+            MessageState::Settled | MessageState::Expired => return None,
+            MessageState::Ready | MessageState::Blocked if is_import => Self::Dead,
+            MessageState::Ready | MessageState::Blocked => Self::Ready,
+            MessageState::Leased => Self::Leased,
+            MessageState::Delayed if failures > 0 => Self::Retrying,
+            MessageState::Delayed => Self::Delayed,
+            MessageState::Dead | MessageState::Failed => Self::Dead,
+        })
+    }
+}
+
+/// A reader's messages as reported to users.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Depth {
+    /// The number of messages in each state, in the order of [`MessageStatus::ALL`].
+    pub messages: [u64; 5],
+    /// The stored size of the messages.
+    pub bytes: u64,
+    /// The ready messages that wait for another message of their group.
+    pub blocked: u64,
+    /// The dead messages that were dead-lettered in this reader.
+    pub dead_in_place: u64,
+    /// The number of unsettled dead letters that each link has moved into this queue.
+    pub dead_letters_by_link: Vec<(LinkId, u64)>,
+    /// When the oldest unsettled message that is not a dead letter first became due, in ms on the
+    /// cluster clock. While [`Stream::needs_oldest_scan`] is true, this is only a lower bound.
+    pub oldest_due_ms: Option<u64>,
+}
+
+impl Depth {
+    /// Returns the number of messages in one state.
+    #[must_use]
+    pub fn count(&self, status: MessageStatus) -> u64 {
+        self.messages[status as usize]
+    }
+
+    /// Returns the number of messages in all states.
+    #[must_use]
+    pub fn total(&self) -> u64 {
+        self.messages.iter().sum()
+    }
+}
+
+/// How a message was counted when it was last indexed.
+#[derive(Clone, Copy, Debug)]
+struct Entry {
+    state: MessageState,
+    failures: u32,
+    is_import: bool,
+    /// The key in [`Tally::by_first_due`], or `None` if the message has no age.
+    first_due_ms: Option<u64>,
+}
+
+/// The counters behind [`Depth`]. None of them is persisted.
+#[derive(Debug, Default)]
+pub(super) struct Tally {
+    pub(super) imports: Imports,
+    /// The pending messages that have delivery metadata or a lease state, or are not ready.
+    entries: BTreeMap<Dot, Entry>,
+    by_first_due: BTreeSet<(u64, Dot)>,
+    retrying: u64,
+    blocked: u64,
+    /// The number of imports in `entries`.
+    import_entries: u64,
+    /// The number of imports that are neither ready nor blocked.
+    busy_imports: u64,
+    /// No plain message is before this position.
+    pub(super) plain_from: Option<Position>,
+    /// The first plain message that was added since the last disk scan started. The scan may have
+    /// missed it.
+    added_plain: Option<Position>,
+    /// The number of failed deliveries since the stream was loaded.
+    failures: u64,
+    /// The value of `failures` when this replica was last found not to be the dispatcher.
+    failures_as_follower: u64,
+}
+
+impl Tally {
+    fn insert(&mut self, dot: Dot, entry: Entry) {
+        self.entries.insert(dot, entry);
+        self.by_first_due.extend(entry.first_due_ms.map(|due_ms| (due_ms, dot)));
+        self.update_counters(entry, 1);
+    }
+
+    fn remove(&mut self, dot: Dot) -> Option<Entry> {
+        let entry = self.entries.remove(&dot)?;
+        if let Some(due_ms) = entry.first_due_ms {
+            self.by_first_due.remove(&(due_ms, dot));
+        }
+        self.update_counters(entry, -1);
+        Some(entry)
+    }
+
+    fn update_counters(&mut self, entry: Entry, delta: i64) {
+        let Entry { state, failures, is_import, .. } = entry;
+        let status = MessageStatus::new(state, failures, is_import);
+        let is_waiting = matches!(state, MessageState::Ready | MessageState::Blocked);
+        for (counter, applies) in [
+            (&mut self.retrying, status == Some(MessageStatus::Retrying)),
+            (&mut self.blocked, state == MessageState::Blocked && !is_import),
+            (&mut self.import_entries, is_import),
+            (&mut self.busy_imports, is_import && !is_waiting),
+        ] {
+            if applies {
+                *counter = counter.saturating_add_signed(delta);
+            }
+        }
+    }
+
+    /// Stops counting a message that is no longer pending.
+    pub(super) fn forget(&mut self, dot: Dot) {
+        self.remove(dot);
+        self.imports.remove(dot);
+    }
+}
+
+impl Reader {
+    /// Counts a message in its current state.
+    pub(super) fn count_message(
+        &mut self,
+        position: Position,
+        meta: Option<&DeliveryMeta>,
+        state: MessageState,
+        now_ms: u64,
+    ) {
+        if state == MessageState::Settled {
+            return;
+        }
+        let dot = position.1;
+        let previous = self.tally.remove(dot);
+        let attempt = self.attempts.get(&dot).map(|entry| &entry.attempt);
+        if attempt.is_none() && meta.is_none() && state == MessageState::Ready {
+            self.count_plain_message(position);
+            return;
+        }
+        let failures = attempt.map_or(0, |it| it.failures(now_ms));
+        // Failures that the replica loads or learns through repair have been counted before.
+        let has_failed =
+            previous.is_some_and(|it| it.state == MessageState::Leased && it.failures < failures);
+        let is_import = self.tally.imports.contains(dot);
+        let has_age = match state {
+            MessageState::Ready | MessageState::Blocked => true,
+            MessageState::Leased => attempt.is_none_or(|it| it.dead_letter.is_none()),
+            // A message that has been delivered was due before.
+            MessageState::Delayed => failures > 0 || attempt.is_some_and(|it| it.receive_count > 0),
+            MessageState::Settled
+            | MessageState::Expired
+            | MessageState::Dead
+            | MessageState::Failed => false,
+        };
+        let first_due_ms = (has_age && !is_import).then(|| first_due_ms(position, meta, attempt));
+        self.tally.failures += u64::from(has_failed);
+        self.tally.insert(dot, Entry { state, failures, is_import, first_due_ms });
+    }
+
+    /// Counts a ready message that has no delivery metadata and no lease state.
+    pub(super) fn count_plain_message(&mut self, position: Position) {
+        if self.tally.imports.contains(position.1) {
+            return;
+        }
+        let from = self.tally.plain_from.filter(|_| self.plain_count() > 1);
+        self.tally.plain_from = earliest(from, Some(position));
+        self.tally.added_plain = earliest(self.tally.added_plain, Some(position));
+    }
+
+    /// Stops counting the messages that a purge has removed from `pending`.
+    pub(super) fn uncount_purged_messages(&mut self) {
+        let dots = self.tally.entries.keys().copied();
+        let purged: Vec<Dot> = dots.filter(|dot| !self.pending.contains(*dot)).collect();
+        for dot in purged {
+            self.tally.remove(dot);
+        }
+        self.tally.imports.recount(&self.pending);
+    }
+
+    fn plain_count(&self) -> u64 {
+        let tally = &self.tally;
+        let others = tally.entries.len() as u64 + tally.imports.count() - tally.import_entries;
+        self.pending_count.saturating_sub(others)
+    }
+
+    fn is_plain(&self, dot: Dot) -> bool {
+        self.pending.contains(dot)
+            && !self.tally.entries.contains_key(&dot)
+            && !self.tally.imports.contains(dot)
+    }
+
+    /// Returns the position of the oldest plain message, or a lower bound if that takes a disk scan.
+    fn oldest_plain(&mut self) -> Option<Position> {
+        let from = self.tally.plain_from.filter(|_| self.plain_count() > 0)?;
+        if self.is_plain(from.1) {
+            return Some(from);
+        }
+        let in_window = self.window.ready_from(from).find(|position| self.is_plain(position.1));
+        if in_window.is_some() {
+            self.tally.plain_from = in_window;
+            return in_window;
+        }
+        // If nothing is left on disk, the plain messages have been picked and are being leased.
+        self.window.unread_after().map(|_| from)
+    }
+
+    pub(super) fn counts(&self) -> Counts {
+        let (leased, delayed) = (self.leases.len() as u64, self.delays.len() as u64);
+        let (dead, failed) = (self.dead.len() as u64, self.failed.len() as u64);
+        let not_ready = leased + delayed + dead + failed + self.expired.len() as u64;
+        let ready = self.pending_count.saturating_sub(not_ready);
+        Counts { ready, leased, delayed, dead, failed, bytes: self.bytes }
+    }
+
+    fn depth(&mut self) -> Depth {
+        let (counts, oldest_plain) = (self.counts(), self.oldest_plain());
+        let tally = &self.tally;
+        let imported = tally.imports.count().saturating_sub(tally.busy_imports).min(counts.ready);
+        let ready = counts.ready - imported;
+        let retrying = tally.retrying.min(counts.delayed);
+        let dead_in_place = counts.dead + counts.failed;
+        let dead = dead_in_place + imported;
+        let oldest_due_ms = earliest(
+            tally.by_first_due.first().map(|(due_ms, _)| *due_ms),
+            oldest_plain.map(|position| first_due_ms(position, None, None)),
+        );
+        Depth {
+            messages: [ready, counts.leased, counts.delayed - retrying, retrying, dead],
+            bytes: counts.bytes,
+            blocked: tally.blocked.min(ready),
+            dead_in_place,
+            dead_letters_by_link: tally.imports.by_link(),
+            oldest_due_ms,
+        }
+    }
+}
+
+fn earliest<T: Ord>(a: Option<T>, b: Option<T>) -> Option<T> {
+    a.into_iter().chain(b).min()
+}
+
+/// Returns when a message first became due, in ms on the cluster clock.
+fn first_due_ms(position: Position, meta: Option<&DeliveryMeta>, attempt: Option<&Attempt>) -> u64 {
+    let (from_ms, delay_ms) = match (attempt.and_then(|it| it.schedule), meta) {
+        (Some(schedule), _) => (schedule.from_ms, schedule.delay_ms),
+        // If the wall clock was set back, a grouped message's timestamp is later than its send
+        // time [G23].
+        (None, Some(meta)) => (meta.enqueued_at.wall_ms, meta.delay_ms),
+        (None, None) => (position.0.wall_ms, 0),
+    };
+    // A redrive cancels the rest of the delay.
+    let redriven_ms = attempt.filter(|it| it.redrives > 0).map_or(u64::MAX, |it| it.redriven_ms);
+    from_ms.saturating_add(delay_ms).min(redriven_ms)
+}
+
+impl Stream {
+    /// Returns the state that users see for a message at `now_ms`, or `None` if it is settled or
+    /// expired.
+    #[must_use]
+    pub fn status(
+        &self,
+        id: SubscriptionId,
+        position: Position,
+        now_ms: u64,
+    ) -> Option<MessageStatus> {
+        let is_import = self.readers.get(&id)?.tally.imports.contains(position.1);
+        let (_, failures) = self.failures(id, position.1, now_ms);
+        MessageStatus::new(self.message_state(id, position, now_ms), failures, is_import)
+    }
+
+    /// Returns a reader's depth as of the last [`Stream::wake`].
+    pub fn depth(&mut self, id: SubscriptionId) -> Depth {
+        self.readers.get_mut(&id).map(Reader::depth).unwrap_or_default()
+    }
+
+    /// Returns the number of a reader's deliveries that have failed since the stream was loaded,
+    /// and how many of them failed while this replica was the dispatcher. Like
+    /// [`Stream::sample_arrivals`], a call with `is_dispatcher` false resets the second number.
+    pub fn sample_failures(&mut self, id: SubscriptionId, is_dispatcher: bool) -> (u64, u64) {
+        let Some(Reader { tally, .. }) = self.readers.get_mut(&id) else { return (0, 0) };
+        if !is_dispatcher {
+            tally.failures_as_follower = tally.failures;
+        }
+        (tally.failures, tally.failures - tally.failures_as_follower)
+    }
+
+    /// Returns whether it takes a disk scan to find a reader's oldest message.
+    pub fn needs_oldest_scan(&mut self, id: SubscriptionId) -> bool {
+        let Some(reader) = self.readers.get_mut(&id) else { return false };
+        reader.oldest_plain().is_some_and(|position| !reader.is_plain(position.1))
+    }
+
+    /// Returns the position after which to scan the disk for a reader's oldest message, or `None`
+    /// if there is no need to. The scans of a reader must not overlap.
+    pub fn start_oldest_scan(&mut self, id: SubscriptionId) -> Option<Position> {
+        let is_needed = self.needs_oldest_scan(id);
+        let reader = self.readers.get_mut(&id).filter(|_| is_needed)?;
+        reader.tally.added_plain = None;
+        reader.tally.plain_from
+    }
+
+    /// Records the positions that follow the result of [`Stream::start_oldest_scan`] on disk.
+    pub fn finish_oldest_scan(&mut self, id: SubscriptionId, positions: &[Position]) {
+        let Some(reader) = self.readers.get_mut(&id) else { return };
+        let found = positions.iter().find(|position| reader.is_plain(position.1));
+        let from = earliest(found.or(positions.last()).copied(), reader.tally.added_plain);
+        reader.tally.plain_from = from.or(reader.tally.plain_from);
+    }
+}
