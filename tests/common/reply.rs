@@ -55,6 +55,6 @@ pub fn send_outcomes(reply: &Reply, count: usize) -> Vec<Outcome> {
 
 /// Returns whether a queue's stats show no messages in any state.
 pub fn is_empty(stats: &Value) -> bool {
-    let states = ["ready", "leased", "delayed", "dead"];
+    let states = ["ready", "leased", "delayed", "retrying", "dead"];
     states.iter().all(|state| stats[state].as_i64().unwrap() == 0)
 }

@@ -407,5 +407,5 @@ def test_a_rolling_restart_behind_haproxy_fails_no_request(sandbox):
     print(f"  {3 * RESTART_ROUNDS} restarts, {len(sent)} sends, {len(settled)} acknowledgments, {len(failed)} requests failed")
     assert failed == []
     assert [id for id, count in collections.Counter(settled).items() if count > 1] == []
-    remaining = lambda: sum(nodes[0].admin.expect(200, "GET", "/v1/queues/q")["stats"][it] for it in ("ready", "leased", "delayed"))
+    remaining = lambda: sum(nodes[0].admin.expect(200, "GET", "/v1/queues/q")["stats"][it] for it in ("ready", "leased", "delayed", "retrying"))
     wait_until("no message is lost", lambda: settled and remaining() == len(sent) - len(settled))

@@ -80,7 +80,8 @@ def test_message_is_either_consumed_or_moved(node, client, operation):
     while messages := target.receive():
         releases = [{"receipt": message["receipt"], "outcome": "poison"} for message in messages]
         target.call(200, "POST", "/settlements", {"release": releases})
-    wait_until("all messages are in the source", lambda: source.call(200, "GET")["stats"]["ready"] == len(bodies))
+    state = "ready" if operation == "moves" else "dead"
+    wait_until("all messages are in the source", lambda: source.call(200, "GET")["stats"][state] == len(bodies))
     acked, is_moved = [], threading.Event()
 
     def run(number):
@@ -125,7 +126,7 @@ def test_redrive_finds_dead_letters_behind_ordinary_messages(client):
     queue.send("keyed", dedup_id="1")
     for message in queue.receive():
         queue.poison(message)
-    wait_until("the dead letters have arrived", lambda: dead.call(200, "GET")["stats"]["ready"] == 702)
+    wait_until("the dead letters have arrived", lambda: [dead.call(200, "GET")["stats"][it] for it in ("ready", "dead")] == [700, 2])
     assert dead.call(200, "POST", "/redrives", {}) == {"moved_count": 2, "remaining_count": 0, "skipped_count": 0}
     assert sorted(queue.consume(2)) == ["keyed", "numbered"]
 

@@ -277,7 +277,7 @@ impl Load {
             let view = self.client.get(url).bearer_auth(&self.token).send().await.unwrap();
             let view: Value = view.json().await.unwrap();
             let stats = &view["stats"];
-            let states = ["ready", "leased", "delayed", "dead"];
+            let states = ["ready", "leased", "delayed", "retrying", "dead"];
             if states.iter().any(|state| stats[*state].as_u64().unwrap() > 0) {
                 return false;
             }

@@ -15,6 +15,7 @@ use tertulia_base::limits;
 
 mod backfill;
 mod deadlines;
+mod depth;
 mod groups;
 mod harness;
 mod lag;

@@ -446,6 +446,32 @@ impl ModelTest {
         }
         counts.bytes = self.replica.stream.counts(Q).bytes;
         assert_eq!(self.replica.stream.counts(Q), counts);
+        self.compare_depth();
+    }
+
+    /// Asserts that the depth, which is updated incrementally, matches the individual messages.
+    fn compare_depth(&mut self) {
+        let stream = &mut self.replica.stream;
+        let (mut messages, mut due_times) = ([0; 5], Vec::new());
+        for message in &self.model {
+            let (hlc, dot) = message.position;
+            let Some(status) = stream.status(Q, message.position, self.now) else { continue };
+            messages[status as usize] += 1;
+            let has_age = match status {
+                MessageStatus::Ready | MessageStatus::Retrying => true,
+                MessageStatus::Leased => message.last.is_some_and(|it| !it.is_dead_letter),
+                MessageStatus::Delayed => message.last.is_some_and(|it| it.receive_count > 0),
+                MessageStatus::Dead => false,
+            };
+            let meta = stream.delivery_meta(dot);
+            let due_ms = meta.map_or(hlc.wall_ms, |it| it.enqueued_at.wall_ms + it.delay_ms);
+            let redriven = stream.attempt(Q, dot).filter(|it| it.redrives > 0);
+            if has_age {
+                due_times.push(redriven.map_or(due_ms, |it| it.redriven_ms.min(due_ms)));
+            }
+        }
+        let depth = stream.depth(Q);
+        assert_eq!((depth.messages, depth.oldest_due_ms), (messages, due_times.into_iter().min()));
     }
 }
 
