@@ -104,14 +104,23 @@ groups:
           summary: "{{ $labels.instance }} reaches other members over TCP, but receives no gossip."
           next_step: Allow UDP on the cluster port in both directions, and verify it with `tertulia doctor` on that node.
 
-      # One hour suits queues that are consumed promptly. The age of a delayed message includes its delay.
+      # One hour suits queues that are consumed promptly. The age counts from when a message first became due.
       - alert: TertuliaHighMessageAge
         expr: max(tertulia_oldest_message_age_seconds) > 3600
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "A message sent {{ $value | humanizeDuration }} ago has not been acknowledged yet."
+          summary: "A message that became due {{ $value | humanizeDuration }} ago has not been acknowledged yet."
           next_step: Find the queue in the dashboard, and check that its consumers are running and keeping up.
+
+      # Counts only queues with more failures than removed messages, so occasional failures on a busy queue do not fire it.
+      - alert: TertuliaConsumersFailing
+        expr: max(tertulia_queues_failing) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Most deliveries are failing in {{ $value }} queues and subscriptions."
+          next_step: Find the queue with `tertulia queue list`, and read the errors with `tertulia browse QUEUE --state retrying`. Adding consumers will not help.
 
       # Compares against the earlier maximum, because the sum dips during a failover.
       - alert: TertuliaNewDeadLetters

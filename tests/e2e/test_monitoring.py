@@ -14,9 +14,9 @@ from harness.prometheus import DOCKER, Prometheus
 
 # The message counts to set up in each queue. All totals differ, so a query for the wrong state cannot pass by accident.
 QUEUES = {
-    "orders": {"ready": 11, "leased": 5, "delayed": 3, "dead": 2},
-    "mail": {"ready": 7, "leased": 1, "delayed": 6, "dead": 0},
-    "reports": {"ready": 4, "leased": 2, "delayed": 1, "dead": 4},
+    "orders": {"ready": 11, "leased": 5, "delayed": 3, "retrying": 1, "dead": 2},
+    "mail": {"ready": 7, "leased": 1, "delayed": 6, "retrying": 2, "dead": 0},
+    "reports": {"ready": 4, "leased": 2, "delayed": 1, "retrying": 0, "dead": 4},
 }
 # Alerts that can legitimately trigger during the test. Disk usage depends on the machine, and the dead letters above
 # count as new if a scrape happens while they are being created.
@@ -42,18 +42,20 @@ def post(client, path, body, status):
     return client.expect(status, "POST", f"/v1/{path}", body)
 
 
-def populate_source(client, path, ready=0, leased=0, delayed=0, dead=0, acked=0):
+def populate_source(client, path, ready=0, leased=0, delayed=0, retrying=0, dead=0, acked=0):
     """Puts the given number of messages in each state. Another `acked` messages are sent, received and acknowledged."""
-    messages = [{"body": "now"}] * (ready + leased + dead + acked)
+    messages = [{"body": "now"}] * (ready + leased + retrying + dead + acked)
     messages += [{"body": "later", "delay_seconds": 3600}] * delayed
     post(client, f"{path.split('/subscriptions')[0]}/messages", {"messages": messages}, 201)
-    for n in range(leased + dead + acked):
+    for n in range(leased + retrying + dead + acked):
         response = post(client, f"{path}/leases", {"lease_seconds": 600, "wait_seconds": 10}, 200)
         lease = f"{path}/leases/{response['messages'][0]['receipt']}"
         if n < dead:
             post(client, f"{lease}/releases", {"outcome": "poison"}, 204)
         elif n < dead + acked:
             client.expect(204, "DELETE", f"/v1/{lease}")
+        elif n < dead + acked + retrying:
+            post(client, f"{lease}/releases", {"outcome": "failed", "delay_seconds": 3600}, 204)
 
 
 def check_counts(prometheus, panels, by_queue):
@@ -62,7 +64,7 @@ def check_counts(prometheus, panels, by_queue):
     checks = [(state.title(), "", {"": count}) for state, count in totals.items()]
     checks.append(("Messages by state", "state", totals))
     if by_queue:
-        for title, states in (("Backlog", ["ready", "leased"]), ("Dead letters", ["dead"])):
+        for title, states in (("Backlog", ["ready", "leased", "retrying"]), ("Dead letters", ["dead"])):
             counts = {name: sum(it[state] for state in states) for name, it in QUEUES.items()}
             checks.append((f"{title} by queue", "queue", counts | {"news/all": 0}))
     for title, label, expected in checks:
@@ -107,6 +109,14 @@ def test_dashboard_and_alerts_reflect_the_cluster(cluster, prometheus):
     fired = values(fired_query, "alertname").keys() - IGNORED_ALERTS
     wait_for("alerts on a healthy cluster", lambda: fired | alerts(), set())
     wait_for("nodes down", lambda: values(panels["Nodes down"][0]), {"": 0})
+
+    # A consumer that fails every message raises an alert, which clears once the messages are gone.
+    admin.expect(201, "PUT", "/v1/queues/failing", {})
+    populate_source(admin, "queues/failing", retrying=5)
+    wait_for("alerts with a failing consumer", alerts, {"TertuliaConsumersFailing"}, timeout=60)
+    admin.expect(204, "DELETE", "/v1/queues/failing?messages=discard")
+    wait_for("alerts without the failing consumer", alerts, set(), timeout=60)
+
     # Kill the node that dispatches the most messages, to force a failover.
     dispatched = values("sum by (instance) (tertulia_messages)", "instance")
     max(cluster.nodes, key=lambda node: dispatched[f"localhost:{node.port}"]).kill()
