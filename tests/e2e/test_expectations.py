@@ -330,6 +330,18 @@ def test_traceparent_is_allowed_by_cors_and_stored(node, queue):
     assert queue.receive()[0].get("traceparent") == trace
 
 
+def test_each_message_may_have_its_own_traceparent(node, queue):
+    header, own, retried = (f"00-{digit * 32}-b7ad6b7169203331-01" for digit in "123")
+    topic = Queue(node, "traced", "/v1/topics/traced")
+    subscription = Queue(node, "all", "/v1/topics/traced/subscriptions/all")
+    for target, source in (queue, queue), (topic, subscription):
+        messages = [{"body": "own", "traceparent": own, "dedup_id": "k"}, {"body": "none"}, {"body": "bad", "traceparent": "x"}]
+        target.expect(201, "POST", "/messages", {"messages": messages}, traceparent=header)
+        assert target.send("own", traceparent=retried, dedup_id="k")[0]["status"] == "duplicate"
+        traces = {message["body"]: message["traceparent"] for message in source.receive(max_messages=10)}
+        assert traces == {"own": own, "none": header, "bad": header}
+
+
 def test_the_idle_timeout_is_advertised(node):
     response = node.client().request("GET", "/livez")
     assert response.status == 200

@@ -102,8 +102,7 @@ pub struct BrowsedMessage {
     /// Where and why the message was dead-lettered. Present only for dead letters.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub dead_letter: Option<DeadLetterInfo>,
-    /// The W3C Trace Context `traceparent` header of the request that sent the message, if it had
-    /// one.
+    /// The W3C Trace Context `traceparent` that the message was sent with, if any.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub traceparent: Option<String>,
     /// A human-readable explanation of why the message can or cannot be delivered.

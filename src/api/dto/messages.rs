@@ -5,6 +5,7 @@ use super::objects::objects;
 use super::scalars::{Base64, Time};
 use super::validate::{Bound, Constraint, Validate, Violations, bound};
 use crate::problem::Problem;
+use crate::trace::is_traceparent;
 use poem_openapi::{Enum, Object};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -80,6 +81,11 @@ pub struct OutgoingMessage {
     /// message becomes ready.
     #[serde(default, deserialize_with = "non_null")]
     pub ttl_seconds: Option<i32>,
+    /// The W3C Trace Context of this message. It overrides the request's `traceparent` header, and
+    /// is ignored if it is malformed. Deduplication does not compare it, so a retry may have a
+    /// different one.
+    #[serde(default, deserialize_with = "non_null")]
+    pub traceparent: Option<String>,
 }
 
 impl Validate for OutgoingMessage {
@@ -145,6 +151,7 @@ impl From<OutgoingMessage> for broker::OutgoingMessage {
             attributes: message.attributes.unwrap_or_default(),
             routing_key: message.routing_key,
             group: message.group_id,
+            traceparent: message.traceparent.filter(|text| is_traceparent(text)),
             ..defaults
         };
         Self { content, dedup_id: message.dedup_id, due, ttl_seconds: message.ttl_seconds }
@@ -365,8 +372,7 @@ pub struct ReceivedMessage {
     /// Where and why the message was dead-lettered. Present only for dead letters.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub dead_letter: Option<DeadLetterInfo>,
-    /// The W3C Trace Context `traceparent` header of the request that sent the message, if it had
-    /// one.
+    /// The W3C Trace Context `traceparent` that the message was sent with, if any.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub traceparent: Option<String>,
 }

@@ -319,6 +319,20 @@ async fn websocket_operations_match_http_routes() {
     assert_eq!(socket.request(credit).await.1["errors"][0]["field"], "consumer");
 }
 
+#[tokio::test]
+async fn websocket_send_stores_traceparent_of_each_message() {
+    let node = Node::start().await;
+    let mut socket = node.connect().await;
+    let trace = |digit: &str| format!("00-{}-b7ad6b7169203331-01", digit.repeat(32));
+    for (digit, status) in [("1", "stored"), ("2", "duplicate")] {
+        let mut send = keyed_send("traced");
+        send["messages"][0]["traceparent"] = trace(digit).into();
+        assert_eq!(socket.request(send).await.1["results"][0]["status"], status);
+    }
+    let (_, received) = node.post("queues/q/leases", &json!({})).await;
+    assert_eq!(received["messages"][0]["traceparent"], trace("1"));
+}
+
 fn keyed_send(key: &str) -> Value {
     let messages = json!([{ "body": "a" }]);
     json!({ "op": "send", "queue": "q", "messages": messages, "idempotency_key": key })
