@@ -72,7 +72,6 @@ codes! {
     UNROUTABLE = "unroutable", 422, "No subscription matches the message";
     INVALID_RECEIPT = "invalid-receipt", 422, "Invalid receipt";
     RATE_LIMITED = "rate-limited", 429, "Too many requests", retry;
-    IN_FLIGHT_LIMIT = "in-flight-limit", 429, "Too many messages are in flight", retry;
     QUOTA_EXCEEDED = "quota-exceeded", 429, "Quota exceeded", retry;
     INTERNAL = "internal", 500, "Internal server error", retry;
     NOT_ENOUGH_REPLICAS = "not-enough-replicas", 503, "Not enough replicas responded", retry;

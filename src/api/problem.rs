@@ -283,7 +283,6 @@ fn error_code(error: &BrokerError) -> Code {
         BrokerError::DeliversToQueue => codes::DELIVERS_TO_QUEUE,
         BrokerError::Unroutable => codes::UNROUTABLE,
         BrokerError::IdempotencyMismatch { .. } => codes::IDEMPOTENCY_MISMATCH,
-        BrokerError::InFlightLimit { .. } => codes::IN_FLIGHT_LIMIT,
         BrokerError::NotEnoughReplicas { .. } => codes::NOT_ENOUGH_REPLICAS,
         BrokerError::Overloaded { .. } => codes::OVERLOADED,
         BrokerError::Internal => codes::INTERNAL,

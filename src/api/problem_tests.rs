@@ -31,7 +31,6 @@ fn errors_with_codes() -> Vec<(BrokerError, &'static str)> {
         (BrokerError::IdempotencyMismatch { key: None }, "idempotency-mismatch"),
         (BrokerError::InvalidReceipt, "invalid-receipt"),
         (BrokerError::RateLimited { retry_after_seconds: 7 }, "rate-limited"),
-        (BrokerError::InFlightLimit { limit: 7 }, "in-flight-limit"),
         (BrokerError::QuotaExceeded { resource: "queues", limit: 2 }, "quota-exceeded"),
         (BrokerError::NotEnoughReplicas { outcome: Outcome::Unknown }, "not-enough-replicas"),
         (BrokerError::Overloaded { reason: "w" }, "overloaded"),
@@ -99,7 +98,6 @@ fn limits_name_the_resource_from_the_path() {
         quota("queues"),
         quota("grants per queue or topic"),
         quota("deduplication keys in this queue or topic"),
-        BrokerError::InFlightLimit { limit: 7 },
     ] {
         let problem = Problem::from(error).with_path_names("/{queue}", "/orders");
         assert!(problem.detail.contains("queue `orders`"), "{problem}");

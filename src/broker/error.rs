@@ -168,10 +168,6 @@ pub enum BrokerError {
     /// The client made too many attempts within a minute.
     #[error("too many attempts; retry in {retry_after_seconds} s")]
     RateLimited { retry_after_seconds: i32 },
-    #[error(
-        "the limit of {limit} leased messages has been reached; ack or release some of them, or raise `max_in_flight`"
-    )]
-    InFlightLimit { limit: i32 },
     /// A limit on the number or size of resources has been reached.
     #[error("the limit of {limit} {resource} has been reached; free up capacity and retry")]
     QuotaExceeded {

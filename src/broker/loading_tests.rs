@@ -202,7 +202,7 @@ async fn r6_evicted_stream_is_persisted_before_reload() {
     };
     let cell = replica.cell(stream.generation).await.unwrap();
     // Simulate a canceled request, so that nothing waits for the lease to commit.
-    let (ticket, votes) = replica.lease(&cell, &mut op).unwrap();
+    let (ticket, votes) = replica.lease(&cell, &mut op, usize::MAX).unwrap();
     drop((ticket, cell));
     assert!(matches!(votes[0], LeaseVote::Granted { .. }));
     // Each call claims a cache slot immediately, even if loading the stream is then canceled.

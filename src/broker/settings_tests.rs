@@ -313,11 +313,34 @@ async fn max_in_flight_limits_concurrent_leases() {
     }
     let received = receive(&broker, &ana).await;
     assert_eq!(texts(&received), ["a", "b"]);
-    let request = ReceiveRequest { max_messages: 1, ..ReceiveRequest::default() };
-    let error = try_receive(&broker, &ana, request).await.unwrap_err();
-    assert_eq!(error, BrokerError::InFlightLimit { limit: 2 });
+    assert!(receive(&broker, &ana).await.is_empty());
     settle(&broker, &ana, &received[0], Action::Ack).await;
     assert_eq!(texts(&receive(&broker, &ana).await), ["c"]);
+}
+
+/// No background task runs here, so only the settlement can wake the long poll.
+#[tokio::test]
+async fn long_poll_at_max_in_flight_is_woken_when_a_lease_ends() {
+    let delayed = Action::Release { outcome: ReleaseOutcome::Requeue, delay_seconds: Some(600) };
+    let poison = Action::Release { outcome: ReleaseOutcome::Poison, delay_seconds: None };
+    for action in [Action::Ack, delayed, poison] {
+        let (broker, _, ana) =
+            setup_queue(QueueChange { max_in_flight: Some(1), ..empty_change() }).await;
+        for text in ["a", "b"] {
+            send(&broker, &ana, text).await;
+        }
+        let leased = receive(&broker, &ana).await;
+        let idle = tokio::sync::Notify::new();
+        let request =
+            ReceiveRequest { max_messages: 1, wait_seconds: 30, ..ReceiveRequest::default() };
+        let poll = broker.messages.receive(&ana, Source::Queue("q"), request, || idle.notify_one());
+        let end_lease = async {
+            idle.notified().await;
+            settle(&broker, &ana, &leased[0], action).await;
+        };
+        let (received, ()) = tokio::join!(poll, end_lease);
+        assert_eq!(texts(&received.unwrap()), ["b"], "{action:?}");
+    }
 }
 
 #[tokio::test]

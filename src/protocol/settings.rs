@@ -43,7 +43,7 @@ settings! {
         7 backoff_min_seconds: i32 = 1, seconds(0, DAY_SECONDS);
         /// The maximum delay before a failed message is redelivered.
         8 backoff_max_seconds: i32 = 600, seconds(0, DAY_SECONDS);
-        /// The maximum number of messages leased at the same time.
+        /// The maximum number of messages leased at the same time. At the limit, receives wait.
         10 max_in_flight: i32 = 120_000, count(1, 1_000_000);
         /// Stops delivery: receives return no messages, and a subscription moves none to its queue.
         14 paused: bool = false, Boolean;

@@ -245,6 +245,9 @@ impl Replica {
             let dead = after.dead.saturating_sub(before.dead);
             // Dead messages may have to be moved to a dead-letter queue.
             let has_work = stream.has_maintenance_due(reader) || dead > 0;
+            let ended = before.leased.saturating_sub(after.leased);
+            let ready = ready.max(Side::Ready.unblocked(stream, reader, ended));
+            let dead = dead.max(Side::Dead.unblocked(stream, reader, ended));
             (result, ready, dead, has_work, stream.next_wake_ms())
         });
         for (side, count) in [(Side::Ready, ready), (Side::Dead, dead)] {

@@ -138,7 +138,7 @@ json POST /v1/queues/settings/messages '{"messages":[{"body":"too much"}]}' "${a
 json PATCH /v1/queues/settings '{"max_bytes":0}' "${alice[@]}"; expect_status 200
 json POST /v1/queues/settings/messages '{"messages":[{"body":"a"},{"body":"b"}]}' "${alice[@]}"; expect_status 201
 json POST /v1/queues/settings/leases '{"max_messages":2}' "${alice[@]}"; expect_status 200; expect_field '.messages|length' 1
-json POST /v1/queues/settings/leases '{}' "${alice[@]}"; expect_problem 429 in-flight-limit
+json POST /v1/queues/settings/leases '{}' "${alice[@]}"; expect_status 200; expect_field '.messages|length' 0
 call DELETE /v1/queues/settings "${alice[@]}"; expect_status 204
 for n in 1 2 3; do json PUT /v1/queues/list-$n '{}' "${alice[@]}"; expect_status 201; done
 call GET '/v1/queues?prefix=list-&limit=2' "${alice[@]}"; expect_status 200; expect_field '.items|length' 2; cursor=$(field .next_cursor)

@@ -487,14 +487,12 @@ def check_queues(client, alice, bob):
         for method, queue in (("PUT", "new"), ("PATCH", "orders")):
             client.problem("validation-failed", method, f"/v1/queues/{queue}", invalid, alice,
                            field=next(iter(invalid)))
-    bounded = {"max_in_flight": 1, "max_bytes": 1}
+    bounded = {"max_bytes": 1}
     client.ok(201, "PUT", "/v1/queues/bounded", bounded, alice)
     sent = {"messages": [{"body": "a"}]}
     client.problem("quota-exceeded", "POST", "/v1/queues/bounded/messages", sent, alice)
     client.ok(200, "PATCH", "/v1/queues/bounded", {"max_bytes": 0}, alice)
     client.ok(201, "POST", "/v1/queues/bounded/messages", sent, alice)
-    client.ok(200, "POST", "/v1/queues/bounded/leases", {}, alice)
-    client.problem("in-flight-limit", "POST", "/v1/queues/bounded/leases", {}, alice)
     client.ok(204, "DELETE", "/v1/queues/bounded", auth=alice)
     grants = "/v1/queues/orders/grants"
     for invalid in ([], ["nonsense"], ["send", "send"], ["publish"], ["send", "subscribe"], "send", [5], [None]):

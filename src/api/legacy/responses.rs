@@ -150,7 +150,7 @@ fn problem_message(code: &str) -> &'static str {
         "too-large" => "El mensaje o la petición es demasiado grande.",
         "unroutable" => "Ninguna cola está vinculada.",
         "rate-limited" => "Demasiados intentos: vuelva más tarde.",
-        "in-flight-limit" | "quota-exceeded" => "Se alcanzó un límite: vuelva más tarde.",
+        "quota-exceeded" => "Se alcanzó un límite: vuelva más tarde.",
         "not-enough-replicas" => "No respondieron bastantes réplicas: repita la petición.",
         "overloaded" | "starting" | "not-ready" | "not-a-member" => {
             "El nodo no puede atender ahora: vuelva más tarde."

@@ -465,12 +465,7 @@ impl Handle {
 
 /// Returns whether a retry may succeed.
 fn is_transient(error: &BrokerError) -> bool {
-    matches!(
-        error,
-        BrokerError::InFlightLimit { .. }
-            | BrokerError::Overloaded { .. }
-            | BrokerError::NotEnoughReplicas { .. }
-    )
+    matches!(error, BrokerError::Overloaded { .. } | BrokerError::NotEnoughReplicas { .. })
 }
 
 #[cfg(test)]

@@ -217,9 +217,6 @@ impl Messaging {
         let batch = self.operations.try_receive(&info.stream, &options).await;
         Err(match batch {
             Ok(batch) => return Ok(batch),
-            Err(ReceiveError::InFlightLimit) => {
-                BrokerError::InFlightLimit { limit: info.delivery.max_in_flight }
-            }
             Err(ReceiveError::Rejected(error)) => self.translate_error(&info.address, error).await,
             // Leases that no majority granted are not valid and expire on their own.
             Err(ReceiveError::NoQuorum) => {

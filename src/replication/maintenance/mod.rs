@@ -12,10 +12,13 @@ use super::quorum::coordinator::Coordinator;
 use super::repair::Repairer;
 use super::replica::Replica;
 use std::sync::Arc;
+use std::time::Duration;
 use tertulia_base::tasks::TaskRegistry;
 
 /// Maximum number of streams whose past incarnations are pruned in one round.
 const PRUNED_STREAMS_MAX: usize = 16;
+/// Minimum interval between two wakeups of consumers for changed records.
+const RECORD_WAKEUP_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Runs the background work on messages.
 pub struct Maintenance {
@@ -46,8 +49,19 @@ impl Maintenance {
         tokio::join!(
             repairer.run_all_comparisons(&tasks),
             repairer.run_resync(),
-            self.run_rounds()
+            self.run_rounds(),
+            self.wake_on_record_changes()
         );
+    }
+
+    /// Wakes waiting consumers when a record changes, because another node may have raised
+    /// `max_in_flight` or resumed a queue.
+    async fn wake_on_record_changes(&self) {
+        let mut changes = self.replica.catalog().watch_changes();
+        while changes.changed().await.is_ok() {
+            self.replica.active_cells().iter().for_each(|cell| cell.renotify());
+            tokio::time::sleep(RECORD_WAKEUP_INTERVAL).await;
+        }
     }
 
     /// Periodically looks for unfinished work. Never returns.

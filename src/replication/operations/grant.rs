@@ -25,25 +25,13 @@ impl Operations {
         let (reader, duration_ms) = (options.reader, options.duration_ms);
         let replica = &self.replica;
         let cell = decrypted.picked.cell.clone();
-        let mut op = LeaseOp {
-            header: stream.header(),
-            reader,
-            requester,
-            holder: options.holder.clone(),
-            purpose: match options.side() {
-                Side::Ready => Purpose::Deliver,
-                Side::Dead => Purpose::DeliverDead,
-            },
-            counter: 0,
-            duration_ms,
-            dots: decrypted
-                .messages
-                .iter()
-                .map(|m| LeaseDot::without_payload(m.position))
-                .collect(),
-            failures: Vec::new(),
-        };
-        let (ticket, votes) = replica.lease(&cell, &mut op).map_err(ReceiveError::Rejected)?;
+        let mut op = lease_op(stream, options, requester, &decrypted.messages);
+        let (ticket, votes) =
+            replica.lease(&cell, &mut op, options.in_flight_max).map_err(ReceiveError::Rejected)?;
+        if votes.is_empty() {
+            return Ok(self.empty_batch(stream, options));
+        }
+        decrypted.messages.truncate(votes.len());
         if votes.iter().all(|vote| matches!(vote, LeaseVote::LowBallot { .. })) {
             // This replica just allocated the fencing token, so it rejects the token only if the
             // request was withdrawn. No client is waiting for such a request.
@@ -151,6 +139,29 @@ impl Operations {
         self.apply_hints(&batch, hints).await;
         drop(lost);
         if voters.has_quorum() { Ok(batch) } else { Err(ReceiveError::NoQuorum) }
+    }
+}
+
+/// Builds a lease request without payloads. The local replica fills in the fencing token.
+fn lease_op(
+    stream: &StreamRef,
+    options: &ReceiveOptions,
+    requester: RequesterId,
+    messages: &[DecryptedMessage],
+) -> LeaseOp {
+    LeaseOp {
+        header: stream.header(),
+        reader: options.reader,
+        requester,
+        holder: options.holder.clone(),
+        purpose: match options.side() {
+            Side::Ready => Purpose::Deliver,
+            Side::Dead => Purpose::DeliverDead,
+        },
+        counter: 0,
+        duration_ms: options.duration_ms,
+        dots: messages.iter().map(|m| LeaseDot::without_payload(m.position)).collect(),
+        failures: Vec::new(),
     }
 }
 

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tertulia_base::clock::Clock;
 use tertulia_base::ids::{RequesterId, SubscriptionId};
+use tertulia_base::limits::COMPARE_INTERVAL;
 use tertulia_base::rules::{Rule, rule_on};
 use tertulia_protocol::lease::DeadLetterRecord;
 use tertulia_protocol::message::envelope::{Content, Header, Reason};
@@ -103,8 +104,6 @@ impl Lease {
 /// The reason a receive failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReceiveError {
-    /// Too many of the stream's messages are leased.
-    InFlightLimit,
     /// The request was rejected before any write.
     Rejected(ReplicaError),
     /// No majority responded.
@@ -271,10 +270,18 @@ impl Operations {
             } else if !has_picked {
                 // Sync with a quorum before returning an empty result, so that a message stored on
                 // a majority cannot be missed [R26].
+                let is_at_limit =
+                    cell.decide(|it| it.in_flight(options.reader)) >= options.in_flight_max;
                 if is_confirmed || !rule_on(Rule::EmptyRequiresMajority) {
+                    if is_at_limit {
+                        metrics::counter!("tertulia_in_flight_limited_total").increment(1);
+                    }
                     return Ok(self.empty_batch(stream, options));
                 }
-                if !self.repairer.sync_with_quorum(stream, checked_at).await {
+                // At the limit, every new message wakes a receive that cannot take it. Such receives
+                // share a recent sync.
+                let recent = checked_at.checked_sub(COMPARE_INTERVAL).filter(|_| is_at_limit);
+                if !self.repairer.sync_with_quorum(stream, recent.unwrap_or(checked_at)).await {
                     return Err(ReceiveError::NoQuorum);
                 }
                 is_confirmed = true;
@@ -286,7 +293,11 @@ impl Operations {
         }
     }
 
-    fn empty_batch(self: &Arc<Self>, stream: &StreamRef, options: &ReceiveOptions) -> LeasedBatch {
+    pub(super) fn empty_batch(
+        self: &Arc<Self>,
+        stream: &StreamRef,
+        options: &ReceiveOptions,
+    ) -> LeasedBatch {
         let (operations, stream) = (self.clone(), stream.clone());
         let (reader, deliveries) = (options.reader, Vec::new());
         LeasedBatch { operations, stream, reader, deliveries, is_repeat: false }
@@ -302,21 +313,18 @@ impl Operations {
         let try_pick = || {
             self.replica.decide(cell, reader, |state, now_ms| {
                 let capacity = options.in_flight_max.saturating_sub(state.in_flight(reader));
-                if capacity == 0 {
-                    metrics::counter!("tertulia_in_flight_rejected_total").increment(1);
-                    return Err(ReceiveError::InFlightLimit);
-                }
                 let max = options.max.min(capacity);
                 if side == Side::Dead {
-                    return Ok((state.pick_dead_letters(reader, max), false));
+                    return (state.pick_dead_letters(reader, max), false);
                 }
                 let messages = state.pick(reader, max, now_ms);
-                let needs_refill = messages.is_empty() && state.unread_after(reader).is_some();
-                Ok((messages, needs_refill))
+                let needs_refill =
+                    max > 0 && messages.is_empty() && state.unread_after(reader).is_some();
+                (messages, needs_refill)
             })
         };
         loop {
-            let (messages, needs_refill) = try_pick()?;
+            let (messages, needs_refill) = try_pick();
             let (cell, operations) = (cell.clone(), self.clone());
             if !needs_refill {
                 return Ok(PickedBatch { cell, operations, reader, side, messages });

@@ -19,13 +19,13 @@ impl Replica {
         let cell = self.cell(op.header.stream).await?;
         let mut op = op.clone();
         if !op.purpose.needs_expiry_check() {
-            let (ticket, votes) = self.lease_with_flush(&cell, &mut op, flush)?;
+            let (ticket, votes) = self.lease_with_flush(&cell, &mut op, usize::MAX, flush)?;
             return Ok((ticket, Response::Leased(votes)));
         }
         let rejections = self.check_expired(&cell, &op).await?;
         let mut is_expired = rejections.iter().map(Option::is_none);
         op.dots.retain(|_| is_expired.next().unwrap_or(false));
-        let (ticket, votes) = self.lease_with_flush(&cell, &mut op, flush)?;
+        let (ticket, votes) = self.lease_with_flush(&cell, &mut op, usize::MAX, flush)?;
         let mut votes = votes.into_iter();
         let vote = |rejection: Option<LeaseVote>| {
             rejection.or_else(|| votes.next()).unwrap_or(LeaseVote::Ineligible { due_in_ms: 0 })
@@ -40,7 +40,9 @@ impl Replica {
     }
 
     /// Votes on a lease request for a loaded stream. A fencing token of 0 is replaced with the next
-    /// token within the same decision, so no other lease can come in between [R24].
+    /// token within the same decision, so no other lease can come in between [R24]. Messages
+    /// that would exceed `in_flight_max` are removed from the end of the request in that decision
+    /// too, because concurrent receives may have picked messages for the same capacity.
     ///
     /// # Errors
     /// Returns [`ReplicaError`] if the request is rejected, in which case nothing was granted.
@@ -48,14 +50,16 @@ impl Replica {
         &self,
         cell: &Arc<StreamCell>,
         op: &mut LeaseOp,
+        in_flight_max: usize,
     ) -> Result<(Ticket, Vec<LeaseVote>), ReplicaError> {
-        self.lease_with_flush(cell, op, Flush::Now)
+        self.lease_with_flush(cell, op, in_flight_max, Flush::Now)
     }
 
     fn lease_with_flush(
         &self,
         cell: &Arc<StreamCell>,
         op: &mut LeaseOp,
+        in_flight_max: usize,
         flush: Flush,
     ) -> Result<(Ticket, Vec<LeaseVote>), ReplicaError> {
         let _request_guard = self.deps.layouts.start_request();
@@ -66,6 +70,7 @@ impl Replica {
         let admission = self.admit(WriteClass::Reserve, bytes)?.with_flush(flush);
         let wall_ms = self.deps.hlc.wall_ms();
         self.decide(cell, op.reader, |stream, now_ms| {
+            op.dots.truncate(in_flight_max.saturating_sub(stream.in_flight(op.reader)));
             if op.counter == 0 {
                 op.counter =
                     stream.allocate_counter(op.reader, self.next_counter(stream, op.reader));

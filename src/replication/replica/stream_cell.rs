@@ -172,6 +172,23 @@ pub enum Side {
 impl Side {
     /// Both sides.
     pub const ALL: [Self; 2] = [Self::Ready, Self::Dead];
+
+    /// Returns whether a reader may have a message on this side, in memory or on disk.
+    fn may_have_messages(self, stream: &Stream, id: SubscriptionId) -> bool {
+        match self {
+            Self::Ready => {
+                stream.has_ready(id)
+                    || (stream.unread_after(id).is_some() && stream.counts(id).ready > 0)
+            }
+            Self::Dead => stream.counts(id).dead > 0,
+        }
+    }
+
+    /// Returns how many consumers to wake after `ended` leases have ended. A consumer that waits
+    /// although there are messages may be waiting for `max_in_flight`.
+    pub(super) fn unblocked(self, stream: &Stream, id: SubscriptionId, ended: u64) -> u64 {
+        if ended > 0 && self.may_have_messages(stream, id) { ended } else { 0 }
+    }
 }
 
 /// Wakes the consumers waiting on one side of a reader.
@@ -361,12 +378,16 @@ impl StreamCell {
             let mut has_work = false;
             let is_topic = stream.is_topic();
             for id in stream.readers() {
-                let dead = stream.counts(id).dead;
+                let before = stream.counts(id);
                 let count = stream.wake(id, now_ms);
-                counts.push((id, Side::Ready, count));
+                let after = stream.counts(id);
                 // A dead letter whose lease has expired is available on the dead side again.
-                let newly_dead = stream.counts(id).dead.saturating_sub(dead);
-                counts.push((id, Side::Dead, usize::try_from(newly_dead).unwrap_or(usize::MAX)));
+                let newly_dead = after.dead.saturating_sub(before.dead);
+                let ended = before.leased.saturating_sub(after.leased);
+                for (side, available) in [(Side::Ready, count as u64), (Side::Dead, newly_dead)] {
+                    let wakeups = available.max(side.unblocked(stream, id, ended));
+                    counts.push((id, side, usize::try_from(wakeups).unwrap_or(usize::MAX)));
+                }
                 // Some readers of a topic are links, whose messages the broker must forward.
                 has_work |= stream.has_maintenance_due(id) || (is_topic && count > 0);
             }
@@ -419,11 +440,7 @@ impl StreamCell {
             awaited.map(|(key, notifier)| (*key, notifier.clone())).collect()
         };
         for ((id, side), notifier) in awaited {
-            let has_messages = |stream: &mut Stream| match side {
-                Side::Ready => stream.has_ready(id),
-                Side::Dead => stream.counts(id).dead > 0,
-            };
-            if self.decide(has_messages) {
+            if self.decide(|stream| side.may_have_messages(stream, id)) {
                 // A consumer that gets a message wakes the next one.
                 notifier.notify(1);
             }

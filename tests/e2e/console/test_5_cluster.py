@@ -21,7 +21,6 @@ UNREACHABLE_CODES = {
     "body-timeout": "the page times out after 30 s, the node after 60",
     "lease-lost": "the console does not lease messages",
     "invalid-receipt": "the console does not lease messages",
-    "in-flight-limit": "the console does not lease messages",
     "idempotency-mismatch": "the console sends no idempotency key",
     "unroutable": "the console does not require a matching subscription",
     "not-ready": "only /readyz returns it",

@@ -15,9 +15,8 @@ ana | PUT /v1/topics/news | {}
 ana | PUT /v1/topics/news/subscriptions/sports | {"deliver_to": "retries"}
 ana | PUT /v1/queues/retries/grants/bob | {"permissions": ["manage", "receive"]}
 ana | PUT /v1/topics/news/subscriptions/all | {}
-ana | PUT /v1/queues/small | {"max_in_flight": 1, "max_message_bytes": 1024, "lease_seconds": 600}
+ana | PUT /v1/queues/small | {"max_message_bytes": 1024}
 ana | POST /v1/queues/small/messages | {"messages": [{"body": "a", "dedup_id": "k1"}, {"body": "b"}]}
-ana | POST /v1/queues/small/leases | {"wait_seconds": 5}
 ana | POST /v1/topics/news/messages | {"messages": [{"body": "a", "dedup_id": "k1"}]}
 "#;
 
@@ -31,7 +30,6 @@ root | GET /v1/users/missing | | user-not-found | user `missing` not found
 ana | PUT /v1/queues/orders/grants/missing | {"permissions": ["send"]} | user-not-found | user `missing`
 root | DELETE /v1/users/ana?owned=transfer&new_owner=missing | | user-not-found | the new owner `missing` was not found
 root | DELETE /v1/users/missing?owned=transfer&new_owner=bob | | user-not-found | user `missing` not found
-ana | POST /v1/queues/small/leases | {} | in-flight-limit | queue `small`: the limit of 1 leased
 ana | POST /v1/queues/small/messages | {"messages": [{"body": "b", "dedup_id": "k1"}]} | idempotency-mismatch | queue `small`: the idempotency key `k1`
 root | POST /v1/users | {"username": "ana", "password": "another password"} | already-exists | user `ana`
 bob | PUT /v1/queues/orders | {} | already-exists | queue `orders`: a queue with this name

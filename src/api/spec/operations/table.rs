@@ -177,10 +177,11 @@ operations! {
         this request may revoke the next consumer's lease.";
     receive_messages POST "/v1/queues/{queue}/leases" messages QueuePermission("receive");
         body [200 "The leased messages. The list is empty if no message was available."]
-        [FORBIDDEN, QUEUE_NOT_FOUND, IN_FLIGHT_LIMIT]
+        [FORBIDDEN, QUEUE_NOT_FOUND]
         "Each message is leased to you. If you do not settle it before the lease expires, it \
         becomes ready again. A response contains at most 8 MiB of message bodies, except that a \
-        single larger message is still returned.";
+        single larger message is still returned. While `max_in_flight` messages are leased, no \
+        message is available, and a long poll waits for a lease to end.";
     stream_messages GET "/v1/queues/{queue}/stream" messages QueuePermission("receive");
         [200 "A stream of server-sent events."] [FORBIDDEN, QUEUE_NOT_FOUND]
         "Pushes messages as they become ready. Each `event: message` has one `ReceivedMessage` as \
@@ -309,7 +310,7 @@ operations! {
     receive_subscription_messages POST "/v1/topics/{topic}/subscriptions/{subscription}/leases"
         subscriptions SubscriptionCreator;
         body [200 "The leased messages. The list is empty if no message was available."]
-        [NOT_OWNER, TOPIC_NOT_FOUND, SUBSCRIPTION_NOT_FOUND, DELIVERS_TO_QUEUE, IN_FLIGHT_LIMIT]
+        [NOT_OWNER, TOPIC_NOT_FOUND, SUBSCRIPTION_NOT_FOUND, DELIVERS_TO_QUEUE]
         "Works like `receive_messages` on a queue.";
     ack_subscription_message
         DELETE "/v1/topics/{topic}/subscriptions/{subscription}/leases/{receipt}"
