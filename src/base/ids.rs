@@ -126,8 +126,8 @@ impl LinkId {
     }
 }
 
-/// The number of leading bytes of a [`RequesterId`] that differ between attempts of one request.
-const ATTEMPT_BYTES: usize = 4;
+/// The number of leading bytes of a [`RequesterId`] that all attempts of one request share.
+const REQUEST_BYTES: usize = 12;
 
 impl RequesterId {
     /// Returns the id for another attempt of this request, which may go through a different node.
@@ -136,14 +136,23 @@ impl RequesterId {
     #[must_use]
     pub fn new_attempt(self, rng: &dyn Rng) -> Self {
         let Self(mut bytes) = Self::random(rng);
-        bytes[ATTEMPT_BYTES..].copy_from_slice(&self.0[ATTEMPT_BYTES..]);
+        bytes[..REQUEST_BYTES].copy_from_slice(&self.0[..REQUEST_BYTES]);
         Self(bytes)
+    }
+
+    /// Returns the range of ids that attempts of this request can have.
+    #[must_use]
+    pub fn attempts(self) -> std::ops::RangeInclusive<Self> {
+        let (mut first, mut last) = (self, self);
+        first.0[REQUEST_BYTES..].fill(0);
+        last.0[REQUEST_BYTES..].fill(u8::MAX);
+        first..=last
     }
 
     /// Returns whether both ids belong to attempts of the same request.
     #[must_use]
     pub fn is_attempt_of(self, request: Self) -> bool {
-        self.0[ATTEMPT_BYTES..] == request.0[ATTEMPT_BYTES..]
+        self.0[..REQUEST_BYTES] == request.0[..REQUEST_BYTES]
     }
 }
 

@@ -106,7 +106,7 @@ rules! {
     }
     /// Rules that coordinators enforce. Tests disable one of them in a process that runs complete
     /// replicas.
-    COORDINATION: 22 = {
+    COORDINATION: 24 = {
         /// A vote counts only if it comes from the node that the request was sent to.
         OnlyReplicasVote = "R1",
         /// A corrupt replica does not vote until it has copied the stream again.
@@ -141,6 +141,10 @@ rules! {
         KeyedAckRequiresMessage = "F23",
         /// A retried keyed receive returns the messages that the first attempt leased.
         KeyedReceiveIsIdempotent = "F26",
+        /// A dispatcher runs the attempts of a keyed receive one at a time.
+        KeyedReceivesAreSerialized = "F43",
+        /// A replica grants leases to only one attempt of a keyed receive at a time.
+        OneAttemptHoldsLeases = "R62",
         /// With `auto_ack`, a message is delivered only after a majority has settled it.
         AutoAckRequiresMajority = "F12",
         /// Sequence numbers are closed as unused only if no replica has ever seen them.

@@ -9,6 +9,7 @@ pub(super) mod compaction;
 pub mod corruption;
 pub(super) mod eligibility;
 mod expiry;
+mod keyed_receives;
 mod lease;
 pub(super) mod load;
 pub(super) mod missing;

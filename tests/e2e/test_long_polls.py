@@ -60,3 +60,20 @@ def test_concurrent_receives_do_not_exceed_max_in_flight(nodes):
     # Receives with different lease durations are not coalesced.
     batches = run_concurrently(16, lambda index: receive(nodes[index % 4], "crowded", max_messages=2, lease_seconds=600 + index))
     assert sum(map(len, batches)) == 3
+
+
+def test_overlapping_receives_with_one_key_return_the_same_messages(nodes):
+    call(nodes[0], 201, "PUT", "keyed", {"lease_seconds": 600})
+    send(nodes[0], "keyed", *["x"] * 50)
+    for key in "abc":
+        batches = run_concurrently(8, lambda index: receive(nodes[index % 4], "keyed", key, max_messages=2))
+        [ids] = {tuple(sorted(message["id"] for message in batch)) for batch in batches}
+        assert len(ids) == 2
+
+
+def test_all_waiting_attempts_of_a_receive_return_its_message(nodes):
+    call(nodes[0], 201, "PUT", "waiting", {"lease_seconds": 600})
+    with ThreadPoolExecutor(8) as pool:
+        polls = [start_long_poll(pool, node, "waiting", key="k") for node in nodes * 2]
+        send(nodes[0], "waiting", "x")
+        assert [[message["body"] for message in poll.result()] for poll in polls] == [["x"]] * 8

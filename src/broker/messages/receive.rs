@@ -7,7 +7,7 @@ use crate::{BrokerError, BrokerResult, Caller, Outcome};
 use sha2::{Digest as _, Sha256};
 use std::sync::Arc;
 use std::time::Duration;
-use tertulia_base::ids::RequesterId;
+use tertulia_base::ids::{Generation, RequesterId, SubscriptionId};
 use tertulia_base::limits;
 use tertulia_base::memory::Reservation;
 use tertulia_protocol::message::envelope::Content;
@@ -130,9 +130,9 @@ impl Messaging {
         }
         let mut permit = None;
         loop {
-            let mut wakeup = Box::pin(listener.signal().notified());
-            // No notification is missed after this point.
-            wakeup.as_mut().enable();
+            let key = request.key.as_deref();
+            let wakeup =
+                listener.wakeup(key.map(|key| idempotent_requester_id(target, caller, key)));
             let info = match cached.take() {
                 Some(info) => info,
                 None => self.authorize_consumer(caller, source).await?,
@@ -163,7 +163,7 @@ impl Messaging {
             }
             on_idle();
             tokio::select! {
-                () = &mut wakeup => {}
+                () = wakeup => {}
                 () = &mut deadline => return Ok(Vec::new()),
                 () = self.stopping.cancelled() => return Ok(Vec::new()),
             }
@@ -203,10 +203,11 @@ impl Messaging {
         let key = request.key.as_deref().filter(|_| !is_forbidden);
         let is_blocked = is_forbidden || (info.is_paused && !request.from_dead);
         let max = if is_blocked { 0 } else { usize::try_from(request.max_messages).unwrap_or(1) };
+        let target = (info.stream.generation, info.reader);
         let options = ReceiveOptions {
             reader: info.reader,
             holder: caller.name.to_string(),
-            requester: key.map(|key| idempotent_requester_id(info, caller, key)),
+            requester: key.map(|key| idempotent_requester_id(target, caller, key)),
             from_dead: request.from_dead,
             max,
             bytes_max,
@@ -323,11 +324,15 @@ impl Messaging {
 }
 
 /// Derives the requester id of an idempotent receive. Every coordinator derives the same id [F26].
-fn idempotent_requester_id(info: &SourceInfo, caller: &Caller, key: &str) -> RequesterId {
+fn idempotent_requester_id(
+    (stream, reader): (Generation, SubscriptionId),
+    caller: &Caller,
+    key: &str,
+) -> RequesterId {
     let hash = Sha256::new()
         .chain_update(b"tertulia/1 receive")
-        .chain_update(info.stream.generation.0)
-        .chain_update(info.reader.0)
+        .chain_update(stream.0)
+        .chain_update(reader.0)
         .chain_update(caller.user.0)
         .chain_update(key)
         .finalize();

@@ -74,6 +74,7 @@ impl Stream {
         let mut changes = Vec::new();
         let mut votes = Vec::with_capacity(op.dots.len());
         let mut granted = Vec::with_capacity(op.dots.len());
+        let is_superfluous = self.is_leased_to_other_attempt(op, now_ms);
         for (i, item) in op.dots.iter().enumerate() {
             if let Some(envelope) = &item.envelope {
                 self.store_replicated(
@@ -90,6 +91,7 @@ impl Stream {
             };
             let vote = match item.envelope.as_ref().is_some_and(has_conflict) {
                 true => LeaseVote::ContentConflict,
+                false if is_superfluous => LeaseVote::LowBallot { max_rejected: op.counter },
                 false => self.vote_on_lease(position, op, reported, now_ms),
             };
             if let LeaseVote::Granted { receive_count, failure_count } = vote {
@@ -104,6 +106,20 @@ impl Stream {
             self.record_grant(op, granted, now_ms, &mut changes);
         }
         Ok((votes, changes))
+    }
+
+    /// Returns whether another attempt of the same request holds a lease. Two attempts that run on
+    /// different dispatchers then cannot both win a majority [R62].
+    fn is_leased_to_other_attempt(&self, op: &LeaseOp, now_ms: u64) -> bool {
+        let Some(reader) = self.readers.get(&op.reader) else { return false };
+        let is_other = |id: &RequesterId| *id != op.requester;
+        // Look at the grants first, because `leased_to` scans all leases.
+        rule_on(Rule::OneAttemptHoldsLeases)
+            && reader.grants.range(op.requester.attempts()).any(|(id, _)| is_other(id))
+            && self
+                .leased_to(op.reader, op.requester, now_ms)
+                .iter()
+                .any(|it| is_other(&it.requester))
     }
 
     fn new_attempt(

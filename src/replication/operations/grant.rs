@@ -28,15 +28,17 @@ impl Operations {
         let mut op = lease_op(stream, options, requester, &decrypted.messages);
         let (ticket, votes) =
             replica.lease(&cell, &mut op, options.in_flight_max).map_err(ReceiveError::Rejected)?;
-        if votes.is_empty() {
+        // This replica just allocated the fencing token, so it rejects the token only if another
+        // attempt of a keyed request holds leases [R62], or if the request was withdrawn.
+        let is_rejected = votes.iter().all(|vote| matches!(vote, LeaseVote::LowBallot { .. }));
+        if votes.is_empty() || (is_rejected && options.requester.is_some()) {
             return Ok(self.empty_batch(stream, options));
         }
-        decrypted.messages.truncate(votes.len());
-        if votes.iter().all(|vote| matches!(vote, LeaseVote::LowBallot { .. })) {
-            // This replica just allocated the fencing token, so it rejects the token only if the
-            // request was withdrawn. No client is waiting for such a request.
+        if is_rejected {
+            // No client is waiting for a withdrawn request.
             return Err(ReceiveError::Contended);
         }
+        decrypted.messages.truncate(votes.len());
         let mut records = dead_letter_records(&cell, options, &op).into_iter();
         // Leave only the messages that this replica did not grant in `picked`, which requeues them
         // on drop. They have no local lease, so no lease expiry would requeue them, regardless of

@@ -4,6 +4,9 @@
 //! lease, even if the node that served the first attempt is down. The retry queries a majority,
 //! which overlaps the majority that granted the leases. The leases it finds are then extended,
 //! again by a majority.
+//!
+//! A retry may overlap the first attempt. A dispatcher runs them one after the other [F43]. If they
+//! run on different dispatchers, the replicas grant leases to only one of them [R62].
 
 use super::Operations;
 use super::payloads::Payload;
@@ -20,6 +23,9 @@ use tertulia_protocol::crdt::dot::Dot;
 use tertulia_protocol::lease::Attempt;
 use tertulia_protocol::op::{OpHeader, ReplicaError, Request, Response, SettleAction};
 use tertulia_store::Ticket;
+
+/// The error for a leased message that this replica cannot read. Another replica may be able to.
+const UNREADABLE: ReceiveError = ReceiveError::Rejected(ReplicaError::Overloaded);
 
 impl Replica {
     /// Returns the leases that a request holds on this replica.
@@ -41,20 +47,27 @@ impl Operations {
     /// `None` if it holds none.
     ///
     /// # Errors
-    /// Returns [`ReceiveError::NoQuorum`] if no majority responded.
+    /// Returns [`ReceiveError::NoQuorum`] if no majority responded. Also fails if a lease may be
+    /// active but cannot be extended or its message cannot be read, because omitting the message
+    /// would hide it until the lease expires.
     pub(crate) async fn resume_receive(
         self: &Arc<Self>,
         cell: &Arc<StreamCell>,
         stream: &StreamRef,
         options: &ReceiveOptions,
-        started_ms: u64,
+        (own_id, started_ms): (RequesterId, u64),
     ) -> Result<Option<LeasedBatch>, ReceiveError> {
-        let (reader, duration_ms) = (options.reader, options.duration_ms);
+        let reader = options.reader;
         let Some(requester) = options.requester.filter(|_| rule_on(Rule::KeyedReceiveIsIdempotent))
         else {
             return Ok(None);
         };
-        let leased = self.query_leases(stream, reader, requester).await?;
+        let mut leased = self.query_leases(stream, reader, requester).await?;
+        // This attempt's own leases missed a majority, and are being withdrawn.
+        leased.retain(|attempt| attempt.requester != own_id);
+        if leased.is_empty() {
+            return Ok(None);
+        }
         self.fetch_missing_messages(cell, stream, &leased).await;
         // Each replica may store a keyed message under a different timestamp, so use the local
         // position.
@@ -69,8 +82,26 @@ impl Operations {
         if options.max > 0 {
             leased.truncate(options.max);
         }
+        let deliveries = self.extend_and_read(stream, options, leased, started_ms).await?;
+        let (operations, stream) = (self.clone(), stream.clone());
+        let batch = LeasedBatch { operations, stream, reader, deliveries, is_repeat: true };
+        Ok((!batch.deliveries.is_empty()).then_some(batch))
+    }
+
+    /// Extends leases and returns their messages, except for the leases that have ended.
+    async fn extend_and_read(
+        self: &Arc<Self>,
+        stream: &StreamRef,
+        options: &ReceiveOptions,
+        mut leased: Vec<Attempt>,
+        started_ms: u64,
+    ) -> Result<Vec<Delivery>, ReceiveError> {
+        let (reader, duration_ms) = (options.reader, options.duration_ms);
         let positions = leased.iter().map(|attempt| attempt.position).collect();
         let payloads = self.read_payloads(stream, positions, options.bytes_max).await;
+        if payloads.is_empty() {
+            return Err(UNREADABLE);
+        }
         leased.truncate(payloads.len());
         let lease = |attempt: &Attempt| Lease {
             position: attempt.position,
@@ -84,23 +115,30 @@ impl Operations {
         let leases: Vec<Lease> = leased.iter().map(lease).collect();
         let extend = |lease: &Lease| lease.to_settle_item(SettleAction::Extend { duration_ms });
         let items = leases.iter().map(extend).collect();
-        let outcomes = self.settle(stream, reader, items, false).await;
+        // Check first, because a replica that missed a settlement still lists the lease [F4].
+        let outcomes = self.settle(stream, reader, items, true).await;
+        if outcomes.iter().all(|outcome| *outcome == SettleOutcome::Lost) {
+            // If this replica missed the settlement, it grants no new leases until it has caught
+            // up [R62]. A failure shows when they are requested.
+            let _ = self.repairer.sync_with_quorum(stream, tokio::time::Instant::now()).await;
+        }
         let mut deliveries = Vec::new();
         for (((lease, attempt), outcome), payload) in
             leases.iter().zip(&leased).zip(outcomes).zip(payloads)
         {
-            if outcome == SettleOutcome::Done
-                && let Payload::Found(stored) = payload
-                && let Some(content) = stream.decrypt(&stored.envelope)
-            {
-                let (header, dead_letter) = (stored.envelope.header.clone(), attempt.dead_letter);
-                let (lease, failure_reason) = (*lease, None);
-                deliveries.push(Delivery { header, content, lease, dead_letter, failure_reason });
-            }
+            let stored = match (outcome, payload) {
+                (SettleOutcome::Done, Payload::Found(stored)) => stored,
+                (SettleOutcome::Done, _) => return Err(UNREADABLE),
+                (SettleOutcome::Lost, _) => continue,
+                (SettleOutcome::Rejected(error), _) => return Err(ReceiveError::Rejected(error)),
+                (SettleOutcome::Unknown, _) => return Err(ReceiveError::NoQuorum),
+            };
+            let content = stream.decrypt(&stored.envelope).ok_or(UNREADABLE)?;
+            let (header, dead_letter) = (stored.envelope.header.clone(), attempt.dead_letter);
+            let (lease, failure_reason) = (*lease, None);
+            deliveries.push(Delivery { header, content, lease, dead_letter, failure_reason });
         }
-        let (operations, stream) = (self.clone(), stream.clone());
-        let batch = LeasedBatch { operations, stream, reader, deliveries, is_repeat: true };
-        Ok((!batch.deliveries.is_empty()).then_some(batch))
+        Ok(deliveries)
     }
 
     /// Queries a majority for a request's leases, and keeps the highest ballot for each message.

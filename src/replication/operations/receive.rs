@@ -230,10 +230,34 @@ impl Operations {
         let replica = &self.replica;
         replica.check_member().map_err(ReceiveError::Rejected)?;
         let cell = replica.cell(stream.generation).await.map_err(ReceiveError::Rejected)?;
-        if let Some(mut batch) = self.resume_receive(&cell, stream, options, started_ms).await? {
-            self.add_delivery_reasons(&cell, &mut batch).await;
-            return Ok(batch);
-        }
+        let keyed = options.requester.filter(|_| rule_on(Rule::KeyedReceivesAreSerialized));
+        let keyed = keyed.map(|request| cell.keyed_receives.join(request));
+        // Otherwise two attempts could both find that the request holds no leases [F43].
+        let _guard = match &keyed {
+            Some(keyed) => {
+                let locking = keyed.attempt_lock.lock();
+                let locked = tokio::time::timeout(stream.deadline.remaining(), locking).await;
+                Some(locked.map_err(|_| ReceiveError::Contended)?)
+            }
+            None => None,
+        };
+        let attempt = (requester, started_ms);
+        let mut batch = match self.resume_receive(&cell, stream, options, attempt).await? {
+            Some(batch) => batch,
+            None => self.lease_available(&cell, stream, options, attempt).await?,
+        };
+        self.add_delivery_reasons(&cell, &mut batch).await;
+        Ok(batch)
+    }
+
+    /// Picks and leases messages. `attempt` is the id and the start time of this attempt.
+    async fn lease_available(
+        self: &Arc<Self>,
+        cell: &Arc<StreamCell>,
+        stream: &StreamRef,
+        options: &ReceiveOptions,
+        attempt: (RequesterId, u64),
+    ) -> Result<LeasedBatch, ReceiveError> {
         let mut checked_at = tokio::time::Instant::now();
         let (mut is_confirmed, mut lost_attempts) = (false, 0);
         if options.max == 0 {
@@ -246,15 +270,13 @@ impl Operations {
             }
             let current = self.coordinator.with_current_view(stream);
             let stream = &*current;
-            let picked = self.pick(&cell, stream, options).await?;
+            let picked = self.pick(cell, stream, options).await?;
             let has_picked = !picked.messages.is_empty();
             let decrypted = self.decrypt_batch(picked, stream, options).await;
             let is_stuck = decrypted.is_stuck;
             if !decrypted.messages.is_empty() {
-                let mut batch =
-                    self.grant(decrypted, stream, options, (requester, started_ms)).await?;
+                let batch = self.grant(decrypted, stream, options, attempt).await?;
                 if !batch.deliveries.is_empty() {
-                    self.add_delivery_reasons(&cell, &mut batch).await;
                     return Ok(batch);
                 }
                 // Back off, because other replicas have newer state for these messages or other
@@ -266,6 +288,11 @@ impl Operations {
                 let backoff_ms = (BACKOFF_MS << lost_attempts).min(BACKOFF_MAX_MS);
                 let jitter = self.coordinator.rng().below(backoff_ms);
                 tokio::time::sleep(Duration::from_millis(jitter)).await;
+                // The competitor may be an attempt of this request on another dispatcher [R62].
+                let resuming = Box::pin(self.resume_receive(cell, stream, options, attempt));
+                if let Some(batch) = resuming.await? {
+                    return Ok(batch);
+                }
                 (is_confirmed, checked_at) = (false, tokio::time::Instant::now());
             } else if !has_picked {
                 // Sync with a quorum before returning an empty result, so that a message stored on

@@ -8,7 +8,7 @@ use crate::replica::stream_cell::{Notifier, Side, StreamCell};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-use tertulia_base::ids::{NodeId, SubscriptionId};
+use tertulia_base::ids::{NodeId, RequesterId, SubscriptionId};
 use tertulia_base::limits::WATCH_TIMEOUT;
 use tertulia_protocol::op::ReplicaError;
 use tertulia_protocol::stream::Stream;
@@ -36,6 +36,24 @@ impl MessageListener {
     #[must_use]
     pub fn signal(&self) -> &tokio::sync::Notify {
         &self.notifier.signal
+    }
+
+    /// Returns a future that completes when a message may be available. It misses no notification
+    /// from this call on, even before it is polled. A receive with an idempotency key passes its
+    /// `request` id, and is also woken when another of its attempts leases messages [F43].
+    pub fn wakeup(&self, request: Option<RequesterId>) -> impl Future<Output = ()> + Send + '_ {
+        let mut ready = Box::pin(self.signal().notified());
+        ready.as_mut().enable();
+        let keyed = self.cell.as_ref().zip(request).map(|(cell, id)| cell.keyed_receives.join(id));
+        let granted = keyed.map(|keyed| (keyed.granted.subscribe(), keyed));
+        async move {
+            let Some((mut granted, _keyed)) = granted else { return ready.await };
+            tokio::select! {
+                biased;
+                () = ready => {}
+                _ = granted.changed() => {}
+            }
+        }
     }
 
     /// Returns whether the local replica has no message for the consumer. Other replicas may have

@@ -76,6 +76,9 @@ impl Replica {
                     stream.allocate_counter(op.reader, self.next_counter(stream, op.reader));
             }
             let (votes, changes) = stream.lease(op, now_ms, wall_ms)?;
+            if votes.iter().any(|vote| matches!(vote, LeaseVote::Granted { .. })) {
+                cell.keyed_receives.notify_granted(op.requester);
+            }
             Ok((self.submit(admission, cell.generation, stream, changes), votes))
         })
     }

@@ -2,6 +2,7 @@
 //! messages.
 
 use super::compaction::CompactionSchedule;
+use super::keyed_receives::KeyedReceives;
 use super::missing::MissingMessages;
 use super::routes::Routes;
 use serde::{Deserialize, Serialize};
@@ -226,6 +227,7 @@ pub struct StreamCell {
     budget: Arc<MemoryBudget>,
     maintenance_queue: Arc<MaintenanceQueue>,
     notifiers: Mutex<BTreeMap<(SubscriptionId, Side), Arc<Notifier>>>,
+    pub(crate) keyed_receives: KeyedReceives,
     /// When the last successful comparison with a read quorum started. Locked while a comparison
     /// runs.
     pub(crate) confirmed_at: tokio::sync::Mutex<Option<tokio::time::Instant>>,
@@ -280,6 +282,7 @@ impl StreamCell {
             budget,
             maintenance_queue,
             notifiers,
+            keyed_receives: KeyedReceives::default(),
             confirmed_at: tokio::sync::Mutex::default(),
             subscriptions_confirmed_at: tokio::sync::Mutex::default(),
             leases_fetched_at: tokio::sync::Mutex::default(),

@@ -11,6 +11,7 @@ mod failover;
 mod force_release;
 mod gate;
 mod key_conflicts;
+mod keyed_receives;
 mod lag;
 mod membership;
 mod offline;

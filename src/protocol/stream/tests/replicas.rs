@@ -173,7 +173,7 @@ impl Cluster {
         withdraw_mask: u8,
     ) {
         self.request_count += 1;
-        let requester = RequesterId((u128::from(self.request_count)).to_be_bytes());
+        let requester = RequesterId((u128::from(self.request_count) << 32).to_be_bytes());
         let counter = self.replicas[node].stream.next_counter(Q);
         let stored = self.stored_message(node, position);
         let payload = stored.map(|stored| stored.envelope);

@@ -139,7 +139,7 @@ pub(crate) const RETRY_OFFSET: u8 = 8;
 
 pub(crate) fn requester(request: u8) -> RequesterId {
     let mut bytes = [request % RETRY_OFFSET + 1; 16];
-    bytes[0] = request / RETRY_OFFSET;
+    bytes[15] = request / RETRY_OFFSET;
     RequesterId(bytes)
 }
 

@@ -3,7 +3,7 @@
 use crate::common::gate::{Mutant, assert_caught, assert_documented};
 use tertulia_base::rules::Rule;
 
-const MUTANTS: [Mutant; 24] = [
+const MUTANTS: [Mutant; 26] = [
     (Rule::OnlyReplicasVote, "r1_node_responding_in_place_of_member_has_no_vote"),
     (
         Rule::CorruptReplicasDoNotVote,
@@ -50,6 +50,14 @@ const MUTANTS: [Mutant; 24] = [
     ),
     (Rule::KeyedAckRequiresMessage, "f23_replica_missing_keyed_message_cannot_confirm_ack"),
     (Rule::KeyedReceiveIsIdempotent, "f26_keyed_receive_returns_same_lease_after_failover"),
+    (
+        Rule::KeyedReceivesAreSerialized,
+        "keyed_receives::f43_overlapping_attempts_return_same_lease",
+    ),
+    (
+        Rule::OneAttemptHoldsLeases,
+        "keyed_receives::h73_r62_attempts_on_two_dispatchers_return_same_lease",
+    ),
     (Rule::AutoAckRequiresMajority, "f12_auto_ack_with_unknown_outcome_delivers_nothing"),
     (
         Rule::ClosingGapsRequiresAllReplicas,

@@ -87,7 +87,7 @@ impl Cluster {
 
     fn new_request(&mut self, position: Position, counter: u64) -> LeaseRequest {
         self.request_count += 1;
-        let requester = RequesterId((u128::from(self.request_count)).to_be_bytes());
+        let requester = RequesterId((u128::from(self.request_count) << 32).to_be_bytes());
         let (receive_count, failure_count, action) = (1, 0, SettleAction::Ack);
         let item =
             SettleItem { position, requester, counter, receive_count, failure_count, action };

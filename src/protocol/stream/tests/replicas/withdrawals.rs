@@ -24,7 +24,7 @@ fn request_lease(
     counter: u64,
     nodes: &[usize],
 ) -> SettleItem {
-    let requester = RequesterId(u128::from(counter).to_be_bytes());
+    let requester = RequesterId((u128::from(counter) << 32).to_be_bytes());
     let (receive_count, failure_count, action) = (1, 0, SettleAction::Ack);
     let item = SettleItem { position, requester, counter, receive_count, failure_count, action };
     for n in nodes {

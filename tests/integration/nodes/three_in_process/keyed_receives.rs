@@ -1,0 +1,79 @@
+//! Tests attempts of one keyed receive that overlap, or that cannot confirm their leases.
+
+use super::LEASE_MS;
+use crate::common::replica_cluster::{ReplicaCluster, content};
+use tertulia_protocol::op::SettleAction;
+use tertulia_protocol::stream::Position;
+use tertulia_replication::operations::receive::{Delivery, ReceiveError};
+use tertulia_replication::operations::send::NewMessage;
+use tertulia_replication::operations::settle::SettleOutcome;
+
+/// Returns the position and fencing token of the only message that a receive returned.
+fn only_lease(received: Result<Vec<Delivery>, ReceiveError>) -> (Position, u64) {
+    let deliveries = received.unwrap();
+    assert_eq!(deliveries.len(), 1);
+    (deliveries[0].lease.position, deliveries[0].lease.counter)
+}
+
+#[tokio::test]
+async fn f43_overlapping_attempts_return_same_lease() {
+    let cluster = ReplicaCluster::start().await;
+    let dispatcher = cluster.replicas_and_others().0[0];
+    cluster.send("one", true).await;
+    let attempt = || cluster.receive_keyed_at(dispatcher, 1, LEASE_MS);
+    let (first, second) = tokio::join!(attempt(), attempt());
+    assert_eq!(only_lease(first), only_lease(second));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn h73_r62_attempts_on_two_dispatchers_return_same_lease() {
+    let cluster = ReplicaCluster::start().await;
+    let (replicas, _) = cluster.replicas_and_others();
+    let (a, b, c) = (replicas[0], replicas[1], replicas[2]);
+    // Replica B misses the first message, so the two dispatchers pick different ones.
+    cluster.disconnect(b);
+    cluster.send_at(c, NewMessage::new(content("one")), false).await;
+    cluster.reconnect(b).await;
+    cluster.send_at(c, NewMessage::new(content("two")), true).await;
+    cluster.cut(a, b);
+    // The first attempt finds no leases, but learns that only after the retry has finished.
+    cluster.hold_between(a, c);
+    let retry = async {
+        cluster.wait_for_response_between(a, c).await;
+        let received = cluster.receive_keyed_at(b, 1, LEASE_MS).await;
+        cluster.release_between(a, c);
+        received
+    };
+    let (first, second) = tokio::join!(cluster.receive_keyed_at(a, 1, LEASE_MS), retry);
+    assert_eq!(only_lease(first), only_lease(second));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn f26_retry_that_cannot_read_its_message_leases_no_other() {
+    let cluster = ReplicaCluster::start().await;
+    let (replicas, _) = cluster.replicas_and_others();
+    let dispatcher = replicas[0];
+    cluster.send("one", true).await;
+    cluster.send("two", true).await;
+    let first = only_lease(cluster.receive_keyed_at(dispatcher, 1, LEASE_MS).await);
+    cluster.fail_reads(dispatcher, true);
+    let retried = cluster.receive_keyed_at(dispatcher, 1, LEASE_MS).await;
+    assert_eq!(only_lease(retried), first, "another replica should serve the retry");
+    assert_eq!(cluster.leased_count(replicas[1]).await, 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn f26_retry_skips_lease_whose_ack_one_replica_missed() {
+    let cluster = ReplicaCluster::start().await;
+    let (replicas, _) = cluster.replicas_and_others();
+    let (a, c) = (replicas[0], replicas[2]);
+    cluster.send("one", true).await;
+    cluster.send("two", true).await;
+    let first = cluster.receive_keyed_at(a, 1, LEASE_MS).await.unwrap();
+    cluster.disconnect(a);
+    let ack = first[0].lease.to_settle_item(SettleAction::Ack);
+    assert_eq!(cluster.settle_at(c, ack, false).await, SettleOutcome::Done);
+    cluster.reconnect(a).await;
+    let next = cluster.receive_keyed_at(a, 1, LEASE_MS).await.unwrap();
+    assert_eq!(next[0].content, content("two"));
+}
