@@ -156,22 +156,23 @@ fn body_may_be_omitted_if_all_fields_are_optional() {
 fn settlements_keep_order_and_allow_duplicate_receipts() {
     let body = r#"{"release": [{"receipt": "c"}], "extend": [{"receipt": "b", "lease_seconds": 5}],
         "ack": ["a"]}"#;
-    let (positions, settlements) =
-        decode::<SettlementRequest>(body.as_bytes()).unwrap().into_parts();
+    let items = |body: &str| decode::<SettlementRequest>(body.as_bytes()).unwrap().into_items();
+    let (positions, settlements): (Vec<_>, Vec<_>) = items(body).into_iter().unzip();
     let actions: Vec<_> = positions.iter().map(|position| position.action).collect();
     use SettlementAction::{Ack, Extend, Release};
     assert_eq!(actions, [Ack, Extend, Release]);
     for (position, settlement) in positions.iter().zip(&settlements) {
-        assert_eq!(position.receipt, settlement.receipt);
+        assert_eq!(position.receipt, settlement.as_ref().unwrap().receipt);
     }
     let duplicates = r#"{"ack": ["a", "b"], "release": [{"receipt": "x"}, {"receipt": "b"}]}"#;
-    assert_eq!(decode::<SettlementRequest>(duplicates.as_bytes()).unwrap().into_parts().1.len(), 4);
+    assert_eq!(items(duplicates).len(), 4);
     let ack_batch =
         |n| serde_json::json!({ "ack": (0..n).map(|i| format!("r{i}")).collect::<Vec<_>>() });
     assert_eq!(decode_error::<SettlementRequest>(ack_batch(1_000).to_string().as_bytes()), None);
     assert_rejected::<SettlementRequest>(&ack_batch(1_001).to_string(), "validation-failed", "ack");
     let item = r#"{"extend": [{"receipt": "b", "lease_seconds": 0}]}"#;
-    assert_rejected::<SettlementRequest>(item, "validation-failed", "extend[0].lease_seconds");
+    let problem = items(item).remove(0).1.unwrap_err();
+    assert_eq!(problem.errors.unwrap()[0].field, "extend[0].lease_seconds");
 }
 
 #[test]

@@ -42,6 +42,23 @@ pub(super) fn normalize(mut json: &str, nulls: Nulls) -> String {
     }
 }
 
+/// Replaces the escapes of unpaired surrogates in valid JSON with U+FFFD. JavaScript produces them
+/// when it cuts a string, and Python when it decodes invalid UTF-8.
+pub(super) fn replace_lone_surrogates(mut json: String) -> String {
+    let mut at = 0;
+    while let Some(offset) = json[at..].find('\\') {
+        at += offset;
+        let code_unit =
+            |at: usize| u16::from_str_radix(json.get(at..at + 6)?.strip_prefix("\\u")?, 16).ok();
+        match (code_unit(at), code_unit(at + 6)) {
+            (Some(0xD800..=0xDBFF), Some(0xDC00..=0xDFFF)) => at += 12,
+            (Some(0xD800..=0xDFFF), _) => json.replace_range(at..at + 6, "\\ufffd"),
+            _ => at += 2,
+        }
+    }
+    json
+}
+
 /// Returns the length in bytes of the first token of valid JSON.
 fn token_len(json: &str) -> usize {
     let mut bytes = json.bytes().enumerate();
@@ -76,6 +93,13 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
     use serde_json::{Value, json};
+
+    #[test]
+    fn only_lone_surrogates_are_replaced() {
+        let json = r#""\ud83d\ud83d\ude00\ude00 \\ud83d é\n\ud83d""#;
+        let text: String = serde_json::from_str(&replace_lone_surrogates(json.into())).unwrap();
+        assert_eq!(text, "\u{fffd}\u{1f600}\u{fffd} \\ud83d é\n\u{fffd}");
+    }
 
     fn value() -> impl Strategy<Value = Value> {
         let text = "[nul:,{}\"\\\\é1.0]{0,6}";

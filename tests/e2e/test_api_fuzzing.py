@@ -143,6 +143,8 @@ def ignore_reason(check, request_body, status, response_body):
         return "generated clients send null when the body is omitted"
     if check == "negative_data_rejection" and re.search(r'": ?null', request_body):
         return "null means that a field is omitted, but nullable schemas would make generated clients harder to use"
+    if check == "negative_data_rejection" and re.search(r'"action":"\w+","index":\d+,.*"status":"invalid"', response_body):
+        return "a settlement reports an invalid item in its result, and applies the others"
     if check == "ignored_auth" and status == 429:
         return "failed authentication attempts are rate limited"
     if check == "positive_data_acceptance" and status in (400, 412, 413, 422):

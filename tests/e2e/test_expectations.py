@@ -284,6 +284,43 @@ def test_a_settlement_may_repeat_a_receipt(queue):
     assert queue.browse() == []
 
 
+def test_an_invalid_item_does_not_fail_the_rest_of_a_settlement(node, queue):
+    other = Queue(node, "foreign")
+    other.send("x")
+    queue.send("done", "kept")
+    done, kept = (message["receipt"] for message in queue.receive(max_messages=2))
+    invalid = {
+        "ack": ["", "a" * 5000, "\ud83d", None, 5, {}, [kept], other.receive()[0]["receipt"]],
+        "extend": [kept, {"receipt": kept}, *({"receipt": kept, "lease_seconds": it} for it in (0, 43201, 2**70, 1.5, "1"))],
+        "release": [{}, None, *({"receipt": kept} | it for it in ({"outcome": "x"}, {"reason": {"a": [1]}}, {"lease_seconds": 1}))],
+    }
+    results = queue.expect(200, "POST", "/settlements", invalid | {"ack": [done, *invalid["ack"]]})["results"]
+    assert results[0]["status"] == "done"
+    assert [(it["action"], it["status"]) for it in results[1:]] == [(action, "invalid") for action in invalid for _ in invalid[action]]
+    assert (results[-3]["receipt"], results[-3]["code"]) == (kept, "validation-failed")
+    assert "release[2].outcome" in results[-3]["detail"]
+    assert [(message["body"], message["state"]) for message in queue.browse()] == [("kept", "leased")]
+
+
+@pytest.mark.parametrize("route", ["settlements", "releases"])
+def test_a_release_accepts_any_reason_and_delay(node, route):
+    queue = Queue(node, f"lenient-{route}", retention_seconds=3600)
+    reasons = {"é" * (400_000 if route == "settlements" else 5000): "é" * 1024, "a\0\x1b\ud83d": "a\0\x1b\ufffd"}
+    releases = [{"outcome": "poison", "reason": reason} for reason in reasons]
+    releases += [{"delay_seconds": delay} for delay in (-1, 600.5, 3601, 2**70)]
+    queue.send(*["x"] * len(releases))
+    items = list(zip((message["receipt"] for message in queue.receive(max_messages=10)), releases, strict=True))
+    if route == "settlements":
+        batch = {"release": [release | {"receipt": receipt} for receipt, release in items]}
+        assert queue.expect(200, "POST", "/settlements", batch)["failed_count"] == 0
+    else:
+        for receipt, release in items:
+            queue.expect(204, "POST", f"/leases/{receipt}/releases", release)
+    messages = queue.browse()
+    assert [message["state"] for message in messages] == ["dead", "dead", "ready", "delayed", "delayed", "delayed"]
+    assert [message["dead_letter"]["detail"] for message in messages[:2]] == list(reasons.values())
+
+
 def test_head_has_no_body(node):
     for protocol in ("--http1.1", "--http2"):
         for path, status in (("/readyz", 200), ("/nothing", 404), ("/v1/queues", 401), ("/v1/sessions/current", 405)):

@@ -686,8 +686,6 @@ def check_receipts(client, alice):
     for operation in lease_operations[:2]:
         path = path_of(operation, queue="once", receipt=receipt)
         client.problem("lease-lost", operation.method, path, operation.example, alice)
-    client.problem("validation-failed", "POST", f"/v1/queues/once/leases/{receipt}/releases",
-                   {"delay_seconds": 1209601}, alice, field="delay_seconds")
     # Once the released message is leased again, all three operations reject the old receipt.
     client.ok(200, "POST", "/v1/queues/once/leases", {}, alice)
     for operation in lease_operations:
@@ -705,16 +703,14 @@ def check_receipts(client, alice):
     path = "/v1/queues/once/settlements"
     for value, field in (
         ({}, "ack"), ({"ack": []}, "ack"), ({"ack": ["a"] * 1001}, "ack"),
-        ({"ack": [""]}, "ack[0]"), ({"ack": ["a" * 513]}, "ack[0]"), ({"ack": [5]}, "ack[0]"),
+        ({"ack": [5]}, "ack[0]"),
         ({"extend": [{"receipt": "a"}]}, "extend[0].lease_seconds"),
         ({"extend": [{"receipt": "a", "lease_seconds": 0}]}, "extend[0].lease_seconds"),
         ({"release": [{"receipt": "a", "outcome": "poisoned"}]}, "release[0].outcome"),
         ({"release": [{"receipt": "a", "nonsense": 1}]}, "release[0].nonsense"),
         ({"release": [{"receipt": "a", "outcome": 5}]}, "release[0].outcome"),
         ({"release": [["a"]]}, "release[0]"),
-        ({"release": [{"receipt": "a", "delay_seconds": -1}]}, "release[0].delay_seconds"),
-        ({"ack": ["b"], "release": [{"receipt": "a", "delay_seconds": 1209601}]},
-         "release[0].delay_seconds"),
+        ({"release": [{"receipt": "a", "delay_seconds": "1"}]}, "release[0].delay_seconds"),
         ({"extend": [["a", 5]]}, "extend[0]"),
     ):
         client.problem("validation-failed", "POST", path, value, alice, field=field)

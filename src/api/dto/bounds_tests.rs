@@ -139,7 +139,6 @@ fn openapi_bounds_match_validation() {
     check::<subscriptions::FilterTestRequest>(&json!({}));
     check::<browse::RescheduleRequest>(&json!({ "delay_seconds": 1 }));
     check::<settlements::LeaseExtension>(&json!({ "lease_seconds": 1 }));
-    check::<settlements::ReleaseRequest>(&json!({ "outcome": "failed" }));
     check::<settlements::ExtendItem>(&json!({ "receipt": "a", "lease_seconds": 1 }));
     check::<settlements::ReleaseItem>(&json!({ "receipt": "a" }));
     check::<grants::GrantRequest>(&json!({ "permissions": ["send"] }));
@@ -155,5 +154,5 @@ fn openapi_bounds_match_validation() {
 #[test]
 fn all_bounded_types_are_listed() {
     // `SettlementRequest` has constraints that span several lists, so it is tested separately.
-    assert_eq!(bounds().len(), 21);
+    assert_eq!(bounds().len(), 20);
 }

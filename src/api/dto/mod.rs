@@ -4,6 +4,7 @@
 //! document both read that table, so they cannot diverge.
 
 pub mod api_keys;
+pub mod batch_item;
 pub mod browse;
 pub mod grants;
 pub mod layout;
@@ -61,7 +62,6 @@ pub fn bounds() -> Vec<(String, &'static [Bound])> {
         entry::<subscriptions::FilterTestRequest>(),
         entry::<browse::RescheduleRequest>(),
         entry::<settlements::LeaseExtension>(),
-        entry::<settlements::ReleaseRequest>(),
         entry::<settlements::SettlementRequest>(),
         entry::<settlements::ExtendItem>(),
         entry::<settlements::ReleaseItem>(),

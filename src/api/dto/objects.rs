@@ -44,16 +44,6 @@ pub fn objects<'de, D: Deserializer<'de>, T: Deserialize<'de>, const MAX: usize>
     Ok(items.into_iter().map(|item| item.0).collect())
 }
 
-/// Deserializes a list of objects that may be omitted but must not be null.
-///
-/// # Errors
-/// Returns the same errors as [`objects`].
-pub fn non_null_objects<'de, D: Deserializer<'de>, T: Deserialize<'de>, const MAX: usize>(
-    deserializer: D,
-) -> Result<Option<Vec<T>>, D::Error> {
-    objects::<D, T, MAX>(deserializer).map(Some)
-}
-
 /// Deserializes an object that may be omitted but must not be null.
 ///
 /// # Errors

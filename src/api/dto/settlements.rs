@@ -1,11 +1,13 @@
 //! Types for acknowledging, extending and releasing leases, individually or in batches.
 
+use super::batch_item::{BatchItem, first_chars};
 use super::non_null;
-use super::objects::{non_null_list, non_null_objects};
+use super::objects::non_null_list;
 use super::scalars::Time;
 use super::validate::{Bound, Constraint, Validate, Violations, bound};
 use crate::problem::Problem;
 use poem_openapi::{Enum, Object};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tertulia_base::limits;
 use tertulia_broker::error::{BrokerError, Outcome};
@@ -13,10 +15,6 @@ use tertulia_broker::{Action, ExtendedLease, Reason, SettleStatus, Settlement};
 
 /// The valid range of a lease duration, in seconds.
 const LEASE_SECONDS: Constraint = Constraint::Number(1, limits::LEASE_SECONDS_MAX as i64);
-/// The valid range of the redelivery delay after a release, in seconds.
-const DELAY_SECONDS: Constraint = Constraint::Number(0, limits::DELAY_SECONDS_MAX as i64);
-/// The valid length of a release reason, in characters.
-pub(crate) const REASON: Constraint = Constraint::Text(0, limits::REASON_CHARS_MAX);
 /// The valid length of a receipt, in characters.
 const RECEIPT: Constraint = Constraint::Text(1, limits::RECEIPT_CHARS_MAX);
 
@@ -86,11 +84,12 @@ pub struct ReleaseRequest {
     /// Default: `requeue`.
     #[serde(default, deserialize_with = "non_null")]
     pub outcome: Option<ReleaseOutcome>,
-    /// The delay before the message becomes ready again, in seconds. It cannot exceed the queue's
-    /// retention period. Default: the queue's backoff for `failed`, otherwise 0.
+    /// The delay before the message becomes ready again, in seconds. It is rounded up, and clamped
+    /// to between 0 and the queue's retention period. Default: the queue's backoff for `failed`,
+    /// otherwise 0.
     #[serde(default, deserialize_with = "non_null")]
-    pub delay_seconds: Option<i32>,
-    /// A human-readable reason of up to 1024 characters. For `failed` and `poison`, it is stored
+    pub delay_seconds: Option<f64>,
+    /// A human-readable reason, truncated to 1024 characters. For `failed` and `poison`, it is stored
     /// encrypted and returned as `dead_letter.detail` if the message is dead-lettered.
     #[serde(default, deserialize_with = "non_null")]
     pub reason: Option<String>,
@@ -98,13 +97,9 @@ pub struct ReleaseRequest {
 
 impl Validate for ReleaseRequest {
     const IS_BODY_OPTIONAL: bool = true;
-    const BOUNDS: &'static [Bound] =
-        &[bound("delay_seconds", DELAY_SECONDS), bound("reason", REASON)];
+    const REPLACES_LONE_SURROGATES: bool = true;
 
-    fn validate(&self, violations: &mut Violations) {
-        violations.check_number::<Self>("delay_seconds", self.delay_seconds);
-        violations.check_text::<Self>("reason", self.reason.as_deref());
-    }
+    fn validate(&self, _violations: &mut Violations) {}
 }
 
 /// Builds the broker settlement that releases the lease identified by `receipt`.
@@ -112,7 +107,7 @@ impl Validate for ReleaseRequest {
 pub fn release_settlement(
     receipt: String,
     outcome: Option<ReleaseOutcome>,
-    delay_seconds: Option<i32>,
+    delay_seconds: Option<f64>,
     reason: Option<String>,
 ) -> Settlement {
     let outcome = match outcome.unwrap_or_default() {
@@ -120,8 +115,11 @@ pub fn release_settlement(
         ReleaseOutcome::Failed => tertulia_broker::ReleaseOutcome::Failed,
         ReleaseOutcome::Poison => tertulia_broker::ReleaseOutcome::Poison,
     };
+    // The cast saturates, and the broker clamps the result to the retention period.
+    let delay_seconds = delay_seconds.map(|seconds| seconds.ceil() as i32);
+    let reason = reason.map(|text| Reason(first_chars(&text, limits::REASON_CHARS_MAX).to_owned()));
     let action = Action::Release { outcome, delay_seconds };
-    Settlement { reason: reason.map(Reason), ..Settlement::new(receipt, action) }
+    Settlement { reason, ..Settlement::new(receipt, action) }
 }
 
 /// The maximum number of receipts in one list.
@@ -134,13 +132,13 @@ const BATCH_MAX: usize = limits::SETTLEMENT_BATCH_MAX;
 pub struct SettlementRequest {
     /// The receipts of the messages to acknowledge.
     #[serde(default, deserialize_with = "non_null_list::<_, _, BATCH_MAX>")]
-    pub ack: Option<Vec<String>>,
+    pub ack: Option<Vec<BatchItem<String>>>,
     /// The leases to extend.
-    #[serde(default, deserialize_with = "non_null_objects::<_, _, BATCH_MAX>")]
-    pub extend: Option<Vec<ExtendItem>>,
+    #[serde(default, deserialize_with = "non_null_list::<_, _, BATCH_MAX>")]
+    pub extend: Option<Vec<BatchItem<ExtendItem>>>,
     /// The leases to release.
-    #[serde(default, deserialize_with = "non_null_objects::<_, _, BATCH_MAX>")]
-    pub release: Option<Vec<ReleaseItem>>,
+    #[serde(default, deserialize_with = "non_null_list::<_, _, BATCH_MAX>")]
+    pub release: Option<Vec<BatchItem<ReleaseItem>>>,
 }
 
 /// A lease to extend.
@@ -174,27 +172,22 @@ pub struct ReleaseItem {
     /// Default: `requeue`.
     #[serde(default, deserialize_with = "non_null")]
     pub outcome: Option<ReleaseOutcome>,
-    /// The delay before the message becomes ready again, in seconds. It cannot exceed the queue's
-    /// retention period. Default: the queue's backoff for `failed`, otherwise 0.
+    /// The delay before the message becomes ready again, in seconds. It is rounded up, and clamped
+    /// to between 0 and the queue's retention period. Default: the queue's backoff for `failed`,
+    /// otherwise 0.
     #[serde(default, deserialize_with = "non_null")]
-    pub delay_seconds: Option<i32>,
-    /// A human-readable reason of up to 1024 characters. For `failed` and `poison`, it is stored
+    pub delay_seconds: Option<f64>,
+    /// A human-readable reason, truncated to 1024 characters. For `failed` and `poison`, it is stored
     /// encrypted and returned as `dead_letter.detail` if the message is dead-lettered.
     #[serde(default, deserialize_with = "non_null")]
     pub reason: Option<String>,
 }
 
 impl Validate for ReleaseItem {
-    const BOUNDS: &'static [Bound] = &[
-        bound("receipt", RECEIPT),
-        bound("delay_seconds", DELAY_SECONDS),
-        bound("reason", REASON),
-    ];
+    const BOUNDS: &'static [Bound] = &[bound("receipt", RECEIPT)];
 
     fn validate(&self, violations: &mut Violations) {
         violations.check_text::<Self>("receipt", Some(&self.receipt));
-        violations.check_number::<Self>("delay_seconds", self.delay_seconds);
-        violations.check_text::<Self>("reason", self.reason.as_deref());
     }
 }
 
@@ -202,68 +195,64 @@ const BATCH_SIZE: Constraint = Constraint::Items(0, limits::SETTLEMENT_BATCH_MAX
 
 impl Validate for SettlementRequest {
     const IS_BODY_OPTIONAL: bool = true;
+    const REPLACES_LONE_SURROGATES: bool = true;
     const BOUNDS: &'static [Bound] = &[
         bound("ack", Constraint::TextList(limits::SETTLEMENT_BATCH_MAX, limits::RECEIPT_CHARS_MAX)),
         bound("extend", BATCH_SIZE),
         bound("release", BATCH_SIZE),
     ];
 
+    /// Checks only the number of items. [`Self::into_items`] validates each of them.
     fn validate(&self, violations: &mut Violations) {
-        let count = self.receipts().count();
+        let count = self.ack.as_ref().map_or(0, Vec::len)
+            + self.extend.as_ref().map_or(0, Vec::len)
+            + self.release.as_ref().map_or(0, Vec::len);
         if !(1..=limits::SETTLEMENT_BATCH_MAX).contains(&count) {
             let message = format!(
                 "the request must contain 1 to {} receipts in total, but it has {count}",
                 limits::SETTLEMENT_BATCH_MAX
             );
             let field = if self.ack.is_some() || count == 0 { "ack" } else { "extend" };
-            return violations.add(field, message, "length");
+            violations.add(field, message, "length");
         }
-        for (index, receipt) in self.ack.iter().flatten().enumerate() {
-            if !(1..=limits::RECEIPT_CHARS_MAX).contains(&receipt.len()) {
-                let message = format!("must be 1 to {} characters long", limits::RECEIPT_CHARS_MAX);
-                violations.add(&format!("ack[{index}]"), message, "length");
-            }
-        }
-        violations.check_each("extend", self.extend.as_deref().unwrap_or_default());
-        violations.check_each("release", self.release.as_deref().unwrap_or_default());
     }
 }
 
 impl SettlementRequest {
-    /// Returns each receipt with its list and index: acks first, then extensions, then releases.
-    fn receipts(&self) -> impl Iterator<Item = (SettlementAction, usize, &str)> {
-        let acks = self.ack.iter().flatten().enumerate();
-        let extends = self.extend.iter().flatten().enumerate();
-        let releases = self.release.iter().flatten().enumerate();
-        acks.map(|(i, receipt)| (SettlementAction::Ack, i, receipt.as_str()))
-            .chain(extends.map(|(i, item)| (SettlementAction::Extend, i, item.receipt.as_str())))
-            .chain(releases.map(|(i, item)| (SettlementAction::Release, i, item.receipt.as_str())))
-    }
-
-    /// Returns the position of each receipt and the settlements to submit to the broker, in the
-    /// same order.
+    /// Returns the position of each item, and its settlement or the reason why it is invalid: acks
+    /// first, then extensions, then releases.
     #[must_use]
-    pub fn into_parts(self) -> (Vec<ReceiptPosition>, Vec<Settlement>) {
-        let positions = self
-            .receipts()
-            .map(|(action, index, receipt)| ReceiptPosition {
-                action,
-                index,
-                receipt: receipt.to_owned(),
-            })
-            .collect();
-        let acks = self.ack.into_iter().flatten();
-        let acks = acks.map(|receipt| Settlement::new(receipt, Action::Ack));
-        let extends = self.extend.into_iter().flatten();
-        let extends = extends.map(|item| {
+    pub fn into_items(self) -> Vec<(ReceiptPosition, Result<Settlement, Problem>)> {
+        let mut items = Vec::new();
+        for (index, item) in self.ack.into_iter().flatten().enumerate() {
+            let parsed = item.into_string(format_args!("ack[{index}]"));
+            let receipt = parsed.as_ref().ok().cloned().unwrap_or_default();
+            let position = ReceiptPosition { action: SettlementAction::Ack, index, receipt };
+            items.push((position, parsed.map(|receipt| Settlement::new(receipt, Action::Ack))));
+        }
+        items.extend(parse_objects(SettlementAction::Extend, self.extend, |item| {
             Settlement::new(item.receipt, Action::Extend { lease_seconds: item.lease_seconds })
-        });
-        let releases = self.release.into_iter().flatten();
-        let releases = releases.map(|item| {
+        }));
+        items.extend(parse_objects(SettlementAction::Release, self.release, |item| {
             release_settlement(item.receipt, item.outcome, item.delay_seconds, item.reason)
-        });
-        (positions, acks.chain(extends).chain(releases).collect())
+        }));
+        items
     }
+}
+
+fn parse_objects<T: DeserializeOwned + Validate>(
+    action: SettlementAction,
+    items: Option<Vec<BatchItem<T>>>,
+    to_settlement: fn(T) -> Settlement,
+) -> impl Iterator<Item = (ReceiptPosition, Result<Settlement, Problem>)> {
+    items.into_iter().flatten().enumerate().map(move |(index, item)| {
+        let parsed = item.parse(format_args!("{}[{index}]", action.as_str())).map(to_settlement);
+        let receipt = match &parsed {
+            Ok(settlement) => settlement.receipt.clone(),
+            Err(_) => item.string_field("receipt").unwrap_or_default(),
+        };
+        (ReceiptPosition { action, index, receipt }, parsed)
+    })
 }
 
 /// The position of a receipt in a [`SettlementRequest`].
@@ -317,11 +306,12 @@ pub struct SettlementResult {
     pub action: SettlementAction,
     /// The zero-based index of the receipt in the request's list for that action.
     pub index: i32,
-    /// The receipt from the request.
+    /// The receipt from the request, or an empty string if the item has none.
     pub receipt: String,
     /// The outcome. `done`: the action succeeded. `lost`: the lease is no longer held. `invalid`:
-    /// the receipt is not valid for this queue. `unknown`: a majority of the replicas did not
-    /// confirm the action in time, so retry it. `rejected`: see `code`. New values may be added.
+    /// the receipt is not valid for this queue, or a field of the item is invalid. `unknown`: a
+    /// majority of the replicas did not confirm the action in time, so retry it. `rejected`: see
+    /// `code`. New values may be added.
     pub status: String,
     /// The time at which the lease expires. Present only for an extended lease.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -357,10 +347,14 @@ pub fn to_settle_result(
 
 impl SettlementResult {
     /// Returns the result for the receipt at `position`, and the error if the action did not
-    /// succeed.
+    /// succeed. `outcome` is an error if the item failed validation.
     #[must_use]
-    pub fn new(position: ReceiptPosition, outcome: SettleStatus) -> (Self, Option<Problem>) {
-        let (status, lease, problem) = match to_settle_result(outcome) {
+    pub fn new(
+        position: ReceiptPosition,
+        outcome: Result<SettleStatus, Problem>,
+    ) -> (Self, Option<Problem>) {
+        let outcome = outcome.map_err(|problem| ("invalid", problem)).and_then(to_settle_result);
+        let (status, lease, problem) = match outcome {
             Ok(lease) => ("done", lease, None),
             Err((status, problem)) => (status, None, Some(problem)),
         };

@@ -75,6 +75,8 @@ pub const fn bound(field: &'static str, constraint: Constraint) -> Bound {
 pub trait Validate: Sized + Send {
     /// Whether the request body is optional. A missing body is treated as `{}`.
     const IS_BODY_OPTIONAL: bool = false;
+    /// Whether an unpaired surrogate in a string becomes U+FFFD instead of failing the request.
+    const REPLACES_LONE_SURROGATES: bool = false;
     /// The constraints on the type's fields.
     const BOUNDS: &'static [Bound] = &[];
 

@@ -7,8 +7,9 @@ use crate::dto::messages::{OutgoingMessage, ReceivedMessage, SendRequest};
 use crate::dto::non_null;
 use crate::dto::objects::objects;
 use crate::dto::scalars::Secret;
-use crate::dto::settlements::{REASON, ReleaseOutcome};
+use crate::dto::settlements::ReleaseOutcome;
 use crate::dto::validate::{Bound, Constraint, Validate, Violations, bound};
+use crate::lenient::replace_lone_surrogates;
 use crate::params::IdempotencyKey;
 use crate::problem::Problem;
 use serde::de::{self, DeserializeOwned, IgnoredAny, Unexpected, Visitor};
@@ -104,7 +105,7 @@ pub(super) fn parse(text: &str) -> (Option<Reference>, Result<Op, Problem>) {
         Some("unsubscribe") => decode_op(text, Op::Unsubscribe),
         Some("ack") => decode_op(text, Op::Ack),
         Some("extend") => decode_op(text, Op::Extend),
-        Some("release") => decode_op(text, Op::Release),
+        Some("release") => decode_op(&replace_lone_surrogates(text.to_owned()), Op::Release),
         Some(_) => Err(Problem::invalid("op", "unknown operation; see /docs/websocket", "unknown")),
         None => Err(Problem::invalid("op", "this field is required", "required")),
     };
@@ -147,9 +148,6 @@ const RECEIPT: Bound = bound("receipt", Constraint::Text(1, limits::RECEIPT_CHAR
 const CREDIT: Bound = bound("credit", Constraint::Number(1, limits::CREDIT_MAX as i64));
 const LEASE_SECONDS: Bound =
     bound("lease_seconds", Constraint::Number(1, limits::LEASE_SECONDS_MAX as i64));
-
-const DELAY_SECONDS: Bound =
-    bound("delay_seconds", Constraint::Number(0, limits::DELAY_SECONDS_MAX as i64));
 
 fn validate_queue(violations: &mut Violations, name: &str) {
     if let Err(error) = QueueName::parse(name) {
@@ -282,13 +280,11 @@ frame! {
         #[serde(default, deserialize_with = "non_null")]
         outcome: Option<ReleaseOutcome>,
         #[serde(default, deserialize_with = "non_null")]
-        delay_seconds: Option<i32>,
+        delay_seconds: Option<f64>,
         #[serde(default, deserialize_with = "non_null")]
         reason: Option<String>,
-    } [RECEIPT, DELAY_SECONDS, bound("reason", REASON)] |it, violations| {
+    } [RECEIPT] |it, violations| {
         violations.check_text::<Self>("receipt", Some(&it.receipt));
-        violations.check_number::<Self>("delay_seconds", it.delay_seconds);
-        violations.check_text::<Self>("reason", it.reason.as_deref());
     }
 }
 

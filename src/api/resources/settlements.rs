@@ -12,9 +12,7 @@ use crate::params::{Path, QueueSegment, ReceiptSegment};
 use crate::problem::Problem;
 use crate::problem_names::name_objects;
 use poem_openapi::OpenApi;
-use tertulia_broker::{
-    Action, Broker, BrokerError, Caller, ExtendedLease, FieldViolation, Settlement, Source,
-};
+use tertulia_broker::{Action, Broker, Caller, ExtendedLease, SettleStatus, Settlement, Source};
 
 /// Handlers for `/queues/{queue}/leases/{receipt}` and `/queues/{queue}/settlements`.
 pub struct SettlementRoutes;
@@ -90,42 +88,27 @@ impl SettlementRoutes {
     }
 }
 
-/// Rewrites the broker's `settlements[i]` field paths to the corresponding fields of the request
-/// body.
-fn map_field_paths(
-    mut violations: Vec<FieldViolation>,
-    locations: &[(&str, usize)],
-) -> Vec<FieldViolation> {
-    for violation in &mut violations {
-        let rest =
-            violation.field.strip_prefix("settlements[").and_then(|rest| rest.split_once("]."));
-        if let Some((index, field)) = rest
-            && let Some((list, index)) = index.parse().ok().and_then(|i: usize| locations.get(i))
-        {
-            violation.field = format!("{list}[{index}].{field}");
-        }
-    }
-    violations
-}
-
 /// Settles a batch of leases.
 pub(super) async fn settle_all(
     auth: &Auth,
     source: Source<'_>,
     body: SettlementRequest,
 ) -> Result<JsonResponse<SettlementResponse>, Problem> {
-    let (positions, settlements) = body.into_parts();
+    let (positions, items): (Vec<_>, Vec<_>) = body.into_items().into_iter().unzip();
     let locations: Vec<_> = positions.iter().map(|p| (p.action.as_str(), p.index)).collect();
-    let future = auth.app.broker.messages.settle(&auth.caller, source, settlements);
-    let statuses = future.await.map_err(|error| match error {
-        BrokerError::Invalid(violations) => {
-            Problem::from_violations(map_field_paths(violations, &locations))
-        }
-        other => other.into(),
-    })?;
-    let outcomes = positions.into_iter().zip(statuses);
-    let outcomes: Vec<_> =
-        outcomes.map(|(position, status)| SettlementResult::new(position, status)).collect();
+    let mut settlements = Vec::new();
+    let checks: Vec<Result<(), Problem>> =
+        items.into_iter().map(|item| item.map(|valid| settlements.push(valid))).collect();
+    if let (true, Some(Err(problem))) = (settlements.is_empty(), checks.first()) {
+        return Err(problem.clone());
+    }
+    let statuses = auth.app.broker.messages.settle(&auth.caller, source, settlements).await?;
+    let mut statuses = statuses.into_iter();
+    let to_result = |(position, check): (_, Result<(), Problem>)| {
+        let status = check.map(|()| statuses.next().unwrap_or(SettleStatus::Unknown));
+        SettlementResult::new(position, status)
+    };
+    let outcomes: Vec<_> = positions.into_iter().zip(checks).map(to_result).collect();
     let is_unresolved =
         |result: &SettlementResult| matches!(result.status.as_str(), "unknown" | "rejected");
     if outcomes.iter().all(|(result, _)| is_unresolved(result)) {
@@ -167,8 +150,7 @@ pub(crate) async fn settle_one(
     source: Source<'_>,
     settlement: Settlement,
 ) -> Result<Option<ExtendedLease>, Problem> {
-    let future = broker.messages.settle(caller, source, vec![settlement]);
-    let statuses = future.await.map_err(single_settlement_problem)?;
+    let statuses = broker.messages.settle(caller, source, vec![settlement]).await?;
     let status = statuses.into_iter().next();
     let status = status.ok_or_else(|| Problem::new(codes::INTERNAL, "internal error"))?;
     to_settle_result(status).map_err(|(_, problem)| problem)
@@ -184,17 +166,6 @@ pub(super) async fn force_release(
     let release = release_settlement(String::new(), body.outcome, body.delay_seconds, body.reason);
     let future =
         Box::pin(auth.app.broker.messages.force_release(&auth.caller, source, id, release));
-    future.await.map(|()| EmptyResponse::no_content()).map_err(single_settlement_problem)
-}
-
-/// Converts an error for a request with a single settlement, removing the `settlements[0].` prefix
-/// from field paths.
-fn single_settlement_problem(error: BrokerError) -> Problem {
-    let BrokerError::Invalid(mut violations) = error else { return error.into() };
-    for violation in &mut violations {
-        if let Some(field) = violation.field.strip_prefix("settlements[0].") {
-            violation.field = field.to_owned();
-        }
-    }
-    Problem::from_violations(violations)
+    future.await?;
+    Ok(EmptyResponse::no_content())
 }

@@ -164,6 +164,8 @@ impl Operation {
             }
             _ if !self.has_body => Some(limits::PUBLIC_BODY_BYTES_MAX),
             _ if matches!(self.id, "send_messages" | "publish_messages") => None,
+            // A batch of releases may carry a stack trace for each message.
+            _ if self.id.starts_with("settle_") => None,
             _ => Some(limits::CONTROL_BODY_BYTES_MAX),
         }
     }

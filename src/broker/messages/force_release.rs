@@ -18,7 +18,7 @@ impl Messaging {
     ///
     /// # Errors
     /// `QueueNotFound`, `Forbidden`, `MessageNotFound` if `id` is not valid for this source,
-    /// `NotLeased`, `Invalid` as for [`Self::settle`], `Overloaded`, `NotEnoughReplicas`.
+    /// `NotLeased`, `Overloaded`, `NotEnoughReplicas`.
     pub async fn force_release(
         &self,
         caller: &Caller,

@@ -4,7 +4,7 @@ use super::Messaging;
 use super::receipts::{Receipt, fingerprint};
 use super::receive::saturating_i32;
 use super::sources::{Source, SourceInfo};
-use crate::{BrokerError, BrokerResult, Caller, FieldViolation};
+use crate::{BrokerError, BrokerResult, Caller};
 use tertulia_base::limits;
 use tertulia_protocol::message::envelope::Reason;
 use tertulia_protocol::op::{self, Reasons, ReleaseOutcome, SettleAction, SettleItem};
@@ -40,7 +40,8 @@ pub enum Action {
     /// Gives up the lease.
     Release {
         outcome: ReleaseOutcome,
-        /// The delay before redelivery. `None` means no delay, or the backoff after a failure.
+        /// The delay before redelivery. `None` means no delay, or the backoff after a failure. It is
+        /// clamped to between 0 and the retention period.
         delay_seconds: Option<i32>,
     },
 }
@@ -112,13 +113,12 @@ impl Messaging {
                 }),
             }
         }
-        check_delays(&settlements, info.retention_ms)?;
         let started_ms = self.clock.boottime_ms();
         let now_ms = self.clock.wall_ms();
         let (mut on_time, mut late) = (Vec::new(), Vec::new());
         for (i, receipt) in receipts.iter().enumerate() {
             if let Ok(receipt) = receipt {
-                let item = to_settle_item(receipt, settlements[i].action);
+                let item = to_settle_item(receipt, settlements[i].action, info.retention_ms);
                 let batch = if receipt.expires_ms > now_ms { &mut on_time } else { &mut late };
                 batch.push((i, item));
             }
@@ -225,14 +225,14 @@ impl Messaging {
     }
 }
 
-fn to_settle_item(receipt: &Receipt, action: Action) -> SettleItem {
+fn to_settle_item(receipt: &Receipt, action: Action, retention_ms: u64) -> SettleItem {
     let action = match action {
         Action::Ack => SettleAction::Ack,
         Action::Extend { lease_seconds } => {
             SettleAction::Extend { duration_ms: u64::try_from(lease_seconds).unwrap_or(0) * 1_000 }
         }
         Action::Release { outcome, delay_seconds } => {
-            let ms = |seconds: i32| u64::try_from(seconds).unwrap_or(0) * 1_000;
+            let ms = |seconds: i32| (u64::try_from(seconds).unwrap_or(0) * 1_000).min(retention_ms);
             SettleAction::Release { outcome, delay_ms: delay_seconds.map(ms) }
         }
     };
@@ -255,25 +255,6 @@ fn check_batch(settlements: &[Settlement]) -> BrokerResult<()> {
             settlements.len()
         ),
     ))
-}
-
-/// Rejects delays that exceed the retention. Violations refer to `settlements[i]`, which the caller
-/// maps to its own field name.
-fn check_delays(settlements: &[Settlement], retention_ms: u64) -> BrokerResult<()> {
-    let seconds = i32::try_from(retention_ms / 1_000).unwrap_or(i32::MAX);
-    let is_too_long = |s: &Settlement| matches!(s.action, Action::Release { delay_seconds: Some(delay), .. } if delay > seconds);
-    let violations =
-        settlements.iter().enumerate().filter(|(_, s)| is_too_long(s)).map(|(i, _)| {
-            let message = format!(
-                "the delay exceeds the queue's or topic's retention of {seconds} s; \
-             lower delay_seconds, or raise retention_seconds"
-            );
-            FieldViolation::new(&format!("settlements[{i}].delay_seconds"), "range", message)
-        });
-    match violations.collect::<Vec<_>>() {
-        violations if violations.is_empty() => Ok(()),
-        violations => Err(BrokerError::Invalid(violations)),
-    }
 }
 
 fn count_settlement(action: Action, outcome: SettleOutcome) {

@@ -304,16 +304,14 @@ async fn websocket_operations_match_http_routes() {
     assert!(!problem["request_id"].as_str().unwrap().is_empty());
     assert_eq!(socket.request(json!({ "op": "unsubscribe", "consumer": consumer })).await.0, 204);
     let mut poison = json!({ "op": "release", "receipt": b["receipt"], "outcome": "poison" });
-    poison["reason"] = "r".repeat(1_025).into();
-    let (status, problem) = socket.request(poison.clone()).await;
-    assert_eq!((status, &problem["errors"][0]["field"]), (422, &json!("reason")));
-    poison["reason"] = "the account is closed".into();
+    poison["reason"] = "ñ".repeat(5_000).into();
+    poison["delay_seconds"] = 1e30.into();
     assert_eq!(socket.request(poison).await.0, 204);
     let (_, dead) = node.post("queues/q/leases", &json!({ "from": "dead" })).await;
     let dead_letter = &dead["messages"][0]["dead_letter"];
     assert_eq!(
         (&dead_letter["reason"], &dead_letter["detail"]),
-        (&json!("poison"), &json!("the account is closed"))
+        (&json!("poison"), &json!("ñ".repeat(1_024)))
     );
     let credit = json!({ "op": "credit", "consumer": consumer, "credit": 1 });
     assert_eq!(socket.request(credit).await.1["errors"][0]["field"], "consumer");

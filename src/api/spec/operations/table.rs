@@ -205,7 +205,9 @@ operations! {
         [FORBIDDEN, QUEUE_NOT_FOUND, LEASE_LOST, INVALID_RECEIPT] "";
     settle_messages POST "/v1/queues/{queue}/settlements" messages QueuePermission("receive");
         body [200 "The result for each receipt, in request order."] [FORBIDDEN, QUEUE_NOT_FOUND]
-        "Receipts are sent in the request body, so they do not appear in URLs.";
+        "Each item succeeds or fails on its own. An item with an invalid field gets the status \
+        `invalid`, and fails the request only if all items have one. Receipts are sent in the \
+        request body, so they do not appear in URLs.";
 
     put_topic PUT "/v1/topics/{topic}" topics AnyUser;
         body etag [200 "The topic already exists with the requested settings.", 201 "The topic was created."]

@@ -119,6 +119,6 @@ async fn delay_or_ttl_beyond_retention_is_rejected() {
         Settlement::new(receipt, Action::Release { outcome, delay_seconds })
     };
     let settle = |seconds| broker.messages.settle(&ana, Source::Queue("q"), vec![release(seconds)]);
-    assert_eq!(invalid_field(&settle(15 * DAY).await.unwrap_err()), "settlements[0].delay_seconds");
-    assert!(settle(14 * DAY).await.is_ok());
+    let statuses = settle(15 * DAY).await.unwrap();
+    assert!(matches!(statuses[0], crate::SettleStatus::Done { .. }), "a release delay is clamped");
 }
