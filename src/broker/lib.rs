@@ -47,6 +47,7 @@ pub use messages::usage::Usage;
 pub use objects::deletions::{DeletionOutcome, MessagePolicy};
 pub use objects::ownership::OwnershipPolicy;
 pub use objects::subscriptions::SubscriptionChange;
+pub use tertulia_protocol::failure::{FailureKind, LastError};
 pub use tertulia_protocol::message::envelope::{
     Body, Content, DeadLetterInfo, DeadLetterReason, Reason,
 };

@@ -182,7 +182,10 @@ async fn g14_dead_letters_move_to_the_dead_letter_queue() {
     let received = receive(&broker, &ana, Source::Queue("dlq")).await;
     assert_eq!(texts(&received), ["bad"]);
     let dead_letter = received[0].content.dead_letter.clone().unwrap();
-    assert_eq!((dead_letter.source.as_str(), dead_letter.detail), ("news/failing", reason));
+    assert_eq!(
+        (dead_letter.source.as_str(), dead_letter.last_error.unwrap().reason),
+        ("news/failing", reason)
+    );
     assert!(receive(&broker, &ana, sub("failing")).await.is_empty());
 }
 

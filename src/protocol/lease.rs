@@ -3,6 +3,7 @@
 
 use super::op::{LeaseVote, SettleAction, SettleItem, SettleVote};
 use super::stream::Position;
+use crate::failure::{Failure, FailureKind};
 use crate::message::envelope::DeadLetterReason;
 use crate::time::Moment;
 use serde::{Deserialize, Serialize};
@@ -39,6 +40,8 @@ pub struct Attempt {
     pub changed_ms: i64,
     /// Whether the broker took this lease to move or reschedule the message.
     pub is_move: bool,
+    /// The last failure that was recorded. Read it with [`Self::last_failure`].
+    pub failure: Option<Failure>,
 }
 
 /// The delay of a rescheduled message.
@@ -159,6 +162,7 @@ impl Attempt {
             schedule: None,
             changed_ms: 0,
             is_move: false,
+            failure: None,
         }
     }
 
@@ -230,6 +234,20 @@ impl Attempt {
     #[must_use]
     pub fn failures(&self, now_ms: u64) -> u32 {
         self.failure_count + u32::from(self.is_lease_expired(now_ms))
+    }
+
+    /// Returns the most recent failure, or `None` if the message has not failed. For a dead letter,
+    /// it is the last failure before the message was dead-lettered.
+    #[must_use]
+    pub fn last_failure(&self, now_ms: u64) -> Option<Failure> {
+        let number = self.failures(now_ms);
+        let kind = match self.failure {
+            failure if self.dead_letter.is_some() => return failure,
+            _ if self.is_lease_expired(now_ms) => FailureKind::LeaseExpired,
+            Some(failure) if failure.number == number => failure.kind,
+            _ => FailureKind::Unknown,
+        };
+        (number > 0).then_some(Failure { kind, number })
     }
 
     /// Returns whether the message is dead. A dead message that is leased becomes dead again when
@@ -396,14 +414,14 @@ fn merge_dead_letter_state(local: Attempt, remote: Attempt, now_ms: u64) -> Opti
     if state(&later) == state(&chosen.unwrap_or(local)) {
         return chosen;
     }
-    let Attempt { dead_letter, redrives, redriven_ms, failure_count, .. } = later;
+    let Attempt { dead_letter, redrives, redriven_ms, failure_count, failure, .. } = later;
     let next = chosen.unwrap_or(local);
     let state = match next.state {
         LeaseState::Leased { .. } => next.state,
         _ if dead_letter.is_some() => LeaseState::Dead,
         _ => LeaseState::Released { ready_ms: now_ms },
     };
-    Some(Attempt { state, dead_letter, redrives, redriven_ms, failure_count, ..next })
+    Some(Attempt { state, dead_letter, redrives, redriven_ms, failure_count, failure, ..next })
 }
 
 /// Returns the lease state that a new replica should use, or `None` if its own is unchanged.
@@ -458,6 +476,7 @@ mod tests {
             schedule: None,
             changed_ms: 0,
             is_move: false,
+            failure: None,
         }
     }
 

@@ -10,6 +10,7 @@
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 
 pub mod crdt;
+pub mod failure;
 pub mod filter;
 pub mod layout;
 pub mod lease;

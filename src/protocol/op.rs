@@ -206,6 +206,8 @@ pub enum ReleaseOutcome {
     Failed,
     /// The message is dead-lettered immediately.
     Poison,
+    /// The consumer's connection was lost. It has the same effect as [`Self::Failed`].
+    Disconnected,
 }
 
 /// A marker that closes a stream to sends or to all operations while it is being deleted [F5].
@@ -475,7 +477,7 @@ pub enum Change {
     /// Deletes a message's lease state once it is no longer needed.
     DeleteAttempt(SubscriptionId, Dot),
     /// Stores the encrypted reason for a message's last failure. It remains until the message is
-    /// settled or redriven.
+    /// settled, redriven or released as failed again.
     PutReason(SubscriptionId, Dot, Bytes),
     /// Deletes a reason that is no longer needed.
     DeleteReason(SubscriptionId, Dot),

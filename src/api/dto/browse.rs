@@ -1,6 +1,7 @@
 //! Types for browsing, purging, redriving, moving and rescheduling messages, and for queue
 //! statistics.
 
+use super::failures::LastError;
 use super::messages::{DeadLetterInfo, split_body};
 use super::objects::non_null_list;
 use super::scalars::{Base64, Time};
@@ -83,6 +84,14 @@ pub struct BrowsedMessage {
     pub receive_count: i32,
     /// The number of leases that expired or were released as `failed`.
     pub failure_count: i32,
+    /// The most recent failure. Present if the message has failed since it was sent or redriven. A
+    /// dead letter keeps it when it moves to a dead-letter queue.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub last_error: Option<LastError>,
+    /// The first line of `last_error.reason`, with every word that contains a digit replaced by
+    /// `#`. Messages that failed for the same cause usually have the same value.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub error_group: Option<String>,
     /// The delivery state: `ready`, `leased`, `delayed`, `retrying` or `dead`. New values may be
     /// added.
     pub state: String,
@@ -116,6 +125,8 @@ impl BrowsedMessage {
         let content = message.content;
         let (body, body_base64) =
             if include_body { split_body(content.body) } else { (None, None) };
+        let reason = message.last_error.as_ref().and_then(|error| error.reason.as_ref());
+        let error_group = reason.map(tertulia_broker::Reason::error_group);
         Self {
             id: message.id,
             body,
@@ -128,6 +139,8 @@ impl BrowsedMessage {
             sent_at: Time(message.sent_ms),
             receive_count: message.receive_count,
             failure_count: message.failure_count,
+            last_error: message.last_error.map(LastError::from),
+            error_group,
             state: message.state.as_str().to_owned(),
             ready_at: message.ready_ms.map(Time),
             leased_by: message.leased_by,

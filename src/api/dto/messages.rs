@@ -386,8 +386,7 @@ pub struct DeadLetterInfo {
     /// consumer released it as `poison`. `expired`: its time to live or retention period elapsed.
     /// New values may be added.
     pub reason: String,
-    /// The most recent `reason` that a consumer gave when it released the message as `failed` or
-    /// `poison`.
+    /// The `reason` that the consumer gave for the message's last failure, if any.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub detail: Option<String>,
     /// The time at which the message was dead-lettered.
@@ -404,7 +403,7 @@ impl From<broker::DeadLetterInfo> for DeadLetterInfo {
         Self {
             source_queue: info.source,
             reason: reason.to_owned(),
-            detail: info.detail.map(|detail| detail.0),
+            detail: info.last_error.and_then(|error| error.reason).map(|reason| reason.0),
             dead_lettered_at: Time(info.dead_lettered_ms),
         }
     }

@@ -6,6 +6,7 @@
 pub mod api_keys;
 pub mod batch_item;
 pub mod browse;
+pub mod failures;
 pub mod grants;
 pub mod layout;
 pub mod messages;

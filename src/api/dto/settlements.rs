@@ -90,7 +90,7 @@ pub struct ReleaseRequest {
     #[serde(default, deserialize_with = "non_null")]
     pub delay_seconds: Option<f64>,
     /// A human-readable reason, truncated to 1024 characters. For `failed` and `poison`, it is stored
-    /// encrypted and returned as `dead_letter.detail` if the message is dead-lettered.
+    /// encrypted and returned as `last_error.reason` and `dead_letter.detail`.
     #[serde(default, deserialize_with = "non_null")]
     pub reason: Option<String>,
 }
@@ -178,7 +178,7 @@ pub struct ReleaseItem {
     #[serde(default, deserialize_with = "non_null")]
     pub delay_seconds: Option<f64>,
     /// A human-readable reason, truncated to 1024 characters. For `failed` and `poison`, it is stored
-    /// encrypted and returned as `dead_letter.detail` if the message is dead-lettered.
+    /// encrypted and returned as `last_error.reason` and `dead_letter.detail`.
     #[serde(default, deserialize_with = "non_null")]
     pub reason: Option<String>,
 }

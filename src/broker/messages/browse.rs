@@ -7,6 +7,7 @@ use crate::cursors::{Paginator, page_limit};
 use crate::{BrokerError, BrokerResult, Caller, Outcome, Page};
 use std::sync::Arc;
 use tertulia_base::memory::Reservation;
+use tertulia_protocol::failure::LastError;
 use tertulia_protocol::message::envelope::{Content, DeadLetterReason};
 use tertulia_protocol::record::Permission;
 pub use tertulia_protocol::stream::MessageStatus;
@@ -27,6 +28,8 @@ pub struct BrowsedMessage {
     pub receive_count: i32,
     /// The number of failed deliveries.
     pub failure_count: i32,
+    /// The most recent failure. A dead letter keeps it when it moves to a dead-letter queue.
+    pub last_error: Option<LastError>,
     pub state: MessageStatus,
     /// When the message is due (wall clock, ms). Set only while it is delayed or retrying.
     pub ready_ms: Option<u64>,
@@ -195,11 +198,13 @@ impl Messaging {
         let wall_ms = self.clock.wall_ms();
         let local_dead_letter = snapshot
             .dead_letter
-            .map(|record| info.dead_letter_info(record, snapshot.failure_reason));
+            .map(|record| info.dead_letter_info(record, snapshot.last_error.clone()));
         let content = Content {
             dead_letter: local_dead_letter.or(snapshot.content.dead_letter),
             ..snapshot.content
         };
+        let last_error =
+            snapshot.last_error.or_else(|| content.dead_letter.as_ref()?.last_error.clone());
         Some(BrowsedMessage {
             id: MessageId::from_position(snapshot.position).to_text(info.stream.generation),
             content,
@@ -207,6 +212,7 @@ impl Messaging {
             sent_ms: snapshot.header.sent_ms,
             receive_count: i32::try_from(snapshot.receive_count).unwrap_or(i32::MAX),
             failure_count: i32::try_from(snapshot.failure_count).unwrap_or(i32::MAX),
+            last_error,
             state,
             ready_ms: snapshot.due_in_ms.map(|ms| wall_ms + ms),
             leased_by: snapshot.holder,

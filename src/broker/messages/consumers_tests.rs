@@ -167,7 +167,10 @@ async fn dropping_consumer_counts_as_failure() {
     let mut consumer = fixture.consume(&fixture.ana, FlowControl::Credit(1)).await;
     next(&mut consumer).await.unwrap();
     drop(consumer);
-    assert_eq!(fixture.receive(1).await[0].failure_count, 1);
+    let message = fixture.receive(1).await.remove(0);
+    assert_eq!(message.failure_count, 1);
+    let lookup = fixture.broker.messages.get_message(&fixture.ana, Source::Queue("q"), &message.id);
+    assert_eq!(lookup.await.unwrap().last_error.unwrap().kind, crate::FailureKind::Disconnected);
 }
 
 #[tokio::test]

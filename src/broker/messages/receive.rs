@@ -299,13 +299,12 @@ impl Messaging {
         delivery: Delivery,
         auto_ack: bool,
     ) -> ReceivedMessage {
-        let Delivery { header, content, lease, dead_letter: record, failure_reason: detail } =
-            delivery;
+        let Delivery { header, content, lease, dead_letter: record, last_error } = delivery;
         let elapsed_ms = self.clock.boottime_ms().saturating_sub(lease.started_ms);
         let remaining_ms = lease.duration_ms.saturating_sub(elapsed_ms);
         let expires_ms = self.clock.wall_ms() + remaining_ms;
         let receipt = (!auto_ack).then(|| self.issue_receipt(info, &lease, expires_ms));
-        let local_dead_letter = record.map(|record| info.dead_letter_info(record, detail));
+        let local_dead_letter = record.map(|record| info.dead_letter_info(record, last_error));
         let content = Content { dead_letter: local_dead_letter.or(content.dead_letter), ..content };
         ReceivedMessage {
             id: MessageId::from_position(lease.position).to_text(info.stream.generation),

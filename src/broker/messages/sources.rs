@@ -7,8 +7,9 @@ use crate::objects::subscriptions::subscription_keys;
 use crate::{BrokerError, BrokerResult, Caller};
 use tertulia_base::ids::{SubscriptionId, UserId};
 use tertulia_base::names::{QueueName, TopicName};
+use tertulia_protocol::failure::LastError;
 use tertulia_protocol::lease::DeadLetterRecord;
-use tertulia_protocol::message::envelope::{DeadLetterInfo, Reason};
+use tertulia_protocol::message::envelope::DeadLetterInfo;
 use tertulia_protocol::record::{Permission, Phase, Queue, RecordKey};
 use tertulia_protocol::settings::SubscriptionConfig;
 use tertulia_replication::quorum::coordinator::StreamRef;
@@ -92,10 +93,10 @@ impl SourceInfo {
     pub(crate) fn dead_letter_info(
         &self,
         record: DeadLetterRecord,
-        detail: Option<Reason>,
+        last_error: Option<LastError>,
     ) -> DeadLetterInfo {
         let DeadLetterRecord { reason, dead_lettered_ms } = record;
-        DeadLetterInfo { source: self.address.to_string(), reason, dead_lettered_ms, detail }
+        DeadLetterInfo { source: self.address.to_string(), reason, dead_lettered_ms, last_error }
     }
 }
 

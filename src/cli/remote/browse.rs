@@ -15,9 +15,10 @@ const MESSAGE_COLUMNS: &[Column] = &[
     ("SENDER", "/sender"),
     ("FAILURES", "/failure_count"),
     ("BODY", "/body"),
+    ("LAST ERROR", "/last_error"),
 ];
-/// Bodies in a table are truncated to this length.
-const BODY_CHARS_MAX: usize = 60;
+/// Bodies and errors in a table are truncated to this length.
+const CELL_CHARS_MAX: usize = 60;
 
 /// The state of a message.
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -75,7 +76,7 @@ impl BrowseFlags {
         CliRequest::new(Method::GET, path, |_, page| {
             let items = page["items"].as_array().map_or(&[][..], Vec::as_slice);
             let mut text =
-                format_table(MESSAGE_COLUMNS, &items.iter().map(truncate_body).collect::<Vec<_>>());
+                format_table(MESSAGE_COLUMNS, &items.iter().map(to_row).collect::<Vec<_>>());
             if !page["next_cursor"].is_null() {
                 text += "more messages available; raise --max to list them\n";
             }
@@ -84,17 +85,31 @@ impl BrowseFlags {
     }
 }
 
-/// Returns the message with its body shortened to fit a table row.
-fn truncate_body(message: &Value) -> Value {
-    let mut message = message.clone();
-    message["body"] = match (message["body_base64"].as_str(), message["body"].as_str()) {
-        (Some(_), _) => json!("(binary)"),
-        (None, Some(text)) if text.chars().count() > BODY_CHARS_MAX => {
-            json!(text.chars().take(BODY_CHARS_MAX).chain(['…']).collect::<String>())
-        }
-        (None, text) => json!(text),
+/// Returns the message with its body and last error shortened to fit a table row.
+fn to_row(message: &Value) -> Value {
+    let mut row = message.clone();
+    row["body"] = match message["body_base64"].as_str() {
+        Some(_) => json!("(binary)"),
+        None => json!(message["body"].as_str().map(truncate)),
     };
-    message
+    let reason = message["last_error"]["reason"].as_str().and_then(|it| it.trim().lines().next());
+    row["last_error"] = json!(reason.or(failure_label(message)).map(truncate));
+    row
+}
+
+fn truncate(text: &str) -> String {
+    let ellipsis = (text.chars().count() > CELL_CHARS_MAX).then_some('…');
+    text.chars().take(CELL_CHARS_MAX).chain(ellipsis).collect()
+}
+
+/// Describes a last error that has no reason. Returns `None` if the message has not failed.
+pub(super) fn failure_label(message: &Value) -> Option<&'static str> {
+    Some(match message["last_error"]["kind"].as_str()? {
+        "released" => "(no reason given)",
+        "lease_expired" => "(lease expired)",
+        "disconnected" => "(consumer disconnected)",
+        _ => "(unknown)",
+    })
 }
 
 #[derive(Debug, Args)]

@@ -45,6 +45,7 @@ const FIELDS: &[&str] = &[
     "group_id",
     "attributes",
     "failure_count",
+    "last_error",
     "dead_letter",
     "receipt",
 ];

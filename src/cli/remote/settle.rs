@@ -53,7 +53,7 @@ pub(super) struct ReleaseFlags {
     /// Dead-letter the message immediately
     #[arg(long)]
     poison: bool,
-    /// Reason for the release, recorded if the message is dead-lettered
+    /// Reason for the failure, shown as the message's last error
     #[arg(long, value_name = "TEXT")]
     reason: Option<String>,
     /// Delay before the message is redelivered

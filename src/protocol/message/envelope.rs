@@ -3,6 +3,7 @@
 
 use crate::crdt::dot::DedupWindow;
 use crate::crdt::dot::Dot;
+use crate::failure::LastError;
 use crate::time::Moment;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -96,8 +97,8 @@ pub struct DeadLetterInfo {
     pub reason: DeadLetterReason,
     /// When the message was dead-lettered, in wall-clock ms.
     pub dead_lettered_ms: u64,
-    /// The last failure reason that a consumer reported.
-    pub detail: Option<Reason>,
+    /// The last failure before the message was dead-lettered.
+    pub last_error: Option<LastError>,
 }
 
 /// A failure reason reported by a consumer. It is as confidential as the message itself.
@@ -405,12 +406,13 @@ mod tests {
 
     #[test]
     fn content_encoding_is_stable_and_dedup_ignores_trace_context() {
-        let detail = Some(Reason("why".into()));
+        let kind = crate::failure::FailureKind::Released;
+        let last_error = Some(LastError { kind, reason: Some(Reason("why".into())) });
         let dead_letter = Some(DeadLetterInfo {
             source: "q".into(),
             reason: DeadLetterReason::Poison,
             dead_lettered_ms: 3,
-            detail,
+            last_error,
         });
         let untraced = Content {
             content_type: "b".into(),
@@ -419,9 +421,18 @@ mod tests {
         };
         // The fields are body, content type, attributes, routing key, group, topic and dead letter
         // info.
-        let bytes =
-            [&[0, 1][..], b"a", &[1], b"b", &[0, 0, 0, 0], &[1, 1], b"q", &[1, 3, 1, 3], b"why"]
-                .concat();
+        let bytes = [
+            &[0, 1][..],
+            b"a",
+            &[1],
+            b"b",
+            &[0, 0, 0, 0],
+            &[1, 1],
+            b"q",
+            &[1, 3, 1, 0, 1, 3],
+            b"why",
+        ]
+        .concat();
         let traced = Content { traceparent: Some("t".into()), ..untraced.clone() };
         for (content, suffix) in [(untraced, &[0][..]), (traced, &[1, 1, b't'])] {
             assert_eq!(content.to_bytes(), [&bytes[..], suffix].concat());

@@ -292,6 +292,7 @@ mod tests {
             schedule: None,
             changed_ms: 0,
             is_move: false,
+            failure: None,
         }
     }
 

@@ -147,6 +147,7 @@ impl Stream {
             failure_count,
             dead_letter: record,
             is_move: op.purpose == Purpose::Move,
+            failure: last.and_then(|last| last.last_failure(now_ms)),
             ..Attempt::new(position, op.requester, op.counter, state).with_history(last)
         };
         self.readers.get(&op.reader).map_or(next, |reader| reader.with_change_time(next, now_ms))

@@ -369,7 +369,7 @@ impl Stream {
     pub(super) fn put_attempt(
         &mut self,
         id: SubscriptionId,
-        attempt: Attempt,
+        mut attempt: Attempt,
         now_ms: u64,
         changes: &mut Vec<Change>,
     ) {
@@ -379,7 +379,18 @@ impl Stream {
 
         reader.unindex(position);
         reader.max_counter = reader.max_counter.max(attempt.counter);
-        let has_reason = reader.attempts.get(&position.1).is_some_and(|old| old.has_reason);
+        let old = reader.attempts.get(&position.1);
+        let mut has_reason = old.is_some_and(|old| old.has_reason);
+        // Reasons are not copied between replicas, so the local one applies only to the same failure.
+        let failure_id = |it: &Attempt| Some((it.redrives, it.failure?.number));
+        match old.filter(|old| failure_id(&old.attempt) == failure_id(&attempt)) {
+            Some(old) => attempt.failure = old.attempt.failure,
+            None if has_reason => {
+                has_reason = false;
+                changes.push(Change::DeleteReason(id, position.1));
+            }
+            None => {}
+        }
         let (has_row, is_extended) = (true, false);
         let (grant, displaced) = (None, None);
         let entry = AttemptEntry { attempt, has_row, is_extended, has_reason, grant, displaced };

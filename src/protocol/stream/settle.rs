@@ -2,6 +2,7 @@
 
 use super::{Position, Stream, push_unique};
 use crate::crdt::dot::Dot;
+use crate::failure::{Failure, FailureKind};
 use crate::lease::{Attempt, DeadLetterRecord, LeaseState, Schedule, decide_settle};
 use crate::message::envelope::DeadLetterReason;
 use crate::op::{
@@ -215,16 +216,20 @@ impl Stream {
         let old_record = current.and_then(|last| last.dead_letter);
         let reason = match outcome {
             ReleaseOutcome::Poison => Some(DeadLetterReason::Poison),
-            ReleaseOutcome::Failed if rules.is_exhausted(failures) => {
+            ReleaseOutcome::Failed | ReleaseOutcome::Disconnected
+                if rules.is_exhausted(failures) =>
+            {
                 Some(DeadLetterReason::MaxFailures)
             }
-            ReleaseOutcome::Failed | ReleaseOutcome::Requeue => None,
+            ReleaseOutcome::Failed | ReleaseOutcome::Disconnected | ReleaseOutcome::Requeue => None,
         };
         let new_record =
             reason.map(|reason| DeadLetterRecord { reason, dead_lettered_ms: ctx.wall_ms });
         let dead_letter = old_record.or(new_record);
         let backoff_ms = delay_ms.unwrap_or_else(|| match (outcome, current) {
-            (ReleaseOutcome::Failed, Some(last)) => rules.backoff_ms(failures, &last),
+            (ReleaseOutcome::Failed | ReleaseOutcome::Disconnected, Some(last)) => {
+                rules.backoff_ms(failures, &last)
+            }
             _ => 0,
         });
         let state = if dead_letter.is_some() {
@@ -239,15 +244,17 @@ impl Stream {
         }
     }
 
-    /// Stores the failure reason if the lease holder gave one. Otherwise the previous reason is
-    /// kept.
+    /// Stores the reason for a failure, or deletes the previous one if the lease holder gave none.
     fn store_reason(&mut self, item: &SettleItem, ctx: &mut SettleContext<'_>) {
         let (id, dot) = (ctx.id, item.position.1);
-        let Some(reason) = ctx.reasons.get(&(dot, item.counter)) else { return };
         let reader = self.readers.get_mut(&id);
-        if let Some(entry) = reader.and_then(|reader| reader.attempts.get_mut(&dot)) {
-            entry.has_reason = true;
-            ctx.changes.push(Change::PutReason(id, dot, reason.clone()));
+        let Some(entry) = reader.and_then(|reader| reader.attempts.get_mut(&dot)) else { return };
+        let reason = ctx.reasons.get(&(dot, item.counter));
+        let had_reason = std::mem::replace(&mut entry.has_reason, reason.is_some());
+        match reason {
+            Some(reason) => ctx.changes.push(Change::PutReason(id, dot, reason.clone())),
+            None if had_reason => ctx.changes.push(Change::DeleteReason(id, dot)),
+            None => {}
         }
     }
 
@@ -284,6 +291,7 @@ impl Stream {
             entry.attempt.state = LeaseState::Released { ready_ms: now_ms };
             entry.attempt.dead_letter = None;
             entry.attempt.failure_count = 0;
+            entry.attempt.failure = None;
             entry.attempt.redrives += 1;
             entry.attempt.redriven_ms = ctx.wall_ms;
             entry.attempt.changed_ms = now_ms.cast_signed();
@@ -327,6 +335,7 @@ impl Stream {
             receive_count,
             failure_count,
             dead_letter: dead_letter.or(retained),
+            failure: failure_after(last.as_ref(), item.action, failure_count, ctx.now_ms),
             ..Attempt::new(position, requester, counter, state).with_history(last.as_ref())
         };
         if let SettleAction::Reschedule { from_ms, delay_ms } = item.action {
@@ -356,4 +365,28 @@ impl Stream {
         }
         self.reindex(id, position, ctx.now_ms);
     }
+}
+
+/// Returns the failure to record for a settlement that leaves the message with `failure_count`.
+fn failure_after(
+    last: Option<&Attempt>,
+    action: SettleAction,
+    failure_count: u32,
+    now_ms: u64,
+) -> Option<Failure> {
+    let kind = match action {
+        _ if last.is_some_and(|last| last.dead_letter.is_some()) => None,
+        SettleAction::Release { outcome, .. } => match outcome {
+            ReleaseOutcome::Failed | ReleaseOutcome::Poison => Some(FailureKind::Released),
+            ReleaseOutcome::Disconnected => Some(FailureKind::Disconnected),
+            ReleaseOutcome::Requeue => None,
+        },
+        _ => None,
+    };
+    if let Some(kind) = kind {
+        return Some(Failure { kind, number: failure_count });
+    }
+    // An expired lease is not a failure if its holder extends or requeues it after all.
+    let last = last?;
+    last.last_failure(now_ms).filter(|it| it.number <= failure_count).or(last.failure)
 }

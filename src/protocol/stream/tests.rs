@@ -16,6 +16,7 @@ use tertulia_base::limits;
 mod backfill;
 mod deadlines;
 mod depth;
+mod failures;
 mod groups;
 mod harness;
 mod lag;
@@ -399,10 +400,14 @@ fn lease_rows_match_golden_bytes() {
         schedule: Some(crate::lease::Schedule { fence: 11, from_ms: 12, delay_ms: 13 }),
         changed_ms: -1,
         is_move: true,
+        failure: Some(crate::failure::Failure {
+            kind: crate::failure::FailureKind::LeaseExpired,
+            number: 7,
+        }),
     };
     let mut bytes = vec![1, 2, 1, 0, 1, 1, 3, 4];
     bytes.extend([5; 16]);
-    bytes.extend([6, 7, 0, 8, 0, 9, 10, 1, 11, 12, 13, 1, 1]);
+    bytes.extend([6, 7, 0, 8, 0, 9, 10, 1, 11, 12, 13, 1, 1, 1, 1, 7]);
     assert_eq!(postcard::to_stdvec(&attempt).unwrap(), bytes);
     let (attempts, previous) = (vec![attempt], vec![attempt]);
     let row = GrantRow { counter: 4, holder: "b".into(), attempts, previous };

@@ -20,9 +20,10 @@ use tertulia_base::limits::{LINK_HOPS_MAX, RECEIVE_BYTES_MAX};
 use tertulia_base::rules::{Rule, rule_on};
 use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::crdt::dot::{Dot, KeyedId};
+use tertulia_protocol::failure::LastError;
 use tertulia_protocol::lease::DeadLetterRecord;
 use tertulia_protocol::message::envelope::{
-    Content, DeadLetterInfo, Envelope, GroupHash, Header, Original, Reason, StoredMessage,
+    Content, DeadLetterInfo, Envelope, GroupHash, Header, Original, StoredMessage,
 };
 use tertulia_protocol::op::{
     Purpose, ReplicaError, Request, SettleAction, SettleItem, StoreOp, StoreVote,
@@ -119,14 +120,14 @@ impl Maintenance {
         let order_hlcs: BTreeMap<Dot, Hlc> = cell.decide(|state| {
             positions.iter().filter_map(|(_, dot)| Some((*dot, state.order_hlc(*dot)?))).collect()
         });
-        let reasons = match link.provenance {
+        let errors = match link.provenance {
             Provenance::DeadLetter(_) => {
                 let dots = positions.iter().map(|position| position.1).collect();
-                self.operations.read_reasons(&cell, &link.source, link.reader, dots).await
+                self.operations.read_last_errors(&cell, &link.source, link.reader, dots).await
             }
             Provenance::Topic(_) => vec![None; positions.len()],
         };
-        let mut pending: Vec<_> = eligible.into_iter().zip(reasons).collect();
+        let mut pending: Vec<_> = eligible.into_iter().zip(errors).collect();
         let (mut moved, mut result, mut blocked_groups) = (0, Ok(()), BTreeSet::new());
         while !pending.is_empty() && result.is_ok() {
             let positions = pending.iter().map(|((position, _), _)| *position).collect();
@@ -203,12 +204,12 @@ impl Maintenance {
         &self,
         link: &Link,
         cell: &StreamCell,
-        read: impl Iterator<Item = (((Position, Option<DeadLetterRecord>), Option<Reason>), Payload)>,
+        read: impl Iterator<Item = (((Position, Option<DeadLetterRecord>), Option<LastError>), Payload)>,
         order_hlcs: &BTreeMap<Dot, Hlc>,
         blocked_groups: &mut BTreeSet<GroupHash>,
     ) -> Vec<LinkCopy> {
         let (mut copies, mut has_loop) = (Vec::new(), false);
-        for (((position, dead_letter), reason), payload) in read {
+        for (((position, dead_letter), last_error), payload) in read {
             let group =
                 cell.decide(|state| state.delivery_meta(position.1).and_then(|meta| meta.group));
             let is_blocked = group.is_some_and(|group| blocked_groups.contains(&group));
@@ -226,7 +227,7 @@ impl Maintenance {
                         link,
                         (position, order_hlcs.get(&position.1).copied()),
                         decrypted,
-                        (dead_letter, reason),
+                        (dead_letter, last_error),
                     ));
                     has_loop |= copies.len() == count;
                 }
@@ -358,7 +359,7 @@ impl Maintenance {
         link: &Link,
         (position, order_hlc): (Position, Option<Hlc>),
         (mut content, message): (Content, StoredMessage),
-        (dead_letter, detail): (Option<DeadLetterRecord>, Option<Reason>),
+        (dead_letter, last_error): (Option<DeadLetterRecord>, Option<LastError>),
     ) -> Option<LinkCopy> {
         let source = &message.envelope.header;
         let hop = source.hop + 1;
@@ -378,7 +379,7 @@ impl Maintenance {
                     source: source_name.clone(),
                     reason: dead_letter.reason,
                     dead_lettered_ms: dead_letter.dead_lettered_ms,
-                    detail,
+                    last_error,
                 });
                 Content { dead_letter: info, ..content }
             }

@@ -11,8 +11,9 @@ use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use tertulia_base::env::blocking;
 use tertulia_base::ids::{Generation, SubscriptionId};
+use tertulia_protocol::failure::LastError;
 use tertulia_protocol::lease::{Attempt, DeadLetterRecord, LeaseState};
-use tertulia_protocol::message::envelope::{Content, Header, Reason, StoredMessage};
+use tertulia_protocol::message::envelope::{Content, Header, StoredMessage};
 use tertulia_protocol::op::{ReplicaError, SettleItem};
 use tertulia_protocol::stream::{self, MessageId, MessageState, Position};
 
@@ -61,8 +62,8 @@ pub struct MessageSnapshot {
     /// Whether the message is dead or was redriven in place, in which case its TTL no longer
     /// applies [R35].
     pub was_dead_lettered: bool,
-    /// The last failure reason, if the message is dead and its consumer gave one.
-    pub failure_reason: Option<Reason>,
+    /// The most recent failure, if the message has failed.
+    pub last_error: Option<LastError>,
     /// Time until the message expires.
     pub expires_in_ms: u64,
 }
@@ -144,7 +145,7 @@ impl MessageStatus {
             holder: self.holder,
             dead_letter: self.dead_letter,
             was_dead_lettered: self.was_dead_lettered,
-            failure_reason: None,
+            last_error: None,
             expires_in_ms: expires_at_ms.saturating_sub(now_ms),
         }
     }
@@ -298,7 +299,7 @@ impl Operations {
             (after, is_end),
         );
         let mut page = decrypting.await?;
-        self.add_reasons(cell, stream, reader, &mut page.items).await;
+        self.add_last_errors(cell, stream, reader, &mut page.items).await;
         Ok(page)
     }
 
@@ -400,24 +401,22 @@ impl Operations {
         };
         let expires_at_ms = cell.decide(|state| state.expires_at_ms(reader, &stored, retention_ms));
         let mut messages = vec![status.into_snapshot(&stored, content, now_ms, expires_at_ms)];
-        self.add_reasons(&cell, stream, reader, &mut messages).await;
+        self.add_last_errors(&cell, stream, reader, &mut messages).await;
         Ok(messages.pop())
     }
 
-    /// Adds the last failure reason to dead messages.
-    async fn add_reasons(
+    /// Adds the last error to the messages that have failed.
+    async fn add_last_errors(
         &self,
         cell: &StreamCell,
         stream: &StreamRef,
         reader: SubscriptionId,
         messages: &mut [MessageSnapshot],
     ) {
-        let mut dead: Vec<&mut MessageSnapshot> =
-            messages.iter_mut().filter(|it| it.dead_letter.is_some()).collect();
-        let dots = dead.iter().map(|it| it.position.1).collect();
-        let reasons = self.read_reasons(cell, stream, reader, dots).await;
-        for (message, reason) in dead.iter_mut().zip(reasons) {
-            message.failure_reason = reason;
+        let dots = messages.iter().map(|it| it.position.1).collect();
+        let errors = self.read_last_errors(cell, stream, reader, dots).await;
+        for (message, error) in messages.iter_mut().zip(errors) {
+            message.last_error = error;
         }
     }
 

@@ -59,7 +59,7 @@ impl Operations {
             header: m.stored.envelope.header.clone(),
             content: m.content,
             dead_letter: records.next().flatten(),
-            failure_reason: None,
+            last_error: None,
         };
         let full_op = with_payload(&cell, &op, &decrypted.messages);
         let deliveries = decrypted.messages.drain(..).map(deliver).collect();

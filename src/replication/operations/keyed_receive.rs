@@ -135,8 +135,8 @@ impl Operations {
             };
             let content = stream.decrypt(&stored.envelope).ok_or(UNREADABLE)?;
             let (header, dead_letter) = (stored.envelope.header.clone(), attempt.dead_letter);
-            let (lease, failure_reason) = (*lease, None);
-            deliveries.push(Delivery { header, content, lease, dead_letter, failure_reason });
+            let (lease, last_error) = (*lease, None);
+            deliveries.push(Delivery { header, content, lease, dead_letter, last_error });
         }
         Ok(deliveries)
     }

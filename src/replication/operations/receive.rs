@@ -15,8 +15,9 @@ use tertulia_base::clock::Clock;
 use tertulia_base::ids::{RequesterId, SubscriptionId};
 use tertulia_base::limits::COMPARE_INTERVAL;
 use tertulia_base::rules::{Rule, rule_on};
+use tertulia_protocol::failure::LastError;
 use tertulia_protocol::lease::DeadLetterRecord;
-use tertulia_protocol::message::envelope::{Content, Header, Reason};
+use tertulia_protocol::message::envelope::{Content, Header};
 use tertulia_protocol::op::{ReplicaError, SettleAction, SettleItem};
 use tertulia_protocol::stream::{PickedMessage, Position};
 
@@ -35,8 +36,8 @@ pub struct Delivery {
     pub lease: Lease,
     /// When and why the message was dead-lettered, if it is dead.
     pub dead_letter: Option<DeadLetterRecord>,
-    /// The last failure reason, if the message is dead and its consumer gave one.
-    pub failure_reason: Option<Reason>,
+    /// The most recent failure, if the message is dead.
+    pub last_error: Option<LastError>,
 }
 
 /// The parameters of a receive.

@@ -71,7 +71,7 @@ async fn dead_letter_reports_last_failure_reason_everywhere() {
     let redelivered = receive(&broker, &ana, 1).await;
     release_with_reason(&redelivered[0], ReleaseOutcome::Poison, "no such account: ñ").await;
     let detail = |dead_letter: &Option<DeadLetterInfo>| {
-        dead_letter.as_ref().unwrap().detail.as_ref().map(|detail| detail.0.clone())
+        dead_letter.clone().unwrap().last_error.unwrap().reason.map(|reason| reason.0)
     };
     let expected = Some("no such account: ñ".to_owned());
     let page = broker.messages.browse(&ana, Q, Some(MessageStatus::Dead), None, 100).await.unwrap();

@@ -61,7 +61,7 @@ impl CloseMode {
     pub(super) fn outcome(self) -> ReleaseOutcome {
         match self {
             Self::Requeue => ReleaseOutcome::Requeue,
-            Self::Failed => ReleaseOutcome::Failed,
+            Self::Failed => ReleaseOutcome::Disconnected,
         }
     }
 }

@@ -147,6 +147,7 @@ fn remotely_leased_message_is_deferred_then_picked() {
         schedule: None,
         changed_ms: 0,
         is_move: false,
+        failure: None,
     };
     let remote_leases =
         LeaseSnapshot { max_counter: 7, max_move_counter: 0, now_ms: 500, attempts: vec![attempt] };

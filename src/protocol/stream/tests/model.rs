@@ -67,6 +67,7 @@ fn backoff_ms(failure_count: u32, lease: &SettleItem) -> u64 {
         schedule: None,
         changed_ms: 0,
         is_move: false,
+        failure: None,
     };
     RULES.backoff_ms(failure_count, &attempt)
 }

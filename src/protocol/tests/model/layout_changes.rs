@@ -295,6 +295,7 @@ fn attempt(client: u8) -> Attempt {
         schedule: None,
         changed_ms: 0,
         is_move: false,
+        failure: None,
     }
 }
 

@@ -148,6 +148,7 @@ fn attempt((client, counter, expires_at): LastLease) -> Attempt {
         schedule: None,
         changed_ms: 0,
         is_move: false,
+        failure: None,
     }
 }
 
