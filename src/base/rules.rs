@@ -32,7 +32,7 @@ macro_rules! rules {
 rules! {
     /// Rules that replicas enforce. Tests run a schedule of replica decisions with one of them
     /// disabled.
-    REPLICA: 32 = {
+    REPLICA: 33 = {
         /// Sequence numbers are allocated under the incarnation of the running process.
         DotsIncludeIncarnation = "R10",
         /// A vote covers the content of a message as well as its id.
@@ -103,6 +103,8 @@ rules! {
         ReplacementsDoNotBootstrap = "R59",
         /// A keyed message is not garbage-collected while a replica is pulling it.
         PulledKeysAreNotRetired = "F40",
+        /// A retry or reschedule ends the backoff of every earlier lease.
+        ScheduleReplacesBackoff = "R63",
     }
     /// Rules that coordinators enforce. Tests disable one of them in a process that runs complete
     /// replicas.

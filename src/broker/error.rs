@@ -105,9 +105,9 @@ pub enum BrokerError {
     /// The queue accepts no new messages and is deleted once it is empty.
     #[error("the queue is draining and accepts no new messages; send to another queue")]
     Draining,
-    /// The message is already due or has been received before, so it cannot be rescheduled.
+    /// The message is already due, leased or dead, so it cannot be rescheduled.
     #[error(
-        "the message is already due or has been received before; to postpone it, receive it and release it with `delay_seconds`"
+        "the message is already due, leased or dead; to postpone a ready message, receive it and release it with `delay_seconds`"
     )]
     NotDelayed,
     #[error("the message is not leased by any consumer; get the message to check its state")]

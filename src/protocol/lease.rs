@@ -53,6 +53,8 @@ pub struct Schedule {
     /// When the delay started, in ms on the cluster clock.
     pub from_ms: u64,
     pub delay_ms: u64,
+    /// When the message first became due or will become due, in ms on the cluster clock.
+    pub first_due_ms: u64,
 }
 
 /// The part of an [`Attempt`] that replicas converge on through repair. The fields are the number
@@ -276,10 +278,15 @@ impl Attempt {
         Some(Moment { wall_ms, service_ms: self.changed_ms })
     }
 
-    /// Returns the time at which the message is due again, in ms on the service clock.
+    /// Returns the time at which the lease and its backoff are over, in ms on the service clock. A
+    /// schedule that was set under this lease or a later one replaces the backoff [R63].
     #[must_use]
     pub fn due_ms(&self, rules: &DeliveryRules) -> u64 {
+        let is_rescheduled = rule_on(Rule::ScheduleReplacesBackoff)
+            && self.schedule.is_some_and(|it| it.fence >= self.counter);
         match self.state {
+            LeaseState::Leased { until_ms } if is_rescheduled || self.is_move => until_ms,
+            LeaseState::Released { .. } if is_rescheduled => 0,
             LeaseState::Leased { until_ms } => {
                 until_ms.saturating_add(rules.backoff_ms(self.failure_count + 1, self))
             }

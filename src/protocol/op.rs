@@ -189,7 +189,7 @@ pub enum SettleAction {
     /// Extends the lease to at least `duration_ms` from now. The broker requests this on behalf of
     /// a consumer, which may have extended the lease further through another node [R21].
     Renew { duration_ms: u64 },
-    /// Releases the lease and replaces the sender's delay with a new one.
+    /// Releases the lease and replaces the sender's delay and any backoff with a new delay.
     Reschedule {
         /// When the delay starts, in ms on the cluster clock.
         from_ms: u64,
@@ -260,6 +260,9 @@ pub enum Request {
     /// Returns the active consumer lease on this message, in the same form as
     /// [`Self::ListLeases`] [R57].
     FindLease(OpHeader, SubscriptionId, Dot),
+    /// Returns up to this many messages that are waiting for a retry. If dots are given, only those
+    /// messages are considered [F44].
+    ListRetrying(OpHeader, SubscriptionId, Option<Vec<Dot>>, usize),
 }
 
 impl Request {
@@ -326,6 +329,9 @@ pub enum Response {
     Leases(Vec<Attempt>),
     /// One response per request.
     Batch(Vec<Response>),
+    /// Messages that are waiting for a retry, each with the fencing token of its last lease, and
+    /// the total number of such messages.
+    Retrying(Vec<(u64, Position)>, u64),
 }
 
 /// The reason why a replica rejects an entire operation.

@@ -401,6 +401,9 @@ impl Replica {
             Request::FindLease(header, reader, dot) => {
                 self.active_lease(header, *reader, *dot).await
             }
+            Request::ListRetrying(header, reader, dots, max) => {
+                self.list_retrying(header, *reader, dots.as_deref(), *max).await
+            }
             Request::Batch(_) => Err(ReplicaError::Behind),
         }
     }

@@ -868,6 +868,14 @@ impl ReplicaCluster {
             .unwrap()
     }
 
+    /// Retries all retrying messages, with `node` as the coordinator. Returns how many.
+    pub async fn retry_at(&self, node: usize, now_ms: u64) -> u64 {
+        let Member { operations, stream, .. } = &self.0.members[node];
+        let stream = stream.with_new_deadline();
+        let retrying = operations.retry((&stream, SubscriptionId::QUEUE), None, 100, now_ms);
+        self.run_and_wait_idle(retrying).await.unwrap().retried
+    }
+
     /// Redrives dead letters, with `node` as the coordinator.
     pub async fn redrive_at(&self, node: usize, max: usize) -> RedriveResult {
         let Member { operations, stream, .. } = &self.0.members[node];

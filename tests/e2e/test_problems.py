@@ -762,6 +762,7 @@ def check_message_management(client, alice):
     client.problem("message-not-found", "GET", f"{path}/messages/{ids[1]}", auth=alice)
     client.problem("message-not-found", "GET", f"/v1/queues/orders/messages/{ids[0]}", auth=alice)
     client.ok(200, "GET", "/v1/queues?include=stats", auth=alice)
+    client.ok(200, "POST", f"{path}/retries", None, alice)
     client.ok(200, "POST", f"{path}/redrives", None, alice)
     purged = client.ok(200, "DELETE", f"{path}/messages", auth=alice)
     assert purged.json["purged_count"] == 1, purged

@@ -71,6 +71,7 @@ pub const RACE_LOST: &str = "a send lost the race for its deduplication key";
 pub const MOVED_MANUALLY: &str = "a message was moved to another queue";
 pub const REDRIVEN_TO_SOURCE: &str = "a message was redriven out of a dead-letter queue";
 pub const RESCHEDULED: &str = "a delayed message was rescheduled";
+pub const RETRIED: &str = "a failed message was redelivered after a retry";
 pub const GROUP_ORDER_CHECKED: &str = "the order of a published group was checked";
 
 // Points that are derived from the operations on names and permissions.
@@ -109,6 +110,7 @@ const POINTS: &[&str] = &[
     MOVED_MANUALLY,
     REDRIVEN_TO_SOURCE,
     RESCHEDULED,
+    RETRIED,
     GROUP_ORDER_CHECKED,
     FULL_DISK_WRITE,
     STALE_PAGE_CACHE,

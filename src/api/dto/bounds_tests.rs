@@ -135,6 +135,7 @@ fn openapi_bounds_match_validation() {
     check::<messages::OutgoingMessage>(&json!({ "body_base64": "" }));
     check::<messages::ReceiveRequest>(&json!({}));
     check::<browse::RedriveRequest>(&json!({ "message_ids": ["a"] }));
+    check::<super::failures::RetryRequest>(&json!({ "message_ids": ["a"] }));
     check::<browse::MoveRequest>(&json!({ "to": "a", "message_ids": ["a"] }));
     check::<subscriptions::FilterTestRequest>(&json!({}));
     check::<browse::RescheduleRequest>(&json!({ "delay_seconds": 1 }));
@@ -154,5 +155,5 @@ fn openapi_bounds_match_validation() {
 #[test]
 fn all_bounded_types_are_listed() {
     // `SettlementRequest` has constraints that span several lists, so it is tested separately.
-    assert_eq!(bounds().len(), 20);
+    assert_eq!(bounds().len(), 21);
 }

@@ -179,8 +179,8 @@ pub struct RedriveRequest {
     pub message_ids: Option<Vec<String>>,
 }
 
-/// The maximum number of message ids in one redrive or move request.
-const MESSAGE_IDS_MAX: usize = 100;
+/// The maximum number of message ids in one redrive, move or retry request.
+pub(super) const MESSAGE_IDS_MAX: usize = 100;
 
 impl Validate for RedriveRequest {
     const IS_BODY_OPTIONAL: bool = true;
@@ -257,8 +257,8 @@ impl From<RedriveReport> for RedriveResult {
     }
 }
 
-/// The new delivery time of a delayed message. Specify exactly one of `delay_seconds` and
-/// `deliver_at`.
+/// The new delivery time of a delayed or retrying message. Specify exactly one of `delay_seconds`
+/// and `deliver_at`.
 #[derive(Debug, Object, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RescheduleRequest {

@@ -59,6 +59,7 @@ pub fn bounds() -> Vec<(String, &'static [Bound])> {
         entry::<messages::OutgoingMessage>(),
         entry::<messages::ReceiveRequest>(),
         entry::<browse::RedriveRequest>(),
+        entry::<failures::RetryRequest>(),
         entry::<browse::MoveRequest>(),
         entry::<subscriptions::FilterTestRequest>(),
         entry::<browse::RescheduleRequest>(),

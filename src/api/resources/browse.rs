@@ -1,5 +1,5 @@
-//! Manual message operations: get, delete, reschedule, force release, redrive and move. Browse and
-//! purge are in `messages` because they share a path with send.
+//! Manual message operations: get, delete, reschedule, force release, retry, redrive and move.
+//! Browse and purge are in `messages` because they share a path with send.
 
 use super::settlements::force_release;
 use crate::auth::Auth;
@@ -8,6 +8,7 @@ use crate::dto::browse::{
     BrowsedMessage, MessageInclude, MessagePage, MoveRequest, RedriveRequest, RedriveResult,
     RescheduleRequest, RescheduleResult,
 };
+use crate::dto::failures::{RetryRequest, RetryResult};
 use crate::dto::scalars::Time;
 use crate::dto::settlements::ReleaseRequest;
 use crate::params::{MessageSegment, Path, QueueSegment};
@@ -17,7 +18,7 @@ use tertulia_broker::error::BrokerError;
 use tertulia_broker::messages::browse;
 use tertulia_broker::{Page, Source};
 
-/// Handlers for `/queues/{queue}/messages/{message_id}`, `…/redrives` and `…/moves`.
+/// Handlers for `/queues/{queue}/messages/{message_id}`, `…/retries`, `…/redrives` and `…/moves`.
 pub struct BrowseRoutes;
 
 #[OpenApi(prefix_path = "/v1")]
@@ -100,6 +101,20 @@ impl BrowseRoutes {
         body: JsonBody<ReleaseRequest>,
     ) -> Result<EmptyResponse, Problem> {
         force_release(&auth, Source::Queue(&queue.0.0), &message_id.0.0, body.0).await
+    }
+
+    /// Retry failed messages now
+    #[oai(path = "/queues/:queue/retries", method = "post", operation_id = "retry_queue")]
+    async fn retry(
+        &self,
+        auth: Auth,
+        /// The queue name.
+        queue: Path<QueueSegment>,
+        body: JsonBody<RetryRequest>,
+    ) -> Result<JsonResponse<RetryResult>, Problem> {
+        let (broker, source) = (&auth.app.broker, Source::Queue(&queue.0.0));
+        let future = Box::pin(broker.messages.retry(&auth.caller, source, body.0.into()));
+        Ok(JsonResponse::ok(future.await?.into()))
     }
 
     /// Redrive dead letters

@@ -9,6 +9,7 @@ use crate::dto::browse::{
     BrowsedMessage, MessageInclude, MessagePage, MessageState, PurgeResult, RedriveRequest,
     RedriveResult,
 };
+use crate::dto::failures::{RetryRequest, RetryResult};
 use crate::dto::messages::{Durability, ReceiveRequest, ReceiveResponse, SendRequest};
 use crate::dto::publish::PublishResponse;
 use crate::dto::settlements::{
@@ -125,6 +126,26 @@ impl TopicMessageRoutes {
         let future = auth.app.broker.messages.purge(&auth.caller, source(&topic, &subscription));
         let purged_count = future.await?;
         Ok(JsonResponse::ok(PurgeResult { purged_count, approximate: false }))
+    }
+
+    /// Retry a subscription's failed messages now
+    #[oai(
+        path = "/topics/:topic/subscriptions/:subscription/retries",
+        method = "post",
+        operation_id = "retry_subscription"
+    )]
+    async fn retry(
+        &self,
+        auth: Auth,
+        /// The topic name.
+        topic: Path<TopicSegment>,
+        /// The subscription name.
+        subscription: Path<SubscriptionSegment>,
+        body: JsonBody<RetryRequest>,
+    ) -> Result<JsonResponse<RetryResult>, Problem> {
+        let (messages, source) = (&auth.app.broker.messages, source(&topic, &subscription));
+        let future = Box::pin(messages.retry(&auth.caller, source, body.0.into()));
+        Ok(JsonResponse::ok(future.await?.into()))
     }
 
     /// Redrive a subscription's dead letters

@@ -33,7 +33,9 @@ pub fn request(operation: &str) -> Option<&'static str> {
         "put_topic_grant" => r#"{"permissions": ["publish", "subscribe"]}"#,
         "put_subscription" => r#"{"filter": {"routing_key": "sports.#"}}"#,
         "update_subscription" => r#"{"lease_seconds": 60}"#,
-        "redrive_queue" | "redrive_subscription" => r#"{"max_messages": 100}"#,
+        "redrive_queue" | "redrive_subscription" | "retry_queue" | "retry_subscription" => {
+            r#"{"max_messages": 100}"#
+        }
         "move_messages" => r#"{"to": "parked", "max_messages": 100}"#,
         "test_filters" => {
             r#"{"routing_key": "sports.football", "filter": {"routing_key": "*.football"}}"#
@@ -244,6 +246,7 @@ fn message_or_status_response(schema: &str) -> Option<String> {
         }
         "PurgeResult" => r#"{"purged_count": 12, "approximate": false}"#,
         "RedriveResult" => r#"{"moved_count": 2, "remaining_count": 0, "skipped_count": 0}"#,
+        "RetryResult" => r#"{"retried_count": 2, "remaining_count": 0, "skipped_count": 0}"#,
         "RescheduleResult" => r#"{"id": "Xk2abcdefgh", "ready_at": "2026-01-02T03:05:05.678Z"}"#,
         "Liveness" => r#"{"status": "live"}"#,
         "Readiness" => r#"{"ready": true}"#,

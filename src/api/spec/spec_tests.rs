@@ -191,6 +191,7 @@ fn request_examples_are_accepted() {
     assert_accepted::<subscriptions::SubscriptionConfig>("put_subscription");
     assert_accepted::<subscriptions::SubscriptionConfig>("update_subscription");
     assert_accepted::<browse::RedriveRequest>("redrive_queue");
+    assert_accepted::<crate::dto::failures::RetryRequest>("retry_queue");
     assert_accepted::<browse::MoveRequest>("move_messages");
     assert_accepted::<subscriptions::FilterTestRequest>("test_filters");
     assert_accepted::<messages::SendRequest>("send_messages");

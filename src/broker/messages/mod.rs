@@ -15,6 +15,7 @@ pub mod receive;
 pub mod redrive;
 pub(super) mod replica_errors;
 pub mod reschedule;
+mod retry;
 pub mod send;
 pub mod settle;
 pub mod sources;

@@ -18,7 +18,7 @@ use tokio::time::Instant;
 /// The number of messages read and moved per batch.
 pub(super) const PAGE_SIZE: usize = 100;
 
-/// Selects the messages to redrive or move.
+/// Selects the messages to redrive, move or retry.
 #[derive(Clone, Debug)]
 pub enum Selection {
     /// Up to this many of the oldest messages.
@@ -27,10 +27,10 @@ pub enum Selection {
     Ids(Vec<String>),
 }
 
-/// The result of a redrive or move.
+/// The result of a redrive, move or retry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RedriveReport {
-    /// The number of messages that were redriven or moved.
+    /// The number of messages that were redriven, moved or retried.
     pub moved: i64,
     /// An upper bound on the number of messages that another call may redrive or move. It includes
     /// skipped messages until a call reaches the end of the queue.

@@ -30,8 +30,8 @@ pub struct RescheduledMessage {
 }
 
 impl Messaging {
-    /// Changes the delivery time of a delayed message that was never received. The message keeps
-    /// its id and its position in its group.
+    /// Changes the delivery time of a message that is not due yet. The message keeps its id, its
+    /// failure count and its position in its group.
     ///
     /// # Errors
     /// `QueueNotFound`, `Forbidden`, `MessageNotFound`, `NotDelayed`, `Invalid`, `Overloaded`,
@@ -50,15 +50,20 @@ impl Messaging {
             let lookup = self.operations.find(stream, *reader, parsed_id, *retention_ms);
             let snapshot = self.translate_result(address, lookup.await).await?;
             let snapshot = snapshot.ok_or(BrokerError::MessageNotFound)?;
+            let was_received = snapshot.receive_count > 0;
             // If a never-received message is leased, another request is rescheduling or moving it.
-            if !matches!(snapshot.state, MessageState::Delayed | MessageState::Leased)
-                || snapshot.receive_count > 0
-            {
+            let is_busy = snapshot.state == MessageState::Leased && !was_received;
+            if snapshot.due_in_ms.is_none() && !is_busy {
                 return Err(BrokerError::NotDelayed);
             }
             let now_ms = self.clock.wall_ms();
             let delay_ms = new_delay_ms(&snapshot, due, now_ms, *retention_ms)?;
-            let request = self.operations.reschedule(stream, snapshot.position, (now_ms, delay_ms));
+            let request = self.operations.reschedule(
+                stream,
+                snapshot.position,
+                (now_ms, delay_ms),
+                was_received,
+            );
             match self.translate_result(address, request.await).await? {
                 moves::RescheduleOutcome::Done => {
                     caller.audit("reschedule", ("queue", queue), &format!("message={id}"));
@@ -143,6 +148,11 @@ fn new_delay_ms(
         Due::After(seconds) => ("delay_seconds", u64::try_from(seconds).unwrap_or(0) * 1_000),
         Due::Default => ("delay_seconds", 0),
     };
+    if snapshot.was_dead_lettered && delay_ms > 0 {
+        let message = "a redriven message cannot be postponed; \
+                       set delay_seconds to 0 to deliver it now";
+        return Err(BrokerError::invalid(field, "range", message.to_owned()));
+    }
     if delay_ms > retention_ms {
         let message = format!(
             "the delay exceeds the queue's retention of {} s; \

@@ -136,7 +136,7 @@ impl PurgeFlags {
 pub(super) struct RescheduleFlags {
     #[arg(value_parser = name)]
     queue: String,
-    /// ID of the delayed message
+    /// ID of the delayed or retrying message
     #[arg(value_parser = id)]
     id: String,
     /// New delay, counted from now

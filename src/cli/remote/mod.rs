@@ -7,6 +7,7 @@
 
 mod access;
 mod api_keys;
+mod batches;
 mod broker;
 mod browse;
 mod cluster;
@@ -24,6 +25,7 @@ mod queues;
 mod receive;
 mod redrive;
 mod request;
+mod retry;
 mod send;
 mod send_request;
 mod settings;
@@ -92,9 +94,11 @@ pub(super) enum RemoteCommand {
     Extend(RemoteArgs<settle::ExtendFlags>),
     /// List messages without leasing them
     Browse(RemoteArgs<browse::BrowseFlags>),
+    /// Retry failed messages now instead of after their backoff
+    Retry(RemoteArgs<retry::RetryFlags>),
     /// Return dead letters to their source queue or subscription
     Redrive(RemoteArgs<redrive::RedriveFlags>),
-    /// Change the delivery time of a delayed message
+    /// Change the delivery time of a delayed or retrying message
     Reschedule(RemoteArgs<browse::RescheduleFlags>),
     /// Print queue or topic names for shell completion
     #[command(hide = true)]
@@ -180,6 +184,9 @@ async fn dispatch(command: RemoteCommand) -> Result<(), CliError> {
         RemoteCommand::Subscription(args) => (args.command.into_request(), args.access),
         RemoteCommand::ApiKey(args) => (args.command.into_request()?, args.access),
         RemoteCommand::Browse(args) => (args.flags.into_request(), args.access),
+        RemoteCommand::Retry(args) => {
+            return retry::retry(&mut broker(&args.access)?, args.flags).await;
+        }
         RemoteCommand::Redrive(args) => {
             return redrive::redrive(&mut broker(&args.access)?, args.flags).await;
         }

@@ -288,9 +288,13 @@ fn earliest<T: Ord>(a: Option<T>, b: Option<T>) -> Option<T> {
 }
 
 /// Returns when a message first became due, in ms on the cluster clock.
-fn first_due_ms(position: Position, meta: Option<&DeliveryMeta>, attempt: Option<&Attempt>) -> u64 {
+pub(super) fn first_due_ms(
+    position: Position,
+    meta: Option<&DeliveryMeta>,
+    attempt: Option<&Attempt>,
+) -> u64 {
     let (from_ms, delay_ms) = match (attempt.and_then(|it| it.schedule), meta) {
-        (Some(schedule), _) => (schedule.from_ms, schedule.delay_ms),
+        (Some(schedule), _) => (schedule.first_due_ms, 0),
         // If the wall clock was set back, a grouped message's timestamp is later than its send
         // time [G23].
         (None, Some(meta)) => (meta.enqueued_at.wall_ms, meta.delay_ms),

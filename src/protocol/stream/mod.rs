@@ -30,6 +30,7 @@ mod pick;
 mod purge;
 mod reader;
 mod repair;
+mod retrying;
 mod settle;
 mod sizes;
 mod store;

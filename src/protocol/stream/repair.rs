@@ -347,6 +347,7 @@ impl Stream {
             {
                 continue;
             }
+            reader.deferred.remove(&dot);
             let schedule = remote.schedule.max(local.and_then(|local| local.schedule));
             let attempt = match local {
                 Some(local)

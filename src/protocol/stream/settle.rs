@@ -1,5 +1,6 @@
 //! Settlement: a lease holder acks or releases a message, or extends its lease.
 
+use super::depth::first_due_ms;
 use super::{Position, Stream, push_unique};
 use crate::crdt::dot::Dot;
 use crate::failure::{Failure, FailureKind};
@@ -122,10 +123,7 @@ impl Stream {
                     reader.record_move(moved, ctx.now_ms, ctx.changes);
                 }
             }
-            SettleAction::Reschedule { .. } => {
-                let counts = (item.receive_count, item.failure_count);
-                self.update_attempt(item, LeaseState::Released { ready_ms: 0 }, counts, None, ctx);
-            }
+            SettleAction::Reschedule { .. } => self.reschedule(item, ctx),
             SettleAction::Remove => self.settle_message(item.position, ctx),
             SettleAction::Extend { duration_ms } | SettleAction::Renew { duration_ms } => {
                 let mut until_ms = ctx.now_ms.saturating_add(replica_lease_ms(duration_ms));
@@ -258,6 +256,18 @@ impl Stream {
         }
     }
 
+    /// Releases the broker's lease and stores the new schedule. A message that was dead-lettered
+    /// after the request selected it stays dead.
+    fn reschedule(&mut self, item: &SettleItem, ctx: &mut SettleContext<'_>) {
+        let dead_letter = self.attempt(ctx.id, item.position.1).and_then(|last| last.dead_letter);
+        let state = dead_letter.map_or(LeaseState::Released { ready_ms: 0 }, |_| LeaseState::Dead);
+        if let Some(reader) = self.readers.get_mut(&ctx.id) {
+            reader.deferred.remove(&item.position.1);
+        }
+        let counts = (item.receive_count, item.failure_count);
+        self.update_attempt(item, state, counts, dead_letter, ctx);
+    }
+
     /// Rolls back a grant. If the grant has not arrived yet, it is rejected when it does. An
     /// extended lease is kept, because a retry of the receive with the same idempotency key has
     /// delivered the message [F26, G3].
@@ -339,7 +349,12 @@ impl Stream {
             ..Attempt::new(position, requester, counter, state).with_history(last.as_ref())
         };
         if let SettleAction::Reschedule { from_ms, delay_ms } = item.action {
-            attempt.schedule = Some(Schedule { fence: counter, from_ms, delay_ms });
+            // A message that has been delivered keeps its age.
+            let first_due_ms = match receive_count {
+                0 => from_ms.saturating_add(delay_ms),
+                _ => first_due_ms(position, self.delivery_meta.get(&dot), last.as_ref()),
+            };
+            attempt.schedule = Some(Schedule { fence: counter, from_ms, delay_ms, first_due_ms });
         }
         if let Some(reader) = self.readers.get_mut(&id) {
             reader.max_counter = reader.max_counter.max(counter);

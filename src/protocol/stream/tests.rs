@@ -397,7 +397,12 @@ fn lease_rows_match_golden_bytes() {
         dead_letter: None,
         redrives: 9,
         redriven_ms: 10,
-        schedule: Some(crate::lease::Schedule { fence: 11, from_ms: 12, delay_ms: 13 }),
+        schedule: Some(crate::lease::Schedule {
+            fence: 11,
+            from_ms: 12,
+            delay_ms: 13,
+            first_due_ms: 14,
+        }),
         changed_ms: -1,
         is_move: true,
         failure: Some(crate::failure::Failure {
@@ -407,7 +412,7 @@ fn lease_rows_match_golden_bytes() {
     };
     let mut bytes = vec![1, 2, 1, 0, 1, 1, 3, 4];
     bytes.extend([5; 16]);
-    bytes.extend([6, 7, 0, 8, 0, 9, 10, 1, 11, 12, 13, 1, 1, 1, 1, 7]);
+    bytes.extend([6, 7, 0, 8, 0, 9, 10, 1, 11, 12, 13, 14, 1, 1, 1, 1, 7]);
     assert_eq!(postcard::to_stdvec(&attempt).unwrap(), bytes);
     let (attempts, previous) = (vec![attempt], vec![attempt]);
     let row = GrantRow { counter: 4, holder: "b".into(), attempts, previous };

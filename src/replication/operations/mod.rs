@@ -18,6 +18,7 @@ pub mod purge;
 pub mod receive;
 pub(super) mod refill;
 pub(super) mod rejected_grants;
+pub mod retry;
 pub mod send;
 mod send_ids;
 pub mod settle;

@@ -48,7 +48,7 @@ pub enum RescheduleOutcome {
     Done,
     /// The message could not be leased, and is unchanged.
     Busy,
-    /// The message was already delivered, and is unchanged.
+    /// The message was delivered in the meantime, and is unchanged.
     Delivered,
     /// The message has either the old or the new delay.
     Unknown,
@@ -57,7 +57,7 @@ pub enum RescheduleOutcome {
 impl Operations {
     /// Runs `work` to completion, even if the caller is canceled. Returns `None` if the node is
     /// stopping.
-    async fn run_to_completion<T: Send + 'static>(
+    pub(super) async fn run_to_completion<T: Send + 'static>(
         &self,
         work: impl Future<Output = T> + Send + 'static,
     ) -> Option<T> {
@@ -152,8 +152,9 @@ impl Operations {
         }
     }
 
-    /// Delays a never-delivered queue message until `delay_ms` after the cluster time `from_ms`.
-    /// The message keeps its id and position.
+    /// Delays a queue message until `delay_ms` after the cluster time `from_ms`. The message keeps
+    /// its id, position and failure count. `was_received` is whether the caller knows that the
+    /// message has been delivered before.
     ///
     /// # Errors
     /// Returns [`ReplicaError`] on failure. The message is unchanged in that case.
@@ -162,6 +163,7 @@ impl Operations {
         stream: &StreamRef,
         position: Position,
         (from_ms, delay_ms): (u64, u64),
+        was_received: bool,
     ) -> Result<RescheduleOutcome, ReplicaError> {
         let (operations, stream, reader) = (self.clone(), stream.clone(), SubscriptionId::QUEUE);
         let rescheduling = self.run_to_completion(async move {
@@ -170,9 +172,9 @@ impl Operations {
             else {
                 return Ok(RescheduleOutcome::Busy);
             };
-            let action = match lease.receive_count {
-                0 => SettleAction::Reschedule { from_ms, delay_ms },
-                _ => SettleAction::Withdraw,
+            let action = match was_received || lease.receive_count == 0 {
+                true => SettleAction::Reschedule { from_ms, delay_ms },
+                false => SettleAction::Withdraw,
             };
             let settled = operations
                 .settle(

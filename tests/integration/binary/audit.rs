@@ -161,6 +161,8 @@ async fn run_manual_operations(scenario: &Scenario, bob: &Auth, queue: &str) {
     scenario.expect_status("purge", ("DELETE", &messages), bob, Value::Null, 200).await;
     let redrives = format!("{queue}/redrives");
     scenario.expect_status("redrive", ("POST", &redrives), bob, json!({}), 200).await;
+    let retries = format!("{queue}/retries");
+    scenario.expect_status("retry", ("POST", &retries), bob, json!({}), 200).await;
     scenario.expect_status("parked", ("PUT", "/v1/queues/parked"), bob, json!({}), 201).await;
     scenario
         .expect_status(

@@ -18,6 +18,7 @@ mod offline;
 mod purges;
 mod read_errors;
 mod records;
+mod retries;
 mod sequences;
 mod timing;
 mod topics;

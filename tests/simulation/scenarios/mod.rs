@@ -1,5 +1,5 @@
 //! Scenarios that check their own invariants: key reuse, key races, moves, timers, listings, group
-//! order and management.
+//! order, retries and management.
 //!
 //! The checker in `common::check` identifies a message by its queue and body. These scenarios send
 //! the same body several times or move it between queues, so each keeps its own records and checks
@@ -9,6 +9,7 @@ mod keys;
 mod management;
 mod moves;
 mod order;
+mod retries;
 mod timers;
 
 use crate::common::reply::{Reply, is_empty};
@@ -34,6 +35,7 @@ struct Delivery {
     id: String,
     body: String,
     receipt: String,
+    failure_count: u64,
     /// The time at which the receive request started.
     started_ms: u64,
     returned_ms: u64,
@@ -76,7 +78,8 @@ impl Session {
         let Reply::Response(200, response) = reply else { return Vec::new() };
         let delivery = |message: &Value| {
             let [id, body, receipt] = ["id", "body", "receipt"].map(|field| text(&message[field]));
-            Delivery { source, id, body, receipt, started_ms, returned_ms: now_ms() }
+            let failure_count = message["failure_count"].as_u64().unwrap();
+            Delivery { source, id, body, receipt, failure_count, started_ms, returned_ms: now_ms() }
         };
         response["messages"].as_array().unwrap().iter().map(delivery).collect()
     }
@@ -176,6 +179,7 @@ pub fn start(shared: &Rc<Shared>, seed: u64, nodes: usize) -> Vec<JoinHandle<()>
             spawn_local(keys::reuse([0, 1].map(session))),
             spawn_local(moves::run([2, 3, 4].map(session))),
             spawn_local(management::manage_subscription(session(12))),
+            spawn_local(retries::on_queue(session(15))),
         ]);
     }
     if !is_first_half || shared.runs_all_scenarios {
@@ -185,6 +189,7 @@ pub fn start(shared: &Rc<Shared>, seed: u64, nodes: usize) -> Vec<JoinHandle<()>
             spawn_local(order::run([10, 11].map(session))),
             spawn_local(management::manage_queue(session(13))),
             spawn_local(management::delete_topics(session(14))),
+            spawn_local(retries::on_subscription(session(16))),
         ]);
     }
     tasks

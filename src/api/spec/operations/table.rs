@@ -107,6 +107,12 @@ operations! {
         "Removes every message whose send was acknowledged before this request, including leased \
         messages, delayed messages and dead letters. Messages sent after the response are not \
         affected. The deduplication keys of earlier sends can be used again.";
+    retry_queue POST "/v1/queues/{queue}/retries" queues QueuePermission("manage");
+        body [200 "The number of messages retried."]
+        [FORBIDDEN, QUEUE_NOT_FOUND, MESSAGE_NOT_FOUND]
+        "Makes retrying messages due now instead of at the end of their backoff. They keep their \
+        ids, failure counts, last errors and positions in their groups. Other messages are not \
+        affected, so the request is safe to repeat while consumers are running.";
     redrive_queue POST "/v1/queues/{queue}/redrives" queues QueuePermission("manage");
         body [200 "The number of dead letters redriven."]
         [FORBIDDEN, QUEUE_NOT_FOUND, MESSAGE_NOT_FOUND, TOPIC_NOT_FOUND, SUBSCRIPTION_NOT_FOUND, DRAINING,
@@ -165,8 +171,9 @@ operations! {
     reschedule_message PATCH "/v1/queues/{queue}/messages/{message_id}" messages QueuePermission("manage");
         body [200 "The new delivery time."]
         [FORBIDDEN, QUEUE_NOT_FOUND, MESSAGE_NOT_FOUND, NOT_DELAYED]
-        "Applies only to a delayed message that has never been received. The message keeps its id \
-        and its position in its group, and its retention period starts at the new time. If two \
+        "Applies only to a delayed or retrying message. The message keeps its id, its failure \
+        count and its position in its group, and its retention period starts at the new time. A \
+        message that was redriven in place can be made due now, but not postponed. If two \
         requests run concurrently, the one that finishes last sets the time.";
     force_release_message POST "/v1/queues/{queue}/messages/{message_id}/releases" messages QueuePermission("manage");
         body [204 "The message was released."]
@@ -285,6 +292,13 @@ operations! {
         [200 "The number of messages removed."]
         [NOT_OWNER, TOPIC_NOT_FOUND, SUBSCRIPTION_NOT_FOUND, DELIVERS_TO_QUEUE]
         "Discards all messages published before this request, for this subscription only.";
+    retry_subscription POST "/v1/topics/{topic}/subscriptions/{subscription}/retries"
+        subscriptions SubscriptionCreator;
+        body [200 "The number of messages retried."]
+        [NOT_OWNER, TOPIC_NOT_FOUND, SUBSCRIPTION_NOT_FOUND, MESSAGE_NOT_FOUND, DELIVERS_TO_QUEUE]
+        "Makes retrying messages due now instead of at the end of their backoff. They keep their \
+        ids, failure counts, last errors and positions in their groups. Other messages are not \
+        affected, so the request is safe to repeat while consumers are running.";
     redrive_subscription POST "/v1/topics/{topic}/subscriptions/{subscription}/redrives"
         subscriptions SubscriptionCreator;
         body [200 "The number of dead letters redriven."]

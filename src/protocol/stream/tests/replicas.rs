@@ -19,6 +19,7 @@ mod group_order;
 mod key_conflicts;
 mod moves;
 mod redrives;
+mod retries;
 mod withdrawals;
 
 const LEASE_MS: u64 = 1_000;
@@ -35,6 +36,7 @@ enum Step {
     CheckLeases { node: usize, peer: usize },
     DeadLetter { node: usize, mask: u8 },
     Redrive { node: usize, mask: u8 },
+    Retry { node: usize, mask: u8, settle_mask: u8 },
     Purge { read_mask: u8, mask: u8 },
     RetireKeys { node: usize },
     Restart { node: usize },
@@ -58,6 +60,8 @@ fn step() -> impl Strategy<Value = Step> {
         3 => (node.clone(), node.clone()).prop_map(|(node, peer)| Step::CheckLeases { node, peer }),
         1 => (node.clone(), mask.clone()).prop_map(|(node, mask)| Step::DeadLetter { node, mask }),
         1 => (node.clone(), mask.clone()).prop_map(|(node, mask)| Step::Redrive { node, mask }),
+        2 => (node.clone(), mask.clone(), mask.clone())
+            .prop_map(|(node, mask, settle_mask)| Step::Retry { node, mask, settle_mask }),
         1 => (mask.clone(), mask).prop_map(|(read_mask, mask)| Step::Purge { read_mask, mask }),
         2 => node.clone().prop_map(|node| Step::RetireKeys { node }),
         2 => node.clone().prop_map(|node| Step::Restart { node }),
@@ -164,6 +168,7 @@ impl Cluster {
     }
 
     /// Requests a lease from the selected replicas, and withdraws it unless a majority grants it.
+    /// A lease for [`Purpose::Move`] is used for a retry, which reaches `withdraw_mask` instead.
     fn lease(
         &mut self,
         node: usize,
@@ -221,6 +226,12 @@ impl Cluster {
         if votes >= MAJORITY {
             if purpose == Purpose::Deliver {
                 self.record_delivery(item);
+            }
+            if purpose == Purpose::Move {
+                let action = SettleAction::Reschedule { from_ms: self.now_ms, delay_ms: 0 };
+                for n in select_nodes(None, withdraw_mask) {
+                    self.settle_at(n, SettleItem { action, ..item });
+                }
             }
             return;
         }
@@ -457,6 +468,12 @@ impl Cluster {
                     for n in select_nodes(Some(node), mask) {
                         self.settle_at(n, item);
                     }
+                }
+            }
+            Step::Retry { node, mask, settle_mask } => {
+                // Any message may be selected, because it can change before the lease is granted.
+                if let Some(position) = self.replicas[node].messages.keys().next().copied() {
+                    self.lease(node, Purpose::Move, position, mask, settle_mask);
                 }
             }
             Step::Purge { read_mask, mask } => self.purge(read_mask, mask),

@@ -4,6 +4,7 @@ use super::group_order::h70_keyed_message_has_two_timestamps;
 use super::key_conflicts::h39_key_reused_while_replica_offline;
 use super::moves::h56_expired_lease_acked_after_move;
 use super::redrives::h28_repair_copies_active_lease;
+use super::retries::h74_replica_misses_retry;
 use super::withdrawals::h71_handoff_from_replica_that_missed_release;
 use super::*;
 use crate::layout::bootstrap::{Bootstrap, BootstrapReport, BootstrapState, BootstrapStep};
@@ -26,7 +27,7 @@ macro_rules! schedules {
     ($($rule:ident: $run:ident,)*) => { [$((Rule::$rule, stringify!($run), $run)),*] };
 }
 
-const SCHEDULES: [Schedule; 32] = schedules! {
+const SCHEDULES: [Schedule; 33] = schedules! {
     FencingTokensAreUnique: h25_late_withdrawal,
     ContextRequiresPayload: h13_context_without_payload,
     CorruptReplicasGiveNoEvidence: h14_repair_from_corrupt_replica,
@@ -59,6 +60,7 @@ const SCHEDULES: [Schedule; 32] = schedules! {
     DeadLetteringClearsTtl: h34_dead_letter_outlives_ttl,
     ReplacementsDoNotBootstrap: h57_all_stores_corrupt,
     PulledKeysAreNotRetired: h69_pulled_page_arrives_after_key_gc,
+    ScheduleReplacesBackoff: h74_replica_misses_retry,
 };
 
 /// A receive request that reaches replicas one at a time.

@@ -1,0 +1,46 @@
+//! Finds the messages that have failed and are waiting for their next delivery.
+
+use super::{Position, Stream};
+use crate::crdt::dot::Dot;
+use crate::lease::Attempt;
+use tertulia_base::ids::SubscriptionId;
+
+impl Stream {
+    /// Returns up to `max` messages that are waiting for a retry, and the total number of them. If
+    /// `dots` is given, only those messages are considered.
+    ///
+    /// Each message comes with the fencing token of its last lease, and the lowest tokens come
+    /// first. A message that is retried and fails again therefore goes behind all the others.
+    #[must_use]
+    pub fn list_retrying(
+        &self,
+        id: SubscriptionId,
+        dots: Option<&[Dot]>,
+        max: usize,
+        now_ms: u64,
+    ) -> (Vec<(u64, Position)>, u64) {
+        let Some(reader) = self.readers.get(&id) else { return (Vec::new(), 0) };
+        let if_retrying = |attempt: &Attempt| {
+            let (failures, dot) = (attempt.failures(now_ms), attempt.position.1);
+            let is_retrying = failures > 0
+                && !reader.rules.is_exhausted(failures)
+                && !attempt.is_leased(now_ms)
+                && attempt.dead_letter.is_none()
+                && reader.due_ms(dot, self.delivery_meta.get(&dot)) > now_ms;
+            is_retrying.then_some((attempt.counter, attempt.position))
+        };
+        let mut found: Vec<(u64, Position)> = match dots {
+            Some(dots) => {
+                dots.iter().filter_map(|dot| if_retrying(self.attempt(id, *dot)?)).collect()
+            }
+            None => reader.attempts.values().filter_map(|it| if_retrying(&it.attempt)).collect(),
+        };
+        let total = found.len() as u64;
+        if found.len() > max {
+            found.select_nth_unstable(max);
+            found.truncate(max);
+        }
+        found.sort_unstable();
+        (found, total)
+    }
+}

@@ -1,0 +1,135 @@
+//! Ends the backoff of failed messages. A retry is a reschedule with no delay, so it leases each
+//! message first and never takes one from a consumer [F18].
+
+use super::Operations;
+use super::internal_leases::BATCH_MESSAGES;
+use super::settle::SettleOutcome;
+use crate::quorum::coordinator::StreamRef;
+use crate::replica::Replica;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use tertulia_base::ids::SubscriptionId;
+use tertulia_base::limits::{OPERATION_TIMEOUT, REDRIVE_BATCH_MAX};
+use tertulia_protocol::crdt::dot::Dot;
+use tertulia_protocol::op::{OpHeader, ReplicaError, Request, Response, SettleAction, SettleItem};
+use tertulia_protocol::stream::Position;
+use tertulia_store::Ticket;
+
+/// The result of a retry.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RetryResult {
+    /// The number of messages that were made due.
+    pub retried: u64,
+    /// The number of messages that were not examined, or whose retry has an unknown outcome.
+    pub remaining: u64,
+    /// The number of messages that turned out to be leased or settled.
+    pub skipped: u64,
+}
+
+impl Replica {
+    /// Returns the messages that are waiting for a retry on this replica.
+    pub(crate) async fn list_retrying(
+        &self,
+        header: &OpHeader,
+        reader: SubscriptionId,
+        dots: Option<&[Dot]>,
+        max: usize,
+    ) -> Result<(Ticket, Response), ReplicaError> {
+        let cell = self.cell_for(header).await?;
+        let (messages, total) = self
+            .decide(&cell, reader, |state, now_ms| state.list_retrying(reader, dots, max, now_ms));
+        Ok((self.store().barrier(), Response::Retrying(messages, total)))
+    }
+}
+
+impl Operations {
+    /// Makes up to `max` retrying messages due at the cluster time `now_ms`. If `dots` is given,
+    /// only those messages are considered. They keep their ids, positions and failure counts.
+    ///
+    /// # Errors
+    /// Returns [`ReplicaError`] if no message was retried because too few replicas responded.
+    pub async fn retry(
+        self: &Arc<Self>,
+        (stream, reader): (&StreamRef, SubscriptionId),
+        dots: Option<Vec<Dot>>,
+        max: usize,
+        now_ms: u64,
+    ) -> Result<RetryResult, ReplicaError> {
+        // List more messages than needed, because a concurrent request may take the first ones.
+        let (candidates, total) =
+            self.find_retrying(stream, reader, dots, max + REDRIVE_BATCH_MAX).await?;
+        let mut result = RetryResult { remaining: total, ..RetryResult::default() };
+        let (mut rest, mut quota) = (candidates.as_slice(), max);
+        while !rest.is_empty() && quota > 0 {
+            let (batch, later) = rest.split_at(rest.len().min(quota).min(BATCH_MESSAGES));
+            let outcomes = match self.retry_batch(stream, reader, batch.to_vec(), now_ms).await {
+                Ok(outcomes) => outcomes,
+                Err(error) if result.retried == 0 => return Err(error),
+                Err(_) => break,
+            };
+            let count = |outcome| outcomes.iter().filter(|it| **it == outcome).count();
+            let leased = outcomes.len() - count(SettleOutcome::Lost);
+            result.retried += count(SettleOutcome::Done) as u64;
+            result.skipped += (batch.len() - leased) as u64;
+            (rest, quota) = (later, quota - leased);
+            // Reserve half of the time for the last batch and the response.
+            if stream.deadline.remaining() < OPERATION_TIMEOUT / 2 {
+                break;
+            }
+        }
+        result.remaining -= result.retried + result.skipped;
+        Ok(result)
+    }
+
+    /// Returns messages that any replica in a majority considers to be retrying, in the order of
+    /// their last deliveries, and the total number of them. Repair does not copy backoffs, so a
+    /// single replica may not know them all [F44].
+    async fn find_retrying(
+        &self,
+        stream: &StreamRef,
+        reader: SubscriptionId,
+        dots: Option<Vec<Dot>>,
+        max: usize,
+    ) -> Result<(Vec<Position>, u64), ReplicaError> {
+        let (mut found, mut total) = (BTreeMap::<Dot, (u64, Position)>::new(), 0);
+        let accept = |response| {
+            let Response::Retrying(messages, count) = response else { return false };
+            total = count.max(total);
+            for (fence, position) in messages {
+                let entry = found.entry(position.1).or_insert((fence, position));
+                entry.0 = entry.0.max(fence);
+            }
+            true
+        };
+        let request = Request::ListRetrying(stream.header(), reader, dots, max);
+        let (tally, error) = self.coordinator.poll(stream, request, accept).await;
+        if !tally.has_quorum() {
+            return Err(error.unwrap_or(ReplicaError::Overloaded));
+        }
+        let mut found: Vec<(u64, Position)> = found.into_values().collect();
+        found.sort_unstable();
+        let total = total.max(found.len() as u64);
+        Ok((found.into_iter().map(|(_, position)| position).collect(), total))
+    }
+
+    /// Leases and reschedules messages. Returns one outcome per message that was leased.
+    async fn retry_batch(
+        self: &Arc<Self>,
+        stream: &StreamRef,
+        reader: SubscriptionId,
+        positions: Vec<Position>,
+        from_ms: u64,
+    ) -> Result<Vec<SettleOutcome>, ReplicaError> {
+        let (operations, stream) = (self.clone(), stream.clone());
+        let retrying = self.run_to_completion(async move {
+            let action = SettleAction::Reschedule { from_ms, delay_ms: 0 };
+            let leases = operations.lease_for_move(&stream, reader, positions).await?;
+            if leases.is_empty() {
+                return Ok(Vec::new());
+            }
+            let items = leases.into_iter().map(|lease| SettleItem { action, ..lease }).collect();
+            Ok(operations.settle(&stream.with_new_deadline(), reader, items, false).await)
+        });
+        retrying.await.unwrap_or(Err(ReplicaError::Stopping))
+    }
+}
