@@ -12,6 +12,7 @@ mod broker;
 mod browse;
 mod cluster;
 mod consume;
+mod dead_letters;
 mod grants;
 mod last_received;
 mod lines;
@@ -96,6 +97,8 @@ pub(super) enum RemoteCommand {
     Browse(RemoteArgs<browse::BrowseFlags>),
     /// Retry failed messages now instead of after their backoff
     Retry(RemoteArgs<retry::RetryFlags>),
+    /// Count dead letters by error
+    DeadLetters(RemoteArgs<dead_letters::DeadLettersFlags>),
     /// Return dead letters to their source queue or subscription
     Redrive(RemoteArgs<redrive::RedriveFlags>),
     /// Change the delivery time of a delayed or retrying message
@@ -186,6 +189,9 @@ async fn dispatch(command: RemoteCommand) -> Result<(), CliError> {
         RemoteCommand::Browse(args) => (args.flags.into_request(), args.access),
         RemoteCommand::Retry(args) => {
             return retry::retry(&mut broker(&args.access)?, args.flags).await;
+        }
+        RemoteCommand::DeadLetters(args) => {
+            return dead_letters::list(&mut broker(&args.access)?, args.flags).await;
         }
         RemoteCommand::Redrive(args) => {
             return redrive::redrive(&mut broker(&args.access)?, args.flags).await;

@@ -54,7 +54,7 @@ pub(super) async fn complete(broker: &mut RemoteBroker, flags: NamesFlags) -> Re
         ["queue" | "topic", "create" | "list"] => return Ok(()),
         [
             "send" | "receive" | "consume" | "ack" | "release" | "extend" | "browse" | "redrive"
-            | "reschedule" | "purge" | "retry",
+            | "reschedule" | "purge" | "retry" | "dead-letters",
         ]
         | ["queue", _] => "queues",
         ["publish"] | ["topic" | "subscription", _] => "topics",

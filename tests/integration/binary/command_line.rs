@@ -239,6 +239,34 @@ async fn bodies_round_trip_byte_for_byte() {
 }
 
 #[tokio::test]
+async fn failed_messages_are_retried_and_redriven_by_error_group() {
+    let alice = Shell::start().await;
+    alice.register_and_log_in();
+    alice.run_ok("queue create orders");
+    let fail = |flags: &[&str]| {
+        let received = alice.run_json("receive orders");
+        let receipt = received["messages"][0]["receipt"].as_str().unwrap();
+        let mut release = alice.command(&[&["release", "orders", receipt][..], flags].concat());
+        alice.run(&mut release, b"");
+    };
+    for reason in ["no-user:17", "timeout", "no-user:4"] {
+        alice.run_ok("send orders job");
+        fail(&["--failed", "--delay", "1h", "--reason", reason]);
+        assert!(alice.run_ok("browse orders").contains(reason));
+        assert_eq!(alice.run_ok("retry orders"), "1 messages retried, 0 remaining\n");
+        fail(&["--poison", "--reason", reason]);
+    }
+    let groups = || {
+        let listed = alice.run_json("dead-letters orders");
+        let items = listed["items"].as_array().unwrap().iter();
+        items.map(|it| format!("{} {}", it["count"], it["error_group"])).collect::<Vec<_>>()
+    };
+    assert_eq!(groups(), [r#"2 "no-user:#""#, r#"1 "timeout""#]);
+    assert_eq!(alice.run_json("redrive orders --error no-user:#")["moved_count"], 2);
+    assert_eq!(groups(), [r#"1 "timeout""#]);
+}
+
+#[tokio::test]
 async fn dead_letters_topics_and_permissions() {
     let alice = Shell::start().await;
     alice.register_and_log_in();
