@@ -5,25 +5,33 @@ import { h, html, useState } from "./lib.js";
 import { useLoad } from "./state.js";
 import { formatBytes, formatDuration, formatNumber, formatRate, formatTimeOfDay, t } from "./text.js";
 /** @import { StatsSample } from "tertulia-api" */
+/** @import { View } from "./lib.js" */
 /** @typedef {Exclude<keyof StatsSample, "at">} Metric */
 
-const STATES = /** @type {const} */ (["ready", "leased", "delayed", "dead"]);
+const STATES = /** @type {const} */ (["ready", "leased", "retrying", "delayed", "dead"]);
 const DURATION_AXIS_STEPS = [10, 30, 60, 120, 600, 1200, 3600, 7200, 21_600, 43_200];
 
-/** @param {Pick<StatsSample, (typeof STATES)[number] | "bytes" | "oldest_age_seconds"> | undefined} counts */
-export function statTiles(counts) {
+/**
+ * @param {Pick<StatsSample, (typeof STATES)[number] | "failures_per_second" | "bytes" | "oldest_age_seconds">} [counts]
+ * @param {View} [movedDeadLetters] A link to dead letters that are in a dead-letter queue.
+ */
+export function statTiles(counts, movedDeadLetters) {
   /**
-   * @param {string} label
-   * @param {string | undefined} value
-   * @param {string} [color]
+   * @param {Metric} metric
+   * @param {View} value
+   * @param {View} [link]
    */
-  const tile = (label, value, color) => html`<div>
-    <dt>${color && html`<i class="swatch ${color}" />`}${label}</dt><dd>${value ?? "–"}</dd></div>`;
+  const tile = (metric, value, link) => html`<div>
+    <dt>${STATES.some((name) => name === metric) && html`<i class="swatch ${metric}" />`}${t(`metric.${metric}`)}</dt>
+    ${value !== false && html`<dd>${value ?? "–"}</dd>`}${link && html`<dd class="elsewhere">${link}</dd>`}</div>`;
   const age = counts?.oldest_age_seconds;
   return html`<dl class="tiles">
-    ${STATES.map((name) => tile(t(`metric.${name}`), counts && formatNumber(counts[name]), name))}
-    ${tile(t("metric.oldest_age_seconds"), age ? formatDuration(age) : undefined)}
-    ${tile(t("metric.bytes"), counts && formatBytes(counts.bytes))}
+    ${STATES.map((name) => (name === "dead" && movedDeadLetters
+      ? tile(name, counts?.dead ? formatNumber(counts.dead) : false, movedDeadLetters)
+      : tile(name, counts && formatNumber(counts[name]))))}
+    ${tile("failures_per_second", counts && t("perSecond", { rate: formatRate(counts.failures_per_second) }))}
+    ${tile("oldest_age_seconds", age ? formatDuration(age) : undefined)}
+    ${tile("bytes", counts && formatBytes(counts.bytes))}
   </dl>`;
 }
 
@@ -108,7 +116,8 @@ export function Charts({ queue, topic, subscription }) {
   return html`${!data && errorAlert(error)}<div class="charts">
     ${h(Chart, { ...shared, title: t("messages"), metrics: STATES, format: formatNumber })}
     ${h(Chart, {
-      ...shared, title: t("chart.rates"), metrics: ["in_per_second", "out_per_second"], format: formatRate,
+      ...shared, title: t("chart.rates"), metrics: ["in_per_second", "out_per_second", "failures_per_second"],
+      format: formatRate,
     })}
     ${h(Chart, {
       ...shared, title: t("chart.age"), metrics: ["oldest_age_seconds"], format: formatDuration,

@@ -2,9 +2,10 @@
 import { fetchPages } from "./api.js";
 import { button, emptyState, note, table, timestamp, useSelection, whenLoaded } from "./components.js";
 import { h, html, useState } from "./lib.js";
-import { openDeleteMessages, previewButton } from "./message.js";
-import { sourceHref } from "./source.js";
+import { errorText, messageCell, openDeleteMessages } from "./message.js";
+import { deadLetterOrigin, sourceHref } from "./source.js";
 import { refresh, useLoad } from "./state.js";
+import { movedDeadLettersLink } from "./stats.js";
 import { enumLabel, escapeBidi, formatNumber, t } from "./text.js";
 import { openRedrive } from "./transfer.js";
 /** @import { BrowsedMessage } from "tertulia-api" */
@@ -15,25 +16,16 @@ const [MAX_DEAD_PAGES, DEAD_PAGE_SIZE] = [4, 250];
 /** Number of rows per group, and number of groups, shown initially. */
 const [INITIAL_ROWS, INITIAL_GROUPS] = [5, 20];
 
-/**
- * Loads the source's own dead messages, and dead letters moved into it from other sources.
- * @param {Source} source
- */
-async function loadDeadLetters({ calls, queue, can }) {
+/** @param {Source} source */
+async function loadDeadLetters({ calls, can }) {
   if (!can("browse")) return { messages: [], more: false };
-  const shared = /** @type {const} */ ({ include: "body", limit: DEAD_PAGE_SIZE });
-  const own = await fetchPages((cursor) => calls.browse({ ...shared, state: "dead", cursor }), MAX_DEAD_PAGES);
-  const collected = queue === undefined ? { items: [], more: false } : await fetchPages(async (cursor) => {
-    const page = await calls.browse({ ...shared, cursor });
-    const items = page.items.filter((message) => message.dead_letter && message.state !== "dead");
-    // A page with no dead letters indicates an ordinary queue, so stop paging.
-    return { items, next_cursor: items.length ? page.next_cursor : undefined };
-  }, MAX_DEAD_PAGES);
-  return { messages: [...collected.items, ...own.items], more: own.more || collected.more };
+  const query = /** @type {const} */ ({ state: "dead", include: "body", limit: DEAD_PAGE_SIZE });
+  const { items, more } = await fetchPages((cursor) => calls.browse({ ...query, cursor }), MAX_DEAD_PAGES);
+  return { messages: items, more };
 }
 
 /**
- * Groups messages by source and reason, largest group first.
+ * Groups messages by source, reason and error group, largest group first.
  * @param {BrowsedMessage[]} messages
  */
 function groupByReason(messages) {
@@ -41,7 +33,7 @@ function groupByReason(messages) {
   const groups = new Map();
   for (const message of messages) {
     const info = message.dead_letter;
-    const key = JSON.stringify([info?.source_queue, info?.reason, info?.detail]);
+    const key = JSON.stringify([info?.source_queue, info?.reason, message.error_group ?? errorText(message)]);
     groups.set(key, groups.get(key) ?? []).get(key)?.push(message);
   }
   return [...groups].sort(([, a], [, b]) => b.length - a.length);
@@ -50,25 +42,27 @@ function groupByReason(messages) {
 /** @param {{source: Source, messages: BrowsedMessage[], selection: ReturnType<typeof useSelection>}} props */
 function ReasonGroup({ source, messages, selection }) {
   const [limit, setLimit] = useState(INITIAL_ROWS);
-  const info = messages[0]?.dead_letter;
+  const [first] = messages;
+  const info = first?.dead_letter;
   const reason = enumLabel("deadReason", info?.reason ?? "max_failures");
-  const title = escapeBidi(info?.detail || reason);
+  const error = first && (escapeBidi(first.error_group ?? "") || errorText(first));
+  const title = error || reason;
   const rows = messages.slice(0, limit);
   const ids = messages.map(({ id }) => id);
-  const origin = info && info.source_queue !== source.view.name && info.source_queue !== source.name &&
-    html`${t("dead.origin")} <a href=${sourceHref(info.source_queue)}>${info.source_queue}</a>`;
+  const from = deadLetterOrigin(source, first);
+  const origin = from && html`${t("dead.origin")} <a href=${sourceHref(from)}>${from}</a>`;
   return html`<section class="card reason">
     <header>
       <div>
         <div class="title"><h2>${title}</h2><span class="badge bad">${formatNumber(messages.length)}</span></div>
-        <p class="muted">${info?.detail && reason}${info?.detail && origin && " · "}${origin}</p>
+        <p class="muted">${error && reason}${error && origin && " · "}${origin}</p>
       </div>
       ${source.can("manage") &&
         button(t("redrive.group", { n: ids.length }), () => openRedrive(source, ids), "", title)}
     </header>
     ${table(title, rows, ({ id }) => id, [
       source.can("manage") && selection.column(rows),
-      { head: t("body"), style: "grow", cell: (message) => previewButton(source, message) },
+      { head: t("body"), style: "grow", cell: (message) => messageCell(source, message) },
       { head: t("sender"), style: "wide fit", cell: (message) => message.sender },
       { head: t("dead.time"), style: "number", cell: ({ dead_letter: info }) =>
         info && timestamp(info.dead_lettered_at) },
@@ -79,12 +73,14 @@ function ReasonGroup({ source, messages, selection }) {
   </section>`;
 }
 
-/** @param {{source: Source, total: number}} props `total` is the live dead letter count. */
-export function DeadLetters({ source, total }) {
+/** @param {{source: Source}} props */
+export function DeadLetters({ source }) {
   const loaded = useLoad(() => loadDeadLetters(source), [], Infinity);
   const selection = useSelection(loaded.data?.messages.map(({ id }) => id) ?? []);
   const [limit, setLimit] = useState(INITIAL_GROUPS);
-  const { queue, view: { config } } = source;
+  const { queue, view: { config, stats } } = source;
+  const total = stats?.dead ?? 0;
+  const movedLink = movedDeadLettersLink(config.dead_letter_queue, stats?.in_dead_letter_queue);
   const n = selection.ids.length;
   return whenLoaded(loaded, ({ messages, more }) => {
     const groups = groupByReason(messages);
@@ -105,7 +101,8 @@ export function DeadLetters({ source, total }) {
         </div>
       </div>
       ${more && note("info", t("dead.more", { n: messages.length }))}
-      ${messages.length === 0 && html`<div class="card">${total > 0
+      ${movedLink && note("warn", html`${t("dead.movedText")} ${movedLink}`)}
+      ${messages.length === 0 && (total > 0 || !movedLink) && html`<div class="card">${total > 0
         ? emptyState(t("dead.count", { n: total }), t(source.can("browse") ? "dead.unlisted" : "dead.hidden"))
         : emptyState(t("dead.none"), t("dead.noneText"), queueLink)}</div>`}
       ${groups.slice(0, limit).map(([key, messages]) => h(ReasonGroup, { key, source, messages, selection }))}

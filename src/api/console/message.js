@@ -4,10 +4,12 @@ import { call } from "./api.js";
 import { badge, button, note, propertyList, whenLoaded } from "./components.js";
 import { checkField, Dialog, field, fieldset, openDialog, showForm } from "./forms.js";
 import { h, html, useState } from "./lib.js";
-import { useLoad } from "./state.js";
+import { deadLetterOrigin } from "./source.js";
+import { notify, refresh, useLoad } from "./state.js";
 import { enumLabel, escapeBidi, formatBytes, formatDateTime, formatRelativeTime, t } from "./text.js";
 import { openMove, openRedrive } from "./transfer.js";
 /** @import { BrowsedMessage } from "tertulia-api" */
+/** @import { Tone } from "./components.js" */
 /** @import { Source } from "./source.js" */
 
 /** Larger previews would slow down the page. The download contains the full body. */
@@ -121,24 +123,36 @@ function MessageBody({ message }) {
 }
 
 /**
+ * The message's last error, or an empty string if it has never failed.
+ * @param {BrowsedMessage} message
+ */
+export function errorText({ last_error: error, dead_letter: deadLetter }) {
+  if (!error) return escapeBidi(deadLetter?.detail ?? "");
+  return escapeBidi(error.reason || enumLabel("errorKind", error.kind));
+}
+
+/**
  * Explains why a message is not being delivered.
  * @param {BrowsedMessage} message
  * @param {Source} source
  */
-function deliveryStatus(message, { view }) {
+function deliveryStatus(message, source) {
+  const { view } = source;
   const { state, dead_letter: deadLetter, lease_expires_at: expiresAt, ready_at: readyAt, failure_count: n } = message;
   if (state === "leased") {
     const when = expiresAt ? formatRelativeTime(expiresAt) : "";
     return t("delivery.leased", { name: message.leased_by ?? "?", when });
   }
-  if (state === "delayed") {
-    return t(n ? "delivery.backoff" : "delivery.delayed", { n, when: readyAt ? formatRelativeTime(readyAt) : "" });
+  if (state === "delayed" || state === "retrying") {
+    return t(`delivery.${state}`, { n, when: readyAt ? formatRelativeTime(readyAt) : "" });
+  }
+  if (deadLetter && deadLetterOrigin(source, message)) {
+    return t("delivery.deadLettered", { name: deadLetter.source_queue });
   }
   if (state === "dead") {
     return t("delivery.dead", { reason: enumLabel("deadReason", deadLetter?.reason ?? "max_failures") });
   }
   if (view.config.paused) return t("warning.paused");
-  if (deadLetter) return t("delivery.deadLettered", { name: deadLetter.source_queue });
   if ("status" in view && view.status !== "active") return t("warning.suspended");
   if (message.group_id && view.config.ordering === "group") return t("delivery.group");
   if ((view.stats?.leased ?? 0) >= (view.config.max_in_flight ?? Infinity)) return t("warning.inFlight");
@@ -207,6 +221,15 @@ const openReschedule = (queue, message_id, onDone) => showForm({
 });
 
 /**
+ * Ends the backoff of a retrying message. It needs no confirmation, because the message would be retried anyway.
+ * @param {Source} source
+ * @param {string} id
+ */
+export const retryNow = ({ calls }, id) => calls.retry({ message_ids: [id] })
+  .then(({ retried_count: n }) => notify(n ? t("retry.done", { n }) : t("retry.tooLate")), (error) => notify("", error))
+  .then(refresh);
+
+/**
  * @param {BrowsedMessage} message
  * @param {Source} source
  * @param {() => void} close
@@ -218,15 +241,18 @@ function messageActions({ id, state, dead_letter: deadLetter, receive_count: rec
     ${queue && source.can("receive") && state !== "leased" &&
       button(t("move"), () => (close(), openMove(queue, [id])))}
     ${queue && state === "delayed" && !received && button(t("reschedule"), () => openReschedule(queue, id, close))}
+    ${state === "retrying" && button(t("retry.now"), () => (close(), retryNow(source, id)), "primary")}
     ${state === "leased" && button(t("lease.forceRelease"), () => openForceRelease(source, id, close), "primary")}
     ${state !== "leased" && (deadLetter || state === "dead") &&
       button(t("redrive"), () => (close(), openRedrive(source, [id])), "primary")}
   </div></div>`;
 }
 
+/** @type {Record<string, Tone>} */
+const STATE_TONES = { dead: "bad", retrying: "warn", leased: "info" };
+
 /** @param {string} state */
-export const stateBadge = (state) =>
-  badge(enumLabel("state", state), state === "dead" ? "bad" : state === "leased" ? "info" : "plain");
+export const stateBadge = (state) => badge(enumLabel("state", state), STATE_TONES[state]);
 
 /** @param {{source: Source, id: string, close: () => void}} props */
 function MessageDialog({ source, id, close }) {
@@ -239,6 +265,8 @@ function MessageDialog({ source, id, close }) {
     return html`
       ${note("info", html`<strong>${t("delivery")}</strong><p>${deliveryStatus(message, source)}</p>
         <p class="hint">${t("delivery.details")} <span lang="en">${message.explanation}</span></p>`)}
+      ${errorText(message) && html`<div class="body"><strong>${t("lastError")}</strong>
+        <pre tabindex="0" role="region" aria-label=${t("lastError")}>${errorText(message)}</pre></div>`}
       ${h(MessageBody, { message })}
       ${propertyList([
         [t("state"), stateBadge(message.state)],
@@ -252,8 +280,7 @@ function MessageDialog({ source, id, close }) {
         [t("topic"), message.topic],
         [t("dead.origin"), deadLetter?.source_queue],
         [t("dead.time"), deadLetter && formatDateTime(deadLetter.dead_lettered_at)],
-        [t("reason"), deadLetter &&
-          escapeBidi([enumLabel("deadReason", deadLetter.reason), deadLetter.detail].filter(Boolean).join(": "))],
+        [t("reason"), deadLetter && enumLabel("deadReason", deadLetter.reason)],
         [t("attributes"), pairs.length > 0 && html`<div class="inline-list">${pairs}</div>`],
         ["traceparent", message.traceparent],
         [t("id"), html`<code>${message.id}</code>`],
@@ -267,9 +294,19 @@ function MessageDialog({ source, id, close }) {
  * @param {Source} source
  * @param {BrowsedMessage} message
  */
-export function previewButton(source, { id, body, body_base64: encoded, content_type: type }) {
+function previewButton(source, { id, body, body_base64: encoded, content_type: type }) {
   const size = encoded && Math.floor((encoded.replace(/=+$/, "").length * 3) / 4);
   const text = size ? `${type} · ${formatBytes(size)}` : body?.slice(0, 200).trim() || t("body.empty");
   const openMessage = () => openDialog((close) => h(MessageDialog, { source, id, close }));
   return button(escapeBidi(text), openMessage, "link preview");
+}
+
+/**
+ * The preview of a message, with its last error below it.
+ * @param {Source} source
+ * @param {BrowsedMessage} message
+ */
+export function messageCell(source, message) {
+  const error = errorText(message);
+  return html`${previewButton(source, message)}${error && html`<p class="row-error" title=${error}>${error}</p>`}`;
 }

@@ -2,15 +2,15 @@
 import { actionColumn, button, card, countCell, emptyState, propertyList, table, timestamp } from "./components.js";
 import { usePagination, useSelection, whenLoaded } from "./components.js";
 import { html, useState } from "./lib.js";
-import { openDeleteMessages, openForceRelease, previewButton, stateBadge } from "./message.js";
+import { messageCell, openDeleteMessages, openForceRelease, retryNow, stateBadge } from "./message.js";
 import { refresh, useLoad } from "./state.js";
 import { formatNumber, t } from "./text.js";
-import { openMove } from "./transfer.js";
+import { openMove, openRetryAll } from "./transfer.js";
 /** @import { BrowsedMessage, MessageState } from "tertulia-api" */
 /** @import { Source } from "./source.js" */
 
 const MESSAGE_PAGE_SIZE = 50;
-const STATE_FILTERS = /** @type {const} */ ([undefined, "ready", "leased", "delayed", "dead"]);
+const STATE_FILTERS = /** @type {const} */ ([undefined, "ready", "leased", "retrying", "delayed", "dead"]);
 
 /**
  * Loads a page of messages. There is no auto-refresh: bodies are large, and rows would move under the pointer.
@@ -23,6 +23,10 @@ function useMessages(source, state) {
   return { loaded: useLoad(load, [state, cursor], Infinity), footer };
 }
 
+/** @param {Source} source */
+export const retryAllButton = (source) => source.can("manage") && Boolean(source.view.stats?.retrying) &&
+  button(t("retry.all"), () => openRetryAll(source), "small");
+
 /** @param {{source: Source}} props */
 export function Messages({ source }) {
   const [state, setState] = useState(/** @type {MessageState | undefined} */ (undefined));
@@ -30,6 +34,7 @@ export function Messages({ source }) {
   const selection = useSelection(loaded.data?.items.map(({ id }) => id) ?? []);
   const queue = source.can("manage") ? source.queue : undefined;
   const n = selection.ids.length;
+  const canRetry = (/** @type {BrowsedMessage} */ message) => source.can("manage") && message.state === "retrying";
   return html`<div class="card">
     <div class="toolbar">
       <div class="segments" role="group" aria-label=${t("state")}>${STATE_FILTERS.map((name) => html`<button
@@ -41,6 +46,7 @@ export function Messages({ source }) {
           source.can("receive") && button(t("move.selected", { n }), () => openMove(queue, selection.ids), "small"),
           button(t("delete.selected", { n }), () => openDeleteMessages(queue, selection.ids), "small danger"),
         ]}
+        ${retryAllButton(source)}
         ${button(t("refresh"), refresh, "small")}
       </div>
     </div>
@@ -49,11 +55,13 @@ export function Messages({ source }) {
         ? emptyState(t("messages.none"), t(next_cursor ? "messages.tryNextPage" : "messages.noneText"))
         : table(t("messages"), items, ({ id }) => id, [
           queue !== undefined && selection.column(items),
-          { head: t("body"), style: "grow", cell: (message) => previewButton(source, message) },
+          { head: t("body"), style: "grow", cell: (message) => messageCell(source, message) },
           { head: t("state"), style: "fit", cell: (message) => stateBadge(message.state) },
           { head: t("sender"), style: "wide fit", cell: (message) => message.sender },
           { head: t("failures"), style: "wide number", cell: (message) => countCell(message.failure_count) },
           { head: t("sent"), style: "wide number", cell: (message) => timestamp(message.sent_at) },
+          items.some(canRetry) && { ...actionColumn((/** @type {BrowsedMessage} */ message) => canRetry(message) &&
+            button(t("retry.now"), () => retryNow(source, message.id), "small", message.id)), style: "end wide" },
         ])}
       ${footer(next_cursor, items.length > 0 && t("messages.readOnly"))}`)}
   </div>`;
@@ -83,7 +91,7 @@ export function Consumers({ source }) {
     ${whenLoaded(loaded, ({ items, next_cursor }) => html`
       ${items.length === 0 ? emptyState(t("consumers.none"), t("consumers.noneText"))
         : table(t("consumers"), items, ({ id }) => id, [
-          { head: t("body"), style: "grow", cell: (message) => previewButton(source, message) },
+          { head: t("body"), style: "grow", cell: (message) => messageCell(source, message) },
           { head: t("consumers.leasedBy"), style: "fit", cell: (message) => message.leased_by },
           { head: t("receiveCount"), style: "wide number", cell: (message) => countCell(message.receive_count) },
           { head: t("lease.expires"), style: "wide number", cell: ({ lease_expires_at: expiresAt }) =>

@@ -1,20 +1,27 @@
 // The overview page: issues that need attention, totals and nodes.
-import { call } from "./api.js";
+import { call, errorCode } from "./api.js";
 import { Charts, statTiles } from "./charts.js";
 import { membersByName, nodeBadges, nodeName } from "./cluster.js";
 import { card, emptyState, icon, note, pageHeader, table, whenLoaded } from "./components.js";
+import { describeDiagnosis, diagnose, hasFrequentFailures, needsDiagnosis } from "./diagnosis.js";
 import { h, html } from "./lib.js";
-import { deadLetterCount, sourceHref, STUCK_SECONDS } from "./source.js";
+import { loadSource, sourceHref } from "./source.js";
 import { state, useLoad } from "./state.js";
 import { formatStatsAge, statsColumns } from "./stats.js";
 import { formatDuration, t } from "./text.js";
 /** @import { ClusterView, MemberView, ResourceStats } from "tertulia-api" */
-/** @typedef {{tone: "bad" | "warn" | "info", title: string, remedy: string, href: string, link: string}} Issue */
+/** @import { View } from "./lib.js" */
+/**
+ * @typedef {{tone: "bad" | "warn" | "info", title: string, evidence?: View, remedy: string, href: string,
+ *   link: string}} Issue
+ */
 
-/** Maximum number of issues listed per kind. A link leads to the rest. */
-const MAX_LISTED_ISSUES = 3;
-/** Number of rows scanned for stuck messages, and number of rows in the backlog table. */
-const [STUCK_SCAN_ROWS, BACKLOG_ROWS] = [50, 5];
+/** Maximum number of queues and subscriptions that are diagnosed, and that are listed for their dead letters. */
+const [MAX_DIAGNOSES, MAX_DEAD_LETTER_ISSUES] = [12, 3];
+/** Number of rows scanned in each sort order, and number of rows in the backlog table. */
+const [SCAN_ROWS, BACKLOG_ROWS] = [50, 5];
+/** A diagnosis takes several requests, so it is repeated less often than the lists are loaded. */
+const DIAGNOSIS_SECONDS = 10;
 
 /**
  * @param {MemberView} member
@@ -62,52 +69,53 @@ function clusterIssues(cluster) {
 }
 
 /**
- * @param {ResourceStats[]} oldest
+ * Returns the names of the queues and subscriptions that may have a problem. Failing ones come first.
+ * @param {ResourceStats[]} rows
+ */
+function findSuspects(rows) {
+  const suspects = rows.filter(needsDiagnosis);
+  return [...new Set([...suspects.filter(hasFrequentFailures), ...suspects].map(({ name }) => name))];
+}
+
+/**
+ * Diagnoses one queue or subscription. An error is reported as an issue, so that it does not hide the others.
+ * @param {string} name
+ * @returns {Promise<() => Issue[]>} A function, because the language can change before the next load.
+ */
+async function loadBacklogIssue(name) {
+  try {
+    const source = await loadSource(name);
+    const diagnosis = await diagnose(source);
+    return () => (diagnosis ? [{ ...describeDiagnosis(source, diagnosis), tone: "warn", link: t("open") }] : []);
+  } catch (error) {
+    const isDeleted = errorCode(error)?.endsWith("not-found");
+    return () => (isDeleted ? [] : [{
+      tone: "warn", title: t("issue.unknown", { name }), remedy: t("remedy.unknown"), href: sourceHref(name),
+      link: t("open"),
+    }]);
+  }
+}
+
+/**
+ * @param {"moreWaiting" | "moreDeadLetters"} kind
+ * @param {string} href
+ * @returns {Issue}
+ */
+const overflowIssue = (kind, href) =>
+  ({ tone: "info", title: t(`issue.${kind}`), remedy: "", href, link: t("showAll") });
+
+/**
  * @param {ResourceStats[]} mostDead
  * @returns {Issue[]}
  */
-function backlogIssues(oldest, mostDead) {
-  const waiting = oldest.filter((row) => row.ready > 0 && !row.is_dead_letter_queue)
-    .filter((row) => row.paused || row.oldest_age_seconds >= STUCK_SECONDS);
-  const dead = mostDead.filter((row) => deadLetterCount(row) > 0);
-  /**
-   * @param {ResourceStats} row
-   * @returns {Issue}
-   */
-  function stuckIssue(row) {
-    const kind = row.paused ? "paused" : row.leased || row.consumers_waiting || row.out_per_second ? "slow" : "idle";
-    const title = t(`issue.${kind}`, { name: row.name, n: row.ready, span: formatDuration(row.oldest_age_seconds) });
-    const href = sourceHref(row.name) + (kind === "slow" ? "/consumers" : "");
-    return { tone: "warn", title, remedy: t(`remedy.${kind}`), href, link: t("open") };
-  }
-  /**
-   * @param {ResourceStats} row
-   * @returns {Issue}
-   */
-  const deadLetterIssue = (row) => ({
+const deadLetterIssues = (mostDead) => mostDead.filter((row) => row.dead > 0)
+  .map(({ name, dead }, index) => (index === MAX_DEAD_LETTER_ISSUES ? overflowIssue("moreDeadLetters", "#/dead") : {
     tone: "warn",
-    title: t("issue.deadLetters", { name: row.name, n: deadLetterCount(row) }),
+    title: t("issue.deadLetters", { name, n: dead }),
     remedy: t("remedy.deadLetters"),
-    href: `${sourceHref(row.name)}/dead`,
+    href: `${sourceHref(name)}/dead`,
     link: t("dead.review"),
-  });
-  /**
-   * @param {ResourceStats[]} rows
-   * @param {"moreWaiting" | "moreDeadLetters"} kind
-   * @param {string} href
-   * @returns {Issue[]}
-   */
-  const overflowIssue = (rows, kind, href) =>
-    (rows.length > MAX_LISTED_ISSUES
-      ? [{ tone: "info", title: t(`issue.${kind}`), remedy: "", href, link: t("showAll") }]
-      : []);
-  return [
-    ...waiting.slice(0, MAX_LISTED_ISSUES).map(stuckIssue),
-    ...dead.slice(0, MAX_LISTED_ISSUES).map(deadLetterIssue),
-    ...overflowIssue(waiting, "moreWaiting", "#/queues?sort=oldest_age"),
-    ...overflowIssue(dead, "moreDeadLetters", "#/dead"),
-  ];
-}
+  }));
 
 /**
  * Lists issues, most severe first.
@@ -117,8 +125,8 @@ function issuesCard(issues) {
   if (issues.length === 0) return note("good", html`<strong>${t("noIssues")}</strong><p>${t("noIssues.text")}</p>`);
   const ordered = ["bad", "warn", "info"].flatMap((tone) => issues.filter((issue) => issue.tone === tone));
   return card({ title: t("attention") }, html`<ul class="rows issues">
-    ${ordered.map(({ tone, title, remedy, href, link }, index) => html`<li key=${href + index} class=${tone}>
-      ${icon(tone)}<div><strong>${title}</strong><p class="muted">${remedy}</p></div>
+    ${ordered.map(({ tone, title, evidence, remedy, href, link }, index) => html`<li key=${href + index} class=${tone}>
+      ${icon(tone)}<div><strong>${title}</strong>${evidence}<p class="muted">${remedy}</p></div>
       <a class="button small" href=${href} aria-label="${link}: ${title}">${link}</a></li>`)}</ul>`);
 }
 
@@ -129,17 +137,17 @@ const nodesCard = (cluster) => card({ title: t("nodes") }, html`<ul class="rows"
     ${nodeBadges(member)}</li>`)}</ul>`);
 
 /**
- * @param {"oldest_age" | "dead_letters" | "ready"} sort
+ * @param {"oldest_age" | "retrying" | "dead" | "ready"} sort
  * @param {number} limit
  */
 const fetchTopStats = (sort, limit) => call("get", "/v1/stats", { query: { sort, limit } });
 
 /** @param {ResourceStats[]} rows Sorted by ready messages, descending. */
 function largestBacklogsCard(rows) {
-  const columns = statsColumns().filter(({ style }) => !style?.includes("widest")).slice(0, 5);
+  const columns = statsColumns().filter(({ style }) => !style?.includes("widest"));
   const showAllLink = html`<a href="#/queues?sort=ready">${t("showAll")}</a>`;
   const queuesLink = html`<a href="#/queues">${t("open.queues")}</a>`;
-  const waiting = rows.filter((row) => row.ready > 0);
+  const waiting = rows.filter((row) => row.ready > 0).slice(0, BACKLOG_ROWS);
   const placeholder = rows[0]
     ? emptyState(t("largestBacklogs.none"), t("largestBacklogs.noneText"))
     : emptyState(t("queue.none"), t("queue.noneText"), queuesLink);
@@ -148,20 +156,32 @@ function largestBacklogsCard(rows) {
 }
 
 const loadOverviewStats = () => Promise.all([
-  fetchTopStats("oldest_age", STUCK_SCAN_ROWS),
-  fetchTopStats("dead_letters", MAX_LISTED_ISSUES + 1),
-  fetchTopStats("ready", BACKLOG_ROWS),
+  fetchTopStats("oldest_age", SCAN_ROWS),
+  fetchTopStats("retrying", SCAN_ROWS),
+  fetchTopStats("dead", MAX_DEAD_LETTER_ISSUES + 1),
+  fetchTopStats("ready", SCAN_ROWS),
 ]);
 
 export function OverviewPage() {
   const loaded = useLoad(loadOverviewStats, []);
   const { cluster, totals } = state;
-  const [oldest, , largest] = loaded.data ?? [];
+  const [oldest, , , largest] = loaded.data ?? [];
+  const suspects = findSuspects(loaded.data?.flatMap(({ items }) => items) ?? []);
+  const names = suspects.slice(0, MAX_DIAGNOSES).sort();
+  const key = names.join();
+  const diagnosed = useLoad(
+    async () => ({ key, issues: await Promise.all(names.map(loadBacklogIssue)) }), [key], DIAGNOSIS_SECONDS).data;
   return html`${pageHeader({ title: t("nav.overview"), lead: oldest?.items[0] && formatStatsAge(oldest.stats_age_ms) })}
-    ${whenLoaded(loaded, ([oldest, mostDead]) => {
-      const issues = [...clusterIssues(cluster), ...backlogIssues(oldest.items, mostDead.items)];
-      // Report "no issues" only while the cluster state is live.
-      return (issues.length > 0 || (cluster && state.connection === "live")) && issuesCard(issues);
+    ${whenLoaded(loaded, ([, , mostDead]) => {
+      const issues = [
+        ...clusterIssues(cluster),
+        ...(diagnosed?.issues.flatMap((describe) => describe()) ?? []),
+        ...(suspects.length > MAX_DIAGNOSES ? [overflowIssue("moreWaiting", "#/queues?sort=oldest_age")] : []),
+        ...deadLetterIssues(mostDead.items),
+      ];
+      // Report "no issues" only while the cluster state is live, and only after every suspect has been diagnosed.
+      const isUpToDate = cluster && state.connection === "live" && diagnosed?.key === key;
+      return (issues.length > 0 || isUpToDate) && issuesCard(issues);
     })}
     ${statTiles(totals)}
     ${h(Charts, null)}

@@ -4,17 +4,19 @@ import { Charts, statTiles } from "./charts.js";
 import { badge, button, card, errorAlert, note, pageHeader, propertyList, tabs, timestamp } from "./components.js";
 import { whenLoaded } from "./components.js";
 import { DeadLetters } from "./dead-letters.js";
+import { describeDiagnosis, diagnose } from "./diagnosis.js";
 import { checkField, fieldset, runAction, showForm } from "./forms.js";
 import { h, html } from "./lib.js";
-import { Consumers, Messages } from "./messages.js";
+import { Consumers, Messages, retryAllButton } from "./messages.js";
 import { openSendMessage } from "./send.js";
 import { dangerCard, Grants, permissionBadges, QUEUE_SETTINGS, settingsCard } from "./settings.js";
 import { SUBSCRIPTION_SETTINGS } from "./settings.js";
-import { loadSource, sourceHref, STUCK_SECONDS, targetQueue } from "./source.js";
+import { loadSource, sourceHref, targetQueue } from "./source.js";
 import { isOwner, state, useLoad } from "./state.js";
-import { enumLabel, formatDuration, t } from "./text.js";
+import { movedDeadLettersLink } from "./stats.js";
+import { enumLabel, t } from "./text.js";
 import { openMove } from "./transfer.js";
-/** @import { ResourceStats, SubscriptionFilter } from "tertulia-api" */
+/** @import { SubscriptionFilter } from "tertulia-api" */
 /** @import { Source } from "./source.js" */
 
 /** @param {SubscriptionFilter | undefined} filter */
@@ -75,36 +77,46 @@ const openDeleteSubscription = (topic, subscription) => showForm({
   },
 });
 
-/**
- * Warnings about anything that is blocking delivery.
- * @param {Source} source
- * @param {number} deadLetters
- */
-function deliveryWarnings({ name, view, can }, deadLetters) {
-  const { stats, config } = view;
-  const isIdle = stats && stats.ready > 0 && !stats.leased && !stats.consumers_waiting && deadLetters <= stats.dead;
-  const reviewLink = can("browse") &&
-    html`<a class="button small" href="${sourceHref(name)}/dead">${t("dead.review")}</a>`;
-  return [
-    config.paused && note("warn", t("warning.paused")),
-    "state" in view && view.state === "draining" && note("info", t("warning.draining")),
-    "status" in view && view.status !== "active" &&
-      note("bad", html`${t("warning.suspended")}<p lang="en">${view.status_detail}</p>`),
-    !config.paused && isIdle && stats.oldest_age_seconds >= STUCK_SECONDS &&
-      note("warn", t(targetQueue(view) ? "warning.link" : "warning.idle", {
-        span: formatDuration(stats.oldest_age_seconds),
-      })),
-    stats && stats.leased >= (config.max_in_flight ?? Infinity) && note("warn", t("warning.inFlight")),
-    stats && config.dead_letter_queue !== name && deadLetters > 0 &&
-      note("warn", t("warning.dead", { n: deadLetters }), reviewLink),
-  ];
+/** @param {{source: Source}} props */
+function DiagnosisNote({ source }) {
+  const { name, view: { config, stats } } = source;
+  // The diagnosis loads its own stats, because this callback outlives `source`.
+  const { data, error } = useLoad(async () => ({ diagnosis: await diagnose(await loadSource(name)) }), [], 5);
+  const diagnosis = data?.diagnosis;
+  if (!diagnosis) {
+    const isAtLimit = stats && stats.leased >= (config.max_in_flight ?? Infinity);
+    return html`<div class="diagnosis banner" aria-busy=${!data && !error}>${errorAlert(error)}${config.paused
+      ? note("warn", t("warning.paused"))
+      : isAtLimit && note("info", t("warning.inFlight"))}</div>`;
+  }
+  const { title, evidence, remedy, href, tab } = describeDiagnosis(source, diagnosis);
+  return html`<div class="diagnosis">${note("warn", html`<strong>${title}</strong>${evidence}<p>${remedy}</p>`, html`
+    <div class="actions">${!config.paused && retryAllButton(source)}
+      ${tab && html`<a class="button small" href=${href}>${t(`view.${tab}`)}</a>`}</div>`)}</div>`;
 }
 
 /**
+ * Warnings about anything that is blocking delivery.
  * @param {Source} source
- * @param {number} deadLetters
  */
-function queueSummaryTab(source, deadLetters) {
+function deliveryWarnings(source) {
+  const { name, view, can } = source;
+  const { dead = 0, in_dead_letter_queue: moved = 0 } = view.stats ?? {};
+  const target = view.config.dead_letter_queue;
+  const reviewLink = (/** @type {string} */ name) =>
+    html`<a class="button small" href="${sourceHref(name)}/dead">${t("dead.review")}</a>`;
+  return [
+    h(DiagnosisNote, { source }),
+    "state" in view && view.state === "draining" && note("info", t("warning.draining")),
+    "status" in view && view.status !== "active" &&
+      note("bad", html`${t("warning.suspended")}<p lang="en">${view.status_detail}</p>`),
+    dead > 0 && note("warn", t("warning.dead", { n: dead }), can("browse") && reviewLink(name)),
+    target && moved > 0 && note("warn", t("warning.deadMoved", { n: moved, name: target }), reviewLink(target)),
+  ];
+}
+
+/** @param {Source} source */
+function queueSummaryTab(source) {
   const { view, queue } = source;
   const link = (/** @type {string} */ name) => html`<a href=${sourceHref(name)}>${name}</a>`;
   const replicas = view.stats?.replicas.map(({ node, state: status }) => {
@@ -114,7 +126,8 @@ function queueSummaryTab(source, deadLetters) {
   const links = "source_subscriptions" in view &&
     view.source_subscriptions?.map((from) => link(`${from.topic}/${from.subscription}`));
   const resource = "topic" in view ? { topic: view.topic, subscription: view.name } : { queue };
-  return html`${deliveryWarnings(source, deadLetters)}${statTiles(view.stats)}
+  const movedLink = movedDeadLettersLink(view.config.dead_letter_queue, view.stats?.in_dead_letter_queue);
+  return html`${deliveryWarnings(source)}${statTiles(view.stats, movedLink)}
     ${h(Charts, resource)}
     ${card({ title: t("details") }, propertyList([
       [t("owner"), view.owner],
@@ -150,33 +163,21 @@ function queueSettingsTab(source) {
 }
 
 /**
- * Loads the queue's row from `/v1/stats`, the only endpoint that reports `is_dead_letter_queue`.
- * @param {string} name
- */
-async function loadListStats(name) {
-  if (name.includes("/")) return undefined;
-  const query = /** @type {const} */ ({ kind: "queue", search: name, sort: "dead_letters", limit: 100 });
-  return (await call("get", "/v1/stats", { query })).items.find((row) => row.name === name);
-}
-
-/**
  * @param {Source} source
- * @param {ResourceStats | undefined} listStats
  * @param {string | undefined} tab
  */
-function sourceTabs(source, listStats, tab) {
+function sourceTabs(source, tab) {
   const { name, view, queue, can } = source;
-  const { ready = 0, leased = 0, delayed = 0, dead = 0 } = view.stats ?? {};
-  const deadLetters = dead + (listStats?.is_dead_letter_queue ? ready + leased + delayed : 0);
+  const { leased = 0, dead = 0, in_dead_letter_queue: moved = 0 } = view.stats ?? {};
   return tabs(sourceHref(name), tab, [
-    { id: "summary", text: t("summary"), view: () => queueSummaryTab(source, deadLetters) },
+    { id: "summary", text: t("summary"), view: () => queueSummaryTab(source) },
     can("browse") && { id: "messages", text: t("messages"), view: () => h(Messages, { source }) },
     can("browse") && { id: "consumers", text: t("consumers"), count: leased, view: () => h(Consumers, { source }) },
     (can("browse") || can("manage")) && !targetQueue(view) && {
       id: "dead",
       text: t("nav.dead"),
-      count: deadLetters,
-      view: () => h(DeadLetters, { source, total: deadLetters }),
+      count: dead + moved,
+      view: () => h(DeadLetters, { source }),
     },
     { id: "settings", text: t("settings"), view: () => queueSettingsTab(source) },
     queue !== undefined && isOwner(view) &&
@@ -187,7 +188,6 @@ function sourceTabs(source, listStats, tab) {
 /** @param {{name: string, tab?: string}} props `name` is `queue`, or `topic/subscription`. */
 export function QueuePage({ name, tab }) {
   const loaded = useLoad(() => loadSource(name), []);
-  const listStats = useLoad(() => loadListStats(name), [], 3);
   const [first = "", subscription] = name.split("/");
   /** @type {[string, string][]} */
   const breadcrumbs = subscription
@@ -208,5 +208,5 @@ export function QueuePage({ name, tab }) {
   })}
   ${isUnavailable
     ? errorAlert(loaded.error)
-    : whenLoaded(loaded, (source) => sourceTabs(source, listStats.data, tab))}`;
+    : whenLoaded(loaded, (source) => sourceTabs(source, tab))}`;
 }

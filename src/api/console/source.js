@@ -2,7 +2,7 @@
 import { call } from "./api.js";
 import { isOwner } from "./state.js";
 /** @import { MessageState, Permission, QueueConfig, QueueView, RedriveRequest, ReleaseRequest } from "tertulia-api" */
-/** @import { ResourceStats, SubscriptionConfig, SubscriptionView } from "tertulia-api" */
+/** @import { BrowsedMessage, RetryRequest, SubscriptionConfig, SubscriptionView } from "tertulia-api" */
 /** @typedef {{state?: MessageState, include?: "body", limit: number, cursor?: string}} BrowseQuery */
 /** @typedef {ReturnType<typeof queueCalls> | ReturnType<typeof subscriptionCalls>} Calls */
 /** @typedef {QueueView | SubscriptionView} SourceView */
@@ -15,9 +15,6 @@ import { isOwner } from "./state.js";
  * @property {Calls} calls
  * @property {(permission: Permission) => boolean} can
  */
-
-/** A message that has waited longer than this is considered stuck. */
-export const STUCK_SECONDS = 300;
 
 /** @param {string} queue */
 function queueCalls(queue) {
@@ -41,6 +38,9 @@ function queueCalls(queue) {
       call("post", "/v1/queues/{queue}/messages/{message_id}/releases", { path: { queue, message_id }, body }),
     /** @param {RedriveRequest} body */
     redrive: (body) => call("post", "/v1/queues/{queue}/redrives", { path, body }),
+    /** @param {RetryRequest} body */
+    retry: (body) => call("post", "/v1/queues/{queue}/retries", { path, body }),
+    history: () => call("get", "/v1/queues/{queue}/stats/history", { path }),
     purge: () => call("delete", "/v1/queues/{queue}/messages", { path }),
   };
 }
@@ -71,6 +71,9 @@ function subscriptionCalls(topic, subscription) {
       call("post", `${base}/messages/{message_id}/releases`, { path: { ...path, message_id }, body }),
     /** @param {RedriveRequest} body */
     redrive: (body) => call("post", `${base}/redrives`, { path, body }),
+    /** @param {RetryRequest} body */
+    retry: (body) => call("post", `${base}/retries`, { path, body }),
+    history: () => call("get", `${base}/stats/history`, { path }),
     purge: () => call("delete", `${base}/messages`, { path }),
   };
 }
@@ -82,11 +85,14 @@ function subscriptionCalls(topic, subscription) {
 export const targetQueue = (view) => ("topic" in view ? view.config.deliver_to : undefined);
 
 /**
- * Counts dead letters. In a dead-letter queue, every message counts, whatever its state.
- * @param {ResourceStats} stats
+ * The queue or subscription that a dead letter came from, unless that is `source` itself.
+ * @param {Source} source
+ * @param {BrowsedMessage | undefined} message
  */
-export const deadLetterCount = ({ ready, leased, delayed, dead, is_dead_letter_queue }) =>
-  dead + (is_dead_letter_queue ? ready + leased + delayed : 0);
+export function deadLetterOrigin({ name, view }, message) {
+  const origin = message?.dead_letter?.source_queue;
+  return origin === name || origin === view.name ? undefined : origin;
+}
 
 /**
  * @param {string} name `queue`, or `topic/subscription`.

@@ -4,21 +4,35 @@ import { badge, button, countCell, emptyState, pageHeader, table, usePagination,
 import { nameField, showForm } from "./forms.js";
 import { html, useEffect, useState } from "./lib.js";
 import { QUEUE_SETTINGS, readSettings, settingsFields, TOPIC_SETTINGS } from "./settings.js";
-import { deadLetterCount, sourceHref } from "./source.js";
+import { sourceHref } from "./source.js";
 import { currentRoute, setQuery, state, useLoad } from "./state.js";
 import { formatBytes, formatDuration, formatRate, t } from "./text.js";
 /** @import { ResourceStats } from "tertulia-api" */
 /** @import { Column } from "./components.js" */
 
 const PAGE_SIZE = 50;
-const SORTS = /** @type {const} */ (["name", "ready", "leased", "delayed", "dead", "oldest_age", "bytes"]);
+const SORTS = /** @type {const} */ (["name", "ready", "leased", "retrying", "delayed", "dead", "oldest_age", "bytes"]);
 /** @typedef {(typeof SORTS)[number]} Sort */
 
 /** @param {ResourceStats} row */
 const nameCell = (row) => html`<div class="inline-list">
   <a href=${row.kind === "topic" ? `#/topics/${row.name}` : sourceHref(row.name)}>${row.name}</a>
-  ${deadLetterCount(row) > row.dead && badge(t("nav.dead"), "bad")}
   ${row.paused && badge(t("paused"), "warn")}${row.replicas_behind > 0 && badge(t("replicaLagging"), "warn")}</div>`;
+
+/**
+ * A link to the dead letters that were moved to a dead-letter queue, such as "52 in payments-dlq".
+ * @param {string | null | undefined} name The dead-letter queue.
+ * @param {number | undefined} n
+ */
+export const movedDeadLettersLink = (name, n) =>
+  (name && n ? html`<a href="${sourceHref(name)}/dead">${t("dead.inQueue", { n, name })}</a>` : undefined);
+
+/** @param {ResourceStats} row */
+export function deadLettersCell(row) {
+  const link = movedDeadLettersLink(row.dead_letter_queue, row.in_dead_letter_queue);
+  return html`${(row.dead > 0 || !link) && countCell(row.dead, "alarm")}
+    ${link && html`<div class="elsewhere">${link}</div>`}`;
+}
 
 /**
  * The stats columns. If `sort` is given, their headers sort the table.
@@ -45,13 +59,16 @@ export function statsColumns(sort) {
     column("name", t("name"), "", nameCell),
     column("ready", t("metric.ready"), "number", (row) => countCell(row.ready)),
     column("leased", t("metric.leased"), "number wide", (row) => countCell(row.leased)),
+    column("retrying", t("metric.retrying"), "number wide", (row) => countCell(row.retrying, "caution")),
     column("delayed", t("metric.delayed"), "number widest", (row) => countCell(row.delayed)),
-    column("dead", t("metric.dead"), "number", (row) => countCell(row.dead, "alarm")),
+    column("dead", t("metric.dead"), "number", deadLettersCell),
     column("oldest_age", t("metric.oldest_age_seconds"), "number wide", ({ oldest_age_seconds: age }) =>
       countCell(age, "", () => (age ? formatDuration(age) : "–"))),
     column(undefined, t("inPerSecond"), "number widest", (row) => countCell(row.in_per_second, "", formatRate)),
     column(undefined, t("outPerSecond"), "number widest", (row) => countCell(row.out_per_second, "", formatRate)),
-    column("bytes", t("metric.bytes"), "number wide", (row) => countCell(row.bytes, "", formatBytes)),
+    column(undefined, t("failuresPerSecond"), "number widest", (row) =>
+      countCell(row.failures_per_second, "caution", formatRate)),
+    column("bytes", t("metric.bytes"), "number widest", (row) => countCell(row.bytes, "", formatBytes)),
   ];
 }
 
@@ -139,16 +156,16 @@ export function ResourceListPage({ kind }) {
 export function DeadLettersPage() {
   const { cursor, footer } = usePagination("");
   const loaded = useLoad(
-    () => call("get", "/v1/stats", { query: { sort: "dead_letters", cursor, limit: PAGE_SIZE } }), [cursor]);
+    () => call("get", "/v1/stats", { query: { sort: "dead", cursor, limit: PAGE_SIZE } }), [cursor]);
   return html`${pageHeader({ title: t("nav.dead"), lead: t("dead.lead") })}
     <div class="card">${whenLoaded(loaded, ({ items, next_cursor, stats_age_ms }) => {
-      const rows = items.filter((row) => deadLetterCount(row) > 0);
+      const rows = items.filter((row) => row.dead > 0);
       const list = table(t("nav.dead"), rows, (row) => row.name, [
         { head: t("dead.resource"), cell: (row) => html`<a href="${sourceHref(row.name)}/dead">${row.name}</a>` },
         { head: t("dead.kind"), style: "wide", cell: (row) =>
-          t(deadLetterCount(row) > row.dead ? "dead.collected" : "dead.own") },
+          t(row.is_dead_letter_queue ? "dead.collected" : "dead.own") },
         { head: t("owner"), style: "wide", cell: (row) => row.owner },
-        { head: t("nav.dead"), style: "number", cell: (row) => countCell(deadLetterCount(row), "alarm") },
+        { head: t("nav.dead"), style: "number", cell: (row) => countCell(row.dead, "alarm") },
       ]);
       return html`${rows.length ? list : emptyState(t("dead.none"), t("dead.noneText"))}
         ${footer(rows.length === items.length ? next_cursor : undefined,

@@ -107,12 +107,15 @@ export const COMMON_TEXTS = {
   "in.bytes": ["{label} (bytes)", "{label} (bytes)"],
   "metric.ready": ["Ready", "Listos"],
   "metric.leased": ["Leased", "Reservados"],
+  "metric.retrying": ["Retrying", "En reintento"],
   "metric.delayed": ["Delayed", "Diferidos"],
-  "metric.dead": ["Dead", "Fallidos"],
+  "metric.dead": ["Dead letters", "Fallidos"],
   "metric.bytes": ["Size", "Tamaño"],
   "metric.oldest_age_seconds": ["Oldest", "Más antiguo"],
   "metric.in_per_second": ["In", "Entrada"],
   "metric.out_per_second": ["Out", "Salida"],
+  "metric.failures_per_second": ["Failures", "Fallos"],
+  perSecond: ["{rate}/s", "{rate}/s"],
   "chart.rates": ["Messages per second", "Mensajes por segundo"],
   "chart.age": ["Oldest message age", "Edad del mensaje más antiguo"],
   "chart.peak": ["{name}: peak of {value}.", "{name}: máximo de {value}."],
@@ -127,8 +130,8 @@ export const COMMON_TEXTS = {
   attention: ["Needs attention", "Requiere atención"],
   noIssues: ["No issues found", "No se detectaron problemas"],
   "noIssues.text": [
-    "All nodes are healthy, no messages are stuck, and there are no dead letters.",
-    "Todos los nodos funcionan correctamente y no hay mensajes atascados ni fallidos.",
+    "All nodes are healthy, no messages are stuck or failing, and there are no dead letters.",
+    "Todos los nodos funcionan correctamente y no hay mensajes atascados, con errores ni fallidos.",
   ],
   "issue.down": ["Node {name} is down", "El nodo {name} está caído"],
   "remedy.down": [
@@ -201,8 +204,8 @@ export const COMMON_TEXTS = {
     "«{name}» está en pausa con {n} mensaje pendiente|«{name}» está en pausa con {n} mensajes pendientes",
   ],
   "remedy.paused": [
-    "Resume delivery when the consumers are ready.",
-    "Reanuda la entrega cuando los consumidores estén listos.",
+    "Delivery is paused, so consumers receive nothing. Resume it when they are ready.",
+    "La entrega está en pausa y los consumidores no reciben nada. Reanúdala cuando estén listos.",
   ],
   "issue.idle": [
     "“{name}” has no active consumers; its oldest message has been waiting for {span}",
@@ -217,9 +220,82 @@ export const COMMON_TEXTS = {
     "«{name}» acumula retraso; su mensaje más antiguo lleva {span} en espera",
   ],
   "remedy.slow": [
-    "Check the active leases. Force release stuck messages or add consumers.",
-    "Revisa las reservas activas. Fuerza la liberación de los mensajes atascados o añade consumidores.",
+    "Consumers are working, but too slowly. Add consumers or speed them up.",
+    "Los consumidores funcionan, pero son demasiado lentos. Añade consumidores o aceléralos.",
   ],
+  "issue.limited": [
+    "“{name}” is at its in-flight limit; its oldest message has been waiting for {span}",
+    "«{name}» alcanzó su límite de mensajes en proceso; su mensaje más antiguo lleva {span} en espera",
+  ],
+  "remedy.limited": [
+    "Raise “Max in flight” or speed up the consumers. More consumers will not help.",
+    "Aumenta «Máximo en proceso» o acelera los consumidores. Añadir consumidores no ayudará.",
+  ],
+  "issue.hanging": [
+    "“{name}” has a consumer that is not finishing its work; the oldest message is {span} old",
+    "«{name}» tiene un consumidor que no termina su trabajo; el mensaje más antiguo tiene {span}",
+  ],
+  "remedy.hanging": [
+    "If the consumer is stuck, restart it or force release its messages.",
+    "Si el consumidor está bloqueado, reinícialo o fuerza la liberación de sus mensajes.",
+  ],
+  "issue.failing": ["“{name}” has failing messages", "«{name}» tiene mensajes con errores"],
+  "remedy.failing": [
+    "Fix the cause of the error, then retry the messages. More consumers will not help.",
+    "Corrige la causa del error y reintenta los mensajes. Añadir consumidores no ayudará.",
+  ],
+  "issue.expiring": [
+    "“{name}” has leases that expire before consumers finish",
+    "«{name}» tiene reservas que vencen antes de que los consumidores terminen",
+  ],
+  "remedy.expiring": [
+    "Check whether consumers hang or crash. If they need more time, extend leases or raise “Lease duration”.",
+    "Comprueba si los consumidores se bloquean o se caen. Si necesitan más tiempo, extiende las reservas o " +
+      "aumenta «Duración de la reserva».",
+  ],
+  "issue.blocked": [
+    "“{name}” has {n} message blocked by a failing message in its group|“{name}” has {n} messages blocked by a " +
+      "failing message in their group",
+    "«{name}» tiene {n} mensaje bloqueado por otro de su grupo que falla|«{name}» tiene {n} mensajes bloqueados " +
+      "por otro de su grupo que falla",
+  ],
+  "remedy.blocked": [
+    "Fix the cause of the error and retry the failing message, or remove it to unblock the group.",
+    "Corrige la causa del error y reintenta el mensaje que falla, o retíralo para desbloquear el grupo.",
+  ],
+  "issue.blockedByLease": [
+    "“{name}” has {n} message blocked by a leased message in its group|“{name}” has {n} messages blocked by a " +
+      "leased message in their group",
+    "«{name}» tiene {n} mensaje bloqueado por otro de su grupo que está reservado|«{name}» tiene {n} mensajes " +
+      "bloqueados por otro de su grupo que está reservado",
+  ],
+  "remedy.blockedByLease": [
+    "A group is processed one message at a time. If the consumer is stuck, force release the message. Otherwise, " +
+      "use more groups.",
+    "Un grupo se procesa de mensaje en mensaje. Si el consumidor está bloqueado, fuerza la liberación del " +
+      "mensaje. Si no, usa más grupos.",
+  ],
+  "issue.undelivered": [
+    "“{name}” is not delivering to its queue; its oldest message has been waiting for {span}",
+    "«{name}» no entrega en su cola; su mensaje más antiguo lleva {span} en espera",
+  ],
+  "remedy.undelivered": [
+    "Check whether the subscription is suspended, or the target queue is full or was deleted.",
+    "Comprueba si la suscripción está suspendida, o si la cola de destino está llena o se eliminó.",
+  ],
+  "issue.unknown": ["“{name}” has old or failing messages", "«{name}» tiene mensajes antiguos o con errores"],
+  "remedy.unknown": [
+    "Its details could not be loaded. Open it to see why.",
+    "No se pudieron cargar los detalles. Ábrela para ver el motivo.",
+  ],
+  "evidence.retrying": [
+    "{n} message is waiting for a retry|{n} messages are waiting for a retry",
+    "{n} mensaje espera un reintento|{n} mensajes esperan un reintento",
+  ],
+  "evidence.failureRate": ["Failures per second: {rate}", "Fallos por segundo: {rate}"],
+  "view.messages": ["View messages", "Ver mensajes"],
+  "view.consumers": ["View leases", "Ver reservas"],
+  "view.settings": ["View settings", "Ver configuración"],
   "issue.deadLetters": [
     "“{name}” has {n} dead letter|“{name}” has {n} dead letters",
     "«{name}» tiene {n} mensaje fallido|«{name}» tiene {n} mensajes fallidos",
@@ -229,13 +305,41 @@ export const COMMON_TEXTS = {
     "Revisa por qué fallaron los mensajes, corrige la causa y reenvíalos.",
   ],
   "issue.moreWaiting": [
-    "More queues or subscriptions have messages waiting",
-    "Hay más colas o suscripciones con mensajes pendientes",
+    "More queues or subscriptions have old or failing messages",
+    "Hay más colas o suscripciones con mensajes antiguos o con errores",
   ],
   "issue.moreDeadLetters": [
     "More queues or subscriptions have dead letters",
     "Hay más colas o suscripciones con mensajes fallidos",
   ],
+  lastError: ["Last error", "Último error"],
+  "errorKind.released": ["No reason given", "No se indicó el motivo"],
+  "errorKind.lease_expired": ["The lease expired", "La reserva venció"],
+  "errorKind.disconnected": ["The consumer's connection was lost", "Se perdió la conexión con el consumidor"],
+  "errorKind.unknown": ["Unknown", "Desconocido"],
+  retry: ["Retry", "Reintentar"],
+  "retry.now": ["Retry now", "Reintentar ahora"],
+  "retry.all": ["Retry all", "Reintentar todos"],
+  "retry.titleAll": [
+    "Retry all retrying messages in “{name}” now?",
+    "¿Reintentar ahora todos los mensajes en reintento de «{name}»?",
+  ],
+  "retry.running": ["Retry progress", "Progreso del reintento"],
+  "retry.text": [
+    "The messages skip the rest of their backoff and keep their failure count. Fix the cause first, because each " +
+      "failure brings a message closer to being dead-lettered.",
+    "Los mensajes omiten el resto de su espera y conservan su contador de fallos. Corrige antes la causa, porque " +
+      "cada fallo los acerca al máximo de fallos.",
+  ],
+  "retry.done": [
+    "{n} message is ready to be retried.|{n} messages are ready to be retried.",
+    "{n} mensaje está listo para reintentarse.|{n} mensajes están listos para reintentarse.",
+  ],
+  "retry.skipped": [
+    "Skipped: {n}. These messages are no longer waiting for a retry.",
+    "Omitidos: {n}. Estos mensajes ya no esperan un reintento.",
+  ],
+  "retry.tooLate": ["The message is no longer waiting for a retry.", "El mensaje ya no espera un reintento."],
   requestRejected: ["The broker rejected the request.", "El bróker rechazó la solicitud."],
   outcomeUnknown: [
     "The operation may still have succeeded. Check before you retry.",

@@ -43,12 +43,14 @@ export const MESSAGES_TEXTS = {
   "sort.name": ["Name", "Nombre"],
   "sort.ready": ["Most ready", "Más listos"],
   "sort.leased": ["Most leased", "Más reservados"],
+  "sort.retrying": ["Most retrying", "Más en reintento"],
   "sort.delayed": ["Most delayed", "Más diferidos"],
-  "sort.dead": ["Most dead", "Más fallidos"],
+  "sort.dead": ["Most dead letters", "Más fallidos"],
   "sort.oldest_age": ["Oldest", "Más antiguos"],
   "sort.bytes": ["Largest", "Más grandes"],
   inPerSecond: ["In/s", "Entrada/s"],
   outPerSecond: ["Out/s", "Salida/s"],
+  failuresPerSecond: ["Failures/s", "Fallos/s"],
   noStats: ["No stats yet", "Aún no hay estadísticas"],
   "noStats.hint": [
     "Rows with dashes are new or unused and have no stats yet.",
@@ -71,8 +73,8 @@ export const MESSAGES_TEXTS = {
   ],
   "purge.title": ["Purge “{name}”?", "¿Purgar «{name}»?"],
   "purge.text": [
-    "All ready, leased, delayed and dead messages will be deleted. This cannot be undone.",
-    "Se eliminarán todos los mensajes listos, reservados, diferidos y fallidos. Esta acción no se puede deshacer.",
+    "All messages, including leased ones and dead letters, will be deleted. This cannot be undone.",
+    "Se eliminarán todos los mensajes, incluidos los reservados y los fallidos. Esta acción no se puede deshacer.",
   ],
   "purge.done": ["{n} message deleted.|{n} messages deleted.", "Se eliminó {n} mensaje.|Se eliminaron {n} mensajes."],
   danger: ["Danger zone", "Zona de peligro"],
@@ -99,14 +101,6 @@ export const MESSAGES_TEXTS = {
     "Delivery is suspended until the subscription's creator regains the required permission.",
     "La entrega está suspendida hasta que el creador de la suscripción recupere el permiso necesario.",
   ],
-  "warning.idle": [
-    "There are no active consumers, and the oldest message has been waiting for {span}. Start a consumer.",
-    "No hay consumidores activos y el mensaje más antiguo lleva {span} en espera. Inicia un consumidor.",
-  ],
-  "warning.link": [
-    "The oldest message has been waiting for {span}. Check whether the target queue is full or was deleted.",
-    "El mensaje más antiguo lleva {span} en espera. Comprueba si la cola de destino está llena o se eliminó.",
-  ],
   "warning.inFlight": [
     "The in-flight limit has been reached. Delivery continues when leased messages are settled.",
     "Se alcanzó el límite de mensajes en proceso. La entrega continuará cuando se confirmen o liberen mensajes.",
@@ -114,6 +108,10 @@ export const MESSAGES_TEXTS = {
   "warning.dead": [
     "{n} dead letter needs review.|{n} dead letters need review.",
     "{n} mensaje fallido requiere revisión.|{n} mensajes fallidos requieren revisión.",
+  ],
+  "warning.deadMoved": [
+    "{n} dead letter in “{name}” needs review.|{n} dead letters in “{name}” need review.",
+    "{n} mensaje fallido en «{name}» requiere revisión.|{n} mensajes fallidos en «{name}» requieren revisión.",
   ],
   consumersWaiting: ["Consumers waiting", "Consumidores en espera"],
   sources: ["Sources", "Orígenes"],
@@ -217,6 +215,7 @@ export const MESSAGES_TEXTS = {
   "message.deleteText": ["This cannot be undone.", "Esta acción no se puede deshacer."],
   "state.ready": ["Ready", "Listo"],
   "state.leased": ["Leased", "Reservado"],
+  "state.retrying": ["Retrying", "En reintento"],
   "state.delayed": ["Delayed", "Diferido"],
   "state.dead": ["Dead", "Fallido"],
   body: ["Body", "Cuerpo"],
@@ -255,7 +254,7 @@ export const MESSAGES_TEXTS = {
     "The message is delayed and will be ready {when}.",
     "El mensaje está diferido y estará listo {when}.",
   ],
-  "delivery.backoff": [
+  "delivery.retrying": [
     "The message failed once and will be retried {when}.|The message failed {n} times and will be retried {when}.",
     "El mensaje falló una vez y se reintentará {when}.|El mensaje falló {n} veces y se reintentará {when}.",
   ],
@@ -310,8 +309,8 @@ export const MESSAGES_TEXTS = {
   ],
   "lease.outcome": ["Outcome", "Resultado"],
   "lease.reasonHint": [
-    "Optional. Shown if the message is dead-lettered.",
-    "Opcional. Se muestra si el mensaje se marca como fallido.",
+    "Optional. Shown as the message's last error.",
+    "Opcional. Se muestra como el último error del mensaje.",
   ],
   "lease.done": ["Message released.", "Mensaje liberado."],
   "outcome.requeue": ["Requeue the message", "Volver a encolar el mensaje"],
@@ -360,6 +359,8 @@ export const MESSAGES_TEXTS = {
   ],
   "dead.moreReasons": ["Show more reasons", "Ver más motivos"],
   "dead.viewQueue": ["View dead-letter queue {name}", "Ver la cola de mensajes fallidos {name}"],
+  "dead.inQueue": ["{n} in {name}", "{n} en {name}"],
+  "dead.movedText": ["Moved to the dead-letter queue:", "Movidos a la cola de mensajes fallidos:"],
   "dead.unlisted": [
     "None were found when this list was loaded. Refresh to update it.",
     "No se encontró ninguno al cargar esta lista. Actualízala para verlos.",

@@ -10,6 +10,7 @@ import { openSendMessage } from "./send.js";
 import { dangerCard, Grants, permissionBadges, settingsCard, TOPIC_SETTINGS } from "./settings.js";
 import { sourceHref } from "./source.js";
 import { isOwner, useLoad } from "./state.js";
+import { deadLettersCell } from "./stats.js";
 import { formatBytes, formatNumber, t } from "./text.js";
 /** @import { FilterTestResult, SubscriptionView, TopicView } from "tertulia-api" */
 /** @import { FormValues } from "./forms.js" */
@@ -64,7 +65,7 @@ function Subscriptions({ view: { name: topic, my_permissions: permissions, subsc
     button(t("subscription.new"), () => openCreateSubscription(topic));
   return card({ title: t("subscriptions"), actions }, whenLoaded(loaded, ({ items, next_cursor, stats }) => {
     /**
-     * @param {"ready" | "leased" | "dead"} name
+     * @param {"ready" | "leased" | "retrying" | "dead"} name
      * @param {string} style
      */
     const column = (name, style) => ({
@@ -72,7 +73,9 @@ function Subscriptions({ view: { name: topic, my_permissions: permissions, subsc
       style,
       cell(/** @type {SubscriptionView} */ row) {
         const rowStats = stats.get(`${topic}/${row.name}`);
-        return rowStats?.stats_age_ms === undefined ? "–" : countCell(rowStats[name], name === "dead" ? "alarm" : "");
+        if (rowStats?.stats_age_ms === undefined) return "–";
+        if (name === "dead") return deadLettersCell(rowStats);
+        return countCell(rowStats[name], name === "retrying" ? "caution" : "");
       },
     });
     const emptyTitle = t(total ? "subscription.hidden" : "subscription.none");
@@ -85,7 +88,8 @@ function Subscriptions({ view: { name: topic, my_permissions: permissions, subsc
       { head: t("filter"), style: "wide", cell: (row) => filterView(row.config.filter) },
       { head: t("deliversTo"), style: "wide", cell: ({ config: { deliver_to: to } }) =>
         (to ? html`<a href=${sourceHref(to)}>${to}</a>` : html`<span class="muted">–</span>`) },
-      column("ready", "number"), column("leased", "number wide"), column("dead", "number"),
+      column("ready", "number"), column("leased", "number wide"), column("retrying", "number wide"),
+      column("dead", "number"),
     ])}${footer(next_cursor)}`;
   }));
 }

@@ -1,4 +1,4 @@
-// Redrives and moves. Both run as a series of rate-limited requests, with progress and cancellation.
+// Redrives, moves and retries. Each runs as a series of rate-limited requests, with progress and cancellation.
 import { call, sleep } from "./api.js";
 import { button, errorAlert } from "./components.js";
 import { Dialog, field, nameField, openDialog, submitButton, useSubmit } from "./forms.js";
@@ -42,7 +42,7 @@ async function transfer(sendBatch, ids, rateLimit, stop, onProgress) {
 }
 
 /**
- * @param {{kind: "redrive" | "move", title: string, ids?: string[], fields?: View, close: () => void,
+ * @param {{kind: "redrive" | "move" | "retry", title: string, ids?: string[], fields?: View, close: () => void,
  *   sendBatch: (body: RedriveRequest, values: FormValues) => Promise<RedriveResult>}} props
  */
 function TransferDialog({ kind, title, ids, fields, sendBatch, close }) {
@@ -93,6 +93,19 @@ function TransferDialog({ kind, title, ids, fields, sendBatch, close }) {
 export function openRedrive({ name, calls }, ids) {
   const title = ids ? t("redrive.title", { n: ids.length }) : t("redrive.titleAll", { name });
   openDialog((close) => h(TransferDialog, { kind: "redrive", title, ids, sendBatch: calls.redrive, close }));
+}
+
+/**
+ * Makes all retrying messages due now.
+ * @param {Source} source
+ */
+export function openRetryAll({ name, calls }) {
+  /** @param {RedriveRequest} body */
+  async function sendBatch(body) {
+    const { retried_count: moved_count, ...counts } = await calls.retry(body);
+    return { ...counts, moved_count };
+  }
+  openDialog((close) => h(TransferDialog, { kind: "retry", title: t("retry.titleAll", { name }), sendBatch, close }));
 }
 
 /**

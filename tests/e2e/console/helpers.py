@@ -280,6 +280,13 @@ class ConsoleTab:
             self.page.screenshot(path=self.options.screenshots / f"{name}.png", full_page=not self.dialog.count())
 
 
+def run_transfer(tab, name, message):
+    """Confirms the open redrive or move dialog and waits for the transfer to finish."""
+    until(name, lambda: tab.press(name) or tab.wait_for_result(tab.button("Done")))
+    tab.expect_text(message)
+    tab.close_dialog("Done")
+
+
 # axe reads the page in several steps, so a refresh during a run can cause false positives.
 # Violations count only if a second run also finds some.
 AUDIT_SCRIPT = """async () => {

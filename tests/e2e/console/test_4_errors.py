@@ -117,22 +117,22 @@ def test_spanish(open_tab, api):
 
 
 def test_health_warnings(tab, api):
-    """Clock skew, corruption and old messages are slow to reproduce, so the API responses are mocked."""
+    """Clock skew and corruption are slow to reproduce, so the API responses are mocked."""
     cluster = api("GET", "cluster")
     faults = ({"disk": "full", "corrupt": True}, {"disk": "low", "clock_offset_seconds": 90_000},
               {"state": "suspect", "replicas_pending": 12, "clock_offset_seconds": -600})
     cluster["members"] = [member | fault for member, fault in zip(cluster["members"], faults)]
     page = api("GET", "stats")
-    waiting = page["items"][0] | {"ready": 9, "dead": 0, "is_dead_letter_queue": False, "oldest_age_seconds": 4000,
-                                  "leased": 0, "paused": False, "consumers_waiting": 0, "out_per_second": 0}
-    page["items"] = [waiting | {"name": "idle"}, waiting | {"name": "slow", "leased": 1}]
+    page["items"] = [page["items"][0] | {"name": "unreadable", "ready": 9, "oldest_age_seconds": 4000}]
     events = f"event: cluster\ndata: {json.dumps(cluster)}\n\n"
     tab.page.route("**/v1/events", lambda route: route.fulfill(body=events, content_type="text/event-stream"))
     tab.page.route("**/v1/stats?sort=oldest_age*", lambda route: route.fulfill(json=page))
+    # A queue that cannot be diagnosed is still reported.
+    tab.page.route("**/v1/queues/unreadable", lambda route: route.fulfill(status=503, json={"code": "overloaded"}))
     tab.use_session(api)
     texts = ("is full", "corrupt data", "nearly full", "1\u00a0d\u00a01\u00a0h ahead", "10\u00a0min behind",
              "responding intermittently", "12 queues and topics left to replicate",
-             "“idle” has no active consumers", "“slow” is falling behind")
+             "“unreadable” has old or failing messages")
     tab.expect_text(*texts)
     expect(tab.main.locator(".issues li").first).to_have_class("bad")
     tab.audit("overview-unhealthy")

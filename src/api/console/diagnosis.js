@@ -1,0 +1,153 @@
+// Works out why a queue or subscription is not making progress. The overview and the detail page share this logic.
+import { html } from "./lib.js";
+import { errorText } from "./message.js";
+import { sourceHref, targetQueue } from "./source.js";
+import { formatDuration, formatRate, t } from "./text.js";
+/** @import { BrowsedMessage, QueueStats, ResourceStats, StatsSample } from "tertulia-api" */
+/** @import { Source } from "./source.js" */
+
+/**
+ * @typedef {"paused" | "undelivered" | "idle" | "failing" | "expiring" | "blocked" | "blockedByLease" | "hanging"
+ *   | "limited" | "slow"} Cause
+ * @typedef {{cause: Cause, stats: QueueStats, failed?: BrowsedMessage}} Diagnosis
+ */
+
+/** A message that has waited longer than this is considered stuck. */
+const STUCK_SECONDS = 300;
+/** Consumers are failing if at least this share of their attempts fails. Occasional failures are normal. */
+const FAILING_SHARE = 0.2;
+/** Consumers are keeping up if they can clear the ready messages in this time. */
+const CATCH_UP_SECONDS = 10;
+/** How long failures still count after the messages that caused them are gone. */
+const GRACE_SECONDS = 30;
+/** Number of history samples that describe the present, and number of messages searched for an error. */
+const [CURRENT_SAMPLES, ERROR_SEARCH_LIMIT] = [3, 20];
+
+/** The tab that has the remedy, for causes that have one other than the summary. */
+const REMEDY_TABS = /** @type {Partial<Record<Cause, "messages" | "consumers" | "settings">>} */ ({
+  failing: "messages", expiring: "messages", blocked: "messages",
+  hanging: "consumers", blockedByLease: "consumers", limited: "settings",
+});
+
+/**
+ * @param {number} failures
+ * @param {number} completions
+ */
+const isFailureShareHigh = (failures, completions) => failures >= FAILING_SHARE * (failures + completions);
+
+/** @param {ResourceStats} row */
+export const hasFrequentFailures = ({ retrying, failures_per_second: failures, out_per_second: completions }) =>
+  retrying + failures > 0 && isFailureShareHigh(failures, completions);
+
+/**
+ * A cheap test for whether a row of the stats list is worth diagnosing.
+ * @param {ResourceStats} row
+ */
+export const needsDiagnosis = (row) => row.ready + row.leased + row.retrying > 0 &&
+  (row.paused || row.oldest_age_seconds >= STUCK_SECONDS || hasFrequentFailures(row));
+
+/**
+ * Summarizes what consumers have been doing. The current rates are not enough: they are 0 between two slow jobs.
+ * @param {QueueStats} stats
+ * @param {StatsSample[]} samples Oldest first.
+ */
+function consumerActivity(stats, samples) {
+  const now = Date.parse(samples.at(-1)?.at ?? "");
+  const secondsAgo = (/** @type {StatsSample} */ { at }) => (now - Date.parse(at)) / 1000;
+  const isActive = (/** @type {StatsSample} */ it) => it.out_per_second + it.failures_per_second > 0;
+  const keepsUp = (/** @type {StatsSample} */ it) => it.ready <= it.out_per_second * CATCH_UP_SECONDS;
+  // Failures from well before the oldest message arrived say nothing about the messages that are here now.
+  const windowSeconds = Math.min(STUCK_SECONDS, stats.oldest_age_seconds + GRACE_SECONDS);
+  const recent = samples.filter((it) => secondsAgo(it) < windowSeconds && (it.oldest_age_seconds > 0 || isActive(it)));
+  const current = recent.slice(-CURRENT_SAMPLES);
+  const attempts = recent.filter(isActive).slice(-CURRENT_SAMPLES);
+  const failures = attempts.reduce((sum, it) => sum + it.failures_per_second, 0);
+  const completions = attempts.reduce((sum, it) => sum + it.out_per_second, 0);
+  return {
+    isPresent: stats.leased + stats.consumers_waiting > 0 || current.some((it) => it.leased > 0 || isActive(it)),
+    isFailing: stats.retrying + failures > 0 && isFailureShareHigh(failures, completions),
+    isKeepingUp: stats.ready === 0 || current.some(keepsUp),
+    /** They have held leases for most of the recent past, and finished nothing. */
+    isStalled: attempts.length === 0 && recent.filter((it) => it.leased > 0).length > recent.length / 2,
+    /** The oldest message was already due long ago, and it was not waiting then, so it was leased. */
+    hasOldLease: samples.some((it) => secondsAgo(it) >= STUCK_SECONDS && secondsAgo(it) <= stats.oldest_age_seconds &&
+      it.leased > 0 && it.retrying === 0 && keepsUp(it)),
+  };
+}
+
+/**
+ * Picks the cause. The order matters: adding consumers is the advice only when nothing else explains the backlog.
+ * @param {Source["view"]} view
+ * @param {QueueStats} stats
+ * @param {ReturnType<typeof consumerActivity>} consumers
+ * @returns {Cause | undefined}
+ */
+function findCause(view, stats, consumers) {
+  const { ready, leased, retrying, blocked } = stats;
+  const isStuck = stats.oldest_age_seconds >= STUCK_SECONDS;
+  const isAtLimit = leased >= (view.config.max_in_flight ?? Infinity);
+  // Most of any ordered backlog is blocked. That is the cause only if consumers have nothing else to receive.
+  const isBlocked = blocked > 0 && (blocked >= ready || (stats.consumers_waiting > 0 && !isAtLimit));
+  if (ready + leased + retrying === 0) return undefined;
+  if (view.config.paused) return ready + retrying > 0 ? "paused" : undefined;
+  if (targetQueue(view)) return isStuck ? "undelivered" : undefined;
+  if (isStuck && ready > blocked && !consumers.isPresent) return "idle";
+  if (consumers.isFailing) return isBlocked ? "blocked" : "failing";
+  if (!isStuck) return undefined;
+  if (isBlocked) return retrying > 0 ? "blocked" : "blockedByLease";
+  if (leased > 0 && (consumers.isStalled || (consumers.isKeepingUp && consumers.hasOldLease))) return "hanging";
+  if (consumers.isKeepingUp) return retrying > 0 ? "failing" : undefined;
+  return isAtLimit ? "limited" : "slow";
+}
+
+/**
+ * Finds a message that has failed. With a short backoff, it may be leased or ready again rather than retrying.
+ * @param {Source} source
+ */
+async function findFailedMessage({ calls }) {
+  for (const state of /** @type {const} */ (["retrying", "leased", "ready"])) {
+    const { items } = await calls.browse({ state, limit: ERROR_SEARCH_LIMIT });
+    const failed = items.findLast((message) => message.last_error);
+    if (failed) return failed;
+  }
+  return undefined;
+}
+
+/**
+ * Returns what is wrong with a queue or subscription, or undefined if it is healthy.
+ * @param {Source} source
+ * @returns {Promise<Diagnosis | undefined>}
+ */
+export async function diagnose(source) {
+  const { stats } = source.view;
+  if (!stats) return undefined;
+  const consumers = consumerActivity(stats, (await source.calls.history()).samples);
+  const cause = findCause(source.view, stats, consumers);
+  const hasError = (cause === "failing" || cause === "blocked") && source.can("browse");
+  const failed = hasError ? await findFailedMessage(source) : undefined;
+  const isExpiring = cause === "failing" && failed?.last_error?.kind === "lease_expired";
+  return cause && { cause: isExpiring ? "expiring" : cause, stats, failed };
+}
+
+/**
+ * The finding, the evidence and the advice, and the URL of the page on which to act.
+ * @param {Source} source
+ * @param {Diagnosis} diagnosis
+ */
+export function describeDiagnosis({ name, can }, { cause, stats, failed }) {
+  const failureRate = stats.failures_per_second;
+  const n = cause === "paused" ? stats.ready + stats.retrying : stats.blocked;
+  const facts = cause !== "failing" && cause !== "expiring" ? [] : [
+    stats.retrying > 0 && t("evidence.retrying", { n: stats.retrying }),
+    failureRate > 0 && t("evidence.failureRate", { rate: formatRate(failureRate) }),
+  ].filter(Boolean);
+  const tab = can("browse") ? REMEDY_TABS[cause] : undefined;
+  return {
+    title: t(`issue.${cause}`, { name, n, span: formatDuration(stats.oldest_age_seconds) }),
+    evidence: html`${facts.length > 0 && html`<p>${facts.join(" · ")}</p>`}
+      ${failed && html`<p class="last-error">${t("lastError")}: <code>${errorText(failed)}</code></p>`}`,
+    remedy: t(`remedy.${cause}`),
+    href: sourceHref(name) + (tab ? `/${tab}` : ""),
+    tab,
+  };
+}
