@@ -382,7 +382,9 @@ fn node_problem(state: &NodeState) -> Option<String> {
     }
     match (state.liveness, lag.as_str()) {
         (_, _) if state.role == NodeRole::NonMember => Some(format!(
-            "{node} is not a member and stores no replicas; add it with `tertulia cluster join`"
+            "{node} is not a member and stores no replicas; add it with `tertulia cluster join {0}`, or \
+             replace a lost member with `tertulia cluster replace OLD {0}`",
+            state.node
         )),
         (NodeLiveness::Alive, _) if state.role == NodeRole::Learner => {
             Some(format!("{node} is not a member yet and is still copying data"))

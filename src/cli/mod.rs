@@ -4,6 +4,7 @@
 //! `node`, `bench`, `client`, `config`, `telemetry` and `api::spec`.
 
 mod allocator;
+mod banner;
 mod bench;
 mod dev;
 mod doctor;
@@ -17,6 +18,7 @@ mod restart;
 mod secrets;
 mod serve;
 mod shutdown;
+mod suggest;
 mod systemd;
 
 use clap::{CommandFactory as _, Parser, Subcommand};
@@ -27,15 +29,23 @@ use serve::ServeFlags;
 use std::ffi::OsString;
 use std::io::ErrorKind;
 
-/// A leaderless replicated message broker.
 #[derive(Debug, Parser)]
-#[command(name = "tertulia", version, after_help = EXIT_CODES, args_conflicts_with_subcommands = true)]
+#[command(name = "tertulia", version, about = ABOUT, after_help = EXIT_CODES, args_conflicts_with_subcommands = true)]
 struct Cli {
     #[command(subcommand)]
     command: Option<Command>,
     #[command(flatten)]
     serve: ServeFlags,
 }
+
+const ABOUT: &str = "A leaderless replicated message broker
+
+Quick start: run `tertulia` to start a broker. Then, in another terminal in the same directory:
+  tertulia user create alice
+  tertulia login alice
+  tertulia queue create orders
+  tertulia send orders 'two coffees'
+  tertulia receive orders --ack";
 
 const EXIT_CODES: &str = "Exit codes: 0 success, 1 failure, 2 usage error, 3 invalid \
     configuration, 4 data directory in use or created with another secret, 5 no messages.";
@@ -74,7 +84,7 @@ enum Command {
 /// Runs the command given on the command line and returns its exit code.
 #[must_use]
 pub fn run() -> u8 {
-    let cli = Cli::parse_from(move_command_first(std::env::args_os().collect()));
+    let cli = Cli::parse_from(expand_alias(move_command_first(std::env::args_os().collect())));
     let result = match cli.command {
         None => serve::serve(&cli.serve),
         Some(Command::Serve(flags)) => serve::serve(&flags),
@@ -93,7 +103,9 @@ pub fn run() -> u8 {
         Ok(()) => (0, String::new()),
         // The reader closed the pipe, as `head` does, so there is nothing to report.
         Err(CliError { code, error }) if is_broken_pipe(&error) => (code, String::new()),
-        Err(CliError { code, error }) => (code, format!("tertulia: {error:#}\n")),
+        Err(CliError { code, error }) => {
+            (code, suggest::complete_all(&format!("tertulia: {error:#}\n")))
+        }
     };
     tertulia_node::telemetry::flush_log(&exit_message);
     code
@@ -102,18 +114,27 @@ pub fn run() -> u8 {
 /// Moves the subcommand in front of any leading connection flags. Users often type those first, but
 /// they are defined on the subcommand.
 fn move_command_first(mut args: Vec<OsString>) -> Vec<OsString> {
-    const CONNECTION_FLAGS: [&str; 6] =
-        ["--endpoint", "--ca", "--token-file", "--profile", "--output", "-o"];
+    let is_flag =
+        |arg: &str| suggest::CONNECTION_FLAGS.contains(&arg) || matches!(arg, "--output" | "-o");
     let mut index = 1;
     while let Some(arg) = args.get(index).and_then(|arg| arg.to_str()) {
         match arg.split_once('=') {
-            Some((flag, _)) if CONNECTION_FLAGS.contains(&flag) => index += 1,
-            None if CONNECTION_FLAGS.contains(&arg) => index += 2,
+            Some((flag, _)) if is_flag(flag) => index += 1,
+            None if is_flag(arg) => index += 2,
             _ => {
                 args[1..=index].rotate_right(1);
                 break;
             }
         }
+    }
+    args
+}
+
+/// Accepts `register` for `user create`. An alias in clap cannot name a nested command.
+fn expand_alias(mut args: Vec<OsString>) -> Vec<OsString> {
+    if args.get(1).is_some_and(|command| command == "register") {
+        args[1] = "user".into();
+        args.insert(2, "create".into());
     }
     args
 }

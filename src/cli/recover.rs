@@ -220,7 +220,7 @@ fn confirm() -> Result<bool, CliError> {
     if !stdin.is_terminal() {
         return Err(CliError::new(
             FAILURE,
-            anyhow!("standard input is not a terminal; pass --yes to confirm"),
+            anyhow!("standard input is not a terminal; pass `--yes` to confirm"),
         ));
     }
     print("\nRecover this node as a single-node cluster? Type yes to confirm: ")?;

@@ -41,18 +41,19 @@ fn trim_newline(text: &str) -> Zeroizing<String> {
 }
 
 /// Prompts for a password twice, and fails if the entries differ.
-pub(super) fn prompt_new_password(prompt: &str) -> anyhow::Result<Zeroizing<String>> {
-    let password = prompt_password(prompt)?;
-    if password != prompt_password("Confirm password: ")? {
+pub(super) fn prompt_new_password(prompt: &str, flag: &str) -> anyhow::Result<Zeroizing<String>> {
+    let password = prompt_password(prompt, flag)?;
+    if password != prompt_password("Confirm password: ", flag)? {
         bail!("the passwords do not match; nothing was changed");
     }
     Ok(password)
 }
 
-/// Prompts for a password on the terminal, with echo turned off.
-pub(super) fn prompt_password(prompt: &str) -> anyhow::Result<Zeroizing<String>> {
+/// Prompts for a password on the terminal, with echo turned off. `flag` is the alternative that
+/// reads it from a file.
+pub(super) fn prompt_password(prompt: &str, flag: &str) -> anyhow::Result<Zeroizing<String>> {
     let Ok(terminal) = File::options().read(true).write(true).open("/dev/tty") else {
-        bail!("cannot prompt for a password without a terminal; use --password-file");
+        bail!("cannot prompt for a password without a terminal; pass `{flag} FILE`");
     };
     // Turn echo off before the prompt appears, or a script that responds immediately would expose
     // the password. This rules out the `rpassword` crate (8.0), which prompts first. If the user

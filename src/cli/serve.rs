@@ -1,5 +1,6 @@
 //! `tertulia serve`: loads the configuration, runs a node and shuts it down.
 
+use super::banner::banner;
 use super::env::is_client_variable;
 use super::exit::{CONFIGURATION, CliError, DATA_DIR, FAILURE};
 use super::process::{print, shutdown_signal};
@@ -12,21 +13,19 @@ use std::path::PathBuf;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
-use tertulia_api::Readiness;
 use tertulia_base::env::{Clock as _, Spawn as _, SystemSpawn};
 use tertulia_base::rng::SystemRng;
 use tertulia_node::config::{self, LogFormat, Overrides, SECRET_VARIABLE, Settings};
 use tertulia_node::deps::BeforeServingHook;
 use tertulia_node::member_file::MemberFile;
 use tertulia_node::telemetry::{self, LineFormat};
-use tertulia_node::{Node, NodeDeps, StartError, certificate_warning, data_dir};
+use tertulia_node::{Node, NodeDeps, StartError, data_dir};
 use tertulia_security::{ClientCa, ClusterSecret, Keys};
 use tertulia_store::{DiskOpenError, FileDisk, Store, StoreSettings};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 use zeroize::Zeroizing;
 
-const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// The earliest plausible wall-clock time: 2026-01-01, which is before any release.
 const WALL_CLOCK_MIN_MS: u64 = 1_767_225_600_000;
 /// The flag that makes a node stop when its parent process exits.
@@ -120,7 +119,7 @@ pub(super) fn load_secret(settings: &Settings) -> Result<ClusterSecret, CliError
     if settings.cluster.join.is_some() && !has_secret {
         let error = anyhow!(
             "joining a cluster requires its secret; copy a member's secret (by default the file \
-             `secret` in its data directory) and pass it with --secret-file"
+             `secret` in its data directory) and pass it with `--secret-file FILE`"
         );
         return Err(CliError::new(CONFIGURATION, error));
     }
@@ -135,7 +134,11 @@ pub(super) fn ca(flags: &ServeFlags) -> Result<(), CliError> {
     let has_external_secret =
         settings.secret_file.is_some() || std::env::var_os(SECRET_VARIABLE).is_some();
     if !has_external_secret && !path.exists() {
-        let hint = anyhow!("{} does not exist; start the node once to create it", path.display());
+        let hint = anyhow!(
+            "{} does not exist; pass `--data-dir DATA_DIR` if the node's data is elsewhere, or start \
+             the node once to create it",
+            path.display()
+        );
         return Err(CliError::new(FAILURE, hint));
     }
     let keys = Keys::derive(&load_secret(&settings)?, &settings.cluster.name);
@@ -414,11 +417,6 @@ fn stdin_closed(is_enabled: bool) -> CancellationToken {
     closed
 }
 
-/// Extracts the base URL from the API line of the [`banner`].
-pub(super) fn parse_api_url(line: &str) -> Option<String> {
-    line.trim().strip_prefix("API")?.trim().strip_suffix("/v1").map(str::to_owned)
-}
-
 /// Removes the setup token file once the cluster has an administrator, which invalidates the token.
 async fn clean_up_setup_token(settings: &Settings, node: &Node) {
     let file = settings.data_dir.join(data_dir::SETUP_TOKEN_FILE);
@@ -440,55 +438,4 @@ async fn reload_on_sighup(node: &Node, hangup: Option<Signal>) {
         }
     }
     std::future::pending().await
-}
-
-/// Returns the startup banner, with the URLs and a first command that can be pasted as is.
-fn banner(settings: &Settings, node: &Node) -> String {
-    let scheme = if settings.http.tls { "https" } else { "http" };
-    let local = node.local_addr();
-    let host = match &settings.http.advertise {
-        Some(advertise) => advertise.to_string(),
-        None if local.ip().is_loopback() => format!("localhost:{}", local.port()),
-        None => local.to_string(),
-    };
-    let url = format!("{scheme}://{host}");
-    let ca = settings.data_dir.join(data_dir::CA_FILE);
-    let uses_builtin_ca = settings.http.tls && settings.http.certificate.is_none();
-    let ca_flag =
-        if uses_builtin_ca { format!("--cacert {} ", ca.display()) } else { String::new() };
-    let mut text = match node.readiness() {
-        Readiness::NotAMember(reason) => {
-            format!("Tertulia {VERSION} is running, but {reason}.\n\n")
-        }
-        Readiness::NotReady(reason) | Readiness::Starting(reason) => {
-            format!("Tertulia {VERSION} is running but not ready yet: {reason}.\n\n")
-        }
-        Readiness::Ready | Readiness::Stopping => format!("Tertulia {VERSION} is ready.\n\n"),
-    };
-    text += &format!("  Console     {url}/\n  API         {url}/v1\n  Swagger UI  {url}/docs/\n");
-    if uses_builtin_ca {
-        text += &format!("  CA file     {}  (for clients to trust)\n", ca.display());
-    }
-    text += &format!("  Data        {}\n\n", settings.data_dir.display());
-    if let Some(reason) = certificate_warning(settings) {
-        text += &format!("Clients cannot connect yet: {reason}.\n\n");
-    }
-    if node.needs_first_admin() {
-        let file = settings.data_dir.join(data_dir::SETUP_TOKEN_FILE);
-        let is_local = settings.allows_local_admin() && settings.http.advertise.is_none();
-        let (subject, token) = match is_local {
-            true => ("The first user", String::new()),
-            false => {
-                let field = format!(",\"setup_token\":\"'\"$(cat {})\"'\"", file.display());
-                ("The user who registers with the setup token", field)
-            }
-        };
-        text += &format!(
-            "{subject} becomes the administrator:\n\n  curl {ca_flag}-H 'content-type: application/json' \\\n    \
-             -d '{{\"username\":\"alice\",\"password\":\"correct horse\"{token}}}' {url}/v1/users\n"
-        );
-    } else {
-        text += &format!("To check that the node is ready:\n\n  curl {ca_flag}{url}/readyz\n");
-    }
-    text
 }

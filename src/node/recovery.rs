@@ -54,8 +54,8 @@ pub enum RecoveryError {
     #[error(
         "{responders} of the other members responded, so a majority of the {members} members is \
          available including this node; start it instead of recovering, and replace lost members \
-         with `tertulia cluster replace`. If this node does not start, stop the other members and \
-         run the recovery on the node with the most recent data"
+         with `tertulia cluster replace OLD NEW`. If this node does not start, stop the other members \
+         and run the recovery on the node with the most recent data"
     )]
     MajorityAvailable {
         /// The number of other members that responded.

@@ -1,7 +1,7 @@
 //! The processes of a local cluster.
 
 use super::dirs::NodeDir;
-use crate::cli::serve;
+use crate::cli::{banner, serve};
 use anyhow::Context as _;
 use rustix::process::{Pid, Signal, kill_process};
 use std::collections::BTreeMap;
@@ -125,7 +125,7 @@ fn watch(
     SystemSpawn.blocking(Box::new(move || {
         let Some(stdout) = stdout else { return };
         let mut lines = BufReader::new(stdout).lines().map_while(Result::ok);
-        if let Some(url) = lines.find_map(|line| serve::parse_api_url(&line)) {
+        if let Some(url) = lines.find_map(|line| banner::parse_api_url(&line)) {
             let _ = sender.blocking_send(ChildEvent::Serving { index, url });
         }
         // Drain the output so that the node never writes to a closed pipe.

@@ -7,6 +7,7 @@ mod dirs;
 
 use super::exit::{CliError, FAILURE};
 use super::process::{print, shutdown_signal};
+use super::suggest;
 use anyhow::{Context as _, anyhow};
 use children::{ChildEvent, Children};
 use clap::Args;
@@ -108,10 +109,10 @@ fn print_best_effort(text: &str) -> Result<(), CliError> {
 }
 
 fn exit_notice(binary: &Path, node: &NodeDir, exit_status: &str) -> String {
-    let (name, data_dir) = (&node.name, node.path.display());
+    let (name, data_dir) = (&node.name, suggest::quote_path(&node.path));
     format!(
         "\n{name} exited ({exit_status}). To restart it, run:\n\n  TERTULIA_DATA_DIR={data_dir} {} serve\n\n",
-        binary.display()
+        suggest::quote_path(binary)
     )
 }
 
@@ -124,11 +125,9 @@ fn banner(dir: &Path, nodes: &[NodeDir]) -> String {
     let ca = dir.join(data_dir::CA_FILE);
     text += &format!("\n  CA file {}  (for clients to trust)\n", ca.display());
     let url = nodes.first().and_then(|node| node.url.get()).map_or("", String::as_str);
+    let commands = suggest::first_login(url, Some(&ca), None).unwrap_or_default();
     text += &format!(
-        "\nThe first user becomes the administrator:\n\n  curl --cacert {} -H 'content-type: \
-         application/json' \\\n    -d '{{\"username\":\"alice\",\"password\":\"correct horse\"}}' \
-         {url}/v1/users\n\nPress Ctrl-C to stop the cluster.\n",
-        ca.display()
+        "\nThe first user becomes the administrator:\n\n{commands}\nPress Ctrl-C to stop the cluster.\n"
     );
     text
 }

@@ -61,6 +61,19 @@ pub(super) struct RemoteAccess {
     /// The user that the credentials belong to, if known.
     pub username: Option<String>,
     pub token: Option<Zeroizing<String>>,
+    /// Whether the token comes from a flag or the environment instead of the profile.
+    pub is_token_explicit: bool,
+    /// Another CA certificate to try if `ca` does not verify the broker.
+    pub fallback_ca: Option<String>,
+}
+
+impl RemoteAccess {
+    /// Returns the options to try if the broker's certificate is not trusted. They have no token,
+    /// because it was meant for a broker with the other CA.
+    pub(super) fn fallback(&self) -> Option<Self> {
+        let ca = Some(self.fallback_ca.clone()?);
+        Some(Self { ca, token: None, fallback_ca: None, ..self.clone() })
+    }
 }
 
 /// The options given by flags or environment variables.
@@ -100,29 +113,23 @@ impl AccessFlags {
         merge(explicit, profile)
     }
 
-    /// Resolves the connection options for `login`. The profile is ignored if an endpoint is given.
+    /// Resolves the connection options for `login`, which needs no token.
     pub(super) fn resolve_for_login(&self) -> anyhow::Result<RemoteAccess> {
-        let explicit = self.explicit_options()?;
-        let profile = if explicit.endpoints.is_empty() {
-            Profile::read(&self.profile_path()?)?
-        } else {
-            None
-        };
-        // A broker that was recreated in the current directory has a new CA. Use that CA instead of
-        // the saved one, but only if all saved endpoints are loopback addresses.
-        let is_local = |saved: &Profile| saved.endpoints.iter().all(Endpoint::is_loopback);
-        let local = local_ca()?;
-        let is_outdated =
-            |saved: &&Profile| is_local(saved) && local.is_some() && local != saved.ca;
-        if let (Some(old), None) = (profile.as_ref().filter(is_outdated), &explicit.ca) {
-            let (endpoints, username) = (old.endpoints.clone(), Some(old.username.clone()));
-            return Ok(RemoteAccess { endpoints, ca: local, username, token: None });
+        let explicit = AccessOptions { token: None, ..self.explicit_options()? };
+        let profile = Profile::read(&self.profile_path()?);
+        if explicit.endpoints.is_empty() {
+            return Ok(RemoteAccess { token: None, ..merge(explicit, profile?)? });
         }
-        Ok(RemoteAccess { token: None, ..merge(explicit, profile)? })
+        // The endpoint may belong to another cluster, so the saved CA is only the second choice.
+        let (username, saved_ca) =
+            profile.ok().flatten().map(|saved| (saved.username, saved.ca)).unzip();
+        let fallback_ca = saved_ca.flatten().filter(|_| explicit.ca.is_none());
+        Ok(RemoteAccess { username, fallback_ca, ..merge(explicit, None)? })
     }
 }
 
 fn merge(explicit: AccessOptions, profile: Option<Profile>) -> anyhow::Result<RemoteAccess> {
+    let is_token_explicit = explicit.token.is_some();
     let has_endpoints = !explicit.endpoints.is_empty();
     let Some(profile) = profile else {
         let endpoints = if has_endpoints {
@@ -131,9 +138,21 @@ fn merge(explicit: AccessOptions, profile: Option<Profile>) -> anyhow::Result<Re
             vec![Endpoint::parse(DEFAULT_ENDPOINT)?]
         };
         let ca = explicit.ca.map_or_else(local_ca, |ca| Ok(Some(ca)))?;
-        return Ok(RemoteAccess { endpoints, ca, username: None, token: explicit.token });
+        return Ok(RemoteAccess {
+            endpoints,
+            ca,
+            username: None,
+            token: explicit.token,
+            is_token_explicit,
+            fallback_ca: None,
+        });
     };
     let endpoints = if has_endpoints { explicit.endpoints } else { profile.endpoints.clone() };
+    // A broker that was recreated in the current directory has a new CA. A file in the current
+    // directory must never vouch for a remote host.
+    let may_fall_back =
+        explicit.ca.is_none() && !is_token_explicit && endpoints.iter().all(Endpoint::is_loopback);
+    let fallback_ca = if may_fall_back { local_ca().ok().flatten() } else { None };
     let ca = explicit.ca.or_else(|| profile.ca.clone());
     // Send the session token only to the saved endpoints, or to endpoints that are verified by the
     // saved cluster CA.
@@ -144,7 +163,7 @@ fn merge(explicit: AccessOptions, profile: Option<Profile>) -> anyhow::Result<Re
         Some(token) => (None, Some(token)),
         None => (Some(profile.username), is_same_cluster.then_some(profile.token)),
     };
-    Ok(RemoteAccess { endpoints, ca, username, token })
+    Ok(RemoteAccess { endpoints, ca, username, token, is_token_explicit, fallback_ca })
 }
 
 /// Returns the CA certificates of the brokers that were started in the current directory.
@@ -206,6 +225,21 @@ mod tests {
             !is_token_sent("http://localhost:1", None, Some("own")),
             "plain HTTP presents no certificate"
         );
+    }
+
+    #[test]
+    fn token_is_not_sent_under_the_fallback_ca() {
+        let access = RemoteAccess {
+            endpoints: vec![endpoint("localhost:7420")],
+            ca: Some("old".to_owned()),
+            username: Some("alice".to_owned()),
+            token: Some(Zeroizing::new("tts_x".to_owned())),
+            is_token_explicit: false,
+            fallback_ca: Some("new".to_owned()),
+        };
+        let fallback = access.fallback().unwrap();
+        assert_eq!(fallback.ca.as_deref(), Some("new"));
+        assert!(fallback.token.is_none() && fallback.fallback().is_none());
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! Sends requests to the broker, with retries and failover between nodes.
 
 use super::access::{Output, RemoteAccess, system_ca};
+use super::remedies;
 use crate::cli::exit::{CliError, FAILURE};
 use crate::cli::process::print;
 use anyhow::anyhow;
@@ -16,22 +17,17 @@ use tertulia_client::{
     Authorization, Call, Client, ConnectError, Connection, Endpoint, FieldError, Problem,
     REQUEST_TIMEOUT, Response, TransportError, retry_delay,
 };
-use tertulia_security::redact_tokens;
 
 /// The maximum number of passes over all endpoints while requests fail with retryable errors.
 const ROUNDS_MAX: u32 = 3;
-/// The maximum edit distance at which a name is suggested as a correction.
-const TYPO_DISTANCE_MAX: usize = 2;
 /// The slowest upload speed that the request timeout allows for.
 const UPLOAD_BYTES_PER_SECOND: usize = 256 << 10;
 
 /// A client that reaches the broker through any of its nodes.
 pub(super) struct RemoteBroker {
     connection: Connection,
-    endpoint_count: usize,
-    username: Option<String>,
-    has_token: bool,
-    /// The path of the last request, from which a "not found" hint takes the queue or topic name.
+    access: RemoteAccess,
+    /// The path of the last request, from which a remedy takes the names of resources.
     last_path: String,
     /// The timeout of one attempt, excluding upload and long-poll time.
     pub request_timeout: Duration,
@@ -100,6 +96,11 @@ impl RequestError {
         }
     }
 
+    fn is_untrusted(&self) -> bool {
+        matches!(&self.cause, Cause::Unreachable(errors)
+            if has_error(errors, ConnectError::UntrustedCertificate))
+    }
+
     /// Returns whether a later retry may succeed.
     pub fn is_transient(&self) -> bool {
         match &self.cause {
@@ -107,6 +108,10 @@ impl RequestError {
             Cause::Rejected(response) => response.retry_after().is_some(),
         }
     }
+}
+
+fn has_error(errors: &[(Endpoint, TransportError)], wanted: ConnectError) -> bool {
+    errors.iter().any(|(_, error)| *error == TransportError::Connect(wanted))
 }
 
 /// Returns whether a request with this result may have taken effect.
@@ -122,13 +127,20 @@ impl std::error::Error for RequestError {}
 
 impl fmt::Display for RequestError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.write(f, None)
+    }
+}
+
+impl RequestError {
+    /// Writes the error message. `remedy` replaces the one in the broker's response.
+    fn write(&self, f: &mut dyn fmt::Write, remedy: Option<&str>) -> fmt::Result {
         let needs_warning = match &self.cause {
             Cause::Unreachable(errors) => {
                 fmt_unreachable(f, errors)?;
                 self.is_outcome_unknown
             }
             Cause::Rejected(response) => {
-                fmt_rejected(f, response)?;
+                fmt_rejected(f, response, remedy)?;
                 self.is_outcome_unknown && !Problem::parse(response).is_outcome_unknown()
             }
         };
@@ -139,43 +151,32 @@ impl fmt::Display for RequestError {
     }
 }
 
-fn fmt_unreachable(
-    f: &mut fmt::Formatter<'_>,
-    errors: &[(Endpoint, TransportError)],
-) -> fmt::Result {
+fn fmt_unreachable(f: &mut dyn fmt::Write, errors: &[(Endpoint, TransportError)]) -> fmt::Result {
     for (index, (endpoint, error)) in errors.iter().enumerate() {
         write!(f, "{}{endpoint}: {error}", if index == 0 { "" } else { "; " })?;
     }
-    if errors
-        .iter()
-        .any(|(_, error)| *error == TransportError::Connect(ConnectError::UntrustedCertificate))
-    {
-        return write!(
-            f,
-            "\n  pass the broker's ca.pem with --ca; if the broker was recreated, it has a new CA: \
-             log in again"
-        );
-    }
-    write!(f, "\n  check that the broker is running, or set its address with --endpoint")
+    let remedy = if has_error(errors, ConnectError::UntrustedCertificate) {
+        "pass `--ca DATA_DIR/ca.pem`, where DATA_DIR is the broker's data directory; the broker \
+         prints this path when it starts"
+    } else if has_error(errors, ConnectError::HostnameMismatch) {
+        "pass `--endpoint URL` with the address that the broker prints when it starts"
+    } else {
+        "check that the broker is running, or set its address with `--endpoint URL`"
+    };
+    write!(f, "\n  {remedy}")
 }
 
-fn fmt_rejected(f: &mut fmt::Formatter<'_>, response: &Response) -> fmt::Result {
+fn fmt_rejected(f: &mut dyn fmt::Write, response: &Response, remedy: Option<&str>) -> fmt::Result {
     let problem = Problem::parse(response);
     if problem.code.is_empty() {
-        return write!(
-            f,
-            "the broker returned status {} without an error description",
-            response.status
-        );
+        write!(f, "the broker returned status {} without an error description", response.status)?;
+        return remedy.map_or(Ok(()), |remedy| write!(f, "; {remedy}"));
     }
-    match problem.detail.split_once("; ") {
-        // The broker's remedy refers to query parameters instead of flags.
-        Some((cause, _)) if problem.code == "user-owns-resources" => write!(
-            f,
-            "{cause}; delete them first, or pass `--owned delete` or \
-             `--owned transfer --new-owner USER`"
-        )?,
-        _ => write!(f, "{}", problem.detail)?,
+    match remedy {
+        Some(remedy) => {
+            write!(f, "{}; {remedy}", problem.detail.split("; ").next().unwrap_or_default())?;
+        }
+        None => write!(f, "{}", problem.detail)?,
     }
     // The detail often repeats a single field error.
     let is_in_detail =
@@ -194,19 +195,17 @@ impl From<RequestError> for CliError {
 
 impl RemoteBroker {
     pub(super) fn new(access: RemoteAccess, output: Output) -> anyhow::Result<Self> {
-        let RemoteAccess { endpoints, ca, username, token, .. } = access;
+        let endpoints = access.endpoints.clone();
         let is_plain = endpoints.iter().all(Endpoint::is_plain_http);
-        let ca = if is_plain { String::new() } else { ca.map_or_else(system_ca, Ok)? };
-        let count = endpoints.len();
+        let ca =
+            if is_plain { String::new() } else { access.ca.clone().map_or_else(system_ca, Ok)? };
         let client =
             Client::new(Arc::new(SystemNet), Arc::new(SystemSpawn), endpoints, ca.as_bytes())?;
-        let has_token = token.is_some();
         let connection = Arc::new(client).connection(0);
+        let token = access.token.clone();
         let mut broker = Self {
             connection,
-            endpoint_count: count,
-            username,
-            has_token,
+            access,
             output,
             last_path: String::new(),
             request_timeout: REQUEST_TIMEOUT,
@@ -217,19 +216,37 @@ impl RemoteBroker {
         Ok(broker)
     }
 
+    /// Returns the connection options in use, which include the CA that verified the broker.
+    pub(super) fn access(&self) -> &RemoteAccess {
+        &self.access
+    }
+
+    /// Continues without the saved session if the broker rejects it. This is for requests that also
+    /// work anonymously.
+    pub(super) async fn drop_expired_session(&mut self) -> anyhow::Result<()> {
+        if self.access.token.is_none() || self.access.is_token_explicit {
+            return Ok(());
+        }
+        let call = Call::new(Method::GET, "/v1/users/me", Bytes::new());
+        let result = self.call(&call, true, Duration::ZERO).await;
+        if result.is_err_and(|error| error.code() == "unauthenticated") {
+            *self = Self::new(RemoteAccess { token: None, ..self.access.clone() }, self.output)?;
+        }
+        Ok(())
+    }
+
     pub(super) fn authorize(&mut self, token: &str) -> anyhow::Result<()> {
         let authorization = Authorization::bearer(token);
         let authorization =
             authorization.ok_or_else(|| anyhow!("the token contains invalid characters"))?;
         self.connection.authorize(&authorization);
-        self.has_token = true;
         Ok(())
     }
 
     /// Returns a client with the same settings and its own connection, for concurrent requests.
     pub(super) fn fork(&self) -> Self {
-        let (connection, username) = (self.connection.fork(), self.username.clone());
-        Self { connection, username, last_path: String::new(), ..*self }
+        let (connection, access) = (self.connection.fork(), self.access.clone());
+        Self { connection, access, last_path: String::new(), ..*self }
     }
 
     pub(super) fn switch_to_next_endpoint(&mut self) {
@@ -250,6 +267,23 @@ impl RemoteBroker {
         is_retryable: bool,
         wait: Duration,
     ) -> Result<Response, RequestError> {
+        let result = self.call_endpoints(call, is_retryable, wait).await;
+        if result.as_ref().is_err_and(|error| error.is_untrusted() && !error.is_outcome_unknown)
+            && let Some(access) = self.access.fallback()
+            && let Ok(broker) = Self::new(access, self.output)
+        {
+            *self = Self { request_timeout: self.request_timeout, ..broker };
+            return self.call_endpoints(call, is_retryable, wait).await;
+        }
+        result
+    }
+
+    async fn call_endpoints(
+        &mut self,
+        call: &Call<'_>,
+        is_retryable: bool,
+        wait: Duration,
+    ) -> Result<Response, RequestError> {
         let upload_time = Duration::from_secs((call.body.len() / UPLOAD_BYTES_PER_SECOND) as u64);
         let timeout = self.request_timeout + upload_time + wait;
         let (mut round, mut is_outcome_unknown) = (1, false);
@@ -257,7 +291,7 @@ impl RemoteBroker {
         loop {
             let (mut unreachable, mut unavailable, mut backoff) =
                 (Vec::new(), None, Duration::ZERO);
-            for _ in 0..self.endpoint_count {
+            for _ in 0..self.access.endpoints.len() {
                 let endpoint = self.endpoint().clone();
                 let result = self.connection.call(call, timeout).await;
                 let delay = retry_delay(&result, is_retryable);
@@ -327,26 +361,24 @@ impl RemoteBroker {
         }
     }
 
-    /// Converts a request error to a CLI error. Adds a hint if the user is not logged in, the
-    /// session has expired, or a name is misspelled.
+    /// Converts a request error to a CLI error whose remedy works on the command line.
     pub(super) async fn explain(&mut self, error: RequestError) -> CliError {
-        let path = self.last_path.clone();
-        if let Some(hint) = not_found_hint(self, &error.code(), &path).await {
-            return anyhow!("{error}\n  {hint}").into();
+        let Cause::Rejected(response) = &error.cause else { return error.into() };
+        let problem = Problem::parse(response);
+        if problem.code == "unauthenticated" {
+            return anyhow!(remedies::unauthenticated(&self.access)).into();
         }
-        if error.code() != "unauthenticated" {
-            return error.into();
-        }
-        let login = match &self.username {
-            Some(username) => format!("`tertulia login {username}`"),
-            None => "`tertulia login NAME`".to_owned(),
-        };
-        let hint = if self.has_token {
-            anyhow!("the session has expired or the API key was deleted; run {login}\n  {error}")
+        let remedy = if problem.code.is_empty() && self.endpoint().is_plain_http() {
+            let url = self.endpoint().to_string().replacen("http", "https", 1);
+            Some(format!("if it uses TLS, pass `--endpoint {url}`"))
         } else {
-            anyhow!("not logged in; run {login} or set TERTULIA_TOKEN")
+            let path = self.last_path.clone();
+            remedies::remedy(self, &problem, &path).await
         };
-        CliError { code: FAILURE, error: hint }
+        let mut message = String::new();
+        // Writing to a string cannot fail.
+        let _ = error.write(&mut message, remedy.as_deref());
+        anyhow!(message).into()
     }
 
     /// Prints a response as JSON, or as the text that `format_text` returns.
@@ -362,26 +394,6 @@ impl RemoteBroker {
             Output::Table => print(format_text(response)),
         }
     }
-}
-
-/// Returns a hint that names the missing queue or topic of `path` and suggests a similar name.
-async fn not_found_hint(broker: &mut RemoteBroker, code: &str, path: &str) -> Option<String> {
-    let kind = code.strip_suffix("-not-found").filter(|kind| matches!(*kind, "queue" | "topic"))?;
-    let name = path.strip_prefix(&format!("/v1/{kind}s/"))?.split(['/', '?']).next()?;
-    // Never repeat a token that was passed as a name.
-    if redact_tokens(name) != name {
-        return None;
-    }
-    let other_kind = if kind == "queue" { "topic" } else { "queue" };
-    if list_names(broker, &format!("{other_kind}s"), name).await.iter().any(|it| it == name) {
-        return Some(format!("{name} is a {other_kind}, not a {kind}; see `tertulia --help`"));
-    }
-    let names = list_names(broker, &format!("{kind}s"), "").await;
-    let distances = names.iter().map(|other| (strsim::osa_distance(name, other), other));
-    Some(match distances.min().filter(|(distance, _)| *distance <= TYPO_DISTANCE_MAX) {
-        Some((_, suggestion)) => format!("{kind} {name} not found; did you mean {suggestion}?"),
-        None => format!("{kind} {name} not found; create it with `tertulia {kind} create {name}`"),
-    })
 }
 
 /// Returns the first page of names that start with `prefix`, or an empty list if the request fails.

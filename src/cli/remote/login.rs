@@ -26,7 +26,10 @@ const ENDPOINTS_MAX: usize = 5;
 #[command(after_help = "\
 Without --endpoint, the endpoints of the last login are used, or else https://localhost:7420. The
 other nodes of the cluster are discovered and saved for failover. If the current directory contains
-tertulia-data/ca.pem or tertulia-dev/ca.pem, that certificate is trusted.
+tertulia-data/ca.pem or tertulia-dev/ca.pem, that certificate is trusted. Elsewhere, pass the ca.pem
+from the broker's data directory with --ca.
+
+If you have no account yet, create one with `tertulia user create`.
 
 Examples:
   tertulia login alice
@@ -50,12 +53,14 @@ pub(super) async fn login(flags: LoginFlags, access: &AccessFlags) -> Result<(),
     let path = access.profile_path()?;
     let resolved = access.resolve_for_login()?;
     let name = flags.name.or_else(|| resolved.username.clone());
-    let name = name.ok_or_else(|| CliError::new(USAGE, anyhow!("a username is required")))?;
-    let mut broker = RemoteBroker::new(resolved.clone(), access.output)?;
+    let missing = || anyhow!("a username is required; run `tertulia login NAME`");
+    let name = name.ok_or_else(|| CliError::new(USAGE, missing()))?;
+    let resolved = RemoteAccess { username: Some(name.clone()), ..resolved };
+    let mut broker = RemoteBroker::new(resolved, access.output)?;
     let file = flags.password_file.as_deref();
     let password = match secret_from_file_or_env(file, PASSWORD_VARIABLE)? {
         Some(password) => password,
-        None => prompt_password(&format!("Password for {name}: "))?,
+        None => prompt_password(&format!("Password for {name}: "), "--password-file")?,
     };
     let mut body = json!({ "username": name, "password": *password });
     if let Some(ttl) = flags.ttl {
@@ -70,7 +75,7 @@ pub(super) async fn login(flags: LoginFlags, access: &AccessFlags) -> Result<(),
     let token = Zeroizing::new(token);
     broker.authorize(&token)?;
     let node = broker.endpoint().clone();
-    let RemoteAccess { mut endpoints, ca, .. } = resolved;
+    let RemoteAccess { mut endpoints, ca, .. } = broker.access().clone();
     discover_endpoints(&mut broker, &mut endpoints).await;
     Profile { endpoints, ca, username: name, token }.write(&path)?;
     if let Some(fields) = session.as_object_mut() {
@@ -113,11 +118,11 @@ pub(super) async fn logout(access: &AccessFlags) -> Result<(), CliError> {
     let result = revoke_session(access, &profile).await;
     // Delete the token even if the broker could not revoke it.
     remove_profile(&path)?;
-    result.map_err(|failure| CliError {
-        error: failure
-            .error
-            .context("logged out locally, but the session stays valid until it expires"),
-        ..failure
+    result.map_err(|failure| {
+        // Omit the remedy: without the token, the request cannot be repeated.
+        let message = failure.error.to_string();
+        let cause = message.lines().next().unwrap_or_default();
+        anyhow!("logged out locally, but the session stays valid until it expires: {cause}")
     })?;
     print_status(access.output, &format!("{} logged out", profile.username))
 }
@@ -128,6 +133,8 @@ async fn revoke_session(access: &AccessFlags, profile: &Profile) -> Result<(), C
         ca: profile.ca.clone(),
         username: None,
         token: Some(profile.token.clone()),
+        is_token_explicit: false,
+        fallback_ca: None,
     };
     let mut broker = RemoteBroker::new(saved, access.output)?;
     let call = Call::new(Method::DELETE, "/v1/sessions/current", Bytes::new());

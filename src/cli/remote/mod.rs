@@ -25,6 +25,7 @@ mod progress;
 mod queues;
 mod receive;
 mod redrive;
+mod remedies;
 mod request;
 mod retry;
 mod send;

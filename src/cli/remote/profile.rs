@@ -5,6 +5,7 @@
 
 use crate::cli::env::PROFILE_VARIABLE;
 use crate::cli::secrets::env_var;
+use crate::cli::suggest::quote_path;
 use anyhow::{Context as _, anyhow, bail};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::fs::{DirBuilder, File};
@@ -67,20 +68,21 @@ impl Profile {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(error).with_context(|| path.display().to_string()),
         };
-        let display_path = path.display();
+        let (display_path, file_arg) = (path.display(), quote_path(path));
         if file.metadata()?.permissions().mode() & 0o077 != 0 {
             bail!(
-                "profile {display_path} is accessible to other users; run `chmod 600 {display_path}`"
+                "profile {display_path} is accessible to other users; run `chmod 600 {file_arg}`"
             );
         }
         let mut text = Zeroizing::new(String::new());
         file.read_to_string(&mut text).with_context(|| display_path.to_string())?;
+        let remedy = format!("run `rm {file_arg}` and log in again");
         let profile: Self = serde_json::from_str(&text).map_err(|error| {
             // Report only the line number, because the parser's message could quote the token.
-            anyhow!("line {} of profile {display_path} is invalid; log in again", error.line())
+            anyhow!("line {} of profile {display_path} is invalid; {remedy}", error.line())
         })?;
         if profile.endpoints.is_empty() {
-            bail!("profile {display_path} has no endpoints; log in again");
+            bail!("profile {display_path} has no endpoints; {remedy}");
         }
         Ok(Some(profile))
     }

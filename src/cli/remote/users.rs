@@ -9,6 +9,7 @@ use crate::cli::exit::CliError;
 use crate::cli::secrets::{
     prompt_new_password, prompt_password, read_secret, secret_from_file_or_env,
 };
+use crate::cli::suggest;
 use clap::{Args, Subcommand, ValueEnum};
 use hyper::Method;
 use serde_json::{Value, json};
@@ -38,7 +39,8 @@ pub(super) enum OwnedResources {
 pub(super) enum UserCommand {
     /// Create a user; the first one created from the broker's own machine becomes the administrator
     #[command(
-        after_help = "Prompts for the password unless --password-file or TERTULIA_PASSWORD is set."
+        after_help = "Prompts for the password unless --password-file or TERTULIA_PASSWORD is set.\n\n\
+                      Alias: tertulia register"
     )]
     Create {
         #[arg(value_parser = name)]
@@ -137,11 +139,11 @@ impl PasswordFlags {
         let current =
             match secret_from_file_or_env(self.current_file.as_deref(), PASSWORD_VARIABLE)? {
                 Some(current) => current,
-                None => prompt_password("Current password: ")?,
+                None => prompt_password("Current password: ", "--current-file")?,
             };
         let new = match self.new_file {
             Some(file) => read_secret(&file)?,
-            None => prompt_new_password("New password: ")?,
+            None => prompt_new_password("New password: ", "--new-file")?,
         };
         let change = json!({ "password": *new, "current_password": *current, "keep_api_keys": self.keep_api_keys });
         let message = "password changed".to_owned();
@@ -164,16 +166,21 @@ impl UserCommand {
                 flags.into_request(current_user["username"].as_str().unwrap_or_default())?
             }
             Self::Create { name, password_file, setup_token_file } => {
+                broker.drop_expired_session().await?;
                 let password =
                     match secret_from_file_or_env(password_file.as_deref(), PASSWORD_VARIABLE)? {
                         Some(password) => password,
-                        None => prompt_new_password(&format!("Password for {name}: "))?,
+                        None => prompt_new_password(
+                            &format!("Password for {name}: "),
+                            "--password-file",
+                        )?,
                     };
                 let format_text = |_, user: &Value| {
                     let name = user["username"].as_str().unwrap_or_default();
                     let admin = user["roles"].as_array().is_some_and(|roles| !roles.is_empty());
                     let role = if admin { " as administrator" } else { "" };
-                    format!("user {name} created{role}\n  to log in, run: tertulia login {name}\n")
+                    let login = suggest::command(&format!("login {name}"));
+                    format!("user {name} created{role}\n  to log in, run: {login}\n")
                 };
                 let mut user = json!({ "username": name, "password": *password });
                 if let Some(file) = setup_token_file {

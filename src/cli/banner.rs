@@ -1,0 +1,73 @@
+//! The text that a node prints once it has started.
+
+use super::suggest;
+use tertulia_api::Readiness;
+use tertulia_node::config::Settings;
+use tertulia_node::{Node, certificate_warning, data_dir};
+
+const VERSION: &str = env!("CARGO_PKG_VERSION");
+
+/// Extracts the base URL from the API line of the [`banner`].
+pub(super) fn parse_api_url(line: &str) -> Option<String> {
+    line.trim().strip_prefix("API")?.trim().strip_suffix("/v1").map(str::to_owned)
+}
+
+/// Returns the startup banner, with the URLs and the first commands, which can be pasted as is.
+pub(super) fn banner(settings: &Settings, node: &Node) -> String {
+    let scheme = if settings.http.tls { "https" } else { "http" };
+    let local = node.local_addr();
+    let host = match &settings.http.advertise {
+        Some(advertise) => advertise.to_string(),
+        None if local.ip().is_loopback() => format!("localhost:{}", local.port()),
+        None => local.to_string(),
+    };
+    let url = format!("{scheme}://{host}");
+    let ca = settings.data_dir.join(data_dir::CA_FILE);
+    let uses_builtin_ca = settings.http.tls && settings.http.certificate.is_none();
+    let ca_flag = if uses_builtin_ca {
+        format!("--cacert {} ", suggest::quote_path(&ca))
+    } else {
+        String::new()
+    };
+    let mut text = match node.readiness() {
+        Readiness::NotAMember(reason) => {
+            format!("Tertulia {VERSION} is running, but {reason}.\n\n")
+        }
+        Readiness::NotReady(reason) | Readiness::Starting(reason) => {
+            format!("Tertulia {VERSION} is running but not ready yet: {reason}.\n\n")
+        }
+        Readiness::Ready | Readiness::Stopping => format!("Tertulia {VERSION} is ready.\n\n"),
+    };
+    text += &format!("  Console     {url}/\n  API         {url}/v1\n  Swagger UI  {url}/docs/\n");
+    if uses_builtin_ca {
+        text += &format!("  CA file     {}  (for clients to trust)\n", ca.display());
+    }
+    text += &format!("  Data        {}\n\n", settings.data_dir.display());
+    if let Some(reason) = certificate_warning(settings) {
+        text += &format!("Clients cannot connect yet: {reason}.\n\n");
+    }
+    if node.needs_first_admin() {
+        let file = settings.data_dir.join(data_dir::SETUP_TOKEN_FILE);
+        let is_local = settings.allows_local_admin() && settings.http.advertise.is_none();
+        let (subject, token) = match is_local {
+            true => ("The first user", String::new()),
+            false => {
+                let field =
+                    format!(",\"setup_token\":\"'\"$(cat {})\"'\"", suggest::quote_path(&file));
+                ("The user who registers with the setup token", field)
+            }
+        };
+        text += &format!("{subject} becomes the administrator:\n\n");
+        let (ca, file) = (uses_builtin_ca.then_some(&*ca), (!is_local).then_some(&*file));
+        if let Some(commands) = suggest::first_login(&url, ca, file) {
+            text += &format!("{commands}\nOr with curl:\n\n");
+        }
+        text += &format!(
+            "  curl {ca_flag}-H 'content-type: application/json' \\\n    \
+             -d '{{\"username\":\"alice\",\"password\":\"correct horse\"{token}}}' {url}/v1/users\n"
+        );
+    } else {
+        text += &format!("To check that the node is ready:\n\n  curl {ca_flag}{url}/readyz\n");
+    }
+    text
+}

@@ -1,0 +1,137 @@
+//! Replaces the remedies in the broker's errors, which refer to the HTTP API, with commands.
+//!
+//! `suggest` adds the connection options to each command before the error is printed.
+
+use super::access::RemoteAccess;
+use super::broker::{RemoteBroker, list_names};
+use super::parsers;
+use bytes::Bytes;
+use hyper::Method;
+use serde_json::Value;
+use std::time::Duration;
+use tertulia_client::{Call, Problem};
+
+/// The maximum edit distance at which a name is suggested as a correction.
+const TYPO_DISTANCE_MAX: usize = 2;
+
+/// An explicit token overrides the saved session, so logging in would not help.
+const REPLACE_TOKEN: &str = "use another token, or remove TERTULIA_TOKEN and --token-file to use \
+                             your login";
+
+/// Returns the error message for a request whose credentials were missing or rejected.
+pub(super) fn unauthenticated(access: &RemoteAccess) -> String {
+    if access.is_token_explicit {
+        return format!("the token has expired or the API key was deleted; {REPLACE_TOKEN}");
+    }
+    let name = access.username.as_deref().unwrap_or("NAME");
+    let cause = match (&access.token, &access.username) {
+        (Some(_), _) => "the session has expired or was revoked",
+        (None, Some(_)) => "the saved session is for another broker or an earlier data directory",
+        (None, None) => "not logged in",
+    };
+    format!("{cause}; run `tertulia login {name}`, or set TERTULIA_TOKEN\n  {}", no_account(name))
+}
+
+fn no_account(name: &str) -> String {
+    format!("if you have no account on this broker yet, run `tertulia user create {name}`")
+}
+
+/// Returns the remedy for the `problem` that a request to `path` returned, or `None` to keep the
+/// broker's own.
+pub(super) async fn remedy(
+    broker: &mut RemoteBroker,
+    problem: &Problem<'_>,
+    path: &str,
+) -> Option<String> {
+    let path = path.split('?').next().unwrap_or_default();
+    let segments: Vec<&str> = path.split('/').skip(2).collect();
+    let access = broker.access();
+    let name = access.username.as_deref().unwrap_or("NAME");
+    Some(match (&*problem.code, segments.as_slice()) {
+        ("bad-credentials", ["sessions"]) => format!("check the password\n  {}", no_account(name)),
+        ("registration-closed", _) if problem.detail.starts_with("registration") => format!(
+            "if you are an administrator, run `tertulia login {name}` first\n  to create the first \
+             administrator, pass `--setup-token-file DATA_DIR/setup-token`, where DATA_DIR is a \
+             node's data directory"
+        ),
+        ("forbidden", _) if problem.detail.contains("API key's scopes") => REPLACE_TOKEN.to_owned(),
+        ("api-key-not-found", _) => "list the ids with `tertulia api-key list`".to_owned(),
+        ("user-owns-resources", _) => "delete them first, or pass `--owned delete` or \
+                                       `--owned transfer --new-owner USER`"
+            .to_owned(),
+        ("queue-not-found", _) => return not_found(broker, "queue", &problem.detail).await,
+        ("topic-not-found", _) => return not_found(broker, "topic", &problem.detail).await,
+        ("subscription-not-found", ["topics", topic, "subscriptions", name, ..]) => {
+            format!("check the name, or run `tertulia subscription create {topic} {name}`")
+        }
+        ("config-conflict", segments) => return conflict(problem, segments),
+        ("not-empty", ["queues", queue]) => format!(
+            "run `tertulia purge {queue}` to delete them, or pass `--messages drain` to wait for them"
+        ),
+        ("delivers-to-queue", ["topics", topic, "subscriptions", name, ..]) => {
+            let queue = linked_queue(broker, topic, name).await?;
+            format!("use that queue instead, as in `tertulia receive {queue}`")
+        }
+        ("would-lose-data", _) => "restart those nodes, or pass `--accept-loss`".to_owned(),
+        ("not-enough-replicas" | "layout-change-in-progress", _) => {
+            "check the nodes with `tertulia cluster status`, and retry".to_owned()
+        }
+        _ => return None,
+    })
+}
+
+/// Returns the remedy for a resource that already exists with different settings.
+fn conflict(problem: &Problem<'_>, segments: &[&str]) -> Option<String> {
+    let is_immutable = problem
+        .errors
+        .iter()
+        .any(|error| matches!(&*error.field, "filter" | "start" | "deliver_to"));
+    let (kind, name) = match segments {
+        ["queues", name] => ("queue", (*name).to_owned()),
+        ["topics", name] => ("topic", (*name).to_owned()),
+        ["topics", topic, "subscriptions", name] => ("subscription", format!("{topic} {name}")),
+        _ => return None,
+    };
+    Some(if is_immutable {
+        format!(
+            "its filter, start and target queue cannot be changed, so choose another name, or \
+             first delete it and its messages with `tertulia subscription delete {name}`"
+        )
+    } else {
+        format!("change them with `tertulia {kind} update {name} OPTIONS`")
+    })
+}
+
+/// Returns the remedy for the missing queue or topic that `detail` names.
+async fn not_found(broker: &mut RemoteBroker, kind: &str, detail: &str) -> Option<String> {
+    let (before, _) = detail.split_once("` not found")?;
+    // The broker redacts a token that was passed as a name, which makes the name invalid.
+    let name = parsers::name(before.rsplit('`').next()?).ok()?;
+    let other_kind = if kind == "queue" { "topics" } else { "queues" };
+    if list_names(broker, other_kind, &name).await.contains(&name) {
+        return Some(if kind == "queue" {
+            format!(
+                "{name} is a topic, not a queue: publish with `tertulia publish {name} BODY`, or \
+                 find a subscription to receive from with `tertulia subscription list {name}`"
+            )
+        } else {
+            format!("{name} is a queue, not a topic: send with `tertulia send {name} BODY`")
+        });
+    }
+    let names = list_names(broker, &format!("{kind}s"), "").await;
+    let distances = names.iter().map(|other| (strsim::osa_distance(&name, other), other));
+    let create = format!("create it with `tertulia {kind} create {name}`");
+    Some(match distances.min().filter(|(distance, _)| *distance <= TYPO_DISTANCE_MAX) {
+        Some((_, similar)) => format!("did you mean {similar}? If not, {create}"),
+        None => create,
+    })
+}
+
+/// Returns the queue that a subscription delivers to.
+async fn linked_queue(broker: &mut RemoteBroker, topic: &str, name: &str) -> Option<String> {
+    let path = format!("/v1/topics/{topic}/subscriptions/{name}");
+    let call = Call::new(Method::GET, &path, Bytes::new());
+    let response = broker.call(&call, true, Duration::ZERO).await.ok()?;
+    let subscription: Value = serde_json::from_slice(&response.body).ok()?;
+    parsers::name(subscription["config"]["deliver_to"].as_str()?).ok()
+}

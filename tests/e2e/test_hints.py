@@ -1,0 +1,456 @@
+"""Runs every command that an error or a banner suggests, and checks that it makes progress.
+
+A `Hint` is a suggestion as it appears in the source. The tests find it in the output of the real binary and run it as
+printed, except that they fill in placeholders such as NAME. The first test fails if a hint has no test.
+"""
+
+import functools
+import json
+import os
+import re
+import shlex
+import shutil
+import subprocess
+from typing import NamedTuple
+
+import pytest
+
+from harness import NETWORK_ERRORS, PASSWORD, ROOT, wait_until
+
+REMEDIES, BROKER = "cli/remote/remedies.rs", "cli/remote/broker.rs"
+ADMISSION, START_ERROR = "broker/cluster/admission.rs", "node/start_error.rs"
+# The hints that a test declares, and those that the current test has found in some output.
+DECLARED, FOUND = set(), set()
+
+
+class Hint(NamedTuple):
+    file: str
+    text: str
+
+    def find(self, output, **values):
+        """Returns the suggestion in `output`, with `values` in place of its placeholders."""
+        pattern = "[^`]+?".join(map(re.escape, re.split(r"\{\w*\}", self.text)))
+        match = re.search(f"`((?:[^` ]*/)?{pattern}(?: --[^`]+)?)`", output)
+        assert match, f"no `{self.text}` in: {output}"
+        FOUND.add(self)
+        return re.sub(r"\b[A-Z][A-Z_]+\b", lambda word: str(values.get(word[0], word[0])), match[1])
+
+    def find_lines(self, output):
+        """Returns the suggestions that are not in backticks, because they end their lines."""
+        lines = re.findall(r"(?m)(?:^  |run: )((?:TERTULIA_\w+=\S+ \S+|tertulia) [a-z].*)$", output)
+        assert lines, f"no command in: {output}"
+        FOUND.add(self)
+        return lines
+
+
+def follows(*hints):
+    """Declares the hints that a test follows, and checks that it does."""
+    DECLARED.update(hints)
+
+    def decorate(test):
+        @functools.wraps(test)
+        def checked(**fixtures):
+            FOUND.clear()
+            test(**fixtures)
+            assert not set(hints) - FOUND
+        return checked
+    return decorate
+
+
+def hints_in_source():
+    token = re.compile(r"""//[^\n]*|'\\?.'|(help = )?"((?:[^"\\]|\\.)*)"|(suggest::(?:command|first_login))\(""", re.DOTALL)
+    for path in (ROOT / "src").rglob("*.rs"):
+        file = str(path.relative_to(ROOT / "src"))
+        # The commands in names.rs are completion scripts, and the journal's magic number only looks like one.
+        if "test" in file or file in ("cli/remote/names.rs", "store/journal.rs"):
+            continue
+        for is_help, literal, call in token.findall(path.read_text().split("#[cfg(test)]\nmod tests {")[0]):
+            text = "" if is_help else re.sub(r"\\\n\s*", "", literal)
+            yield from (Hint(file, it) for it in re.findall(r"`((?:(?:tertulia|chmod|chown|rm|mv|cp|unset) |--[a-z]|\{flag\})[^`]*)`", text))
+            if call or re.search(r"(?:\s|\\n)tertulia [a-z]|TERTULIA_\w+=\S+ \{", text):
+                yield Hint(file, call or "a command line")
+
+
+def test_every_hint_is_followed_by_a_test():
+    in_source = set(hints_in_source())
+    assert not in_source - DECLARED, "add a case that provokes each of these hints and runs it"
+    assert not DECLARED - in_source, "these hints no longer exist"
+
+
+class Shell:
+    """A user with a new home directory and no profile."""
+
+    def __init__(self, sandbox):
+        self.cwd = home = sandbox.directory / "a home"
+        (home / "bin").mkdir(parents=True)
+        (home / "bin/tertulia").symlink_to(sandbox.binary)
+        self.profile = home / ".config/tertulia/profile.json"
+        self.env = {"HOME": str(home), "PATH": f"{home}/bin:{os.environ['PATH']}", "TERTULIA_PASSWORD": PASSWORD}
+
+    def run(self, script, **env):
+        return subprocess.run(["bash", "-ec", script], cwd=self.cwd, env=self.env | env, text=True, timeout=90, start_new_session=True,
+                              stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
+
+    def ok(self, script, **env):
+        result = self.run(script, **env)
+        assert result.returncode == 0, f"{script}: {result.stdout}"
+        return result.stdout
+
+    def fails(self, script, **env):
+        result = self.run(script, **env)
+        assert result.returncode != 0, f"{script}: {result.stdout}"
+        return result.stdout
+
+    def wait_for(self, script, text):
+        """Repeats a command until it prints `text`, and returns its output."""
+        return wait_until(lambda: f"`{script}` prints {text!r}: {self.run(script).stdout}",
+                          lambda: text in (output := self.run(script).stdout) and output, timeout=90, interval=0.2)
+
+    def wait_until_ok(self, script):
+        wait_until(lambda: f"`{script}` succeeds: {self.run(script).stdout}", lambda: self.run(script).returncode == 0,
+                   timeout=90, interval=0.2)
+
+
+@pytest.fixture
+def shell(sandbox):
+    return Shell(sandbox)
+
+
+def connection(node):
+    return f"--endpoint {node.url} --ca {node.ca_file}"
+
+
+# Errors that one suggestion resolves.
+
+class Case(NamedTuple):
+    """After `setup`, `command` fails with `hint`. A suggested command must succeed, and then `check`, which defaults
+    to `command`. Suggested flags are appended to `check` instead."""
+
+    hint: Hint
+    command: str
+    setup: str = ""
+    values: dict = {}
+    check: str = ""
+
+
+def remedy(text):
+    return Hint(REMEDIES, text)
+
+
+CREATE = remedy("tertulia {kind} create {name}")
+UPDATE = remedy("tertulia {kind} update {name} OPTIONS")
+LOGIN, CREATE_USER = remedy("tertulia login {name}"), remedy("tertulia user create {name}")
+CA = Hint(BROKER, "--ca DATA_DIR/ca.pem")
+OWNER = "t user create {0}; tertulia login {0} --profile {0} $NODE; tertulia queue create {0}s --profile {0}"
+# `t` is `tertulia` with a profile in an unusual place, so a suggestion works only if it repeats that option.
+CASES = [
+    Case(CREATE, "t send missing-queue x"),
+    Case(CREATE, "t publish missing-topic x"),
+    Case(CREATE, "t send orders2 x"),
+    Case(CREATE, "t subscription create news copy --deliver-to missing-target"),
+    Case(remedy("tertulia subscription create {topic} {name}"), "t browse news/missing"),
+    Case(remedy("tertulia publish {name} BODY"), "t send news x", check="t receive news/all --ack"),
+    Case(remedy("tertulia send {name} BODY"), "t publish orders x", check="t receive orders --ack"),
+    Case(remedy("tertulia subscription list {name}"), "t receive news", check="grep -w all suggestion.out"),
+    Case(remedy("tertulia receive {queue}"), "t receive links/link", check="grep linked-body suggestion.out",
+         setup="t queue create target; t topic create links; t subscription create links link --deliver-to target; t send target linked-body"),
+    Case(UPDATE, "t queue create slow --lease 9s", "t queue create slow", {"OPTIONS": "--lease 9s"}),
+    Case(UPDATE, "t topic create brief --retention 1h", "t topic create brief", {"OPTIONS": "--retention 1h"}),
+    Case(UPDATE, "t subscription create news slow --lease 9s", "t subscription create news slow", {"OPTIONS": "--lease 9s"}),
+    Case(remedy("tertulia subscription delete {name}"), "t subscription create news chess --filter b",
+         "t subscription create news chess --filter a"),
+    Case(remedy("tertulia purge {queue}"), "t queue delete full --messages if-empty", "t queue create full; t send full x; t receive full"),
+    Case(remedy("--messages drain"), "t queue delete busy --messages if-empty", "t queue create busy; t send busy x", check="t queue delete busy"),
+    Case(remedy("tertulia api-key list"), "t api-key delete AAAAAAAAAAAAAAAAAAAAAA", "t api-key create till --scope send",
+         check="grep till suggestion.out"),
+    Case(remedy("--owned delete"), "t user delete bob", OWNER.format("bob")),
+    Case(remedy("--owned transfer --new-owner USER"), "t user delete carol", OWNER.format("carol"), {"USER": "alice"}),
+    Case(Hint("broker/error.rs", "tertulia cluster status"), "t cluster ok-to-stop 5f0c1d2e3a4b5c6d",
+         check="grep -E '^[0-9a-f]{16} ' suggestion.out"),
+    Case(LOGIN, "tertulia queue list --profile new $NODE", values={"NAME": "alice"}),
+    Case(LOGIN, "tertulia queue list --profile revoked", "tertulia login alice --profile revoked $NODE; cp -p revoked copy; tertulia logout --profile copy"),
+    Case(Hint("cli/remote/login.rs", "tertulia login NAME"), "tertulia login --profile unnamed $NODE", values={"NAME": "alice"}),
+    Case(CA, "tertulia login alice --profile untrusted --endpoint $URL"),
+    Case(Hint(BROKER, "--endpoint URL"), "t queue list --endpoint https://localhost:1", check="t queue list"),
+    Case(Hint(BROKER, "--endpoint {url}"), "t queue list --endpoint ${URL/https/http}", check="t queue list"),
+    Case(Hint("cli/remote/profile.rs", "chmod 600 {file_arg}"), "tertulia queue list --profile 'too open'", "install -m 644 main 'too open'"),
+    Case(Hint("cli/remote/profile.rs", "rm {file_arg}"), "tertulia login alice --profile corrupt", "install -m 600 /dev/null corrupt",
+         check="tertulia login alice --profile corrupt $NODE"),
+    Case(Hint("cli/secrets.rs", "{flag} FILE"), "TERTULIA_PASSWORD= t login alice"),
+    Case(Hint("cli/secrets.rs", "{flag} FILE"), "tertulia user password --profile dave", OWNER.format("dave")),
+    Case(Hint("cli/serve.rs", "--data-dir DATA_DIR"), "tertulia ca"),
+]
+DECLARED.update(case.hint for case in CASES)
+
+
+@pytest.fixture(scope="module")
+def shared(open_sandbox):
+    """A node, and a shell in which `t` is logged in as its administrator."""
+    with open_sandbox() as sandbox:
+        node, shell = sandbox.node().start(), Shell(sandbox)
+        shell.env |= {"NODE": connection(node), "URL": node.url, "BASH_FUNC_t%%": '() { tertulia "$@" --profile main; }'}
+        (shell.cwd / "password").write_text(PASSWORD)
+        shell.ok("t register alice $NODE; t login alice $NODE; t queue create orders; t topic create news; t subscription create news all")
+        yield node, shell
+
+
+@pytest.mark.parametrize("case", CASES, ids=lambda case: case.command)
+def test_suggestion_resolves_the_error(shared, case):
+    node, shell = shared
+    shell.ok(case.setup)
+    values = {"DATA_DIR": node.data_dir, "URL": node.url, "FILE": "password", "BODY": "x"} | case.values
+    suggestion = case.hint.find(shell.fails(case.command), **values)
+    check = case.check or case.command
+    shell.ok(f"{check} {suggestion}" if suggestion.startswith("--") else f"{suggestion} >suggestion.out; {check}")
+
+
+def test_a_rejected_token_does_not_suggest_a_login_that_it_would_override(shared):
+    _, shell = shared
+    key = json.loads(shell.ok("t api-key create narrow --scope send -o json"))
+    errors = [shell.fails("t browse orders", TERTULIA_TOKEN=key["secret"])]
+    shell.ok(f"t api-key delete {key['api_key_id']}")
+    errors.append(shell.fails("t browse orders", TERTULIA_TOKEN=key["secret"]))
+    assert all("remove TERTULIA_TOKEN" in error and "tertulia login" not in error for error in errors), errors
+    shell.ok("t browse orders")
+
+
+# A new user's first commands.
+
+CREATED = Hint("cli/remote/users.rs", "suggest::command")
+
+
+def get_in(shell, command):
+    """Follows the longest path from `command` to a session: log in, find that there is no account, and create one."""
+    login = LOGIN.find(shell.fails(command), NAME="alice")
+    [login] = CREATED.find_lines(shell.ok(CREATE_USER.find(shell.fails(login))))
+    shell.ok(login)
+    shell.ok(command)
+
+
+def start_over(node):
+    node.kill()
+    shutil.rmtree(node.data_dir)
+    node.start()
+
+
+@follows(LOGIN, CREATE_USER, CREATED, CA)
+def test_first_run_and_starting_over(sandbox, shell):
+    node = sandbox.node(DATA_DIR=shell.cwd / "tertulia-data").start()
+    get_in(shell, f"tertulia queue list --endpoint {node.url}")
+
+    # The new data directory has a new CA. The broker gets no token, so the session is not reported as expired.
+    start_over(node)
+    assert "earlier data directory" in shell.fails("tertulia queue list")
+    assert "not trusted" in shell.fails("tertulia queue list", TERTULIA_TOKEN=json.loads(shell.profile.read_text())["token"])
+    get_in(shell, "tertulia queue list")
+
+    # With the same secret, the CA stays the same and the broker rejects the saved session.
+    node.settings["SECRET"] = (node.data_dir / "secret").read_text().strip()
+    start_over(node)
+    get_in(shell, "tertulia queue list")
+
+    # In another directory, the CLI cannot find the new CA by itself.
+    del node.settings["SECRET"]
+    start_over(node)
+    shell.cwd = sandbox.directory
+    get_in(shell, "tertulia queue list " + CA.find(shell.fails("tertulia queue list"), DATA_DIR=shlex.quote(str(node.data_dir))))
+
+    # The saved CA works with an explicit endpoint, and next to the data directory of another broker.
+    shell.ok(f"tertulia login --endpoint {node.url}")
+    other = sandbox.node(DATA_DIR=shell.cwd / "tertulia-data").start()
+    other.kill()
+    shell.ok("tertulia queue list; tertulia login")
+
+
+BANNER, QUICK_START = Hint("cli/banner.rs", "suggest::first_login"), Hint("cli/mod.rs", "a command line")
+SETUP_TOKEN = remedy("--setup-token-file DATA_DIR/setup-token")
+
+
+def banner_commands(node, shell):
+    node.extra_env["PATH"] = shell.env["PATH"]
+    node.start().announced_url("/v1/users")
+    return BANNER.find_lines(node.log())
+
+
+@follows(BANNER, QUICK_START)
+def test_banner_and_quick_start(sandbox, shell):
+    node = sandbox.node(DATA_DIR=shell.cwd / "tertulia-data")
+    assert "as administrator" in shell.ok("\n".join(banner_commands(node, shell)), HOME=str(sandbox.directory))
+    start_over(node)
+    commands = QUICK_START.find_lines(shell.ok("tertulia --help"))
+    assert "two coffees" in shell.ok("\n".join(commands), TERTULIA_ENDPOINT=node.url)
+
+
+@follows(BANNER, SETUP_TOKEN, LOGIN)
+def test_closed_registration(sandbox, shell):
+    node = sandbox.node(AUTH__REGISTRATION="closed")
+    assert "as administrator" in shell.ok("\n".join(banner_commands(node, shell)))
+    create = f"tertulia user create bob {connection(node)} --profile other"
+    shell.ok(LOGIN.find(shell.fails(create), NAME="alice"))
+    shell.ok(create)
+    start_over(node)
+    assert "as administrator" in shell.ok(f"{create} {SETUP_TOKEN.find(shell.fails(create), DATA_DIR=node.data_dir)}")
+
+
+DEV_BANNER, DEV_RESTART = Hint("cli/dev/mod.rs", "suggest::first_login"), Hint("cli/dev/mod.rs", "a command line")
+
+
+@follows(DEV_BANNER, DEV_RESTART)
+def test_development_cluster(sandbox, shell):
+    def wait_for_log(name, text):
+        return wait_until(f"{name} prints {text!r}", lambda: text in (log := sandbox.log(name)) and log, timeout=90)
+
+    sandbox.spawn("dev", [sandbox.binary, "dev", "--port", str(sandbox.allocate_ports(3))], shell.env)
+    for command in DEV_BANNER.find_lines(wait_for_log("dev", "Press Ctrl-C")):
+        shell.ok(command)
+    shell.ok(f"kill -9 $(cat {sandbox.directory}/tertulia-dev/*3/*pid)")
+    sandbox.spawn("restarted", ["bash", "-c", DEV_RESTART.find_lines(wait_for_log("dev", " serve\n"))[-1]], shell.env)
+    wait_for_log("restarted", "Swagger UI")
+
+
+# Operating a cluster.
+
+def exit_message(node, *args):
+    logged = len(node.log()) if node.process else 0
+    assert node.spawn(args).process.wait(60) != 0
+    return node.log()[logged:]
+
+
+def readiness(node, text):
+    """Waits until the problem at `/readyz` contains `text`, and returns it."""
+    def read():
+        try:
+            return node.client().request("GET", "/readyz").json or {}
+        except NETWORK_ERRORS:
+            return {}
+    return wait_until(lambda: f"{node.name} reports {text!r} (currently {read()})",
+                      lambda: text in (problem := read()).get("detail", "") and problem, timeout=90)
+
+
+def member_id(node):
+    file = node.data_dir / "member"
+    return wait_until("the `member` file is written", lambda: file.exists() and file.read_text().split()[0])
+
+
+def node_env(node):
+    return {name: value for name, value in node.environment().items() if name != "PATH"}
+
+
+def wait_until_replaced(shell, old):
+    shell.wait_until_ok(f"tertulia cluster status >status; if grep {old} status; then exit 1; fi")
+
+
+def start_cluster(sandbox, shell):
+    cluster = sandbox.cluster(SHUTDOWN__DELAY_SECONDS=0).start()
+    flags = connection(cluster.nodes[0])
+    shell.ok(f"tertulia user create alice {flags}; tertulia login alice {flags}")
+    return cluster.nodes
+
+
+def join_through(member, node):
+    node.settings = {name: value for name, value in node.settings.items() if not name.startswith("CLUSTER__")}
+    node.settings |= {"SECRET": member.settings["SECRET"], "CLUSTER__JOIN": f"127.0.0.1:{member.peer_port}"}
+    return node.spawn()
+
+
+SECRET_FILE, JOIN_FLAG = Hint("cli/serve.rs", "--secret-file FILE"), Hint(START_ERROR, "--join {address}")
+
+
+@follows(SECRET_FILE, JOIN_FLAG)
+def test_joining(sandbox):
+    member, node = sandbox.node().start(), sandbox.node()
+    member.kill()
+    join = ["--join", f"127.0.0.1:{member.peer_port}"]
+    secret = SECRET_FILE.find(exit_message(node, *join), FILE=member.data_dir / "secret").split()
+    readiness(node.spawn(join + secret), "is not responding")
+    node.kill()
+    member.start()
+    node.start(args=JOIN_FLAG.find(exit_message(node, *secret)).split() + secret)
+
+
+STATUS, REPLACE, RECOVER = "tertulia cluster status", "tertulia cluster replace OLD NEW", "tertulia cluster recover"
+STALE_STATUS, STALE_REPLACE = Hint(START_ERROR, STATUS), Hint(START_ERROR, REPLACE)
+RECOVER_MAJORITY, REPLACE_INSTEAD = Hint(START_ERROR, RECOVER), Hint("node/recovery.rs", REPLACE)
+ADD_NODE = Hint("broker/cluster.rs", "tertulia cluster join {0}")
+REPLACE_WITH_NODE = Hint("broker/cluster.rs", "tertulia cluster replace OLD {0}")
+REPLACE_LOST, JOIN_ANYWAY = Hint(ADMISSION, "tertulia cluster replace {old} {new}"), Hint(ADMISSION, "tertulia cluster join {new}")
+REMOVE_ABANDONED = Hint(ADMISSION, "tertulia cluster remove {old}")
+
+
+@follows(STALE_STATUS, STALE_REPLACE, REPLACE_INSTEAD, ADD_NODE, REPLACE_WITH_NODE, REPLACE_LOST, JOIN_ANYWAY, REMOVE_ABANDONED)
+def test_replacing_members(sandbox, shell):
+    first, _, victim = start_cluster(sandbox, shell)
+    old, store, copy = member_id(victim), victim.data_dir / "store", sandbox.directory / "copy"
+    victim.stop()
+    majority = shell.fails(f"{RECOVER} --yes", **node_env(victim))
+
+    # An outdated store is not replaced automatically if the `member` file is missing.
+    shutil.copytree(store, copy, ignore=shutil.ignore_patterns("ballast"))
+    victim.start().stop()
+    shutil.copytree(copy, store, dirs_exist_ok=True)
+    (victim.data_dir / "member").unlink()
+    stale = exit_message(victim)
+    store.rename(victim.data_dir / "aside")
+    victim.spawn()
+    status = shell.wait_for(STALE_STATUS.find(stale), "is not a member and")
+    new = re.search(r"(?m)^(\w{16}) .* non_member ", status)[1]
+    shell.ok(ADD_NODE.find(status) + " --dry-run")
+    shell.ok(REPLACE_WITH_NODE.find(status, OLD=old) + " --dry-run")
+    shell.ok(REPLACE_INSTEAD.find(majority, OLD=old, NEW=new) + " --dry-run")
+    shell.ok(STALE_REPLACE.find(stale, OLD=old, NEW=new))
+    wait_until_replaced(shell, old)
+
+    # A node that joins while a member is offline may be its replacement.
+    victim.kill()
+    shell.wait_for(STATUS, "unhealthy")
+    extra = join_through(first, sandbox.node())
+    offline = readiness(extra, "may be its replacement")["detail"]
+    shell.ok(REPLACE_LOST.find(offline) + " --dry-run")
+    extra.kill()
+    shell.ok(JOIN_ANYWAY.find(offline))
+
+    # That node loses its disk before it becomes a member.
+    shutil.rmtree(extra.data_dir)
+    shell.ok(REMOVE_ABANDONED.find(readiness(extra.spawn(), "while it was joining")["detail"]))
+    shell.ok(REPLACE_LOST.find(readiness(extra, "may be its replacement")["detail"]))
+    extra.wait_until_ready()
+
+
+WHY_WAITING = Hint("broker/cluster.rs", "tertulia cluster replace {old} {} --dry-run")
+WAITING_STATUS, WAITING_RECOVER = Hint("protocol/layout/bootstrap.rs", STATUS), Hint("protocol/layout/bootstrap.rs", RECOVER)
+ACCEPT_LOSS, CHECK_NODES = remedy("--accept-loss"), remedy(STATUS)
+CONFIRM = Hint("cli/recover.rs", "--yes")
+
+
+@follows(WHY_WAITING, WAITING_STATUS, WAITING_RECOVER, ACCEPT_LOSS, CHECK_NODES, RECOVER_MAJORITY, CONFIRM)
+def test_losing_members(sandbox, shell):
+    first, second, victim = start_cluster(sandbox, shell)
+    old = member_id(victim)
+    # The victim is all but certain to hold the only replica of one of these queues.
+    first.tokens["alice"] = first.log_in("alice")
+    for number in range(40):
+        first.admin.expect(201, "PUT", f"/v1/queues/single-{number}", {"replicas": 1})
+    shell.ok("tertulia queue create orders")
+    store, copy = victim.data_dir / "store", sandbox.directory / "copy"
+    victim.stop()
+    shutil.copytree(store, copy, ignore=shutil.ignore_patterns("ballast"))
+    victim.start().stop()
+    shutil.copytree(copy, store, dirs_exist_ok=True)
+    waiting = readiness(victim.spawn(), "has been moved to")["detail"]
+    dry_run = WHY_WAITING.find(shell.wait_for(WAITING_STATUS.find(waiting), "is waiting to replace"))
+    assert "single-" in shell.run(dry_run).stdout
+    replace = dry_run.removesuffix(" --dry-run")
+    shell.ok(f"{dry_run} {ACCEPT_LOSS.find(shell.fails(replace))}")
+
+    second.kill()
+    victim.kill()
+    endpoint = f"--endpoint {first.url}"
+    status = shell.wait_for(CHECK_NODES.find(shell.fails(f"tertulia queue create more {endpoint}")), RECOVER)
+    first.kill()
+    shutil.rmtree(store)
+    (victim.data_dir / f"store.corrupt-{old}").rename(store)
+    for node, recover in ((first, RECOVER_MAJORITY.find(status)), (victim, WAITING_RECOVER.find(waiting))):
+        shell.ok(f"{recover} {CONFIRM.find(shell.fails(recover, **node_env(node)))}", **node_env(node))
+        node.start()
+        shell.ok(f"tertulia login --endpoint {node.url}; tertulia send orders x")
+        node.kill()
