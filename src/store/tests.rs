@@ -186,7 +186,7 @@ async fn r7_panic_in_a_commit_fails_the_store() {
 #[tokio::test]
 async fn schema_mismatch_is_rejected_with_a_remedy() {
     for (schema, remedy) in
-        [(11u32, "start the version that wrote it"), (6, "move or delete the data directory")]
+        [(u32::MAX, "start the version that wrote it"), (6, "move or delete the data directory")]
     {
         let dir = TestDir::new();
         let store = dir.start(0);
