@@ -208,12 +208,8 @@ impl Listener for SystemListener {
         Box::pin(async {
             let (tcp, remote) = self.inner.accept().await?;
             tcp.set_nodelay(true)?;
-            // Without this timeout, writes to a client whose machine is down would appear to
-            // succeed for 15 minutes, and the leases of its event stream would be renewed for that
-            // long.
-            let user_timeout_ms = super::limits::BODY_TIMEOUT.as_millis() as u32;
-            rustix::net::sockopt::set_tcp_user_timeout(&tcp, user_timeout_ms)?;
-            Ok((Box::new(tcp) as Box<dyn ByteStream>, remote))
+            let stream = super::tcp::MonitoredStream::new(tcp)?;
+            Ok((Box::new(stream) as Box<dyn ByteStream>, remote))
         })
     }
 

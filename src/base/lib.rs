@@ -27,3 +27,4 @@ pub mod shares;
 #[cfg(any(test, feature = "checks"))]
 pub mod sizes;
 pub mod tasks;
+mod tcp;

@@ -89,7 +89,7 @@ pub const RESPONSE_OVERHEAD_BYTES: usize = 4 << 10;
 /// them.
 pub const HTTP2_WINDOW_BYTES: u32 = 1 << 20;
 /// Large responses are written in chunks of this size. The response is aborted if the client does
-/// not read a chunk within [`BODY_TIMEOUT`].
+/// not read a chunk within [`BODY_TIMEOUT`], unless it is an event stream with unsettled messages.
 pub const RESPONSE_CHUNK_BYTES: usize = 64 << 10;
 /// Maximum total size of concurrent large disk reads. Further reads wait.
 pub const LARGE_READS_BYTES_MAX: usize = 32 << 20;
@@ -134,8 +134,14 @@ pub const SSE_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 pub const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often the node pings a WebSocket client.
 pub const PING_INTERVAL: Duration = Duration::from_secs(20);
-/// A WebSocket is closed when nothing has been received on it for this long.
+/// A WebSocket without unsettled messages is closed when nothing has been received on it for this
+/// long.
 pub const WEBSOCKET_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// An accepted connection is closed when its host has sent no TCP segment for this long. Linux
+/// probes a closed receive window every 120 seconds, and its timer can be an eighth late.
+pub const TCP_SILENCE_TIMEOUT: Duration = Duration::from_secs(135);
+/// How long a stopping node waits for the replicas to detach the leases of its consumers [F42].
+pub const DETACH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Maximum number of messages in one send.
 pub const SEND_BATCH_MAX: usize = 100;
