@@ -306,19 +306,24 @@ impl ApiResponse for MetricsResponse {
 }
 
 /// A streaming response of server-sent events.
-pub struct EventStream(pub poem::Body);
+pub struct EventStream(pub Response);
 
 impl EventStream {
     pub const CONTENT_TYPE: &'static str = "text/event-stream";
+
+    #[must_use]
+    pub fn new(events: poem::Body) -> Self {
+        let response = Response::builder()
+            .content_type(Self::CONTENT_TYPE)
+            // Disable proxy buffering, which would hold messages back from the client.
+            .header("x-accel-buffering", "no");
+        Self(response.body(events))
+    }
 }
 
 impl IntoResponse for EventStream {
     fn into_response(self) -> Response {
-        Response::builder()
-            .content_type(Self::CONTENT_TYPE)
-            // Disable proxy buffering, which would hold messages back from the client.
-            .header("x-accel-buffering", "no")
-            .body(self.0)
+        self.0
     }
 }
 

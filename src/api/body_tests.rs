@@ -209,6 +209,7 @@ async fn responses_omit_absent_fields() {
         sent_ms: 1_767_323_045_678,
         receive_count: 1,
         failure_count: 0,
+        is_suspect: false,
         fence: 1,
         memory: None,
         lease_expires_ms: receipt.map(|_| 0),

@@ -51,6 +51,7 @@ codes! {
     TOPIC_NOT_FOUND = "topic-not-found", 404, "Topic not found";
     SUBSCRIPTION_NOT_FOUND = "subscription-not-found", 404, "Subscription not found";
     MESSAGE_NOT_FOUND = "message-not-found", 404, "Message not found";
+    CONSUMER_NOT_FOUND = "consumer-not-found", 404, "Consumer not found";
     METHOD_NOT_ALLOWED = "method-not-allowed", 405, "Method not allowed";
     BODY_TIMEOUT = "body-timeout", 408, "Timed out reading the request body", retry;
     ALREADY_EXISTS = "already-exists", 409, "The name is already in use";

@@ -17,7 +17,7 @@ use poem::{Request, Response};
 const ALLOWED_HEADERS: &str = "authorization, baggage, content-encoding, content-type, idempotency-key, \
      if-match, last-event-id, traceparent, tracestate, x-request-id";
 /// The response headers that a script may read.
-const EXPOSED_HEADERS: &str = "etag, retry-after, x-request-id";
+const EXPOSED_HEADERS: &str = "etag, retry-after, x-consumer-id, x-request-id";
 /// How long a browser may cache a preflight response, in seconds.
 const MAX_AGE_SECONDS: &str = "600";
 

@@ -263,6 +263,7 @@ fn error_code(error: &BrokerError) -> Code {
         BrokerError::SessionNotFound => codes::SESSION_NOT_FOUND,
         BrokerError::ApiKeyNotFound => codes::API_KEY_NOT_FOUND,
         BrokerError::NodeNotFound { .. } => codes::NODE_NOT_FOUND,
+        BrokerError::ConsumerNotFound => codes::CONSUMER_NOT_FOUND,
         BrokerError::QueueNotFound => codes::QUEUE_NOT_FOUND,
         BrokerError::TopicNotFound => codes::TOPIC_NOT_FOUND,
         BrokerError::SubscriptionNotFound => codes::SUBSCRIPTION_NOT_FOUND,

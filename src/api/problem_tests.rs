@@ -15,6 +15,7 @@ fn errors_with_codes() -> Vec<(BrokerError, &'static str)> {
         (BrokerError::NewOwnerNotFound { name: "x".into() }, "user-not-found"),
         (BrokerError::SessionNotFound, "session-not-found"),
         (BrokerError::ApiKeyNotFound, "api-key-not-found"),
+        (BrokerError::ConsumerNotFound, "consumer-not-found"),
         (BrokerError::QueueNotFound, "queue-not-found"),
         (BrokerError::MessageNotFound, "message-not-found"),
         (BrokerError::AlreadyExists { kind: "queue" }, "already-exists"),

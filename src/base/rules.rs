@@ -32,7 +32,7 @@ macro_rules! rules {
 rules! {
     /// Rules that replicas enforce. Tests run a schedule of replica decisions with one of them
     /// disabled.
-    REPLICA: 33 = {
+    REPLICA: 34 = {
         /// Sequence numbers are allocated under the incarnation of the running process.
         DotsIncludeIncarnation = "R10",
         /// A vote covers the content of a message as well as its id.
@@ -93,6 +93,8 @@ rules! {
         MaintenanceRequiresLease = "F18",
         /// A lease that expires counts as a failure.
         ExpiredLeasesCountAsFailures = "F19",
+        /// A lease that a stopping node has detached from its consumer expires without a failure.
+        DetachedLeasesAreNotFailures = "F42",
         /// The oldest unsettled message of a group is delivered first.
         OldestInGroupFirst = "F25",
         /// A keyed message with two timestamps is ordered within its group by the earlier one.

@@ -68,6 +68,9 @@ pub enum BrokerError {
         "node {node} not found; list the node ids with `tertulia cluster status` or GET /v1/cluster"
     )]
     NodeNotFound { node: NodeId },
+    /// The consumer has closed or belongs to another user.
+    #[error("consumer not found; use the X-Consumer-Id header of an open event stream of yours")]
+    ConsumerNotFound,
     #[error("queue not found; check the name or create the queue")]
     QueueNotFound,
     #[error("topic not found; check the name or create the topic")]

@@ -358,7 +358,7 @@ impl Node {
         self.ready.send_replace(Readiness::Stopping);
         self.stopping.cancel();
         self.server.close();
-        self.server.wait().await;
+        tokio::join!(self.broker.messages.close_consumers(), self.server.wait());
         self.stop_tasks.cancel();
         self.tasks.close();
         self.tasks.wait().await;

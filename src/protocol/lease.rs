@@ -42,6 +42,10 @@ pub struct Attempt {
     pub is_move: bool,
     /// The last failure that was recorded. Read it with [`Self::last_failure`].
     pub failure: Option<Failure>,
+    /// Whether a stopping node has detached this lease from its consumer [F42].
+    pub is_detached: bool,
+    /// Whether the message may have crashed a consumer. Only a redrive clears this [R61].
+    pub is_suspect: bool,
 }
 
 /// The delay of a rescheduled message.
@@ -165,14 +169,17 @@ impl Attempt {
             changed_ms: 0,
             is_move: false,
             failure: None,
+            is_detached: false,
+            is_suspect: false,
         }
     }
 
-    /// Returns this lease state with the redrive history and the schedule copied from `last`.
+    /// Returns this lease state with the redrive history, the schedule and the suspect mark copied
+    /// from `last`.
     #[must_use]
     pub fn with_history(self, last: Option<&Self>) -> Self {
-        let Self { redrives, redriven_ms, schedule, .. } = *last.unwrap_or(&self);
-        Self { redrives, redriven_ms, schedule, ..self }
+        let Self { redrives, redriven_ms, schedule, is_suspect, .. } = *last.unwrap_or(&self);
+        Self { redrives, redriven_ms, schedule, is_suspect, ..self }
     }
 
     /// Returns the message's [`DeadLetterState`].
@@ -224,11 +231,12 @@ impl Attempt {
         rule_on(Rule::HandoffPreservesReleases) && is_released && (is_same || is_later)
     }
 
-    /// Returns whether a consumer's lease has expired.
+    /// Returns whether a consumer's lease has expired in a way that counts as a failure.
     #[must_use]
     pub fn is_lease_expired(&self, now_ms: u64) -> bool {
         rule_on(Rule::ExpiredLeasesCountAsFailures)
             && !self.is_move
+            && !(self.is_detached && rule_on(Rule::DetachedLeasesAreNotFailures))
             && matches!(self.state, LeaseState::Leased { until_ms } if until_ms <= now_ms)
     }
 
@@ -285,7 +293,11 @@ impl Attempt {
         let is_rescheduled = rule_on(Rule::ScheduleReplacesBackoff)
             && self.schedule.is_some_and(|it| it.fence >= self.counter);
         match self.state {
-            LeaseState::Leased { until_ms } if is_rescheduled || self.is_move => until_ms,
+            LeaseState::Leased { until_ms }
+                if is_rescheduled || self.is_move || self.is_detached =>
+            {
+                until_ms
+            }
             LeaseState::Released { .. } if is_rescheduled => 0,
             LeaseState::Leased { until_ms } => {
                 until_ms.saturating_add(rules.backoff_ms(self.failure_count + 1, self))
@@ -384,7 +396,10 @@ pub fn decide_settle(
         match (last.state, item.action) {
             (LeaseState::Leased { .. }, _) => true,
             // A repeated release gets the same vote. Any other action under this lease is too late.
-            (LeaseState::Released { .. } | LeaseState::Dead, SettleAction::Release { .. })
+            (
+                LeaseState::Released { .. } | LeaseState::Dead,
+                SettleAction::Release { .. } | SettleAction::Interrupt,
+            )
             | (LeaseState::Released { .. }, SettleAction::Reschedule { .. }) => true,
             (LeaseState::Released { .. } | LeaseState::Dead, _) => false,
         }
@@ -484,6 +499,8 @@ mod tests {
             changed_ms: 0,
             is_move: false,
             failure: None,
+            is_detached: false,
+            is_suspect: false,
         }
     }
 

@@ -70,6 +70,16 @@ impl Operations {
         }
     }
 
+    /// Schedules the delivery of forwarded messages to linked queues. The node that forwarded them
+    /// cannot do that, because it does not store them.
+    fn schedule_links(&self, stream: &StreamRef) {
+        let has_link = |it: &Record| it.subscription().is_some_and(|s| s.deliver_to.is_some());
+        let readers = self.replica.catalog().subscriptions_of(stream.generation);
+        if readers.iter().any(|(_, record)| has_link(record)) {
+            self.replica.maintenance_queue().push(stream.generation);
+        }
+    }
+
     async fn try_run_forwarded(
         self: &Arc<Self>,
         operation: ForwardRequest,
@@ -79,15 +89,7 @@ impl Operations {
             ForwardRequest::Store(target, sender, messages, all_replicas) => {
                 let stream = self.resolve_target(target, deadline).await?;
                 let stored = self.store_local(&stream, &sender, messages, all_replicas).await;
-                // The node that forwarded the request does not store the messages, so this node
-                // delivers them to linked queues.
-                let replica = &self.replica;
-                let has_link =
-                    |it: &Record| it.subscription().is_some_and(|s| s.deliver_to.is_some());
-                let readers = replica.catalog().subscriptions_of(stream.generation);
-                if readers.iter().any(|(_, record)| has_link(record)) {
-                    replica.maintenance_queue().push(stream.generation);
-                }
+                self.schedule_links(&stream);
                 ForwardResult::Stored(stored)
             }
             ForwardRequest::Receive(target, options, requester) => {
@@ -133,6 +135,9 @@ impl Operations {
                 ForwardResult::ClusterStats(self.dispatched_reader_stats().await)
             }
             ForwardRequest::NodeReport => ForwardResult::NodeReport(self.local_report()),
+            ForwardRequest::CancelConsumer(number, user) => {
+                ForwardResult::ConsumerCancelled(self.cancel_local_consumer(number, user))
+            }
             ForwardRequest::Backfill(target, reader, filter) => {
                 let stream = self.resolve_target(target, deadline).await?;
                 ForwardResult::Backfilled(self.backfill_reader(&stream, reader, &filter).await?)

@@ -45,6 +45,12 @@ impl TestServer {
         self.process.client(address)
     }
 
+    /// Opens an event stream, which stays open until the response is dropped.
+    pub async fn open_stream(&self, path: &str, token: &str) -> reqwest::Response {
+        let request = self.client.get(format!("{}{path}", self.process.url()));
+        request.bearer_auth(token).send().await.unwrap()
+    }
+
     /// Sends a request with the default client.
     pub async fn call(
         &self,

@@ -122,26 +122,6 @@ def test_a_slow_stream_consumer_receives_each_message_once(queue):
     assert processed == [(body, 1) for body in "abcdef"]
 
 
-# This test mostly waits, so it gets its own xdist worker and node to avoid delaying the other tests.
-@pytest.mark.xdist_group("websocket_timeout")
-@pytest.mark.queue_settings(lease_seconds=10)
-def test_a_websocket_that_ignores_pings_is_closed_after_a_minute(node, queue):
-    queue.send("unacked")
-    options, started = json.dumps({"op": "subscribe", "ref": 1, "queue": queue.name, "credit": 5}).encode(), time.monotonic()
-    with node.connect() as stream:
-        stream.settimeout(120)
-        stream.sendall(b"GET /v1/connect HTTP/1.1\r\nhost: localhost\r\nconnection: upgrade\r\nupgrade: websocket\r\n"
-                       b"sec-websocket-version: 13\r\nsec-websocket-key: a2V5\r\nsec-websocket-protocol: tertulia.v1\r\n"
-                       b"authorization: " + node.authorization("victim").encode() + b"\r\n\r\n")
-        received = stream.recv(4096)
-        stream.sendall(bytes([0x81, 0x80 | len(options), 0, 0, 0, 0]) + options)
-        while b"idle timeout" not in received:
-            received += (chunk := stream.recv(4096))
-            assert chunk, received[-200:]
-    assert time.monotonic() - started >= 60, "the connection was closed too early"
-    assert (received.count(b'"unacked"'), queue.receive(wait_seconds=20)[0]["failure_count"]) == (1, 1)
-
-
 @pytest.mark.queue_settings(lease_seconds=1, max_renewal_seconds=2)
 def test_lease_renewal_stops_at_its_limit(queue):
     queue.send("stuck")

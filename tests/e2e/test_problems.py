@@ -170,7 +170,7 @@ class CheckingClient:
 def path_of(operation, names=None, **overrides):
     """Returns the operation's path with its parameters filled in. `names` and `overrides` replace the defaults."""
     path = operation.path
-    values = {"queue": "orders", "username": "bob", "session_id": "AAAA", "api_key_id": "AAAA",
+    values = {"queue": "orders", "username": "bob", "session_id": "AAAA", "api_key_id": "AAAA", "consumer_id": "AAAA",
               "receipt": "AAAA", "message_id": "AAAA", "node": "0123456789abcdef",
               "topic": "news", "subscription": "sports", **(names or {}), **overrides}
     for name, value in values.items():
@@ -452,6 +452,7 @@ def check_users(client, alice, bob):
     client.problem("forbidden", "DELETE", "/v1/users/alice", auth=alice)
     client.problem("session-not-found", "DELETE", "/v1/sessions/AAAA", auth=alice)
     client.problem("api-key-not-found", "DELETE", "/v1/api-keys/AAAA", auth=alice)
+    client.problem("consumer-not-found", "DELETE", "/v1/consumers/AAAA", auth=alice)
     client.problem("node-not-found", "GET", "/v1/cluster/nodes/0123456789abcdef/ok-to-stop", auth=alice)
     key = client.ok(201, "POST", "/v1/api-keys", {"name": "one"}, bob).json
     client.problem("session-not-found", "DELETE", "/v1/sessions/current",

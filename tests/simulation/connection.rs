@@ -58,6 +58,7 @@ fn build_request(
 
 /// A stream of server-sent events. Dropping it closes its connection.
 pub struct EventStream {
+    pub consumer_id: String,
     body: Incoming,
     buffer: Vec<u8>,
     _sender: SendRequest<Full<Bytes>>,
@@ -172,9 +173,10 @@ impl Connection {
         let response = response.ok().and_then(Result::ok);
         let (process, status) = (self.process, response.as_ref().map(Response::status));
         self.shared.log(sim_now(), &format!("c{process} GET {path} -> n{} {status:?}", self.node));
-        let body = response.filter(|response| response.status() == 200)?.into_body();
+        let (head, body) = response.filter(|response| response.status() == 200)?.into_parts();
+        let consumer_id = head.headers["x-consumer-id"].to_str().unwrap().to_owned();
         self.record_success(&Method::GET, path);
-        Some(EventStream { body, buffer: Vec::new(), _sender: sender })
+        Some(EventStream { consumer_id, body, buffer: Vec::new(), _sender: sender })
     }
 
     async fn try_call(&mut self, api_request: ApiRequest<'_>) -> Reply {

@@ -144,7 +144,7 @@ impl ListenerState {
             .timer(TokioTimer::new())
             .header_read_timeout(self.options.idle_timeout)
             .max_buf_size(self.options.header_bytes_max);
-        let (state, guard) = (self.clone(), guard.clone());
+        let (state, guard, exemptions) = (self.clone(), guard.clone(), stream.exemptions());
         let service = service_fn(move |request: hyper::Request<Incoming>| {
             // An upgraded connection shares this guard, so that its traffic is not mistaken for the
             // head of the next request.
@@ -154,7 +154,9 @@ impl ListenerState {
                 (ConnectionTasks { state: state.clone(), guards }, guard.0.start_request());
             let request = request.map(|body| body.map_err(io::Error::other).boxed().into());
             let response = state.clone().handle_request(request, peer, Some(connection_tasks));
-            response.map(|response| {
+            let exemptions = exemptions.clone();
+            response.map(move |response| {
+                exemptions.add_from(&response);
                 Ok::<_, Infallible>(
                     response
                         .map(|body| ResponseBody::new(body, (request_guard, Some(response_guard)))),

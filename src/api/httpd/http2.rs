@@ -4,6 +4,7 @@
 
 use super::connection::{ClientStream, ListenerState};
 use super::response::ResponseBody;
+use super::stall::{Exemptions, StallExemption, timeout_unless};
 use bytes::Bytes;
 use h2::server::{Builder, Connection, SendResponse};
 use h2::{Ping, PingPong, Reason, RecvStream, SendStream};
@@ -21,7 +22,7 @@ use std::task::{Context, Poll, ready};
 use std::time::{Duration, SystemTime};
 use tertulia_base::limits::HTTP2_WINDOW_BYTES;
 use tokio::sync::oneshot;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 /// How long a client may be silent before it is pinged, and how long it then has to respond.
 const PING_INTERVAL: Duration = Duration::from_secs(10);
@@ -36,6 +37,7 @@ pub(super) struct Http2Connection<'a, A> {
     handler: A,
     /// Whether a request or body chunk has arrived since the last liveness check.
     is_active: Arc<AtomicBool>,
+    exemptions: Exemptions,
 }
 
 impl<'a, A> Http2Connection<'a, A> {
@@ -49,6 +51,7 @@ impl<'a, A> Http2Connection<'a, A> {
         // Headers of up to twice the limit get an error response with a body. Larger ones get an
         // empty response.
         let header_bytes_max = state.options.header_bytes_max.saturating_mul(2);
+        let exemptions = stream.exemptions();
         let mut connection = Builder::new()
             .max_concurrent_streams(state.options.http2_streams_max)
             .max_header_list_size(u32::try_from(header_bytes_max).unwrap_or(u32::MAX))
@@ -58,8 +61,8 @@ impl<'a, A> Http2Connection<'a, A> {
             .await?;
         let is_active = Arc::<AtomicBool>::default();
         let pings = connection.ping_pong().expect("ping_pong is called only once");
-        let ping_timeout = wait_for_ping_timeout(pings, is_active.clone());
-        Ok((Self { state, connection, handler, is_active }, ping_timeout))
+        let ping_timeout = wait_for_ping_timeout(pings, is_active.clone(), exemptions.clone());
+        Ok((Self { state, connection, handler, is_active, exemptions }, ping_timeout))
     }
 
     /// Sends GOAWAY so that the client starts no new requests. The connection closes after the last
@@ -89,7 +92,9 @@ where
             let request = request.map(|body| request_body(body, body_read_tx, &self.is_active));
             // Boxed so that the futures that wrap this one do not each reserve space for it.
             let response = Box::pin((self.handler)(request));
-            let exchange = serve(response, respond, body_read_rx, self.state.options.stall_timeout);
+            let (stall_timeout, exemptions) =
+                (self.state.options.stall_timeout, self.exemptions.clone());
+            let exchange = serve(response, respond, body_read_rx, stall_timeout, exemptions);
             let abort = self.state.abort.clone();
             let task = async move {
                 if let Some(Err(error)) = abort.run_until_cancelled(exchange).await {
@@ -102,11 +107,16 @@ where
     }
 }
 
-async fn wait_for_ping_timeout(mut pings: PingPong, is_active: Arc<AtomicBool>) {
+async fn wait_for_ping_timeout(
+    mut pings: PingPong,
+    is_active: Arc<AtomicBool>,
+    exemptions: Exemptions,
+) {
+    let is_exempt = || exemptions.any_applies();
     loop {
         sleep(PING_INTERVAL).await;
         if !is_active.swap(false, Ordering::Relaxed)
-            && timeout(PING_INTERVAL, pings.ping(Ping::opaque())).await.is_err()
+            && timeout_unless(PING_INTERVAL, is_exempt, pings.ping(Ping::opaque())).await.is_none()
         {
             return;
         }
@@ -138,12 +148,13 @@ fn request_body(
 }
 
 /// Serves one request. The request is canceled if the client resets the stream or reads none of the
-/// response for `stall_timeout`. The connection stays open in both cases.
+/// response for `stall_timeout` without being exempt. The connection stays open in both cases.
 async fn serve(
     mut response_future: impl Future<Output = Response<ResponseBody>> + Unpin,
     mut respond: SendResponse<Bytes>,
     mut body_read_rx: Option<oneshot::Receiver<()>>,
     stall_timeout: Duration,
+    exemptions: Exemptions,
 ) -> Result<(), h2::Error> {
     let result = poll_fn(|cx| {
         if let Poll::Ready(response) = Pin::new(&mut response_future).poll(cx) {
@@ -157,8 +168,12 @@ async fn serve(
         }
         Poll::Ready(Err(h2::Error::from(ready!(respond.poll_reset(cx))?)))
     });
-    let (mut head, body) = result.await?.into_parts();
+    let response = result.await?;
     drop(response_future);
+    exemptions.add_from(&response);
+    let (mut head, body) = response.into_parts();
+    // One response's exemption does not cover the other responses on its connection.
+    let exemption = head.extensions.remove::<StallExemption>();
     head.headers.remove(CONNECTION);
     head.headers.remove(TRANSFER_ENCODING);
     #[allow(
@@ -170,7 +185,7 @@ async fn serve(
         head.headers.insert(CONTENT_LENGTH, length.into());
     }
     let stream = respond.send_response(Response::from_parts(head, ()), body.is_end_stream())?;
-    send_body(body, stream, stall_timeout).await
+    send_body(body, stream, stall_timeout, exemption).await
 }
 
 /// Sends a body in chunks, each as soon as the client's window has capacity for part of it.
@@ -179,7 +194,9 @@ async fn send_body(
     mut body: ResponseBody,
     mut stream: SendStream<Bytes>,
     stall_timeout: Duration,
+    exemption: Option<StallExemption>,
 ) -> Result<(), h2::Error> {
+    let is_exempt = || exemption.as_ref().is_some_and(StallExemption::applies);
     while !body.is_end_stream() {
         let next = poll_fn(|cx| match stream.poll_reset(cx)? {
             Poll::Ready(reason) => Poll::Ready(Err(h2::Error::from(reason))),
@@ -191,8 +208,11 @@ async fn send_body(
         // other streams.
         stream.reserve_capacity(chunk.len().min(1));
         while !chunk.is_empty() && stream.capacity() == 0 {
-            let capacity = timeout(stall_timeout, poll_fn(|cx| stream.poll_capacity(cx))).await;
-            capacity.ok().flatten().ok_or(Reason::CANCEL)??;
+            let capacity = poll_fn(|cx| stream.poll_capacity(cx));
+            timeout_unless(stall_timeout, is_exempt, capacity)
+                .await
+                .flatten()
+                .ok_or(Reason::CANCEL)??;
         }
         stream.send_data(chunk, body.is_end_stream())?;
     }

@@ -4,6 +4,7 @@
 
 use super::head_error::{self, BuiltinResponse, HeadRejection};
 use super::heads::{FrameTracker, HeadCharge};
+use super::stall::{Exemptions, StallTimer};
 use bytes::{Buf, Bytes};
 use futures_util::future::BoxFuture;
 use std::future::Future;
@@ -109,7 +110,8 @@ pub(super) struct GuardedStream<S> {
     inner: S,
     stall_timeout: Duration,
     /// Runs while writes are blocked.
-    stall_timer: Option<Pin<Box<Sleep>>>,
+    stall_timer: Option<StallTimer>,
+    exemptions: Exemptions,
     headers: Option<HeaderTimer>,
     frames: Option<FrameTracker>,
     charge: HeadCharge,
@@ -129,12 +131,18 @@ impl<S> GuardedStream<S> {
             inner,
             stall_timeout,
             stall_timer,
+            exemptions: Exemptions::default(),
             headers,
             frames,
             charge,
             on_head_error,
             rejection,
         }
+    }
+
+    /// Returns the exemptions that suspend this stream's stall timeout.
+    pub(super) fn exemptions(&self) -> Exemptions {
+        self.exemptions.clone()
     }
 
     /// Starts tracking HTTP/2 frames. The prefix must be the HTTP/2 preface.
@@ -181,13 +189,11 @@ impl<S> GuardedStream<S> {
             self.stall_timer = None;
             return poll;
         }
-        let stall_timeout = self.stall_timeout;
-        let sleep =
-            self.stall_timer.get_or_insert_with(|| Box::pin(tokio::time::sleep(stall_timeout)));
-        match sleep.as_mut().poll(cx) {
-            Poll::Ready(()) => Poll::Ready(Err(io::ErrorKind::TimedOut.into())),
-            Poll::Pending => Poll::Pending,
-        }
+        let is_exempt = || self.exemptions.any_applies();
+        let timer = self
+            .stall_timer
+            .get_or_insert_with(|| StallTimer::start(self.stall_timeout, is_exempt()));
+        timer.poll_expired(cx, is_exempt).map(|()| Err(io::ErrorKind::TimedOut.into()))
     }
 }
 

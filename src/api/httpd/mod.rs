@@ -19,6 +19,7 @@ mod http2;
 pub mod in_flight;
 mod io;
 mod response;
+pub mod stall;
 mod tls;
 pub mod upgrade;
 
@@ -61,7 +62,8 @@ pub struct Options {
     pub idle_timeout: Duration,
     /// The time allowed for the TLS handshake.
     pub handshake_timeout: Duration,
-    /// How long a client may go without reading any pending response data.
+    /// How long a client may go without reading any pending response data, unless the response has
+    /// a [`stall::StallExemption`].
     pub stall_timeout: Duration,
     /// The maximum number of concurrent requests on one HTTP/2 connection.
     pub http2_streams_max: u32,

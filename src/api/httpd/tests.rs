@@ -499,3 +499,4 @@ async fn oversized_chunked_body_gets_413_on_both_protocols() {
 }
 
 mod heads;
+mod stall;

@@ -3,24 +3,28 @@
 
 use super::PushSlot;
 use crate::auth::Auth;
-use crate::body::EventStream;
+use crate::body::{EmptyResponse, EventStream};
 use crate::dto::messages::ReceivedMessage;
+use crate::httpd::stall::{BusyProbe, StallExemption};
 use crate::params::{
-    InFlightMax, LeaseSeconds, Path, Query, QueueSegment, SubscriptionSegment, TopicSegment,
+    ConsumerSegment, InFlightMax, LeaseSeconds, Path, Query, QueueSegment, SubscriptionSegment,
+    TopicSegment,
 };
 use crate::problem::Problem;
 use bytes::Bytes;
 use futures_util::Stream;
 use poem::Body;
+use poem::http::HeaderValue;
 use poem_openapi::OpenApi;
 use std::io;
+use std::sync::Arc;
 use tertulia_base::env::run_cpu_bound;
 use tertulia_base::limits;
 use tertulia_base::memory::attach_reservation;
 use tertulia_broker::messages::consumers::ConsumerOptions;
 use tertulia_broker::{CloseMode, Consumer, FlowControl, SourceName, StopReason};
 
-/// The handlers for the `…/stream` routes.
+/// The handlers for the `…/stream` routes and for `/consumers`.
 pub struct MessageStreamRoutes;
 
 #[OpenApi(prefix_path = "/v1")]
@@ -61,6 +65,18 @@ impl MessageStreamRoutes {
         let source = SourceName::Subscription { topic: topic.0.0, name: subscription.0.0 };
         open_stream(&auth, source, &lease_seconds, &max_in_flight).await
     }
+
+    /// Stop deliveries to an event stream
+    #[oai(path = "/consumers/:consumer_id", method = "delete", operation_id = "cancel_consumer")]
+    async fn cancel(
+        &self,
+        auth: Auth,
+        /// The `X-Consumer-Id` header of the event stream. Replace the example with your own.
+        consumer_id: Path<ConsumerSegment>,
+    ) -> Result<EmptyResponse, Problem> {
+        auth.app.broker.messages.cancel_consumer(&auth.caller, &consumer_id.0.0).await?;
+        Ok(EmptyResponse::no_content())
+    }
 }
 
 async fn open_stream(
@@ -79,14 +95,23 @@ async fn open_stream(
     let broker = &auth.app.broker;
     let consumer = broker.messages.consume(auth.caller.clone(), options).await?;
     let slot = auth.app.push_slots.acquire(auth.caller.user, "event_stream")?;
-    let feed = EventFeed { consumer, state: FeedState::Initial, _slot: slot };
-    Ok(EventStream(Body::from_bytes_stream(events(feed))))
+    let id = HeaderValue::try_from(consumer.id()).expect("hex digits are valid in a header value");
+    let handle = consumer.handle();
+    let probe: BusyProbe = Arc::new(move || handle.unsettled() > 0);
+    let exemption = StallExemption::new(&probe);
+    let feed = EventFeed { consumer, state: FeedState::Initial, _slot: slot, _probe: probe };
+    let mut stream = EventStream::new(Body::from_bytes_stream(events(feed)));
+    stream.0.headers_mut().insert("x-consumer-id", id);
+    stream.0.set_data(exemption);
+    Ok(stream)
 }
 
 struct EventFeed {
     consumer: Consumer,
     state: FeedState,
     _slot: PushSlot,
+    /// Lets the client stop reading while it has unsettled messages.
+    _probe: BusyProbe,
 }
 
 enum FeedState {
@@ -96,8 +121,8 @@ enum FeedState {
     Closing,
 }
 
-/// Returns the response body as a stream of events. If the connection closes and the stream is
-/// dropped, its unsettled messages count as failed.
+/// Returns the response body as a stream of events. If the connection closes, the stream is
+/// dropped, which closes its consumer.
 fn events(feed: EventFeed) -> impl Stream<Item = io::Result<Bytes>> + Send {
     futures_util::stream::unfold(feed, |mut feed| async move {
         let mut memory = None;
@@ -122,7 +147,7 @@ fn events(feed: EventFeed) -> impl Stream<Item = io::Result<Bytes>> + Send {
                 }
             }
             FeedState::Closing => {
-                feed.consumer.close(CloseMode::Failed).await;
+                feed.consumer.close(CloseMode::Disconnected).await;
                 return None;
             }
         };
@@ -147,7 +172,8 @@ fn message_event(message: &ReceivedMessage) -> String {
 
 pub(super) fn closing_event(stop_reason: StopReason) -> String {
     let reason = match stop_reason {
-        StopReason::Stopping | StopReason::Cancelled => "stopping".to_owned(),
+        StopReason::Stopping => "stopping".to_owned(),
+        StopReason::Cancelled => "cancelled".to_owned(),
         StopReason::Rejected(error) => Problem::from(error).code,
     };
     format!("event: closing\ndata: {{\"reason\":\"{reason}\"}}\n\n")

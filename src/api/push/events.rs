@@ -34,7 +34,7 @@ impl EventRoutes {
             };
             Some((std::io::Result::Ok(Bytes::from(text)), feed))
         });
-        Ok(EventStream(Body::from_bytes_stream(chunks)))
+        Ok(EventStream::new(Body::from_bytes_stream(chunks)))
     }
 }
 

@@ -1,8 +1,7 @@
 //! Memory accounting for WebSockets. Incoming bytes are charged to the client's account as they are
 //! read.
 
-use bytes::Bytes;
-use futures_util::{SinkExt as _, StreamExt as _};
+use futures_util::StreamExt as _;
 use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -10,8 +9,6 @@ use tertulia_base::limits;
 use tertulia_base::memory::{Account, MemoryFull, Reservation};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 use tokio_tungstenite::WebSocketStream;
-use tokio_tungstenite::tungstenite::protocol::frame::Frame;
-use tokio_tungstenite::tungstenite::protocol::frame::coding::{Data, OpCode};
 use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
 use tokio_tungstenite::tungstenite::{self, Message};
 
@@ -71,7 +68,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> MeteredStream<S> {
             .max_message_size(Some(max_message_bytes))
             .max_frame_size(Some(max_message_bytes))
             .read_buffer_size(buffer_bytes)
-            .write_buffer_size(0);
+            .write_buffer_size(0)
+            // Limits the pongs that accumulate for a client that pings but does not read.
+            .max_write_buffer_size(2 * limits::RESPONSE_CHUNK_BYTES);
         WebSocketStream::from_raw_socket(self, Role::Server, Some(config)).await
     }
 
@@ -100,26 +99,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> MeteredStream<S> {
 /// Returns [`MemoryFull`] if the account's quota is exhausted.
 pub(super) fn reserve(account: &Account) -> Result<Reservation, MemoryFull> {
     account.reserve(limits::REQUEST_OVERHEAD_BYTES + BUFFER_BYTES)
-}
-
-/// Writes a message. Long text is split into fragments, because the write buffer stays as large as
-/// the largest frame so far.
-pub(super) async fn write<S: AsyncRead + AsyncWrite + Unpin>(
-    socket: &mut WebSocketStream<MeteredStream<S>>,
-    message: Message,
-) -> Result<(), tungstenite::Error> {
-    if message.len() <= limits::RESPONSE_CHUNK_BYTES {
-        return socket.send(message).await;
-    }
-    let (mut remaining, mut opcode): (Bytes, _) = (message.into_data(), Data::Text);
-    while !remaining.is_empty() {
-        let chunk = remaining.split_to(remaining.len().min(limits::RESPONSE_CHUNK_BYTES));
-        socket
-            .send(Message::Frame(Frame::message(chunk, OpCode::Data(opcode), remaining.is_empty())))
-            .await?;
-        opcode = Data::Continue;
-    }
-    Ok(())
 }
 
 /// A received message with its memory reservation, or `None` if the connection has closed.
@@ -175,9 +154,13 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for MeteredStream<S> {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
+    use super::super::outbox::{Outbox, Progress};
     use super::*;
+    use futures_util::SinkExt as _;
     use tertulia_base::memory::Memory;
     use tokio::io::{DuplexStream, duplex};
+    use tokio_tungstenite::tungstenite::protocol::frame::Frame;
+    use tokio_tungstenite::tungstenite::protocol::frame::coding::{Data, OpCode};
 
     const MESSAGE_BYTES_MAX: usize = 1 << 20;
 
@@ -247,9 +230,20 @@ mod tests {
         let (mut client, stream, _) = connect().await;
         // Fragment boundaries fall inside these multi-byte characters.
         let text = Message::text("€".repeat(limits::RESPONSE_CHUNK_BYTES));
-        write(&mut stream.into_authenticated_socket(MESSAGE_BYTES_MAX).await, text.clone())
-            .await
-            .unwrap();
+        let mut outbox = Outbox::default();
+        outbox.push(text.clone(), None);
+        outbox.flush(&mut stream.into_authenticated_socket(MESSAGE_BYTES_MAX).await).await.unwrap();
         assert!(client.next().await.unwrap().unwrap() == text);
+    }
+
+    #[tokio::test]
+    async fn frames_are_received_while_client_is_not_reading() {
+        let (mut client, stream, _) = connect().await;
+        let mut socket = stream.into_authenticated_socket(MESSAGE_BYTES_MAX).await;
+        let mut outbox = Outbox::default();
+        outbox.push(Message::text("x".repeat(2 * MESSAGE_BYTES_MAX)), None);
+        client.send(Message::text("ack")).await.unwrap();
+        let progress = outbox.exchange(&mut socket, true).await.unwrap();
+        assert!(matches!(progress, Progress::Received(Some(Ok(_)))) && !outbox.is_empty());
     }
 }

@@ -8,6 +8,7 @@ mod groups;
 mod handshake;
 mod metered;
 mod operations;
+mod outbox;
 mod socket;
 pub mod websocket;
 

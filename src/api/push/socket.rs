@@ -2,7 +2,7 @@
 
 use super::frames;
 use super::metered::{self, MeteredStream};
-use futures_util::SinkExt as _;
+use super::outbox::Outbox;
 use poem::Upgraded;
 use tertulia_base::memory::MemoryFull;
 use tokio::io::AsyncWriteExt as _;
@@ -45,8 +45,9 @@ pub(super) fn close_reason(error: &tungstenite::Error) -> CloseReason {
 /// The time allowed for the closing handshake.
 const CLOSE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);
 
-/// Sends the close reason to the client and waits briefly for the client to close its side.
-pub(super) async fn close(socket: &mut Socket, reason: CloseReason) {
+/// Sends the remaining frames and the close reason, and waits briefly for the client to close its
+/// side.
+pub(super) async fn close(socket: &mut Socket, mut outbox: Outbox, reason: CloseReason) {
     let close_frame = match reason {
         // No reason can be sent on a closed or failed connection.
         CloseReason::Closed { .. } | CloseReason::Failed => None,
@@ -61,9 +62,10 @@ pub(super) async fn close(socket: &mut Socket, reason: CloseReason) {
     };
     let close_handshake = async {
         if reason == CloseReason::ShuttingDown {
-            let _ = socket.send(Message::text(frames::CLOSING)).await;
+            outbox.push(Message::text(frames::CLOSING), None);
         }
         if let Some((code, text)) = close_frame {
+            let _ = outbox.flush(socket).await;
             let frame = CloseFrame { code: code.into(), reason: text.into() };
             let _ = socket.close(Some(frame)).await;
         }

@@ -6,10 +6,12 @@ use super::groups::GroupSequencer;
 use super::handshake::{PROTOCOL, invalid_handshake, validate_handshake};
 use super::metered::{self, Incoming, MeteredStream};
 use super::operations::execute;
+use super::outbox::{Outbox, Progress};
 use super::socket::{CloseReason, Socket, close, close_reason};
 use crate::auth::identify;
 use crate::context::RequestContext;
 use crate::httpd::in_flight::{SlotHandle, SlotPermit, TooManyRequests};
+use crate::httpd::stall::{BusyProbe, StallExemption};
 use crate::httpd::upgrade::ConnectionTasks;
 use crate::problem::{Problem, from_error};
 use futures_util::future::{BoxFuture, join_all};
@@ -19,6 +21,9 @@ use poem::http::StatusCode;
 use poem::http::header::{CONNECTION, UPGRADE};
 use poem::{OnUpgrade, Request, Response};
 use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 use tertulia_base::env::run_cpu_bound;
 use tertulia_base::limits;
 use tertulia_base::memory::{Account, Reservation};
@@ -52,7 +57,9 @@ pub async fn connect(request: Request) -> poem::Result<Response> {
         return Err(invalid_handshake("header.Upgrade").into());
     };
     let upgrade = request.take_upgrade().map_err(|_| invalid_handshake("header.Upgrade"))?;
-    let pending = PendingUpgrade { context, upgrade, slot_handle: slot_handle.clone() };
+    let busy = BusyFlag::new();
+    let exemption = StallExemption::new(&busy.probe);
+    let pending = PendingUpgrade { context, upgrade, slot_handle: slot_handle.clone(), busy };
     connection_tasks.serve(pending.serve(client, connection_tasks.clone()));
     Ok(Response::builder()
         .status(StatusCode::SWITCHING_PROTOCOLS)
@@ -60,7 +67,22 @@ pub async fn connect(request: Request) -> poem::Result<Response> {
         .header(UPGRADE, "websocket")
         .header("sec-websocket-accept", derive_accept_key(key.as_bytes()))
         .header("sec-websocket-protocol", PROTOCOL)
+        .extension(exemption)
         .finish())
+}
+
+/// Tells the HTTP server whether the connection has unsettled messages, in which case the client
+/// does not have to read.
+struct BusyFlag {
+    value: Arc<AtomicBool>,
+    probe: BusyProbe,
+}
+
+impl BusyFlag {
+    fn new() -> Self {
+        let value = Arc::<AtomicBool>::default();
+        Self { value: value.clone(), probe: Arc::new(move || value.load(Ordering::Relaxed)) }
+    }
 }
 
 /// An authenticated caller, with the slot and memory reserved for its connection.
@@ -92,6 +114,7 @@ struct PendingUpgrade {
     context: RequestContext,
     upgrade: OnUpgrade,
     slot_handle: SlotHandle,
+    busy: BusyFlag,
 }
 
 impl PendingUpgrade {
@@ -104,7 +127,7 @@ impl PendingUpgrade {
                     MeteredStream::new(stream, account, reservation).into_anonymous_socket().await;
                 match authenticate(&mut socket, &self.context).await {
                     Ok(admitted) => (admitted, socket.into_inner().into_inner()),
-                    Err(reason) => return close(&mut socket, reason).await,
+                    Err(reason) => return close(&mut socket, Outbox::default(), reason).await,
                 }
             }
         };
@@ -115,10 +138,14 @@ impl PendingUpgrade {
             tasks,
             slot_handle: self.slot_handle,
             socket,
+            outbox: Outbox::default(),
+            unsent_responses: 0,
+            busy: self.busy,
             caller,
             consumers: BTreeMap::new(),
             last_consumer_id: 0,
             pulls: FuturesUnordered::new(),
+            writing_consumers: Vec::new(),
             stopped_consumers: Vec::new(),
             operations: FuturesUnordered::new(),
             groups: GroupSequencer::default(),
@@ -189,11 +216,17 @@ struct WebSocketSession {
     tasks: ConnectionTasks,
     slot_handle: SlotHandle,
     socket: Socket,
+    outbox: Outbox,
+    /// The number of responses that were queued since the outbox was last empty.
+    unsent_responses: usize,
+    busy: BusyFlag,
     caller: Caller,
     consumers: BTreeMap<u32, Handle>,
     last_consumer_id: u32,
     /// Consumers that are waiting for a message.
     pulls: FuturesUnordered<BoxFuture<'static, PullResult>>,
+    /// Consumers whose last message is in the outbox. They wait until it is empty.
+    writing_consumers: Vec<(u32, Consumer)>,
     /// Consumers that receive no more messages but may still have unsettled ones.
     stopped_consumers: Vec<Consumer>,
     /// The responses of in-flight operations.
@@ -218,12 +251,15 @@ impl WebSocketSession {
             Err(reason) => reason,
         };
         let close_mode = match reason {
-            CloseReason::Closed { is_clean: true } => CloseMode::Requeue,
-            _ => CloseMode::Failed,
+            CloseReason::Closed { is_clean: true }
+            | CloseReason::Unauthenticated
+            | CloseReason::Overloaded => CloseMode::Requeue,
+            _ => CloseMode::Disconnected,
         };
         // A consumer that is waiting for a message is owned by its future in `pulls`. Cancel it
         // through its handle, so that the future completes and returns it.
         let mut consumers = std::mem::take(&mut self.stopped_consumers);
+        consumers.extend(self.writing_consumers.drain(..).map(|(_, consumer)| consumer));
         for handle in self.consumers.values() {
             handle.cancel();
         }
@@ -233,13 +269,14 @@ impl WebSocketSession {
             }
             consumers.push(consumer);
         }
+        let outbox = std::mem::take(&mut self.outbox);
         let (operations, socket) = (&mut self.operations, &mut self.socket);
         let release = async {
             // Let in-flight acknowledgments finish first so that their messages are not released.
             while operations.next().await.is_some() {}
             join_all(consumers.into_iter().map(|consumer| consumer.close(close_mode))).await
         };
-        tokio::join!(release, close(socket, reason));
+        tokio::join!(release, close(socket, outbox, reason));
     }
 
     /// Reads frames, delivers messages and sends responses until the connection must close.
@@ -249,19 +286,23 @@ impl WebSocketSession {
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut last_ping = Instant::now();
         loop {
-            let has_capacity = self.operations.len() < limits::CONNECTION_OPERATIONS_MAX;
+            let can_read =
+                self.operations.len() + self.unsent_responses < limits::CONNECTION_OPERATIONS_MAX;
             tokio::select! {
                 () = broker.messages.stopping() => return Err(CloseReason::ShuttingDown),
                 _ = ticks.tick() => {
                     self.run_periodic_checks()?;
-                    if last_ping.elapsed() >= limits::PING_INTERVAL {
+                    if last_ping.elapsed() >= limits::PING_INTERVAL && self.outbox.is_empty() {
                         last_ping = Instant::now();
-                        self.write(Message::Ping(bytes::Bytes::new())).await?;
+                        self.outbox.push(Message::Ping(bytes::Bytes::new()), None);
                     }
                 }
-                Some(response) = self.operations.next() => self.write(Message::text(response)).await?,
-                Some(result) = self.pulls.next() => self.deliver(result).await?,
-                read = metered::next(&mut self.socket), if has_capacity => self.handle_incoming(read).await?,
+                Some(response) = self.operations.next() => self.respond(response),
+                Some(result) = self.pulls.next() => self.deliver(result)?,
+                progress = self.outbox.exchange(&mut self.socket, can_read) => match progress? {
+                    Progress::Flushed(elapsed) => self.resume_after_flush(elapsed),
+                    Progress::Received(read) => self.handle_incoming(read).await?,
+                },
             }
         }
     }
@@ -272,32 +313,48 @@ impl WebSocketSession {
         if !self.context.app.broker.access.is_credential_valid(&self.caller) {
             return Err(CloseReason::Unauthenticated);
         }
+        self.stopped_consumers.retain(|consumer| consumer.handle().unsettled() > 0);
+        let is_busy = !self.stopped_consumers.is_empty()
+            || self.consumers.values().any(|consumer| consumer.unsettled() > 0);
+        self.busy.value.store(is_busy, Ordering::Relaxed);
+        if is_busy {
+            self.record_activity();
+        }
         if self.last_received.elapsed() >= limits::WEBSOCKET_IDLE_TIMEOUT {
             return Err(CloseReason::TimedOut);
         }
-        self.stopped_consumers.retain(|consumer| consumer.handle().unsettled() > 0);
         Ok(())
     }
 
-    /// Writes one message. No further messages are produced while the client is not reading.
-    async fn write(&mut self, message: Message) -> Result<(), CloseReason> {
-        let started_at = Instant::now();
-        let sent = timeout(limits::BODY_TIMEOUT, metered::write(&mut self.socket, message)).await;
-        sent.map_err(|_| CloseReason::TimedOut)?.map_err(|_| CloseReason::Failed)?;
-        // A client that accepted a slow write is alive, even though nothing was read from it during
-        // that time.
-        if started_at.elapsed() >= limits::CONSUMER_CHECK_INTERVAL {
+    /// Resets the idle timeout, except in the middle of an incoming message. Otherwise an
+    /// incomplete message could occupy memory indefinitely.
+    fn record_activity(&mut self) {
+        if !self.socket.get_ref().is_mid_message() {
             self.last_received = Instant::now();
         }
-        Ok(())
     }
 
-    async fn deliver(&mut self, (id, consumer, result): PullResult) -> Result<(), CloseReason> {
+    fn respond(&mut self, response: String) {
+        self.unsent_responses += 1;
+        self.outbox.push(Message::text(response), None);
+    }
+
+    fn resume_after_flush(&mut self, elapsed: Duration) {
+        // A client that accepted a slow write is alive, even if it has sent nothing.
+        if elapsed >= limits::CONSUMER_CHECK_INTERVAL {
+            self.last_received = Instant::now();
+        }
+        self.unsent_responses = 0;
+        let consumers = self.writing_consumers.drain(..);
+        self.pulls.extend(consumers.map(|(id, consumer)| pull(id, consumer)));
+    }
+
+    fn deliver(&mut self, (id, consumer, result): PullResult) -> Result<(), CloseReason> {
         let mut memory = None;
         let text = match result {
             Ok(mut message) => {
                 memory = message.memory.take();
-                self.pulls.push(pull(id, consumer));
+                self.writing_consumers.push((id, consumer));
                 run_cpu_bound(message.content.size(), || {
                     frames::encode_message(&format!("c{id}"), &message.into())
                 })
@@ -318,19 +375,14 @@ impl WebSocketSession {
                 }
             }
         };
-        let written = self.write(Message::text(text)).await;
-        drop(memory);
-        written
+        self.outbox.push(Message::text(text), memory);
+        Ok(())
     }
 
     async fn handle_incoming(&mut self, read: Incoming) -> Result<(), CloseReason> {
         let read = read.ok_or(CloseReason::Closed { is_clean: false })?;
         let (message, reservation) = read.map_err(|error| close_reason(&error))?;
-        // A ping in the middle of a message does not reset the idle timeout. Otherwise an
-        // incomplete message could occupy memory indefinitely.
-        if !self.socket.get_ref().is_mid_message() {
-            self.last_received = Instant::now();
-        }
+        self.record_activity();
         match message {
             Message::Close(frame) => {
                 let is_clean = frame.is_some_and(|frame| u16::from(frame.code) == 1000);
@@ -340,18 +392,15 @@ impl WebSocketSession {
                 if !self.context.app.broker.access.is_credential_valid(&self.caller) {
                     return Err(CloseReason::Unauthenticated);
                 }
-                self.handle_frame(text, reservation).await
+                self.handle_frame(text, reservation).await;
+                Ok(())
             }
             Message::Ping(_) | Message::Pong(_) => Ok(()),
             _ => Err(CloseReason::NotText),
         }
     }
 
-    async fn handle_frame(
-        &mut self,
-        text: Utf8Bytes,
-        reservation: Reservation,
-    ) -> Result<(), CloseReason> {
+    async fn handle_frame(&mut self, text: Utf8Bytes, reservation: Reservation) {
         let parsers = &self.context.app.parsers;
         let (reference, op) = parsers.run(text.len(), move || frames::parse(&text)).await;
         let rate_check = self.context.app.broker.access.count_request(&self.caller);
@@ -368,14 +417,14 @@ impl WebSocketSession {
             Ok(op) => match self.slot_handle.acquire_another(self.caller.user) {
                 Ok(permit) => {
                     self.spawn_operation(reference, op, (reservation, permit));
-                    return Ok(());
+                    return;
                 }
                 Err(error @ TooManyRequests) => Err(from_error(&error.into())),
             },
             Err(problem) => Err(problem),
         };
         let outcome = outcome.map_err(|problem| with_request_info(problem, &self.context));
-        self.write(Message::text(frames::encode_response(reference.as_ref(), &outcome))).await
+        self.respond(frames::encode_response(reference.as_ref(), &outcome));
     }
 
     /// Starts an operation that involves the broker's replicas. It runs to completion even if the
@@ -414,7 +463,7 @@ impl WebSocketSession {
 
     async fn subscribe(&mut self, request: frames::Subscribe) -> Result<FrameResult, Problem> {
         let limit = limits::CONSUMERS_PER_CONNECTION_MAX;
-        if self.pulls.len() + self.stopped_consumers.len() >= limit {
+        if self.consumers.len() + self.stopped_consumers.len() >= limit {
             return Err(
                 BrokerError::QuotaExceeded { resource: "consumers per connection", limit }.into()
             );

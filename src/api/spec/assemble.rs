@@ -226,8 +226,12 @@ fn responses(op: &Operation, generated: &Value) -> Value {
     for (status, text) in op.success {
         let mut response = Mapping::new();
         response.insert("description".into(), (*text).into());
-        let etag: &[&str] = if op.has_etag { &["ETag"] } else { &[] };
-        response.insert("headers".into(), headers(etag));
+        let extra_headers: &[&str] = match op.id {
+            "stream_messages" | "stream_subscription_messages" => &["X-Consumer-Id"],
+            _ if op.has_etag => &["ETag"],
+            _ => &[],
+        };
+        response.insert("headers".into(), headers(extra_headers));
         if let Some(content) = content {
             response.insert("content".into(), content_with_example(content.clone()));
         }
@@ -346,6 +350,7 @@ fn components(mut schemas: Value) -> Value {
                     ),
                 ),
                 ("Retry-After", retry_after),
+                ("X-Consumer-Id", string_header("Identifies the stream in `cancel_consumer`.")),
             ]),
         ),
         ("securitySchemes", security_schemes()),

@@ -103,6 +103,7 @@ pub fn path_parameter(operation: &str, name: &str) -> Option<&'static str> {
         (_, "subscription") => "sports",
         (_, "receipt") => "AQ9fX3JlY2VpcHRfX2Zyb21fX3JlY2VpdmU",
         (_, "message_id") => "Xk2abcdefgh",
+        (_, "consumer_id") => "5f0c1d2e3a4b5c6d7e8f9a0b1c2d3e4f",
         (_, "session_id") => "c2Vzc2lvbl9vZl9hbGljZQ",
         (_, "api_key_id") => "YXBpX2tleV9vZl9hbGljZQ",
         _ => return None,

@@ -1,10 +1,9 @@
 //! Push consumers, which deliver messages to a client as they arrive.
 //!
 //! A consumer prefetches messages from its source while it has capacity, and delivers them one at a
-//! time. When it closes, its unsettled messages are released immediately. The [`CloseMode`]
-//! determines whether they count as failures. Prefetched messages that were never delivered are
-//! withdrawn as if they had never been leased. The caller's permissions and connection are checked
-//! on every delivery [R45].
+//! time. The `close` module decides what happens to its unsettled messages when it closes.
+//! Prefetched messages that were never delivered are withdrawn as if they had never been leased.
+//! The caller's permissions and connection are checked on every delivery [R45].
 //!
 //! The leases of unsettled messages are renewed while the consumer is open; see `renewal`.
 //!
@@ -21,31 +20,27 @@ use crate::{Action, BrokerError, BrokerResult, Caller};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
-use tertulia_base::ids::{Generation, RequesterId, SubscriptionId};
+use tertulia_base::ids::RequesterId;
 use tertulia_base::limits;
 use tertulia_base::memory::Reservation;
 use tertulia_protocol::crdt::dot::Dot;
-use tertulia_protocol::op::{self, SettleAction, SettleItem};
-use tertulia_protocol::record::RecordState;
+use tertulia_protocol::op::SettleAction;
 use tertulia_replication::operations::settle::SettleOutcome;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
+mod close;
 mod leases;
 mod options;
+mod registry;
 mod renewal;
 
 pub use options::{CloseMode, ConsumerOptions, FlowControl, SourceName, StopReason};
+pub(super) use registry::OpenConsumers;
 
 /// The initial backoff after a transient error. It doubles on each retry, up to [`BACKOFF_MAX`].
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
-/// The initial interval between lease checks while the consumer is at capacity. It doubles after
-/// each check, up to one second.
-const POLL_INTERVAL_MIN: Duration = Duration::from_millis(10);
-/// The maximum number of attempts to release leases, with backoff from [`BACKOFF_MIN`] to
-/// [`BACKOFF_MAX`].
-const RELEASE_ATTEMPTS: u32 = 8;
 
 /// Identifies a lease. Both parts are needed: the leases in one batch have the same requester, and
 /// successive leases on one message have the same dot.
@@ -65,8 +60,8 @@ impl LeaseHolders {
     }
 }
 
-/// A push consumer. If it is dropped without [`Consumer::close`], its unsettled messages count as
-/// failed.
+/// A push consumer. If it is dropped without [`Consumer::close`], it closes as
+/// [`CloseMode::Disconnected`].
 pub struct Consumer(Arc<ConsumerState>);
 
 /// A handle to a consumer, for tasks that do not own it.
@@ -74,6 +69,8 @@ pub struct Consumer(Arc<ConsumerState>);
 pub struct Handle(Arc<ConsumerState>);
 
 struct ConsumerState {
+    /// Identifies the consumer on this node.
+    number: u64,
     messaging: Arc<Messaging>,
     caller: Caller,
     source: SourceName,
@@ -89,6 +86,7 @@ struct ConsumerState {
     _memory: Reservation,
 }
 
+#[derive(Default)]
 struct DeliveryState {
     /// The number of messages that may still be delivered under [`FlowControl::Credit`].
     credit: usize,
@@ -97,6 +95,16 @@ struct DeliveryState {
     /// The leases of delivered messages.
     unsettled: BTreeMap<LeaseKey, PushedLease>,
     stop_reason: Option<StopReason>,
+    /// Whether the client has announced its departure with [`Messaging::cancel_consumer`].
+    is_draining: bool,
+}
+
+impl DeliveryState {
+    /// Returns whether the next message must wait, because a suspect is delivered alone [R61].
+    fn is_isolating(&self) -> bool {
+        let is_next_suspect = self.prefetched.front().is_some_and(|next| next.message.is_suspect);
+        self.unsettled.values().next().is_some_and(|lease| lease.is_suspect || is_next_suspect)
+    }
 }
 
 /// The lease on a delivered message.
@@ -109,6 +117,7 @@ struct PushedLease {
     expires_at_ms: u64,
     /// When the message was delivered (boottime).
     pushed_at_ms: u64,
+    is_suspect: bool,
 }
 
 struct PrefetchedMessage {
@@ -145,19 +154,20 @@ impl Messaging {
             FlowControl::Credit(credit) => credit,
             FlowControl::Unsettled(_) => 0,
         };
-        let (prefetched, unsettled) = (VecDeque::new(), BTreeMap::new());
         let consumer = Arc::new(ConsumerState {
             _memory: self.account(&caller).reserve(limits::REQUEST_OVERHEAD_BYTES)?,
+            number: self.rng.u64(),
             messaging: self.clone(),
             caller,
             source,
             lease_seconds,
             flow_control,
-            state: Mutex::new(DeliveryState { credit, prefetched, unsettled, stop_reason: None }),
+            state: Mutex::new(DeliveryState { credit, ..DeliveryState::default() }),
             capacity_freed: Notify::new(),
             wake_renewal: Arc::default(),
             stop_token: CancellationToken::new(),
         });
+        self.open_consumers.insert(&consumer);
         let weak = Arc::downgrade(&consumer);
         let spawn = self.coordinator.replica().spawn();
         spawn.task(Box::pin(renewal::run(weak.clone(), consumer.wake_renewal.clone())));
@@ -190,58 +200,20 @@ impl Messaging {
             (SettleOutcome::Rejected(_) | SettleOutcome::Unknown, _) => {}
         }
     }
-
-    /// Releases leases of one reader. Failures are retried for a while, because the messages would
-    /// otherwise stay invisible until their leases expire.
-    async fn release_with_retry(
-        &self,
-        target: (Generation, SubscriptionId),
-        mut items: Vec<SettleItem>,
-    ) {
-        let (generation, reader) = target;
-        let mut backoff = BACKOFF_MIN;
-        for _ in 0..RELEASE_ATTEMPTS {
-            // Permissions are not checked, so that leases are released even if the caller lost
-            // access. If the stream was deleted, there is nothing to release.
-            let Some((_, record)) = self.catalog.stream_by_generation(generation) else { return };
-            if record.state != RecordState::Live {
-                return;
-            }
-            if let Some(stream) = self.objects.live_stream(&record) {
-                let outcomes = self.operations.settle(&stream, reader, items.clone(), false).await;
-                self.objects.notify_if_drained(generation);
-                let should_retry = |outcome: &SettleOutcome| match outcome {
-                    // A deleted reader has no leases either.
-                    SettleOutcome::Rejected(error) => *error != op::ReplicaError::NoReader,
-                    SettleOutcome::Unknown => true,
-                    SettleOutcome::Done | SettleOutcome::Lost => false,
-                };
-                let mut retry_flags = outcomes.iter().map(should_retry);
-                items.retain(|_| retry_flags.next().unwrap_or(false));
-            }
-            if items.is_empty() {
-                return;
-            }
-            tokio::time::sleep(backoff).await;
-            backoff = (backoff * 2).min(BACKOFF_MAX);
-        }
-    }
 }
 
-/// Runs periodic maintenance on a consumer until it stops.
+/// Runs periodic maintenance on a consumer until it is dropped.
 async fn run_maintenance(consumer: Weak<ConsumerState>) {
     loop {
         tokio::time::sleep(limits::CONSUMER_CHECK_INTERVAL).await;
         let Some(consumer) = consumer.upgrade() else { return };
         consumer.maintain();
-        if consumer.stop_token.is_cancelled() {
-            return;
-        }
     }
 }
 
 impl Drop for ConsumerState {
     fn drop(&mut self) {
+        self.messaging.open_consumers.remove(self.number);
         self.wake_renewal.notify_one();
     }
 }
@@ -260,6 +232,13 @@ impl ConsumerState {
         self.stop_token.cancel();
     }
 
+    /// Stops delivery because of `error`, and returns the reason to report.
+    fn reject(&self, error: BrokerError) -> StopReason {
+        let reason = StopReason::Rejected(error);
+        self.stop(reason.clone());
+        reason
+    }
+
     fn stop_reason(&self) -> Option<StopReason> {
         self.lock().stop_reason.clone()
     }
@@ -269,6 +248,7 @@ impl ConsumerState {
         let state = self.lock();
         let lease_count = state.unsettled.len() + state.prefetched.len();
         match self.flow_control {
+            _ if state.is_isolating() => 0,
             FlowControl::Unsettled(max) => max.saturating_sub(lease_count),
             FlowControl::Credit(_) => {
                 let credit = state.credit.saturating_sub(state.prefetched.len());
@@ -310,7 +290,9 @@ impl ConsumerState {
     fn deliver(self: &Arc<Self>) -> Option<ReceivedMessage> {
         let now_ms = self.now_ms();
         let mut state = self.lock();
-        while let Some(entry) = state.prefetched.pop_front() {
+        while !state.is_isolating()
+            && let Some(entry) = state.prefetched.pop_front()
+        {
             let PrefetchedMessage { mut message, receipt, leased_at_ms, expires_at_ms } = entry;
             // The lease expired, so another consumer may have the message by now.
             if expires_at_ms <= now_ms {
@@ -320,10 +302,10 @@ impl ConsumerState {
             state.credit = state.credit.saturating_sub(1);
             let key = lease_key(&receipt);
             self.messaging.consumers.lock().insert(key, Arc::downgrade(self));
-            let lease_ms = expires_at_ms - leased_at_ms;
+            let (lease_ms, is_suspect) = (expires_at_ms - leased_at_ms, message.is_suspect);
             state.unsettled.insert(
                 key,
-                PushedLease { receipt, lease_ms, expires_at_ms, pushed_at_ms: now_ms },
+                PushedLease { receipt, lease_ms, expires_at_ms, pushed_at_ms: now_ms, is_suspect },
             );
             self.wake_renewal.notify_one();
             metrics::counter!("tertulia_messages_pushed_total").increment(1);
@@ -338,29 +320,31 @@ impl Consumer {
     /// message.
     ///
     /// # Errors
-    /// Returns the [`StopReason`] once delivery has stopped.
+    /// Returns the [`StopReason`] once delivery has stopped. After
+    /// [`Messaging::cancel_consumer`], it first waits until all messages are settled.
     pub async fn next(&mut self) -> Result<ReceivedMessage, StopReason> {
         let shared = &self.0;
-        let (mut backoff, mut poll_interval) = (BACKOFF_MIN, POLL_INTERVAL_MIN);
+        let mut backoff = BACKOFF_MIN;
         loop {
-            let capacity_freed = shared.capacity_freed.notified();
             if let Some(reason) = shared.stop_reason() {
+                shared.wait_until_drained().await;
                 return Err(reason);
             }
             let (caller, source) = (&shared.caller, shared.source.as_source());
             let info = match shared.messaging.authorize_consumer(caller, source).await {
                 // Delivery pauses until a majority can confirm the caller's permissions.
                 Err(error) if is_transient(&error) => None,
-                result => Some(result.map_err(StopReason::Rejected)?),
+                result => Some(result.map_err(|error| shared.reject(error))?),
             };
             // While the source is paused or suspended, prefetched messages are released once they
             // are stale.
-            if info.as_ref().is_some_and(|info| !info.is_paused)
-                && let Some(message) = shared.deliver()
-            {
+            let is_active = info.as_ref().is_some_and(|info| !info.is_paused);
+            if is_active && let Some(message) = shared.deliver() {
                 return Ok(message);
             }
-            let capacity = shared.capacity();
+            // A prefetched message that waits for its turn must not also wait for a long poll.
+            let is_waiting = is_active && !shared.lock().prefetched.is_empty();
+            let capacity = if is_waiting { 0 } else { shared.capacity() };
             let wait = async {
                 let Some(info) = &info else {
                     tokio::time::sleep(backoff).await;
@@ -369,11 +353,7 @@ impl Consumer {
                 };
                 let lease_seconds = shared.lease_seconds.unwrap_or(info.delivery.lease_seconds);
                 if capacity == 0 {
-                    tokio::pin!(capacity_freed);
-                    while tokio::time::timeout(poll_interval, &mut capacity_freed).await.is_err() {
-                        shared.refresh_leases();
-                        poll_interval = (poll_interval * 2).min(limits::CONSUMER_CHECK_INTERVAL);
-                    }
+                    shared.wait_for_capacity(lease_seconds).await;
                     return Ok(());
                 }
                 match shared.prefetch(capacity, lease_seconds).await {
@@ -389,11 +369,17 @@ impl Consumer {
                 }
             };
             tokio::select! {
-                result = wait => result.map_err(StopReason::Rejected)?,
+                result = wait => result.map_err(|error| shared.reject(error))?,
                 () = shared.stop_token.cancelled() => {}
                 () = shared.messaging.stopping.cancelled() => shared.stop(StopReason::Stopping),
             }
         }
+    }
+
+    /// Returns the id that [`Messaging::cancel_consumer`] accepts on any node.
+    #[must_use]
+    pub fn id(&self) -> String {
+        registry::format_id(self.0.messaging.coordinator.replica().node(), self.0.number)
     }
 
     #[must_use]
@@ -420,7 +406,7 @@ impl Consumer {
 
 impl Drop for Consumer {
     fn drop(&mut self) {
-        drop(self.0.close(CloseMode::Failed));
+        drop(self.0.close(CloseMode::Disconnected));
     }
 }
 
@@ -449,11 +435,7 @@ impl Handle {
 
     /// Stops delivery. Messages that were already delivered stay leased until the consumer closes.
     pub fn cancel(&self) {
-        self.0.stop(StopReason::Cancelled);
-        let prefetched = std::mem::take(&mut self.0.lock().prefetched);
-        let withdrawals =
-            prefetched.into_iter().map(|entry| (entry.receipt, SettleAction::Withdraw));
-        drop(self.0.release(withdrawals.collect()));
+        self.0.cancel();
     }
 
     /// Returns the number of unsettled messages known to this node.

@@ -139,7 +139,7 @@ async fn lease_extended_via_other_node_is_released_on_close() {
 async fn close_releases_unsettled_messages() {
     let fixture = setup().await;
     fixture.send(3).await;
-    for (mode, failures) in [(CloseMode::Requeue, 0), (CloseMode::Failed, 1)] {
+    for (mode, failures) in [(CloseMode::Requeue, 0), (CloseMode::Disconnected, 1)] {
         let mut consumer = fixture.consume(&fixture.ana, FlowControl::Credit(3)).await;
         let first = next(&mut consumer).await.unwrap();
         consumer.close(mode).await;
@@ -209,9 +209,10 @@ async fn r45_permissions_are_checked_on_each_delivery() {
     fixture.broker.objects.delete_grant(&fixture.ana, "q", "eva").await.unwrap();
     let forbidden = StopReason::Rejected(BrokerError::Forbidden { required: "receive" });
     assert_eq!(next(&mut consumer).await.unwrap_err(), forbidden);
-    consumer.close(CloseMode::Failed).await;
-    let failures: i32 = fixture.receive(10).await.iter().map(|m| m.failure_count).sum();
-    assert_eq!(failures, 1, "messages should be released even without the permission");
+    consumer.close(CloseMode::Disconnected).await;
+    let messages = fixture.receive(10).await;
+    let failures: i32 = messages.iter().map(|m| m.failure_count).sum();
+    assert_eq!((messages.len(), failures), (3, 0), "all messages should be requeued");
 }
 
 #[tokio::test]
@@ -248,6 +249,63 @@ async fn shutdown_stops_consumer() {
 }
 
 #[tokio::test]
+async fn r61_suspects_are_delivered_alone_and_only_the_culprit_fails() {
+    let fixture = setup().await;
+    fixture.send(3).await;
+    let mut consumer = fixture.consume(&fixture.ana, FlowControl::Unsettled(10)).await;
+    for _ in 0..3 {
+        next(&mut consumer).await.unwrap();
+    }
+    consumer.close(CloseMode::Disconnected).await;
+    fixture.send(1).await;
+    let mut consumer = fixture.consume(&fixture.ana, FlowControl::Unsettled(10)).await;
+    let first = next(&mut consumer).await.unwrap();
+    assert_eq!((first.receive_count, first.failure_count), (2, 0));
+    assert!(is_blocked(&mut consumer).await, "a suspect should have no neighbors");
+    fixture.settle(&first, Action::Ack).await;
+    let culprit = next(&mut consumer).await.unwrap();
+    consumer.close(CloseMode::Disconnected).await;
+    let remaining = fixture.receive(10).await;
+    assert_eq!(remaining.len(), 3);
+    for message in remaining {
+        assert_eq!(message.failure_count, i32::from(message.id == culprit.id));
+    }
+}
+
+#[tokio::test]
+async fn cancelled_consumer_ends_once_its_messages_are_settled() {
+    let fixture = setup().await;
+    let eva = user(&fixture.broker, "eva").await;
+    fixture.send(2).await;
+    let mut consumer = fixture.consume(&fixture.ana, FlowControl::Unsettled(2)).await;
+    let first = next(&mut consumer).await.unwrap();
+    let (messages, id) = (&fixture.broker.messages, consumer.id());
+    assert_eq!(messages.cancel_consumer(&eva, &id).await, Err(BrokerError::ConsumerNotFound));
+    messages.cancel_consumer(&fixture.ana, &id).await.unwrap();
+    assert!(is_blocked(&mut consumer).await, "one message is unsettled");
+    assert_eq!(fixture.receive(10).await[0].receive_count, 1, "the other was never delivered");
+    fixture.settle(&first, Action::Ack).await;
+    assert_eq!(next(&mut consumer).await.unwrap_err(), StopReason::Cancelled);
+}
+
+#[tokio::test]
+async fn f42_leases_outlive_a_stopping_node_and_expire_without_a_failure() {
+    let fixture = setup().await;
+    fixture.send(2).await;
+    let mut consumer = fixture.consume(&fixture.ana, FlowControl::Unsettled(2)).await;
+    let (running, waiting) =
+        (next(&mut consumer).await.unwrap(), next(&mut consumer).await.unwrap());
+    fixture.broker.messages.stopping.cancel();
+    fixture.broker.messages.close_consumers().await;
+    assert!(fixture.receive(10).await.is_empty(), "both messages should still be leased");
+    fixture.settle_via_other_node(&running, SettleAction::Ack).await;
+    fixture.clock.advance_ms(70_000);
+    let redelivered: Vec<_> =
+        fixture.receive(10).await.into_iter().map(|it| (it.id, it.failure_count)).collect();
+    assert_eq!(redelivered, [(waiting.id, 0)]);
+}
+
+#[tokio::test]
 async fn subscription_consumer_supports_pause_and_release() {
     use crate::{SubscriptionChange, TopicChange};
     let Fixture { broker, clock, ana } = setup().await;
@@ -275,7 +333,7 @@ async fn subscription_consumer_supports_pause_and_release() {
     let settlement = Settlement::new(receipt, Action::Ack);
     broker.messages.settle(&ana, source.as_source(), vec![settlement]).await.unwrap();
     assert_eq!(consumer.handle().unsettled(), 1);
-    consumer.close(CloseMode::Failed).await;
+    consumer.close(CloseMode::Disconnected).await;
     let request = ReceiveRequest { max_messages: 10, ..ReceiveRequest::default() };
     clock.advance_ms(2_000);
     let redelivered =

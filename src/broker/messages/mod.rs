@@ -57,6 +57,7 @@ pub struct Messaging {
     stopping: CancellationToken,
     /// Maps the lease of each pushed message to its consumer, which is notified of the settlement.
     consumers: consumers::LeaseHolders,
+    open_consumers: Arc<consumers::OpenConsumers>,
     /// Limits the number of long polls, with a share for each user.
     wait_permits: FairPool<UserId>,
     /// Limits the number of receives that delay their first attempt.
@@ -89,6 +90,7 @@ impl Messaging {
             rng: deps.rng.clone(),
             stopping: deps.stopping.clone(),
             consumers: consumers::LeaseHolders::default(),
+            open_consumers: consumers::OpenConsumers::new(&deps.replication.operations),
             wait_permits: FairPool::new(CONSUMERS_WAITING_MAX),
             delay_permits: Semaphore::new(receive::DELAYED_RECEIVES_MAX),
             memory: memory.clone(),

@@ -69,6 +69,8 @@ pub struct ReceivedMessage {
     pub receive_count: i32,
     /// The number of failed deliveries.
     pub failure_count: i32,
+    /// Whether the message may have crashed a consumer, so that it must be pushed alone [R61].
+    pub is_suspect: bool,
     /// The fencing token, which increases with every lease on the message.
     pub fence: i64,
     /// When the lease expires (wall clock, ms).
@@ -299,7 +301,8 @@ impl Messaging {
         delivery: Delivery,
         auto_ack: bool,
     ) -> ReceivedMessage {
-        let Delivery { header, content, lease, dead_letter: record, last_error } = delivery;
+        let Delivery { header, content, lease, dead_letter: record, last_error, is_suspect } =
+            delivery;
         let elapsed_ms = self.clock.boottime_ms().saturating_sub(lease.started_ms);
         let remaining_ms = lease.duration_ms.saturating_sub(elapsed_ms);
         let expires_ms = self.clock.wall_ms() + remaining_ms;
@@ -316,6 +319,7 @@ impl Messaging {
             sent_ms: header.sent_ms,
             receive_count: saturating_i32(u64::from(lease.receive_count)),
             failure_count: saturating_i32(u64::from(lease.failure_count)),
+            is_suspect,
             fence: i64::try_from(lease.counter).unwrap_or(i64::MAX),
             memory: None,
         }

@@ -293,6 +293,8 @@ mod tests {
             changed_ms: 0,
             is_move: false,
             failure: None,
+            is_detached: false,
+            is_suspect: false,
         }
     }
 

@@ -87,13 +87,14 @@ impl Stream {
         let is_pending = self.is_pending(id, dot);
         let is_settled = self.is_known(dot) && !is_pending;
         // An expired lease cannot be extended while another message of its group blocks this one.
-        if matches!(item.action, SettleAction::Extend { .. } | SettleAction::Renew { .. })
-            && self.readers.get(&id).is_some_and(|reader| {
-                let is_leased =
-                    reader.attempts.get(&dot).is_some_and(|it| it.attempt.is_leased(now_ms));
-                !is_leased && reader.is_blocked(item.position, self.delivery_meta.get(&dot), now_ms)
-            })
-        {
+        if matches!(
+            item.action,
+            SettleAction::Extend { .. } | SettleAction::Renew { .. } | SettleAction::Detach { .. }
+        ) && self.readers.get(&id).is_some_and(|reader| {
+            let is_leased =
+                reader.attempts.get(&dot).is_some_and(|it| it.attempt.is_leased(now_ms));
+            !is_leased && reader.is_blocked(item.position, self.delivery_meta.get(&dot), now_ms)
+        }) {
             return SettleVote::LeaseLost;
         }
         let reader = self.readers.get(&id);
@@ -125,9 +126,11 @@ impl Stream {
             }
             SettleAction::Reschedule { .. } => self.reschedule(item, ctx),
             SettleAction::Remove => self.settle_message(item.position, ctx),
-            SettleAction::Extend { duration_ms } | SettleAction::Renew { duration_ms } => {
+            SettleAction::Extend { duration_ms }
+            | SettleAction::Renew { duration_ms }
+            | SettleAction::Detach { duration_ms } => {
                 let mut until_ms = ctx.now_ms.saturating_add(replica_lease_ms(duration_ms));
-                if matches!(item.action, SettleAction::Renew { .. })
+                if !matches!(item.action, SettleAction::Extend { .. })
                     && rule_on(Rule::RenewalsNeverShorten)
                     && let Some(last) = self.matching_attempt(ctx.id, item)
                     && let LeaseState::Leased { until_ms: previous_ms } = last.state
@@ -140,6 +143,7 @@ impl Stream {
             SettleAction::Release { outcome, delay_ms } => {
                 self.release(item, outcome, delay_ms, ctx);
             }
+            SettleAction::Interrupt => self.release(item, ReleaseOutcome::Requeue, None, ctx),
             SettleAction::Withdraw => self.withdraw(item, ctx),
             SettleAction::Redrive => self.redrive(item.position, ctx),
         }
@@ -306,6 +310,7 @@ impl Stream {
             entry.attempt.redriven_ms = ctx.wall_ms;
             entry.attempt.changed_ms = now_ms.cast_signed();
             entry.attempt.is_move = false;
+            entry.attempt.is_suspect = false;
             entry.has_row = true;
             ctx.changes.push(Change::PutAttempt(id, dot, entry.attempt));
             if std::mem::take(&mut entry.has_reason) {
@@ -355,6 +360,15 @@ impl Stream {
                 _ => first_due_ms(position, self.delivery_meta.get(&dot), last.as_ref()),
             };
             attempt.schedule = Some(Schedule { fence: counter, from_ms, delay_ms, first_due_ms });
+        }
+        match item.action {
+            SettleAction::Detach { .. } => attempt.is_detached = true,
+            // A renewal may still have been in flight when its lease was detached.
+            SettleAction::Renew { .. } => {
+                attempt.is_detached = last.is_some_and(|it| it.is_detached && it.matches(item));
+            }
+            SettleAction::Interrupt => attempt.is_suspect = true,
+            _ => {}
         }
         if let Some(reader) = self.readers.get_mut(&id) {
             reader.max_counter = reader.max_counter.max(counter);

@@ -409,10 +409,12 @@ fn lease_rows_match_golden_bytes() {
             kind: crate::failure::FailureKind::LeaseExpired,
             number: 7,
         }),
+        is_detached: false,
+        is_suspect: true,
     };
     let mut bytes = vec![1, 2, 1, 0, 1, 1, 3, 4];
     bytes.extend([5; 16]);
-    bytes.extend([6, 7, 0, 8, 0, 9, 10, 1, 11, 12, 13, 14, 1, 1, 1, 1, 7]);
+    bytes.extend([6, 7, 0, 8, 0, 9, 10, 1, 11, 12, 13, 14, 1, 1, 1, 1, 7, 0, 1]);
     assert_eq!(postcard::to_stdvec(&attempt).unwrap(), bytes);
     let (attempts, previous) = (vec![attempt], vec![attempt]);
     let row = GrantRow { counter: 4, holder: "b".into(), attempts, previous };

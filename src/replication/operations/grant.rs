@@ -39,7 +39,7 @@ impl Operations {
             return Err(ReceiveError::Contended);
         }
         decrypted.messages.truncate(votes.len());
-        let mut records = dead_letter_records(&cell, options, &op).into_iter();
+        let mut histories = histories(&cell, options, &op).into_iter();
         // Leave only the messages that this replica did not grant in `picked`, which requeues them
         // on drop. They have no local lease, so no lease expiry would requeue them, regardless of
         // the other votes.
@@ -54,12 +54,16 @@ impl Operations {
             started_ms,
             duration_ms,
         };
-        let deliver = |m: DecryptedMessage| Delivery {
-            lease: lease(&m),
-            header: m.stored.envelope.header.clone(),
-            content: m.content,
-            dead_letter: records.next().flatten(),
-            last_error: None,
+        let deliver = |m: DecryptedMessage| {
+            let (dead_letter, is_suspect) = histories.next().unwrap_or_default();
+            Delivery {
+                lease: lease(&m),
+                header: m.stored.envelope.header.clone(),
+                content: m.content,
+                dead_letter,
+                last_error: None,
+                is_suspect,
+            }
         };
         let full_op = with_payload(&cell, &op, &decrypted.messages);
         let deliveries = decrypted.messages.drain(..).map(deliver).collect();
@@ -182,19 +186,18 @@ fn with_payload(cell: &StreamCell, op: &LeaseOp, messages: &[DecryptedMessage]) 
     op
 }
 
-/// Returns the dead-letter records of the leased messages, if the receive is for dead messages.
-fn dead_letter_records(
+/// Returns, for each leased message, its dead-letter record if the receive is for dead messages, and
+/// whether it is a suspect.
+fn histories(
     cell: &StreamCell,
     options: &ReceiveOptions,
     op: &LeaseOp,
-) -> Vec<Option<DeadLetterRecord>> {
-    if !options.from_dead {
-        return Vec::new();
-    }
+) -> Vec<(Option<DeadLetterRecord>, bool)> {
     cell.decide(|state| {
-        let record_of = |dot: &LeaseDot| {
-            state.attempt(options.reader, dot.position.1).and_then(|a| a.dead_letter)
+        let history_of = |dot: &LeaseDot| match state.attempt(options.reader, dot.position.1) {
+            Some(it) => (it.dead_letter.filter(|_| options.from_dead), it.is_suspect),
+            None => (None, false),
         };
-        op.dots.iter().map(record_of).collect()
+        op.dots.iter().map(history_of).collect()
     })
 }

@@ -135,8 +135,15 @@ impl Operations {
             };
             let content = stream.decrypt(&stored.envelope).ok_or(UNREADABLE)?;
             let (header, dead_letter) = (stored.envelope.header.clone(), attempt.dead_letter);
-            let (lease, last_error) = (*lease, None);
-            deliveries.push(Delivery { header, content, lease, dead_letter, last_error });
+            let (lease, last_error, is_suspect) = (*lease, None, attempt.is_suspect);
+            deliveries.push(Delivery {
+                header,
+                content,
+                lease,
+                dead_letter,
+                last_error,
+                is_suspect,
+            });
         }
         Ok(deliveries)
     }

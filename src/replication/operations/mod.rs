@@ -6,6 +6,7 @@ pub mod browse;
 pub mod cluster_stats;
 mod coalesced;
 mod coalescer;
+pub mod consumers;
 pub(super) mod failure_reasons;
 mod forward;
 mod grant;
@@ -52,6 +53,7 @@ pub struct Operations {
     stats_cache: cluster_stats::StatsCache,
     send_ids: send_ids::SendIdBudget,
     readiness_probe: OnceLock<node_reports::ReadinessProbe>,
+    consumer_canceller: OnceLock<consumers::ConsumerCanceller>,
 }
 
 impl Operations {
@@ -67,6 +69,7 @@ impl Operations {
             stats_cache: cluster_stats::StatsCache::default(),
             send_ids: send_ids::SendIdBudget::default(),
             readiness_probe: OnceLock::new(),
+            consumer_canceller: OnceLock::new(),
         })
     }
 }

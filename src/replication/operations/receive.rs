@@ -38,6 +38,8 @@ pub struct Delivery {
     pub dead_letter: Option<DeadLetterRecord>,
     /// The most recent failure, if the message is dead.
     pub last_error: Option<LastError>,
+    /// Whether the dispatcher knows that the message may have crashed a consumer [R61].
+    pub is_suspect: bool,
 }
 
 /// The parameters of a receive.

@@ -9,7 +9,7 @@ use crate::quorum::coordinator::StreamRef;
 use crate::replica::stream_cell::Side;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
-use tertulia_base::ids::{Generation, RequesterId, SubscriptionId};
+use tertulia_base::ids::{Generation, RequesterId, SubscriptionId, UserId};
 use tertulia_base::limits::OPERATION_TIMEOUT;
 use tertulia_protocol::op::{ReplicaError, SettleItem};
 use tertulia_protocol::record::Filter;
@@ -56,6 +56,8 @@ pub enum ForwardRequest {
     LeaseForMove(StreamVersion, SubscriptionId, Vec<Position>),
     /// Report whether the node can vote.
     NodeReport,
+    /// Stop deliveries to the push consumer with this number, if it belongs to the user.
+    CancelConsumer(u64, UserId),
 }
 
 impl ForwardRequest {
@@ -92,6 +94,8 @@ pub enum ForwardResult {
     /// A lease handle for each leased message. The caller uses it to settle the message.
     Leased(Vec<SettleItem>),
     NodeReport(super::node_reports::NodeReport),
+    /// The flag is set if the user has such a consumer.
+    ConsumerCancelled(bool),
 }
 
 impl StreamRef {

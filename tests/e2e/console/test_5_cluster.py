@@ -21,6 +21,7 @@ UNREACHABLE_CODES = {
     "body-timeout": "the page times out after 30 s, the node after 60",
     "lease-lost": "the console does not lease messages",
     "invalid-receipt": "the console does not lease messages",
+    "consumer-not-found": "the console does not lease messages",
     "idempotency-mismatch": "the console sends no idempotency key",
     "unroutable": "the console does not require a matching subscription",
     "not-ready": "only /readyz returns it",

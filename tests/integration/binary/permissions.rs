@@ -72,12 +72,14 @@ struct Fixture {
     server: TestServer,
     callers: BTreeMap<String, Auth>,
     name_count: u32,
+    /// The event stream that `cancel_consumer` is called on.
+    stream: Option<reqwest::Response>,
 }
 
 impl Fixture {
     async fn new() -> Self {
         let server = TestServer::start("warn").await;
-        let mut fixture = Self { server, callers: BTreeMap::new(), name_count: 0 };
+        let mut fixture = Self { server, callers: BTreeMap::new(), name_count: 0, stream: None };
         fixture.callers.insert("anonymous".into(), Auth::Anonymous);
         for name in ["admin", "owner"].into_iter().chain(OTHER_USERS) {
             fixture.register(name).await;
@@ -219,6 +221,14 @@ impl Fixture {
         leased["messages"][0]["id"].as_str().unwrap().to_owned()
     }
 
+    /// Opens an event stream as the owner, and returns its consumer id.
+    async fn open_stream(&mut self) -> String {
+        let path = format!("/v1/queues/{}/stream", self.create_queue().await);
+        let Auth::Bearer(token) = &self.callers["owner"] else { panic!("expected a session") };
+        let stream = self.stream.insert(self.server.open_stream(&path, token).await);
+        stream.headers()["x-consumer-id"].to_str().unwrap().to_owned()
+    }
+
     /// Creates fresh resources so that one call of the operation would succeed for an authorized
     /// caller. Returns the path, body and credentials.
     async fn prepare_call(&mut self, operation: &Operation, caller: &str) -> (String, Value, Auth) {
@@ -295,6 +305,7 @@ impl Fixture {
                 let cluster = self.call_ok("GET", "/v1/cluster", owner, Value::Null).await;
                 path = path.replace("{node}", cluster["node"].as_str().unwrap());
             }
+            "cancel_consumer" => path = path.replace("{consumer_id}", &self.open_stream().await),
             "delete_api_key" => {
                 let (_, id) = self.create_key("owner", json!({ "name": "k" })).await;
                 path = path.replace("{api_key_id}", &id);

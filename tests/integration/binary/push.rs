@@ -243,7 +243,8 @@ async fn event_stream_respects_max_in_flight() {
     drop(events);
     let redelivered = [node.receive().await, node.receive().await];
     for message in redelivered {
-        assert_eq!(message["failure_count"], 1, "{message}");
+        let counts = (&message["receive_count"], &message["failure_count"]);
+        assert_eq!(counts, (&json!(2), &json!(0)), "neither is known to be at fault: {message}");
     }
     for query in ["max_in_flight=0", "max_in_flight=101", "lease_seconds=x"] {
         let url = node.url(&format!("queues/q/stream?{query}"));

@@ -112,7 +112,7 @@ impl Client {
     }
 
     /// Consumes server-sent events. Some messages are processed for longer than the lease duration,
-    /// and some are still unsettled when the stream closes.
+    /// and some are still unsettled when the stream closes. Some streams are cancelled first.
     async fn consume_stream(&mut self, queue: &'static str, max_in_flight: u64, lease_s: u64) {
         let path = format!(
             "{}/stream?max_in_flight={max_in_flight}&lease_seconds={lease_s}",
@@ -129,6 +129,10 @@ impl Client {
             // The lease has no guaranteed duration: the node releases the message as soon as it
             // considers the stream closed.
             let lease = Lease { node, ..self.record_delivery(queue, &message, started_ns, None) };
+            if self.rng.below(4) == 0 {
+                let path = format!("/consumers/{}", stream.consumer_id);
+                self.call(Method::DELETE, &path, None, None, 0).await;
+            }
             match self.rng.below(12) {
                 0 => continue,
                 1 => self.pause(lease_s * 2_000).await,

@@ -195,10 +195,15 @@ operations! {
         JSON in `data` and the message id in `id`. The node sends a comment every 15 seconds, and \
         `event: closing` before it closes the stream. Settle the messages with the endpoints \
         below. At most `max_in_flight` messages are unsettled at a time. While the connection is \
-        open, the broker renews their leases for up to `max_renewal_seconds`. When it closes, \
-        each unsettled message is released immediately and counts as a failure. To avoid that, \
-        release the messages before you disconnect. Unknown query parameters are ignored. Swagger \
-        UI cannot display streams, so use `curl -N`.";
+        open, the broker renews their leases for up to `max_renewal_seconds`. Call \
+        `cancel_consumer` before you disconnect. Otherwise a sole unsettled message counts as a \
+        failure, and several are requeued and then pushed one at a time. Unknown query parameters \
+        are ignored. Swagger UI cannot display streams, so use `curl -N`.";
+    cancel_consumer DELETE "/v1/consumers/{consumer_id}" messages AnyUser;
+        [204 "No more messages will be pushed."] [CONSUMER_NOT_FOUND]
+        "Works through any node, but only for the user who opened the event stream. The broker \
+        keeps renewing the leases of the stream's unsettled messages, and ends the stream once \
+        they are settled. If you disconnect earlier, they are requeued without a failure.";
     ack_message DELETE "/v1/queues/{queue}/leases/{receipt}" messages QueuePermission("receive");
         [204 "The message was acknowledged, or had already been acknowledged."]
         [FORBIDDEN, QUEUE_NOT_FOUND, LEASE_LOST, INVALID_RECEIPT]

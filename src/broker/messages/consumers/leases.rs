@@ -1,13 +1,15 @@
-//! Updates, checks and releases the leases that a consumer holds.
+//! Updates and checks the leases that a consumer holds.
 
 use super::{CloseMode, ConsumerState, LeaseKey, PushedLease};
 use crate::messages::consumers::StopReason;
-use crate::messages::receipts::Receipt;
-use std::collections::BTreeMap;
-use tertulia_base::ids::{Generation, SubscriptionId};
+use std::time::Duration;
+use tertulia_base::limits::CONSUMER_CHECK_INTERVAL;
 use tertulia_protocol::op::{SettleAction, SettleItem};
 use tertulia_protocol::stream::replica_lease_ms;
-use tokio::sync::oneshot;
+
+/// The initial interval between lease checks while the consumer is at capacity. It doubles after
+/// each check, up to one second.
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(10);
 
 impl ConsumerState {
     /// Records that a lease was extended and expires `lease_ms` from now.
@@ -62,69 +64,49 @@ impl ConsumerState {
         self.capacity_freed.notify_one();
     }
 
+    /// Waits until capacity may have become available, and meanwhile polls for settlements through
+    /// other nodes.
+    pub(super) async fn wait_for_capacity(&self, lease_seconds: i32) {
+        // A prefetched message must be withdrawn before its lease expires, however short that is.
+        let lease = Duration::from_secs(u64::try_from(lease_seconds).unwrap_or(1));
+        let interval_max = (lease / 8).clamp(POLL_INTERVAL_MIN, CONSUMER_CHECK_INTERVAL);
+        let mut interval = POLL_INTERVAL_MIN;
+        let mut capacity_freed = std::pin::pin!(self.capacity_freed.notified());
+        while tokio::time::timeout(interval, &mut capacity_freed).await.is_err() {
+            self.withdraw_stale(self.refresh_leases());
+            interval = (interval * 2).min(interval_max);
+        }
+    }
+
+    fn withdraw_stale(&self, now_ms: u64) {
+        let stale: Vec<_> = {
+            let mut state = self.lock();
+            // The buffer is in lease order, so no stale message follows a fresh one.
+            let count = state.prefetched.iter().take_while(|entry| entry.is_stale(now_ms)).count();
+            state.prefetched.drain(..count).map(|it| (it.receipt, SettleAction::Withdraw)).collect()
+        };
+        if !stale.is_empty() {
+            self.capacity_freed.notify_one();
+            drop(self.release(stale));
+        }
+    }
+
     /// Drops expired leases, withdraws stale prefetched messages, and rechecks authorization.
     pub(super) fn maintain(&self) {
         let now_ms = self.refresh_leases();
-        let (expired, stale) = {
-            let mut state = self.lock();
+        let expired: Vec<LeaseKey> = {
+            let state = self.lock();
             let overdue = state.unsettled.iter().filter(|(_, lease)| lease.expires_at_ms <= now_ms);
-            let expired: Vec<LeaseKey> = overdue.map(|(key, _)| *key).collect();
-            // The buffer is in lease order, so no stale message follows a fresh one.
-            let stale = state.prefetched.iter().take_while(|entry| entry.is_stale(now_ms)).count();
-            (expired, state.prefetched.drain(..stale).collect::<Vec<_>>())
+            overdue.map(|(key, _)| *key).collect()
         };
         if !expired.is_empty() {
             self.forget(expired);
         }
-        if !stale.is_empty() {
-            self.capacity_freed.notify_one();
-        }
-        let stale = stale.iter().map(|entry| (entry.receipt, SettleAction::Withdraw)).collect();
-        drop(self.release(stale));
+        self.withdraw_stale(now_ms);
         if let Err(error) = self.messaging.recheck_consumer(&self.caller, self.source.as_source()) {
             self.stop(StopReason::Rejected(error));
+            // The transport cannot be relied on to close, because the client may not be reading.
+            drop(self.close(CloseMode::Requeue));
         }
-    }
-
-    /// Releases leases in a background task, which completes even if the caller does not wait. The
-    /// returned channel resolves when the task finishes.
-    pub(super) fn release(&self, leases: Vec<(Receipt, SettleAction)>) -> oneshot::Receiver<()> {
-        let (sender, receiver) = oneshot::channel();
-        let mut readers: BTreeMap<(Generation, SubscriptionId), Vec<SettleItem>> = BTreeMap::new();
-        for (receipt, action) in leases {
-            readers
-                .entry((receipt.generation, receipt.reader))
-                .or_default()
-                .push(receipt.to_settle_item(action));
-        }
-        if readers.is_empty() {
-            let _ = sender.send(());
-            return receiver;
-        }
-        let messaging = self.messaging.clone();
-        self.messaging.coordinator.replica().spawn().task(Box::pin(async move {
-            for (reader, items) in readers {
-                messaging.release_with_retry(reader, items).await;
-            }
-            let _ = sender.send(());
-        }));
-        receiver
-    }
-
-    /// Stops the consumer and releases all its leases.
-    pub(super) fn close(&self, mode: CloseMode) -> oneshot::Receiver<()> {
-        self.stop(StopReason::Cancelled);
-        let now_ms = self.refresh_leases();
-        let (prefetched, unsettled) = {
-            let mut state = self.lock();
-            (std::mem::take(&mut state.prefetched), std::mem::take(&mut state.unsettled))
-        };
-        self.forget(unsettled.keys().copied());
-        let release = SettleAction::Release { outcome: mode.outcome(), delay_ms: None };
-        let active = unsettled.into_values().filter(|lease| lease.expires_at_ms > now_ms);
-        let releases = active.map(|lease| (lease.receipt, release));
-        let withdrawals =
-            prefetched.into_iter().map(|entry| (entry.receipt, SettleAction::Withdraw));
-        self.release(releases.chain(withdrawals).collect())
     }
 }

@@ -2,7 +2,6 @@
 
 use crate::BrokerError;
 use crate::messages::sources::Source;
-use tertulia_protocol::op::ReleaseOutcome;
 
 /// An owned [`Source`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -48,20 +47,11 @@ pub enum StopReason {
     Rejected(BrokerError),
 }
 
-/// Determines how a closing consumer releases its unsettled messages.
+/// How a consumer's connection ended, which determines what happens to its unsettled messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CloseMode {
-    /// The messages are requeued without counting a failure.
+    /// The client is not at fault, so the messages are requeued without counting a failure.
     Requeue,
-    /// Each message counts as a failed delivery.
-    Failed,
-}
-
-impl CloseMode {
-    pub(super) fn outcome(self) -> ReleaseOutcome {
-        match self {
-            Self::Requeue => ReleaseOutcome::Requeue,
-            Self::Failed => ReleaseOutcome::Disconnected,
-        }
-    }
+    /// The client may have crashed. At most one message counts as a failed delivery [R61].
+    Disconnected,
 }

@@ -148,6 +148,8 @@ fn remotely_leased_message_is_deferred_then_picked() {
         changed_ms: 0,
         is_move: false,
         failure: None,
+        is_detached: false,
+        is_suspect: false,
     };
     let remote_leases =
         LeaseSnapshot { max_counter: 7, max_move_counter: 0, now_ms: 500, attempts: vec![attempt] };

@@ -68,6 +68,8 @@ fn backoff_ms(failure_count: u32, lease: &SettleItem) -> u64 {
         changed_ms: 0,
         is_move: false,
         failure: None,
+        is_detached: false,
+        is_suspect: false,
     };
     RULES.backoff_ms(failure_count, &attempt)
 }
@@ -205,6 +207,7 @@ impl Message {
                 self.dead_ack_lease = last.is_dead_letter.then_some(*item);
             }
             SettleAction::Reschedule { .. } => unreachable!("only the broker reschedules"),
+            SettleAction::Detach { .. } | SettleAction::Interrupt => unreachable!("not generated"),
             SettleAction::Extend { duration_ms } => {
                 last.state = LeaseState::LeasedUntil(now + duration_ms + duration_ms / 40);
                 last.is_extended = true;

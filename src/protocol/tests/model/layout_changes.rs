@@ -296,6 +296,8 @@ fn attempt(client: u8) -> Attempt {
         changed_ms: 0,
         is_move: false,
         failure: None,
+        is_detached: false,
+        is_suspect: false,
     }
 }
 

@@ -149,6 +149,8 @@ fn attempt((client, counter, expires_at): LastLease) -> Attempt {
         changed_ms: 0,
         is_move: false,
         failure: None,
+        is_detached: false,
+        is_suspect: false,
     }
 }
 

@@ -27,7 +27,7 @@ macro_rules! schedules {
     ($($rule:ident: $run:ident,)*) => { [$((Rule::$rule, stringify!($run), $run)),*] };
 }
 
-const SCHEDULES: [Schedule; 33] = schedules! {
+const SCHEDULES: [Schedule; 34] = schedules! {
     FencingTokensAreUnique: h25_late_withdrawal,
     ContextRequiresPayload: h13_context_without_payload,
     CorruptReplicasGiveNoEvidence: h14_repair_from_corrupt_replica,
@@ -42,6 +42,7 @@ const SCHEDULES: [Schedule; 33] = schedules! {
     SealedQueuesRejectSends: h48_send_races_with_seal,
     RejectAbandonedBallots: h27_abandoned_grant_completes,
     ExpiredLeasesCountAsFailures: h31_message_crashes_consumers,
+    DetachedLeasesAreNotFailures: h72_nodes_stop_while_message_is_leased,
     DotsIncludeIncarnation: h12_sequence_number_reused,
     VotesCoverContent: h40_vote_for_different_content,
     RejectOldIncarnations: h12_late_store_from_old_incarnation,
@@ -281,6 +282,25 @@ fn h31_message_crashes_consumers() {
     }
     let lease_count = cluster.leases.len();
     assert!(lease_count == 2, "G14: delivered {lease_count} times although the failure limit is 2");
+}
+
+fn h72_nodes_stop_while_message_is_leased() {
+    let mut cluster = Cluster::new();
+    let position = cluster.send(0, A | B | C);
+    // The failure limit is 2.
+    for round in 0..3 {
+        cluster.lease(round, Purpose::Deliver, position, A | B | C, 0);
+        assert!(cluster.leases.len() > round, "G14: {} is dead without a failure", position.1);
+        let (item, duration_ms) = (cluster.leases[round].item, LEASE_MS);
+        // The node's last renewal arrives late.
+        for action in [SettleAction::Detach { duration_ms }, SettleAction::Renew { duration_ms }] {
+            for n in 0..3 {
+                let vote = cluster.settle_at(n, SettleItem { action, ..item });
+                assert_eq!(vote, SettleVote::Accepted);
+            }
+        }
+        cluster.now_ms += 2 * LEASE_MS;
+    }
 }
 
 fn h12_sequence_number_reused() {

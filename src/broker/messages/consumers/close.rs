@@ -1,0 +1,139 @@
+//! Stops a consumer and decides what happens to its unsettled messages.
+//!
+//! | Why the consumer closed | Its unsettled messages |
+//! | --- | --- |
+//! | The client left in an orderly way, or the broker rejected it | are requeued |
+//! | The node is stopping | stay leased for one more lease duration, which may expire without a failure [F42] |
+//! | The connection broke, with one message | count a failure |
+//! | The connection broke, with several | are requeued as suspects [R61] |
+//!
+//! The broker cannot tell which of several messages crashed a worker. Suspects are therefore pushed
+//! one at a time, so that the next crash identifies the culprit.
+
+use super::{
+    BACKOFF_MAX, BACKOFF_MIN, CloseMode, ConsumerState, DeliveryState, PushedLease, StopReason,
+};
+use crate::messages::Messaging;
+use crate::messages::receipts::Receipt;
+use std::collections::BTreeMap;
+use tertulia_base::ids::{Generation, SubscriptionId};
+use tertulia_protocol::op::{self, ReleaseOutcome, SettleAction, SettleItem};
+use tertulia_protocol::record::RecordState;
+use tertulia_replication::operations::settle::SettleOutcome;
+use tokio::sync::oneshot;
+
+/// The maximum number of attempts to release leases, with backoff from [`BACKOFF_MIN`] to
+/// [`BACKOFF_MAX`].
+const RELEASE_ATTEMPTS: u32 = 8;
+
+impl ConsumerState {
+    /// Stops delivery. Messages that were already delivered stay leased until the consumer closes.
+    pub(super) fn cancel(&self) {
+        self.stop(StopReason::Cancelled);
+        let prefetched = std::mem::take(&mut self.lock().prefetched);
+        let withdrawals =
+            prefetched.into_iter().map(|entry| (entry.receipt, SettleAction::Withdraw));
+        drop(self.release(withdrawals.collect()));
+    }
+
+    /// If the consumer is draining, waits until it has no unsettled messages.
+    pub(super) async fn wait_until_drained(&self) {
+        let is_busy = |state: &DeliveryState| state.is_draining && !state.unsettled.is_empty();
+        while is_busy(&self.lock()) {
+            self.capacity_freed.notified().await;
+        }
+    }
+
+    /// Stops the consumer and gives up all its leases.
+    pub(super) fn close(&self, mode: CloseMode) -> oneshot::Receiver<()> {
+        self.stop(StopReason::Cancelled);
+        let now_ms = self.refresh_leases();
+        let (prefetched, unsettled, is_excused) = {
+            let mut state = self.lock();
+            let is_excused =
+                state.is_draining || matches!(state.stop_reason, Some(StopReason::Rejected(_)));
+            let prefetched = std::mem::take(&mut state.prefetched);
+            (prefetched, std::mem::take(&mut state.unsettled), is_excused)
+        };
+        self.forget(unsettled.keys().copied());
+        let active: Vec<PushedLease> =
+            unsettled.into_values().filter(|lease| lease.expires_at_ms > now_ms).collect();
+        let release = |outcome| SettleAction::Release { outcome, delay_ms: None };
+        let is_stopping = self.messaging.stopping.is_cancelled();
+        let action = |lease: &PushedLease| match mode {
+            CloseMode::Requeue => release(ReleaseOutcome::Requeue),
+            _ if is_stopping => SettleAction::Detach { duration_ms: lease.lease_ms },
+            _ if is_excused => release(ReleaseOutcome::Requeue),
+            _ if active.len() == 1 => release(ReleaseOutcome::Disconnected),
+            CloseMode::Disconnected => SettleAction::Interrupt,
+        };
+        let releases = active.iter().map(|lease| (lease.receipt, action(lease)));
+        let withdrawals =
+            prefetched.into_iter().map(|entry| (entry.receipt, SettleAction::Withdraw));
+        self.release(releases.chain(withdrawals).collect())
+    }
+
+    /// Releases leases in a background task, which completes even if the caller does not wait. The
+    /// returned channel resolves when the task finishes.
+    pub(super) fn release(&self, leases: Vec<(Receipt, SettleAction)>) -> oneshot::Receiver<()> {
+        let (sender, receiver) = oneshot::channel();
+        let mut readers: BTreeMap<(Generation, SubscriptionId), Vec<SettleItem>> = BTreeMap::new();
+        for (receipt, action) in leases {
+            readers
+                .entry((receipt.generation, receipt.reader))
+                .or_default()
+                .push(receipt.to_settle_item(action));
+        }
+        if readers.is_empty() {
+            let _ = sender.send(());
+            return receiver;
+        }
+        let messaging = self.messaging.clone();
+        let task = self.messaging.open_consumers.releases.track_future(async move {
+            for (reader, items) in readers {
+                messaging.release_with_retry(reader, items).await;
+            }
+            let _ = sender.send(());
+        });
+        self.messaging.coordinator.replica().spawn().task(Box::pin(task));
+        receiver
+    }
+}
+
+impl Messaging {
+    /// Releases leases of one reader. Failures are retried for a while, because the messages would
+    /// otherwise stay invisible until their leases expire.
+    async fn release_with_retry(
+        &self,
+        target: (Generation, SubscriptionId),
+        mut items: Vec<SettleItem>,
+    ) {
+        let (generation, reader) = target;
+        let mut backoff = BACKOFF_MIN;
+        for _ in 0..RELEASE_ATTEMPTS {
+            // Permissions are not checked, so that leases are released even if the caller lost
+            // access. If the stream was deleted, there is nothing to release.
+            let Some((_, record)) = self.catalog.stream_by_generation(generation) else { return };
+            if record.state != RecordState::Live {
+                return;
+            }
+            if let Some(stream) = self.objects.live_stream(&record) {
+                let outcomes = self.operations.settle(&stream, reader, items.clone(), false).await;
+                self.objects.notify_if_drained(generation);
+                let should_retry = |outcome: &SettleOutcome| match outcome {
+                    // A deleted reader has no leases either.
+                    SettleOutcome::Rejected(error) => *error != op::ReplicaError::NoReader,
+                    SettleOutcome::Unknown => true,
+                    SettleOutcome::Done | SettleOutcome::Lost => false,
+                };
+                let mut retry_flags = outcomes.iter().map(should_retry);
+                items.retain(|_| retry_flags.next().unwrap_or(false));
+            }
+            if items.is_empty() {
+                return;
+            }
+            tokio::time::sleep(backoff).await;
+            backoff = (backoff * 2).min(BACKOFF_MAX);
+        }
+    }
+}

@@ -1,0 +1,35 @@
+//! Routes the cancellation of a push consumer to the node that runs it.
+
+use super::Operations;
+use super::wire::{DISPATCH_TIMEOUT, ForwardRequest, ForwardResult};
+use tertulia_base::ids::{NodeId, UserId};
+
+/// Cancels the consumer with this number if it belongs to the user. Returns whether it does.
+pub type ConsumerCanceller = Box<dyn Fn(u64, UserId) -> bool + Send + Sync>;
+
+impl Operations {
+    /// Sets the function that cancels this node's consumers. Only the first call has an effect.
+    pub fn set_consumer_canceller(&self, canceller: ConsumerCanceller) {
+        self.consumer_canceller.get_or_init(|| canceller);
+    }
+
+    pub(crate) fn cancel_local_consumer(&self, number: u64, user: UserId) -> bool {
+        self.consumer_canceller.get().is_some_and(|cancel| cancel(number, user))
+    }
+
+    /// Cancels a user's consumer on `node`. Returns whether it exists, or `None` if the node does
+    /// not respond.
+    pub async fn cancel_consumer(&self, node: NodeId, number: u64, user: UserId) -> Option<bool> {
+        if node == self.replica.node() {
+            return Some(self.cancel_local_consumer(number, user));
+        }
+        if self.coordinator.peers().get(node).is_none() {
+            return Some(false);
+        }
+        let request = ForwardRequest::CancelConsumer(number, user);
+        match self.forward(node, request, DISPATCH_TIMEOUT).await {
+            Ok(ForwardResult::ConsumerCancelled(exists)) => Some(exists),
+            _ => None,
+        }
+    }
+}
