@@ -4,15 +4,17 @@ The driver and an adapter exchange JSON objects, one per line, over a Unix socke
 
 | command | effect | events |
 | --- | --- | --- |
-| connect | calls `connect` | connected |
-| call | calls one method several times, up to `parallel` at once | started, once every call has been made; returned |
+| connect | calls `connect` | connected, with an `error` if it failed |
+| call | calls one method several times, up to `parallel` at once | started, once every call has been made; encoded; returned |
 | consume | runs a consumer, which handles signals itself if `signals` is set | handling, cancelled, error; stopped |
 | finish | lets waiting handlers return, now and in future | |
 | stop | stops the consumer | |
-| close | closes the client and exits | closed, with a list of leaked resources |
+| close | closes the client, tries to send, and exits | closed, with a list of leaked resources and the send's `error` |
 
 A message's `action` attribute, or else the consumer's `action`, selects what the handler does: `return`, `wait` for
-`finish` or cancellation, `ignore` cancellation and wait for `finish`, `raise`, `reject`, or `retry` once.
+`finish` or cancellation, `ignore` cancellation and wait for `finish`, `raise`, `reject`, `retry` once, or `postpone`,
+which retries after an absurd delay. A call with an `observed_size` sends a JSON body of about that size, and reports
+`encoded` when the client serializes it.
 """
 
 import base64
@@ -155,10 +157,10 @@ class Driver:
         # Without a CA, Python would spend time on loading those of the system.
         return self._start(defaults | options, {"TERTULIA_CA": str(self.cluster.nodes[0].ca_file)})
 
-    def connect_directly(self):
+    def connect_directly(self, without=()):
         """Starts a client that connects to the nodes over TLS, with the credentials from its environment."""
         options = {"endpoints": [node.url for node in self.cluster.nodes], "timeout": TIMEOUT_SECONDS}
-        return self._start(options, environment(self.cluster))
+        return self._start(options, {name: value for name, value in environment(self.cluster).items() if name not in without})
 
     def _start(self, options, env):
         self._started += 1
@@ -257,7 +259,8 @@ class Adapter:
     def close(self):
         """Closes the client, and checks that it leaves nothing behind and that its process ends without being told to."""
         self.command("close")
-        assert self.wait_for("closed")[0]["leaks"] == []
+        [event] = self.wait_for("closed")
+        assert (event["leaks"], event["error"]["type"], event["error"]["code"]) == ([], "TertuliaError", "closed")
         assert self.process.wait(TIMEOUT_SECONDS) == 0
 
 

@@ -10,6 +10,8 @@ from .packages import Installation
 from .proxy import DropResponses, Gate, hang, only_if, problem, respond
 
 REQUESTS_IN_FLIGHT_MAX = 4
+PENDING_MESSAGES_MAX = 10_000
+PENDING_MIB_MAX = 32
 TEXT = "text/plain;charset=utf-8"
 BODIES = [
     ("two coffees", TEXT), ("", TEXT), ("\ufeffñandú 茶 ☕ 🧉\n\0\"\\", TEXT),
@@ -116,6 +118,19 @@ def test_06_permanent_errors_are_typed_and_not_retried(driver):
         assert "recipe" not in error["text"] and exchange.headers["authorization"].split()[1] not in error["text"]
 
 
+@for_all_clients
+def test_06_misconfigured_clients_fail_without_waiting_for_the_timeout(driver):
+    error = driver.connect_directly(without=["TERTULIA_TOKEN"]).events["connected"][0]["error"]
+    assert (error["type"], error["code"]) == ("AuthenticationError", "unauthenticated")
+
+    queue, client = driver.queue(), driver.connect_directly(without=["TERTULIA_CA", "NODE_EXTRA_CA_CERTS"])
+    for event in client.consume(queue).wait_for("stopped")[0], client.send(queue, "tea"):
+        assert {"type": "Unavailable", "code": "untrusted-certificate", "retryable": False}.items() <= event["error"].items()
+    error = client.send(SimpleNamespace(name=".."), "tea")["error"]
+    assert (error["type"], error["code"]) == ("InvalidRequest", "validation-failed")
+    client.close()
+
+
 def occupy_all_requests(driver, client, queue):
     """Sends single messages until the proxy holds as many requests as a client may have in flight. Returns the gate."""
     gate = driver.proxy.inject("messages", Gate())
@@ -134,6 +149,33 @@ def test_07_concurrent_sends_are_batched_and_single_sends_do_not_wait(driver):
     sent = dict(zip(ids(results()), map(str, range(1000))))
     assert sum(exchange.succeeded for exchange in driver.proxy.exchanges("messages")) <= 100
     assert {item["id"]: item["body"] for item in queue.messages() if item["body"] != "first"} == sent
+
+
+@for_all_clients
+def test_07_sends_beyond_the_pending_limits_wait_unencoded_and_in_order(driver):
+    """The proxy responds in place of a node, which would be slow to store this much."""
+    async def pretend_to_store(exchange, forward):
+        async def reply():
+            exchange.status = 201
+            exchange.response = {"results": [{"status": "stored", "id": item["dedup_id"]} for item in exchange.request["messages"]]}
+        await (gate(exchange, reply) if exchange.request["messages"][0]["dedup_id"] != "other" else reply())
+    client, encoded = driver.connect(), 0
+    driver.proxy.inject("messages", pretend_to_store)
+    cases = [(PENDING_MIB_MAX, 1 << 20, "table-4"), (PENDING_MESSAGES_MAX, 1, None)]
+    # The blocking client would need a thread for each message, and shares this code with the asyncio client.
+    for limit, size, group in cases[:1] if driver.language == "sync" else cases:
+        gate, names = Gate(), [str(number) for number in range(limit + 3)]
+        calls = [message(None, dedup_id=name, group=group) | {"observed_size": size} for name in names]
+        results = client.start_calls("send", "full", calls)
+        # Another queue is not affected. Its response also shows that the client has dealt with the earlier calls.
+        ids([client.send(SimpleNamespace(name="other"), "tea", dedup_id="other")])
+        assert len(client.events["encoded"]) == encoded + limit
+        gate.open()
+        assert ids(results()) == names
+        encoded += len(names)
+    grouped = [item["dedup_id"] for exchange in driver.proxy.exchanges("messages") for item in exchange.request["messages"]
+               if item.get("group_id")]
+    assert list(dict.fromkeys(grouped)) == [str(number) for number in range(PENDING_MIB_MAX + 3)]
 
 
 @for_all_clients
@@ -180,6 +222,7 @@ def test_19_each_handler_runs_in_the_trace_of_its_sender(packages, drivers):
         results = client.start_sends(queue, [message("traced", idempotent=True) | {"traceparent": trace} for trace in traces])
         gate.open()
         expected = dict(zip(ids(results()), traces))
+        assert traces in [[item.get("traceparent") for item in exchange.request["messages"]] for exchange in driver.proxy.exchanges("messages")]
         handled = client.consume(queue, concurrency=2).wait_for("handling", REQUESTS_IN_FLIGHT_MAX + len(traces))
         assert {event["id"]: event["traceparent"] for event in handled if event["traceparent"]} == expected
     concurrently(scenario, drivers)

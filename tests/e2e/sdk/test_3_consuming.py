@@ -10,7 +10,9 @@ from .proxy import DropResponses, Gate, hang, only_if, respond, shift_clock
 
 # A client extends its leases after a third of this, which leaves the rest for an overloaded machine.
 SHORT_LEASE_SECONDS = 30
-LEASE_PERIODS = 3
+SLOW_JOB_LEASE_SECONDS = 21
+LEASE_PERIODS = 5
+REQUESTS_IN_FLIGHT_MAX = 4
 # How long a client that is shutting down waits for cancelled handlers to stop.
 CANCEL_SECONDS = 2
 
@@ -34,7 +36,7 @@ class SlowJobs:
     """
 
     def __init__(self, driver):
-        self.language, self.queue = driver.language, driver.queue(lease_seconds=SHORT_LEASE_SECONDS)
+        self.language, self.queue = driver.language, driver.queue(lease_seconds=SLOW_JOB_LEASE_SECONDS)
         other_proxy = driver.new_proxy()
         for operation in "leases", "settlements":
             driver.proxy.inject(operation, shift_clock(3600))
@@ -43,7 +45,7 @@ class SlowJobs:
         self.clients[0].consume(self.queue, "wait", prefetch=1)
         self.queue.expect(leased=2, ready=1)
         self.clients[1].consume(self.queue, "wait", concurrency=4).wait_for("handling")
-        self.ends_at = time.monotonic() + LEASE_PERIODS * SHORT_LEASE_SECONDS
+        self.ends_at = time.monotonic() + LEASE_PERIODS * SLOW_JOB_LEASE_SECONDS
 
 
 @pytest.fixture(scope="module")
@@ -56,6 +58,30 @@ def slow_jobs(open_sandbox, installation, shared_cluster):
 def test_11_slow_handlers_start(slow_jobs):
     for jobs in slow_jobs:
         jobs.queue.expect(leased=3)
+
+
+@for_all_clients
+def test_11_hung_acknowledgments_do_not_delay_extensions(driver):
+    queue, proxy = driver.queue(lease_seconds=SLOW_JOB_LEASE_SECONDS), driver.proxy
+    gate = Gate()
+    proxy.inject("settlements", only_if(lambda exchange: exchange.request.get("ack"), gate))
+    client = driver.connect().consume(queue, concurrency=REQUESTS_IN_FLIGHT_MAX + 1)
+    for count in range(1, REQUESTS_IN_FLIGHT_MAX + 1):
+        queue.fill(1)
+        eventually("another acknowledgment hangs", lambda: len({receipt for held in gate.held for receipt in held.request["ack"]}) >= count)
+    queue.fill(1, action="wait")
+    eventually("the lease is extended or lost", lambda: proxy.settlements("extend", "done") or client.events["cancelled"])
+    assert client.events["cancelled"] == []
+
+
+@for_all_clients
+def test_13_excessive_retry_delay_is_not_an_error(driver):
+    queue = driver.queue(backoff_min_seconds=0)
+    queue.fill(1, action="postpone")
+    client = driver.connect().consume(queue)
+    queue.expect(retrying=1, failure_count=1)
+    client.stop()
+    assert (len(client.bodies()), client.errors("InvalidRequest")) == (1, [])
 
 
 @for_all_clients
@@ -104,7 +130,7 @@ def test_14_handler_is_cancelled_after_max_processing(driver):
     [event] = client.wait_for("cancelled")
     client.wait_for("error", type="LeaseLost", code="lease-lost", id=event["id"])
     client.stop()
-    queue.expect(delayed=1, failure_count=1)
+    queue.expect(retrying=1, failure_count=1)
 
 
 async def shorten_leases(exchange, forward):
@@ -162,6 +188,19 @@ def test_15_handlers_and_leases_are_bounded(driver):
 
 
 @for_all_clients
+def test_15_consumer_waits_at_max_in_flight(driver):
+    queue = driver.queue(max_in_flight=1)
+    queue.fill(2)
+    client = driver.connect().consume(queue, "wait", concurrency=2)
+    client.wait_for("handling")
+    eventually("another poll is open", lambda: any(poll.request["max_messages"] == 1 for poll in driver.proxy.exchanges("leases")))
+    queue.expect(leased=1, ready=1)
+    client.command("finish")
+    queue.expect_empty()
+    assert client.errors("RateLimited") == []
+
+
+@for_all_clients
 def test_16_acknowledgments_are_batched(driver):
     queue = driver.queue()
     queue.fill(1000)
@@ -191,10 +230,8 @@ def test_17_sigterm_while_idle_requeues_what_the_open_poll_has_leased(driver):
     client.process.terminate()
     client.expect_clean_exit()
     assert client.bodies() == []
-    repeats = [poll for poll in driver.proxy.exchanges("leases") if not poll.request["wait_seconds"]]
-    # A client gives up on a slow node, whose attempt may still lease the message. It then returns when the lease expires.
-    has_given_up = len(client.events["error"]) > earlier_errors or any(not poll.responded_at for poll in repeats)
-    if len(repeats) <= 1 and not has_given_up:
+    # A client reports an error if it gives up on slow nodes. The message then returns when its lease expires.
+    if len(client.events["error"]) == earlier_errors:
         queue.expect(ready=1)
 
 

@@ -2,7 +2,7 @@
 
 `connect` returns a blocking client and `connect_async` an asyncio client. Durations are seconds.
 
-There is one implementation, in asyncio. `_client` passes messages to `_sender` and runs
+There is one implementation, in asyncio. `_client` encodes messages with `_sender` and runs
 `_consumer`, which settles leases through `_settler`. Both batch with `_batcher`, and all requests
 go through `_transport`. `_sync` runs all of this on a private thread.
 """

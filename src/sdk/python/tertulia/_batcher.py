@@ -1,18 +1,16 @@
 """Combines concurrent operations on one path into batches, without a timer.
 
 An item goes out immediately if fewer than `REQUESTS_MAX` requests are in flight, and otherwise
-with the next request. Every item has a caller that waits for it, so the number of callers bounds
-the backlog. Items succeed, fail and time out individually.
+with the next request. Items succeed, fail and time out individually.
 """
 
 from __future__ import annotations
 
 import asyncio
 import copy
-from abc import ABC, abstractmethod
-from collections import OrderedDict, deque
-from collections.abc import Hashable
-from dataclasses import dataclass, field, replace
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass, field
 from typing import Any
 
 from ._errors import (
@@ -27,8 +25,10 @@ from ._tasks import cancel_all, now, spawn, wait_all
 from ._transport import ATTEMPT_SECONDS, Failover, Request, Transport
 
 REQUESTS_MAX = 4
-# Leaves room for the enclosing JSON within 1 MiB, which is the limit of a settlement request.
-BATCH_BYTES_MAX = (1 << 20) - 4096
+# At either limit, further items wait in order, and are not encoded until there is room.
+PENDING_ITEMS_MAX = 10_000
+PENDING_BYTES_MAX = 32 << 20
+BATCH_BYTES_MAX = 1 << 20
 # The slowest upload that the timeout of an attempt allows for.
 UPLOAD_BYTES_PER_SECOND = 256 << 10
 
@@ -37,16 +37,13 @@ UPLOAD_BYTES_PER_SECOND = 256 << 10
 class Item:
     """One message or settlement."""
 
-    payload: bytes
-    # Only items with equal keys share a request.
-    batch_key: Hashable = None
+    encode: Callable[[], bytes]
     # At most one item of a group is in flight, so that retries cannot reorder the group.
     group: str | None = None
     dedup_id: str | None = None
-    traceparent: str | None = None
-    action: str = ""
     attempt_seconds: float = ATTEMPT_SECONDS
 
+    payload: bytes = b""
     deadline: float = field(init=False)
     result: asyncio.Future[dict[str, Any]] = field(init=False)
     last_error: TertuliaError | None = None
@@ -54,6 +51,8 @@ class Item:
     is_written: bool = False
     # Whether an earlier attempt may have taken effect.
     is_ambiguous: bool = False
+    # Whether the item needs its own request, because its batch was rejected.
+    is_isolated: bool = False
 
     def record(self, error: TertuliaError) -> None:
         """Records a failed attempt, and fails the item if the error is permanent."""
@@ -81,34 +80,32 @@ class _StaleBatch(Exception):
     """An item timed out or was cancelled while its request was waiting for a connection."""
 
 
-class Batcher(ABC):
-    items_max: int
+class Batcher:
+    """Posts items to `path`, as the list `name` of a JSON object."""
 
-    def __init__(self, transport: Transport, path: str) -> None:
+    def __init__(self, transport: Transport, path: str, name: str, items_max: int) -> None:
         self._transport = transport
         self._path = path
-        # The items that can be sent now, by batch key. No queue is empty.
-        self._ready: OrderedDict[Hashable, deque[Item]] = OrderedDict()
+        self._name = name.encode()
+        self._items_max = items_max
+        self._waiting: deque[Item] = deque()
+        self._pending_items = 0
+        self._pending_bytes = 0
+        # The items that can be sent now. The isolated ones come first.
+        self._ready: deque[Item] = deque()
         # For each group with an item that is ready or in flight, the items behind that one.
         self._blocked: dict[str, deque[Item]] = {}
         self._results: set[asyncio.Future[dict[str, Any]]] = set()
         self._workers: set[asyncio.Task[Any]] = set()
 
-    @abstractmethod
-    def _request(self, batch: list[Item]) -> Request:
-        """Builds the request. It may reorder `batch` to match the order of the results."""
-
-    async def _submit(self, item: Item, deadline: float) -> dict[str, Any]:
+    async def submit(self, item: Item, deadline: float | None = None) -> dict[str, Any]:
         """Returns the item's entry in the response. Cancelling this drops an unsent item."""
         loop = asyncio.get_running_loop()
-        item.deadline, item.result = deadline, loop.create_future()
-        if item.group in self._blocked:
-            self._blocked[item.group].append(item)
-        else:
-            if item.group is not None:
-                self._blocked[item.group] = deque()
-            self._enqueue(item)
-        timer = loop.call_at(deadline, item.fail)
+        item.deadline = now() + self._transport.timeout if deadline is None else deadline
+        item.result = loop.create_future()
+        self._waiting.append(item)
+        self._admit()
+        timer = loop.call_at(item.deadline, item.fail)
         self._results.add(item.result)
         try:
             return await item.result
@@ -121,8 +118,31 @@ class Batcher(ABC):
         await wait_all(self._results)
         await cancel_all(self._workers)
 
+    def _admit(self) -> None:
+        while (
+            self._waiting
+            and self._pending_items < PENDING_ITEMS_MAX
+            and self._pending_bytes < PENDING_BYTES_MAX
+        ):
+            item = self._waiting.popleft()
+            if item.result.done():
+                continue
+            try:
+                item.payload = item.encode()
+            except Exception as error:
+                item.result.set_exception(error)
+                continue
+            self._pending_items += 1
+            self._pending_bytes += len(item.payload)
+            if item.group in self._blocked:
+                self._blocked[item.group].append(item)
+            else:
+                if item.group is not None:
+                    self._blocked[item.group] = deque()
+                self._enqueue(item)
+
     def _enqueue(self, item: Item) -> None:
-        self._ready.setdefault(item.batch_key, deque()).append(item)
+        (self._ready.appendleft if item.is_isolated else self._ready.append)(item)
         if sum(not worker.done() for worker in self._workers) < REQUESTS_MAX:
             spawn(self._workers, self._work())
 
@@ -135,16 +155,13 @@ class Batcher(ABC):
             del self._blocked[item.group]
 
     def _take_batch(self) -> list[Item]:
-        key, items = self._ready.popitem(last=False)
-        batch: list[Item] = []
-        size = 0
-        while items and len(batch) < self.items_max:
-            size += len(items[0].payload)
-            if batch and size > BATCH_BYTES_MAX:
+        batch = [self._ready.popleft()]
+        size = len(batch[0].payload)
+        while self._ready and len(batch) < self._items_max and not batch[0].is_isolated:
+            size += len(self._ready[0].payload)
+            if size > BATCH_BYTES_MAX:
                 break
-            batch.append(items.popleft())
-        if items:
-            self._ready[key] = items
+            batch.append(self._ready.popleft())
         return batch
 
     async def _work(self) -> None:
@@ -164,7 +181,10 @@ class Batcher(ABC):
     def _drop_finished(self, batch: list[Item]) -> list[Item]:
         for item in batch:
             if item.result.done():
+                self._pending_items -= 1
+                self._pending_bytes -= len(item.payload)
                 self._unblock_group(item)
+        self._admit()
         return [item for item in batch if not item.result.done()]
 
     async def _attempt(self, batch: list[Item], failover: Failover) -> None:
@@ -177,7 +197,8 @@ class Batcher(ABC):
             for item in batch:
                 item.is_written = True
 
-        request = replace(self._request(batch), expects="results", on_write=on_write)
+        body = b'{"%b":[%b]}' % (self._name, b",".join(item.payload for item in batch))
+        request = Request("POST", self._path, body, {}, "results", on_write)
         deadline = max(item.deadline for item in batch)
         timeout = min(item.attempt_seconds for item in batch)
         timeout = min(timeout + len(request.body) / UPLOAD_BYTES_PER_SECOND, deadline - now())
@@ -201,8 +222,8 @@ class Batcher(ABC):
             await failover.back_off(batch[0].last_error, deadline)
 
     def _split(self, batch: list[Item]) -> None:
-        """Resends the items individually, because one invalid item fails a whole request."""
-        for item in batch:
-            item.is_written, item.batch_key = False, item
+        """Resends the items individually, because one invalid message fails a whole send."""
+        for item in reversed(batch):
+            item.is_written, item.is_isolated = False, True
             self._enqueue(item)
         batch.clear()

@@ -7,18 +7,23 @@ import inspect
 import os
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import ExitStack
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from ._batcher import Item
+from ._batcher import Batcher, Item
 from ._config import Config, resolve
 from ._consumer import Consumer, Options, Outcome, Runner
 from ._errors import closed_error
 from ._message import AsyncMessage
-from ._sender import Sender, prepare
+from ._sender import SendOptions, prepare
 from ._signals import on_shutdown_signal
 from ._tasks import spawn, wait_all
 from ._tracing import Tracer, default_tracer, trace_context
 from ._transport import Request, Transport, encode, source_path, topic_path
+
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
+
+BATCH_MESSAGES_MAX = 100
 
 
 class Core:
@@ -26,7 +31,7 @@ class Core:
 
     def __init__(self, config: Config) -> None:
         self._transport = Transport(config)
-        self._senders: dict[str, Sender] = {}
+        self._senders: dict[str, Batcher] = {}
         self._consumers: dict[Consumer, asyncio.Task[None]] = {}
         self._calls: set[asyncio.Task[Any]] = set()
         self._closing: asyncio.Task[None] | None = None
@@ -42,8 +47,10 @@ class Core:
         if self._is_closed:
             raise closed_error()
         if path not in self._senders:
-            self._senders[path] = Sender(self._transport, path)
-        return await self._senders[path].send(item)
+            self._senders[path] = Batcher(
+                self._transport, f"{path}/messages", "messages", BATCH_MESSAGES_MAX
+            )
+        return str((await self._senders[path].submit(item)).get("id", ""))
 
     def consumer(self, source: str | tuple[str, str], runner: Runner, options: Options) -> Consumer:
         return Consumer(self._transport, source_path(source), runner, options)
@@ -116,22 +123,9 @@ class AsyncClient:
         """Creates a queue, or raises `Conflict` if it exists with different settings."""
         await self._core.ensure_queue(name, config)
 
-    async def send(
-        self,
-        queue: str,
-        body: object,
-        *,
-        attributes: Mapping[str, str] | None = None,
-        group: str | None = None,
-        delay: float | None = None,
-        ttl: float | None = None,
-        dedup_id: str | None = None,
-        idempotent: bool = False,
-    ) -> str:
+    async def send(self, queue: str, body: object, **options: Unpack[SendOptions]) -> str:
         """Sends a message and returns its id once it is stored. See `Client.send`."""
-        item = prepare(
-            self._tracer, body, None, attributes, group, delay, ttl, dedup_id, idempotent
-        )
+        item = prepare(self._tracer, body, None, **options)
         return await self._core.send(source_path(queue), item)
 
     async def publish(
@@ -140,17 +134,10 @@ class AsyncClient:
         body: object,
         *,
         routing_key: str | None = None,
-        attributes: Mapping[str, str] | None = None,
-        group: str | None = None,
-        delay: float | None = None,
-        ttl: float | None = None,
-        dedup_id: str | None = None,
-        idempotent: bool = False,
+        **options: Unpack[SendOptions],
     ) -> str:
         """Publishes a message to a topic. See `Client.publish`."""
-        item = prepare(
-            self._tracer, body, routing_key, attributes, group, delay, ttl, dedup_id, idempotent
-        )
+        item = prepare(self._tracer, body, routing_key, **options)
         return await self._core.send(topic_path(topic), item)
 
     async def consume(

@@ -98,6 +98,7 @@ _CLASSES: dict[int, type[TertuliaError]] = {
     408: Unavailable,
     409: Conflict,
     413: InvalidRequest,
+    415: InvalidRequest,
     422: InvalidRequest,
     429: RateLimited,
     503: Unavailable,
@@ -163,5 +164,5 @@ def outcome_unknown(cause: TertuliaError, dedup_id: str | None = None) -> Outcom
     return error
 
 
-def closed_error() -> RuntimeError:
-    return RuntimeError("the client is closed; connect again to get a new one")
+def closed_error() -> TertuliaError:
+    return TertuliaError("the client is closed; connect again to get a new one", code="closed")

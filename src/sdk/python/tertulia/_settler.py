@@ -3,27 +3,31 @@
 from __future__ import annotations
 
 from ._batcher import Batcher, Item
-from ._errors import InvalidRequest, LeaseLost, OutcomeUnknown
-from ._tasks import now
-from ._transport import ATTEMPT_SECONDS, Request, encode
+from ._errors import LeaseLost, OutcomeUnknown
+from ._transport import ATTEMPT_SECONDS, Transport, encode
 
+BATCH_ITEMS_MAX = 1000
+# The broker stores no more than this, and a huge reason would exceed the request limit.
 REASON_CHARACTERS_MAX = 1024
-# In the order of the results in a response.
-ACTIONS = ("ack", "extend", "release")
 
 
-class Settler(Batcher):
-    items_max = 1000
+class Settler:
+    def __init__(self, transport: Transport, path: str) -> None:
+        # Each action has its own requests, so that slow acknowledgments cannot delay extensions.
+        self._acks, self._extensions, self._releases = (
+            Batcher(transport, f"{path}/settlements", action, BATCH_ITEMS_MAX)
+            for action in ("ack", "extend", "release")
+        )
 
     async def ack(self, receipt: str) -> None:
-        await self._submit(Item(encode(receipt), action="ack"), now() + self._transport.timeout)
+        await self._acks.submit(Item(lambda: encode(receipt)))
 
     async def extend(self, receipt: str, seconds: int, deadline: float) -> float:
         """Returns the seconds that are left on the extended lease."""
-        item = Item(encode({"receipt": receipt, "lease_seconds": seconds}), action="extend")
+        item = Item(lambda: encode({"receipt": receipt, "lease_seconds": seconds}))
         # Leave time to try another node if this one hangs.
         item.attempt_seconds = min(ATTEMPT_SECONDS, max(1, seconds / 3))
-        entry = await self._submit(item, deadline)
+        entry = await self._extensions.submit(item, deadline)
         return float(entry.get("lease_remaining_ms", seconds * 1000)) / 1000
 
     async def release(
@@ -35,23 +39,14 @@ class Settler(Batcher):
             fields["reason"] = reason[:REASON_CHARACTERS_MAX].encode(errors="replace").decode()
         if delay is not None:
             fields["delay_seconds"] = delay
-        item = Item(encode(fields), action="release")
+        item = Item(lambda: encode(fields))
         try:
-            await self._submit(item, now() + self._transport.timeout)
+            await self._releases.submit(item)
         except OutcomeUnknown:
             # After an attempt whose response was lost, `lost` most likely means that it succeeded.
             if not isinstance(item.last_error, LeaseLost):
                 raise
-        except InvalidRequest as error:
-            # The delay exceeds the queue's retention period. Use the queue's backoff instead.
-            if delay is not None and error.code == "validation-failed":
-                await self.release(receipt, outcome, reason)
-            raise
 
-    def _request(self, batch: list[Item]) -> Request:
-        batch.sort(key=lambda item: ACTIONS.index(item.action))
-        lists = (
-            b'"%b":[%b]' % (name.encode(), b",".join(i.payload for i in batch if i.action == name))
-            for name in ACTIONS
-        )
-        return Request("POST", f"{self._path}/settlements", b"{%b}" % b",".join(lists), {})
+    async def close(self) -> None:
+        for batcher in self._acks, self._extensions, self._releases:
+            await batcher.close()

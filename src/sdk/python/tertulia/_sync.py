@@ -9,21 +9,24 @@ import os
 import queue
 import threading
 import weakref
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from ._config import Config, resolve
 from ._consumer import Consumer, Options, Outcome, report
 from ._errors import closed_error
 from ._message import Message
-from ._sender import prepare
+from ._sender import SendOptions, prepare
 from ._signals import on_shutdown_signal
 from ._threads import DaemonPool, Runtime
 from ._tracing import Tracer, default_tracer, trace_context
 from ._transport import source_path, topic_path
+
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
 
 PENDING_ERRORS_MAX = 1000
 ASYNC_HANDLER = "the handler is asynchronous; use connect_async, or pass a plain function"
@@ -150,18 +153,7 @@ class Client:
         runtime = self._runtime()
         runtime.call(runtime.core.ensure_queue(name, config))
 
-    def send(
-        self,
-        queue: str,
-        body: object,
-        *,
-        attributes: Mapping[str, str] | None = None,
-        group: str | None = None,
-        delay: float | None = None,
-        ttl: float | None = None,
-        dedup_id: str | None = None,
-        idempotent: bool = False,
-    ) -> str:
+    def send(self, queue: str, body: object, **options: Unpack[SendOptions]) -> str:
         """Sends a message and returns its id once it is stored.
 
         A `str` is sent as text, `bytes` as binary data, and anything else as JSON. A send whose
@@ -171,9 +163,7 @@ class Client:
         Raises `Unavailable` if the message was certainly not stored within the client's timeout,
         and `OutcomeUnknown` if it may have been.
         """
-        item = prepare(
-            self._tracer, body, None, attributes, group, delay, ttl, dedup_id, idempotent
-        )
+        item = prepare(self._tracer, body, None, **options)
         runtime = self._runtime()
         return runtime.call(runtime.core.send(source_path(queue), item))
 
@@ -183,17 +173,10 @@ class Client:
         body: object,
         *,
         routing_key: str | None = None,
-        attributes: Mapping[str, str] | None = None,
-        group: str | None = None,
-        delay: float | None = None,
-        ttl: float | None = None,
-        dedup_id: str | None = None,
-        idempotent: bool = False,
+        **options: Unpack[SendOptions],
     ) -> str:
         """Publishes a message to a topic, with the same rules as `send`."""
-        item = prepare(
-            self._tracer, body, routing_key, attributes, group, delay, ttl, dedup_id, idempotent
-        )
+        item = prepare(self._tracer, body, routing_key, **options)
         runtime = self._runtime()
         return runtime.call(runtime.core.send(topic_path(topic), item))
 

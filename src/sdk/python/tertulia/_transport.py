@@ -27,6 +27,7 @@ from ._tasks import cancel_all, now
 ATTEMPT_SECONDS = 15.0
 BACKOFF_MIN_SECONDS = 0.1
 BACKOFF_MAX_SECONDS = 5.0
+UNTRUSTED = "untrusted-certificate"
 
 
 def encode(value: object) -> bytes:
@@ -150,7 +151,8 @@ class Transport:
                 await handshaking.aclose()  # httpx leaves the socket of a cancelled handshake open.
         remedy = "check that the node is running and reachable"
         if "CERTIFICATE_VERIFY_FAILED" in cause:
-            remedy = "pass the cluster's CA certificate as ca= or in TERTULIA_CA"
+            code = UNTRUSTED
+            remedy = "check the host name, and pass the cluster's CA as ca= or in TERTULIA_CA"
         kind = OutcomeUnknown if is_written else Unavailable
         raise kind(f"no response from {endpoint}: {cause}; {remedy}", code=code, retryable=True)
 
@@ -162,13 +164,21 @@ class Failover:
         self._transport = transport
         self._index = transport.current
         self._failures = 0
+        self._untrusted: set[str] = set()
         self._retry_after = 0.0
         self._backoff = BACKOFF_MIN_SECONDS
 
     async def attempt(self, request: Request, timeout: float) -> Response:
         self._index = self._transport.current
         endpoint = self._transport.endpoints[self._index]
-        return await self._transport.exchange(endpoint, request, timeout)
+        try:
+            return await self._transport.exchange(endpoint, request, timeout)
+        except TertuliaError as error:
+            self._untrusted = self._untrusted | {endpoint} if error.code == UNTRUSTED else set()
+            # If no node is trusted, the client is misconfigured, and waiting would only hide that.
+            if self._untrusted.issuperset(self._transport.endpoints):
+                error.retryable = False
+            raise
 
     async def back_off(self, error: TertuliaError, deadline: float) -> None:
         """Prepares the attempt after a retryable error. Returns by `deadline`."""

@@ -12,60 +12,67 @@ import {
   Unavailable,
 } from "./errors.js";
 import { Condition, now, sleep, startTimer, type Timer } from "./time.js";
-import { Failure, hasTimeToRetry, type Request, Retrier, type Transport } from "./transport.js";
+import {
+  ATTEMPT_TIMEOUT_MS,
+  Failure,
+  hasTimeToRetry,
+  type Request,
+  Retrier,
+  type Transport,
+} from "./transport.js";
 
 const REQUESTS_MAX = 4;
-/** Leaves room for the enclosing JSON within 1 MiB, which is the limit of a settlement request. */
-const BATCH_BYTES_MAX = 2 ** 20 - 4096;
-/** Bounds the search for operations that can share a request. */
-const SCAN_MAX = 1_000;
+const BATCH_BYTES_MAX = 2 ** 20;
+/** At either limit, further operations wait in order, and are not encoded until there is room. */
+const PENDING_COUNT_MAX = 10_000;
+const PENDING_BYTES_MAX = 32 * 2 ** 20;
 
 export interface Operation {
-  /** The operation's entry in the request. */
-  json: string;
+  /** Returns the operation's entry in the request, as a JSON value. */
+  encode(): unknown;
   /** Operations of one group are sent one at a time, in order. */
   group?: string | undefined;
-  /** Only operations with the same trace context share a request. */
-  traceparent?: string | undefined;
   dedupId?: string | undefined;
+  /** The timeout of one attempt, if it is shorter than usual. */
+  timeoutMs?: number;
 }
 
-/** The fields that the entries of all batch responses have in common. */
-export interface Entry {
+/** An entry of a send or settlement response. */
+interface Entry {
   status: string;
+  id?: string;
+  lease_remaining_ms?: number;
   code?: string;
   detail?: string;
   retryable?: boolean;
 }
 
-/** Builds the request for a batch. Its result has one element per operation, in the same order. */
-export type Encoder<O, R> = (operations: O[]) => Request<(R | Failure)[]>;
-
-/** Converts an entry that did not succeed. Unless `isDefinite`, it may have taken effect. */
-export function entryFailure(entry: Entry, isDefinite: boolean): Failure {
+function parseEntry(entry: Entry): Entry | Failure {
   const { status, code = status, detail = `the broker reported the status ${status}` } = entry;
+  if (["stored", "duplicate", "done"].includes(status)) return entry;
   const retryable = entry.retryable ?? (status === "unknown" || undefined);
+  const isDefinite = ["failed", "lost", "invalid", "rejected"].includes(status);
   return new Failure(createError({ code, detail, retryable }), !isDefinite);
 }
 
 /** An operation and the caller that waits for it. */
-export class Job<O extends Operation, R> {
-  readonly result: Promise<R>;
-  readonly bytes: number;
+export class Job {
+  readonly result: Promise<Entry>;
+  json = "";
+  bytes = 0;
   isDone = false;
   isInFlight = false;
   /** Whether a completed attempt may have taken effect. */
   isAmbiguous = false;
   lastError: TertuliaError | undefined;
   readonly #timer: Timer;
-  #resolve!: (value: R) => void;
-  #reject!: (error: Error) => void;
+  #resolve!: (value: Entry) => void;
+  #reject!: (error: unknown) => void;
 
   constructor(
-    readonly operation: O,
+    readonly operation: Operation,
     readonly deadline: number,
   ) {
-    this.bytes = Buffer.byteLength(operation.json);
     this.result = new Promise((resolve, reject) => {
       this.#resolve = resolve;
       this.#reject = reject;
@@ -73,7 +80,19 @@ export class Job<O extends Operation, R> {
     this.#timer = startTimer(deadline - now(), () => this.fail());
   }
 
-  succeed(value: R): void {
+  /** Serializes the operation. If that throws, rejects the caller and returns false. */
+  encode(): boolean {
+    try {
+      this.json = JSON.stringify(this.operation.encode());
+      this.bytes = Buffer.byteLength(this.json);
+    } catch (error) {
+      this.#finish();
+      this.#reject(error);
+    }
+    return !this.isDone;
+  }
+
+  succeed(value: Entry): void {
     this.#finish();
     this.#resolve(value);
   }
@@ -94,25 +113,31 @@ export class Job<O extends Operation, R> {
   }
 }
 
-/** The pending operations for one URL. */
-export class Batcher<O extends Operation, R> {
+/** Posts operations to `path`, as the list `name` of a JSON object. */
+export class Batcher {
   readonly #transport: Transport;
-  readonly #encode: Encoder<O, R>;
+  readonly #path: string;
+  readonly #name: string;
   readonly #batchSizeMax: number;
+  /** Jobs beyond the limits on pending operations, oldest first. */
+  readonly #waiting = new Set<Job>();
   /** Jobs that can be sent, oldest first. Those that have timed out are dropped when reached. */
-  readonly #ready = new Set<Job<O, R>>();
+  readonly #ready = new Set<Job>();
   /** Jobs of a rejected batch, each of which needs its own request. */
-  readonly #isolated: Job<O, R>[] = [];
+  readonly #isolated: Job[] = [];
   /** For each group that has a job in progress, the jobs that wait behind it. */
-  readonly #groups = new Map<string, Job<O, R>[]>();
+  readonly #groups = new Map<string, Job[]>();
   readonly #aborted = new AbortController();
   readonly #changed = new Condition();
+  #pendingCount = 0;
+  #pendingBytes = 0;
   #requestCount = 0;
   #isScheduled = false;
 
-  constructor(transport: Transport, encode: Encoder<O, R>, batchSizeMax: number) {
+  constructor(transport: Transport, path: string, name: string, batchSizeMax: number) {
     this.#transport = transport;
-    this.#encode = encode;
+    this.#path = path;
+    this.#name = name;
     this.#batchSizeMax = batchSizeMax;
   }
 
@@ -120,16 +145,10 @@ export class Batcher<O extends Operation, R> {
     return this.#requestCount === 0 && !this.#isScheduled;
   }
 
-  submit(operation: O, deadline: number): Job<O, R> {
-    const job = new Job<O, R>(operation, deadline);
-    const { group } = operation;
-    const waiting = group === undefined ? undefined : this.#groups.get(group);
-    if (waiting) {
-      waiting.push(job);
-      return job;
-    }
-    if (group !== undefined) this.#groups.set(group, []);
-    this.#ready.add(job);
+  submit(operation: Operation, deadline: number): Job {
+    const job = new Job(operation, deadline);
+    this.#waiting.add(job);
+    this.#admit();
     // A microtask lets operations that were started together share the first request.
     if (!this.#isScheduled) {
       this.#isScheduled = true;
@@ -151,6 +170,22 @@ export class Batcher<O extends Operation, R> {
     this.#aborted.abort();
   }
 
+  #admit(): void {
+    for (const job of this.#waiting) {
+      if (this.#pendingCount >= PENDING_COUNT_MAX || this.#pendingBytes >= PENDING_BYTES_MAX)
+        return;
+      this.#waiting.delete(job);
+      if (job.isDone || !job.encode()) continue;
+      this.#pendingCount++;
+      this.#pendingBytes += job.bytes;
+      const { group } = job.operation;
+      const blocked = group === undefined ? undefined : this.#groups.get(group);
+      if (blocked) blocked.push(job);
+      else this.#ready.add(job);
+      if (!blocked && group !== undefined) this.#groups.set(group, []);
+    }
+  }
+
   #dispatch(): void {
     while (this.#requestCount < REQUESTS_MAX && this.#isolated.length + this.#ready.size > 0) {
       const batch = this.#isolated.length > 0 ? this.#isolated.splice(0, 1) : this.#takeBatch();
@@ -163,13 +198,11 @@ export class Batcher<O extends Operation, R> {
     this.#changed.notify();
   }
 
-  #takeBatch(): Job<O, R>[] {
-    const batch: Job<O, R>[] = [];
+  #takeBatch(): Job[] {
+    const batch: Job[] = [];
     let bytes = 0;
-    let scanned = 0;
     for (const job of this.#ready) {
-      if (batch.length === this.#batchSizeMax || ++scanned > SCAN_MAX) break;
-      if (batch[0] && job.operation.traceparent !== batch[0].operation.traceparent) continue;
+      if (batch.length === this.#batchSizeMax) break;
       if (batch[0] && bytes + job.bytes > BATCH_BYTES_MAX) break;
       this.#ready.delete(job);
       batch.push(job);
@@ -178,19 +211,36 @@ export class Batcher<O extends Operation, R> {
     return batch;
   }
 
+  #request(jobs: Job[]): Request<(Entry | Failure)[]> {
+    const timeouts = jobs.map((job) => job.operation.timeoutMs ?? Infinity);
+    return {
+      method: "POST",
+      path: this.#path,
+      body: `{"${this.#name}":[${jobs.map((job) => job.json).join()}]}`,
+      timeoutMs: Math.min(ATTEMPT_TIMEOUT_MS, ...timeouts),
+      parse(json) {
+        const { results } = json as { results: Entry[] };
+        return jobs.map((_, index) => parseEntry(results[index] as Entry));
+      },
+    };
+  }
+
   /** Sends a batch and retries its failed entries. The batch keeps its slot while it backs off. */
-  async #run(batch: Job<O, R>[]): Promise<void> {
+  async #run(batch: Job[]): Promise<void> {
     const retrier = new Retrier(this.#transport);
     const { signal } = this.#aborted;
     let jobs = this.#dropDone(batch);
     while (jobs.length > 0) {
-      const request = this.#encode(jobs.map((job) => job.operation));
       for (const job of jobs) job.isInFlight = true;
       const deadline = Math.max(...jobs.map((job) => job.deadline));
-      const response = await retrier.attempt(request, deadline, signal);
+      const response = await retrier.attempt(this.#request(jobs), deadline, signal);
       if (signal.aborted) return;
-      // One invalid entry fails the whole request, so find it by sending each entry alone.
-      if (jobs.length > 1 && response instanceof Failure && isInvalid(response)) {
+      // One invalid message fails a whole send, so find it by sending each one alone.
+      if (
+        jobs.length > 1 &&
+        response instanceof Failure &&
+        response.error instanceof InvalidRequest
+      ) {
         for (const job of jobs) {
           job.isInFlight = false;
           job.isAmbiguous ||= response.isAmbiguous;
@@ -209,30 +259,27 @@ export class Batcher<O extends Operation, R> {
     }
   }
 
-  /** Returns the unfinished jobs, and lets the groups of the others advance. */
-  #dropDone(jobs: Job<O, R>[]): Job<O, R>[] {
-    for (const { isDone, operation } of jobs) {
-      if (!isDone || operation.group === undefined) continue;
+  /** Returns the unfinished jobs, and makes room for those that wait behind the others. */
+  #dropDone(jobs: Job[]): Job[] {
+    for (const { isDone, bytes, operation } of jobs) {
+      if (!isDone) continue;
+      this.#pendingCount--;
+      this.#pendingBytes -= bytes;
+      if (operation.group === undefined) continue;
       const next = this.#groups.get(operation.group)?.shift();
       if (next) this.#ready.add(next);
       else this.#groups.delete(operation.group);
     }
+    this.#admit();
     return jobs.filter((job) => !job.isDone);
   }
 }
 
-function isInvalid(failure: Failure): boolean {
-  return failure.error instanceof InvalidRequest;
-}
-
 /** Finishes each job that has a final result. Returns a retryable failure, if there is one. */
-function applyResponse<O extends Operation, R>(
-  jobs: Job<O, R>[],
-  response: (R | Failure)[] | Failure,
-): Failure | undefined {
+function applyResponse(jobs: Job[], response: (Entry | Failure)[] | Failure): Failure | undefined {
   let retryable: Failure | undefined;
   for (const [index, job] of jobs.entries()) {
-    const result = response instanceof Failure ? response : (response[index] as R | Failure);
+    const result = response instanceof Failure ? response : (response[index] as Entry | Failure);
     job.isInFlight = false;
     if (result instanceof Failure) {
       job.isAmbiguous ||= result.isAmbiguous;

@@ -1,5 +1,6 @@
 /// <reference lib="esnext.disposable" preserve="true" />
 
+import { Batcher } from "./batcher.js";
 import { resolveAccess } from "./config.js";
 import {
   type ConsumeOptions,
@@ -9,16 +10,12 @@ import {
   type Subscription,
 } from "./consumer.js";
 import { OutcomeUnknown, TertuliaError } from "./errors.js";
-import {
-  createSendBatcher,
-  encodeMessage,
-  type PublishOptions,
-  type SendBatcher,
-  type SendOptions,
-} from "./sends.js";
+import { type PublishOptions, type SendOptions, sendOperation } from "./sends.js";
 import { now, toMilliseconds } from "./time.js";
 import { captureTraceparent, loadOpenTelemetry, type Tracer } from "./tracing.js";
 import { ATTEMPT_TIMEOUT_MS, Failure, pathSegment, Retrier, Transport } from "./transport.js";
+
+const BATCH_SIZE_MAX = 100;
 
 export interface ConnectOptions {
   /** Node URLs. Default: `TERTULIA_ENDPOINT`, the CLI's profile, or `https://localhost:7420`. */
@@ -53,7 +50,10 @@ export interface QueueConfig {
   deadLetterExpired?: boolean;
 }
 
-/** Creates a client. It sends no request, so it succeeds even while the broker is down. */
+/**
+ * Creates a client. It sends no request, so it succeeds even while the broker is down. Throws
+ * `AuthenticationError` if there is no token.
+ */
 export async function connect(options: ConnectOptions = {}): Promise<Client> {
   if (typeof options !== "object" || Array.isArray(options)) {
     throw new TypeError("connect takes an options object, such as { endpoints: [url] }");
@@ -72,7 +72,7 @@ export async function connect(options: ConnectOptions = {}): Promise<Client> {
 export class Client {
   readonly #context: ConsumerContext;
   /** By path. A batcher is removed when it becomes idle. */
-  readonly #batchers = new Map<string, SendBatcher>();
+  readonly #batchers = new Map<string, Batcher>();
   readonly #consumers = new Map<Consumer, Promise<void>>();
   readonly #requests = new Set<Promise<unknown>>();
   #closing: Promise<void> | undefined;
@@ -107,7 +107,7 @@ export class Client {
 
   /**
    * Sends a message to a queue, and returns its id once it is durably stored. A string is sent as
-   * text, bytes as binary data, and any other value as JSON.
+   * text, bytes as binary data, and any other value as JSON. Do not modify the body until then.
    */
   async send(queue: string, body: unknown, options: SendOptions = {}): Promise<string> {
     return this.#submit(`/v1/queues/${pathSegment(queue)}/messages`, body, options);
@@ -154,18 +154,18 @@ export class Client {
     await Promise.all([...flushes, ...this.#requests]);
   }
 
-  #submit(path: string, body: unknown, options: PublishOptions): Promise<string> {
+  async #submit(path: string, body: unknown, options: PublishOptions): Promise<string> {
     if (this.#isClosed) throw closedError();
     const { transport, timeoutMs, tracer } = this.#context;
-    const message = { ...encodeMessage(body, options), traceparent: captureTraceparent(tracer) };
+    const message = sendOperation(body, options, captureTraceparent(tracer));
     const existing = this.#batchers.get(path);
-    const batcher = existing ?? createSendBatcher(transport, path);
+    const batcher = existing ?? new Batcher(transport, path, "messages", BATCH_SIZE_MAX);
     const { result } = batcher.submit(message, now() + timeoutMs);
     if (!existing) void this.#keepWhileBusy(path, batcher);
-    return result;
+    return (await result).id ?? "";
   }
 
-  async #keepWhileBusy(path: string, batcher: SendBatcher): Promise<void> {
+  async #keepWhileBusy(path: string, batcher: Batcher): Promise<void> {
     this.#batchers.set(path, batcher);
     // A send can arrive between the end of a flush and the resumption of this function.
     while (!batcher.isIdle) await batcher.flush();

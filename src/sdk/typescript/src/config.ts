@@ -3,6 +3,7 @@
 import { readFile, stat } from "node:fs/promises";
 import { homedir } from "node:os";
 import { isAbsolute, join } from "node:path";
+import { AuthenticationError } from "./errors.js";
 
 const DEFAULT_ENDPOINT = "https://localhost:7420";
 const LOOPBACK_HOST = /^(localhost|127(\.\d+){3}|\[::1\])$/;
@@ -10,7 +11,7 @@ const LOOPBACK_HOST = /^(localhost|127(\.\d+){3}|\[::1\])$/;
 export interface Access {
   /** Origins, such as `https://host:7420`. Never empty. */
   endpoints: string[];
-  token: string | undefined;
+  token: string;
 }
 
 export async function resolveAccess(
@@ -19,16 +20,17 @@ export async function resolveAccess(
 ): Promise<Access> {
   const urls = endpointsOption ?? (process.env.TERTULIA_ENDPOINT || undefined);
   let endpoints = urls === undefined ? undefined : parseEndpoints(urls);
-  let token = tokenOption ?? (process.env.TERTULIA_TOKEN?.trim() || undefined);
+  let token = (tokenOption || process.env.TERTULIA_TOKEN)?.trim();
   const profile = endpoints && token ? undefined : await readProfile();
   endpoints ??= profile?.endpoints ?? [DEFAULT_ENDPOINT];
   // The saved session must not be sent to another cluster.
   if (endpoints.every((endpoint) => profile?.endpoints.includes(endpoint))) {
-    token ??= profile?.token;
+    token ||= profile?.token;
   }
-  // `fetch` would reject such a token with an error that quotes it.
-  if (token !== undefined && !/^[!-~]+$/.test(token)) {
-    throw new TypeError("the token is empty or has invalid characters; check for whitespace");
+  // `fetch` would quote an invalid header value in its error.
+  if (!token || !/^[!-~]+$/.test(token)) {
+    const detail = "no valid token; pass token, set TERTULIA_TOKEN, or run `tertulia login`";
+    throw new AuthenticationError({ code: "unauthenticated", detail });
   }
   return { endpoints, token };
 }

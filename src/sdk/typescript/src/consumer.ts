@@ -1,10 +1,10 @@
 /** The receive loop: polls for messages, runs handlers, and shuts down gracefully. */
 
 import { randomUUID } from "node:crypto";
+import { Batcher } from "./batcher.js";
 import { TertuliaError } from "./errors.js";
-import { Lease, type LeaseOwner, leaseLost } from "./lease.js";
+import { Lease, type LeaseOwner, leaseLost, type Release } from "./lease.js";
 import { type Delivery, type Message, Reject, Retry } from "./message.js";
-import { createSettlementBatcher, type Release } from "./settlements.js";
 import { onShutdownSignal } from "./signals.js";
 import { Condition, now, sleep, startTimer, toMilliseconds } from "./time.js";
 import type { Tracer } from "./tracing.js";
@@ -19,6 +19,7 @@ import {
 
 const POLL_WAIT_SECONDS = 20;
 const POLL_SIZE_MAX = 100;
+const SETTLEMENT_SIZE_MAX = 1_000;
 /** A node that is stopping answers polls at once, which must not cause a busy loop. */
 const EMPTY_POLL_INTERVAL_MS = 100;
 /** How long shutdown tries to recover the messages of the poll that it aborted. */
@@ -98,8 +99,12 @@ export class Consumer {
     this.#maxProcessingMs = toMilliseconds("maxProcessing", maxProcessing);
     if (maxProcessing === 0) throw new RangeError("maxProcessing must be greater than 0");
     this.#graceMs = toMilliseconds("grace", grace);
+    const batcher = (action: string) =>
+      new Batcher(context.transport, `${this.#path}/settlements`, action, SETTLEMENT_SIZE_MAX);
     this.#leaseOwner = {
-      settlements: createSettlementBatcher(context.transport, `${this.#path}/settlements`),
+      acks: batcher("ack"),
+      extensions: batcher("extend"),
+      releases: batcher("release"),
       timeoutMs: context.timeoutMs,
       report: (error, message) => this.#report(error, message),
       onLost: (lease) => {
@@ -124,8 +129,9 @@ export class Consumer {
       this.stop();
       await Promise.all([this.#requeueUnstarted(interrupted), this.#finishHandlers()]);
       await this.#changed.wait(() => this.#settling.size === 0);
-      // Only extensions that are no longer needed can still be in flight.
-      this.#leaseOwner.settlements.abort();
+      // Only operations that are no longer needed can still be in flight.
+      const { acks, extensions, releases } = this.#leaseOwner;
+      for (const batcher of [acks, extensions, releases]) batcher.abort();
       stopListening();
     }
   }

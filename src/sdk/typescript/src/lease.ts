@@ -1,20 +1,25 @@
 /** Keeps the lease of one message alive until it is settled, lost or abandoned. */
 
-import type { Job } from "./batcher.js";
-import { InvalidRequest, LeaseLost, OutcomeUnknown } from "./errors.js";
+import type { Batcher, Job } from "./batcher.js";
+import { LeaseLost, OutcomeUnknown } from "./errors.js";
 import { type Delivery, Message } from "./message.js";
-import {
-  encodeAck,
-  encodeExtension,
-  encodeRelease,
-  type Release,
-  type Settlement,
-  type SettlementBatcher,
-} from "./settlements.js";
 import { now, startTimer, type Timer } from "./time.js";
 
+/** The broker stores no more than this, and a huge reason would exceed the request limit. */
+const REASON_LENGTH_MAX = 1_024;
+const EXTENSION_TIMEOUT_MIN_MS = 1_000;
+
+export interface Release {
+  outcome: "requeue" | "failed" | "poison";
+  reason?: string | undefined;
+  delaySeconds?: number | undefined;
+}
+
 export interface LeaseOwner {
-  settlements: SettlementBatcher;
+  /** Each action has its own requests, so that slow acknowledgments cannot delay extensions. */
+  acks: Batcher;
+  extensions: Batcher;
+  releases: Batcher;
   /** How long an acknowledgment or a release is retried. */
   timeoutMs: number;
   report(error: unknown, message: Message): void;
@@ -34,7 +39,7 @@ export class Lease {
   #expiresAt = 0;
   #extensionTimer: Timer | undefined;
   #expiryTimer: Timer | undefined;
-  #extension: Job<Settlement, number | undefined> | undefined;
+  #extension: Job | undefined;
   #extensionError: unknown;
   #settled: Promise<void> | undefined;
 
@@ -76,29 +81,17 @@ export class Lease {
     this.#leave("closed");
     // The broker may accept a late acknowledgment, but a lost lease needs no release.
     if (state === "closed" || (state === "lost" && outcome !== "ack")) return;
+    const { acks, releases, timeoutMs } = this.#owner;
+    const encode = () =>
+      outcome === "ack" ? this.#receipt : encodeRelease(this.#receipt, outcome);
     try {
-      await (outcome === "ack" ? this.#submit(encodeAck(this.#receipt)) : this.#release(outcome));
+      await (outcome === "ack" ? acks : releases).submit({ encode }, now() + timeoutMs).result;
     } catch (error) {
       const lost = asLeaseLost(error);
       // A repeated release finds that its own first attempt has ended the lease.
       const isExpected = lost && (state === "lost" || (outcome !== "ack" && lost !== error));
       if (!isExpected) this.#owner.report(lost ?? error, this.message);
     }
-  }
-
-  async #release(release: Release): Promise<void> {
-    try {
-      await this.#submit(encodeRelease(this.#receipt, release));
-    } catch (error) {
-      if (!(error instanceof InvalidRequest) || release.delaySeconds === undefined) throw error;
-      // The delay exceeds the queue's retention. Fall back to the queue's backoff.
-      this.#owner.report(error, this.message);
-      await this.#release({ ...release, delaySeconds: undefined });
-    }
-  }
-
-  #submit(settlement: Settlement): Promise<unknown> {
-    return this.#owner.settlements.submit(settlement, now() + this.#owner.timeoutMs).result;
   }
 
   #schedule(remainingMs: number): void {
@@ -109,10 +102,12 @@ export class Lease {
   }
 
   async #extend(): Promise<void> {
-    const extension = encodeExtension(this.#receipt, this.#seconds);
-    this.#extension = this.#owner.settlements.submit(extension, this.#expiresAt);
+    const encode = () => ({ receipt: this.#receipt, lease_seconds: this.#seconds });
+    // If a node hangs, there must be time to try another before the lease expires.
+    const timeoutMs = Math.max((this.#seconds * 1000) / 3, EXTENSION_TIMEOUT_MIN_MS);
+    this.#extension = this.#owner.extensions.submit({ encode, timeoutMs }, this.#expiresAt);
     try {
-      const remainingMs = await this.#extension.result;
+      const remainingMs = (await this.#extension.result).lease_remaining_ms;
       if (this.#state === "held") this.#schedule(remainingMs ?? this.#seconds * 1000);
     } catch (error) {
       // After any other error, the lease is still valid until the expiry timer fires.
@@ -144,6 +139,15 @@ export class Lease {
     clearTimeout(this.#expiryTimer);
     this.#extension?.fail();
   }
+}
+
+function encodeRelease(receipt: string, { outcome, reason, delaySeconds }: Release): object {
+  return {
+    receipt,
+    outcome,
+    reason: reason?.slice(0, REASON_LENGTH_MAX),
+    delay_seconds: delaySeconds,
+  };
 }
 
 export function leaseLost(reason: string, cause?: unknown): LeaseLost {

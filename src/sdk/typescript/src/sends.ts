@@ -2,11 +2,8 @@
 
 import { randomBytes } from "node:crypto";
 import { types } from "node:util";
-import { Batcher, type Entry, entryFailure, type Operation } from "./batcher.js";
+import type { Operation } from "./batcher.js";
 import { toWholeSeconds } from "./time.js";
-import { ATTEMPT_TIMEOUT_MS, type Transport } from "./transport.js";
-
-const BATCH_SIZE_MAX = 100;
 
 export interface SendOptions {
   /** Key-value metadata that you define. */
@@ -28,26 +25,24 @@ export interface PublishOptions extends SendOptions {
   routingKey?: string | undefined;
 }
 
-interface SendEntry extends Entry {
-  id?: string;
-}
-
-export type SendBatcher = Batcher<Operation, string>;
-
-/** Serializes a message, so that the caller can reuse its body and options immediately. */
-export function encodeMessage(body: unknown, options: PublishOptions): Operation {
+export function sendOperation(
+  body: unknown,
+  options: PublishOptions,
+  traceparent: string | undefined,
+): Operation {
   const dedupId =
     options.dedupId ?? (options.idempotent ? randomBytes(16).toString("hex") : undefined);
-  const json = JSON.stringify({
-    ...encodeBody(body),
-    attributes: options.attributes,
+  const fields = {
+    attributes: options.attributes && { ...options.attributes },
     routing_key: options.routingKey,
     group_id: options.group,
     dedup_id: dedupId,
     delay_seconds: toWholeSeconds("delay", options.delay),
     ttl_seconds: toWholeSeconds("ttl", options.ttl),
-  });
-  return { json, dedupId, group: options.group ?? undefined };
+    traceparent,
+  };
+  const encode = () => ({ ...fields, ...encodeBody(body) });
+  return { encode, dedupId, group: options.group ?? undefined };
 }
 
 function encodeBody(body: unknown): Record<string, string> {
@@ -60,26 +55,4 @@ function encodeBody(body: unknown): Record<string, string> {
   const json: string | undefined = JSON.stringify(body);
   if (json === undefined) throw new TypeError("the body must be a string, bytes or a JSON value");
   return { body: json, content_type: "application/json" };
-}
-
-export function createSendBatcher(transport: Transport, path: string): SendBatcher {
-  return new Batcher<Operation, string>(
-    transport,
-    (messages) => ({
-      method: "POST",
-      path,
-      body: `{"messages":[${messages.map((message) => message.json).join()}]}`,
-      headers: messages[0]?.traceparent ? { traceparent: messages[0].traceparent } : {},
-      timeoutMs: ATTEMPT_TIMEOUT_MS,
-      parse(json) {
-        const { results } = json as { results: SendEntry[] };
-        return messages.map((_, index) => {
-          const entry = results[index] as SendEntry;
-          if (entry.status === "stored" || entry.status === "duplicate") return entry.id ?? "";
-          return entryFailure(entry, entry.status === "failed");
-        });
-      },
-    }),
-    BATCH_SIZE_MAX,
-  );
 }

@@ -1,5 +1,7 @@
 /** Carries the W3C trace context from a sender to the handler of its message. */
 
+const TRACEPARENT = /^[0-9a-f]{2}-[0-9a-f]{32}-[0-9a-f]{16}-[0-9a-f]{2}$/;
+
 /** Connects the client to a tracing library. */
 export interface Tracer {
   /** Returns the `traceparent` of the current context. Called by `send` and `publish`. */
@@ -27,5 +29,5 @@ export async function loadOpenTelemetry(): Promise<Tracer | undefined> {
 /** Returns the current `traceparent`. An invalid one is dropped so that it cannot fail a send. */
 export function captureTraceparent(tracer: Tracer | undefined): string | undefined {
   const traceparent = tracer?.capture();
-  return traceparent && /^[0-9a-f-]{55}$/.test(traceparent) ? traceparent : undefined;
+  return traceparent && TRACEPARENT.test(traceparent) ? traceparent : undefined;
 }

@@ -1,7 +1,7 @@
 /** HTTP requests, failover between nodes, and backoff. */
 
 import type { Access } from "./config.js";
-import { createError, type TertuliaError, Unavailable } from "./errors.js";
+import { createError, InvalidRequest, type TertuliaError, Unavailable } from "./errors.js";
 import { now, sleep, startTimer } from "./time.js";
 
 /** How long a node has to respond, not counting the upload or the wait of a long poll. */
@@ -13,6 +13,7 @@ const BACKOFF_MAX_MS = 5_000;
 const RETRY_AFTER_MAX_MS = 3_600_000;
 /** A retry with less time would probably be cut off, which would make its outcome unknown. */
 const RETRY_TIME_MIN_MS = 250;
+const UNTRUSTED = "untrusted-certificate";
 const CERTIFICATE_ERROR = /CERT|UNABLE_TO_VERIFY/;
 
 export interface Request<T> {
@@ -49,8 +50,8 @@ export class Transport {
     this.#current = Math.floor(Math.random() * access.endpoints.length);
   }
 
-  get endpointCount(): number {
-    return this.#access.endpoints.length;
+  get endpoints(): readonly string[] {
+    return this.#access.endpoints;
   }
 
   get endpoint(): string {
@@ -59,13 +60,12 @@ export class Transport {
 
   /** Moves on to the next node, unless a concurrent call has already left `failed`. */
   failOver(failed: string): void {
-    if (this.endpoint === failed) this.#current = (this.#current + 1) % this.endpointCount;
+    if (this.endpoint === failed) this.#current = (this.#current + 1) % this.endpoints.length;
   }
 
   /** Sends one request to the current node. Never rejects. */
   async send<T>(request: Request<T>, deadline: number, stop?: AbortSignal): Promise<T | Failure> {
     const { endpoint } = this;
-    const { token } = this.#access;
     const controller = new AbortController();
     const abort = () => controller.abort();
     const timeoutMs = request.timeoutMs + request.body.length / UPLOAD_BYTES_PER_MS;
@@ -76,7 +76,7 @@ export class Transport {
         method: request.method,
         headers: {
           "content-type": "application/json",
-          ...(token && { authorization: `Bearer ${token}` }),
+          authorization: `Bearer ${this.#access.token}`,
           ...request.headers,
         },
         body: request.body,
@@ -99,7 +99,7 @@ export class Retrier {
   readonly #transport: Transport;
   #endpoint = "";
   #failuresInRound = 0;
-  #untrustedInARow = 0;
+  readonly #untrusted = new Set<string>();
   #retryAfterMs = 0;
   #backoffMs = BACKOFF_MIN_MS;
 
@@ -107,24 +107,31 @@ export class Retrier {
     this.#transport = transport;
   }
 
-  attempt<T>(request: Request<T>, deadline: number, stop?: AbortSignal): Promise<T | Failure> {
+  async attempt<T>(
+    request: Request<T>,
+    deadline: number,
+    stop?: AbortSignal,
+  ): Promise<T | Failure> {
     this.#endpoint = this.#transport.endpoint;
-    return this.#transport.send(request, deadline, stop);
+    const result = await this.#transport.send(request, deadline, stop);
+    if (!(result instanceof Failure) || result.error.code !== UNTRUSTED) {
+      this.#untrusted.clear();
+      return result;
+    }
+    this.#untrusted.add(this.#endpoint);
+    // If no node is trusted, the client is misconfigured, and waiting would only hide that.
+    const retryable = this.#transport.endpoints.some((url) => !this.#untrusted.has(url));
+    return new Failure(new Unavailable({ ...result.error, retryable }), false);
   }
 
   /** Records a failure of the last attempt. Returns the delay before the next, or `Infinity`. */
   recordFailure({ error, retryAfterMs }: Failure): number {
     if (!error.retryable) return Infinity;
-    const { endpointCount } = this.#transport;
     this.#retryAfterMs = Math.max(this.#retryAfterMs, retryAfterMs);
     // A 429 applies to the caller, so every node would return it.
     if (error.status !== 429) {
       this.#transport.failOver(this.#endpoint);
-      this.#untrustedInARow =
-        error.code === "untrusted-certificate" ? this.#untrustedInARow + 1 : 0;
-      // If no node is trusted, the client is misconfigured, and waiting would only hide that.
-      if (this.#untrustedInARow >= endpointCount) return Infinity;
-      if (++this.#failuresInRound < endpointCount) return 0;
+      if (++this.#failuresInRound < this.#transport.endpoints.length) return 0;
     }
     const jitterMs = (Math.random() * this.#backoffMs) / 2;
     const delayMs = Math.max(BACKOFF_MIN_MS, this.#backoffMs / 2, this.#retryAfterMs) + jitterMs;
@@ -164,13 +171,14 @@ export function hasTimeToRetry(delayMs: number, deadline: number): boolean {
   return now() + delayMs + RETRY_TIME_MIN_MS < deadline;
 }
 
-/** Encodes the name of a queue, topic or subscription for use in a path. */
+/** Validates the name of a queue, topic or subscription for use in a path. */
 export function pathSegment(name: string): string {
-  // `fetch` would resolve dot segments, and so change the route.
-  if (typeof name !== "string" || /^\.{0,2}$/.test(name)) {
-    throw new TypeError("a name must be a string that starts with a letter or digit");
-  }
-  return encodeURIComponent(name);
+  // A name such as ".." would address a different resource, even if it were escaped.
+  if (typeof name === "string" && /^[A-Za-z0-9][A-Za-z0-9._-]{0,127}$/.test(name)) return name;
+  const detail =
+    `invalid name ${JSON.stringify(name)}: use 1 to 128 characters from A-Z a-z 0-9 . _ - ` +
+    "and start with a letter or digit";
+  throw new InvalidRequest({ code: "validation-failed", detail });
 }
 
 /** The fields of an RFC 9457 error response that the client uses. */
@@ -224,8 +232,7 @@ function connectionFailure(endpoint: string, error: unknown): Failure {
     const detail =
       `the certificate of ${endpoint} is not trusted (${code}); check the host name, and start ` +
       "Node.js with NODE_EXTRA_CA_CERTS set to the path of the broker's ca.pem";
-    const fields = { code: "untrusted-certificate", detail, retryable: true };
-    return new Failure(new Unavailable(fields), false);
+    return new Failure(new Unavailable({ code: UNTRUSTED, detail }), false);
   }
   const isUnsent =
     ["connect", "getaddrinfo"].includes(cause?.syscall ?? "") ||

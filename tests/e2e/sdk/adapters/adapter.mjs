@@ -37,6 +37,16 @@ function report(error) {
   return { error: describe(error) };
 }
 
+function bodyOf({ body, base64, observed_size: size }) {
+  if (size === undefined) return base64 === undefined ? body : Buffer.from(base64, "base64");
+  return {
+    toJSON() {
+      emit("encoded");
+      return { padding: "x".repeat(size) };
+    },
+  };
+}
+
 function trackedFetch(url, options) {
   const request = fetch(url, options).finally(() => requests.delete(request));
   requests.add(request);
@@ -58,6 +68,7 @@ async function handle(message, defaultAction) {
     });
     if (action === "raise") throw new RangeError("é".repeat(5000));
     if (action === "retry" && failureCount === 0) throw new Retry(2);
+    if (action === "postpone") throw new Retry(1e30);
     if (action === "reject") throw new Reject("out of coffee");
     if (action === "ignore") await finished;
     if (action === "wait") {
@@ -72,16 +83,20 @@ async function handle(message, defaultAction) {
 
 const commands = {
   async connect({ options }) {
-    client = await connect({ ...options, fetch: trackedFetch });
-    emit("connected");
+    try {
+      client = await connect({ ...options, fetch: trackedFetch });
+      emit("connected");
+    } catch (error) {
+      emit("connected", report(error));
+    }
   },
 
   async call({ tag, method, target, calls, parallel }) {
     const results = [];
     async function work(_, first) {
       for (let index = first; index < calls.length; index += parallel) {
-        const { body, base64, options, traceparent } = calls[index];
-        const run = () => client[method](target, base64 === undefined ? body : Buffer.from(base64, "base64"), camelCase(options));
+        const { options, traceparent } = calls[index];
+        const run = () => client[method](target, bodyOf(calls[index]), camelCase(options));
         const id = traceparent ? otel.context.with(otel.propagation.extract(otel.ROOT_CONTEXT, { traceparent }), run) : run();
         results[index] = await id.then((id) => ({ id }), report);
       }
@@ -117,7 +132,7 @@ const commands = {
       ...["SIGINT", "SIGTERM"].filter((signal) => process.listenerCount(signal) > 0),
       ...[...requests].map(() => "request"),
     ];
-    emit("closed", { leaks });
+    emit("closed", { leaks, ...(await client.send("closed", "").catch(report)) });
     driver.end();
     driver.unref();
   },

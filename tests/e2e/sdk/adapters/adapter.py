@@ -34,6 +34,14 @@ def describe(error):
     return fields | {"type": type(error).__name__, "text": str(error)}
 
 
+class ObservedBody(dict):
+    """A JSON body that reports when it is serialized."""
+
+    def items(self):
+        emit("encoded")
+        return [("padding", "x" * self["size"])]
+
+
 @contextlib.contextmanager
 def recorded(call):
     """Yields the body of a call. Runs the call in its trace, and records its error."""
@@ -42,7 +50,10 @@ def recorded(call):
             from opentelemetry import context, propagate
             stack.callback(context.detach, context.attach(propagate.extract(call)))
         try:
-            yield base64.b64decode(call["base64"]) if "base64" in call else call["body"]
+            if "observed_size" in call:
+                yield ObservedBody(size=call["observed_size"])
+            else:
+                yield base64.b64decode(call["base64"]) if "base64" in call else call["body"]
         except tertulia.TertuliaError as error:
             call["result"] = {"error": describe(error)}
 
@@ -72,6 +83,8 @@ def handling(message, default_action):
             raise RuntimeError("é" * 5000)
         if action == "retry" and message.failure_count == 0:
             raise tertulia.Retry(2)
+        if action == "postpone":
+            raise tertulia.Retry(1e30)
         if action == "reject":
             raise tertulia.Reject("out of coffee")
         yield must_wait
@@ -97,6 +110,16 @@ def reporting_stop():
         emit("stopped", error=describe(error))
 
 
+@contextlib.contextmanager
+def connecting():
+    try:
+        yield
+    except tertulia.TertuliaError as error:
+        emit("connected", error=describe(error))
+        sys.exit()
+    emit("connected")
+
+
 def resources():
     """Returns the threads, open files and signal handlers of this process. asyncio keeps its own threads for DNS lookups."""
     gc.collect()
@@ -114,15 +137,17 @@ class Sync:
         self.stop, commands = threading.Event(), queue.SimpleQueue()
         threading.Thread(target=self.read, args=[commands], daemon=True).start()
         baseline = resources()
-        self.client = tertulia.connect(**commands.get()["options"])
-        emit("connected")
+        with connecting():
+            self.client = tertulia.connect(**commands.get()["options"])
         while (command := commands.get())["command"] == "consume":
             self.consume(command)
         self.client.close()
         deadline = time.monotonic() + CLEANUP_SECONDS
         while (leaks := resources() - baseline) and time.monotonic() < deadline:
             time.sleep(POLL_SECONDS)
-        emit("closed", leaks=list(map(str, leaks)))
+        with recorded(late := {"body": ""}) as body:
+            self.client.send("closed", body)
+        emit("closed", leaks=list(map(str, leaks)), **late["result"])
 
     def read(self, commands):
         for command in map(json.loads, driver.makefile(encoding="utf-8")):
@@ -167,6 +192,10 @@ class Caller(threading.Thread):
         super().start()
         self.submitted.wait()
 
+    def run(self):
+        super().run()
+        self.submitted.set()  # A call with an invalid argument never reaches the event loop.
+
     @staticmethod
     def submit(coroutine, loop, original=asyncio.run_coroutine_threadsafe):
         future = original(coroutine, loop)
@@ -179,8 +208,8 @@ class Async:
     async def run(self):
         self.stop, commands = asyncio.Event(), driver.makefile(encoding="utf-8")
         baseline = resources()
-        self.client = await tertulia.connect_async(**json.loads(commands.readline())["options"])
-        emit("connected")
+        with connecting():
+            self.client = await tertulia.connect_async(**json.loads(commands.readline())["options"])
         async with asyncio.TaskGroup() as tasks:
             while (command := json.loads(await asyncio.to_thread(commands.readline)))["command"] != "close":
                 match command["command"]:
@@ -192,7 +221,9 @@ class Async:
         deadline, own = time.monotonic() + CLEANUP_SECONDS, {asyncio.current_task()}
         while (leaks := resources() - baseline | asyncio.all_tasks() - own) and time.monotonic() < deadline:
             await asyncio.sleep(POLL_SECONDS)
-        emit("closed", leaks=list(map(str, leaks)))
+        with recorded(late := {"body": ""}) as body:
+            await self.client.send("closed", body)
+        emit("closed", leaks=list(map(str, leaks)), **late["result"])
 
     async def call(self, command):
         async def work(calls):
