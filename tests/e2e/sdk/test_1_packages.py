@@ -84,6 +84,18 @@ def test_examples_run(sandbox, installation, cluster, package, last_lines):
         assert line in sandbox.log(name).splitlines()
 
 
+def test_orders_example_passes_lint(packages):
+    for tool in "check", "format --check":
+        packages.run("ruff", [sys.executable, "-m", "ruff", *tool.split(), "--config", "pyproject.toml", "../examples"], packages.python)
+
+
+def test_orders_example_loses_nothing(sandbox, installation):
+    example = shutil.copytree(SOURCES / "examples/orders", installation.directory / "orders", ignore=shutil.ignore_patterns(".venv", "node_modules"))
+    options = ["--orders", "200", "--broker", sandbox.binary, "--port", str(sandbox.allocate_ports(3))]
+    output = sandbox.check("orders", [*installation.command(example / "run.py"), *options], 2 * TIMEOUT_SECONDS)
+    assert "196 charged once and shipped, 4 declined, none lost" in output
+
+
 @pytest.mark.parametrize("page", ["README.md", "README.es.md", "docs/workers.md"])
 def test_21_programs_run_as_printed(sandbox, installation, cluster, page):
     """Each program finds the broker through the CLI's profile. A worker must print a message, and exit on SIGTERM."""
