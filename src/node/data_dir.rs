@@ -136,7 +136,8 @@ fn write_and_rename(
         file.write_all(bytes)?;
         sync(&file)?;
         fs::rename(&temp_path, path)?;
-        sync(&File::open(path.parent().unwrap_or(Path::new(".")))?)
+        // The parent of a bare file name is the empty path, which cannot be opened.
+        sync(&File::open(path.with_file_name("."))?)
     })();
     result.inspect_err(|_| drop(fs::remove_file(&temp_path))).map_err(io_error(path))
 }
