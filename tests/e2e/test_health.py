@@ -223,6 +223,7 @@ def test_every_node_counts_each_message_once_across_a_restart_and_a_kill(nodes):
 def test_queue_metrics_respect_permissions_and_are_bounded(node, client):
     client.expect(201, "PUT", "/v1/queues/q", {})
     node.register("bob")
+    sent_at = time.time()
     send(node, 7)
     send(node, 2, delay_seconds=600)
     leased = receive(node, max_messages=4, lease_seconds=600)
@@ -242,7 +243,7 @@ def test_queue_metrics_respect_permissions_and_are_bounded(node, client):
     assert [metrics[f'tertulia_queue_messages{{queue="q",state="{state}"}}'] for state in states] == [3, 3, 2, 1]
     assert [node.metrics()[f'tertulia_messages{{state="{state}"}}'] for state in states] == [208, 3, 2, 1]
     wait_until("the age of the oldest message is reported",
-               lambda: 0 < node.metrics("alice")['tertulia_queue_oldest_age_seconds{queue="q"}'] < 60)
+               lambda: 0 < node.metrics("alice")['tertulia_queue_oldest_age_seconds{queue="q"}'] < time.time() - sent_at + 1)
 
 
 def test_the_lease_of_a_dead_consumer_can_be_force_released_through_any_node(nodes):
