@@ -149,6 +149,11 @@ impl HealthTracker {
 
     /// Records whether this node has an issue.
     pub fn set(&self, issue: HealthIssue, is_present: bool) {
+        // A node has no address for itself, so one stray call would make it unreachable forever. It
+        // would then leave its streams to other replicas, which still expect it to dispatch them.
+        if issue == HealthIssue::Unreachable(self.local_node) {
+            return;
+        }
         let key = (self.local_node, issue);
         self.health.send_if_modified(|ClusterHealth(issues)| {
             let was_present = issues.contains_key(&key);
@@ -197,6 +202,14 @@ mod tests {
         assert_eq!(serving_nodes(&[(a, Unreachable(b)), (b, Unreachable(a))]), NODES);
         assert_eq!(serving_nodes(&[(a, SlowDisk)]), [b, c]);
         assert_eq!(serving_nodes(&[(a, SlowDisk), (a, StalledDisk), (b, Unreachable(c))]), []);
+    }
+
+    #[test]
+    fn h77_node_is_never_unreachable_from_itself() {
+        let tracker = HealthTracker::new(NODES[0]);
+        tracker.set(Unreachable(NODES[0]), true);
+        tracker.set(Unreachable(NODES[1]), true);
+        assert_eq!(tracker.local_issues(), BTreeSet::from([Unreachable(NODES[1])]));
     }
 
     #[test]

@@ -109,8 +109,11 @@ impl Operations {
         }
         // Ignore short delays. They only mean that the other replica stored the message slightly
         // later than this one.
-        let long_delay = delayed.into_values().find(|(due_in_ms, _)| *due_in_ms > ARRIVAL_SKEW_MS);
-        if let Some(peer) = leased.into_values().next().or(long_delay.map(|(_, node)| node)) {
+        let long_delays =
+            delayed.into_values().filter(|(due_in_ms, _)| *due_in_ms > ARRIVAL_SKEW_MS);
+        let mut reporters = leased.into_values().chain(long_delays.map(|(_, node)| node));
+        // The votes include this replica's own.
+        if let Some(peer) = reporters.find(|node| *node != replica.node()) {
             self.skip_peer_leases(&cell, peer, reader).await;
         }
         if is_behind {
