@@ -24,7 +24,7 @@ use tertulia_base::ids::RequesterId;
 use tertulia_base::limits;
 use tertulia_base::memory::Reservation;
 use tertulia_protocol::crdt::dot::Dot;
-use tertulia_protocol::op::SettleAction;
+use tertulia_protocol::op::{ReleaseOutcome, SettleAction};
 use tertulia_replication::operations::settle::SettleOutcome;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
@@ -123,17 +123,27 @@ struct PushedLease {
 struct PrefetchedMessage {
     message: ReceivedMessage,
     receipt: Receipt,
-    /// When the message was prefetched (boottime).
+    /// When the lease was granted or last renewed (boottime).
     leased_at_ms: u64,
     expires_at_ms: u64,
+    /// Whether a renewal has been requested, after which the lease cannot be withdrawn.
+    is_renewed: bool,
 }
 
 impl PrefetchedMessage {
-    /// Returns whether the message has been buffered for so long that another consumer should get
-    /// it.
+    /// Returns how long the message may be buffered before another consumer should get it.
+    fn age_ms_max(&self) -> u64 {
+        ((self.expires_at_ms - self.leased_at_ms) / 2).min(limits::PREFETCH_AGE_MS_MAX)
+    }
+
     fn is_stale(&self, now_ms: u64) -> bool {
-        let half_lease_ms = (self.expires_at_ms - self.leased_at_ms) / 2;
-        now_ms >= self.leased_at_ms + half_lease_ms.min(limits::PREFETCH_AGE_MS_MAX)
+        now_ms >= self.leased_at_ms + self.age_ms_max()
+    }
+
+    /// Returns the settlement that gives up the lease without a failure.
+    fn into_release(self) -> (Receipt, SettleAction) {
+        let requeue = SettleAction::Release { outcome: ReleaseOutcome::Requeue, delay_ms: None };
+        (self.receipt, if self.is_renewed { requeue } else { SettleAction::Withdraw })
     }
 }
 
@@ -280,6 +290,7 @@ impl ConsumerState {
                 receipt,
                 leased_at_ms: now_ms,
                 expires_at_ms: now_ms + remaining_ms,
+                is_renewed: false,
             })
         });
         self.lock().prefetched.extend(prefetched);
@@ -293,7 +304,7 @@ impl ConsumerState {
         while !state.is_isolating()
             && let Some(entry) = state.prefetched.pop_front()
         {
-            let PrefetchedMessage { mut message, receipt, leased_at_ms, expires_at_ms } = entry;
+            let PrefetchedMessage { mut message, receipt, leased_at_ms, expires_at_ms, .. } = entry;
             // The lease expired, so another consumer may have the message by now.
             if expires_at_ms <= now_ms {
                 continue;

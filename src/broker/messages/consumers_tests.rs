@@ -4,7 +4,6 @@ use crate::messages::sources::Source;
 use crate::testing::{TestClock, broker_and_clock, log_in, user};
 use crate::{Body, Broker, Caller, OutgoingMessage, QueueChange, Settlement};
 use std::collections::BTreeSet;
-use tertulia_protocol::op::ReleaseOutcome;
 use tertulia_protocol::record::Permission;
 
 struct Fixture {
@@ -270,6 +269,30 @@ async fn r61_suspects_are_delivered_alone_and_only_the_culprit_fails() {
     for message in remaining {
         assert_eq!(message.failure_count, i32::from(message.id == culprit.id));
     }
+}
+
+#[tokio::test]
+async fn r61_suspect_waits_for_a_long_job_instead_of_being_withdrawn() {
+    let fixture = setup().await;
+    fixture.send(3).await;
+    let mut busy = fixture.consume(&fixture.ana, FlowControl::Credit(1)).await;
+    let job = next(&mut busy).await.unwrap();
+    let mut crashing = fixture.consume(&fixture.ana, FlowControl::Unsettled(2)).await;
+    let suspects = [next(&mut crashing).await.unwrap().id, next(&mut crashing).await.unwrap().id];
+    crashing.close(CloseMode::Disconnected).await;
+    busy.handle().add_credit(1).unwrap();
+    busy.0.prefetch(1, 60).await.unwrap();
+    assert!(is_blocked(&mut busy).await, "the suspect should wait for the job");
+    let waiting = busy.0.lock().prefetched[0].receipt;
+    for _ in 0..4 {
+        fixture.clock.advance_ms(5_000);
+        busy.0.renew_waiting_suspect().await;
+        busy.0.maintain();
+    }
+    fixture.settle(&job, Action::Ack).await;
+    let suspect = next(&mut busy).await.unwrap();
+    assert!(suspects.contains(&suspect.id));
+    assert!(busy.0.lock().unsettled.contains_key(&lease_key(&waiting)), "it should keep its lease");
 }
 
 #[tokio::test]

@@ -11,7 +11,8 @@
 //! one at a time, so that the next crash identifies the culprit.
 
 use super::{
-    BACKOFF_MAX, BACKOFF_MIN, CloseMode, ConsumerState, DeliveryState, PushedLease, StopReason,
+    BACKOFF_MAX, BACKOFF_MIN, CloseMode, ConsumerState, DeliveryState, PrefetchedMessage,
+    PushedLease, StopReason,
 };
 use crate::messages::Messaging;
 use crate::messages::receipts::Receipt;
@@ -31,9 +32,7 @@ impl ConsumerState {
     pub(super) fn cancel(&self) {
         self.stop(StopReason::Cancelled);
         let prefetched = std::mem::take(&mut self.lock().prefetched);
-        let withdrawals =
-            prefetched.into_iter().map(|entry| (entry.receipt, SettleAction::Withdraw));
-        drop(self.release(withdrawals.collect()));
+        drop(self.release(prefetched.into_iter().map(PrefetchedMessage::into_release).collect()));
     }
 
     /// If the consumer is draining, waits until it has no unsettled messages.
@@ -68,8 +67,7 @@ impl ConsumerState {
             CloseMode::Disconnected => SettleAction::Interrupt,
         };
         let releases = active.iter().map(|lease| (lease.receipt, action(lease)));
-        let withdrawals =
-            prefetched.into_iter().map(|entry| (entry.receipt, SettleAction::Withdraw));
+        let withdrawals = prefetched.into_iter().map(PrefetchedMessage::into_release);
         self.release(releases.chain(withdrawals).collect())
     }
 

@@ -1,7 +1,8 @@
 //! Updates and checks the leases that a consumer holds.
 
-use super::{CloseMode, ConsumerState, LeaseKey, PushedLease};
+use super::{CloseMode, ConsumerState, LeaseKey, PrefetchedMessage, PushedLease};
 use crate::messages::consumers::StopReason;
+use std::collections::VecDeque;
 use std::time::Duration;
 use tertulia_base::limits::CONSUMER_CHECK_INTERVAL;
 use tertulia_protocol::op::{SettleAction, SettleItem};
@@ -81,9 +82,11 @@ impl ConsumerState {
     fn withdraw_stale(&self, now_ms: u64) {
         let stale: Vec<_> = {
             let mut state = self.lock();
-            // The buffer is in lease order, so no stale message follows a fresh one.
-            let count = state.prefetched.iter().take_while(|entry| entry.is_stale(now_ms)).count();
-            state.prefetched.drain(..count).map(|it| (it.receipt, SettleAction::Withdraw)).collect()
+            let (stale, fresh): (VecDeque<_>, VecDeque<_>) = std::mem::take(&mut state.prefetched)
+                .into_iter()
+                .partition(|entry| entry.is_stale(now_ms));
+            state.prefetched = fresh;
+            stale.into_iter().map(PrefetchedMessage::into_release).collect()
         };
         if !stale.is_empty() {
             self.capacity_freed.notify_one();

@@ -5,7 +5,7 @@
 //! `max_renewal_seconds`, so that a hung client with a live connection cannot keep a message
 //! forever.
 
-use super::{ConsumerState, LeaseKey, PushedLease};
+use super::{ConsumerState, DeliveryState, LeaseKey, PushedLease, lease_key};
 use crate::messages::sources::SourceInfo;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -30,6 +30,7 @@ pub(super) async fn run(consumer: Weak<ConsumerState>, wake: Arc<Notify>) {
         if let Some(consumer) = consumer.upgrade() {
             // Boxed so that idle consumers do not pay for the size of this future.
             Box::pin(consumer.renew()).await;
+            Box::pin(consumer.renew_waiting_suspect()).await;
         }
     }
 }
@@ -89,6 +90,41 @@ impl ConsumerState {
                     SettleOutcome::Rejected(_) | SettleOutcome::Unknown => {}
                 }
             }
+        }
+    }
+
+    /// Renews the lease of a suspect that waits for this consumer's other messages [R61]. If it were
+    /// withdrawn instead, consumers that are always busy would never deliver it.
+    pub(super) async fn renew_waiting_suspect(&self) {
+        let started_ms = self.now_ms();
+        let is_due = |state: &DeliveryState| {
+            let next = state.prefetched.front().filter(|next| next.message.is_suspect);
+            state.is_isolating()
+                && next.is_some_and(|it| started_ms >= it.leased_at_ms + it.age_ms_max() / 4)
+        };
+        if !is_due(&self.lock()) {
+            return;
+        }
+        let result = self.messaging.authorize_consumer(&self.caller, self.source.as_source()).await;
+        let Some(info) = result.ok().filter(|info| !info.is_paused) else { return };
+        let (receipt, duration_ms) = {
+            let mut state = self.lock();
+            let next = state.prefetched.front_mut().filter(|next| next.message.is_suspect);
+            let Some(next) = next else { return };
+            next.is_renewed = true;
+            (next.receipt, next.expires_at_ms - next.leased_at_ms)
+        };
+        if (receipt.generation, receipt.reader) != (info.stream.generation, info.reader) {
+            return;
+        }
+        let items = vec![receipt.to_settle_item(SettleAction::Renew { duration_ms })];
+        let outcomes =
+            self.messaging.operations.settle(&info.stream, info.reader, items, false).await;
+        if outcomes == [SettleOutcome::Done]
+            && let Some(next) = self.lock().prefetched.front_mut()
+            && lease_key(&next.receipt) == lease_key(&receipt)
+        {
+            (next.leased_at_ms, next.expires_at_ms) = (started_ms, started_ms + duration_ms);
         }
     }
 
