@@ -1,9 +1,11 @@
 """Runs every command that an error or a banner suggests, and checks that it makes progress.
 
 A `Hint` is a suggestion as it appears in the source. The tests find it in the output of the real binary and run it as
-printed, except that they fill in placeholders such as NAME. The first test fails if a hint has no test.
+printed, except that they fill in placeholders such as NAME. A flag that a message mentions in prose is a hint too.
+The first test fails if a hint has no test.
 """
 
+import base64
 import functools
 import json
 import os
@@ -16,6 +18,7 @@ from typing import NamedTuple
 import pytest
 
 from harness import NETWORK_ERRORS, PASSWORD, ROOT, wait_until
+from sdk.proxy import DropResponses, Proxy
 
 REMEDIES, BROKER = "cli/remote/remedies.rs", "cli/remote/broker.rs"
 ADMISSION, START_ERROR = "broker/cluster/admission.rs", "node/start_error.rs"
@@ -41,6 +44,17 @@ class Hint(NamedTuple):
         assert lines, f"no command in: {output}"
         FOUND.add(self)
         return lines
+
+    def find_flag(self, output, value=""):
+        """Returns a flag that `output` mentions in prose, with the text after it that matches the pattern `value`."""
+        match = re.search(rf"(?<![\w`-]){self.text}(?![\w-]){value}", output)
+        assert match, f"no {self.text} in: {output}"
+        FOUND.add(self)
+        return match[0]
+
+
+def flags_in(file, flags):
+    return [Hint(file, flag) for flag in flags.split()]
 
 
 def follows(*hints):
@@ -69,6 +83,24 @@ def hints_in_source():
             yield from (Hint(file, it) for it in re.findall(r"`((?:(?:tertulia|chmod|chown|rm|mv|cp|unset) |--[a-z]|\{flag\})[^`]*)`", text))
             if call or re.search(r"(?:\s|\\n)tertulia [a-z]|TERTULIA_\w+=\S+ \{", text):
                 yield Hint(file, call or "a command line")
+            elif " " in text.strip():
+                yield from (Hint(file, it) for it in re.findall(r"(?<![\w-])--[a-z][a-z-]*", re.sub(r"`[^`]*`", "", text)))
+
+
+# The flags in prose that no test follows.
+DECLARED.update(
+    # These are parts of command lines that banners print.
+    flags_in("cli/banner.rs", "--cacert") + flags_in("cli/suggest.rs", "--endpoint")
+    # This names the cause of a failure, and suggests nothing.
+    + flags_in("cli/remote/consume/mod.rs", "--max-processing")
+    # This hint leads nowhere yet: --body requires --ack, and by then the message is leased or gone.
+    + flags_in("cli/remote/receive.rs", "--body")
+    # Following this takes a join, a drain and another join, which is too slow. test_join.py provokes the error.
+    + flags_in("cli/restart.rs", "--join")
+    # This error needs a machine without a CA bundle.
+    + flags_in("cli/remote/access.rs", "--ca")
+    # The parser rejects an empty path first, so this error needs a deleted working directory.
+    + flags_in("cli/dev/mod.rs", "--dir"))
 
 
 def test_every_hint_is_followed_by_a_test():
@@ -140,7 +172,7 @@ def remedy(text):
 CREATE = remedy("tertulia {kind} create {name}")
 UPDATE = remedy("tertulia {kind} update {name} OPTIONS")
 LOGIN, CREATE_USER = remedy("tertulia login {name}"), remedy("tertulia user create {name}")
-CA = Hint(BROKER, "--ca DATA_DIR/ca.pem")
+CA, ENDPOINT = Hint(BROKER, "--ca DATA_DIR/ca.pem"), Hint(BROKER, "--endpoint URL")
 OWNER = "t user create {0}; tertulia login {0} --profile {0} $NODE; tertulia queue create {0}s --profile {0}"
 # `t` is `tertulia` with a profile in an unusual place, so a suggestion works only if it repeats that option.
 CASES = [
@@ -171,7 +203,7 @@ CASES = [
     Case(LOGIN, "tertulia queue list --profile revoked", "tertulia login alice --profile revoked $NODE; cp -p revoked copy; tertulia logout --profile copy"),
     Case(Hint("cli/remote/login.rs", "tertulia login NAME"), "tertulia login --profile unnamed $NODE", values={"NAME": "alice"}),
     Case(CA, "tertulia login alice --profile untrusted --endpoint $URL"),
-    Case(Hint(BROKER, "--endpoint URL"), "t queue list --endpoint https://localhost:1", check="t queue list"),
+    Case(ENDPOINT, "t queue list --endpoint https://localhost:1", check="t queue list"),
     Case(Hint(BROKER, "--endpoint {url}"), "t queue list --endpoint ${URL/https/http}", check="t queue list"),
     Case(Hint("cli/remote/profile.rs", "chmod 600 {file_arg}"), "tertulia queue list --profile 'too open'", "install -m 644 main 'too open'"),
     Case(Hint("cli/remote/profile.rs", "rm {file_arg}"), "tertulia login alice --profile corrupt", "install -m 600 /dev/null corrupt",
@@ -204,12 +236,122 @@ def test_suggestion_resolves_the_error(shared, case):
     shell.ok(f"{check} {suggestion}" if suggestion.startswith("--") else f"{suggestion} >suggestion.out; {check}")
 
 
+@follows(ENDPOINT)
+def test_hostname_mismatch(sandbox, shell):
+    port = sandbox.allocate_ports()
+    node = sandbox.node(port, HTTP__LISTEN=f"0.0.0.0:{port}", HTTP__ADVERTISE=f"localhost:{port}", CLUSTER__LISTEN=f"127.0.0.1:{port + 1}",
+                        AUTH__REGISTRATION="open").start()
+    create = f"tertulia user create alice --ca {node.ca_file}"
+    error = shell.fails(f"{create} --endpoint https://127.0.0.2:{port}")
+    assert "does not match the hostname" in error
+    url = node.announced_url("/v1/users").removesuffix("/v1/users")
+    shell.ok(f"{create} {ENDPOINT.find(error, URL=url)}")
+
+
+# Flags that are suggested in prose.
+
+class FlagCase(NamedTuple):
+    """After `setup`, `command` mentions the flags of `hints`, and `correction` succeeds with them."""
+
+    hints: list
+    command: str
+    correction: str
+    setup: str = ""
+
+
+SEND = "cli/remote/send.rs"
+FLAG_CASES = [
+    FlagCase(flags_in(SEND, "--lines --file"), "t send batch x --lines", "t send batch --lines --file two", "t queue create batch; seq 2 >two"),
+    FlagCase(flags_in(SEND, "--json-lines --file"), "t send objects x --json-lines", "t send objects --json-lines --file object",
+             """t queue create objects; echo '{"body": "x"}' >object"""),
+    # This hint appears only on a terminal.
+    FlagCase(flags_in(SEND, "--lines"), "script -qec 'tertulia send long --file hundred --profile main' /dev/null",
+             "t send long --file hundred --lines; t browse long --max 200 -o json | jq -e '.items | length == 101'",
+             "t queue create long; seq 100 >hundred"),
+    FlagCase(flags_in("cli/remote/browse.rs", "--max"), "t browse pair --max 1", "t browse pair --max 2 | grep second",
+             "t queue create pair; t send pair first; t send pair second"),
+    FlagCase(flags_in("cli/remote/profile.rs", "--profile"), "env -u HOME tertulia queue list", "env -u HOME tertulia queue list --profile main"),
+]
+DECLARED.update(hint for case in FLAG_CASES for hint in case.hints)
+
+
+@pytest.mark.parametrize("case", FLAG_CASES, ids=lambda case: case.command)
+def test_flag_in_prose_helps(shared, case):
+    _, shell = shared
+    shell.ok(case.setup)
+    output = shell.run(case.command).stdout
+    assert {hint.find_flag(output) for hint in case.hints} <= set(re.findall(r"--[a-z-]+", case.correction))
+    shell.ok(case.correction)
+
+
+IDEMPOTENCY_KEY, ERROR_GROUP = Hint(SEND, "--idempotency-key"), Hint("cli/remote/redrive.rs", "--error")
+
+
+@follows(IDEMPOTENCY_KEY)
+def test_flag_for_an_unknown_outcome_prevents_a_duplicate(shared, sandbox):
+    node, shell = shared
+    proxy, token = Proxy(sandbox, [node], sandbox.allocate_ports()), json.loads((shell.cwd / "main").read_text())["token"]
+    proxy.inject("messages", DropResponses(limit=100))
+    shell.ok("t queue create once")
+    error = shell.fails(f"t send once x --endpoint {proxy.urls[0]}", TERTULIA_TOKEN=token)
+    assert "already sent" in shell.ok("t send once x " + IDEMPOTENCY_KEY.find_flag(error, r" \S+"))
+    assert len(json.loads(shell.ok("t browse once -o json"))["items"]) == 1
+
+
+@follows(ERROR_GROUP)
+def test_flag_for_an_error_group(shared):
+    node, shell = shared
+    node.tokens["alice"] = json.loads((shell.cwd / "main").read_text())["token"]
+    shell.ok("t queue create failing; t send failing x")
+    [message] = node.admin.expect(200, "POST", "/v1/queues/failing/leases", {"wait_seconds": 20})["messages"]
+    node.admin.expect(204, "POST", f"/v1/queues/failing/leases/{message['receipt']}/releases", {"outcome": "poison", "reason": "table 4 left"})
+    flag = ERROR_GROUP.find_flag(shell.fails("t redrive failing --error 'table 4 left'"))
+    assert "table # left" in shell.ok("t dead-letters failing")
+    shell.ok(f"t redrive failing {flag} 'table # left'; t receive failing --ack")
+
+
+BENCH_PLAN = flags_in("cli/bench.rs", "--in-flight --producers --batch --size --ca --username --password-file")
+BENCH_SETUP = flags_in("client/bench/setup.rs", "--ca --username --token-file")
+
+
+@follows(*BENCH_PLAN, *BENCH_SETUP)
+def test_flags_of_bench(sandbox, shell, shared):
+    """Each correction leads to the next error, and the last to a report."""
+    node = sandbox.node(AUTH__REGISTRATION="closed").start()
+    shell.ok(f"tertulia user create alice {connection(node)} --setup-token-file {node.data_dir}/setup-token")
+    (shell.cwd / "password").write_text(PASSWORD)
+    (shell.cwd / "token").write_text(node.log_in("alice"))
+    options = {"--endpoint": node.url, "--seconds": 1, "--rate": 5, "--in-flight": 1, "--producers": 2, "--batch": 100, "--size": 1 << 20}
+
+    def bench(**extra):
+        return shell.run("tertulia bench --json " + " ".join(f"{flag} {value}" for flag, value in (options | extra).items())).stdout
+
+    def correct(hints, changes, **extra):
+        error = bench(**extra)
+        return {hint.find_flag(error): changes[hint.text] for hint in hints if hint.text in changes}
+
+    options |= correct(BENCH_PLAN, {"--in-flight": 1, "--producers": 1})
+    options |= correct(BENCH_PLAN, {"--batch": 1, "--size": 128})
+    options |= correct(BENCH_PLAN, {"--ca": shared[0].ca_file})
+    options |= correct(BENCH_SETUP, {"--ca": node.ca_file})
+    user, token = correct(BENCH_SETUP, {"--username": "alice"}), correct(BENCH_SETUP, {"--token-file": "token"})
+    for login in correct(BENCH_PLAN, {"--username": "alice", "--password-file": "password"}, **user), token:
+        # The exit code depends on whether a message was sent within the second.
+        assert '"lost"' in bench(**login)
+
+
+TOKEN_FILE = remedy("--token-file")
+
+
+@follows(TOKEN_FILE)
 def test_a_rejected_token_does_not_suggest_a_login_that_it_would_override(shared):
     _, shell = shared
     key = json.loads(shell.ok("t api-key create narrow --scope send -o json"))
     errors = [shell.fails("t browse orders", TERTULIA_TOKEN=key["secret"])]
     shell.ok(f"t api-key delete {key['api_key_id']}")
     errors.append(shell.fails("t browse orders", TERTULIA_TOKEN=key["secret"]))
+    (shell.cwd / "key").write_text(key["secret"])
+    TOKEN_FILE.find_flag(shell.fails("t browse orders --token-file key"))
     assert all("remove TERTULIA_TOKEN" in error and "tertulia login" not in error for error in errors), errors
     shell.ok("t browse orders")
 
@@ -293,14 +435,29 @@ def test_closed_registration(sandbox, shell):
 
 
 DEV_BANNER, DEV_RESTART = Hint("cli/dev/mod.rs", "suggest::first_login"), Hint("cli/dev/mod.rs", "a command line")
+DEV_PORT, DEV_NODES, DEV_DIR, DEV_RESET = flags_in("cli/dev/dirs.rs", "--port --nodes --dir --reset")
 
 
-@follows(DEV_BANNER, DEV_RESTART)
+@follows(DEV_BANNER, DEV_RESTART, DEV_PORT, DEV_NODES, DEV_DIR, DEV_RESET)
 def test_development_cluster(sandbox, shell):
     def wait_for_log(name, text):
         return wait_until(f"{name} prints {text!r}", lambda: text in (log := sandbox.log(name)) and log, timeout=90)
 
-    sandbox.spawn("dev", [sandbox.binary, "dev", "--port", str(sandbox.allocate_ports(3))], shell.env)
+    def start_and_stop(name, *flags):
+        process = sandbox.spawn(name, [*dev, *flags], shell.env)
+        wait_for_log(name, "Starting ")
+        process.terminate()
+        process.wait(90)
+
+    shell.cwd = sandbox.directory
+    dev = [str(sandbox.binary), "dev", DEV_PORT.find_flag(shell.fails("tertulia dev --port 65535")), str(sandbox.allocate_ports(5))]
+    start_and_stop("five", "--nodes", "5")
+    too_few = shell.fails(shlex.join(dev))
+    start_and_stop("five-again", *DEV_NODES.find_flag(too_few, r" \d").split())
+    assert DEV_DIR.find_flag(shell.fails(shlex.join([*dev, "--dir", "."]))) == DEV_DIR.find_flag(too_few)
+    start_and_stop("elsewhere", DEV_DIR.text, "another")
+
+    sandbox.spawn("dev", [*dev, DEV_RESET.find_flag(too_few)], shell.env)
     for command in DEV_BANNER.find_lines(wait_for_log("dev", "Press Ctrl-C")):
         shell.ok(command)
     shell.ok(f"kill -9 $(cat {sandbox.directory}/tertulia-dev/*3/*pid)")
@@ -368,6 +525,57 @@ def test_joining(sandbox):
     node.start(args=JOIN_FLAG.find(exit_message(node, *secret)).split() + secret)
 
 
+LOST_SECRET, DOCTOR_SECRET = Hint("node/data_dir.rs", "--secret-file"), Hint("node/doctor/settings.rs", "--secret-file")
+OWN_ADDRESS, WRONG_SECRET, LOOPBACK = flags_in("node/join/contact.rs", "--join --secret-file --http-listen")
+NO_BOOTSTRAP, OTHER_CLUSTER = Hint("node/config/cluster.rs", "--join"), Hint(START_ERROR, "--join")
+MOVED_DATA_DIR = Hint("node/config/sources.rs", "--data-dir")
+
+
+@follows(MOVED_DATA_DIR, OWN_ADDRESS, LOST_SECRET, OTHER_CLUSTER, DOCTOR_SECRET, LOOPBACK, WRONG_SECRET, NO_BOOTSTRAP)
+def test_flags_for_starting_a_node(sandbox, shell):
+    member, node = sandbox.node(), sandbox.node(SHUTDOWN__DELAY_SECONDS=0)
+    secret, address = sandbox.directory / "secret", f"127.0.0.1:{member.peer_port}"
+    other_secret = sandbox.directory / "other-secret"
+    other_secret.touch(0o600)
+    other_secret.write_text(base64.b64encode(os.urandom(32)).decode())
+
+    member.data_dir.mkdir(mode=0o700)
+    (member.data_dir / "tertulia.toml").write_text('data_dir = "elsewhere"')
+    data_dir = [MOVED_DATA_DIR.find_flag(exit_message(member)), member.data_dir]
+    (member.data_dir / "tertulia.toml").write_text("")
+    OWN_ADDRESS.find_flag(exit_message(member, *data_dir, "--join", address, "--secret-file", other_secret))
+    shutil.rmtree(member.data_dir)
+    member.start(args=data_dir).register("alice")
+    member.kill()
+    (member.data_dir / "secret").rename(secret)
+    member.start(args=[LOST_SECRET.find_flag(exit_message(member)), secret])
+
+    other = sandbox.node(SECRET_FILE=secret).start()
+    other.register("bob")
+    other.kill()
+    OTHER_CLUSTER.find_flag(exit_message(other, "--join", address))
+    other.start().log_in("bob")
+    other.kill()
+
+    doctor = f"tertulia doctor --join {address}"
+    flag = DOCTOR_SECRET.find_flag(shell.fails(doctor, **node_env(node)))
+    assert "well-formed" in shell.run(f"{doctor} {flag} {secret}", **node_env(node)).stdout
+
+    # This is not a loopback address, but connections to it fail at once.
+    remote = ["--join", "224.0.0.1:7421", "--secret-file", secret]
+    listen = [LOOPBACK.find_flag(exit_message(node, *remote)), f"0.0.0.0:{node.port}", "--http-advertise", f"localhost:{node.port}"]
+    readiness(node.spawn(remote + listen), "is not responding")
+    node.kill()
+    shutil.rmtree(node.data_dir)
+
+    node.settings["CLUSTER__SEEDS"] = f"{address},127.0.0.1:{node.peer_port}"
+    join = [NO_BOOTSTRAP.find_flag(exit_message(node, "--secret-file", secret)), address]
+    join += [WRONG_SECRET.find_flag(exit_message(node, *join, "--secret-file", other_secret)), secret]
+    node.spawn(join)
+    admin = member.client("alice", retry_interval=0.2, timeout=90)
+    wait_until("the member sees the new node", lambda: len(admin.expect(200, "GET", "/v1/cluster")["members"]) == 2, timeout=90)
+
+
 STATUS, REPLACE, RECOVER = "tertulia cluster status", "tertulia cluster replace OLD NEW", "tertulia cluster recover"
 STALE_STATUS, STALE_REPLACE = Hint(START_ERROR, STATUS), Hint(START_ERROR, REPLACE)
 RECOVER_MAJORITY, REPLACE_INSTEAD = Hint(START_ERROR, RECOVER), Hint("node/recovery.rs", REPLACE)
@@ -375,9 +583,11 @@ ADD_NODE = Hint("broker/cluster.rs", "tertulia cluster join {0}")
 REPLACE_WITH_NODE = Hint("broker/cluster.rs", "tertulia cluster replace OLD {0}")
 REPLACE_LOST, JOIN_ANYWAY = Hint(ADMISSION, "tertulia cluster replace {old} {new}"), Hint(ADMISSION, "tertulia cluster join {new}")
 REMOVE_ABANDONED = Hint(ADMISSION, "tertulia cluster remove {old}")
+CHECK_NODES = remedy(STATUS)
 
 
-@follows(STALE_STATUS, STALE_REPLACE, REPLACE_INSTEAD, ADD_NODE, REPLACE_WITH_NODE, REPLACE_LOST, JOIN_ANYWAY, REMOVE_ABANDONED)
+@follows(STALE_STATUS, STALE_REPLACE, REPLACE_INSTEAD, ADD_NODE, REPLACE_WITH_NODE, REPLACE_LOST, JOIN_ANYWAY, REMOVE_ABANDONED,
+         CHECK_NODES)
 def test_replacing_members(sandbox, shell):
     first, _, victim = start_cluster(sandbox, shell)
     old, store, copy = member_id(victim), victim.data_dir / "store", sandbox.directory / "copy"
@@ -409,16 +619,23 @@ def test_replacing_members(sandbox, shell):
     extra.kill()
     shell.ok(JOIN_ANYWAY.find(offline))
 
+    # The join cannot complete while that node is down, and it blocks other changes.
+    exclude = f"tertulia cluster exclude {new} --dry-run"
+    blocked = shell.fails(exclude)
+    assert "another layout change is in progress" in blocked
+    shell.wait_for(CHECK_NODES.find(blocked), " joining ")
+
     # That node loses its disk before it becomes a member.
     shutil.rmtree(extra.data_dir)
     shell.ok(REMOVE_ABANDONED.find(readiness(extra.spawn(), "while it was joining")["detail"]))
+    shell.ok(exclude)
     shell.ok(REPLACE_LOST.find(readiness(extra, "may be its replacement")["detail"]))
     extra.wait_until_ready()
 
 
 WHY_WAITING = Hint("broker/cluster.rs", "tertulia cluster replace {old} {} --dry-run")
 WAITING_STATUS, WAITING_RECOVER = Hint("protocol/layout/bootstrap.rs", STATUS), Hint("protocol/layout/bootstrap.rs", RECOVER)
-ACCEPT_LOSS, CHECK_NODES = remedy("--accept-loss"), remedy(STATUS)
+ACCEPT_LOSS = remedy("--accept-loss")
 CONFIRM = Hint("cli/recover.rs", "--yes")
 
 
