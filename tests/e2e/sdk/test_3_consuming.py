@@ -233,6 +233,7 @@ def test_17_sigterm_while_idle_requeues_what_the_open_poll_has_leased(driver):
     # A client reports an error if it gives up on slow nodes. The message then returns when its lease expires.
     if len(client.events["error"]) == earlier_errors:
         queue.expect(ready=1)
+    assert [item["failure_count"] for item in queue.messages()] == [0]
 
 
 def start_busy_consumer(driver, grace):
