@@ -93,8 +93,6 @@ DECLARED.update(
     flags_in("cli/banner.rs", "--cacert") + flags_in("cli/suggest.rs", "--endpoint")
     # This names the cause of a failure, and suggests nothing.
     + flags_in("cli/remote/consume/mod.rs", "--max-processing")
-    # This hint leads nowhere yet: --body requires --ack, and by then the message is leased or gone.
-    + flags_in("cli/remote/receive.rs", "--body")
     # Following this takes a join, a drain and another join, which is too slow. test_join.py provokes the error.
     + flags_in("cli/restart.rs", "--join")
     # This error needs a machine without a CA bundle.

@@ -418,10 +418,7 @@ pub(super) fn decode_body(message: &Value) -> Vec<u8> {
 pub(super) fn describe(message: &Value, with_receipt: bool) -> String {
     let mut text = match message["body"].as_str() {
         Some(text) => escape_controls(text, &['\n', '\t']),
-        None => format!(
-            "({} bytes of binary data; use --body to print them)",
-            decode_body(message).len()
-        ),
+        None => format!("(binary data in base64) {}", STANDARD.encode(decode_body(message))),
     };
     if !text.ends_with('\n') {
         text.push('\n');
@@ -453,7 +450,7 @@ mod tests {
         assert_eq!(describe(&message, true), expected);
         let bytes = json!({ "id": "x", "body_base64": "/wA=", "failure_count": 2 });
         assert_eq!(decode_body(&bytes), [0xff, 0]);
-        let expected = "(2 bytes of binary data; use --body to print them)\n  id             x\n  \
+        let expected = "(binary data in base64) /wA=\n  id             x\n  \
                         failure_count  2\n";
         assert_eq!(describe(&bytes, true), expected);
     }
