@@ -452,7 +452,8 @@ def check_users(client, alice, bob):
     client.problem("forbidden", "DELETE", "/v1/users/alice", auth=alice)
     client.problem("session-not-found", "DELETE", "/v1/sessions/AAAA", auth=alice)
     client.problem("api-key-not-found", "DELETE", "/v1/api-keys/AAAA", auth=alice)
-    client.problem("consumer-not-found", "DELETE", "/v1/consumers/AAAA", auth=alice)
+    for consumer_id in "AAAA", "5f" * 16:
+        client.problem("consumer-not-found", "DELETE", f"/v1/consumers/{consumer_id}", auth=alice)
     client.problem("node-not-found", "GET", "/v1/cluster/nodes/0123456789abcdef/ok-to-stop", auth=alice)
     key = client.ok(201, "POST", "/v1/api-keys", {"name": "one"}, bob).json
     client.problem("session-not-found", "DELETE", "/v1/sessions/current",

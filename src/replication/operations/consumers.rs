@@ -23,7 +23,10 @@ impl Operations {
         if node == self.replica.node() {
             return Some(self.cancel_local_consumer(number, user));
         }
-        if self.coordinator.peers().get(node).is_none() {
+        // The id comes from a client, and a call to an unknown node would keep dialing it forever.
+        let is_known = self.coordinator.layouts().peers().contains(&node)
+            || self.coordinator.deps.members.borrow().contains_key(&node);
+        if !is_known {
             return Some(false);
         }
         let request = ForwardRequest::CancelConsumer(number, user);
