@@ -82,10 +82,9 @@ pub(super) async fn remedy(
 
 /// Returns the remedy for a resource that already exists with different settings.
 fn conflict(problem: &Problem<'_>, segments: &[&str]) -> Option<String> {
-    let is_immutable = problem
-        .errors
-        .iter()
-        .any(|error| matches!(&*error.field, "filter" | "start" | "deliver_to"));
+    let is_immutable = problem.errors.iter().any(|error| {
+        matches!(&*error.field, "filter" | "start" | "deliver_to" | "ordering" | "replicas")
+    });
     let (kind, name) = match segments {
         ["queues", name] => ("queue", (*name).to_owned()),
         ["topics", name] => ("topic", (*name).to_owned()),
@@ -94,8 +93,8 @@ fn conflict(problem: &Problem<'_>, segments: &[&str]) -> Option<String> {
     };
     Some(if is_immutable {
         format!(
-            "its filter, start and target queue cannot be changed, so choose another name, or \
-             first delete it and its messages with `tertulia subscription delete {name}`"
+            "some of them cannot be changed, so choose another name, or first delete it and its \
+             messages with `tertulia {kind} delete {name}`"
         )
     } else {
         format!("change them with `tertulia {kind} update {name} OPTIONS`")
