@@ -128,7 +128,8 @@ def test_exit_code_and_stderr_settle_the_message(workers):
     queue = Queue(workers.admin, max_failures=1)
     expected = {
         "echo out of milk >&2; exit 65": ("poison", "out of milk"),
-        "seq 50000 >&2; exit 1": ("max_failures", "\n".join(map(str, range(49831, 50001)))),
+        "seq 50000 >&2; exit 1": ("max_failures", "\n".join(map(str, [50000, *range(49832, 50001)]))),
+        r"printf 'starting\nKeyError: 1\n  at main' >&2; exit 1": ("max_failures", "KeyError: 1\nstarting\nKeyError: 1\n  at main"),
         r"printf 'bad \377' >&2; exit 1": ("max_failures", "bad \ufffd"),
         "exit 3": ("max_failures", "the command ended with exit status: 3"),
         "echo oops >&2; kill -9 $$": ("max_failures", "the command ended with signal: 9 (SIGKILL)\noops"),

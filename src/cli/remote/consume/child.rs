@@ -107,17 +107,18 @@ impl Child {
         while self.tail.changed().await.is_ok() {}
     }
 
-    /// Returns the end of standard error, or `cause` if that is empty. A command that was killed
-    /// could not explain why, so its output follows `cause`.
+    /// Returns the end of standard error, or `cause` if that is empty. Errors are listed and grouped
+    /// by their first line, so the output follows a summary. That is `cause` for a command that was
+    /// killed, and otherwise the last line that is not indented like a stack frame.
     pub(super) fn reason(&self, cause: &str, was_killed: bool) -> String {
         let tail = String::from_utf8_lossy(&self.tail.borrow()).into_owned();
-        match tail.trim() {
-            "" => cause.to_owned(),
-            text if was_killed => {
-                let chars_max = REASON_CHARS_MAX.saturating_sub(cause.len() + 1);
-                format!("{cause}\n{}", last_lines(text, chars_max))
-            }
-            text => last_lines(text, REASON_CHARS_MAX).to_owned(),
+        let text = last_lines(tail.trim(), REASON_CHARS_MAX);
+        let is_unindented = |line: &&str| line.starts_with(|c: char| !c.is_whitespace());
+        let summary = text.lines().rfind(is_unindented).filter(|_| !was_killed).unwrap_or(cause);
+        match REASON_CHARS_MAX.saturating_sub(summary.chars().count() + 1) {
+            _ if text.lines().next() == Some(summary) => text.to_owned(),
+            chars_max if chars_max == 0 || text.is_empty() => summary.to_owned(),
+            chars_max => format!("{summary}\n{}", last_lines(text, chars_max)),
         }
     }
 }
