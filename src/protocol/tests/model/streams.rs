@@ -47,7 +47,7 @@ pub(crate) struct StreamStates<Op: Operation> {
 }
 
 struct StateCache<Op: Operation> {
-    /// State ids, keyed by the `Debug` output of the stream's in-memory state.
+    /// State ids, keyed by [`fingerprint`].
     ids: HashMap<String, StateId>,
     histories: Vec<Vec<(u8, Op)>>,
     transitions: HashMap<(StateId, u8, Op), (StateId, Op::Output)>,
@@ -55,7 +55,7 @@ struct StateCache<Op: Operation> {
 
 impl<Op: Operation> StreamStates<Op> {
     pub(crate) fn new(disabled_rule: Option<Rule>) -> Self {
-        let ids = HashMap::from([(format!("{:?}", empty_stream()), EMPTY)]);
+        let ids = HashMap::from([(fingerprint(&empty_stream()), EMPTY)]);
         let cache = StateCache { ids, histories: vec![Vec::new()], transitions: HashMap::new() };
         Self { disabled_rule, cache: Mutex::new(cache) }
     }
@@ -81,13 +81,26 @@ impl<Op: Operation> StateCache<Op> {
         history.iter().for_each(|(now, op)| _ = run_on(&mut stream, *now, *op));
         let output = run_on(&mut stream, now, op);
         let new_id = StateId::try_from(self.histories.len()).unwrap();
-        let next = *self.ids.entry(format!("{stream:?}")).or_insert(new_id);
+        let next = *self.ids.entry(fingerprint(&stream)).or_insert(new_id);
         if next == new_id {
             self.histories.push([&history[..], &[(now, op)]].concat());
         }
         self.transitions.insert((replica, now, op), (next, output));
         (next, output)
     }
+}
+
+/// Returns the `Debug` output of a stream without its reader's tally. The tally only feeds the
+/// stats, and its cursors would make equivalent states look different to the search.
+fn fingerprint(stream: &Stream) -> String {
+    let text = format!("{stream:?}");
+    let (before, tally) = text.split_once("tally: Tally {").unwrap();
+    let mut depth = 1;
+    let is_end = |c| {
+        depth += i32::from(c == '{') - i32::from(c == '}');
+        depth == 0
+    };
+    [before, tally.split_once(is_end).unwrap().1].concat()
 }
 
 fn run_on<Op: Operation>(stream: &mut Stream, now: u8, op: Op) -> Op::Output {
