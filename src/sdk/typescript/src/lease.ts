@@ -145,9 +145,14 @@ function encodeRelease(receipt: string, { outcome, reason, delaySeconds }: Relea
   return {
     receipt,
     outcome,
-    reason: reason?.slice(0, REASON_LENGTH_MAX),
+    reason: reason && truncate(reason),
     delay_seconds: delaySeconds,
   };
+}
+
+/** Counts code points, as the broker does. Each takes at most two UTF-16 units. */
+function truncate(reason: string): string {
+  return [...reason.slice(0, 2 * REASON_LENGTH_MAX)].slice(0, REASON_LENGTH_MAX).join("");
 }
 
 export function leaseLost(reason: string, cause?: unknown): LeaseLost {
