@@ -5,5 +5,6 @@ thin adapter (adapters/), which a `Driver` controls (driver.py). It reaches a th
 records requests and injects faults (proxy.py). The number in a test's name is that of its scenario.
 
 The tests must pass on an overloaded machine, where a node may respond with 503 at any time. They therefore assert on
-counts, order and lower bounds on time. Leases are long unless a scenario is about their expiry.
+counts, order and lower bounds on time. Leases are long unless a scenario is about their expiry. To check an upper bound
+on time, or to keep a deadline from passing, a test pauses the client's clock and advances it by hand.
 """

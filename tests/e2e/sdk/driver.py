@@ -9,7 +9,9 @@ The driver and an adapter exchange JSON objects, one per line, over a Unix socke
 | consume | runs a consumer, which handles signals itself if `signals` is set | handling, cancelled, error; stopped |
 | finish | lets waiting handlers return, now and in future | |
 | stop | stops the consumer | |
-| close | closes the client, tries to send, and exits | closed, with a list of leaked resources and the send's `error` |
+| pause | stops the library's clock, so that its timers do not fire | paused; sleeping, whenever the library backs off |
+| advance | moves the paused clock forward | |
+| close | resumes the clock, closes the client, tries to send, and exits | closed, with a list of leaked resources and the send's `error` |
 
 A message's `action` attribute, or else the consumer's `action`, selects what the handler does: `return`, `wait` for
 `finish` or cancellation, `ignore` cancellation and wait for `finish`, `raise`, `reject`, `retry` once, or `postpone`,
@@ -218,6 +220,16 @@ class Adapter:
                 f"{self.name} reported {seen} of {count} `{kind}` events {fields or ''}; "
                 f"errors: {self.events['error'][-3:]}; stopped: {self.events['stopped']}")
             return list(matching())
+
+    def pause_clock(self):
+        """The client can no longer back off, so use `until_served` on the requests that must succeed."""
+        self.command("pause")
+        self.wait_for("paused")
+        return self
+
+    def advance_clock(self, seconds):
+        # Node.js rounds its timers up to milliseconds.
+        self.command("advance", seconds=seconds + 0.002)
 
     def start_calls(self, method, target, calls, parallel=None):
         """Starts the calls in order, and returns a function that waits for their results: each has an `id` or an `error`."""

@@ -152,8 +152,12 @@ class _Upstream:
         if not self._writer:
             self._reader, self._writer = await asyncio.open_connection(
                 "127.0.0.1", self._node.port, ssl=tls_context(self._node.ca_file), server_hostname="localhost")
-        self._writer.write(_encode(*request))
-        response = await _read_message(self._reader)
+        try:
+            self._writer.write(_encode(*request))
+            response = await _read_message(self._reader)
+        except (OSError, EOFError):
+            self.close()
+            raise
         if response[1].get("connection") == "close":
             self.close()
         return response
@@ -201,11 +205,22 @@ class DropResponses:
             raise ConnectionError
 
 
-class Gate:
-    """Holds back requests until it is opened."""
+async def until_served(exchange, forward):
+    """Repeats a request while the node is overloaded, so that the client needs no retry. The request must be idempotent."""
+    while True:
+        with contextlib.suppress(OSError, EOFError):
+            await forward()
+            results = exchange.response.get("results", []) if exchange.succeeded else []
+            if exchange.status not in (429, 503) and not any(item["status"] == "unknown" or item.get("retryable") for item in results):
+                return
+        await asyncio.sleep(0.2)
 
-    def __init__(self):
-        self.held, self._is_open, self._waiters = [], False, []
+
+class Gate:
+    """Holds back requests until it is opened. Then forwards them, through `fault` if there is one."""
+
+    def __init__(self, fault=None):
+        self.held, self._fault, self._is_open, self._waiters = [], fault, False, []
 
     async def __call__(self, exchange, forward):
         opened = asyncio.Event()
@@ -213,7 +228,7 @@ class Gate:
         if not self._is_open:
             self.held.append(exchange)
             await opened.wait()
-        await forward()
+        await (self._fault(exchange, forward) if self._fault else forward())
 
     def open(self):
         self._is_open = True

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 from .driver import concurrently, eventually, for_all_clients, ids, message
 from .packages import Installation
-from .proxy import DropResponses, Gate, hang, only_if, problem, respond
+from .proxy import DropResponses, Gate, hang, only_if, problem, respond, until_served
 
 REQUESTS_IN_FLIGHT_MAX = 4
 PENDING_MESSAGES_MAX = 10_000
@@ -131,9 +131,9 @@ def test_06_misconfigured_clients_fail_without_waiting_for_the_timeout(driver):
     client.close()
 
 
-def occupy_all_requests(driver, client, queue):
+def occupy_all_requests(driver, client, queue, fault=None):
     """Sends single messages until the proxy holds as many requests as a client may have in flight. Returns the gate."""
-    gate = driver.proxy.inject("messages", Gate())
+    gate = driver.proxy.inject("messages", Gate(fault))
     for count in range(1, REQUESTS_IN_FLIGHT_MAX + 1):
         client.start_sends(queue, [message("first", idempotent=True)])
         eventually("a single send waits neither for more messages nor for a response", lambda: len(gate.held) >= count)
@@ -142,12 +142,17 @@ def occupy_all_requests(driver, client, queue):
 
 @for_all_clients
 def test_07_concurrent_sends_are_batched_and_single_sends_do_not_wait(driver):
-    queue, client = driver.queue(), driver.connect()
-    gate = occupy_all_requests(driver, client, queue)
+    """The clock is paused, so a send that waited for a timer would never return."""
+    queue, client = driver.queue(), driver.connect().pause_clock()
+    driver.proxy.inject("messages", until_served)
+    ids([client.send(queue, "first", idempotent=True)])
+    assert len(driver.proxy.exchanges("messages")) == 1
+
+    gate = occupy_all_requests(driver, client, queue, until_served)
     results = client.start_sends(queue, [message(str(number), idempotent=True) for number in range(1000)])
     gate.open()
     sent = dict(zip(ids(results()), map(str, range(1000))))
-    assert sum(exchange.succeeded for exchange in driver.proxy.exchanges("messages")) <= 100
+    assert len(driver.proxy.exchanges("messages")) <= 100
     assert {item["id"]: item["body"] for item in queue.messages() if item["body"] != "first"} == sent
 
 

@@ -1,20 +1,19 @@
 """Scenarios for consuming: leases, failures, limits and shutdown."""
 
+import asyncio
 import signal
 import time
 
 import pytest
 
-from .driver import LANGUAGES, Driver, concurrently, eventually, for_all_clients
-from .proxy import DropResponses, Gate, hang, only_if, respond, shift_clock
+from .driver import LANGUAGES, TIMEOUT_SECONDS, Driver, concurrently, eventually, for_all_clients
+from .proxy import DropResponses, Gate, hang, only_if, respond, shift_clock, until_served
 
 # A client extends its leases after a third of this, which leaves the rest for an overloaded machine.
 SHORT_LEASE_SECONDS = 30
 SLOW_JOB_LEASE_SECONDS = 21
 LEASE_PERIODS = 5
 REQUESTS_IN_FLIGHT_MAX = 4
-# How long a client that is shutting down waits for cancelled handlers to stop.
-CANCEL_SECONDS = 2
 
 
 @for_all_clients
@@ -97,8 +96,11 @@ def test_13_handler_errors_fail_only_their_own_message(driver):
 
     dead = {item["body"]: (item["dead_letter"]["reason"], item["dead_letter"]["detail"]) for item in queue.messages()}
     kind = "RangeError" if driver.language == "typescript" else "RuntimeError"
-    assert dead == {raising: ("max_failures", f"{kind}: ".ljust(1024, "é")), rejected: ("poison", "out of coffee")}
+    assert dead == {raising: ("max_failures", f"{kind}: é".ljust(1024, "🧉")), rejected: ("poison", "out of coffee")}
     assert [error["id"] for error in client.errors(kind)] == 2 * [item["id"] for item in queue.messages() if item["body"] == raising]
+    receipts = {item["receipt"] for _, item in driver.proxy.deliveries() if item["body"] == retried}
+    releases = [item for exchange in driver.proxy.exchanges("settlements") for item in exchange.request.get("release", [])]
+    assert {(item["outcome"], item["delay_seconds"]) for item in releases if item["receipt"] in receipts} == {("failed", 2)}
     [first, *_, last] = [at for at, item in driver.proxy.deliveries() if item["body"] == retried]
     # The queue has no backoff. The margin allows for the nodes' estimates of each other's clocks.
     assert last - first >= 1.5
@@ -165,21 +167,26 @@ def test_14_success_is_acknowledged_even_after_the_lease_ran_out(driver):
 
 @for_all_clients
 def test_15_handlers_and_leases_are_bounded(driver):
-    queue = driver.queue()
-    queue.fill(1000)
+    # If a stall interrupts one of the many polls and strands its leases, they must expire before the test gives up.
+    queue = driver.queue(lease_seconds=TIMEOUT_SECONDS // 2)
+    bodies = queue.fill(1000)
     client = driver.connect().consume(queue, "wait", concurrency=4, prefetch=2)
     client.wait_for("handling", 4)
     eventually("six messages are leased", lambda: len(driver.proxy.deliveries()) >= 6)
     client.command("finish")
-    client.wait_for("handling", 100)
+    client.wait_for("handling", len(bodies))
+    client.stop()
+    assert sorted(client.bodies()) == sorted(bodies)
     assert max(event["running"] for event in client.events["handling"]) == 4
 
     # A retried poll returns the same message with another receipt.
     deliveries = driver.proxy.deliveries()
     message_ids = {item["receipt"]: item["id"] for _, item in deliveries}
     changes = [(at, set.add, item["id"]) for at, item in deliveries]
-    changes += [(exchange.arrived_at, set.discard, message_ids.get(receipt)) for exchange in driver.proxy.exchanges("settlements")
-                for receipt in exchange.request.get("ack", [])]
+    # A lease counts until the last attempt to acknowledge it has its response.
+    acknowledged_at = {receipt: exchange.responded_at for exchange in driver.proxy.exchanges("settlements")
+                       for receipt in exchange.request.get("ack", []) if exchange.responded_at}
+    changes += [(at, set.discard, message_ids[receipt]) for receipt, at in acknowledged_at.items()]
     held, peak = set(), 0
     for _, apply, message_id in sorted(changes, key=lambda change: change[0]):
         apply(held, message_id)
@@ -202,22 +209,34 @@ def test_15_consumer_waits_at_max_in_flight(driver):
 
 @for_all_clients
 def test_16_acknowledgments_are_batched(driver):
-    queue = driver.queue()
-    queue.fill(1000)
-    # Batches form while requests are in flight. Holding these back makes that independent of the speed of the handlers.
-    gate = driver.proxy.inject("settlements", Gate())
-    client = driver.connect().consume(queue, concurrency=100, prefetch=900)
-    client.wait_for("handling", 1000)
-    gate.open()
+    """Handlers are instant on any machine, because an acknowledgment is held until every handler that can start has started."""
+    async def let_handlers_run_first(exchange, forward):
+        receipts = exchange.request.get("ack", [])
+        acknowledged.difference_update(receipts)
+        while len(client.events["handling"]) < min(count, len(acknowledged) + concurrency):
+            await asyncio.sleep(0.01)
+        await until_served(exchange, forward)
+        acknowledged.update(receipts)
+    queue, client, count, concurrency, acknowledged = driver.queue(), driver.connect(), 1000, 100, set()
+    queue.fill(count)
+    driver.proxy.inject("settlements", let_handlers_run_first)
+    client.consume(queue, concurrency=concurrency).wait_for("handling", count)
     client.stop()
     queue.expect_empty()
-    assert sum(exchange.succeeded for exchange in driver.proxy.exchanges("settlements")) <= 200
+    # A request that got no response is a timeout on a stalled machine, and its retry counts instead.
+    assert sum(exchange.responded_at is not None for exchange in driver.proxy.exchanges("settlements")) <= 200
+
+
+def suspend_deadlines(driver, client):
+    """Keeps a stalled machine from using up the few seconds that a client allows for each step of its shutdown."""
+    driver.proxy.inject("settlements", until_served)
+    client.pause_clock()
 
 
 @for_all_clients
 def test_17_sigterm_while_idle_requeues_what_the_open_poll_has_leased(driver):
     async def withhold_messages(exchange, forward):
-        await forward()
+        await until_served(exchange, forward)
         if exchange.messages and exchange.request["wait_seconds"]:
             await hang(exchange, forward)
     queue = driver.queue()
@@ -226,34 +245,23 @@ def test_17_sigterm_while_idle_requeues_what_the_open_poll_has_leased(driver):
     eventually("a poll is open", lambda: driver.proxy.exchanges("leases"))
     queue.fill(1)
     eventually("the poll has leased the message", lambda: any(poll.messages for poll in driver.proxy.exchanges("leases")))
-    earlier_errors = len(client.events["error"])
+    suspend_deadlines(driver, client)
     client.process.terminate()
     client.expect_clean_exit()
     assert client.bodies() == []
-    # A client reports an error if it gives up on slow nodes. The message then returns when its lease expires.
-    if len(client.events["error"]) == earlier_errors:
-        queue.expect(ready=1)
-    assert [item["failure_count"] for item in queue.messages()] == [0]
+    queue.expect(ready=1)
 
 
 def start_busy_consumer(driver, grace):
     """Returns a queue with five messages, and a client that handles two of them and has prefetched two."""
     queue = driver.queue()
     queue.fill(5)
+    driver.proxy.inject("leases", until_served)
     client = driver.connect().consume(queue, "wait", signals=True, concurrency=2, prefetch=2, grace=grace)
     client.wait_for("handling", 2)
     eventually("no poll is in progress", lambda: len(driver.proxy.deliveries()) >= 4)
     queue.expect(leased=4, ready=1)
     return queue, client
-
-
-def expect_requeued(queue, client, cancelled_after):
-    """All five messages must be ready, except those that the client reports because their handlers stalled."""
-    abandoned = client.errors("LeaseLost")
-    assert all(event["at"] - cancelled_after >= CANCEL_SECONDS - 0.01 for event in abandoned)
-    # Only Python needs a thread switch or further turns of its event loop to stop a handler.
-    assert not abandoned or not client.name.startswith("typescript")
-    queue.expect(ready=5 - len(abandoned), leased=len(abandoned))
 
 
 @for_all_clients
@@ -270,22 +278,27 @@ def test_17_sigterm_while_busy_lets_handlers_finish(driver):
 @for_all_clients
 def test_17_handlers_are_cancelled_after_the_grace_period(driver):
     queue, client = start_busy_consumer(driver, grace=1)
-    terminated_at = time.monotonic()
+    suspend_deadlines(driver, client)
     client.process.terminate()
+    queue.expect(leased=2, ready=3)
+    client.advance_clock(0.99)
+    queue.expect(leased=2, ready=3)
+    assert client.events["cancelled"] == []
+    client.advance_clock(0.01)
     client.expect_clean_exit()
-    assert [event["at"] - terminated_at >= 0.99 for event in client.events["cancelled"]] == [True, True]
-    expect_requeued(queue, client, terminated_at + 1)
+    assert len(client.events["cancelled"]) == 2
+    queue.expect(ready=5)
 
 
 @for_all_clients
 def test_17_second_signal_skips_the_grace_period(driver):
     queue, client = start_busy_consumer(driver, grace=3600)
+    suspend_deadlines(driver, client)
     client.process.send_signal(signal.SIGINT)
     queue.expect(leased=2, ready=3)
-    interrupted_at = time.monotonic()
     client.process.send_signal(signal.SIGINT)
     client.expect_clean_exit()
-    expect_requeued(queue, client, interrupted_at)
+    queue.expect(ready=5)
 
 
 def test_11_slow_handlers_keep_their_leases_whatever_the_clock_says(slow_jobs):

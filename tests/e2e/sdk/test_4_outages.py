@@ -1,14 +1,14 @@
 """Scenarios in which nodes are killed. The nodes are shared, so all clients go through each step together."""
 
-import time
 import uuid
 
 from .driver import TIMEOUT_SECONDS, concurrently, eventually, for_all_clients, ids, message
-from .proxy import DropResponses, problem
+from .proxy import DropResponses, hang, problem
 
-CALL_TIMEOUT_SECONDS = 3
-# For each of three clients, in each of four rounds.
-JOBS_PER_ROUND = 840
+# Shorter than the timeout of an attempt. It passes on a paused clock, so no test waits for it.
+CALL_TIMEOUT_SECONDS = 12
+# For each client, in each of four rounds.
+JOBS_PER_ROUND = 2500
 
 
 def kill(drivers, *indexes):
@@ -26,6 +26,24 @@ def restart(drivers, *indexes):
         driver.proxy.accept(*indexes)
 
 
+def send_until_the_deadline(driver, queue, body, wait=lambda client: client.wait_for("sleeping"), **options):
+    """Returns the error of a send. After `wait`, the clock moves to the deadline and stays there, so a late call never returns."""
+    client = driver.connect(timeout=CALL_TIMEOUT_SECONDS).pause_clock()
+    results = client.start_sends(queue, [message(body, **options)])
+    wait(client)
+    assert client.events["returned"] == []
+    client.advance_clock(CALL_TIMEOUT_SECONDS)
+    return results()[0]["error"]
+
+
+@for_all_clients
+def test_05_deadline_interrupts_an_attempt(driver):
+    def wait(_):
+        eventually("the request hangs", lambda: driver.proxy.exchanges("messages"))
+    driver.proxy.inject("messages", hang)
+    assert send_until_the_deadline(driver, driver.queue(), "tea", wait)["type"] == "OutcomeUnknown"
+
+
 @for_all_clients
 def test_05_one_ambiguous_attempt_makes_the_outcome_unknown(driver):
     async def drop_then_reject(exchange, forward):
@@ -33,7 +51,7 @@ def test_05_one_ambiguous_attempt_makes_the_outcome_unknown(driver):
             raise ConnectionError
         await problem(503, "overloaded")(exchange, forward)
     driver.proxy.inject("messages", drop_then_reject)
-    error = driver.connect(timeout=5 * CALL_TIMEOUT_SECONDS).send(driver.queue(), "tea", idempotent=True)["error"]
+    error = send_until_the_deadline(driver, driver.queue(), "tea", idempotent=True)
     [dedup_id] = {exchange.request["messages"][0]["dedup_id"] for exchange in driver.proxy.exchanges("messages")}
     assert (error["type"], error["dedup_id"]) == ("OutcomeUnknown", dedup_id)
 
@@ -42,19 +60,14 @@ def test_05_send_without_a_majority_reports_whether_it_may_be_stored(drivers):
     queues = {driver: driver.queue() for driver in drivers}
 
     def send_to_one_node(driver):
-        kind = driver.connect(timeout=CALL_TIMEOUT_SECONDS).send(queues[driver], "one node")["error"]["type"]
-        is_ambiguous = any(not exchange.responded_at or exchange.response.get("outcome") == "unknown"
-                           for exchange in driver.proxy.exchanges("messages"))
-        # The client may also have timed out just before a response arrived.
-        assert kind == "OutcomeUnknown" or (kind == "Unavailable" and not is_ambiguous)
+        kind = send_until_the_deadline(driver, queues[driver], "one node")["type"]
+        [exchange] = driver.proxy.exchanges("messages")
+        is_ambiguous = not exchange.responded_at or exchange.response.get("outcome") == "unknown"
+        assert kind == ("OutcomeUnknown" if is_ambiguous else "Unavailable"), exchange.response
         return kind
 
     def send_to_no_node(driver):
-        client, started = driver.connect(timeout=CALL_TIMEOUT_SECONDS), time.monotonic()
-        kind = client.send(queues[driver], "no node")["error"]["type"]
-        # If the deadline interrupts `fetch`, it does not reveal whether it had connected.
-        was_interrupted = driver.language == "typescript" and time.monotonic() - started >= CALL_TIMEOUT_SECONDS - 0.01
-        assert kind == "Unavailable" or (kind == "OutcomeUnknown" and was_interrupted)
+        assert send_until_the_deadline(driver, queues[driver], "no node")["type"] == "Unavailable"
     kill(drivers, 1, 2)
     kinds = concurrently(send_to_one_node, drivers)
     kill(drivers, 0)
@@ -126,8 +139,8 @@ class Pipeline:
     def start_round(self):
         bodies = [uuid.uuid4().hex for _ in range(JOBS_PER_ROUND)]
         self.bodies.update(bodies)
-        self.consumers.append(self.driver.connect_directly().consume(self.queue, signals=True, concurrency=20, prefetch=80))
-        self.results = self.producer.start_sends(self.queue, [message(body) for body in bodies], parallel=100)
+        self.consumers.append(self.driver.connect_directly().consume(self.queue, signals=True, concurrency=20, prefetch=280))
+        self.results = self.producer.start_sends(self.queue, [message(body) for body in bodies], parallel=250)
         self.consumers[-1].wait_for("handling", JOBS_PER_ROUND // 10)
 
     def interrupt_round(self):
@@ -154,4 +167,4 @@ def test_20_no_job_is_lost_while_nodes_and_consumers_are_killed(drivers, cluster
         node.spawn().wait_until_ready(TIMEOUT_SECONDS)
     concurrently(Pipeline.start_round, pipelines)
     concurrently(Pipeline.finish, pipelines)
-    assert sum(len(pipeline.bodies) for pipeline in pipelines) >= 10_000
+    assert all(len(pipeline.bodies) == 10_000 for pipeline in pipelines)

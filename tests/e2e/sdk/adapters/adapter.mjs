@@ -20,7 +20,12 @@ const finish = new AbortController();
 const finished = once(finish.signal, "abort");
 const running = new Set();
 const requests = new Set();
+const realClock = { setTimeout, clearTimeout };
+const pausedTimers = new Map();
+// The timeouts of calls and attempts are longer.
+const BACKOFF_MAX_MS = 5000;
 let client;
+let pausedAt;
 
 function camelCase(options) {
   const rename = (name) => name.replace(/_(.)/g, (_, letter) => letter.toUpperCase());
@@ -66,7 +71,7 @@ async function handle(message, defaultAction) {
       json: contentType === "application/json" ? message.json() : null,
       running: running.size,
     });
-    if (action === "raise") throw new RangeError("é".repeat(5000));
+    if (action === "raise") throw new RangeError(`é${"🧉".repeat(4999)}`);
     if (action === "retry" && failureCount === 0) throw new Retry(2);
     if (action === "postpone") throw new Retry(1e30);
     if (action === "reject") throw new Reject("out of coffee");
@@ -123,8 +128,38 @@ const commands = {
   finish: () => finish.abort(),
   stop: () => stop.abort(),
 
+  // Affects only the timers that the library starts from now on, and not those of `fetch`.
+  pause() {
+    pausedAt = performance.now();
+    performance.now = () => pausedAt;
+    globalThis.setTimeout = (callback, ms, ...rest) => {
+      const caller = new Error().stack.split("\n")[2];
+      if (!caller?.includes("/node_modules/tertulia/")) return realClock.setTimeout(callback, ms, ...rest);
+      const placeholder = realClock.setTimeout(() => {}, 2 ** 31 - 1);
+      pausedTimers.set(placeholder, { callback, dueAt: pausedAt + ms });
+      if (ms <= BACKOFF_MAX_MS) emit("sleeping");
+      return placeholder;
+    };
+    globalThis.clearTimeout = (timer) => {
+      pausedTimers.delete(timer);
+      realClock.clearTimeout(timer);
+    };
+    emit("paused");
+  },
+
+  advance({ seconds }) {
+    pausedAt += seconds * 1000;
+    for (const [timer, { callback, dueAt }] of pausedTimers) {
+      if (dueAt > pausedAt) continue;
+      clearTimeout(timer);
+      callback();
+    }
+  },
+
   // Idle connections belong to the global pool of `fetch`, and do not keep the process alive.
   async close() {
+    Object.assign(globalThis, realClock);
+    delete performance.now;
     await client.close();
     await setImmediate();
     const leaks = [

@@ -34,6 +34,37 @@ def describe(error):
     return fields | {"type": type(error).__name__, "text": str(error)}
 
 
+class Clock:
+    """Controls the time of all event loops, on which both clients run their timers."""
+
+    def __init__(self):
+        self.loops, self.real = set(), (asyncio.BaseEventLoop.time, asyncio.sleep)
+
+    def pause(self):
+        def paused_time(loop):
+            self.loops.add(loop)
+            return self.now
+
+        def sleep(delay, *arguments, original=asyncio.sleep):
+            if delay > 0 and sys._getframe(1).f_globals["__name__"].startswith("tertulia."):
+                emit("sleeping")
+            return original(delay, *arguments)
+        self.now = time.monotonic()
+        asyncio.BaseEventLoop.time, asyncio.sleep = paused_time, sleep
+        emit("paused")
+
+    def advance(self, seconds):
+        self.now += seconds
+        for loop in list(self.loops):
+            loop.call_soon_threadsafe(lambda: None)
+
+    def resume(self):
+        asyncio.BaseEventLoop.time, asyncio.sleep = self.real
+
+
+clock = Clock()
+
+
 class ObservedBody(dict):
     """A JSON body that reports when it is serialized."""
 
@@ -80,7 +111,7 @@ def handling(message, default_action):
         emit("handling", **fields, base64=base64.b64encode(message.body).decode(), running=len(running),
              json=message.json() if message.content_type == "application/json" else None, traceparent=current_traceparent())
         if action == "raise":
-            raise RuntimeError("é" * 5000)
+            raise RuntimeError("é".ljust(5000, "🧉"))
         if action == "retry" and message.failure_count == 0:
             raise tertulia.Retry(2)
         if action == "postpone":
@@ -141,6 +172,7 @@ class Sync:
             self.client = tertulia.connect(**commands.get()["options"])
         while (command := commands.get())["command"] == "consume":
             self.consume(command)
+        clock.resume()
         self.client.close()
         deadline = time.monotonic() + CLEANUP_SECONDS
         while (leaks := resources() - baseline) and time.monotonic() < deadline:
@@ -155,6 +187,8 @@ class Sync:
                 case "call": threading.Thread(target=self.call, args=[command]).start()
                 case "finish": finished.set()
                 case "stop": self.stop.set()
+                case "pause": clock.pause()
+                case "advance": clock.advance(command["seconds"])
                 case _: commands.put(command)
 
     def call(self, command):
@@ -217,6 +251,9 @@ class Async:
                     case "consume": tasks.create_task(self.consume(command))
                     case "finish": finished.set()
                     case "stop": self.stop.set()
+                    case "pause": clock.pause()
+                    case "advance": clock.advance(command["seconds"])
+            clock.resume()
             await self.client.close()
         deadline, own = time.monotonic() + CLEANUP_SECONDS, {asyncio.current_task()}
         while (leaks := resources() - baseline | asyncio.all_tasks() - own) and time.monotonic() < deadline:
