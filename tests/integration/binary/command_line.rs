@@ -223,7 +223,8 @@ async fn bodies_round_trip_byte_for_byte() {
     assert!(send(&photo, b"").contains("already"), "the message should be stored only once");
     assert_eq!(alice.run_args(&["receive", "orders", "--ack", "--body"]).stdout, b"hi\n");
     let output = alice.run_ok("receive orders --lease 1s");
-    assert!(output.contains("256 bytes") && output.contains("table=4"), "{output}");
+    assert!(output.starts_with("(binary data in base64) AAECAwQF"), "{output}");
+    assert!(output.contains("table=4"), "{output}");
     let wait = ["receive", "orders", "--wait", "20s", "--ack", "--body"];
     assert_eq!(alice.run_args(&wait).stdout, bytes);
     alice.run_failing(1, "send orders --file nowhere");
