@@ -286,12 +286,17 @@ impl Attempt {
         Some(Moment { wall_ms, service_ms: self.changed_ms })
     }
 
+    /// Returns whether the message was rescheduled or retried since its last delivery.
+    #[must_use]
+    pub fn is_rescheduled(&self) -> bool {
+        self.schedule.is_some_and(|it| it.fence >= self.counter)
+    }
+
     /// Returns the time at which the lease and its backoff are over, in ms on the service clock. A
     /// schedule that was set under this lease or a later one replaces the backoff [R63].
     #[must_use]
     pub fn due_ms(&self, rules: &DeliveryRules) -> u64 {
-        let is_rescheduled = rule_on(Rule::ScheduleReplacesBackoff)
-            && self.schedule.is_some_and(|it| it.fence >= self.counter);
+        let is_rescheduled = rule_on(Rule::ScheduleReplacesBackoff) && self.is_rescheduled();
         match self.state {
             LeaseState::Leased { until_ms }
                 if is_rescheduled || self.is_move || self.is_detached =>

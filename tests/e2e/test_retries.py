@@ -42,6 +42,15 @@ def test_retry_keeps_id_failure_count_error_and_position(target_and_source):
     assert source.states() == ["delayed"]
 
 
+def test_retry_puts_messages_back_ahead_of_the_backlog(cluster):
+    queue = Source(cluster.nodes[0].client("alice"), "queues/jobs")
+    queue.send("a", "b", "c", "d", "e")
+    for message in reversed(queue.receive(max_messages=3)):
+        release(queue, message, delay_seconds=3600)
+    assert retry(queue) == (3, 0, 0)
+    assert queue.consume(5) == ["a", "b", "c", "d", "e"]
+
+
 def test_batches_reach_every_message_while_consumers_keep_failing(client):
     queue = Source(client, "queues/jobs")
     queue.send("a", "b", "c")

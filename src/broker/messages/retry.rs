@@ -10,7 +10,7 @@ use tertulia_protocol::record::Permission;
 
 impl Messaging {
     /// Ends the backoff of failed messages. They keep their ids, their failure counts and their
-    /// positions in their groups. A selected message that is not retrying is skipped.
+    /// positions. A selected message that is not retrying is skipped.
     ///
     /// # Errors
     /// `QueueNotFound`, `Forbidden`, `MessageNotFound` if an id is not valid for this source,

@@ -8,7 +8,7 @@ use clap::Args;
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-The messages keep their IDs, their failure counts and their positions in their groups. The command
+The messages keep their IDs, their failure counts and their positions in the queue. The command
 retries at most as many messages as were waiting when it started.
 
 Examples:

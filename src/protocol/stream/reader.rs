@@ -387,10 +387,12 @@ impl Reader {
                     return false;
                 }
                 // A grouped message keeps its position, because the rest of its group waits for it.
+                // So does one that was retried on request, which cannot starve the others.
                 let is_grouped = self.rules.is_grouped && meta.is_some_and(|it| it.group.is_some());
-                match self.attempts.get(&dot).is_some_and(|it| it.attempt.receive_count > 0)
-                    && !is_grouped
-                {
+                let attempt = self.attempts.get(&dot).map(|entry| &entry.attempt);
+                let is_redelivery =
+                    attempt.is_some_and(|it| it.receive_count > 0 && !it.is_rescheduled());
+                match is_redelivery && !is_grouped {
                     true => self.window.requeue(position, self.counts().ready.saturating_sub(1)),
                     false => self.window.insert(position, payload),
                 }

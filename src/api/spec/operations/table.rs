@@ -111,7 +111,7 @@ operations! {
         body [200 "The number of messages retried."]
         [FORBIDDEN, QUEUE_NOT_FOUND, MESSAGE_NOT_FOUND]
         "Makes retrying messages due now instead of at the end of their backoff. They keep their \
-        ids, failure counts, last errors and positions in their groups. Other messages are not \
+        ids, failure counts, last errors and positions. Other messages are not \
         affected, so the request is safe to repeat while consumers are running.";
     redrive_queue POST "/v1/queues/{queue}/redrives" queues QueuePermission("manage");
         body [200 "The number of dead letters redriven."]
@@ -172,7 +172,7 @@ operations! {
         body [200 "The new delivery time."]
         [FORBIDDEN, QUEUE_NOT_FOUND, MESSAGE_NOT_FOUND, NOT_DELAYED]
         "Applies only to a delayed or retrying message. The message keeps its id, its failure \
-        count and its position in its group, and its retention period starts at the new time. A \
+        count and its position, and its retention period starts at the new time. A \
         message that was redriven in place can be made due now, but not postponed. If two \
         requests run concurrently, the one that finishes last sets the time.";
     force_release_message POST "/v1/queues/{queue}/messages/{message_id}/releases" messages QueuePermission("manage");
@@ -302,7 +302,7 @@ operations! {
         body [200 "The number of messages retried."]
         [NOT_OWNER, TOPIC_NOT_FOUND, SUBSCRIPTION_NOT_FOUND, MESSAGE_NOT_FOUND, DELIVERS_TO_QUEUE]
         "Makes retrying messages due now instead of at the end of their backoff. They keep their \
-        ids, failure counts, last errors and positions in their groups. Other messages are not \
+        ids, failure counts, last errors and positions. Other messages are not \
         affected, so the request is safe to repeat while consumers are running.";
     redrive_subscription POST "/v1/topics/{topic}/subscriptions/{subscription}/redrives"
         subscriptions SubscriptionCreator;

@@ -62,3 +62,18 @@ fn message_that_fails_again_is_listed_last() {
     assert_eq!(list(None, 1), (vec![dots[1]], 2));
     assert_eq!(list(Some(&[dots[0], dots[2]]), 9), (vec![dots[0]], 1));
 }
+
+#[test]
+fn retried_message_keeps_its_position_until_it_fails_again() {
+    let mut replica = TestReplica::new();
+    let dots = [replica.send(1), replica.send(2), replica.send(3)];
+    let first = replica.receive(1, LEASE_MS, 10)[0];
+    replica.settle(first, BACKOFF, 10);
+    let lease = replica.lease(Q, vec![first.position], Purpose::Move, LEASE_MS, 11)[0];
+    replica.settle(lease, SettleAction::Reschedule { from_ms: 11, delay_ms: 0 }, 11);
+    let again = replica.receive(1, LEASE_MS, 12)[0];
+    assert_eq!(again.position.1, dots[0]);
+    let outcome = crate::op::ReleaseOutcome::Failed;
+    replica.settle(again, SettleAction::Release { outcome, delay_ms: Some(0) }, 12);
+    assert_eq!(replica.receive(1, LEASE_MS, 13)[0].position.1, dots[1]);
+}
