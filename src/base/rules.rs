@@ -190,6 +190,16 @@ rules! {
         /// A force release looks up the lease on a majority of the replicas.
         ForceReleaseRequiresMajority = "R57",
     }
+    /// Rules for push consumers. Tests compare the deliveries with and without the rule.
+    CONSUMERS: 1 = {
+        /// A message that may have crashed a consumer is pushed alone.
+        SuspectsAreDeliveredAlone = "R61",
+    }
+    /// Rules for links. A simulated cluster runs with and without the rule.
+    LINKS: 1 = {
+        /// The replica that stores a forwarded publish also delivers it to linked queues.
+        CoordinatorsRunLinks = "F45",
+    }
     /// Rules that the store enforces. Tests open a store with one of them disabled.
     STORAGE: 1 = {
         /// At startup the store reads from the disk, not from pages that a failed fsync left in the

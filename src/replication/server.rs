@@ -71,12 +71,12 @@ impl Operations {
     }
 
     /// Schedules the delivery of forwarded messages to linked queues. The node that forwarded them
-    /// cannot do that, because it does not store them.
+    /// cannot do that, because it does not store them, and the dispatcher is not notified [F45].
     fn schedule_links(&self, stream: &StreamRef) {
         let has_link = |it: &Record| it.subscription().is_some_and(|s| s.deliver_to.is_some());
         let readers = self.replica.catalog().subscriptions_of(stream.generation);
         if readers.iter().any(|(_, record)| has_link(record)) {
-            self.replica.maintenance_queue().push(stream.generation);
+            self.replica.maintenance_queue().push_published(stream.generation);
         }
     }
 

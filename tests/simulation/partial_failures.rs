@@ -132,6 +132,7 @@ slow_tests! {
     distant_5_nodes: check_distant_nodes(5);
     f38_mutant_waits_for_frozen_node: check_mutant(Failure::Frozen, 3, " took ");
     h76_mutant_waits_behind_backlog: check_mutant(Failure::CongestedLink, 5, " failed");
+    h75_link_keeps_delivering_when_publisher_cannot_reach_dispatcher: check_link_behind_cut();
 }
 
 fn check(failure: Failure, nodes: usize) -> TestResult {
@@ -235,6 +236,41 @@ async fn check_healthy(script: &Script) -> TestResult {
         let status = script.get(node, "/cluster").await?;
         if status["healthy"] != true {
             return Err(format!("n{node} reports problems: {}", status["problems"]));
+        }
+    }
+    Ok(())
+}
+
+fn check_link_behind_cut() -> TestResult {
+    let run = || directed::run(5, MONITOR_INTERVAL, publish_behind_cut);
+    run()?;
+    match without(Rule::CoordinatorsRunLinks, run) {
+        Err(error) if error.contains("did not reach the linked queue") => Ok(()),
+        other => Err(format!("expected a late delivery without F45, got {other:?}")),
+    }
+}
+
+/// Publishes through a node that has no replica of the topic and cannot reach its dispatcher. Each
+/// message must arrive in the linked queue within one long poll.
+async fn publish_behind_cut(script: Rc<Script>) -> TestResult {
+    script.put(0, "/queues/inbox", json!({})).await?;
+    script.put(0, "/topics/feed", json!({})).await?;
+    script.put(0, "/topics/feed/subscriptions/link", json!({ "deliver_to": "inbox" })).await?;
+    let link = script.get(0, "/topics/feed/subscriptions/link").await?;
+    let replicas = link["stats"]["replicas"].as_array().ok_or(format!("no replicas in {link}"))?;
+    let rank = |node: &usize| replicas.iter().position(|it| it["node"] == script.node_id(*node));
+    let dispatcher = (0..script.nodes).find(|node| rank(node) == Some(0)).unwrap();
+    let publisher = (0..script.nodes).find(|node| rank(node).is_none()).unwrap();
+    let receiver = (0..script.nodes).find(|node| ![dispatcher, publisher].contains(node)).unwrap();
+    let ms = UNTIL_HEALED_MS;
+    let cut = Fault::Partition { from: publisher, to: dispatcher, is_one_way: false, ms };
+    script.inject(vec![cut]).await;
+    for number in 0..20 {
+        sleep(WARM_UP).await;
+        let request = json!({ "messages": [{ "body": number.to_string() }] });
+        script.post(publisher, "/topics/feed/messages", request).await?;
+        if script.receive(receiver, "/queues/inbox").await? != [number.to_string()] {
+            return Err(format!("message {number} did not reach the linked queue in time"));
         }
     }
     Ok(())

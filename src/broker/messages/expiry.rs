@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tertulia_base::ids::{Generation, SubscriptionId};
+use tertulia_base::rules::{Rule, rule_on};
 use tertulia_base::tasks::Task;
 use tertulia_protocol::record::{Kind, Record, RecordKey, Value};
 use tertulia_replication::quorum::coordinator::StreamRef;
@@ -104,6 +105,8 @@ impl Messaging {
     /// Runs pending maintenance on a stream, if this node replicates it. Returns whether any
     /// message could not be leased or moved.
     pub(crate) async fn maintain_stream(&self, generation: Generation) -> BrokerResult<bool> {
+        let has_published =
+            self.coordinator.replica().maintenance_queue().take_published(generation);
         let Some((key, record)) = self.catalog.stream_by_generation(generation) else {
             return Ok(false);
         };
@@ -135,8 +138,15 @@ impl Messaging {
                 tracing::debug!(stream = %generation, ?report, "finished expiring and dead-lettering messages");
             }
         }
-        has_remaining |= self.move_dead_letters(&key, &record, &stream).await;
-        if let Value::Topic(topic) = &record.value {
+        // Messages are normally moved only by the dispatcher. If the other replicas did it too, they
+        // would keep competing for messages that the dispatcher is already moving.
+        let is_dispatcher = self.coordinator.is_dispatcher(&stream);
+        if is_dispatcher {
+            has_remaining |= self.move_dead_letters(&key, &record, &stream).await;
+        }
+        if let Value::Topic(topic) = &record.value
+            && (is_dispatcher || has_published && rule_on(Rule::CoordinatorsRunLinks))
+        {
             self.forward_pending_messages(&record, topic).await.map_err(to_error)?;
         }
         Ok(has_remaining)

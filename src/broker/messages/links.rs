@@ -181,11 +181,6 @@ impl Messaging {
     /// Moves all messages that a link can move now. A stuck message does not block later ones.
     /// Returns `true` if no messages remain.
     async fn move_all(&self, link: &Link) -> Result<bool, op::ReplicaError> {
-        // Only the dispatcher moves messages. If the other replicas did too, they would keep
-        // competing for messages that the dispatcher is already moving.
-        if !self.coordinator.is_dispatcher(&link.source) {
-            return Ok(true);
-        }
         let (mut after, mut has_remaining, mut stalled_batches) = (None, false, 0);
         let mut is_retry = false;
         loop {

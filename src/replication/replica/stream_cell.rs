@@ -106,6 +106,8 @@ fn adjust_total(total: &AtomicUsize, before: usize, after: usize) -> Option<f64>
 #[derive(Debug, Default)]
 pub struct MaintenanceQueue {
     streams: Mutex<BTreeSet<Generation>>,
+    /// The queued topics that were added by [`Self::push_published`].
+    published: Mutex<BTreeSet<Generation>>,
     /// Notified when a stream is added.
     pub signal: Notify,
 }
@@ -117,6 +119,17 @@ impl MaintenanceQueue {
         if streams.insert(stream) {
             self.signal.notify_one();
         }
+    }
+
+    /// Adds a topic whose links this node must run, even if it is not the dispatcher [F45].
+    pub fn push_published(&self, topic: Generation) {
+        self.published.lock().unwrap_or_else(PoisonError::into_inner).insert(topic);
+        self.push(topic);
+    }
+
+    /// Returns whether [`Self::push_published`] added the topic since the last call.
+    pub fn take_published(&self, topic: Generation) -> bool {
+        self.published.lock().unwrap_or_else(PoisonError::into_inner).remove(&topic)
     }
 
     /// Returns the number of queued streams.
