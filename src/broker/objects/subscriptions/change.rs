@@ -62,7 +62,7 @@ impl SubscriptionChange {
         let fields = [
             diff_field("filter", filter.as_deref(), &format_filter(&subscription.filter)),
             diff_field("start", start, start_as_str(subscription.start)),
-            diff_field("deliver_to", self.deliver_to.as_deref(), target.unwrap_or_default()),
+            diff_field("deliver_to", self.deliver_to.as_deref(), target.unwrap_or("not set")),
         ];
         fields.into_iter().flatten().collect()
     }
@@ -80,7 +80,11 @@ fn start_as_str(start: Start) -> &'static str {
     }
 }
 
-/// Formats a filter as one line. Equal filters produce equal strings.
+/// Formats a filter as one line. Two filters produce the same string only if they are equal.
 fn format_filter(filter: &Filter) -> String {
-    format!("routing_key {:?}, attributes {:?}", filter.routing_key, filter.attributes)
+    let pattern = filter.routing_key.iter().map(|pattern| format!("routing_key {pattern:?}"));
+    let attributes =
+        filter.attributes.iter().map(|(key, value)| format!("attribute {key}={value:?}"));
+    let conditions: Vec<String> = pattern.chain(attributes).collect();
+    if conditions.is_empty() { "no filter".to_owned() } else { conditions.join(" and ") }
 }

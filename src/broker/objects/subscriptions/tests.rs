@@ -128,6 +128,8 @@ async fn put_activates_subscription_and_is_idempotent() {
     let fields: Vec<_> = differences.iter().map(|it| it.field).collect();
     let expected = ["filter", "start", "deliver_to", "max_failures", "dead_letter_queue", "paused"];
     assert_eq!(fields, expected);
+    assert_eq!(differences[0].requested, "routing_key \"a.#\"");
+    assert_eq!(differences[2].actual, "not set");
 }
 
 #[tokio::test]
