@@ -87,18 +87,14 @@ def hints_in_source():
                 yield from (Hint(file, it) for it in re.findall(r"(?<![\w-])--[a-z][a-z-]*", re.sub(r"`[^`]*`", "", text)))
 
 
-# The flags in prose that no test follows.
+# These flags in prose are not suggestions.
 DECLARED.update(
     # These are parts of command lines that banners print.
     flags_in("cli/banner.rs", "--cacert") + flags_in("cli/suggest.rs", "--endpoint")
     # This names the cause of a failure, and suggests nothing.
-    + flags_in("cli/remote/consume/mod.rs", "--max-processing")
-    # Following this takes a join, a drain and another join, which is too slow. test_join.py provokes the error.
-    + flags_in("cli/restart.rs", "--join")
-    # This error needs a machine without a CA bundle.
-    + flags_in("cli/remote/access.rs", "--ca")
-    # The parser rejects an empty path first, so this error needs a deleted working directory.
-    + flags_in("cli/dev/mod.rs", "--dir"))
+    + flags_in("cli/remote/consume/mod.rs", "--max-processing"))
+# `test_nodes_join_once_and_do_not_return_silently` in test_join.py follows this hint, because it has a drained node.
+DECLARED.add(Hint("cli/restart.rs", "--join"))
 
 
 def test_every_hint_is_followed_by_a_test():
@@ -283,6 +279,20 @@ def test_flag_in_prose_helps(shared, case):
     shell.ok(case.correction)
 
 
+NO_CA_BUNDLE = Hint("cli/remote/access.rs", "--ca")
+
+
+@pytest.mark.root
+@follows(NO_CA_BUNDLE)
+def test_machine_without_a_ca_bundle(shared):
+    node, shell = shared
+    without_etc = """unshare --mount sh -c 'mount -t tmpfs tmpfs /etc && exec "$@"' -"""
+    login = f"{without_etc} tertulia login alice --profile no-bundle --endpoint https://127.0.0.1:{node.port}"
+    error = shell.fails(login)
+    assert "no system CA bundle" in error
+    assert "logged in" in shell.ok(f"{login} {NO_CA_BUNDLE.find_flag(error)} {node.ca_file}")
+
+
 IDEMPOTENCY_KEY, ERROR_GROUP = Hint(SEND, "--idempotency-key"), Hint("cli/remote/redrive.rs", "--error")
 
 
@@ -435,16 +445,17 @@ def test_closed_registration(sandbox, shell):
 
 DEV_BANNER, DEV_RESTART = Hint("cli/dev/mod.rs", "suggest::first_login"), Hint("cli/dev/mod.rs", "a command line")
 DEV_PORT, DEV_NODES, DEV_DIR, DEV_RESET = flags_in("cli/dev/dirs.rs", "--port --nodes --dir --reset")
+DEV_ABSOLUTE_DIR = Hint("cli/dev/mod.rs", "--dir")
 
 
-@follows(DEV_BANNER, DEV_RESTART, DEV_PORT, DEV_NODES, DEV_DIR, DEV_RESET)
+@follows(DEV_BANNER, DEV_RESTART, DEV_PORT, DEV_NODES, DEV_DIR, DEV_RESET, DEV_ABSOLUTE_DIR)
 def test_development_cluster(sandbox, shell):
     def wait_for_log(name, text):
         return wait_until(f"{name} prints {text!r}", lambda: text in (log := sandbox.log(name)) and log, timeout=90)
 
-    def start_and_stop(name, *flags):
-        process = sandbox.spawn(name, [*dev, *flags], shell.env)
-        wait_for_log(name, "Starting ")
+    def start_and_stop(name, *flags, wrapper=(), until="Starting "):
+        process = sandbox.spawn(name, [*wrapper, *dev, *flags], shell.env)
+        wait_for_log(name, until)
         process.terminate()
         process.wait(90)
 
@@ -455,6 +466,9 @@ def test_development_cluster(sandbox, shell):
     start_and_stop("five-again", *DEV_NODES.find_flag(too_few, r" \d").split())
     assert DEV_DIR.find_flag(shell.fails(shlex.join([*dev, "--dir", "."]))) == DEV_DIR.find_flag(too_few)
     start_and_stop("elsewhere", DEV_DIR.text, "another")
+    in_deleted_dir = ["sh", "-c", 'mkdir gone && cd gone && rmdir ../gone && exec "$@"', "-"]
+    absolute = [DEV_ABSOLUTE_DIR.find_flag(shell.fails(shlex.join(in_deleted_dir + dev))), sandbox.directory / "another"]
+    start_and_stop("absolute", *absolute, wrapper=in_deleted_dir, until="Press Ctrl-C")
 
     sandbox.spawn("dev", [*dev, DEV_RESET.find_flag(too_few)], shell.env)
     for command in DEV_BANNER.find_lines(wait_for_log("dev", "Press Ctrl-C")):

@@ -3,6 +3,7 @@
 import base64
 import contextlib
 import os
+import re
 import select
 import shutil
 import socket
@@ -90,6 +91,13 @@ def test_nodes_join_once_and_do_not_return_silently(sandbox):
     expect_exit(second, DATA_DIR, "does not rejoin")
     del second.settings["CLUSTER__JOIN"]
     expect_exit(second, DATA_DIR, "does not rejoin")
+
+    # It joins as a new node if the operator does what the error says.
+    store, flag = re.findall(r"delete (\S+) and start it with (--\S+)", second.log())[-1]
+    shutil.rmtree(store)
+    new_id = node_id(second.start(args=[flag, address(first)]))
+    assert new_id not in ids
+    wait_until("the new node is a member", lambda: roles().get(new_id) == "member")
 
 
 def test_joining_nodes_never_bootstrap(sandbox):

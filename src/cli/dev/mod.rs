@@ -43,7 +43,9 @@ fn parse_node_count(text: &str) -> Result<u16, String> {
 /// Runs `tertulia dev`.
 pub(super) fn dev(flags: &DevFlags) -> Result<(), CliError> {
     let fail = |error: anyhow::Error| CliError::new(FAILURE, error);
-    let dir = std::path::absolute(&flags.dir).context("invalid --dir").map_err(fail)?;
+    let dir = std::path::absolute(&flags.dir)
+        .context("cannot access the current directory; specify an absolute path with --dir")
+        .map_err(fail)?;
     let nodes = dirs::prepare(&dir, flags.nodes, flags.port, flags.reset).map_err(fail)?;
     // One thread is enough to handle signals and watch a few processes.
     let runtime = tokio::runtime::Builder::new_current_thread()
