@@ -45,6 +45,7 @@ mod trace;
 
 pub use readiness::Readiness;
 pub use startup::StartupEndpoint;
+pub use trace::is_traceparent;
 
 use crate::httpd::body::{BodyOptions, BodyReader};
 use crate::httpd::in_flight::RequestSlots;

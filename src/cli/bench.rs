@@ -2,7 +2,7 @@
 
 use super::env::{BENCH_PASSWORD_VARIABLE, BENCH_TOKEN_VARIABLE};
 use super::exit::{CliError, FAILURE, USAGE};
-use super::process::print;
+use super::process::{print, print_stderr};
 use super::secrets::secret_from_file_or_env;
 use anyhow::{Context as _, anyhow, bail};
 use clap::Args;
@@ -176,13 +176,12 @@ pub(super) fn bench(flags: &BenchFlags) -> Result<(), CliError> {
             while tokio::signal::ctrl_c().await.is_ok() && interrupt_tx.send(()).await.is_ok() {}
         }));
         let show_progress = flags.progress || std::io::stderr().is_terminal();
-        let print_progress = |line: &str| eprintln!("{line}");
         let deps = BenchDeps {
             net: Arc::new(SystemNet),
             rng: Arc::new(SystemRng),
             spawn: Arc::new(SystemSpawn),
             history,
-            progress: show_progress.then(|| Box::new(print_progress) as _),
+            progress: show_progress.then(|| Box::new(print_stderr) as _),
             interrupts,
         };
         run(deps, plan).await
@@ -191,7 +190,7 @@ pub(super) fn bench(flags: &BenchFlags) -> Result<(), CliError> {
     let output = output.map_err(|error| CliError::new(FAILURE, error))?;
     let report = &output.report;
     for warning in &report.warnings {
-        eprintln!("tertulia bench: {warning}");
+        print_stderr(&format!("tertulia bench: {warning}"));
     }
     print(&if flags.json { report.to_json() } else { report.to_text() })?;
     output.history.context("the history file is incomplete").map_err(fail)?;

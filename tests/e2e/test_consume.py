@@ -19,6 +19,9 @@ SHORT_LEASE_SECONDS = 9
 NO_RETRY = {"backoff_min_seconds": 3600, "backoff_max_seconds": 3600}
 # Records the pid of a grandchild, and succeeds once the file `finish` exists.
 WAITING = "sh -c 'echo $$ >>started; until [ -e finish ]; do sleep 0.1; done'; echo done >>finished"
+# The test runner itself may have been started in the background or under nohup.
+DEFAULT_SIGNALS = ["env", "--default-signal=HUP,QUIT"]
+TRACEPARENT = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
 
 
 def eventually(description, condition):
@@ -55,11 +58,14 @@ class Workers:
         self.urls = proxy.urls
         return proxy
 
-    def start(self, source, script, *flags, shell=("sh", "-c"), output=None):
+    def start(self, source, script, *flags, shell=("sh", "-c"), **options):
+        return self.cli("consume", source, *flags, "--", *shell, script, **options)
+
+    def cli(self, *args, wrapper=DEFAULT_SIGNALS, output=None):
         self.name = f"worker-{next(self._numbers)}"
         env = {"PATH": os.environ["PATH"], "TERTULIA_ENDPOINT": ",".join(self.urls), "TERTULIA_TOKEN": self.token,
                "TERTULIA_CA": str(self.nodes[0].ca_file), "TERTULIA_PASSWORD": "hunter22", "TERTULIA_MESSAGE_GROUP_ID": "old"}
-        return self.sandbox.spawn(self.name, [self.sandbox.binary, "consume", source, *flags, "--", *shell, script], env, output)
+        return self.sandbox.spawn(self.name, [*wrapper, self.sandbox.binary, *args], env, output)
 
     def log(self):
         """Returns the output of the worker that was started last."""
@@ -179,19 +185,80 @@ def test_command_is_killed_when_its_lease_is_lost(workers):
     assert [item["failure_count"] for item in queue.messages()] == [1]
 
 
-def test_ctrl_c_lets_running_commands_finish(workers):
+@pytest.mark.parametrize("name", ["SIGINT", "SIGQUIT", "SIGHUP"])
+def test_signal_from_the_terminal_lets_running_commands_finish(workers, name):
     queue = Queue(workers.admin)
     queue.fill(5)
     worker = workers.start(queue.name, WAITING, "--concurrency", "2", "--grace", "1h")
     workers.lines("started", 2)
     # A terminal signals its whole foreground process group.
-    os.killpg(worker.pid, signal.SIGINT)
-    eventually("the worker is shutting down", lambda: "shutting down" in workers.log())
+    os.killpg(worker.pid, signal.Signals[name])
+    eventually("the worker is shutting down", lambda: "shutting down" in workers.log() or worker.poll() is not None)
+    # A closing terminal sends SIGHUP twice, so it must not count as a second signal.
+    os.killpg(worker.pid, signal.SIGHUP)
     queue.expect(leased=2, ready=3)
     workers.finish()
     assert worker.wait(TIMEOUT_SECONDS) == 0
     assert len(workers.lines("finished")) == 2
     queue.expect(ready=3)
+
+
+def test_worker_under_nohup_ignores_sighup(workers):
+    queue = Queue(workers.admin)
+    queue.fill(2)
+    worker = workers.start(queue.name, WAITING, wrapper=["nohup"])
+    workers.lines("started", 1)
+    worker.send_signal(signal.SIGHUP)
+    workers.finish()
+    queue.expect_empty()
+    assert "shutting down" not in workers.log()
+    stop(worker)
+
+
+@pytest.mark.parametrize("open_output", [os.openpty, os.pipe], ids=["terminal", "pipe"])
+def test_closed_output_stops_the_worker_and_counts_no_failure(workers, open_output):
+    queue, (reader, writer) = Queue(workers.admin, **NO_RETRY), open_output()
+    queue.fill(3)
+    worker = workers.start(queue.name, f"{WAITING}; echo to-stderr >&2; echo to-stdout", output=writer)
+    os.close(writer)
+    workers.lines("started", 1)
+    os.close(reader)
+    workers.finish()
+    assert worker.wait(TIMEOUT_SECONDS) == 1
+    queue.expect(ready=3)
+
+
+def test_receive_follow_requeues_on_sighup(workers):
+    queue = Queue(workers.admin)
+    [body] = queue.fill(1)
+    follower = workers.cli("receive", queue.name, "--follow")
+    eventually("the message is printed", lambda: body in workers.log())
+    follower.send_signal(signal.SIGHUP)
+    assert follower.wait(TIMEOUT_SECONDS) == 0
+    queue.expect(ready=1)
+
+
+def test_receive_follow_survives_a_closed_stderr(workers):
+    queue, (reader, writer) = Queue(workers.admin), os.pipe()
+    queue.fill(2)
+    os.close(reader)
+    # Each failed acknowledgment is reported on standard error.
+    workers.proxy().inject("settlements", only_if(lambda exchange: "ack" in exchange.request, respond(400, "Bad Request", {})))
+    follower = workers.cli("receive", queue.name, "--follow", "--ack", "--max", "1", "-o", "json",
+                           wrapper=["sh", "-c", 'exec "$@" >printed', "-"], output=writer)
+    os.close(writer)
+    eventually("both messages are printed", lambda: len(workers.lines("printed")) == 2 or follower.poll() is not None)
+    stop(follower)
+
+
+def test_traceparent_flag_reaches_the_command(workers):
+    queue = Queue(workers.admin)
+    assert workers.cli("publish", "news", "x", "--traceparent", TRACEPARENT[3:]).wait(TIMEOUT_SECONDS) == 2
+    assert "--traceparent" in workers.log() and "such as 00-" in workers.log()
+    assert workers.cli("send", queue.name, "x", "--traceparent", TRACEPARENT).wait(TIMEOUT_SECONDS) == 0
+    worker = workers.start(queue.name, 'echo "$TRACEPARENT" >>seen')
+    assert workers.lines("seen", 1)[0] == TRACEPARENT
+    stop(worker)
 
 
 @pytest.mark.parametrize("end", ["grace", "second signal", "service manager"])

@@ -4,6 +4,7 @@ use super::broker::RemoteBroker;
 use super::progress::progress_bar;
 use super::send_request::{message_from_bytes, post, random_key};
 use crate::cli::exit::CliError;
+use crate::cli::process::print_stderr;
 use anyhow::{Context as _, anyhow};
 use indicatif::ProgressBar;
 use serde_json::{Value, json};
@@ -143,7 +144,7 @@ impl LineSender<'_> {
     fn record_failure(&mut self, line_number: u64, reason: &str) {
         self.failed += 1;
         if self.failed <= REPORTED_FAILURES_MAX {
-            self.bar.suspend(|| eprintln!("line {line_number}: {reason}"));
+            self.bar.suspend(|| print_stderr(&format!("line {line_number}: {reason}")));
         }
     }
 

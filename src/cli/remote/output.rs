@@ -20,7 +20,7 @@ const BACKOFF_RANGE_NS: (i64, i64) = (20_000, 20_000_000);
 
 /// Returns whether the reader has closed its end, waiting up to `timeout_ns` for that. Always false
 /// for a file.
-fn is_closed(timeout_ns: i64) -> bool {
+pub(super) fn is_closed(timeout_ns: i64) -> bool {
     let stdout = io::stdout();
     let mut fds = [PollFd::new(&stdout, PollFlags::empty())];
     let is_polled = poll(&mut fds, Some(&Timespec { tv_sec: 0, tv_nsec: timeout_ns })).is_ok();

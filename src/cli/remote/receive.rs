@@ -9,7 +9,7 @@ use super::send_request::random_key;
 use super::settle::{per_receipt, post_settlements, summarize_failures};
 use super::table::{escape_controls, format_record};
 use crate::cli::exit::{CliError, FAILURE, NO_MESSAGES};
-use crate::cli::process::{print, shutdown_signal};
+use crate::cli::process::{StopSignals, print, print_stderr};
 use anyhow::anyhow;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -21,7 +21,6 @@ use std::io::IsTerminal as _;
 use std::time::Duration;
 use tertulia_base::limits;
 use tertulia_client::Call;
-use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -209,20 +208,18 @@ async fn requeue(
 
 /// Receives messages until a signal arrives or standard output is closed.
 async fn follow(broker: &mut RemoteBroker, flags: &ReceiveFlags) -> Result<(), CliError> {
-    let fail = |error: std::io::Error| CliError::new(FAILURE, error);
-    let mut terminate = signal(SignalKind::terminate()).map_err(fail)?;
-    let mut interrupt = signal(SignalKind::interrupt()).map_err(fail)?;
+    let mut signals = StopSignals::listen().map_err(|error| CliError::new(FAILURE, error))?;
     let stop = CancellationToken::new();
     let follow_loop = async {
         let (mut leases, started_at) = (ActiveLeases::new(flags), Instant::now());
         let result = leases.run(broker, flags, &stop).await;
         let release_result = requeue(broker, &flags.source, &leases.receipts).await;
         if std::io::stderr().is_terminal() {
-            eprintln!(
+            print_stderr(&format!(
                 "\nmessages received: {}, elapsed: {:.1?}",
                 leases.printed_count,
                 started_at.elapsed()
-            );
+            ));
         }
         result.and(release_result)
     };
@@ -232,7 +229,7 @@ async fn follow(broker: &mut RemoteBroker, flags: &ReceiveFlags) -> Result<(), C
         tokio::select! {
             result = &mut follow_loop => return result,
             () = &mut closed, if !stop.is_cancelled() => stop.cancel(),
-            () = shutdown_signal(&mut terminate, &mut interrupt) => {
+            () = signals.next(stop.is_cancelled()) => {
                 if stop.is_cancelled() {
                     return Err(anyhow!("received a second signal; exiting immediately").into());
                 }
@@ -310,7 +307,7 @@ impl ActiveLeases {
                     self.print_batch(broker, flags, &response, stop).await?;
                 }
                 Err(error) if has_connected && error.is_transient() => {
-                    eprintln!("tertulia: {error}\n  retrying");
+                    print_stderr(&format!("tertulia: {error}\n  retrying"));
                     tokio::select! {
                         () = stop.cancelled() => return Ok(()),
                         () = tokio::time::sleep(RECONNECT_DELAY) => {}
@@ -364,7 +361,7 @@ impl ActiveLeases {
         if flags.ack && count > 0 {
             self.receipts.retain(|receipt| !receipts.contains(receipt));
             if let Some(error) = acknowledge(broker, &flags.source, &receipts).await {
-                eprintln!("tertulia: {error:#}");
+                print_stderr(&format!("tertulia: {error:#}"));
             }
         }
         result
@@ -387,7 +384,9 @@ impl ActiveLeases {
                 let active = results.iter().filter(|result| !is_lost(result)).cloned();
                 self.receipts = receipts(&active.collect::<Vec<_>>());
             }
-            Err(failure) => eprintln!("tertulia: failed to extend leases: {:#}", failure.error),
+            Err(failure) => {
+                print_stderr(&format!("tertulia: failed to extend leases: {:#}", failure.error));
+            }
         }
     }
 }

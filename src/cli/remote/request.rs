@@ -5,7 +5,7 @@ use super::table::{Column, format_record, format_table};
 use crate::cli::exit::CliError;
 use hyper::Method;
 use serde_json::{Value, json};
-use std::io::IsTerminal as _;
+use std::io::{IsTerminal as _, Write as _};
 
 /// The number of items requested per page. All pages are fetched.
 const PAGE_SIZE: usize = 100;
@@ -37,7 +37,7 @@ fn confirm(prompt: &str) -> anyhow::Result<()> {
     if !std::io::stdin().is_terminal() || !std::io::stderr().is_terminal() {
         return Ok(());
     }
-    eprint!("{prompt} [y/N] ");
+    write!(std::io::stderr(), "{prompt} [y/N] ")?;
     let mut input = String::new();
     std::io::stdin().read_line(&mut input)?;
     anyhow::ensure!(

@@ -3,9 +3,10 @@
 
 use super::broker::RemoteBroker;
 use super::lines::LineFormat;
-use super::parsers::{name, pair, seconds};
+use super::parsers::{name, pair, seconds, traceparent};
 use super::send_request::{message_from_bytes, post, random_key};
 use crate::cli::exit::{CliError, USAGE};
+use crate::cli::process::print_stderr;
 use anyhow::{Context as _, anyhow, bail};
 use clap::Args;
 use serde_json::{Value, json};
@@ -54,6 +55,9 @@ pub(super) struct MessageFlags {
     /// Message group, for queues that are ordered by group
     #[arg(long)]
     group_id: Option<String>,
+    /// W3C trace context that consumers receive with the message
+    #[arg(long, value_name = "CONTEXT", value_parser = traceparent)]
+    traceparent: Option<String>,
 }
 
 #[derive(Debug, Args)]
@@ -137,7 +141,9 @@ async fn send_message(
     let mut message = message_from_bytes(read_body(body, file)?);
     let line_count = message["body"].as_str().map_or(0, |text| text.lines().count());
     if line_count >= LINES_HINT_THRESHOLD && std::io::stderr().is_terminal() {
-        eprintln!("sending {line_count} lines as one message; use --lines to send each separately");
+        print_stderr(&format!(
+            "sending {line_count} lines as one message; use --lines to send each separately"
+        ));
     }
     fields
         .as_object()
@@ -170,6 +176,7 @@ impl MessageFlags {
             ("routing_key", &self.routing_key),
             ("content_type", &self.content_type),
             ("group_id", &self.group_id),
+            ("traceparent", &self.traceparent),
         ];
         for (field, text) in text_fields {
             if let Some(text) = text {

@@ -123,10 +123,13 @@ impl Child {
     }
 }
 
-/// Returns whether SIGINT or SIGTERM ended a command, either directly or as a shell reports it.
+/// Returns whether a signal that also stops the worker ended a command, either directly or as a
+/// shell reports it.
 pub(super) fn was_interrupted(status: ExitStatus) -> bool {
     let signal = status.signal().or(status.code().map(|code| code - 128));
-    [Signal::INT, Signal::TERM].iter().any(|it| signal == Some(it.as_raw()))
+    [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM]
+        .iter()
+        .any(|it| signal == Some(it.as_raw()))
 }
 
 /// Copies a command's standard error to `log`, and keeps its end in `tail`.

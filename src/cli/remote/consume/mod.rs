@@ -8,10 +8,11 @@ mod leases;
 mod log;
 
 use super::broker::RemoteBroker;
+use super::output::is_closed;
 use super::parsers::{Source, seconds};
 use super::send_request::random_key;
 use crate::cli::exit::{CliError, FAILURE};
-use crate::cli::process::shutdown_signal;
+use crate::cli::process::StopSignals;
 use anyhow::anyhow;
 use child::Child;
 use clap::Args;
@@ -25,7 +26,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tertulia_base::env::{Spawn as _, SystemSpawn};
-use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
@@ -62,8 +62,8 @@ pub(super) struct ConsumeFlags {
     /// Stop a command that runs for longer than this, and count a failure
     #[arg(long, value_name = "DURATION", default_value = "30m", value_parser = positive_duration)]
     max_processing: Duration,
-    /// How long running commands have to finish after SIGTERM or Ctrl-C; a second signal ends this
-    /// period early
+    /// How long running commands have to finish after SIGTERM, SIGHUP or Ctrl-C; a second SIGTERM
+    /// or Ctrl-C ends this period early
     #[arg(long, value_name = "DURATION", default_value = "25s", value_parser = duration)]
     grace: Duration,
     /// The program to run for each message, and its arguments
@@ -95,9 +95,7 @@ struct Worker {
 
 /// Runs `tertulia consume` until a signal or a permanent error stops it.
 pub(super) async fn consume(broker: RemoteBroker, flags: ConsumeFlags) -> Result<(), CliError> {
-    let listen = |kind| signal(kind).map_err(|error| CliError::new(FAILURE, error));
-    let (terminate, interrupt) =
-        (listen(SignalKind::terminate())?, listen(SignalKind::interrupt())?);
+    let signals = StopSignals::listen().map_err(|error| CliError::new(FAILURE, error))?;
     let (log, flushed) = Log::start();
     let worker = Arc::new(Worker {
         client: LeaseClient::new(broker, flags.source.clone()),
@@ -111,7 +109,7 @@ pub(super) async fn consume(broker: RemoteBroker, flags: ConsumeFlags) -> Result
     });
     tokio::select! {
         biased;
-        () = worker.handle_signals(terminate, interrupt) => {}
+        () = worker.handle_signals(signals) => {}
         () = worker.run() => {}
     }
     let error = worker.error.get().cloned();
@@ -122,9 +120,9 @@ pub(super) async fn consume(broker: RemoteBroker, flags: ConsumeFlags) -> Result
 
 impl Worker {
     /// Starts and ends the grace period. Never returns.
-    async fn handle_signals(&self, mut terminate: Signal, mut interrupt: Signal) {
+    async fn handle_signals(&self, mut signals: StopSignals) {
         tokio::select! {
-            () = shutdown_signal(&mut terminate, &mut interrupt) => self.stopping.cancel(),
+            () = signals.next(false) => self.stopping.cancel(),
             () = self.stopping.cancelled() => {}
         }
         let grace = self.flags.grace;
@@ -132,7 +130,7 @@ impl Worker {
             self.log.report(format!("shutting down; commands have {grace:?} to finish")).await;
         }
         tokio::select! {
-            () = shutdown_signal(&mut terminate, &mut interrupt) => {}
+            () = signals.next(true) => {}
             () = sleep(grace) => {}
         }
         self.grace_over.cancel();
@@ -284,6 +282,15 @@ impl Worker {
             return Settlement::Requeue;
         }
         let cause = format!("the command ended with {status}");
+        // Commands share our standard output. Once its reader or terminal is gone, each one that
+        // writes to it fails, whatever its message is.
+        if status.code() != Some(REJECT_EXIT_CODE) && is_closed(0) {
+            self.stop_with_error(format!(
+                "standard output is closed, and {cause}\n  \
+                 redirect the output to a file if the worker has to outlive its reader or terminal"
+            ));
+            return Settlement::Requeue;
+        }
         let reason = child.reason(&cause, status.code().is_none());
         match status.code() {
             Some(REJECT_EXIT_CODE) => Settlement::Reject { reason },
