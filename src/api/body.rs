@@ -5,7 +5,7 @@ use super::codes;
 use super::context::RequestContext;
 use super::dto::objects::Strict;
 use super::dto::validate::{Validate, Violations};
-use super::lenient::{Nulls, normalize, replace_lone_surrogates};
+use super::lenient::{Nulls, normalize, repair_values};
 use super::problem::{Problem, truncate};
 use poem::http::header::{CONTENT_TYPE, ETAG, HeaderValue};
 use poem::http::{Method, StatusCode};
@@ -126,7 +126,7 @@ fn check_json(bytes: &[u8]) -> Result<&str, Problem> {
 /// Normalizes and parses JSON that failed strict deserialization.
 fn parse_leniently<T: DeserializeOwned + Validate>(json: &str, nulls: Nulls) -> Result<T, Problem> {
     let value = parse_with_path(&match normalize(json, Nulls::Drop) {
-        json if T::REPLACES_LONE_SURROGATES => replace_lone_surrogates(json),
+        json if T::REPAIRS_VALUES => repair_values(json),
         json => json,
     })?;
     if nulls == Nulls::Drop {

@@ -176,6 +176,34 @@ fn settlements_keep_order_and_allow_duplicate_receipts() {
 }
 
 #[test]
+fn no_json_value_in_one_item_fails_a_batch_of_settlements() {
+    let digits = "9".repeat(100_000);
+    let arrays = format!("{}1e999{}", "[".repeat(10_000), "]".repeat(10_000));
+    let objects = format!("{}1e999{}", r#"{"\ud83d":"#.repeat(10_000), "}".repeat(10_000));
+    // Each value, and whether it is a number.
+    let values = [
+        ("1e999", true),
+        ("-1.5E+99999999999999999999", true),
+        ("18446744073709551616", true),
+        (digits.as_str(), true),
+        (arrays.as_str(), false),
+        (objects.as_str(), false),
+    ];
+    for (index, (value, is_number)) in values.into_iter().enumerate() {
+        let body = format!(
+            r#"{{"ack": [{value}, "a"],
+                "extend": [{{"receipt": "b", "lease_seconds": {value}}}, {value}],
+                "release": [{{"receipt": "c", "reason": {value}}},
+                    {{"receipt": "d", "delay_seconds": {value}}},
+                    {{"receipt": "e", "reason": "\ud83d"}}]}}"#
+        );
+        let items = decode::<SettlementRequest>(body.as_bytes()).unwrap().into_items();
+        let is_valid: Vec<_> = items.iter().map(|(_, item)| item.is_ok()).collect();
+        assert_eq!(is_valid, [false, true, false, false, false, is_number, true], "value {index}");
+    }
+}
+
+#[test]
 fn content_type_must_be_utf8_json() {
     for valid in [
         "application/json",

@@ -42,9 +42,35 @@ pub(super) fn normalize(mut json: &str, nulls: Nulls) -> String {
     }
 }
 
+/// Replaces the values that are valid JSON but that `serde_json` cannot represent, and that would
+/// therefore fail the whole document. The length of the text does not change.
+pub(super) fn repair_values(json: String) -> String {
+    clamp_numbers(replace_lone_surrogates(json))
+}
+
+/// Replaces the numbers in valid JSON that overflow an `f64` with ±1e308.
+fn clamp_numbers(mut json: String) -> String {
+    const LARGEST: &str = "1e308";
+    let mut at = 0;
+    while at < json.len() {
+        // Skip whitespace and the sign, one byte at a time.
+        let len = if json[at..].starts_with('-') { 1 } else { token_len(&json[at..]).max(1) };
+        let token = &json[at..at + len];
+        if token.starts_with(|first: char| first.is_ascii_digit())
+            && serde_json::from_str::<f64>(token).is_err()
+        {
+            // Padding avoids moving the rest of the text, which would take quadratic time.
+            let padding = " ".repeat(len.saturating_sub(LARGEST.len()));
+            json.replace_range(at..at + len, &format!("{LARGEST}{padding}"));
+        }
+        at += len;
+    }
+    json
+}
+
 /// Replaces the escapes of unpaired surrogates in valid JSON with U+FFFD. JavaScript produces them
 /// when it cuts a string, and Python when it decodes invalid UTF-8.
-pub(super) fn replace_lone_surrogates(mut json: String) -> String {
+fn replace_lone_surrogates(mut json: String) -> String {
     let mut at = 0;
     while let Some(offset) = json[at..].find('\\') {
         at += offset;
@@ -99,6 +125,13 @@ mod tests {
         let json = r#""\ud83d\ud83d\ude00\ude00 \\ud83d é\n\ud83d""#;
         let text: String = serde_json::from_str(&replace_lone_surrogates(json.into())).unwrap();
         assert_eq!(text, "\u{fffd}\u{1f600}\u{fffd} \\ud83d é\n\u{fffd}");
+    }
+
+    #[test]
+    fn only_overflowing_numbers_are_clamped() {
+        let json = r#"[1e999, -2.5E+400,{"1e999":"é\"1e999"},1.7e308,-1e-999,0e999,true]"#;
+        let clamped = r#"[1e308, -1e308   ,{"1e999":"é\"1e999"},1.7e308,-1e-999,0e999,true]"#;
+        assert_eq!(clamp_numbers(json.into()), clamped);
     }
 
     fn value() -> impl Strategy<Value = Value> {

@@ -270,8 +270,8 @@ def test_an_invalid_item_does_not_fail_the_rest_of_a_settlement(node, queue):
     queue.send("done", "kept")
     done, kept = (message["receipt"] for message in queue.receive(max_messages=2))
     invalid = {
-        "ack": ["", "a" * 5000, "\ud83d", None, 5, {}, [kept], other.receive()[0]["receipt"]],
-        "extend": [kept, {"receipt": kept}, *({"receipt": kept, "lease_seconds": it} for it in (0, 43201, 2**70, 1.5, "1"))],
+        "ack": ["", "a" * 5000, "\ud83d", None, 5, 10**400, {}, [kept], other.receive()[0]["receipt"]],
+        "extend": [kept, {"receipt": kept}, *({"receipt": kept, "lease_seconds": it} for it in (0, 43201, 2**70, 10**400, 1.5, "1"))],
         "release": [{}, None, *({"receipt": kept} | it for it in ({"outcome": "x"}, {"reason": {"a": [1]}}, {"lease_seconds": 1}))],
     }
     results = queue.expect(200, "POST", "/settlements", invalid | {"ack": [done, *invalid["ack"]]})["results"]
@@ -287,7 +287,7 @@ def test_a_release_accepts_any_reason_and_delay(node, route):
     queue = Queue(node, f"lenient-{route}", retention_seconds=3600)
     reasons = {"é" * (400_000 if route == "settlements" else 5000): "é" * 1024, "a\0\x1b\ud83d": "a\0\x1b\ufffd"}
     releases = [{"outcome": "poison", "reason": reason} for reason in reasons]
-    releases += [{"delay_seconds": delay} for delay in (-1, 600.5, 3601, 2**70)]
+    releases += [{"delay_seconds": delay} for delay in (-(10**400), -1, 600.5, 3601, 2**70, 10**400)]
     queue.send(*["x"] * len(releases))
     items = list(zip((message["receipt"] for message in queue.receive(max_messages=10)), releases, strict=True))
     if route == "settlements":
@@ -297,7 +297,7 @@ def test_a_release_accepts_any_reason_and_delay(node, route):
         for receipt, release in items:
             queue.expect(204, "POST", f"/leases/{receipt}/releases", release)
     messages = queue.browse()
-    assert [message["state"] for message in messages] == ["dead", "dead", "ready", "delayed", "delayed", "delayed"]
+    assert [message["state"] for message in messages] == ["dead"] * 2 + ["ready"] * 2 + ["delayed"] * 4
     assert [message["dead_letter"]["detail"] for message in messages[:2]] == list(reasons.values())
 
 

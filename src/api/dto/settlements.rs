@@ -97,7 +97,7 @@ pub struct ReleaseRequest {
 
 impl Validate for ReleaseRequest {
     const IS_BODY_OPTIONAL: bool = true;
-    const REPLACES_LONE_SURROGATES: bool = true;
+    const REPAIRS_VALUES: bool = true;
 
     fn validate(&self, _violations: &mut Violations) {}
 }
@@ -195,7 +195,7 @@ const BATCH_SIZE: Constraint = Constraint::Items(0, limits::SETTLEMENT_BATCH_MAX
 
 impl Validate for SettlementRequest {
     const IS_BODY_OPTIONAL: bool = true;
-    const REPLACES_LONE_SURROGATES: bool = true;
+    const REPAIRS_VALUES: bool = true;
     const BOUNDS: &'static [Bound] = &[
         bound("ack", Constraint::TextList(limits::SETTLEMENT_BATCH_MAX, limits::RECEIPT_CHARS_MAX)),
         bound("extend", BATCH_SIZE),

@@ -75,8 +75,9 @@ pub const fn bound(field: &'static str, constraint: Constraint) -> Bound {
 pub trait Validate: Sized + Send {
     /// Whether the request body is optional. A missing body is treated as `{}`.
     const IS_BODY_OPTIONAL: bool = false;
-    /// Whether an unpaired surrogate in a string becomes U+FFFD instead of failing the request.
-    const REPLACES_LONE_SURROGATES: bool = false;
+    /// Whether an unpaired surrogate in a string becomes U+FFFD, and a number that overflows an
+    /// `f64` is clamped, instead of failing the request.
+    const REPAIRS_VALUES: bool = false;
     /// The constraints on the type's fields.
     const BOUNDS: &'static [Bound] = &[];
 

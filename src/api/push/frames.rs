@@ -9,7 +9,6 @@ use crate::dto::objects::objects;
 use crate::dto::scalars::Secret;
 use crate::dto::settlements::ReleaseOutcome;
 use crate::dto::validate::{Bound, Constraint, Validate, Violations, bound};
-use crate::lenient::replace_lone_surrogates;
 use crate::params::IdempotencyKey;
 use crate::problem::Problem;
 use serde::de::{self, DeserializeOwned, IgnoredAny, Unexpected, Visitor};
@@ -105,7 +104,7 @@ pub(super) fn parse(text: &str) -> (Option<Reference>, Result<Op, Problem>) {
         Some("unsubscribe") => decode_op(text, Op::Unsubscribe),
         Some("ack") => decode_op(text, Op::Ack),
         Some("extend") => decode_op(text, Op::Extend),
-        Some("release") => decode_op(&replace_lone_surrogates(text.to_owned()), Op::Release),
+        Some("release") => decode_op(text, Op::Release),
         Some(_) => Err(Problem::invalid("op", "unknown operation; see /docs/websocket", "unknown")),
         None => Err(Problem::invalid("op", "this field is required", "required")),
     };
@@ -122,7 +121,8 @@ fn decode_op<T: DeserializeOwned + Validate>(
 /// Defines a frame type with the given fields in addition to `op` and `ref`.
 macro_rules! frame {
     ($name:ident { $($(#[$attribute:meta])* $field:ident: $type:ty),* $(,)? }
-        [$($bound:expr),*] |$this:ident, $violations:ident| $check:block) => {
+        [$($bound:expr),*] |$this:ident, $violations:ident| $check:block
+        $(repairs_values: $repairs:literal)?) => {
         #[derive(Deserialize)]
         #[serde(deny_unknown_fields)]
         pub(super) struct $name {
@@ -134,6 +134,7 @@ macro_rules! frame {
         }
 
         impl Validate for $name {
+            $(const REPAIRS_VALUES: bool = $repairs;)?
             const BOUNDS: &'static [Bound] = &[$($bound),*];
 
             fn validate(&self, $violations: &mut Violations) {
@@ -286,6 +287,7 @@ frame! {
     } [RECEIPT] |it, violations| {
         violations.check_text::<Self>("receipt", Some(&it.receipt));
     }
+    repairs_values: true
 }
 
 /// The response to a request frame.
@@ -409,6 +411,16 @@ mod tests {
             assert!(response.starts_with(r#"{"status":422"#), "{response}");
             assert!(response.contains(r#""field":"ref""#), "{response}");
         }
+    }
+
+    #[test]
+    fn release_accepts_huge_delay_and_truncated_reason() {
+        let (_, op) = parse(
+            r#"{"op":"release","ref":1,"receipt":"r","delay_seconds":1e999,"reason":"\ud83d"}"#,
+        );
+        let Ok(Op::Release(release)) = op else { panic!("the frame should be a valid release") };
+        assert!(release.delay_seconds > Some(1e300));
+        assert_eq!(release.reason.as_deref(), Some("\u{fffd}"));
     }
 
     /// A parser that built the array would fail on the out-of-range number and report `ref[0]`.
