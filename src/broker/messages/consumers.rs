@@ -23,6 +23,7 @@ use std::time::Duration;
 use tertulia_base::ids::RequesterId;
 use tertulia_base::limits;
 use tertulia_base::memory::Reservation;
+use tertulia_base::rules::{Rule, rule_on};
 use tertulia_protocol::crdt::dot::Dot;
 use tertulia_protocol::op::{ReleaseOutcome, SettleAction};
 use tertulia_replication::operations::settle::SettleOutcome;
@@ -104,6 +105,7 @@ impl DeliveryState {
     fn is_isolating(&self) -> bool {
         let is_next_suspect = self.prefetched.front().is_some_and(|next| next.message.is_suspect);
         self.unsettled.values().next().is_some_and(|lease| lease.is_suspect || is_next_suspect)
+            && rule_on(Rule::SuspectsAreDeliveredAlone)
     }
 }
 

@@ -4,6 +4,7 @@ use crate::messages::sources::Source;
 use crate::testing::{TestClock, broker_and_clock, log_in, user};
 use crate::{Body, Broker, Caller, OutgoingMessage, QueueChange, Settlement};
 use std::collections::BTreeSet;
+use tertulia_base::rules::{Rule, without};
 use tertulia_protocol::record::Permission;
 
 struct Fixture {
@@ -269,6 +270,34 @@ async fn r61_suspects_are_delivered_alone_and_only_the_culprit_fails() {
     for message in remaining {
         assert_eq!(message.failure_count, i32::from(message.id == culprit.id));
     }
+}
+
+/// Sends three messages to a worker that takes all it can get and then crashes, twice. Returns how
+/// many messages it held at each crash, and the total number of failures that were counted.
+async fn crash_twice() -> ([usize; 2], i32) {
+    let fixture = setup().await;
+    fixture.send(3).await;
+    let mut held = [0; 2];
+    for count in &mut held {
+        let mut consumer = fixture.consume(&fixture.ana, FlowControl::Unsettled(10)).await;
+        next(&mut consumer).await.unwrap();
+        *count = 1 + std::iter::from_fn(|| consumer.0.deliver()).count();
+        consumer.close(CloseMode::Disconnected).await;
+    }
+    let messages = fixture.receive(10).await;
+    assert_eq!(messages.len(), 3);
+    (held, messages.iter().map(|message| message.failure_count).sum())
+}
+
+/// Also tests the rule's mutant: with the rule disabled, no crash counts as a failure, so the
+/// culprit would be redelivered forever.
+#[test]
+fn r61_second_crash_counts_as_a_failure() {
+    // Use a single thread, because rules are disabled per thread.
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let run = || runtime.block_on(Box::pin(crash_twice()));
+    assert_eq!(run(), ([3, 1], 1));
+    assert_eq!(without(Rule::SuspectsAreDeliveredAlone, run), ([3, 3], 0));
 }
 
 #[tokio::test]
