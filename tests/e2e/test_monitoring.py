@@ -75,6 +75,26 @@ def test_alert_rules_are_valid(sandbox):
     sandbox.check("promtool", ["promtool", "check", "rules", "alerts.yml"], timeout=60, cwd=DOCKER)
 
 
+@pytest.mark.parametrize(("alert", "metric", "healthy", "unhealthy"), [
+    ("TertuliaHighMessageAge", "tertulia_oldest_message_age_seconds", 3600, 3601),
+    ("TertuliaConsumersFailing", "tertulia_queues_failing", 0, 1),
+    ("TertuliaLinkCongested", "tertulia_peers_congested", 0, 1),
+    ("TertuliaDiskStalled", "tertulia_disk_stalled", 0, 1),
+    ("TertuliaDiskSlow", "tertulia_disk_slow", 0, 1),
+    ("TertuliaGossipMissing", "tertulia_gossip_isolated", 0, 1),
+])
+def test_alert_fires_once_its_condition_has_lasted(sandbox, alert, metric, healthy, unhealthy):
+    """The metric is healthy for 20 simulated minutes, then unhealthy for 10."""
+    query = f'count(ALERTS{{alertname="{alert}", alertstate="firing"}}) or vector(0)'
+    checks = [{"expr": query, "eval_time": time, "exp_samples": [{"labels": "{}", "value": count}]}
+              for time, count in [("20m", 0), ("21m", 0), ("30m", 1)]]
+    series = {"series": metric + '{instance="a"}', "values": f"{healthy}+0x20 {unhealthy}+0x10"}
+    test = {"interval": "1m", "input_series": [series], "promql_expr_test": checks}
+    path = sandbox.directory / "test.json"
+    path.write_text(json.dumps({"rule_files": [str(DOCKER / "alerts.yml")], "tests": [test]}))
+    sandbox.check("promtool", ["promtool", "test", "rules", str(path)], timeout=60)
+
+
 def test_dashboard_and_alerts_reflect_the_cluster(cluster, prometheus):
     values, rules, alerts = prometheus.values, prometheus.rules, functools.partial(active_alerts, prometheus)
     clients = [node.client("alice", timeout=60, retry_interval=1) for node in cluster.nodes]
