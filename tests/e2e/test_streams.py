@@ -48,8 +48,11 @@ class Worker:
         self.socket.sendall(f"{head}host: localhost\r\nauthorization: {credentials}\r\n\r\n".encode())
         self.head = self.read_until(rb"(?s).*?\r\n\r\n")[0].decode()
         if transport == "websocket":
-            frame = json.dumps({"op": "subscribe", "ref": 1, "queue": queue.name, "credit": 10}).encode()
-            self.socket.sendall(bytes([0x81, 0x80 | len(frame), 0, 0, 0, 0]) + frame)
+            self.send_frame(op="subscribe", ref=1, queue=queue.name, credit=10)
+
+    def send_frame(self, **fields):
+        frame = json.dumps(fields).encode()
+        self.socket.sendall(bytes([0x81, 0x80 | len(frame), 0, 0, 0, 0]) + frame)
 
     def read_until(self, pattern):
         while not (match := re.search(pattern, self.received)):
@@ -125,6 +128,17 @@ def test_abrupt_restarts_do_not_dead_letter_unstarted_messages(node):
             queue.ack(worker.next())
         wait_until("the messages are released", lambda: queue.count("leased") == 0)
     assert (queue.count("dead"), queue.count("ready")) == (0, 7)
+
+
+def test_disconnect_after_unsubscribe_counts_no_failure(node):
+    queue = Queue(node, "unsubscribed", "a", max_failures=1)
+    with contextlib.closing(Worker(queue, "websocket")) as worker:
+        consumer = json.loads(worker.read_until(rb'"consumer":("[^"]+"|\d+)')[1])
+        worker.next()
+        worker.send_frame(op="unsubscribe", ref=2, consumer=consumer)
+        worker.read_until(rb'"ref":2')
+    wait_until("the message is released", lambda: queue.count("leased") == 0)
+    assert (queue.count("ready"), queue.failures()) == (1, [0])
 
 
 def test_deploys_and_node_stops_count_no_failures(cluster):

@@ -408,7 +408,7 @@ impl WebSocketSession {
             Ok(Op::Subscribe(request)) => self.subscribe(request).await,
             Ok(Op::Credit(request)) => self.add_credit(&request.consumer, request.credit),
             Ok(Op::Unsubscribe(request)) => self.find_consumer(&request.consumer).map(|handle| {
-                handle.cancel();
+                handle.unsubscribe();
                 FrameResult::NoContent
             }),
             Ok(Op::Hello(_)) => {

@@ -96,7 +96,9 @@ struct DeliveryState {
     /// The leases of delivered messages.
     unsettled: BTreeMap<LeaseKey, PushedLease>,
     stop_reason: Option<StopReason>,
-    /// Whether the client has announced its departure with [`Messaging::cancel_consumer`].
+    /// Whether the client has announced its departure, so that a disconnect is not a crash.
+    is_leaving: bool,
+    /// Whether [`Messaging::cancel_consumer`] was called.
     is_draining: bool,
 }
 
@@ -448,6 +450,13 @@ impl Handle {
 
     /// Stops delivery. Messages that were already delivered stay leased until the consumer closes.
     pub fn cancel(&self) {
+        self.0.cancel();
+    }
+
+    /// Like [`Self::cancel`], but at the client's request. Its unsettled messages are then requeued
+    /// without a failure, however the connection ends.
+    pub fn unsubscribe(&self) {
+        self.0.lock().is_leaving = true;
         self.0.cancel();
     }
 

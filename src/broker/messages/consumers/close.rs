@@ -50,7 +50,7 @@ impl ConsumerState {
         let (prefetched, unsettled, is_excused) = {
             let mut state = self.lock();
             let is_excused =
-                state.is_draining || matches!(state.stop_reason, Some(StopReason::Rejected(_)));
+                state.is_leaving || matches!(state.stop_reason, Some(StopReason::Rejected(_)));
             let prefetched = std::mem::take(&mut state.prefetched);
             (prefetched, std::mem::take(&mut state.unsettled), is_excused)
         };

@@ -1,6 +1,6 @@
 //! The node's open consumers, which must be found to cancel one and to close all at shutdown.
 
-use super::{CloseMode, ConsumerState, StopReason};
+use super::{CloseMode, ConsumerState, Handle, StopReason};
 use crate::access::permissions::require_scope;
 use crate::messages::Messaging;
 use crate::{BrokerError, BrokerResult, Caller};
@@ -46,7 +46,7 @@ impl OpenConsumers {
         let consumer = self.lock().get(&number).and_then(Weak::upgrade);
         let Some(consumer) = consumer.filter(|it| it.caller.user == user) else { return false };
         consumer.lock().is_draining = true;
-        consumer.cancel();
+        Handle(consumer).unsubscribe();
         true
     }
 }
