@@ -195,8 +195,10 @@ rules! {
         /// A message that may have crashed a consumer is pushed alone.
         SuspectsAreDeliveredAlone = "R61",
     }
-    /// Rules for links. A simulated cluster runs with and without the rule.
-    LINKS: 1 = {
+    /// Rules for links and moves. A simulated cluster runs with and without the rule.
+    TRANSFERS: 2 = {
+        /// A move stops between two messages when it runs out of time, never during a copy.
+        MovesStopBetweenMessages = "F46",
         /// The replica that stores a forwarded publish also delivers it to linked queues.
         CoordinatorsRunLinks = "F45",
     }

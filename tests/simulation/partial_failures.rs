@@ -3,6 +3,7 @@
 //! other nodes. Time is simulated, so the limits on latency do not depend on the machine.
 
 mod load;
+mod transfers;
 
 use crate::directed::{self, Script, TestResult, UNTIL_HEALED_MS, eventually, slow_tests};
 use crate::faults::Fault;
@@ -132,7 +133,6 @@ slow_tests! {
     distant_5_nodes: check_distant_nodes(5);
     f38_mutant_waits_for_frozen_node: check_mutant(Failure::Frozen, 3, " took ");
     h76_mutant_waits_behind_backlog: check_mutant(Failure::CongestedLink, 5, " failed");
-    h75_link_keeps_delivering_when_publisher_cannot_reach_dispatcher: check_link_behind_cut();
 }
 
 fn check(failure: Failure, nodes: usize) -> TestResult {
@@ -241,39 +241,12 @@ async fn check_healthy(script: &Script) -> TestResult {
     Ok(())
 }
 
-fn check_link_behind_cut() -> TestResult {
-    let run = || directed::run(5, MONITOR_INTERVAL, publish_behind_cut);
-    run()?;
-    match without(Rule::CoordinatorsRunLinks, run) {
-        Err(error) if error.contains("did not reach the linked queue") => Ok(()),
-        other => Err(format!("expected a late delivery without F45, got {other:?}")),
+/// Sets the one-way latency between all nodes.
+async fn set_latency(script: &Script, latency: Duration) {
+    let pairs = (0..script.nodes).flat_map(|a| (0..a).map(move |b| (a, b)));
+    for (a, b) in pairs.map(|(a, b)| (format!("n{a}"), format!("n{b}"))) {
+        script.apply(move |_, sim| sim.set_link_latency(a.as_str(), b.as_str(), latency)).await;
     }
-}
-
-/// Publishes through a node that has no replica of the topic and cannot reach its dispatcher. Each
-/// message must arrive in the linked queue within one long poll.
-async fn publish_behind_cut(script: Rc<Script>) -> TestResult {
-    script.put(0, "/queues/inbox", json!({})).await?;
-    script.put(0, "/topics/feed", json!({})).await?;
-    script.put(0, "/topics/feed/subscriptions/link", json!({ "deliver_to": "inbox" })).await?;
-    let link = script.get(0, "/topics/feed/subscriptions/link").await?;
-    let replicas = link["stats"]["replicas"].as_array().ok_or(format!("no replicas in {link}"))?;
-    let rank = |node: &usize| replicas.iter().position(|it| it["node"] == script.node_id(*node));
-    let dispatcher = (0..script.nodes).find(|node| rank(node) == Some(0)).unwrap();
-    let publisher = (0..script.nodes).find(|node| rank(node).is_none()).unwrap();
-    let receiver = (0..script.nodes).find(|node| ![dispatcher, publisher].contains(node)).unwrap();
-    let ms = UNTIL_HEALED_MS;
-    let cut = Fault::Partition { from: publisher, to: dispatcher, is_one_way: false, ms };
-    script.inject(vec![cut]).await;
-    for number in 0..20 {
-        sleep(WARM_UP).await;
-        let request = json!({ "messages": [{ "body": number.to_string() }] });
-        script.post(publisher, "/topics/feed/messages", request).await?;
-        if script.receive(receiver, "/queues/inbox").await? != [number.to_string()] {
-            return Err(format!("message {number} did not reach the linked queue in time"));
-        }
-    }
-    Ok(())
 }
 
 fn check_distant_nodes(nodes: usize) -> TestResult {
@@ -289,11 +262,8 @@ async fn stay_stable(script: Rc<Script>, metrics: PrometheusHandle) -> TestResul
         let value = text.lines().find_map(|line| line.strip_prefix("tertulia_peer_stalls_total "));
         value.map_or(0, |value| value.parse::<u64>().unwrap())
     };
-    let (load, nodes) = (Load::start(&script).await?, script.nodes);
-    for (a, b) in (0..nodes).flat_map(|a| (0..a).map(move |b| (format!("n{a}"), format!("n{b}")))) {
-        let latency = Duration::from_millis(100);
-        script.apply(move |_, sim| sim.set_link_latency(a.as_str(), b.as_str(), latency)).await;
-    }
+    let load = Load::start(&script).await?;
+    set_latency(&script, Duration::from_millis(100)).await;
     load.run("warm-up", None, wait(5 * WARM_UP)).await?;
     let stalls_before = stall_count();
     script.shared.dispatchers.borrow_mut().clear();

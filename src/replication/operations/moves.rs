@@ -12,10 +12,15 @@ use crate::quorum::coordinator::StreamRef;
 use futures_util::future::join_all;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 use tertulia_base::ids::SubscriptionId;
+use tertulia_base::rules::{Rule, rule_on};
 use tertulia_protocol::op::{ReplicaError, SettleAction, SettleItem};
 use tertulia_protocol::stream::Position;
 use tokio::sync::oneshot;
+
+/// The part of a request's time that is reserved for its last copy and its response.
+const RESERVED_TIME: Duration = Duration::from_secs(3);
 
 /// A message to move, and the copy to store in the target.
 pub struct Move {
@@ -35,7 +40,8 @@ pub enum MoveOutcome {
     /// The message was leased or no longer exists, or an earlier message in its group was not
     /// moved.
     Skipped,
-    /// The target rejected the copy, and the message stays in the source.
+    /// The target rejected the copy, or the request ran out of time. The message stays in the
+    /// source.
     Rejected(ReplicaError),
     /// The message may be in the source, the target, or both.
     Unknown,
@@ -100,7 +106,8 @@ impl Operations {
         moving.await.unwrap_or_else(|| Ok(vec![MoveOutcome::Unknown; count]))
     }
 
-    /// Moves messages in order until one fails, and withdraws the remaining leases.
+    /// Moves messages in order until one fails or the time is up [F46], and withdraws the remaining
+    /// leases. The first message is always tried, so that every request makes progress.
     async fn move_in_order(
         self: &Arc<Self>,
         source: &StreamRef,
@@ -109,7 +116,11 @@ impl Operations {
         let (mut outcomes, mut unused) = (Vec::<(usize, MoveOutcome)>::new(), Vec::new());
         for (i, entry, lease) in lane {
             let may_move = outcomes.last().is_none_or(|(_, last)| *last == MoveOutcome::Done);
+            let is_late = !outcomes.is_empty()
+                && source.deadline.remaining() < RESERVED_TIME
+                && rule_on(Rule::MovesStopBetweenMessages);
             let outcome = match lease.filter(|_| may_move) {
+                Some(_) if is_late => MoveOutcome::Rejected(ReplicaError::Overloaded),
                 Some(lease) => Box::pin(self.copy_and_ack(source, entry, lease)).await,
                 None => MoveOutcome::Skipped,
             };
@@ -131,7 +142,11 @@ impl Operations {
         entry: Move,
         lease: SettleItem,
     ) -> MoveOutcome {
-        let Move { target, sender, copy, .. } = entry;
+        let Move { mut target, sender, copy, .. } = entry;
+        // A copy that times out may still be stored, which leaves the message in both queues.
+        if rule_on(Rule::MovesStopBetweenMessages) {
+            target = target.with_new_deadline();
+        }
         let needs_reader = copy.only_subscription.is_some();
         match self.store(&target, &sender, vec![copy], false).await.pop() {
             Some(StoreOutcome::Done { matched: 0, .. }) if needs_reader => {
