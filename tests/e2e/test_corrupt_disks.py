@@ -46,6 +46,32 @@ def zero_message_page(node, position):
     path.write_bytes(image)
 
 
+def leaf_rows(image):
+    """Yields the key and the range of the value of each row in a redb file, including rows in stale pages."""
+    for page in range(0, len(image), PAGE_SIZE):
+        kind, count = struct.unpack_from("<BxH", image, page)
+        if kind != 1 or 4 + 8 * count > PAGE_SIZE:
+            continue
+        ends = [page + end for end in (4 + 8 * count, *struct.unpack_from(f"<{2 * count}I", image, page + 4))]
+        if ends == sorted(ends) and ends[-1] <= len(image):
+            for row in range(count):
+                yield image[ends[row]:ends[row + 1]], range(ends[count + row], ends[count + row + 1])
+
+
+def flip_bit_in_vote(node, name):
+    """Flips a bit in all copies of a stopped node's vote on the metadata record of the queue `name`."""
+    path = node.data_dir / "store/tables.redb"
+    image = bytearray(path.read_bytes())
+    # The record and the vote have the same key. The vote is longer, because it contains the record.
+    values = [value for key, value in leaf_rows(image) if key[1:] == name.encode()]
+    sizes = {len(value) for value in values}
+    assert len(sizes) >= 2, "the record and its vote were not found"
+    for value in values:
+        if len(value) == max(sizes):
+            image[value[len(value) // 2]] ^= 1
+    path.write_bytes(image)
+
+
 def wait_for_member_file(node):
     return wait_until("the `member` file is written", lambda: (node.data_dir / "member").exists()
                       and (node.data_dir / "member").read_text().split()[0])
@@ -94,6 +120,26 @@ def test_recover_merges_intact_messages_from_two_corrupt_replicas(sandbox, clust
     sandbox.check("recover", [lagging.binary, "cluster", "recover", "--yes", *stores], 120, env=lagging.environment())
     lagging.tokens["alice"] = lagging.start().log_in("alice")
     assert lagging.client("alice").expect(200, "GET", path)["stats"]["ready"] == 300
+
+
+def test_single_node_with_corrupt_vote_can_grow(sandbox):
+    cluster = sandbox.cluster()
+    # Only the first join depends on the votes of a single node.
+    del cluster.nodes[2]
+    first = cluster.start_first_node()
+    client, path = first.register("alice"), "/v1/queues/orders"
+    client.expect(201, "PUT", path, {})
+    client.expect(201, "POST", f"{path}/messages", {"messages": [{"body": "kept"}]})
+    first.stop()
+    flip_bit_in_vote(first, "orders")
+    first.start()
+    wait_until("the corruption is reported", lambda: "corrupt metadata" in first.client().request("GET", "/readyz").text)
+    cluster.grow()
+    # Changing the record now takes the votes of both nodes.
+    client = cluster.nodes[1].wait_until_ready().client("alice", retry_interval=0.1)
+    client.expect(200, "PATCH", path, {"lease_seconds": 60})
+    received = client.expect(200, "POST", f"{path}/leases", {"wait_seconds": 15})
+    assert [message["body"] for message in received["messages"]] == ["kept"]
 
 
 def test_last_scrub_time_is_reported_and_survives_restart(sandbox):

@@ -3,12 +3,15 @@
 The simulation checks the same invariants under random faults. These tests reproduce the reported cases on real nodes.
 """
 
+import contextlib
+import shutil
 import threading
 import time
 
 import pytest
 
-from harness import run_concurrently, wait_until
+from harness import Response, run_concurrently, wait_for_value, wait_until
+from harness.faults import Faults
 
 
 class Source:
@@ -42,6 +45,11 @@ class Source:
 
     def states(self):
         return [message["state"] for message in self.call(200, "GET", "/messages")["items"]]
+
+    def list_through(self, node):
+        """Returns the ids that `node` lists. Its replica first catches up with a majority."""
+        page = node.client("alice", retry_interval=0.1).expect(200, "GET", f"{self.path}/messages")
+        return [message["id"] for message in page["items"]]
 
 
 def test_dedup_key_is_reusable_after_its_window_on_every_path(client):
@@ -157,24 +165,15 @@ def test_group_order_is_preserved_through_links_and_subscriptions(client):
 
 
 def test_delay_and_ttl_survive_cluster_growth(sandbox):
-    first, *new_nodes = sandbox.cluster().nodes
-    del first.settings["CLUSTER__SEEDS"], first.settings["CLUSTER__BOOTSTRAP_EXPECT"]
-    client = first.start().register("alice")
+    cluster = sandbox.cluster()
+    client = cluster.start_first_node().register("alice")
     queues = [Source(client, f"queues/q{number}") for number in range(6)]
     sent = time.monotonic()
     for queue in queues:
         queue.send("delayed", delay_seconds=20)
         queue.send("expiring", ttl_seconds=20)
     time.sleep(10)
-    for node in new_nodes:
-        node.spawn()
-    for node in new_nodes:
-        def joining_node_id():
-            response = node.status("/readyz") and node.client().request("GET", "/readyz")
-            return response and response.code == "not-a-member" and response.json["node"]
-
-        join = {"kind": "join", "node": wait_until("the node is waiting to join", joining_node_id)}
-        wait_until("the join is accepted", lambda: client.request("POST", "/v1/cluster/layout/changes", join).status == 202)
+    cluster.grow()
     wait_until("the cluster has grown", lambda: len(queues[0].call(200, "GET")["stats"]["replicas"]) == 3, timeout=90)
     time.sleep(max(0, sent + 24 - time.monotonic()))
     for queue in queues:
@@ -205,3 +204,104 @@ def test_move_by_id_preserves_group_order(client):
     sent = source.send("0", "1", "2", group_id="g")
     source.call(200, "POST", "/moves", {"to": "to", "message_ids": [result["id"] for result in reversed(sent)]})
     assert target.consume(3) == ["0", "1", "2"]
+
+
+def test_move_through_lagging_node_neither_revives_nor_deletes_messages(sandbox):
+    cluster = sandbox.cluster()
+    faults = Faults(cluster.nodes, proxied=True)
+    *majority, lagging = cluster.start().nodes
+    majority[0].register("alice")
+    client, lagging_client = (node.client("alice", retry_interval=0.1) for node in (majority[0], lagging))
+    acked, keyed, target = (Source(client, f"queues/{name}") for name in ("acked", "keyed", "target"))
+    acked.send(*["acked"] * 10)
+    assert [len(queue.list_through(lagging)) for queue in (acked, keyed, target)] == [10, 0, 0]
+
+    def isolate_with_unreplicated_send():
+        faults.clear()
+        lagging.wait_until_ready()
+        for node in majority:
+            node.kill()
+        old = {"messages": [{"body": "old", "dedup_id": "key"}]}
+        lagging.client("alice").expect(503, "POST", f"{keyed.path}/messages", old)
+        faults.partition([lagging], majority)
+        for node in majority:
+            node.spawn()
+        for node in majority:
+            node.wait_until_ready()
+        # The node stores nothing if it notices the outage before the send arrives.
+        return lagging.metrics()["tertulia_dedup_keys"] == 1
+
+    # The lagging node then misses the acknowledgments, and another message under the same key.
+    wait_until("only the lagging node stores the first send", isolate_with_unreplicated_send, timeout=90)
+    assert keyed.send("new", dedup_id="key")[0]["status"] == "stored"
+    acked.consume(10)
+
+    # The lagging node must not copy anything based on its own replicas.
+    moves = [("POST", f"{queue.path}/moves", {"to": "target"}) for queue in (acked, keyed)]
+    for move in moves:
+        lagging.client("alice").expect(503, *move)
+    # An isolated node is the dispatcher of all its queues, so it counts all its messages.
+    wait_for_value("messages on the lagging node", lambda: lagging.metric_sum("tertulia_messages{"), 11)
+
+    # These moves start before the node can catch up, and may finish once it reaches the others.
+    connections = [lagging_client.send(*move) for move in moves]
+    faults.clear()
+    for connection in connections:
+        with contextlib.closing(connection):
+            assert Response("move", connection.getresponse()).status in (200, 503)
+
+    def move_the_rest():
+        for move in moves:
+            lagging_client.expect(200, *move)
+        return acked.states() + keyed.states()
+
+    # A move skips the messages that an interrupted move still holds, until their 30-second leases expire.
+    wait_for_value("messages in the source queues", move_the_rest, [], timeout=60)
+    # The outcome of "old" was unknown, so it may be delivered too.
+    assert sorted(target.consume(len(target.states()))) in (["new"], ["new", "old"])
+
+
+def test_reused_key_survives_longer_window_and_return_of_offline_node(cluster):
+    first, second, offline = cluster.nodes
+    queue = Source(first.client("alice", retry_interval=0.1), "queues/jobs", dedup_window_seconds=1)
+    [settled] = queue.send("job", dedup_id="job")
+    assert queue.list_through(offline) == [settled["id"]]
+    queue.consume(1)
+    # The node goes offline while it remembers the first send as settled.
+    assert queue.list_through(offline) == []
+    assert offline.metrics()["tertulia_dedup_keys"] == 1
+    offline.stop()
+    time.sleep(1.1)
+    [reused] = queue.send("job", dedup_id="job")
+    assert reused["status"] == "stored"
+    queue.call(200, "PATCH", body={"dedup_window_seconds": 600})
+    offline.start()
+    # Without the second node, each listing makes one of the others merge the state of its peer.
+    second.kill()
+    assert [queue.list_through(node) for node in (first, offline)] == [[reused["id"]]] * 2
+    assert queue.consume(1) == ["job"]
+
+
+def test_delay_and_ttl_survive_node_replacement(cluster):
+    first, second, replaced = cluster.nodes
+    client = first.client("alice", keep_alive=True, retry_interval=0.1)
+    # Dispatchers are assigned by hash. With this many queues, the new node gets some of them.
+    queues = [Source(client, f"queues/q{number}") for number in range(12)]
+    old_id = replaced.client("alice", retry_interval=0.1).expect(200, "GET", "/v1/cluster")["node"]
+    for queue in queues:
+        queue.send("delayed", delay_seconds=10)
+        queue.send("expiring", ttl_seconds=10)
+    sent = time.monotonic()
+    replaced.kill()
+    shutil.rmtree(replaced.data_dir / "store")
+    # A timer that restarted on the new node would end at least three seconds late.
+    time.sleep(3)
+    replace = {"kind": "replace", "node": old_id, "new_node": replaced.spawn().wait_for_non_member_id()}
+    client.expect(202, "POST", "/v1/cluster/layout/changes", replace)
+    replaced.wait_until_ready()
+    cluster.wait_for_layout()
+    # Every lease now needs the new node's copy of the message, and its vote that the message is due.
+    second.stop()
+    time.sleep(max(0, sent + 10.5 - time.monotonic()))
+    for queue in queues:
+        assert [message["body"] for message in queue.receive()] == ["delayed"]

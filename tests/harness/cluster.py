@@ -3,6 +3,10 @@
 import base64
 import os
 
+from .waiting import wait_until
+
+LAYOUT_TIMEOUT_SECONDS = 90
+
 
 class Cluster:
     """Nodes that share a secret, a seed list and their users' tokens. Create it with `Sandbox.cluster`."""
@@ -28,6 +32,31 @@ class Cluster:
         for node in self.nodes:
             node.wait_until_ready()
         return self
+
+    def start_first_node(self):
+        """Starts only the first node, as a single-node deployment, and returns it. `grow` adds the others."""
+        first = self.nodes[0]
+        del first.settings["CLUSTER__SEEDS"], first.settings["CLUSTER__BOOTSTRAP_EXPECT"]
+        return first.start()
+
+    def grow(self):
+        """Starts the remaining nodes, joins them to the first one, and waits until all are members."""
+        first, *new_nodes = self.nodes
+        for node in new_nodes:
+            node.spawn()
+        for node in new_nodes:
+            join = {"kind": "join", "node": node.wait_for_non_member_id()}
+            wait_until("the join is accepted",
+                       lambda: first.admin.request("POST", "/v1/cluster/layout/changes", join).status == 202)
+        self.wait_for_layout()
+
+    def wait_for_layout(self):
+        """Waits until every node is a member and no layout change is in progress."""
+        def is_complete():
+            response = self.nodes[0].admin.request("GET", "/v1/cluster/layout")
+            layout = response.json
+            return response.status == 200 and len(layout["members"]) == len(self.nodes) and not layout.get("change")
+        wait_until("the layout change is complete", is_complete, LAYOUT_TIMEOUT_SECONDS)
 
     def spawn_extra_node(self, **settings):
         """Starts a node that contacts the cluster, but is not a member until it joins."""

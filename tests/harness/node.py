@@ -56,6 +56,13 @@ class Node:
         except NETWORK_ERRORS:
             return None
 
+    def wait_for_non_member_id(self):
+        """Waits until the node has found a cluster of which it is not a member, and returns its id."""
+        def find():
+            response = self.status("/readyz") and self.client().request("GET", "/readyz")
+            return response and response.code == "not-a-member" and response.json["node"]
+        return wait_until(f"{self.name} is waiting to join", find, START_TIMEOUT_SECONDS)
+
     def announced_url(self, path):
         """Waits for the startup banner and returns the URL in it that ends with `path`."""
         def find():
