@@ -1,6 +1,6 @@
 //! Runs the real binary as a child process that serves HTTPS.
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 use std::fs::File;
 use std::io::{BufRead as _, BufReader};
 use std::net::{IpAddr, TcpListener};
@@ -138,6 +138,9 @@ impl Process {
     /// Suspends the process with SIGSTOP. Its connections stay open.
     pub fn freeze(&self) {
         self.signal(Signal::STOP);
+        // On a busy machine, other threads keep serving requests until one has handled the signal.
+        let options = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
+        waitid(WaitId::Pid(Pid::from_child(&self.child)), options).unwrap();
     }
 
     /// Resumes a suspended process.
@@ -146,8 +149,7 @@ impl Process {
     }
 
     fn signal(&self, signal: Signal) {
-        let pid = Pid::from_raw(i32::try_from(self.child.id()).unwrap()).unwrap();
-        kill_process(pid, signal).unwrap();
+        kill_process(Pid::from_child(&self.child), signal).unwrap();
     }
 }
 

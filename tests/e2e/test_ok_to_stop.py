@@ -34,8 +34,7 @@ def test_ok_to_stop_follows_the_other_members(cluster, pytestconfig):
 
     # The first answer after a fault must already be no, although the cluster is idle.
     everything = ["layout", "metadata", "queues/orders", "topics/news"]
-    third.process.send_signal(signal.SIGSTOP)
-    os.waitid(os.P_PID, third.process.pid, os.WSTOPPED)
+    third.freeze()
     refused = run(ids[0], "--output", "json")
     third.process.send_signal(signal.SIGCONT)
     assert refused.returncode == 1 and json.loads(refused.stdout)["unavailable"] == everything, refused

@@ -32,7 +32,7 @@ class Faults:
         (self._directory / node.name / fault).touch()
 
     def freeze(self, node):
-        node.process.send_signal(signal.SIGSTOP)
+        node.freeze()
 
     def block_tcp(self, sources, targets):
         """Blocks the connections that `sources` open to `targets`. Connections in the other direction still work."""

@@ -73,6 +73,11 @@ class Node:
     def _check_running(self):
         assert self.process.poll() is None, f"{self.name} exited with {self.process.returncode}:\n{self.log()[-2000:]}"
 
+    def freeze(self):
+        """Sends SIGSTOP and waits until all threads have stopped. Until then, they can still serve requests."""
+        self.process.send_signal(signal.SIGSTOP)
+        os.waitid(os.P_PID, self.process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
+
     def stop(self, timeout=STOP_TIMEOUT_SECONDS):
         """Sends SIGTERM and checks that the node exits cleanly."""
         self.process.terminate()

@@ -52,7 +52,7 @@ def check_concurrent_changes(tab, api, frozen):
     """A layout change is blocked by a frozen node, and an exclusion is rejected until that change completes."""
     members = api("GET", "cluster")["members"]
     node = next(it["node"] for it in members if it["address"].endswith(f":{frozen.port}"))
-    frozen.process.send_signal(signal.SIGSTOP)
+    frozen.freeze()
     try:
         api("POST", "cluster/layout/changes", {"kind": "set_weight", "node": node, "weight": 3})
         tab.expect_text("Layout change in progress", "slots replicated")
