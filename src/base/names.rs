@@ -91,6 +91,70 @@ name!(
     [""; 0]
 );
 
+/// The reason a [`NamePattern`] is invalid.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum PatternError {
+    #[error("'*' may appear only once, at the end of a pattern, as in `orders.*`")]
+    Wildcard,
+    #[error(transparent)]
+    Name(#[from] NameError),
+}
+
+/// Selects queues or topics by name: an exact name, or a prefix followed by one `*`. The prefix may
+/// be empty, so `*` matches every name.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct NamePattern(String);
+
+impl NamePattern {
+    /// Parses and validates a pattern.
+    ///
+    /// # Errors
+    /// Returns a [`PatternError`] that identifies the violated constraint.
+    pub fn parse(text: &str) -> Result<Self, PatternError> {
+        let name = text.strip_suffix('*').unwrap_or(text);
+        if name.contains('*') {
+            return Err(PatternError::Wildcard);
+        }
+        if text != "*" {
+            validate(name)?;
+        }
+        Ok(Self(text.to_owned()))
+    }
+
+    /// Returns whether the pattern matches `name`. If `name` is the text of another pattern, this
+    /// returns whether the pattern matches every name that the other one does.
+    #[must_use]
+    pub fn matches(&self, name: &str) -> bool {
+        match self.0.strip_suffix('*') {
+            Some(prefix) => name.starts_with(prefix),
+            None => name == self.0,
+        }
+    }
+
+    #[must_use]
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+}
+
+impl fmt::Display for NamePattern {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl Serialize for NamePattern {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(&self.0)
+    }
+}
+
+impl<'de> Deserialize<'de> for NamePattern {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        Self::parse(&String::deserialize(deserializer)?).map_err(D::Error::custom)
+    }
+}
+
 const ZONE_BYTES_MAX: usize = 32;
 
 /// The failure domain of a machine, such as a rack or a building. A zone is a valid name of at most
@@ -165,6 +229,25 @@ mod tests {
         assert_eq!(Zone::parse(&"x".repeat(33)), Err(NameError::ZoneLength));
         assert_eq!(Zone::parse("hall 1"), Err(NameError::Character));
         assert!(postcard::from_bytes::<Zone>(&[1, 0]).is_err());
+    }
+
+    #[test]
+    fn pattern_is_an_exact_name_or_a_prefix() {
+        let matches = |pattern, name| NamePattern::parse(pattern).unwrap().matches(name);
+        assert!(matches("orders", "orders") && !matches("orders", "orders.eu"));
+        assert!(matches("orders.*", "orders.eu") && matches("orders.*", "orders."));
+        assert!(!matches("orders.*", "orders") && !matches("orders.*", "Orders.eu"));
+        assert!(!matches("orders.*", "ordersXeu") && matches("*", "anything"));
+        // A pattern matches the text of the patterns that it includes.
+        assert!(matches("orders.*", "orders.eu.*") && matches("orders.*", "orders.*"));
+        assert!(!matches("orders.*", "orders*") && !matches("orders", "orders*"));
+        for invalid in ["**", "*.eu", "a*b", "a**"] {
+            assert_eq!(NamePattern::parse(invalid), Err(PatternError::Wildcard), "{invalid}");
+        }
+        for invalid in ["", ".*", "a/b", "a #"] {
+            assert!(NamePattern::parse(invalid).is_err(), "{invalid}");
+        }
+        assert!(postcard::from_bytes::<NamePattern>(&[2, b'*', b'*']).is_err());
     }
 
     #[test]

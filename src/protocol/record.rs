@@ -12,6 +12,7 @@ use crate::stream::SubscriptionSet;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use tertulia_base::ids::{Generation, UserId};
+use tertulia_base::names::NamePattern;
 
 /// The kind of a record. The discriminants are persisted, so variants may only be appended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -203,6 +204,14 @@ pub struct Grant {
     pub granted_ms: u64,
     /// The grantee's name at the time of the grant (`*` for everyone).
     pub grantee_name: String,
+}
+
+/// Permissions on those queues and topics of one owner whose names match a pattern.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct PatternGrant {
+    pub pattern: NamePattern,
+    /// Each permission applies to the kinds of objects that have it.
+    pub permissions: BTreeSet<Permission>,
 }
 
 /// A topic: a stream with any number of readers.
