@@ -196,7 +196,9 @@ rules! {
         SuspectsAreDeliveredAlone = "R61",
     }
     /// Rules for links and moves. A simulated cluster runs with and without the rule.
-    TRANSFERS: 2 = {
+    TRANSFERS: 3 = {
+        /// A link pins a keyed message on a majority before it copies the message.
+        LinksPinKeyedMessages = "F47",
         /// A move stops between two messages when it runs out of time, never during a copy.
         MovesStopBetweenMessages = "F46",
         /// The replica that stores a forwarded publish also delivers it to linked queues.

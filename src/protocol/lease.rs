@@ -363,6 +363,9 @@ pub fn decide_settle(
     item: &SettleItem,
     now_ms: u64,
 ) -> SettleVote {
+    if item.action == SettleAction::Pin {
+        return SettleVote::Accepted;
+    }
     let is_ack = matches!(item.action, SettleAction::Ack | SettleAction::Remove);
     if is_settled {
         // A settled message is never granted again, so an ack counts no matter which lease settled

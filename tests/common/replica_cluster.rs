@@ -1299,7 +1299,14 @@ impl ReplicaCluster {
         let summarize = |n: usize| {
             let window =
                 DedupWindow::new(DedupKey((n as u128).to_le_bytes()), hlc.wall_ms, 600_000);
-            let entry = DedupEntry { content_mac, hlc, window, original: None, matched_count: 0 };
+            let entry = DedupEntry {
+                content_mac,
+                hlc,
+                window,
+                original: None,
+                matched_count: 0,
+                is_pinned: false,
+            };
             let id = window.message_id(&content_mac);
             KeyedSummary { id, entry, pending: Vec::new(), is_delivered: true, order_hlc: None }
         };

@@ -38,6 +38,9 @@ pub enum SettleAction {
     /// Requeues the message and marks it as a suspect, because its consumer disconnected while it
     /// held several messages [R61].
     Interrupt,
+    /// Prevents repair from replacing a keyed message with another attempt of the same send,
+    /// because a link is about to copy it [F47].
+    Pin,
 }
 
 /// The processing outcome of a released message.

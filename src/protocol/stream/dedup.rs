@@ -21,7 +21,7 @@ pub struct KeyedSummary {
     pub entry: DedupEntry,
     /// The readers for which the message is pending. Empty if it is settled.
     pub pending: Vec<SubscriptionId>,
-    /// Whether the replica has leased the message to a consumer, or a reader has settled it.
+    /// Whether the replica has leased or pinned the message, or a reader has settled it.
     pub is_delivered: bool,
     /// The timestamp that orders the message within its group, if it has one and is pending [F41].
     pub order_hlc: Option<Hlc>,
@@ -91,6 +91,10 @@ impl Stream {
         mix(&entry.window.until_ms.to_le_bytes());
         if let Some(Hlc { wall_ms, logical, node }) = self.order_hlc(Dot::Keyed(id)) {
             [wall_ms, logical.into(), node.0].iter().for_each(|word| mix(&word.to_le_bytes()));
+        }
+        // A new replica must learn of a pin for as long as the message can be replaced [F47].
+        if entry.is_pinned && self.is_keyed_id_pending(id) {
+            mix(&1u64.to_le_bytes());
         }
         let readers = self.readers.iter();
         readers
@@ -181,6 +185,9 @@ impl Stream {
             if remote.window.until_ms < local.window.until_ms {
                 let entry = DedupEntry { window: remote.window, ..local.clone() };
                 self.put_dedup_entry(*id, entry, &mut changes);
+            }
+            if remote.is_pinned && !pending.is_empty() {
+                self.pin(Dot::Keyed(*id), &mut changes);
             }
             for reader in readers.iter().filter(|reader| !pending.contains(reader)) {
                 let dots = DotSet::from_iter([Dot::Keyed(*id)]);

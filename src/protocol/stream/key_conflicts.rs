@@ -15,12 +15,12 @@
 //! | no majority, and the contents are equal | keep the delivered one, or else the earlier one |
 //!
 //! A replica replaces a conflicting message with equal content only in the commit that stores the
-//! replacement, and only if it has never leased the message. Leases need a majority, so only one of
-//! the two is ever delivered [G8].
+//! replacement, and only if it has never leased or pinned the message. Consumers need a lease from
+//! a majority, and links a pin, so only one of the two is ever delivered [G8, G15].
 
 use super::dedup::KeyedSummary;
 use super::settle::SettleContext;
-use super::{Position, Stream};
+use super::{DedupEntry, Position, Stream};
 use crate::crdt::dot::{DedupWindow, Dot, KeyedId};
 use crate::layout::view::View;
 use crate::op::Change;
@@ -105,13 +105,23 @@ impl Stream {
         candidates.find(|other| *other != id).filter(|_| rule_on(Rule::RejectKeyConflicts))
     }
 
-    /// Returns whether this replica has leased a keyed message to a consumer, or a reader has
-    /// settled it.
+    /// Pins a keyed message, so that a conflicting message with equal content cannot replace it.
+    pub(super) fn pin(&mut self, dot: Dot, changes: &mut Vec<Change>) {
+        let Some(id) = dot.key() else { return };
+        if let Some(entry) = self.dedup_keys.get(id).filter(|it| !it.is_pinned) {
+            let entry = DedupEntry { is_pinned: true, ..entry.clone() };
+            self.put_dedup_entry(id, entry, changes);
+        }
+    }
+
+    /// Returns whether this replica has leased a keyed message to a consumer or pinned it for a
+    /// link, or a reader has settled it.
     pub(super) fn is_delivered(&self, id: KeyedId) -> bool {
-        let (dot, matched_count) =
-            (Dot::Keyed(id), self.dedup_keys.get(id).map_or(0, |it| it.matched_count));
+        let (dot, entry) = (Dot::Keyed(id), self.dedup_keys.get(id));
+        let matched_count = entry.map_or(0, |it| it.matched_count);
         let mut attempts = self.readers.values().filter_map(|reader| reader.attempts.get(&dot));
-        self.pending_readers(dot).len() < matched_count.max(1)
+        entry.is_some_and(|it| it.is_pinned)
+            || self.pending_readers(dot).len() < matched_count.max(1)
             || attempts.any(|it| it.attempt.receive_count > 0 || it.attempt.may_be_moved())
     }
 

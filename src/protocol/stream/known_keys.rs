@@ -25,6 +25,8 @@ pub struct DedupEntry {
     pub original: Option<Arc<Original>>,
     /// The number of subscriptions that the message matched. Always 0 in queues.
     pub matched_count: usize,
+    /// Whether a link may have copied the message [F47].
+    pub is_pinned: bool,
 }
 
 impl DedupEntry {
@@ -40,6 +42,7 @@ impl DedupEntry {
             window: header.dedup.unwrap_or_else(copy_window),
             original: envelope.original.clone(),
             matched_count: header.matched.len(),
+            is_pinned: false,
         }
     }
 

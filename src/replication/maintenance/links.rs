@@ -252,6 +252,32 @@ impl Maintenance {
         copies
     }
 
+    /// Pins the keyed messages on a majority. Otherwise repair could replace one with an earlier
+    /// attempt of the same send, whose copy has another id [F47]. Drops the copies from the first
+    /// failure on, so that none overtakes another.
+    async fn pin_sources(
+        &self,
+        link: &Link,
+        copies: &mut Vec<LinkCopy>,
+    ) -> Result<(), ReplicaError> {
+        let keyed = copies.iter().enumerate().filter(|(_, copy)| copy.position.1.key().is_some());
+        let (indexes, pins): (Vec<_>, Vec<_>) =
+            keyed.map(|(i, copy)| (i, unleased_item(copy.position, SettleAction::Pin))).unzip();
+        // A sole replica never stores two attempts of a send.
+        let is_replicated = link.source.view.replicas().len() > 1;
+        if pins.is_empty() || !is_replicated || !rule_on(Rule::LinksPinKeyedMessages) {
+            return Ok(());
+        }
+        let outcomes = self.operations.settle(&link.source, link.reader, pins, false).await;
+        match indexes.into_iter().zip(outcomes).find(|(_, it)| *it != SettleOutcome::Done) {
+            Some((0, SettleOutcome::Rejected(error))) => return Err(error),
+            Some((0, _)) => return Err(ReplicaError::Overloaded),
+            Some((index, _)) => copies.truncate(index),
+            None => {}
+        }
+        Ok(())
+    }
+
     /// Leases dead letters, because clients may also receive or redrive them, and drops the copies
     /// of those that could not be leased. Other messages need no lease, because only the link reads
     /// them. Returns the settlement for each remaining message.
@@ -261,6 +287,7 @@ impl Maintenance {
         copies: &mut Vec<LinkCopy>,
     ) -> Result<BTreeMap<Dot, SettleItem>, ReplicaError> {
         if matches!(link.provenance, Provenance::Topic(_)) {
+            self.pin_sources(link, copies).await?;
             let remove = |copy: &LinkCopy| {
                 (copy.position.1, unleased_item(copy.position, SettleAction::Remove))
             };

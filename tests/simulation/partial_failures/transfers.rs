@@ -2,19 +2,27 @@
 //! then fail.
 
 use super::{MONITOR_INTERVAL, WARM_UP, set_latency};
-use crate::directed::{self, Script, TestResult, UNTIL_HEALED_MS, slow_tests};
+use crate::clock::SimClock;
+use crate::cluster::Cluster;
+use crate::directed::{self, Script, TestResult, UNTIL_HEALED_MS, eventually, slow_tests};
 use crate::faults::Fault;
-use serde_json::json;
+use futures_util::future::{join, join_all};
+use hyper::Method;
+use serde_json::{Value, json};
 use std::rc::Rc;
 use std::time::Duration;
+use tertulia_base::clock::Clock;
 use tertulia_base::rules::{Rule, without};
 use tokio::time::sleep;
+use turmoil::Sim;
 
 slow_tests! {
     h75_link_keeps_delivering_when_publisher_cannot_reach_dispatcher:
         check(5, publish_behind_cut, Rule::CoordinatorsRunLinks, "did not reach the linked queue");
     h78_slow_move_leaves_no_message_in_both_queues:
         check(3, move_large_groups, Rule::MovesStopBetweenMessages, "in both queues");
+    h79_link_copies_one_attempt_of_a_keyed_publish:
+        check(3, retry_across_two_failovers, Rule::LinksPinKeyedMessages, "arrived 2 times");
 }
 
 fn check<F: Future<Output = TestResult> + 'static>(
@@ -31,17 +39,24 @@ fn check<F: Future<Output = TestResult> + 'static>(
     }
 }
 
-/// Publishes through a node that has no replica of the topic and cannot reach its dispatcher. Each
-/// message must arrive in the linked queue within one long poll.
-async fn publish_behind_cut(script: Rc<Script>) -> TestResult {
+/// Creates the topic `feed` with a link to the queue `inbox`. Returns the nodes that replicate the
+/// topic, starting with the dispatcher.
+async fn create_link(script: &Script, settings: Value) -> TestResult<Vec<usize>> {
     script.put(0, "/queues/inbox", json!({})).await?;
-    script.put(0, "/topics/feed", json!({})).await?;
+    script.put(0, "/topics/feed", settings).await?;
     script.put(0, "/topics/feed/subscriptions/link", json!({ "deliver_to": "inbox" })).await?;
     let link = script.get(0, "/topics/feed/subscriptions/link").await?;
     let replicas = link["stats"]["replicas"].as_array().ok_or(format!("no replicas in {link}"))?;
-    let rank = |node: &usize| replicas.iter().position(|it| it["node"] == script.node_id(*node));
-    let dispatcher = (0..script.nodes).find(|node| rank(node) == Some(0)).unwrap();
-    let publisher = (0..script.nodes).find(|node| rank(node).is_none()).unwrap();
+    let find = |it: &Value| (0..script.nodes).find(|node| it["node"] == script.node_id(*node));
+    Ok(replicas.iter().filter_map(find).collect())
+}
+
+/// Publishes through a node that has no replica of the topic and cannot reach its dispatcher. Each
+/// message must arrive in the linked queue within one long poll.
+async fn publish_behind_cut(script: Rc<Script>) -> TestResult {
+    let replicas = create_link(&script, json!({})).await?;
+    let dispatcher = replicas[0];
+    let publisher = (0..script.nodes).find(|node| !replicas.contains(node)).unwrap();
     let receiver = (0..script.nodes).find(|node| ![dispatcher, publisher].contains(node)).unwrap();
     let ms = UNTIL_HEALED_MS;
     let cut = Fault::Partition { from: publisher, to: dispatcher, is_one_way: false, ms };
@@ -91,4 +106,65 @@ async fn move_large_groups(script: Rc<Script>) -> TestResult {
         assert_eq!(moved.len() + left_count, bodies.len());
     }
     Ok(())
+}
+
+/// Publishes one message per key, starting a request every `interval`, and ignores the responses.
+async fn publish_keys(script: &Script, node: usize, keys: &[String], interval: Duration) {
+    let publish = async |(key, index): (&String, u32)| {
+        sleep(interval * index).await;
+        let body = json!({ "messages": [{ "body": key }] });
+        script.call(node, Method::POST, "/topics/feed/messages", Some(key), Some(body)).await
+    };
+    join_all(keys.iter().zip(0..).map(publish)).await;
+}
+
+/// Only A stores the first attempts. The retries fall into the next deduplication period, so they
+/// get other ids. B fails while it is at a different step with each retry, and then A returns.
+async fn retry_across_two_failovers(script: Rc<Script>) -> TestResult {
+    const WINDOW_MS: u64 = 60_000;
+    let replicas =
+        create_link(&script, json!({ "dedup_window_seconds": WINDOW_MS / 1_000 })).await?;
+    let (a, b, c) = (replicas[0], replicas[1], replicas[2]);
+    let kill = |node| Fault::Kill { node, down_ms: UNTIL_HEALED_MS };
+    let mut keys: Vec<String> = (0..24).map(|number| format!("key-{number}")).collect();
+    publish_keys(&script, a, &["warm-up".to_owned()], Duration::ZERO).await;
+    let period_left_ms = WINDOW_MS - (SimClock::new(1, true).wall_ms() + 2_000) % WINDOW_MS;
+    sleep(Duration::from_millis(period_left_ms)).await;
+
+    let fail_writes = |node| Fault::FailWrites { node, tear_seed: 1, down_ms: 1_000 };
+    script.inject(vec![fail_writes(b), fail_writes(c)]).await;
+    let fail_a = async {
+        sleep(WARM_UP / 2).await;
+        script.inject(vec![kill(a)]).await;
+    };
+    join(publish_keys(&script, a, &keys, Duration::ZERO), fail_a).await;
+    sleep(10 * WARM_UP).await;
+
+    let latency = Duration::from_millis(50);
+    set_latency(&script, latency).await;
+    sleep(2 * WARM_UP).await;
+    let swap_nodes = async {
+        sleep(latency * 24).await;
+        let fault = kill(b);
+        let swap = move |cluster: &Cluster, sim: &mut Sim<'static>| {
+            cluster.heal(sim);
+            cluster.inject(sim, &fault);
+        };
+        script.apply(swap).await;
+    };
+    join(publish_keys(&script, b, &keys, latency), swap_nodes).await;
+    set_latency(&script, Duration::from_millis(1)).await;
+
+    let is_drained = async || {
+        let link = script.get(c, "/topics/feed/subscriptions/link").await?;
+        (link["stats"]["ready"] == 0).then_some(()).ok_or(format!("not drained: {link}"))
+    };
+    sleep(20 * WARM_UP).await;
+    eventually(40 * WARM_UP, is_drained).await?;
+    let received = script.receive(c, "/queues/inbox").await?;
+    keys.push("warm-up".to_owned());
+    keys.iter().try_for_each(|key| match received.iter().filter(|it| *it == key).count() {
+        1 => Ok(()),
+        count => Err(format!("{key} arrived {count} times")),
+    })
 }

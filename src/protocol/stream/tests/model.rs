@@ -207,7 +207,9 @@ impl Message {
                 self.dead_ack_lease = last.is_dead_letter.then_some(*item);
             }
             SettleAction::Reschedule { .. } => unreachable!("only the broker reschedules"),
-            SettleAction::Detach { .. } | SettleAction::Interrupt => unreachable!("not generated"),
+            SettleAction::Detach { .. } | SettleAction::Interrupt | SettleAction::Pin => {
+                unreachable!("not generated")
+            }
             SettleAction::Extend { duration_ms } => {
                 last.state = LeaseState::LeasedUntil(now + duration_ms + duration_ms / 40);
                 last.is_extended = true;

@@ -161,6 +161,20 @@ fn g8_retry_in_next_period_is_delivered_once_with_replica_offline() {
 }
 
 #[test]
+fn f47_pin_spreads_by_repair_and_prevents_replacement() {
+    let (first, retry) = (keyed_envelope(7, 1, 990), keyed_envelope(7, 1, 1_005));
+    let mut cluster = Cluster::with_competing_sends([&first, &retry, &retry]);
+    let mut changes = Vec::new();
+    cluster.replicas[2].stream.pin(retry.header.dot, &mut changes);
+    cluster.replicas[2].commit(changes);
+    cluster.repair(1, 2);
+    cluster.offline = Some(2);
+    cluster.repair(1, 0);
+    cluster.repair(0, 1);
+    assert_eq!((cluster.pending_mask(&first), cluster.pending_mask(&retry)), (0, 0b111));
+}
+
+#[test]
 fn f1_conflict_winner_is_remembered_while_loser_is_pending() {
     let (winner, loser) = (keyed_envelope(7, 1, 990), keyed_envelope(7, 1, 1_005));
     let mut cluster = Cluster::with_competing_sends([&winner, &winner, &loser]);
