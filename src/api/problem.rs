@@ -252,9 +252,10 @@ fn error_code(error: &BrokerError) -> Code {
     match error {
         BrokerError::Unauthenticated => codes::UNAUTHENTICATED,
         BrokerError::BadCredentials => codes::BAD_CREDENTIALS,
-        BrokerError::Forbidden { .. } | BrokerError::OutOfScope { .. } | BrokerError::LastAdmin => {
-            codes::FORBIDDEN
-        }
+        BrokerError::Forbidden { .. }
+        | BrokerError::OutOfScope { .. }
+        | BrokerError::NameOutOfScope { .. }
+        | BrokerError::LastAdmin => codes::FORBIDDEN,
         BrokerError::NotOwner { .. } => codes::NOT_OWNER,
         BrokerError::RegistrationClosed | BrokerError::SetupTokenRejected => {
             codes::REGISTRATION_CLOSED

@@ -15,6 +15,10 @@ impl Problem {
     /// Names the objects in the request's `path`, which matches `template`.
     #[must_use]
     pub(super) fn with_path_names(self, template: &str, path: &str) -> Self {
+        // The path of a pattern grant names two users, and an error could concern either.
+        if template.ends_with("{grantee}") {
+            return self;
+        }
         let segments = template.split('/').zip(path.split('/'));
         let objects = segments.filter_map(|(parameter, segment)| {
             Some((object_kind(parameter)?, percent_decode(segment)?.into_owned()))

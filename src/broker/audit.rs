@@ -70,6 +70,7 @@ pub(super) fn outcome_code(error: &BrokerError) -> &'static str {
         BrokerError::Forbidden { .. }
         | BrokerError::LastAdmin
         | BrokerError::OutOfScope { .. }
+        | BrokerError::NameOutOfScope { .. }
         | BrokerError::NotOwner { .. } => "forbidden",
         BrokerError::NotEnoughReplicas { .. } => "unknown",
         _ => "overloaded",

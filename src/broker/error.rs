@@ -34,6 +34,16 @@ pub enum BrokerError {
         /// The missing permission, or an operation that no scoped API key may use.
         required: &'static str,
     },
+    /// The caller's API key is limited to other queues or topics.
+    #[error(
+        "the API key's scopes do not include the {kind} `{name}`; log in, or use an API key whose `{kind}s` match it"
+    )]
+    NameOutOfScope {
+        /// `queue` or `topic`.
+        kind: &'static str,
+        /// The name in the request.
+        name: String,
+    },
     #[error(
         "only the owner of this {kind} or an administrator can perform this operation; ask one of them to do it"
     )]

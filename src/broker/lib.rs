@@ -45,6 +45,7 @@ pub use messages::settle::{Action, ExtendedLease, SettleStatus, Settlement};
 pub use messages::sources::{Address, Source};
 pub use messages::usage::Usage;
 pub use objects::deletions::{DeletionOutcome, MessagePolicy};
+pub use objects::grants::ListedGrant;
 pub use objects::ownership::OwnershipPolicy;
 pub use objects::subscriptions::SubscriptionChange;
 pub use tertulia_protocol::failure::{FailureKind, LastError};
@@ -73,7 +74,7 @@ use tertulia_base::memory::{Memory, MemoryFull};
 use tertulia_base::names::UserName;
 use tertulia_base::tasks::TaskRegistry;
 use tertulia_metadata::{ChangeError, Registers};
-use tertulia_protocol::record::{Permission, Record, RecordKey};
+use tertulia_protocol::record::{NameLimits, Permission, Record, RecordKey};
 use tertulia_replication::Replication;
 use tertulia_security::{Keys, Passwords, ReceiptCipher};
 use tokio_util::sync::CancellationToken;
@@ -227,7 +228,7 @@ impl From<IpAddr> for RequestOrigin {
 }
 
 /// The credential that authenticated a caller.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Credential {
     /// A session token.
     Session {
@@ -240,7 +241,10 @@ pub enum Credential {
         /// The API key's public id.
         id: ApiKeyId,
         /// The permissions that the key is restricted to. `None` means all permissions of its user.
+        /// It is always set if `names` is, so such a key has every restriction of a scoped one.
         scopes: Option<BTreeSet<Permission>>,
+        /// The queues and topics that the key is limited to. `None` means all of them.
+        names: Option<Arc<NameLimits>>,
     },
     /// A username and password.
     Password {

@@ -3,6 +3,7 @@
 pub mod deletions;
 pub mod grants;
 pub(super) mod ownership;
+mod pattern_grants;
 pub mod queues;
 pub mod subscriptions;
 pub mod topics;
@@ -46,6 +47,17 @@ pub(super) fn to_entry<T: Object>(key: &RecordKey, record: Arc<Record>) -> Broke
 /// Returns the name part of a record key.
 pub(super) fn record_name(key: &RecordKey) -> String {
     String::from_utf8_lossy(&key.name).into_owned()
+}
+
+/// Borrows the name of a queue, topic or subscription from its record key.
+pub(super) fn key_name(key: &RecordKey) -> &str {
+    std::str::from_utf8(&key.name).unwrap_or_default()
+}
+
+/// Returns the record key for a name from the request path, if the caller's credential covers it.
+fn covered_key<T: Object>(caller: &Caller, name: &str) -> BrokerResult<RecordKey> {
+    let key = T::key(name)?;
+    caller.require_name(T::KIND, name).map(|()| key)
 }
 
 /// Returns the record key of the queue named in a setting. An empty name means no queue.
@@ -95,10 +107,11 @@ impl Objects {
     /// `authorize`.
     pub(super) async fn find_object<T: Object>(
         &self,
+        caller: &Caller,
         name: &str,
         authorize: impl Fn(&Record, &T) -> BrokerResult<()> + Sync,
     ) -> BrokerResult<(RecordKey, Arc<Record>)> {
-        let key = T::key(name)?;
+        let key = covered_key::<T>(caller, name)?;
         let check = || {
             let record = self.catalog.live(&key).ok_or(T::NOT_FOUND)?;
             authorize(&record, T::from_value(&record.value).ok_or(T::NOT_FOUND)?).map(|()| record)
@@ -109,8 +122,9 @@ impl Objects {
 
     /// Returns a queue or topic if the caller has any permission on it.
     async fn get_object<T: Object>(&self, caller: &Caller, name: &str) -> BrokerResult<Entry<T>> {
-        let authorize = |_: &Record, object: &T| self.access.require_any_permission(caller, object);
-        let (key, record) = self.find_object(name, authorize).await?;
+        let authorize =
+            |_: &Record, object: &T| self.access.require_any_permission(caller, name, object);
+        let (key, record) = self.find_object(caller, name, authorize).await?;
         to_entry(&key, record)
     }
 
@@ -125,6 +139,8 @@ impl Objects {
         compare: impl Fn(&T) -> BrokerResult<Vec<Difference>> + Sync,
         draft: impl Fn(Option<&Arc<Record>>) -> BrokerResult<Draft> + Sync,
     ) -> BrokerResult<(bool, Entry<T>)> {
+        let name = key_name(key);
+        caller.require_name(T::KIND, name)?;
         let mut is_created = false;
         let rule = |latest: Option<&Arc<Record>>| {
             is_created = latest.is_none_or(|latest| latest.state == RecordState::Free);
@@ -134,12 +150,12 @@ impl Objects {
             // An object that is being deleted keeps its name until its record is freed.
             let managed = require_live::<T>(latest)
                 .ok()
-                .filter(|it| self.access.require(caller, it.1, Permission::Manage).is_ok());
+                .filter(|it| self.access.require(caller, name, it.1, Permission::Manage).is_ok());
             let (latest, object) =
                 managed.ok_or(BrokerError::AlreadyExists { kind: T::KIND_NAME })?;
             match compare(object)? {
                 differences if differences.is_empty() => Ok(Step::Keep(Arc::clone(latest))),
-                differences => Err(BrokerError::ConfigConflict(differences)),
+                differences => Err(caller.config_conflict(differences)),
             }
         };
         let record = self.records.update_with_related(key, related, rule).await?;
@@ -267,9 +283,9 @@ impl Objects {
         after: Option<&[u8]>,
         limit: usize,
     ) -> Vec<Entry<T>> {
-        let is_visible = |_: &RecordKey, record: &Record| {
-            T::from_value(&record.value)
-                .is_some_and(|object| !self.access.permissions_on(caller, object).is_empty())
+        let has_permission = self.access.access_filter::<T>(caller);
+        let is_visible = |key: &RecordKey, record: &Record| {
+            T::from_value(&record.value).is_some_and(|object| has_permission(key_name(key), object))
         };
         let records = self.catalog.page(T::KIND, prefix.as_bytes(), after, limit, &is_visible);
         records.into_iter().filter_map(|(key, record)| to_entry(&key, record).ok()).collect()
@@ -290,8 +306,7 @@ impl Objects {
         let owned =
             T::owned_by(&self.catalog, owner).into_iter().filter(|(key, _)| is_in_range(key));
         let entries = owned.filter_map(|(key, record)| to_entry::<T>(&key, record).ok());
-        let visible =
-            entries.filter(|entry| !self.access.permissions_on(caller, &entry.value).is_empty());
-        visible.take(limit).collect()
+        let has_permission = self.access.access_filter::<T>(caller);
+        entries.filter(|entry| has_permission(&entry.name, &entry.value)).take(limit).collect()
     }
 }

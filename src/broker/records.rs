@@ -5,17 +5,21 @@
 //! have been queried [R41]. If this node has been out of contact with them long enough to have
 //! missed a revocation, it queries them before any response [R42, F3].
 //!
+//! The permissions on a queue or topic also depend on the pattern grants in its owner's record, so
+//! both rules extend to that record.
+//!
 //! An update applies a rule to the latest version, writes the result by compare-and-swap, and
 //! retries after a conflict. Without `If-Match`, the last write to each field therefore wins.
 
-use super::{BrokerDeps, BrokerError, BrokerResult, map_change_error};
+use super::{BrokerDeps, BrokerError, BrokerResult, Outcome, map_change_error};
 use futures_util::future::{FutureExt as _, join_all};
 use std::slice::from_ref;
 use std::sync::Arc;
-use tertulia_base::ids::Generation;
+use tertulia_base::ids::{Generation, UserId};
+use tertulia_base::limits::PROPOSAL_TIMEOUT;
 use tertulia_base::rules::{Rule, rule_on};
 use tertulia_metadata::{Catalog, ChangeError, Draft, KeyLocks, Registers};
-use tertulia_protocol::record::{Record, RecordKey, RecordState, Value};
+use tertulia_protocol::record::{Kind, Record, RecordKey, RecordState, Value};
 
 /// The maximum number of attempts per update. After that, the client must retry.
 const ATTEMPTS_MAX: usize = 16;
@@ -74,7 +78,46 @@ impl Records {
             return Ok(value);
         }
         self.confirm_all(keys).await?;
+        // A newer record may have another owner.
+        self.refresh_pattern_grants(keys).await?;
+        match check() {
+            Err(error) if is_denial(&error) => self.confirm_owners(keys).boxed().await?,
+            result => return result,
+        }
         check()
+    }
+
+    /// Returns the owner of the live queue or topic under `key`.
+    fn owner_of(&self, key: &RecordKey) -> Option<UserId> {
+        match key.kind {
+            Kind::Queue => Some(self.catalog.live(key)?.queue()?.owner),
+            Kind::Topic => Some(self.catalog.live(key)?.topic()?.owner),
+            _ => None,
+        }
+    }
+
+    /// Returns the key of the record with the pattern grants that may apply to the queue or topic
+    /// under `key`, or `None` if this node knows of none.
+    fn pattern_grants_key(&self, key: &RecordKey) -> Option<RecordKey> {
+        let (name, record) = self.catalog.user_by_id(self.owner_of(key)?)?;
+        let has_grants = !record.user()?.pattern_grants.is_empty();
+        has_grants.then(|| RecordKey::new(Kind::User, name.as_str()))
+    }
+
+    /// Updates the records of the users who own the queues and topics among `keys`.
+    async fn confirm_owners(&self, keys: &[RecordKey]) -> BrokerResult<()> {
+        for key in keys {
+            let Some(owner) = self.owner_of(key) else { continue };
+            if let Some((name, _)) = self.catalog.user_by_id(owner) {
+                self.confirm(&RecordKey::new(Kind::User, name.as_str())).await?;
+                continue;
+            }
+            // Acceptors are found by name, so only a sync can fetch a user that is still unknown.
+            if !self.registers.wait_for_sync(PROPOSAL_TIMEOUT).await {
+                return Err(BrokerError::NotEnoughReplicas { outcome: Outcome::NotStored });
+            }
+        }
+        Ok(())
     }
 
     /// Returns the live record under `key`, or `not_found` if its acceptors have none either.
@@ -107,6 +150,16 @@ impl Records {
     pub(crate) async fn refresh(&self, keys: &[RecordKey]) -> BrokerResult<()> {
         for key in keys {
             self.registers.ensure_fresh(key).await.map_err(|error| map_change_error(&error))?;
+        }
+        self.refresh_pattern_grants(keys).await
+    }
+
+    /// Fetches the records of the owners of the queues and topics among `keys`, if this node may
+    /// have missed the revocation of a pattern grant.
+    async fn refresh_pattern_grants(&self, keys: &[RecordKey]) -> BrokerResult<()> {
+        for key in keys {
+            let Some(key) = self.pattern_grants_key(key) else { continue };
+            self.registers.ensure_fresh(&key).await.map_err(|error| map_change_error(&error))?;
         }
         Ok(())
     }
@@ -141,12 +194,13 @@ impl Records {
     async fn run_update(
         &self,
         key: &RecordKey,
-        mut unconfirmed_keys: &[RecordKey],
+        related: &[RecordKey],
         rule: &mut dyn ChangeRule,
     ) -> BrokerResult<Arc<Record>> {
         let mut superseded: Option<(ChangeError, Generation)> = None;
         let initial = self.catalog.get(key);
         let (mut is_confirmed, mut guard) = (false, None);
+        let (mut unconfirmed_keys, mut are_owners_confirmed) = (related, false);
         for _ in 0..ATTEMPTS_MAX {
             // Once an attempt may have succeeded, no later error may claim that nothing was stored.
             let unknown_outcome = superseded.as_ref().map(|(error, _)| map_change_error(error));
@@ -167,6 +221,11 @@ impl Records {
                 }
                 (Err(_), None) if !unconfirmed_keys.is_empty() => {
                     self.confirm_all(std::mem::take(&mut unconfirmed_keys)).await?;
+                    continue;
+                }
+                (Err(error), None) if is_denial(&error) && !are_owners_confirmed => {
+                    self.confirm_owners(&[from_ref(key), related].concat()).await?;
+                    are_owners_confirmed = true;
                     continue;
                 }
                 (Ok(Step::Keep(record)), _) => return Ok(record),
@@ -248,6 +307,12 @@ impl Records {
         let freed: Vec<bool> = results.into_iter().collect::<BrokerResult<_>>()?;
         Ok(freed.into_iter().filter(|was_freed| *was_freed).count())
     }
+}
+
+/// Returns whether a pattern grant could have prevented the error. A caller who may not manage an
+/// object gets `AlreadyExists` when declaring it.
+fn is_denial(error: &BrokerError) -> bool {
+    matches!(error, BrokerError::Forbidden { .. } | BrokerError::AlreadyExists { .. })
 }
 
 fn is_live(latest: Option<&Arc<Record>>) -> bool {

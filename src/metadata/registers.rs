@@ -17,7 +17,7 @@ use tertulia_base::ids::Generation;
 use tertulia_base::rules::{Rule, rule_on};
 use tertulia_net::rpc::Handler;
 use tertulia_protocol::record::{
-    DeletionState, Grant, Grantee, Kind, Record, RecordKey, RecordState, Value,
+    DeletionState, Grant, Kind, Record, RecordKey, RecordState, Value,
 };
 use tertulia_store::{ReadError, WriteClass};
 
@@ -287,11 +287,6 @@ impl Registers {
 /// the permission anymore [R42]. Deleting a queue, topic or subscription is not a revocation,
 /// because its data is sealed first.
 fn is_revocation(current: &Record, next: &Record) -> bool {
-    let loses_permission = |old: &BTreeMap<Grantee, Grant>, new: &BTreeMap<Grantee, Grant>| {
-        old.iter().any(|(grantee, grant)| {
-            !new.get(grantee).is_some_and(|after| grant.permissions.is_subset(&after.permissions))
-        })
-    };
     match (&current.value, &next.value) {
         _ if current.state != RecordState::Live => false,
         (Value::User(old), Value::User(new)) if next.state == RecordState::Live => {
@@ -299,6 +294,10 @@ fn is_revocation(current: &Record, next: &Record) -> bool {
                 || (old.admin && !new.admin)
                 || old.password_version != new.password_version
                 || old.sessions_epoch != new.sessions_epoch
+                || old.pattern_grants.iter().any(|(grantee, grants)| {
+                    let after = new.pattern_grants.get(grantee);
+                    after.is_none_or(|after| loses_permission(grants, after))
+                })
         }
         (Value::User(_) | Value::Session(_) | Value::ApiKey(_), _) => {
             next.state != RecordState::Live
@@ -313,12 +312,21 @@ fn is_revocation(current: &Record, next: &Record) -> bool {
     }
 }
 
+fn loses_permission<K: Ord>(old: &BTreeMap<K, Grant>, new: &BTreeMap<K, Grant>) -> bool {
+    old.iter().any(|(key, grant)| {
+        !new.get(key).is_some_and(|after| grant.permissions.is_subset(&after.permissions))
+    })
+}
+
 /// Returns the write class of a change. A change that deletes something or adds nothing may use the
 /// reserve, because it must work on a full disk [R9].
 pub(super) fn write_class(current: Option<&Record>, next: &Record) -> WriteClass {
     let queue_grants = |record: &Record| record.queue().map_or(0, |queue| queue.grants.len());
     let topic_grants = |record: &Record| record.topic().map_or(0, |topic| topic.grants.len());
-    let grants = |record| queue_grants(record) + topic_grants(record);
+    let pattern_grants = |record: &Record| -> usize {
+        record.user().map_or(0, |user| user.pattern_grants.values().map(BTreeMap::len).sum())
+    };
+    let grants = |record| queue_grants(record) + topic_grants(record) + pattern_grants(record);
     let may_use_reserve = match &next.value {
         _ if next.state != RecordState::Live => true,
         // Updating an existing record without adding a permission grant needs no new space. This

@@ -111,7 +111,17 @@ mod tests {
         (0..text.len()).step_by(2).map(byte).collect()
     }
 
+    fn pattern() -> tertulia_base::names::NamePattern {
+        tertulia_base::names::NamePattern::parse("a*").unwrap()
+    }
+
     fn user() -> Value {
+        let grant = Grant {
+            permissions: BTreeSet::from([Permission::Send]),
+            granted_by: "ana".into(),
+            granted_ms: 1,
+            grantee_name: "*".into(),
+        };
         Value::User(User {
             id: UserId([2; 16]),
             password: "$scrypt$x".into(),
@@ -125,6 +135,7 @@ mod tests {
             keys_epoch: 0,
             is_trusted: true,
             quotas: Default::default(),
+            pattern_grants: BTreeMap::from([(Grantee::Everyone, [(pattern(), grant)].into())]),
         })
     }
 
@@ -153,6 +164,10 @@ mod tests {
             expires_ms: Some(2_000),
             scopes: Some(BTreeSet::from([Permission::Send, Permission::Browse])),
             epoch: 0,
+            names: Some(tertulia_protocol::record::NameLimits {
+                queues: BTreeSet::from([pattern()]),
+                topics: BTreeSet::new(),
+            }),
         })
     }
 
@@ -322,11 +337,11 @@ mod tests {
     }
 
     const USER: &str = "01010101010101010101010101010101ac0200010202020202020202020202020202020209247363\
-        727970742478030100e807d00f040104040404040404040404040404040404000100000000";
+        727970742478030100e807d00f04010404040404040404040404040404040400010000000001000102612a010003616e6101012a";
     const SESSION: &str = "01010101010101010101010101010101ac0200020404040404040404040404040404040402020202\
         02020202020202020202020203616e61e807d00f033a3a3104010709";
     const API_KEY: &str = "01010101010101010101010101010101ac0200030505050505050505050505050505050502020202\
-        02020202020202020202020203616e61026369e80701d00f0102000300";
+        02020202020202020202020203616e61026369e80701d00f0102000300010102612a00";
     const QUEUE: &str = "01010101010101010101010101010101ac0201040202020202020202020202020202020202020080\
         100c020b626573745f6566666f727401030908070200010003616e61dc0b012a0106060606060606060606\
         06060606060602010203616e61dc0b03657661e807d00f00";

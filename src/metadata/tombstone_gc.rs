@@ -336,6 +336,7 @@ mod tests {
             created_ms: 1,
             expires_ms: None,
             scopes: None,
+            names: None,
             epoch: 0,
         };
         let (generation, value) = (Generation([user; 16]), Value::ApiKey(api_key));

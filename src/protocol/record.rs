@@ -4,7 +4,7 @@
 
 mod identity;
 
-pub use identity::{ApiKey, Quotas, Session, User};
+pub use identity::{ApiKey, NameLimits, Quotas, Session, User};
 
 use crate::layout::versions::Layout;
 use crate::settings::{QueueConfig, SubscriptionConfig, TopicConfig};

@@ -135,8 +135,12 @@ impl Operations {
                 ForwardResult::ClusterStats(self.dispatched_reader_stats().await)
             }
             ForwardRequest::NodeReport => ForwardResult::NodeReport(self.local_report()),
-            ForwardRequest::CancelConsumer(number, user) => {
-                ForwardResult::ConsumerCancelled(self.cancel_local_consumer(number, user))
+            ForwardRequest::CancelConsumer(number, user, names) => {
+                ForwardResult::ConsumerCancelled(self.cancel_local_consumer(
+                    number,
+                    user,
+                    names.as_ref(),
+                ))
             }
             ForwardRequest::Backfill(target, reader, filter) => {
                 let stream = self.resolve_target(target, deadline).await?;

@@ -2,12 +2,15 @@
 
 use super::grants::{Permission, sorted_permissions};
 use super::objects::non_null_list;
-use super::scalars::{Secret, Time};
+use super::scalars::{Pattern, Secret, Time};
 use super::validate::{Bound, Constraint, Validate, Violations, bound};
 use super::{non_null, page};
 use poem_openapi::Object;
 use serde::{Deserialize, Serialize};
-use tertulia_protocol::record::{self, ApiKey};
+use std::collections::BTreeSet;
+use tertulia_base::limits::PATTERNS_PER_API_KEY_MAX;
+use tertulia_base::names::NamePattern;
+use tertulia_protocol::record::{self, ApiKey, NameLimits};
 
 /// The number of distinct permissions.
 const PERMISSION_COUNT: usize = record::Permission::ALL.len();
@@ -27,18 +30,45 @@ pub struct ApiKeyRequest {
     /// managing their grants require `manage`. Default: the key has the same access as its owner.
     #[serde(default, deserialize_with = "non_null_list::<_, _, PERMISSION_COUNT>")]
     pub scopes: Option<Vec<Permission>>,
+    /// Limits the key to these queues: 1 to 32 unique names or prefixes, such as `orders.*`. If
+    /// `queues` or `topics` is present, the key cannot use or see any queue or topic that is not
+    /// listed, and has the restrictions of a scoped key. Default: no limit by name.
+    #[serde(default, deserialize_with = "non_null_list::<_, _, PATTERNS_PER_API_KEY_MAX>")]
+    pub queues: Option<Vec<Pattern>>,
+    /// Limits the key to these topics and their subscriptions, like `queues`.
+    #[serde(default, deserialize_with = "non_null_list::<_, _, PATTERNS_PER_API_KEY_MAX>")]
+    pub topics: Option<Vec<Pattern>>,
+}
+
+impl ApiKeyRequest {
+    /// Returns the names that the key is limited to, or `None` if neither list is present.
+    #[must_use]
+    pub fn name_limits(&self) -> Option<NameLimits> {
+        let to_set = |list: &Option<Vec<Pattern>>| -> BTreeSet<NamePattern> {
+            list.iter().flatten().map(|pattern| pattern.0.clone()).collect()
+        };
+        let limits = NameLimits { queues: to_set(&self.queues), topics: to_set(&self.topics) };
+        (self.queues.is_some() || self.topics.is_some()).then_some(limits)
+    }
 }
 
 impl Validate for ApiKeyRequest {
     const BOUNDS: &'static [Bound] = &[
         bound("name", Constraint::Line(1, 128)),
         bound("scopes", Constraint::Distinct(1, PERMISSION_COUNT)),
+        bound("queues", Constraint::Distinct(1, PATTERNS_PER_API_KEY_MAX)),
+        bound("topics", Constraint::Distinct(1, PATTERNS_PER_API_KEY_MAX)),
     ];
 
     fn validate(&self, violations: &mut Violations) {
         violations.check_text::<Self>("name", Some(&self.name));
         if let Some(scopes) = &self.scopes {
             violations.check_distinct::<Self>("scopes", scopes);
+        }
+        for (field, patterns) in [("queues", &self.queues), ("topics", &self.topics)] {
+            if let Some(patterns) = patterns {
+                violations.check_distinct::<Self>(field, patterns);
+            }
         }
     }
 }
@@ -57,6 +87,13 @@ pub struct ApiKeyCreated {
     /// owner.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub scopes: Option<Vec<Permission>>,
+    /// The queues that the key is limited to. Omitted if it lists none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub queues: Option<Vec<Pattern>>,
+    /// The topics that the key is limited to. Omitted if it lists none. A key without `queues` and
+    /// `topics` is not limited by name.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub topics: Option<Vec<Pattern>>,
     /// The time at which the key was created.
     pub created_at: Time,
     /// The time at which the key expires. Omitted if it never expires.
@@ -74,7 +111,8 @@ impl ApiKeyCreated {
             name: view.name,
             secret,
             scopes: view.scopes,
-
+            queues: view.queues,
+            topics: view.topics,
             created_at: view.created_at,
             expires_at: view.expires_at,
         }
@@ -92,6 +130,13 @@ pub struct ApiKeyView {
     /// owner.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub scopes: Option<Vec<Permission>>,
+    /// The queues that the key is limited to. Omitted if it lists none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub queues: Option<Vec<Pattern>>,
+    /// The topics that the key is limited to. Omitted if it lists none. A key without `queues` and
+    /// `topics` is not limited by name.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub topics: Option<Vec<Pattern>>,
     /// The time at which the key was created.
     pub created_at: Time,
     /// The time at which the key expires. Omitted if it never expires.
@@ -101,10 +146,16 @@ pub struct ApiKeyView {
 
 impl From<ApiKey> for ApiKeyView {
     fn from(key: ApiKey) -> Self {
+        let names = key.names.unwrap_or_default();
+        let to_list = |patterns: BTreeSet<NamePattern>| -> Option<Vec<Pattern>> {
+            (!patterns.is_empty()).then(|| patterns.into_iter().map(Pattern).collect())
+        };
         Self {
             api_key_id: key.id.to_string(),
             name: key.name,
             scopes: key.scopes.map(sorted_permissions),
+            queues: to_list(names.queues),
+            topics: to_list(names.topics),
             created_at: Time(key.created_ms),
             expires_at: key.expires_ms.map(Time),
         }

@@ -126,7 +126,9 @@ fn openapi_bounds_match_validation() {
     check::<users::Registration>(&json!({ "username": "alice", "password": "correct horse" }));
     check::<users::UserPatch>(&json!({ "roles": ["admin"] }));
     check::<sessions::SessionRequest>(&json!({ "username": "alice", "password": "x" }));
-    check::<api_keys::ApiKeyRequest>(&json!({ "name": "laptop", "scopes": ["send"] }));
+    check::<api_keys::ApiKeyRequest>(
+        &json!({ "name": "laptop", "scopes": ["send"], "queues": ["a*"], "topics": ["b"] }),
+    );
     check::<queues::QueueConfig>(&json!({}));
     check::<topics::TopicConfig>(&json!({}));
     check::<subscriptions::SubscriptionConfig>(&json!({}));

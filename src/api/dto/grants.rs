@@ -1,11 +1,12 @@
 //! Request and response types for permission grants.
 
 use super::page;
-use super::scalars::Time;
+use super::scalars::{Pattern, Time};
 use super::validate::{Bound, Constraint, Validate, Violations, bound};
 use poem_openapi::{Enum, Object};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
+use tertulia_broker::ListedGrant;
 use tertulia_protocol::record::{self, Grant};
 
 /// A permission on a queue or topic.
@@ -66,12 +67,14 @@ pub fn sorted_permissions(permissions: BTreeSet<record::Permission>) -> Vec<Perm
 #[serde(deny_unknown_fields)]
 pub struct GrantRequest {
     /// The permissions, without duplicates. Queues support `send`, `receive`, `browse` and
-    /// `manage`. Topics support `publish`, `subscribe` and `manage`.
+    /// `manage`. Topics support `publish`, `subscribe` and `manage`. A pattern grant supports all
+    /// of them.
     pub permissions: Vec<Permission>,
 }
 
 impl Validate for GrantRequest {
-    const BOUNDS: &'static [Bound] = &[bound("permissions", Constraint::Distinct(1, 4))];
+    const BOUNDS: &'static [Bound] =
+        &[bound("permissions", Constraint::Distinct(1, record::Permission::ALL.len()))];
 
     fn validate(&self, violations: &mut Violations) {
         violations.check_distinct::<Self>("permissions", &self.permissions);
@@ -83,6 +86,9 @@ impl Validate for GrantRequest {
 pub struct GrantView {
     /// The username of the grantee, or `*` for all users.
     pub username: String,
+    /// The pattern, if this is a pattern grant. Omitted for a grant on a single queue or topic.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub pattern: Option<Pattern>,
     /// The granted permissions.
     pub permissions: Vec<Permission>,
     /// The user who made the grant.
@@ -95,10 +101,17 @@ impl From<Grant> for GrantView {
     fn from(grant: Grant) -> Self {
         Self {
             username: grant.grantee_name,
+            pattern: None,
             permissions: sorted_permissions(grant.permissions),
             granted_by: grant.granted_by,
             granted_at: Time(grant.granted_ms),
         }
+    }
+}
+
+impl From<ListedGrant> for GrantView {
+    fn from(listed: ListedGrant) -> Self {
+        Self { pattern: listed.pattern.map(Pattern), ..Self::from(listed.grant) }
     }
 }
 

@@ -380,7 +380,8 @@ pub struct ReceivedMessage {
 /// Where and why a message was dead-lettered.
 #[derive(Debug, Object, Serialize)]
 pub struct DeadLetterInfo {
-    /// The queue in which the message was dead-lettered.
+    /// The queue in which the message was dead-lettered. Empty if the request uses an API key that
+    /// is limited to other names.
     pub source_queue: String,
     /// The cause. `max_failures`: the message reached the queue's failure limit. `poison`: a
     /// consumer released it as `poison`. `expired`: its time to live or retention period elapsed.

@@ -9,7 +9,7 @@ use super::validate::{Validate, Violations};
 use poem_openapi::{Enum, Object};
 use serde::{Deserialize, Serialize};
 use tertulia_broker::{self as broker, Broker, Caller, Entry, QueueChange};
-use tertulia_protocol::record::{self, Queue};
+use tertulia_protocol::record::{self, Kind, Queue};
 
 /// The settings of a queue. All fields are optional in requests. Responses include every setting
 /// that has a value.
@@ -72,8 +72,11 @@ impl QueueView {
     pub fn new(broker: &Broker, caller: &Caller, entry: Entry<Queue>) -> Self {
         let queue = &entry.value;
         let links = broker.objects.links_into(entry.record.generation).into_iter();
+        let links = links.filter(|(topic, _)| caller.covers(Kind::Topic, topic));
         let links: Vec<_> =
             links.map(|(topic, subscription)| LinkView { topic, subscription }).collect();
+        let mut config = queue.config.clone();
+        config.dead_letter_queue.take_if(|name| !caller.covers(Kind::Queue, name));
         Self {
             source_subscriptions: (!links.is_empty()).then_some(links),
             // The name is empty if the owner was deleted and their queues are still being removed.
@@ -83,8 +86,12 @@ impl QueueView {
             created_at: Time(queue.created_ms),
             updated_at: Time(queue.updated_ms),
             etag: broker::etag(&entry.record),
-            my_permissions: sorted_permissions(broker.access.permissions_on(caller, queue)),
-            config: QueueConfig { settings: Settings::from_config(&queue.config) },
+            my_permissions: sorted_permissions(broker.access.permissions_on(
+                caller,
+                &entry.name,
+                queue,
+            )),
+            config: QueueConfig { settings: Settings::from_config(&config) },
             name: entry.name,
             stats: None,
         }

@@ -1,6 +1,8 @@
 //! Scalar types used in bodies: timestamps, base64 data and secrets. Each serializes directly to
 //! and from a JSON string.
 
+use crate::params::{Segment, string_schema};
+use crate::problem::Problem;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
@@ -10,6 +12,7 @@ use serde::de::{Error as _, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::borrow::Cow;
 use std::fmt;
+use tertulia_base::names::NamePattern;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 use zeroize::Zeroizing;
@@ -51,6 +54,26 @@ macro_rules! scalar {
             }
         }
     };
+}
+
+/// The regular expression that a [`Pattern`] must match.
+const PATTERN_SYNTAX: &str = "^(\\*|[A-Za-z0-9][A-Za-z0-9._-]{0,127}\\*?)$";
+
+/// The name of a queue or topic, or a prefix followed by `*`.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
+#[serde(transparent)]
+pub struct Pattern(pub NamePattern);
+scalar!(Pattern, <Pattern as Segment>::schema());
+
+impl Segment for Pattern {
+    fn read(text: &str) -> Result<Self, Problem> {
+        let pattern = NamePattern::parse(text).map(Self);
+        pattern.map_err(|error| Problem::invalid("path.pattern", error.to_string(), "name"))
+    }
+
+    fn schema() -> MetaSchema {
+        string_schema(PATTERN_SYNTAX, 1, 129)
+    }
 }
 
 /// A timestamp in milliseconds since the Unix epoch, serialized as RFC 3339 in UTC with millisecond

@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use tertulia_base::limits;
 use tertulia_broker::objects::subscriptions::filter_test::FilterTest;
-use tertulia_broker::{self as broker, Broker, Entry, SubscriptionChange};
+use tertulia_broker::{self as broker, Broker, Caller, Entry, SubscriptionChange};
 use tertulia_protocol::message::envelope::is_attribute_key;
 use tertulia_protocol::record::{self, Subscription};
 use tertulia_protocol::settings::DeliveryChange;
@@ -257,11 +257,14 @@ pub struct SubscriptionView {
 }
 
 impl SubscriptionView {
-    /// Builds the view of a subscription to `topic`, without statistics.
+    /// Builds the view of a subscription to `topic` for `caller`, without statistics.
     #[must_use]
-    pub fn new(broker: &Broker, topic: &str, entry: Entry<Subscription>) -> Self {
-        let subscription = entry.value;
+    pub fn new(broker: &Broker, caller: &Caller, topic: &str, entry: Entry<Subscription>) -> Self {
+        let mut subscription = entry.value;
         let suspension = broker.objects.suspension_reason_by_name(topic, &subscription);
+        let is_hidden = |queue: &str| !caller.covers(record::Kind::Queue, queue);
+        subscription.deliver_to.take_if(|target| is_hidden(&target.name));
+        subscription.config.dead_letter_queue.take_if(|name| is_hidden(name));
         Self {
             topic: topic.to_owned(),
             name: entry.name,

@@ -83,7 +83,11 @@ impl TopicView {
             created_at: Time(topic.created_ms),
             updated_at: Time(topic.updated_ms),
             etag: broker::etag(&entry.record),
-            my_permissions: sorted_permissions(broker.access.permissions_on(caller, topic)),
+            my_permissions: sorted_permissions(broker.access.permissions_on(
+                caller,
+                &entry.name,
+                topic,
+            )),
             config: TopicConfig { settings: Settings::from_config(&topic.config) },
             subscription_count: i32::try_from(count).unwrap_or(i32::MAX),
             name: entry.name,

@@ -21,12 +21,15 @@ impl ApiKeyRoutes {
         auth: Auth,
         body: JsonBody<ApiKeyRequest>,
     ) -> Result<JsonResponse<ApiKeyCreated>, Problem> {
-        let ApiKeyRequest { name, expires_at, scopes } = body.0;
+        let names = body.0.name_limits();
+        let ApiKeyRequest { name, expires_at, scopes, .. } = body.0;
         let expires_at_ms = expires_at.map(|time| time.0);
         let scopes = scopes.map(|scopes| scopes.into_iter().map(Permission::from).collect());
         let broker = &auth.app.broker;
-        let (secret, key) =
-            broker.access.create_api_key(&auth.caller, &name, expires_at_ms, scopes).await?;
+        let (secret, key) = broker
+            .access
+            .create_limited_api_key(&auth.caller, &name, expires_at_ms, scopes, names)
+            .await?;
         Ok(JsonResponse::created(ApiKeyCreated::new(Secret::new(secret.as_str()), key)))
     }
 

@@ -1,18 +1,22 @@
-//! Grants, which give other users permissions on a queue.
+//! Grants, which give other users permissions on a queue, or on all queues and topics that match a
+//! pattern.
 
 use crate::auth::Auth;
 use crate::body::{EmptyResponse, JsonBody, JsonResponse};
 use crate::dto::grants::{GrantPage, GrantRequest, GrantView};
-use crate::params::{Cursor, GranteeSegment, Limit, Path, Query, QueueSegment};
+use crate::dto::scalars::Pattern;
+use crate::params::{
+    Cursor, GranteeSegment, GrantorSegment, Limit, Path, PatternGranteeSegment, Query, QueueSegment,
+};
 use crate::problem::Problem;
 use poem_openapi::OpenApi;
 use tertulia_protocol::record::Permission;
 
-/// Handlers for `/queues/{queue}/grants`.
-pub struct QueueGrantRoutes;
+/// Handlers for `/queues/{queue}/grants` and `/users/{username}/grants`.
+pub struct GrantRoutes;
 
 #[OpenApi(prefix_path = "/v1")]
-impl QueueGrantRoutes {
+impl GrantRoutes {
     /// List a queue's grants
     #[oai(path = "/queues/:queue/grants", method = "get", operation_id = "list_queue_grants")]
     async fn list(
@@ -68,6 +72,69 @@ impl QueueGrantRoutes {
         username: Path<GranteeSegment>,
     ) -> Result<EmptyResponse, Problem> {
         auth.app.broker.objects.delete_grant(&auth.caller, &queue.0.0, &username.0.0).await?;
+        Ok(EmptyResponse::no_content())
+    }
+
+    /// List a user's pattern grants
+    #[oai(path = "/users/:username/grants", method = "get", operation_id = "list_pattern_grants")]
+    async fn list_patterns(
+        &self,
+        auth: Auth,
+        /// The owner of the queues and topics: a username, or `me`.
+        username: Path<GrantorSegment>,
+        /// The maximum number of items per page. Default: 100.
+        limit: Query<Limit>,
+        /// The `next_cursor` of the previous page.
+        cursor: Query<Cursor>,
+    ) -> Result<JsonResponse<GrantPage>, Problem> {
+        let (objects, owner) = (&auth.app.broker.objects, &username.0.0);
+        let page = objects.list_pattern_grants(&auth.caller, owner, cursor.text(), limit.get());
+        Ok(JsonResponse::ok(GrantPage::from_page(page.await?, GrantView::from)))
+    }
+
+    /// Grant permissions by pattern
+    #[oai(
+        path = "/users/:username/grants/:pattern/:grantee",
+        method = "put",
+        operation_id = "put_pattern_grant"
+    )]
+    async fn put_pattern(
+        &self,
+        auth: Auth,
+        /// The owner of the queues and topics: a username, or `me`.
+        username: Path<GrantorSegment>,
+        /// A name, or a prefix followed by `*`.
+        pattern: Path<Pattern>,
+        /// The username of the grantee, or `*` for all users.
+        grantee: Path<PatternGranteeSegment>,
+        body: JsonBody<GrantRequest>,
+    ) -> Result<JsonResponse<GrantView>, Problem> {
+        let permissions = body.0.permissions.into_iter().map(Permission::from);
+        let (objects, owner) = (&auth.app.broker.objects, &username.0.0);
+        let grant = objects
+            .put_pattern_grant(&auth.caller, owner, &pattern.0.0, &grantee.0.0, permissions)
+            .await?;
+        Ok(JsonResponse::ok(grant.into()))
+    }
+
+    /// Revoke a pattern grant
+    #[oai(
+        path = "/users/:username/grants/:pattern/:grantee",
+        method = "delete",
+        operation_id = "delete_pattern_grant"
+    )]
+    async fn delete_pattern(
+        &self,
+        auth: Auth,
+        /// The owner of the queues and topics: a username, or `me`.
+        username: Path<GrantorSegment>,
+        /// A name, or a prefix followed by `*`.
+        pattern: Path<Pattern>,
+        /// The username of the grantee, or `*` for all users.
+        grantee: Path<PatternGranteeSegment>,
+    ) -> Result<EmptyResponse, Problem> {
+        let (objects, owner) = (&auth.app.broker.objects, &username.0.0);
+        objects.delete_pattern_grant(&auth.caller, owner, &pattern.0.0, &grantee.0.0).await?;
         Ok(EmptyResponse::no_content())
     }
 }

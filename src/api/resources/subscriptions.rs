@@ -85,7 +85,7 @@ impl SubscriptionRoutes {
         let caller = &auth.caller;
         let page =
             broker.objects.list_subscriptions(caller, topic, cursor.text(), limit.get()).await?;
-        let item = |entry| SubscriptionView::new(broker, topic, entry);
+        let item = |entry| SubscriptionView::new(broker, caller, topic, entry);
         Ok(JsonResponse::ok(SubscriptionPage::from_page(page, item)))
     }
 
@@ -107,7 +107,8 @@ impl SubscriptionRoutes {
         let broker = &auth.app.broker;
         let entry = broker.objects.get_subscription(&auth.caller, topic, name).await?;
         let stats = Some(broker.messages.subscription_stats(&entry).await?.into());
-        let view = SubscriptionView { stats, ..SubscriptionView::new(broker, topic, entry) };
+        let view =
+            SubscriptionView { stats, ..SubscriptionView::new(broker, &auth.caller, topic, entry) };
         let etag = view.etag.clone();
         Ok(JsonResponse::ok(view).etag(&etag))
     }
@@ -170,7 +171,7 @@ fn subscription_response(
     topic: &str,
     entry: Entry<Subscription>,
 ) -> JsonResponse<SubscriptionView> {
-    let view = SubscriptionView::new(&auth.app.broker, topic, entry);
+    let view = SubscriptionView::new(&auth.app.broker, &auth.caller, topic, entry);
     let etag = view.etag.clone();
     respond(view).etag(&etag)
 }

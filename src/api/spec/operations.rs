@@ -190,11 +190,7 @@ impl Operation {
         self.access != AccessRule::Public
             && !matches!(
                 self.id,
-                "list_queues"
-                    | "list_topics"
-                    | "list_subscriptions"
-                    | "list_stats"
-                    | "get_stats_history"
+                "list_queues" | "list_topics" | "list_stats" | "get_stats_history"
             )
     }
 

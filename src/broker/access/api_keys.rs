@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use tertulia_base::ids::ApiKeyId;
 use tertulia_base::limits::API_KEYS_PER_USER_MAX;
-use tertulia_protocol::record::{ApiKey, Kind, Permission, Record, RecordKey, Value};
+use tertulia_protocol::record::{ApiKey, Kind, NameLimits, Permission, Record, RecordKey, Value};
 use tertulia_security::{Token, TokenKind};
 
 /// The maximum length of an API key's name, in characters.
@@ -27,6 +27,22 @@ impl Access {
         name: &str,
         expires_ms: Option<u64>,
         scopes: Option<BTreeSet<Permission>>,
+    ) -> BrokerResult<(Token, ApiKey)> {
+        self.create_limited_api_key(caller, name, expires_ms, scopes, None).await
+    }
+
+    /// Like [`Self::create_api_key`], but `names`, if given, limits the key to those queues and
+    /// topics.
+    ///
+    /// # Errors
+    /// Same as [`Self::create_api_key`].
+    pub async fn create_limited_api_key(
+        &self,
+        caller: &Caller,
+        name: &str,
+        expires_ms: Option<u64>,
+        scopes: Option<BTreeSet<Permission>>,
+        names: Option<NameLimits>,
     ) -> BrokerResult<(Token, ApiKey)> {
         let now_ms = self.clock.wall_ms();
         check_name(name)?;
@@ -74,12 +90,11 @@ impl Access {
             expires_ms,
             scopes,
             epoch,
+            names,
         };
         let key = RecordKey::new(Kind::ApiKey, hash);
         self.add_credential(&key, Value::ApiKey(api_key.clone())).await?;
-        let scopes =
-            api_key.scopes.as_ref().map(|scopes| format!("scopes={}", format_permissions(scopes)));
-        let (id, detail) = (api_key.id.to_string(), scopes.unwrap_or_default());
+        let (id, detail) = (api_key.id.to_string(), format_limits(&api_key));
         caller.audit("create_api_key", ("api_key", &id), &detail);
         Ok((token, api_key))
     }
@@ -135,6 +150,26 @@ impl Access {
         caller.audit("delete_api_key", ("api_key", &id.to_string()), "");
         Ok(())
     }
+}
+
+/// Returns the credential of a caller who presents this key.
+pub(super) fn credential(key: &ApiKey) -> Credential {
+    let names = key.names.clone().map(Arc::new);
+    let scopes = key.scopes.clone().or_else(|| names.is_some().then(|| Permission::ALL.into()));
+    Credential::ApiKey { id: key.id, scopes, names }
+}
+
+/// Formats a key's scopes and names for the audit log.
+fn format_limits(key: &ApiKey) -> String {
+    let mut limits = Vec::new();
+    limits.extend(key.scopes.iter().map(|scopes| format!("scopes={}", format_permissions(scopes))));
+    if let Some(names) = &key.names {
+        for (field, patterns) in [("queues", &names.queues), ("topics", &names.topics)] {
+            let patterns: Vec<_> = patterns.iter().map(ToString::to_string).collect();
+            limits.push(format!("{field}={}", patterns.join(",")));
+        }
+    }
+    limits.join(" ")
 }
 
 fn check_name(name: &str) -> BrokerResult<()> {

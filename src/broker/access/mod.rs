@@ -5,6 +5,7 @@ pub(super) mod deleted_users;
 pub(super) mod first_admin;
 pub(super) mod last_admin;
 mod logins;
+mod name_limits;
 pub(super) mod password_cache;
 pub mod permissions;
 pub mod quotas;

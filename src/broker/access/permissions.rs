@@ -29,55 +29,94 @@ pub(crate) fn format_permissions(permissions: &BTreeSet<Permission>) -> String {
     permissions.iter().map(|permission| permission_name(*permission)).collect::<Vec<_>>().join(",")
 }
 
-/// Returns an enabled user's permissions on a queue or topic, possibly with duplicates.
-fn granted_permissions<T: Object>(
+/// An enabled user whose permissions are being checked.
+struct Principal<'a> {
     user: UserId,
+    /// Whether the user has an owner's permissions on every object.
     is_admin: bool,
-    object: &T,
-) -> impl Iterator<Item = Permission> {
-    let implicit = if is_admin || object.owner() == user { T::PERMISSIONS } else { &[] };
-    let grantees = [Grantee::Everyone, Grantee::User(user)].into_iter();
-    let grants = grantees.filter_map(move |grantee| object.grants().get(&grantee));
-    implicit.iter().chain(grants.flat_map(|grant| &grant.permissions)).copied()
+    /// The request's caller, or `None` if the broker acts on the user's behalf.
+    caller: Option<&'a Caller>,
 }
 
 impl Access {
-    /// Returns the caller's permissions on a queue or topic. The owner and administrators have all
-    /// permissions, and other users have those granted to them. An API key's scopes restrict the
-    /// result. This reads the user's current record, so a long poll can call it again to detect
-    /// changes [R45].
-    #[must_use]
-    pub fn permissions_on<T: Object>(&self, caller: &Caller, object: &T) -> BTreeSet<Permission> {
-        let mut permissions = self.permissions_of(caller.user, object);
-        if let Some(scopes) = caller.scopes() {
-            permissions.retain(|permission| scopes.contains(permission));
-        }
-        permissions
+    /// Returns the principal of a request, or `None` if its user is disabled or deleted. This reads
+    /// the user's current record, so a long poll can call it again to detect changes [R45].
+    fn principal<'a>(&self, caller: &'a Caller) -> Option<Principal<'a>> {
+        let is_admin = self.with_caller(caller, |user| user.admin)?;
+        Some(Principal { user: caller.user, is_admin, caller: Some(caller) })
     }
 
-    /// Returns a user's permissions on a queue or topic, for operations that the broker performs on
-    /// the user's behalf.
-    pub(crate) fn permissions_of<T: Object>(
+    /// Returns whether the principal has at least one of the `wanted` permissions on the queue or
+    /// topic called `name`. Every permission check ends here.
+    ///
+    /// The owner and administrators have all permissions. Other users have those in the object's
+    /// grants and in its owner's matching pattern grants. An API key's scopes and names restrict
+    /// the result.
+    fn allows<T: Object>(
         &self,
-        user: UserId,
+        principal: &Principal<'_>,
+        name: &str,
+        object: &T,
+        wanted: &[Permission],
+    ) -> bool {
+        if principal.caller.is_some_and(|caller| !caller.covers(T::KIND, name)) {
+            return false;
+        }
+        let scopes = principal.caller.and_then(Caller::scopes);
+        let is_usable = |permission: &Permission| {
+            wanted.contains(permission) && scopes.is_none_or(|scopes| scopes.contains(permission))
+        };
+        let mut usable = T::PERMISSIONS.iter().filter(|permission| is_usable(permission));
+        if principal.is_admin || object.owner() == principal.user {
+            return usable.next().is_some();
+        }
+        let suffices =
+            |granted: &BTreeSet<Permission>| usable.clone().any(|it| granted.contains(it));
+        let grantees = [Grantee::Everyone, Grantee::User(principal.user)];
+        let mut grants = grantees.iter().filter_map(|grantee| object.grants().get(grantee));
+        if grants.any(|grant| suffices(&grant.permissions)) {
+            return true;
+        }
+        let Some((_, record)) = self.catalog.user_by_id(object.owner()) else { return false };
+        let Some(owner) = record.user() else { return false };
+        let stored = grantees.iter().filter_map(|grantee| owner.pattern_grants.get(grantee));
+        let mut patterns = stored.flatten().map(|(pattern, grant)| (pattern, &grant.permissions));
+        patterns.any(|(pattern, permissions)| pattern.matches(name) && suffices(permissions))
+    }
+
+    /// Returns the caller's permissions on the queue or topic called `name`.
+    #[must_use]
+    pub fn permissions_on<T: Object>(
+        &self,
+        caller: &Caller,
+        name: &str,
         object: &T,
     ) -> BTreeSet<Permission> {
-        let is_admin = self.with_enabled_user(user, |user| user.admin);
-        is_admin
-            .map(|is_admin| granted_permissions(user, is_admin, object).collect())
-            .unwrap_or_default()
+        let Some(principal) = self.principal(caller) else { return BTreeSet::new() };
+        let permissions = T::PERMISSIONS.iter().copied();
+        permissions.filter(|it| self.allows(&principal, name, object, from_ref(it))).collect()
+    }
+
+    /// Returns whether a user has a permission on a queue or topic, for operations that the broker
+    /// performs on the user's behalf.
+    pub(crate) fn user_has<T: Object>(
+        &self,
+        user: UserId,
+        name: &str,
+        object: &T,
+        permission: Permission,
+    ) -> bool {
+        self.with_enabled_user(user, |it| it.admin).is_some_and(|is_admin| {
+            self.allows(&Principal { user, is_admin, caller: None }, name, object, &[permission])
+        })
     }
 
     /// Returns a predicate for whether the caller has any permission on a queue or topic. The
     /// user's record is read only once, which makes the predicate suitable for a catalog scan.
-    pub(crate) fn access_filter<T: Object>(&self, caller: &Caller) -> impl Fn(&T) -> bool {
-        let is_admin = self.with_caller(caller, |user| user.admin);
-        let is_in_scope =
-            |permission| caller.scopes().is_none_or(|scopes| scopes.contains(&permission));
-        move |object| {
-            is_admin.is_some_and(|is_admin| {
-                granted_permissions(caller.user, is_admin, object).any(is_in_scope)
-            })
+    pub(crate) fn access_filter<T: Object>(&self, caller: &Caller) -> impl Fn(&str, &T) -> bool {
+        let principal = self.principal(caller);
+        move |name: &str, object: &T| {
+            principal.as_ref().is_some_and(|it| self.allows(it, name, object, T::PERMISSIONS))
         }
     }
 
@@ -167,47 +206,61 @@ impl Access {
         record.user().filter(|user| !user.disabled).map(read)
     }
 
-    /// Fails if the caller has no permission at all on a queue or topic.
+    /// Fails if the caller has no permission at all on the queue or topic called `name`.
     pub(crate) fn require_any_permission<T: Object>(
         &self,
         caller: &Caller,
+        name: &str,
         object: &T,
     ) -> BrokerResult<()> {
-        match self.access_filter(caller)(object) {
+        match self.access_filter::<T>(caller)(name, object) {
             true => Ok(()),
             false => Err(BrokerError::Forbidden { required: T::ANY_PERMISSION }),
         }
     }
 
-    /// Fails if the caller lacks the permission.
+    /// Fails if the caller lacks the permission on the queue or topic called `name`.
     pub(crate) fn require<T: Object>(
         &self,
         caller: &Caller,
+        name: &str,
         object: &T,
         permission: Permission,
     ) -> BrokerResult<()> {
-        require_scope(caller, permission)?;
-        if self.permissions_on(caller, object).contains(&permission) {
+        if self.principal(caller).is_some_and(|it| self.allows(&it, name, object, &[permission])) {
             return Ok(());
         }
+        require_scope(caller, permission)?;
+        caller.require_name(T::KIND, name)?;
         Err(BrokerError::Forbidden { required: permission_name(permission) })
     }
 
-    /// Fails if the caller is neither the owner nor an administrator, or uses an API key without
-    /// the `manage` scope.
-    pub(crate) fn require_owner<T: Object>(&self, caller: &Caller, object: &T) -> BrokerResult<()> {
+    /// Fails if the caller is neither the owner nor an administrator, or uses an API key that lacks
+    /// the `manage` scope or does not cover `name`.
+    pub(crate) fn require_owner<T: Object>(
+        &self,
+        caller: &Caller,
+        name: &str,
+        object: &T,
+    ) -> BrokerResult<()> {
         require_scope(caller, Permission::Manage)?;
-        if self.may_act_for(caller, object.owner()) {
+        if self.may_act_for(caller, (T::KIND, name), object.owner()) {
             return Ok(());
         }
+        caller.require_name(T::KIND, name)?;
         Err(BrokerError::NotOwner { kind: T::KIND_NAME })
     }
 
-    /// Returns whether the caller is enabled and is either `owner` or an administrator. Does not
-    /// check scopes.
-    pub(crate) fn may_act_for(&self, caller: &Caller, owner: UserId) -> bool {
-        self.with_caller(caller, |user| user.admin)
-            .is_some_and(|is_admin| is_admin || owner == caller.user)
+    /// Returns whether the caller is enabled, is either `owner` or an administrator, and has a
+    /// credential that covers the object. Does not check scopes.
+    pub(crate) fn may_act_for(
+        &self,
+        caller: &Caller,
+        (kind, name): (Kind, &str),
+        owner: UserId,
+    ) -> bool {
+        caller.covers(kind, name)
+            && self.principal(caller).is_some_and(|it| it.is_admin || it.user == owner)
     }
 
     /// Fails unless the caller is currently an administrator.
@@ -222,7 +275,7 @@ impl Access {
     /// Returns whether the caller is currently an administrator. A caller with a scoped API key
     /// never is.
     pub(crate) fn is_admin(&self, caller: &Caller) -> bool {
-        caller.scopes().is_none() && self.with_caller(caller, |user| user.admin).unwrap_or(false)
+        caller.scopes().is_none() && self.principal(caller).is_some_and(|it| it.is_admin)
     }
 
     /// Fails if the caller is not an administrator. Before failing, it checks with the acceptors
@@ -269,9 +322,9 @@ mod tests {
         broker.objects.put_queue(&owner, "q", QueueChange::default()).await.unwrap();
         let queue = || queue_record(&broker, "q").queue().unwrap().clone();
         let all_permissions = permission_set(Queue::PERMISSIONS);
-        assert_eq!(broker.access.permissions_on(&owner, &queue()), all_permissions);
-        assert_eq!(broker.access.permissions_on(&admin, &queue()), all_permissions);
-        assert!(broker.access.permissions_on(&grantee, &queue()).is_empty());
+        assert_eq!(broker.access.permissions_on(&owner, "q", &queue()), all_permissions);
+        assert_eq!(broker.access.permissions_on(&admin, "q", &queue()), all_permissions);
+        assert!(broker.access.permissions_on(&grantee, "q", &queue()).is_empty());
         broker
             .objects
             .put_grant(&owner, "q", "*", permission_set(&[Permission::Send]))
@@ -283,31 +336,31 @@ mod tests {
             .await
             .unwrap();
         assert_eq!(
-            broker.access.permissions_on(&grantee, &queue()),
+            broker.access.permissions_on(&grantee, "q", &queue()),
             permission_set(&[Permission::Send, Permission::Receive])
         );
         assert_eq!(
-            broker.access.permissions_on(&third_user, &queue()),
+            broker.access.permissions_on(&third_user, "q", &queue()),
             permission_set(&[Permission::Send])
         );
         let required = |required| Some(BrokerError::Forbidden { required });
-        assert!(broker.access.require(&grantee, &queue(), Permission::Receive).is_ok());
+        assert!(broker.access.require(&grantee, "q", &queue(), Permission::Receive).is_ok());
         assert_eq!(
-            broker.access.require(&grantee, &queue(), Permission::Manage).err(),
+            broker.access.require(&grantee, "q", &queue(), Permission::Manage).err(),
             required("manage")
         );
         assert_eq!(
-            broker.access.require(&third_user, &queue(), Permission::Receive).err(),
+            broker.access.require(&third_user, "q", &queue(), Permission::Receive).err(),
             required("receive")
         );
         assert_eq!(
             broker.objects.get_queue(&third_user, "x").await.err(),
             Some(BrokerError::QueueNotFound)
         );
-        assert_eq!(broker.access.require_owner(&owner, &queue()), Ok(()));
-        assert_eq!(broker.access.require_owner(&admin, &queue()), Ok(()));
+        assert_eq!(broker.access.require_owner(&owner, "q", &queue()), Ok(()));
+        assert_eq!(broker.access.require_owner(&admin, "q", &queue()), Ok(()));
         let not_owner = Err(BrokerError::NotOwner { kind: "queue" });
-        assert_eq!(broker.access.require_owner(&grantee, &queue()), not_owner);
+        assert_eq!(broker.access.require_owner(&grantee, "q", &queue()), not_owner);
     }
 
     #[tokio::test]
@@ -321,14 +374,14 @@ mod tests {
         broker.objects.put_queue(&admin, "q", QueueChange::default()).await.unwrap();
         let queue = queue_record(&broker, "q").queue().unwrap().clone();
         assert_eq!(
-            broker.access.permissions_on(&second_admin, &queue).len(),
+            broker.access.permissions_on(&second_admin, "q", &queue).len(),
             Queue::PERMISSIONS.len()
         );
         let session = log_in(&broker, "ana").await;
         assert!(broker.access.is_credential_valid(&session));
         let demote = UserPatch { admin: Some(false), ..UserPatch::default() };
         broker.access.update_user(&admin, "ana", demote, None).await.unwrap();
-        assert!(broker.access.permissions_on(&second_admin, &queue).is_empty());
+        assert!(broker.access.permissions_on(&second_admin, "q", &queue).is_empty());
         assert!(broker.access.require_admin(&second_admin).is_err());
         broker.access.log_out_current(&session).await.unwrap();
         assert!(!broker.access.is_credential_valid(&session));
@@ -362,14 +415,14 @@ mod tests {
             let key =
                 scoped_caller(&broker, caller, &[Permission::Receive, Permission::Publish]).await;
             assert_eq!(
-                broker.access.permissions_on(&key, &queue()),
+                broker.access.permissions_on(&key, "q", &queue()),
                 permission_set(&[Permission::Receive])
             );
-            assert!(broker.access.require(&key, &queue(), Permission::Receive).is_ok());
-            let error = broker.access.require(&key, &queue(), Permission::Send).err();
+            assert!(broker.access.require(&key, "q", &queue(), Permission::Receive).is_ok());
+            let error = broker.access.require(&key, "q", &queue(), Permission::Send).err();
             assert_eq!(error, Some(BrokerError::OutOfScope { required: "send" }));
             let no_scope = BrokerError::OutOfScope { required: "manage" };
-            assert_eq!(broker.access.require_owner(&key, &queue()), Err(no_scope.clone()));
+            assert_eq!(broker.access.require_owner(&key, "q", &queue()), Err(no_scope.clone()));
             let result = broker.objects.put_queue(&key, "other", QueueChange::default()).await;
             assert_eq!(result.err(), Some(no_scope.clone()));
             let existing = broker.objects.put_queue(&key, "q", QueueChange::default()).await;
@@ -386,9 +439,12 @@ mod tests {
         let key = scoped_caller(&broker, &owner, &Permission::ALL).await;
         broker.objects.put_queue(&key, "q", QueueChange::default()).await.unwrap();
         let queue = queue_record(&broker, "q").queue().unwrap().clone();
-        assert_eq!(broker.access.permissions_on(&key, &queue), permission_set(Queue::PERMISSIONS));
+        assert_eq!(
+            broker.access.permissions_on(&key, "q", &queue),
+            permission_set(Queue::PERMISSIONS)
+        );
         let admin_key = scoped_caller(&broker, &admin, &Permission::ALL).await;
-        assert_eq!(broker.access.require_owner(&admin_key, &queue), Ok(()));
+        assert_eq!(broker.access.require_owner(&admin_key, "q", &queue), Ok(()));
         assert!(broker.access.require_admin(&admin_key).is_err());
     }
 

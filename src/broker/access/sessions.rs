@@ -86,8 +86,7 @@ impl Access {
                 (it.user, &it.user_name, Credential::Session { id: it.id, key })
             }
             Value::ApiKey(it) if it.expires_ms.is_none_or(|expiry_ms| expiry_ms > now_ms) => {
-                let scopes = it.scopes.clone();
-                (it.user, &it.user_name, Credential::ApiKey { id: it.id, scopes })
+                (it.user, &it.user_name, super::api_keys::credential(it))
             }
             _ => return Err(BrokerError::Unauthenticated),
         };

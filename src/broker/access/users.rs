@@ -332,6 +332,7 @@ impl Access {
                 keys_epoch: 0,
                 is_trusted: role != InitialRole::Regular,
                 quotas: Quotas::default(),
+                pattern_grants: Default::default(),
             };
             Ok(Step::Write(user_draft(Generation::random(rng), user)))
         };

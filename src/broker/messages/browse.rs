@@ -78,7 +78,7 @@ impl Messaging {
         let items = page
             .items
             .into_iter()
-            .filter_map(|snapshot| self.to_browsed_message(&info, snapshot, &memory));
+            .filter_map(|snapshot| self.to_browsed_message(caller, &info, snapshot, &memory));
         let encode = |position: Position| {
             postcard::to_stdvec(&position).expect("a position is always serializable")
         };
@@ -102,7 +102,7 @@ impl Messaging {
         let memory =
             self.reserve_memory(caller, snapshot.iter().map(|snapshot| &snapshot.content))?;
         snapshot
-            .and_then(|snapshot| self.to_browsed_message(&info, snapshot, &memory))
+            .and_then(|snapshot| self.to_browsed_message(caller, &info, snapshot, &memory))
             .ok_or(BrokerError::MessageNotFound)
     }
 
@@ -189,11 +189,13 @@ impl Messaging {
     /// expired.
     fn to_browsed_message(
         &self,
+        caller: &Caller,
         info: &SourceInfo,
-        snapshot: MessageSnapshot,
+        mut snapshot: MessageSnapshot,
         memory: &Option<Arc<Reservation>>,
     ) -> Option<BrowsedMessage> {
         let state = snapshot.status?;
+        caller.redact_content(&mut snapshot.content);
         let explanation = explain(&snapshot, info.is_paused);
         let wall_ms = self.clock.wall_ms();
         let local_dead_letter = snapshot

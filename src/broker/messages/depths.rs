@@ -6,9 +6,9 @@
 
 use super::Messaging;
 use crate::Caller;
-use crate::objects::record_name;
+use crate::objects::{key_name, record_name};
 use tertulia_base::limits::METRICS_QUEUES_MAX;
-use tertulia_protocol::record::{Record, Value};
+use tertulia_protocol::record::{Queue, Record, Value};
 use tertulia_protocol::stream::MessageStatus;
 use tertulia_replication::operations::cluster_stats::ReaderStats;
 
@@ -58,16 +58,17 @@ impl Messaging {
     /// can see. Also returns how many were omitted because of that limit.
     #[must_use]
     pub fn visible_depths(&self, caller: &Caller) -> (Vec<Depth>, usize) {
-        let is_visible = |record: &Record| match &record.value {
-            Value::Queue(queue) => !self.access.permissions_on(caller, queue).is_empty(),
-            Value::Subscription(sub) => {
-                caller.is_admin || (sub.owner == caller.user && caller.scopes().is_none())
+        let has_permission = self.access.access_filter::<Queue>(caller);
+        let is_visible = |name: &str, record: &Record| match (&record.value, name.split_once('/')) {
+            (Value::Queue(queue), _) => has_permission(name, queue),
+            (Value::Subscription(_), Some((topic, _))) => {
+                self.objects.require_creator(caller, topic, record).is_ok()
             }
             _ => false,
         };
         let to_depth = |stats: &ReaderStats| {
             let (key, record) = self.objects.reader_record(stats.generation)?;
-            is_visible(&record).then(|| Depth {
+            is_visible(key_name(&key), &record).then(|| Depth {
                 name: record_name(&key),
                 messages: stats.depth.messages,
                 bytes: stats.depth.bytes,

@@ -85,17 +85,16 @@ impl Messaging {
     ) -> Option<Link> {
         let subscription = record.subscription()?;
         let target = subscription.deliver_to.as_ref()?;
+        let (topic_name, _) = crate::objects::key_name(key).split_once('/')?;
         let is_inactive = subscription.phase != Phase::Active
             || subscription.config.paused
-            || self.objects.suspension_reason(topic.1, subscription).is_some();
+            || self.objects.suspension_reason(topic_name, topic.1, subscription).is_some();
         if is_inactive {
             return None;
         }
         let (_, queue_record) = self.catalog.stream_by_generation(target.generation)?;
         let queue = Queue::from_value(&queue_record.value)
             .filter(|_| queue_record.state == RecordState::Live)?;
-        let name = crate::objects::record_name(key);
-        let (topic_name, _) = name.split_once('/')?;
         Some(Link {
             id: LinkId(record.generation.0),
             source: self.objects.stream_ref(topic.0, topic.1).ok()?,

@@ -32,8 +32,8 @@ impl Messaging {
         key: Option<&str>,
     ) -> BrokerResult<Vec<PublishResult>> {
         let authorize =
-            |_: &Record, topic: &Topic| self.access.require(caller, topic, Permission::Publish);
-        let (_, record) = self.objects.find_object(topic, authorize).await?;
+            |_: &Record, it: &Topic| self.access.require(caller, topic, it, Permission::Publish);
+        let (_, record) = self.objects.find_object(caller, topic, authorize).await?;
         let value = record.topic().ok_or(BrokerError::TopicNotFound)?;
         let topic_name = TopicName::parse(topic).map_err(|_| BrokerError::TopicNotFound)?;
         let target = SendTarget {

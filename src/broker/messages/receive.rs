@@ -273,9 +273,10 @@ impl Messaging {
         let count = deliveries.len() as u64;
         metrics::counter!("tertulia_messages_received_total").increment(count);
         metrics::counter!("tertulia_leases_total").increment(count);
-        let to_message = |delivery| ReceivedMessage {
-            memory: memory.clone(),
-            ..self.to_received_message(info, delivery, auto_ack)
+        let to_message = |mut delivery: Delivery| {
+            caller.redact_content(&mut delivery.content);
+            let message = self.to_received_message(info, delivery, auto_ack);
+            ReceivedMessage { memory: memory.clone(), ..message }
         };
         Ok(deliveries.into_iter().map(to_message).collect())
     }

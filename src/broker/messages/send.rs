@@ -127,11 +127,11 @@ impl Messaging {
         durability: Durability,
         key: Option<&str>,
     ) -> BrokerResult<Vec<SendResult>> {
-        let authorize = |_: &Record, queue: &Queue| {
-            self.access.require(caller, queue, Permission::Send)?;
-            if queue.deletion == DeletionState::Drain { Err(BrokerError::Draining) } else { Ok(()) }
+        let authorize = |_: &Record, it: &Queue| {
+            self.access.require(caller, queue, it, Permission::Send)?;
+            if it.deletion == DeletionState::Drain { Err(BrokerError::Draining) } else { Ok(()) }
         };
-        let (_, record) = self.objects.find_object(queue, authorize).await?;
+        let (_, record) = self.objects.find_object(caller, queue, authorize).await?;
         let value = record.queue().ok_or(BrokerError::QueueNotFound)?;
         let target = SendTarget::for_queue(parse_queue_name(queue)?, record.generation, value);
         let stream = self.objects.stream_ref(&record, value)?;

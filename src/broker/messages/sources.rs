@@ -10,7 +10,7 @@ use tertulia_base::names::{QueueName, TopicName};
 use tertulia_protocol::failure::LastError;
 use tertulia_protocol::lease::DeadLetterRecord;
 use tertulia_protocol::message::envelope::DeadLetterInfo;
-use tertulia_protocol::record::{Permission, Phase, Queue, RecordKey};
+use tertulia_protocol::record::{Kind, Permission, Phase, Queue, RecordKey};
 use tertulia_protocol::settings::SubscriptionConfig;
 use tertulia_replication::quorum::coordinator::StreamRef;
 use tertulia_replication::replica::settings;
@@ -22,7 +22,15 @@ pub enum Source<'a> {
     Subscription { topic: &'a str, name: &'a str },
 }
 
-impl Source<'_> {
+impl<'a> Source<'a> {
+    /// Returns the kind and name of the queue, or of the subscription's topic.
+    pub(super) fn object(self) -> (Kind, &'a str) {
+        match self {
+            Self::Queue(name) => (Kind::Queue, name),
+            Self::Subscription { topic, .. } => (Kind::Topic, topic),
+        }
+    }
+
     /// Returns the keys of the source's metadata records.
     pub(super) fn keys(self) -> BrokerResult<Vec<RecordKey>> {
         match self {
@@ -148,6 +156,8 @@ impl Messaging {
         source: Source<'_>,
         permission: Permission,
     ) -> BrokerResult<SourceInfo> {
+        let (kind, name) = source.object();
+        caller.require_name(kind, name)?;
         let info = match source {
             Source::Queue(name) => self.resolve_queue(caller, name, permission)?,
             Source::Subscription { topic, name } => {
@@ -185,24 +195,24 @@ impl Messaging {
     ) -> BrokerResult<SourceInfo> {
         let entry = self.objects.local_subscription(&subscription_keys(topic, name)?)?;
         let subscription = entry.record.subscription().ok_or(BrokerError::SubscriptionNotFound)?;
-        self.objects.require_creator_of(caller, subscription)?;
+        self.objects.require_creator(caller, topic, &entry.record)?;
         if subscription.deliver_to.is_some() {
             return Err(BrokerError::DeliversToQueue);
         }
         let record = &entry.topic;
-        let topic = record.topic().ok_or(BrokerError::TopicNotFound)?;
+        let value = record.topic().ok_or(BrokerError::TopicNotFound)?;
         // A subscription delivers nothing while it is suspended or not yet in the topic's
         // subscription set.
         let is_active = subscription.phase == Phase::Active;
-        let is_suspended = self.objects.suspension_reason(topic, subscription).is_some();
+        let is_suspended = self.objects.suspension_reason(topic, value, subscription).is_some();
         let config = &subscription.config;
         Ok(SourceInfo {
-            stream: self.objects.stream_ref(record, topic)?,
+            stream: self.objects.stream_ref(record, value)?,
             address: Address::Subscription(crate::objects::record_name(&entry.key)),
             owner: subscription.owner,
             reader: SubscriptionId::from_generation(entry.record.generation),
             delivery: config.clone(),
-            retention_ms: settings::subscription_rules(config, &topic.config).retention_ms,
+            retention_ms: settings::subscription_rules(config, &value.config).retention_ms,
             is_paused: config.paused || !is_active || is_suspended,
             is_suspended,
             purges: 0,
@@ -218,7 +228,7 @@ impl Messaging {
         let name = parse_queue_name(name)?;
         let record = self.catalog.queue(&name).ok_or(BrokerError::QueueNotFound)?;
         let queue = record.queue().ok_or(BrokerError::QueueNotFound)?;
-        self.access.require(caller, queue, permission)?;
+        self.access.require(caller, name.as_str(), queue, permission)?;
         Ok(SourceInfo {
             stream: self.objects.stream_ref(&record, queue)?,
             address: Address::Queue(name),

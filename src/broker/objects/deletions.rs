@@ -74,11 +74,11 @@ impl Objects {
         if_match: Option<&str>,
     ) -> BrokerResult<DeletionOutcome> {
         let authorize = |record: &Record, object: &T| {
-            self.access.require_owner(caller, object)?;
+            self.access.require_owner(caller, name, object)?;
             check_if_match(if_match, record)
         };
         for _ in 0..ATTEMPTS_MAX {
-            let (key, record) = self.find_object(name, authorize).await?;
+            let (key, record) = self.find_object(caller, name, authorize).await?;
             let object = T::from_value(&record.value).ok_or(T::NOT_FOUND)?.clone();
             match self.try_delete_object(&key, &record, object, policy).await {
                 // Another request changed the record concurrently. Retry unless the caller

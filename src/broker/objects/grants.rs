@@ -3,7 +3,7 @@
 //! deleting a user invalidates its grants [R43, H55].
 
 use super::Objects;
-use super::{Object, record_name, require_live};
+use super::{Object, covered_key, record_name, require_live};
 use crate::access::permissions::{format_permissions, permission_name, require_scope};
 use crate::access::users::parse_user_name;
 use crate::cursors::{Paginator, page_limit};
@@ -11,7 +11,9 @@ use crate::records::Step;
 use crate::{BrokerError, BrokerResult, Caller, Page};
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use tertulia_base::ids::Generation;
 use tertulia_base::limits::GRANTS_PER_OBJECT_MAX;
+use tertulia_base::names::NamePattern;
 use tertulia_protocol::record::{
     Grant, Grantee, Kind, Permission, Queue, Record, RecordKey, Topic,
 };
@@ -19,9 +21,25 @@ use tertulia_protocol::record::{
 /// The grantee name that matches every user.
 const EVERYONE: &str = "*";
 
+/// A grant on one object, or a pattern grant.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ListedGrant {
+    /// The pattern, or `None` for a grant on one object.
+    pub pattern: Option<NamePattern>,
+    pub grant: Grant,
+}
+
+impl ListedGrant {
+    /// Sorts by grantee, and then by pattern.
+    fn sort_key(&self) -> Vec<u8> {
+        let pattern = self.pattern.as_ref().map_or("", NamePattern::as_str);
+        format!("{} {pattern}", self.grant.grantee_name).into_bytes()
+    }
+}
+
 impl Objects {
-    /// Lists a queue's grants, sorted by grantee name. The caller must be the owner or an
-    /// administrator.
+    /// Lists a queue's grants and the pattern grants that match it, sorted by grantee name. The
+    /// caller must be the owner or an administrator.
     ///
     /// # Errors
     /// `Invalid`, `QueueNotFound`, `NotOwner`.
@@ -31,12 +49,12 @@ impl Objects {
         queue: &str,
         cursor: Option<&str>,
         limit: i32,
-    ) -> BrokerResult<Page<Grant>> {
+    ) -> BrokerResult<Page<ListedGrant>> {
         self.list_grants_on::<Queue>(caller, queue, cursor, limit).await
     }
 
-    /// Lists a topic's grants, sorted by grantee name. The caller must be the owner or an
-    /// administrator.
+    /// Lists a topic's grants and the pattern grants that match it, sorted by grantee name. The
+    /// caller must be the owner or an administrator.
     ///
     /// # Errors
     /// `Invalid`, `TopicNotFound`, `NotOwner`.
@@ -46,7 +64,7 @@ impl Objects {
         topic: &str,
         cursor: Option<&str>,
         limit: i32,
-    ) -> BrokerResult<Page<Grant>> {
+    ) -> BrokerResult<Page<ListedGrant>> {
         self.list_grants_on::<Topic>(caller, topic, cursor, limit).await
     }
 
@@ -113,21 +131,41 @@ impl Objects {
         name: &str,
         cursor: Option<&str>,
         limit: i32,
-    ) -> BrokerResult<Page<Grant>> {
-        let limit = page_limit(limit)?;
-        let authorize = |_: &Record, object: &T| self.access.require_owner(caller, object);
-        let (_, record) = self.find_object(name, authorize).await?;
+    ) -> BrokerResult<Page<ListedGrant>> {
+        let authorize = |_: &Record, object: &T| self.access.require_owner(caller, name, object);
+        let (_, record) = self.find_object(caller, name, authorize).await?;
         let (_, object) = require_live::<T>(Some(&record))?;
-        let parts: [&[u8]; 2] = [b"grants", &record.generation.0];
+        let active = object.grants().iter().filter(|(grantee, _)| self.grantee_exists(**grantee));
+        let mut grants: Vec<_> =
+            active.map(|(_, grant)| ListedGrant { pattern: None, grant: grant.clone() }).collect();
+        let owner = self.catalog.user_by_id(object.owner());
+        let owner = owner.as_ref().and_then(|(_, record)| record.user());
+        for mut listed in owner.into_iter().flat_map(|owner| self.listed_pattern_grants(owner)) {
+            listed.grant.permissions.retain(|permission| T::PERMISSIONS.contains(permission));
+            let is_match = listed.pattern.as_ref().is_some_and(|pattern| pattern.matches(name));
+            if is_match && !listed.grant.permissions.is_empty() {
+                grants.push(listed);
+            }
+        }
+        self.paginate_grants(record.generation, grants, cursor, limit)
+    }
+
+    /// Returns a page of the grants of the queue, topic or user with this generation.
+    pub(super) fn paginate_grants(
+        &self,
+        generation: Generation,
+        mut grants: Vec<ListedGrant>,
+        cursor: Option<&str>,
+        limit: i32,
+    ) -> BrokerResult<Page<ListedGrant>> {
+        let limit = page_limit(limit)?;
+        let parts: [&[u8]; 2] = [b"grants", &generation.0];
         let paginator = Paginator::new(&parts);
         let after = paginator.decode_cursor(&self.keys, cursor)?;
-        let active = object.grants().iter().filter(|(grantee, _)| self.grantee_exists(**grantee));
-        let mut grants: Vec<_> = active.map(|(_, grant)| grant.clone()).collect();
-        let sort_key = |grant: &Grant| grant.grantee_name.clone().into_bytes();
-        grants.retain(|grant| after.as_ref().is_none_or(|after| sort_key(grant) > *after));
-        grants.sort_by_key(sort_key);
+        grants.retain(|grant| after.as_ref().is_none_or(|after| grant.sort_key() > *after));
+        grants.sort_by_cached_key(ListedGrant::sort_key);
         grants.truncate(limit + 1);
-        Ok(paginator.page(&self.keys, grants, limit, sort_key))
+        Ok(paginator.page(&self.keys, grants, limit, ListedGrant::sort_key))
     }
 
     async fn put_grant_on<T: Object>(
@@ -137,7 +175,7 @@ impl Objects {
         username: &str,
         permissions: impl IntoIterator<Item = Permission>,
     ) -> BrokerResult<Grant> {
-        let key = T::key(name)?;
+        let key = covered_key::<T>(caller, name)?;
         let permissions = validate_permissions(permissions, T::PERMISSIONS, T::KIND_NAME)?;
         let grantee_name = parse_grantee_name(caller, username)?;
         let permission_names = format_permissions(&permissions);
@@ -149,7 +187,7 @@ impl Objects {
         };
         let rule = |latest: Option<&Arc<Record>>| {
             let (latest, object) = require_live::<T>(latest)?;
-            self.access.require_owner(caller, object)?;
+            self.access.require_owner(caller, name, object)?;
             // An API key can grant only the permissions in its scopes.
             grant
                 .permissions
@@ -181,12 +219,12 @@ impl Objects {
         name: &str,
         username: &str,
     ) -> BrokerResult<()> {
-        let key = T::key(name)?;
+        let key = covered_key::<T>(caller, name)?;
         let username = parse_grantee_name(caller, username)?;
         let mut had_grant = false;
         let rule = |latest: Option<&Arc<Record>>| {
             let (latest, object) = require_live::<T>(latest)?;
-            self.access.require_owner(caller, object)?;
+            self.access.require_owner(caller, name, object)?;
             let grantee = self.resolve_grantee(&username)?;
             if !object.grants().contains_key(&grantee) {
                 had_grant = false;
@@ -207,7 +245,7 @@ impl Objects {
         Ok(())
     }
 
-    fn resolve_grantee(&self, name: &str) -> BrokerResult<Grantee> {
+    pub(super) fn resolve_grantee(&self, name: &str) -> BrokerResult<Grantee> {
         if name == EVERYONE {
             return Ok(Grantee::Everyone);
         }
@@ -220,14 +258,15 @@ impl Objects {
     /// node does not know yet are preserved.
     fn without_stale_grants<T: Object>(&self, object: &T) -> T {
         let mut next = object.clone();
-        next.grants_mut().retain(|grantee, _| match grantee {
-            Grantee::Everyone => true,
-            Grantee::User(id) => !self.access.is_user_deleted(*id),
-        });
+        next.grants_mut().retain(|grantee, _| !self.is_grantee_deleted(*grantee));
         next
     }
 
-    fn grantee_exists(&self, grantee: Grantee) -> bool {
+    pub(super) fn is_grantee_deleted(&self, grantee: Grantee) -> bool {
+        matches!(grantee, Grantee::User(id) if self.access.is_user_deleted(id))
+    }
+
+    pub(super) fn grantee_exists(&self, grantee: Grantee) -> bool {
         match grantee {
             Grantee::Everyone => true,
             Grantee::User(id) => self.catalog.user_by_id(id).is_some(),
@@ -237,7 +276,7 @@ impl Objects {
 
 /// Checks that a grant has at least one permission, and that all of its permissions apply to this
 /// kind of object.
-fn validate_permissions(
+pub(super) fn validate_permissions(
     permissions: impl IntoIterator<Item = Permission>,
     allowed: &[Permission],
     kind: &'static str,
@@ -261,12 +300,12 @@ fn validate_permissions(
 }
 
 /// Returns the key of the grantee's user record, or `None` for `*`.
-fn grantee_key(name: &str) -> Option<RecordKey> {
+pub(super) fn grantee_key(name: &str) -> Option<RecordKey> {
     (name != EVERYONE).then(|| RecordKey::new(Kind::User, name))
 }
 
 /// Parses the grantee name from the request path, resolving `me` to the caller.
-fn parse_grantee_name(caller: &Caller, username: &str) -> BrokerResult<String> {
+pub(super) fn parse_grantee_name(caller: &Caller, username: &str) -> BrokerResult<String> {
     match username {
         EVERYONE => Ok(EVERYONE.to_owned()),
         "me" => Ok(caller.name.to_string()),
@@ -297,7 +336,7 @@ mod tests {
 
     async fn grantee_names(broker: &Broker, caller: &Caller) -> Vec<String> {
         let page = broker.objects.list_grants(caller, "q", None, 100).await.unwrap();
-        page.items.into_iter().map(|grant| grant.grantee_name).collect()
+        page.items.into_iter().map(|it| it.grant.grantee_name).collect()
     }
 
     #[tokio::test]
@@ -314,7 +353,7 @@ mod tests {
             .unwrap();
         let queue = || queue_record(&broker, "q").queue().unwrap().clone();
         assert_eq!(
-            broker.access.permissions_on(&eva, &queue()),
+            broker.access.permissions_on(&eva, "q", &queue()),
             permission_set(&[Permission::Manage])
         );
         broker
@@ -332,7 +371,7 @@ mod tests {
             broker.objects.delete_grant(&ana, "q", "eva").await.unwrap();
             broker.objects.delete_grant(&ana, "q", "*").await.unwrap();
         }
-        assert!(broker.access.permissions_on(&eva, &queue()).is_empty());
+        assert!(broker.access.permissions_on(&eva, "q", &queue()).is_empty());
         assert_eq!(grantee_names(&broker, &root).await, ["ana"]);
     }
 
@@ -401,7 +440,7 @@ mod tests {
         assert!(grantee_names(&broker, &ana).await.is_empty());
         let new_eva = user(&broker, "eva").await;
         let queue = || queue_record(&broker, "q").queue().unwrap().clone();
-        assert!(broker.access.permissions_on(&new_eva, &queue()).is_empty());
+        assert!(broker.access.permissions_on(&new_eva, "q", &queue()).is_empty());
         broker
             .objects
             .put_grant(&ana, "q", "root", permission_set(&[Permission::Send]))
@@ -428,7 +467,7 @@ mod tests {
         assert_eq!(grantee_names(&broker, &ana).await.len(), 10);
         let first = broker.objects.list_grants(&ana, "q", None, 6).await.unwrap();
         let next = broker.objects.list_grants(&ana, "q", first.next.as_deref(), 6).await.unwrap();
-        assert_eq!((next.items[0].grantee_name.as_str(), next.items.len()), ("u6", 4));
+        assert_eq!((next.items[0].grant.grantee_name.as_str(), next.items.len()), ("u6", 4));
         assert_eq!(next.next, None);
     }
 

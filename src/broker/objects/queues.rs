@@ -1,7 +1,7 @@
 //! Creates, reads and updates queues.
 
 use super::Objects;
-use super::{optional_queue_key, require_live, to_entry};
+use super::{covered_key, optional_queue_key, require_live, to_entry};
 use crate::access::permissions::{parse_queue_name, require_scope};
 use crate::records::Step;
 use crate::{BrokerError, BrokerResult, Caller, Entry, Page, check_if_match};
@@ -36,6 +36,7 @@ impl Objects {
         require_scope(caller, Permission::Manage)?;
         change.validate()?;
         let dead_letter_queue = change.dead_letter_queue.as_deref();
+        caller.require_target_name(dead_letter_queue)?;
         let compare = |queue: &Queue| match queue.deletion {
             DeletionState::NotRequested => Ok(change.differences(&queue.config)),
             _ => Err(BrokerError::Draining),
@@ -86,13 +87,15 @@ impl Objects {
         if_match: Option<&str>,
     ) -> BrokerResult<Entry<Queue>> {
         let name = parse_queue_name(name)?;
+        caller.require_name(Kind::Queue, name.as_str())?;
         change.validate()?;
+        caller.require_target_name(change.dead_letter_queue.as_deref())?;
         let (key, related) =
             (queue_key(&name), optional_queue_key(change.dead_letter_queue.as_deref()));
         let mut is_changed = false;
         let rule = |latest: Option<&Arc<Record>>| {
             let (latest, queue) = require_live::<Queue>(latest)?;
-            self.access.require(caller, queue, Permission::Manage)?;
+            self.access.require(caller, name.as_str(), queue, Permission::Manage)?;
             check_if_match(if_match, latest)?;
             let config = change.update(&queue.config)?;
             self.check_dead_letter_queue(&name, queue.owner, change.dead_letter_queue.as_deref())?;
@@ -117,10 +120,10 @@ impl Objects {
     /// Increments the queue's purge counter, which frees all its deduplication keys, and waits
     /// until no node derives message ids from the old counter [R34].
     pub(crate) async fn record_purge(&self, caller: &Caller, name: &str) -> BrokerResult<()> {
-        let key = queue_key(&parse_queue_name(name)?);
+        let key = covered_key::<Queue>(caller, name)?;
         let rule = |latest: Option<&Arc<Record>>| {
             let (latest, queue) = require_live::<Queue>(latest)?;
-            self.access.require(caller, queue, Permission::Manage)?;
+            self.access.require(caller, name, queue, Permission::Manage)?;
             let value = Value::Queue(Queue { purges: queue.purges + 1, ..queue.clone() });
             Ok(Step::Write(Draft {
                 generation: latest.generation,
@@ -175,10 +178,10 @@ impl Objects {
         caller: &Caller,
         dead_letter_queue: Option<&str>,
     ) -> BrokerResult<()> {
-        let name = dead_letter_queue.and_then(|name| QueueName::parse(name).ok());
-        let record = name.and_then(|name| self.catalog.queue(&name));
+        let Some(name) = dead_letter_queue else { return Ok(()) };
+        let record = QueueName::parse(name).ok().and_then(|name| self.catalog.queue(&name));
         let queue = record.as_ref().and_then(|record| record.queue());
-        queue.map_or(Ok(()), |queue| self.access.require(caller, queue, Permission::Send))
+        queue.map_or(Ok(()), |queue| self.access.require(caller, name, queue, Permission::Send))
     }
 
     /// Wakes the consumers waiting on this node and schedules maintenance, because new settings may

@@ -26,6 +26,7 @@ use tertulia_protocol::record::{
 use tertulia_protocol::settings::Change as _;
 use tertulia_replication::quorum::coordinator::StreamRef;
 
+mod authorization;
 mod change;
 pub mod filter_test;
 mod lifecycle;
@@ -57,7 +58,8 @@ impl Objects {
     ) -> BrokerResult<(bool, Entry<Subscription>)> {
         let [topic_key, key] = subscription_keys(topic, name)?;
         require_scope(caller, Permission::Subscribe)?;
-        change.validate()?;
+        caller.require_name(Kind::Topic, topic)?;
+        change.validate_for(caller)?;
         let mut related = vec![topic_key.clone()];
         related.extend(optional_queue_key(change.deliver_to.as_deref()));
         related.extend(optional_queue_key(change.delivery.dead_letter_queue.as_deref()));
@@ -73,11 +75,11 @@ impl Objects {
         let mut is_created = false;
         let rule = |latest: Option<&Arc<Record>>| {
             let topic_record = self.catalog.live(&topic_key);
-            let (topic_record, topic) = require_live::<Topic>(topic_record.as_ref())?;
+            let (topic_record, value) = require_live::<Topic>(topic_record.as_ref())?;
             match latest.filter(|latest| belongs_to_topic(latest, topic_record)) {
                 Some(latest) => {
                     is_created = false;
-                    self.compare_subscription(caller, topic, latest, change)?;
+                    self.compare_subscription(caller, (topic, value), latest, change)?;
                     Ok(Step::Keep(Arc::clone(latest)))
                 }
                 None if latest
@@ -88,7 +90,7 @@ impl Objects {
                 }
                 None => {
                     is_created = true;
-                    self.new_subscription_draft(caller, topic_record, topic, change)
+                    self.new_subscription_draft(caller, topic_record, (topic, value), change)
                         .map(Step::Write)
                 }
             }
@@ -123,8 +125,9 @@ impl Objects {
         topic: &str,
         name: &str,
     ) -> BrokerResult<Entry<Subscription>> {
-        let resolved =
-            self.find_subscription(topic, name, |it| self.require_visible(caller, it)).await?;
+        let resolved = self
+            .find_subscription(caller, topic, name, |it| self.require_visible(caller, it))
+            .await?;
         subscription_entry(name, self.ensure_active(&resolved.key, resolved.record).await?)
     }
 
@@ -141,7 +144,7 @@ impl Objects {
         limit: i32,
     ) -> BrokerResult<Page<Entry<Subscription>>> {
         let limit = page_limit(limit)?;
-        let (_, topic_record) = self.find_object::<Topic>(topic, |_, _| Ok(())).await?;
+        let (_, topic_record) = self.find_object::<Topic>(caller, topic, |_, _| Ok(())).await?;
         let parts: [&[u8]; 2] = [b"subscriptions", &topic_record.generation.0];
         let paginator = Paginator::new(&parts);
         let after = paginator.decode_cursor(&self.keys, cursor)?;
@@ -196,17 +199,17 @@ impl Objects {
         change: &SubscriptionChange,
         if_match: Option<&str>,
     ) -> BrokerResult<Entry<Subscription>> {
-        change.validate()?;
+        change.validate_for(caller)?;
         let authorize = |resolved: &ResolvedSubscription| {
-            self.require_creator(caller, &resolved.record)?;
+            self.require_creator(caller, topic, &resolved.record)?;
             check_if_match(if_match, &resolved.record)
         };
-        let resolved = self.find_subscription(topic, name, authorize).await?;
+        let resolved = self.find_subscription(caller, topic, name, authorize).await?;
         let generation = self.ensure_active(&resolved.key, resolved.record).await?.generation;
         let mut is_changed = false;
         let rule = |latest: Option<&Arc<Record>>| {
             let (latest, subscription) = live_subscription(latest, generation)?;
-            self.require_creator(caller, latest)?;
+            self.require_creator(caller, topic, latest)?;
             check_if_match(if_match, latest)?;
             change.check_immutable(subscription)?;
             let config = change.delivery.update(&subscription.config)?;
@@ -254,7 +257,7 @@ impl Objects {
             self.require_visible(caller, resolved)?;
             check_if_match(if_match, &resolved.record)
         };
-        let resolved = self.find_subscription(topic, name, authorize).await?;
+        let resolved = self.find_subscription(caller, topic, name, authorize).await?;
         let generation = resolved.record.generation;
         let rule = |latest: Option<&Arc<Record>>| {
             let (latest, subscription) = live_subscription(latest, generation)?;
@@ -287,11 +290,13 @@ impl Objects {
     /// `authorize`.
     async fn find_subscription(
         &self,
+        caller: &Caller,
         topic: &str,
         name: &str,
         authorize: impl Fn(&ResolvedSubscription) -> BrokerResult<()> + Sync,
     ) -> BrokerResult<ResolvedSubscription> {
         let keys = subscription_keys(topic, name)?;
+        caller.require_name(Kind::Topic, topic)?;
         let check = || self.local_subscription(&keys).and_then(|it| authorize(&it).map(|()| it));
         self.records.look_up(&keys, check).await
     }
@@ -311,19 +316,19 @@ impl Objects {
     fn compare_subscription(
         &self,
         caller: &Caller,
-        topic: &Topic,
+        (topic_name, topic): (&str, &Topic),
         latest: &Record,
         change: &SubscriptionChange,
     ) -> BrokerResult<()> {
         let name_taken = BrokerError::AlreadyExists { kind: "subscription" };
         let Some(subscription) = latest.subscription() else { return Err(name_taken) };
-        if !self.access.may_act_for(caller, subscription.owner) {
-            self.access.require(caller, topic, Permission::Subscribe)?;
+        if !self.access.may_act_for(caller, (Kind::Topic, topic_name), subscription.owner) {
+            self.access.require(caller, topic_name, topic, Permission::Subscribe)?;
             return Err(name_taken);
         }
         match change.differences(subscription) {
             differences if differences.is_empty() => Ok(()),
-            differences => Err(BrokerError::ConfigConflict(differences)),
+            differences => Err(caller.config_conflict(differences)),
         }
     }
 
@@ -331,10 +336,10 @@ impl Objects {
         &self,
         caller: &Caller,
         topic_record: &Record,
-        topic: &Topic,
+        (topic_name, topic): (&str, &Topic),
         change: &SubscriptionChange,
     ) -> BrokerResult<Draft> {
-        self.access.require(caller, topic, Permission::Subscribe)?;
+        self.access.require(caller, topic_name, topic, Permission::Subscribe)?;
         let deliver_to = match &change.deliver_to {
             Some(name) => Some(self.resolve_target(caller, name)?),
             None => None,
@@ -367,7 +372,7 @@ impl Objects {
         let record =
             self.catalog.queue(&parse_queue_name(name)?).ok_or(BrokerError::QueueNotFound)?;
         let queue = record.queue().ok_or(BrokerError::QueueNotFound)?;
-        self.access.require(caller, queue, Permission::Send)?;
+        self.access.require(caller, name, queue, Permission::Send)?;
         if queue.deletion != DeletionState::NotRequested {
             return Err(BrokerError::Draining);
         }
@@ -386,49 +391,13 @@ impl Objects {
         let record = QueueName::parse(name).ok().and_then(|name| self.catalog.queue(&name));
         let queue = record.as_ref().and_then(|record| record.queue());
         if let Some(queue) = queue.filter(|queue| queue.owner == owner) {
-            return self.access.require(caller, queue, Permission::Send);
+            return self.access.require(caller, name, queue, Permission::Send);
         }
         let message = format!(
             "dead-letter queue `{name}` does not exist or is not owned by the subscription's \
              creator; create it first, or choose a queue that the creator owns"
         );
         Err(BrokerError::invalid("dead_letter_queue", "unknown", message))
-    }
-
-    /// Checks that the caller may read and delete the subscription, as its creator or as the
-    /// topic's owner. An API key needs the `subscribe` scope for the former and `manage` for the
-    /// latter.
-    fn require_visible(
-        &self,
-        caller: &Caller,
-        resolved: &ResolvedSubscription,
-    ) -> BrokerResult<()> {
-        let subscription =
-            resolved.record.subscription().ok_or(BrokerError::SubscriptionNotFound)?;
-        let topic = resolved.topic.topic().ok_or(BrokerError::TopicNotFound)?;
-        if self.access.may_act_for(caller, topic.owner)
-            && require_scope(caller, Permission::Manage).is_ok()
-        {
-            return Ok(());
-        }
-        self.require_creator_of(caller, subscription)
-    }
-
-    fn require_creator(&self, caller: &Caller, record: &Record) -> BrokerResult<()> {
-        let subscription = record.subscription().ok_or(BrokerError::SubscriptionNotFound)?;
-        self.require_creator_of(caller, subscription)
-    }
-
-    pub(crate) fn require_creator_of(
-        &self,
-        caller: &Caller,
-        subscription: &Subscription,
-    ) -> BrokerResult<()> {
-        require_scope(caller, Permission::Subscribe)?;
-        if self.access.may_act_for(caller, subscription.owner) {
-            return Ok(());
-        }
-        Err(BrokerError::NotOwner { kind: "subscription" })
     }
 }
 

@@ -1,7 +1,7 @@
 //! Creates, reads, updates and deletes topics.
 
 use super::Objects;
-use super::{Object, require_live, to_entry};
+use super::{Object, covered_key, require_live, to_entry};
 use crate::access::permissions::require_scope;
 use crate::records::Step;
 use crate::{BrokerError, BrokerResult, Caller, Entry, MessagePolicy, Page, check_if_match};
@@ -91,12 +91,12 @@ impl Objects {
         change: TopicChange,
         if_match: Option<&str>,
     ) -> BrokerResult<Entry<Topic>> {
-        let key = Topic::key(name)?;
+        let key = covered_key::<Topic>(caller, name)?;
         change.validate()?;
         let mut is_changed = false;
         let rule = |latest: Option<&Arc<Record>>| {
             let (latest, topic) = require_live::<Topic>(latest)?;
-            self.access.require(caller, topic, Permission::Manage)?;
+            self.access.require(caller, name, topic, Permission::Manage)?;
             check_if_match(if_match, latest)?;
             let config = change.update(&topic.config)?;
             is_changed = config != topic.config;

@@ -3,12 +3,12 @@
 use super::{PeerStats, Sample, StatsCollector};
 use crate::cursors::{Paginator, page_limit};
 use crate::messages::links::DeadLetterRoute;
-use crate::objects::record_name;
-use crate::{BrokerResult, Caller, Page};
+use crate::objects::{key_name, record_name};
+use crate::{BrokerResult, Caller, Credential, Page};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tertulia_base::ids::{Generation, UserId};
-use tertulia_protocol::record::{Kind, Permission, Record, RecordKey, Value};
+use tertulia_protocol::record::{Kind, Queue, Record, RecordKey, Topic, Value};
 use tertulia_protocol::stream::MessageStatus;
 
 /// The kind of resource that a row describes.
@@ -115,8 +115,8 @@ pub struct StatsPage {
 /// several sort orders concurrently, and with 10,000 queues, building the rows takes much longer
 /// than sorting them.
 pub(super) struct StatsTable {
-    /// The user, the API key's scopes, the resource kind, and the digest of all records.
-    cache_key: (UserId, Option<BTreeSet<Permission>>, Option<ResourceKind>, u64),
+    /// The user, the credential, the resource kind, and the digest of all records.
+    cache_key: (UserId, Credential, Option<ResourceKind>, u64),
     /// The node's uptime when the rows were built, in ms.
     built_ms: u64,
     rows: Vec<ResourceStats>,
@@ -201,15 +201,18 @@ impl StatsCollector {
     ) -> Arc<StatsTable> {
         // Read the digest before the records, so that a change during the scan invalidates the
         // table.
-        let cache_key = (caller.user, caller.scopes().cloned(), kind, self.catalog.digest());
+        let cache_key = (caller.user, caller.credential.clone(), kind, self.catalog.digest());
         if let Some(table) = stats.table.take().filter(|table| table.cache_key == cache_key) {
             return stats.table.insert(table).clone();
         }
         let (routes, built_ms) = (self.dead_letter_routes(), self.uptime_ms());
-        let mut rows = Vec::new();
+        let mut rows: Vec<ResourceStats> = Vec::new();
         self.for_each_visible_record(caller, kind, &mut |key, record, generations| {
             rows.extend(build_row(stats, (key, record), generations, &routes, built_ms));
         });
+        for row in &mut rows {
+            row.in_dead_letter_queue.take_if(|(name, _)| !caller.covers(Kind::Queue, name));
+        }
         stats.table.insert(Arc::new(StatsTable { cache_key, built_ms, rows })).clone()
     }
 
@@ -226,7 +229,7 @@ impl StatsCollector {
     }
 
     /// Calls `visit` with each record visible to the caller, and with the generations whose stats
-    /// make up its row. `visit` must not read the catalog.
+    /// make up its row.
     fn for_each_visible_record(
         &self,
         caller: &Caller,
@@ -234,23 +237,25 @@ impl StatsCollector {
         visit: &mut dyn FnMut(&RecordKey, &Record, &[Generation]),
     ) {
         if matches!(kind, None | Some(ResourceKind::Queue)) {
-            let has_permission = self.access.access_filter(caller);
-            self.catalog.for_each_live(Kind::Queue, |key, record| {
-                if record.queue().is_some_and(&has_permission) {
-                    visit(key, record, &[record.generation]);
-                }
-            });
+            let has_permission = self.access.access_filter::<Queue>(caller);
+            let is_visible = |key: &RecordKey, record: &Record| {
+                record.queue().is_some_and(|queue| has_permission(key_name(key), queue))
+            };
+            for (key, record) in self.catalog.page(Kind::Queue, b"", None, usize::MAX, &is_visible)
+            {
+                visit(&key, &record, &[record.generation]);
+            }
         }
         if kind == Some(ResourceKind::Queue) {
             return;
         }
-        let has_permission = self.access.access_filter(caller);
+        let has_permission = self.access.access_filter::<Topic>(caller);
         for (key, topic) in self.catalog.page(Kind::Topic, b"", None, usize::MAX, &|_, _| true) {
             // A subscription is visible to its creator even without a permission on the topic.
             let visible = self.objects.visible_subscriptions(caller, &topic);
             if kind != Some(ResourceKind::Topic) {
                 visible.iter().for_each(|(key, record)| visit(key, record, &[record.generation]));
-            } else if topic.topic().is_some_and(&has_permission) {
+            } else if topic.topic().is_some_and(|it| has_permission(key_name(&key), it)) {
                 let generations: Vec<_> =
                     visible.iter().map(|(_, record)| record.generation).collect();
                 visit(&key, &topic, &generations);

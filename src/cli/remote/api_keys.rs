@@ -1,7 +1,7 @@
 //! `tertulia api-key`: manages API keys.
 
 use super::grants::Permission;
-use super::parsers::{id, seconds};
+use super::parsers::{id, pattern, seconds};
 use super::request::CliRequest;
 use super::table::Column;
 use clap::Subcommand;
@@ -15,15 +15,19 @@ const COLUMNS: &[Column] = &[
     ("ID", "/api_key_id"),
     ("NAME", "/name"),
     ("RESTRICTED TO", "/scopes"),
+    ("QUEUES", "/queues"),
+    ("TOPICS", "/topics"),
     ("CREATED", "/created_at"),
     ("EXPIRES", "/expires_at"),
 ];
-const FIELDS: &[&str] = &["api_key_id", "name", "scopes", "expires_at", "secret"];
+const FIELDS: &[&str] =
+    &["api_key_id", "name", "scopes", "queues", "topics", "expires_at", "secret"];
 
 #[derive(Debug, Subcommand)]
 pub(super) enum ApiKeyCommand {
     /// Create an API key and print its secret, which is shown only once
     #[command(after_help = "Examples:\n  tertulia api-key create checkout --scope send\n  \
+                            tertulia api-key create worker --scope receive --queue 'orders.*'\n  \
                             tertulia api-key create checkout -o json | jq -r .secret >checkout.key")]
     Create {
         /// Name of the key
@@ -32,6 +36,13 @@ pub(super) enum ApiKeyCommand {
         /// unrestricted]
         #[arg(long = "scope", value_name = "PERMISSION", value_delimiter = ',')]
         scopes: Vec<Permission>,
+        /// Limit the key to a queue, or to a prefix such as 'orders.*'; can be repeated. With
+        /// --queue or --topic, everything that is not listed is denied
+        #[arg(long = "queue", value_name = "PATTERN", value_delimiter = ',', value_parser = pattern)]
+        queues: Vec<String>,
+        /// Limit the key to a topic and its subscriptions, or to a prefix; can be repeated
+        #[arg(long = "topic", value_name = "PATTERN", value_delimiter = ',', value_parser = pattern)]
+        topics: Vec<String>,
         /// Time until the key expires [default: never]
         #[arg(long, value_name = "DURATION", value_parser = seconds)]
         expires_in: Option<i32>,
@@ -49,10 +60,15 @@ pub(super) enum ApiKeyCommand {
 impl ApiKeyCommand {
     pub(super) fn into_request(self) -> anyhow::Result<CliRequest> {
         Ok(match self {
-            Self::Create { name, scopes, expires_in } => {
+            Self::Create { name, scopes, queues, topics, expires_in } => {
                 let mut body = json!({ "name": name });
                 if !scopes.is_empty() {
                     body["scopes"] = json!(scopes);
+                }
+                for (field, patterns) in [("queues", queues), ("topics", topics)] {
+                    if !patterns.is_empty() {
+                        body[field] = json!(patterns);
+                    }
                 }
                 if let Some(seconds) = expires_in {
                     body["expires_at"] = json!(timestamp_after(seconds)?);

@@ -1,7 +1,9 @@
 //! Parsers for argument values: durations, attributes, message sources, names and ids.
 
 use std::fmt;
-use tertulia_base::names::{NameError, QueueName, SubscriptionName, TopicName, UserName};
+use tertulia_base::names::{
+    NameError, NamePattern, PatternError, QueueName, SubscriptionName, TopicName, UserName,
+};
 
 /// Parses a duration such as `90`, `90s`, `5m`, `2h` or `14d` into seconds.
 pub(super) fn seconds(text: &str) -> Result<i32, &'static str> {
@@ -70,6 +72,11 @@ impl fmt::Display for Source {
 /// Validates the name of a queue, topic, subscription or user. A valid name is URL-safe.
 pub(super) fn name(text: &str) -> Result<String, NameError> {
     Ok(QueueName::parse(text)?.to_string())
+}
+
+/// Validates a name, or a prefix followed by `*`. A valid pattern is URL-safe.
+pub(super) fn pattern(text: &str) -> Result<String, PatternError> {
+    Ok(NamePattern::parse(text)?.to_string())
 }
 
 /// Validates an id that the broker assigned. A valid id is URL-safe.

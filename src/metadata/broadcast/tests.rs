@@ -25,6 +25,7 @@ fn alice() -> (RecordKey, Arc<Record>) {
         keys_epoch: 0,
         is_trusted: true,
         quotas: Default::default(),
+        pattern_grants: Default::default(),
     };
     let (generation, value) = (Generation([1; 16]), Value::User(user));
     let record = Record { generation, version: 1, state: RecordState::Live, value };

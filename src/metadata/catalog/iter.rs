@@ -10,24 +10,6 @@ use tertulia_protocol::record::{Kind, Record, RecordKey, RecordState};
 const BATCH_SIZE: usize = 256;
 
 impl Catalog {
-    /// Calls `visit` for every live record of a kind, without copying it. `visit` runs under the
-    /// lock, so it must not read the catalog.
-    pub fn for_each_live(&self, kind: Kind, mut visit: impl FnMut(&RecordKey, &Record)) {
-        let mut from = Bound::Included(RecordKey::new(kind, ""));
-        loop {
-            let (index, mut last) = (self.read(), None);
-            let remaining = index.records.range((from, Bound::Unbounded));
-            for (key, entry) in remaining.take_while(|(key, _)| key.kind == kind).take(BATCH_SIZE) {
-                if entry.value().state == RecordState::Live {
-                    visit(key, entry.value());
-                }
-                last = Some(key);
-            }
-            let Some(last) = last else { return };
-            from = Bound::Excluded(last.clone());
-        }
-    }
-
     /// Returns up to `limit` live records of a kind that match `filter` and whose names start with
     /// `prefix` and sort after `after`, in name order. `filter` runs without the lock, so it may
     /// read the catalog.

@@ -53,6 +53,7 @@ fn user(id: u8, admin: bool) -> Value {
         keys_epoch: 0,
         is_trusted: true,
         quotas: Default::default(),
+        pattern_grants: Default::default(),
     })
 }
 
@@ -122,6 +123,7 @@ fn api_key(owner: u8, expires_ms: Option<u64>) -> Value {
         created_ms: 1,
         expires_ms,
         scopes: None,
+        names: None,
         epoch: 0,
     })
 }

@@ -1,9 +1,10 @@
 //! The record values that identify clients: users, sessions and API keys.
 
-use super::Permission;
+use super::{Grant, Grantee, Kind, Permission};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use tertulia_base::ids::{ApiKeyId, SessionId, UserId};
+use tertulia_base::names::NamePattern;
 
 /// A user.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,6 +34,9 @@ pub struct User {
     /// user can become the first administrator.
     pub is_trusted: bool,
     pub quotas: Quotas,
+    /// The permissions of other users on those of this user's queues and topics that match a
+    /// pattern.
+    pub pattern_grants: BTreeMap<Grantee, BTreeMap<NamePattern, Grant>>,
 }
 
 /// The limits that an administrator has set for a user. 0 means no limit.
@@ -119,4 +123,28 @@ pub struct ApiKey {
     pub scopes: Option<BTreeSet<Permission>>,
     /// The user's `keys_epoch` when the key was created.
     pub epoch: u64,
+    /// If set, the key is limited to these queues and topics and cannot manage identities.
+    pub names: Option<NameLimits>,
+}
+
+/// The queues and topics that an API key is limited to. Everything else is denied.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NameLimits {
+    pub queues: BTreeSet<NamePattern>,
+    pub topics: BTreeSet<NamePattern>,
+}
+
+impl NameLimits {
+    /// Returns whether a pattern matches the object. A subscription, named `topic/name`, is covered
+    /// by its topic.
+    #[must_use]
+    pub fn covers(&self, kind: Kind, name: &str) -> bool {
+        let (patterns, name) = match (kind, name.split_once('/')) {
+            (Kind::Queue, _) => (&self.queues, name),
+            (Kind::Topic, _) => (&self.topics, name),
+            (Kind::Subscription, Some((topic, _))) => (&self.topics, topic),
+            _ => return false,
+        };
+        patterns.iter().any(|pattern| pattern.matches(name))
+    }
 }

@@ -3,9 +3,11 @@
 use super::Operations;
 use super::wire::{DISPATCH_TIMEOUT, ForwardRequest, ForwardResult};
 use tertulia_base::ids::{NodeId, UserId};
+use tertulia_protocol::record::NameLimits;
 
-/// Cancels the consumer with this number if it belongs to the user. Returns whether it does.
-pub type ConsumerCanceller = Box<dyn Fn(u64, UserId) -> bool + Send + Sync>;
+/// Cancels the consumer with this number if it belongs to the user and its source is within the
+/// limits, if there are any. Returns whether it was cancelled.
+pub type ConsumerCanceller = Box<dyn Fn(u64, UserId, Option<&NameLimits>) -> bool + Send + Sync>;
 
 impl Operations {
     /// Sets the function that cancels this node's consumers. Only the first call has an effect.
@@ -13,15 +15,26 @@ impl Operations {
         self.consumer_canceller.get_or_init(|| canceller);
     }
 
-    pub(crate) fn cancel_local_consumer(&self, number: u64, user: UserId) -> bool {
-        self.consumer_canceller.get().is_some_and(|cancel| cancel(number, user))
+    pub(crate) fn cancel_local_consumer(
+        &self,
+        number: u64,
+        user: UserId,
+        names: Option<&NameLimits>,
+    ) -> bool {
+        self.consumer_canceller.get().is_some_and(|cancel| cancel(number, user, names))
     }
 
     /// Cancels a user's consumer on `node`. Returns whether it exists, or `None` if the node does
     /// not respond.
-    pub async fn cancel_consumer(&self, node: NodeId, number: u64, user: UserId) -> Option<bool> {
+    pub async fn cancel_consumer(
+        &self,
+        node: NodeId,
+        number: u64,
+        user: UserId,
+        names: Option<&NameLimits>,
+    ) -> Option<bool> {
         if node == self.replica.node() {
-            return Some(self.cancel_local_consumer(number, user));
+            return Some(self.cancel_local_consumer(number, user, names));
         }
         // The id comes from a client, and a call to an unknown node would keep dialing it forever.
         let is_known = self.coordinator.layouts().peers().contains(&node)
@@ -29,7 +42,7 @@ impl Operations {
         if !is_known {
             return Some(false);
         }
-        let request = ForwardRequest::CancelConsumer(number, user);
+        let request = ForwardRequest::CancelConsumer(number, user, names.cloned());
         match self.forward(node, request, DISPATCH_TIMEOUT).await {
             Ok(ForwardResult::ConsumerCancelled(exists)) => Some(exists),
             _ => None,

@@ -12,7 +12,7 @@ use std::time::Duration;
 use tertulia_base::ids::{Generation, RequesterId, SubscriptionId, UserId};
 use tertulia_base::limits::OPERATION_TIMEOUT;
 use tertulia_protocol::op::{ReplicaError, SettleItem};
-use tertulia_protocol::record::Filter;
+use tertulia_protocol::record::{Filter, NameLimits};
 use tertulia_protocol::stream::{MessageId, Position};
 
 /// The RPC kind for forwarded operations.
@@ -57,7 +57,7 @@ pub enum ForwardRequest {
     /// Report whether the node can vote.
     NodeReport,
     /// Stop deliveries to the push consumer with this number, if it belongs to the user.
-    CancelConsumer(u64, UserId),
+    CancelConsumer(u64, UserId, Option<NameLimits>),
 }
 
 impl ForwardRequest {

@@ -56,6 +56,15 @@ operations! {
         [204 "The user was deleted."] [FORBIDDEN, USER_NOT_FOUND, USER_OWNS_RESOURCES, PRECONDITION_FAILED, QUOTA_EXCEEDED]
         "Also deletes the user's sessions, API keys and grants. Messages that the user sent keep \
         the sender's name.";
+    list_pattern_grants GET "/v1/users/{username}/grants" users SelfOrAdmin;
+        [200 "A page of the pattern grants on the user's queues and topics."] [FORBIDDEN, USER_NOT_FOUND] "";
+    put_pattern_grant PUT "/v1/users/{username}/grants/{pattern}/{grantee}" users SelfOrAdmin;
+        body [200 "The grant."] [FORBIDDEN, USER_NOT_FOUND, QUOTA_EXCEEDED]
+        "Applies to all queues and topics that the user owns, now or later, and whose names match \
+        the pattern. Replaces the grantee's existing grant with the same pattern.";
+    delete_pattern_grant DELETE "/v1/users/{username}/grants/{pattern}/{grantee}" users SelfOrAdmin;
+        [204 "The grant was deleted or did not exist."] [FORBIDDEN, USER_NOT_FOUND]
+        "Deletes only the grant with exactly this pattern.";
 
     create_session POST "/v1/sessions" sessions Public;
         body [201 "The new session, including its token."] [BAD_CREDENTIALS, FORBIDDEN, RATE_LIMITED]
@@ -135,7 +144,7 @@ operations! {
         receive it during the move. It ends up in both queues only if a failure interrupts the \
         move after the copy. Repeat the request until `remaining_count` is 0.";
     list_queue_grants GET "/v1/queues/{queue}/grants" queues QueueOwner;
-        [200 "A page of grants."] [NOT_OWNER, QUEUE_NOT_FOUND] "";
+        [200 "A page of grants, including matching pattern grants."] [NOT_OWNER, QUEUE_NOT_FOUND] "";
     put_queue_grant PUT "/v1/queues/{queue}/grants/{username}" queues QueueOwner;
         body [200 "The grant."] [NOT_OWNER, QUEUE_NOT_FOUND, USER_NOT_FOUND, QUOTA_EXCEEDED]
         "Replaces the user's existing grant. An API key can grant only the permissions that are in \
@@ -241,7 +250,7 @@ operations! {
         "Messages that were already delivered to queues are not affected. With \
         `messages=if_empty`, the topic is deleted only if it has no messages.";
     list_topic_grants GET "/v1/topics/{topic}/grants" topics TopicOwner;
-        [200 "A page of grants."] [NOT_OWNER, TOPIC_NOT_FOUND] "";
+        [200 "A page of grants, including matching pattern grants."] [NOT_OWNER, TOPIC_NOT_FOUND] "";
     put_topic_grant PUT "/v1/topics/{topic}/grants/{username}" topics TopicOwner;
         body [200 "The grant."] [NOT_OWNER, TOPIC_NOT_FOUND, USER_NOT_FOUND, QUOTA_EXCEEDED]
         "Replaces the user's existing grant. By default, only the owner can publish to a topic.";

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use tertulia_base::ids::{NodeId, UserId};
 use tertulia_base::limits::DETACH_TIMEOUT;
-use tertulia_protocol::record::Permission;
+use tertulia_protocol::record::{NameLimits, Permission};
 use tertulia_replication::operations::Operations;
 use tokio_util::task::TaskTracker;
 
@@ -25,7 +25,9 @@ impl OpenConsumers {
     pub(crate) fn new(operations: &Operations) -> Arc<Self> {
         let registry = Arc::<Self>::default();
         let shared = registry.clone();
-        operations.set_consumer_canceller(Box::new(move |number, user| shared.drain(number, user)));
+        operations.set_consumer_canceller(Box::new(move |number, user, names| {
+            shared.drain(number, user, names)
+        }));
         registry
     }
 
@@ -41,10 +43,15 @@ impl OpenConsumers {
         self.lock().remove(&number);
     }
 
-    /// Stops deliveries to a user's consumer. Returns whether the user has such a consumer.
-    fn drain(&self, number: u64, user: UserId) -> bool {
+    /// Stops deliveries to a user's consumer. Returns whether the user has such a consumer on a
+    /// source within `names`.
+    fn drain(&self, number: u64, user: UserId, names: Option<&NameLimits>) -> bool {
         let consumer = self.lock().get(&number).and_then(Weak::upgrade);
         let Some(consumer) = consumer.filter(|it| it.caller.user == user) else { return false };
+        let (kind, name) = consumer.source.as_source().object();
+        if names.is_some_and(|names| !names.covers(kind, name)) {
+            return false;
+        }
         consumer.lock().is_draining = true;
         Handle(consumer).unsubscribe();
         true
@@ -74,7 +81,8 @@ impl Messaging {
             require_scope(caller, Permission::Receive)?;
         }
         let (node, number) = parse_id(id).ok_or(BrokerError::ConsumerNotFound)?;
-        match self.operations.cancel_consumer(node, number, caller.user).await {
+        match self.operations.cancel_consumer(node, number, caller.user, caller.name_limits()).await
+        {
             Some(true) => Ok(()),
             Some(false) => Err(BrokerError::ConsumerNotFound),
             None => Err(BrokerError::Overloaded {

@@ -18,6 +18,13 @@ pub struct SubscriptionChange {
 }
 
 impl SubscriptionChange {
+    /// Validates the settings, and checks that the caller's credential covers the queues in them.
+    pub(super) fn validate_for(&self, caller: &Caller) -> BrokerResult<()> {
+        self.validate()?;
+        caller.require_target_name(self.deliver_to.as_deref())?;
+        caller.require_target_name(self.delivery.dead_letter_queue.as_deref())
+    }
+
     pub(super) fn validate(&self) -> BrokerResult<()> {
         self.delivery.validate()?;
         let mut violations = Vec::new();

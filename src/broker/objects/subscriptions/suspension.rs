@@ -11,10 +11,11 @@ impl Objects {
     #[must_use]
     pub fn suspension_reason(
         &self,
+        topic_name: &str,
         topic: &Topic,
         subscription: &Subscription,
     ) -> Option<&'static str> {
-        if !self.access.permissions_of(subscription.owner, topic).contains(&Permission::Subscribe) {
+        if !self.access.user_has(subscription.owner, topic_name, topic, Permission::Subscribe) {
             return Some(
                 "the subscription's creator lacks the `subscribe` permission on the topic; \
                  grant it, or re-enable the user if they are disabled",
@@ -34,7 +35,7 @@ impl Objects {
             );
         };
         let can_send =
-            self.access.permissions_of(subscription.owner, queue).contains(&Permission::Send);
+            self.access.user_has(subscription.owner, &target.name, queue, Permission::Send);
         (!can_send).then_some(
             "the subscription's creator lacks the `send` permission on the target queue; \
              grant it to resume delivery",
@@ -49,6 +50,6 @@ impl Objects {
         subscription: &Subscription,
     ) -> Option<&'static str> {
         let record = Topic::key(topic).ok().and_then(|key| self.catalog.live(&key))?;
-        self.suspension_reason(record.topic()?, subscription)
+        self.suspension_reason(topic, record.topic()?, subscription)
     }
 }

@@ -109,11 +109,11 @@ async fn permissions_are_denied_unless_granted() {
         broker.objects.put_topic(&ana, "news", TopicChange::default()).await.unwrap();
     let topic = || broker.objects.get_topic(&root, "news");
     for caller in [&ana, &root] {
-        assert_eq!(broker.access.permissions_on(caller, &original.value).len(), 3);
+        assert_eq!(broker.access.permissions_on(caller, "news", &original.value).len(), 3);
     }
     // Without a grant, only the owner can publish.
     assert_eq!(
-        broker.access.require(&eva, &original.value, Permission::Publish),
+        broker.access.require(&eva, "news", &original.value, Permission::Publish),
         Err(BrokerError::Forbidden { required: "publish" })
     );
     assert!(matches!(
@@ -123,7 +123,7 @@ async fn permissions_are_denied_unless_granted() {
     let permissions = [Permission::Publish, Permission::Subscribe];
     broker.objects.put_topic_grant(&ana, "news", "*", permissions).await.unwrap();
     assert_eq!(
-        broker.access.permissions_on(&eva, &topic().await.unwrap().value),
+        broker.access.permissions_on(&eva, "news", &topic().await.unwrap().value),
         permissions.into()
     );
     let error =
@@ -136,7 +136,7 @@ async fn permissions_are_denied_unless_granted() {
     );
     assert_eq!(broker.objects.delete_topic(&eva, "news", false, None).await, Err(not_owner));
     broker.objects.delete_topic_grant(&ana, "news", "*").await.unwrap();
-    assert!(broker.access.permissions_on(&eva, &topic().await.unwrap().value).is_empty());
+    assert!(broker.access.permissions_on(&eva, "news", &topic().await.unwrap().value).is_empty());
     let missing = broker.objects.put_topic_grant(&ana, "x", "eva", [Permission::Publish]).await;
     assert_eq!(missing, Err(BrokerError::TopicNotFound));
 }

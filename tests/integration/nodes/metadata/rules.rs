@@ -171,7 +171,8 @@ async fn r43_h52_concurrent_grant_changes_all_apply() {
         cluster.node(node).registers().confirm(&queue_key("q")).await.unwrap();
         let grants =
             cluster.broker(node).objects.list_grants(&caller, "q", None, 100).await.unwrap().items;
-        let grantees: BTreeSet<&str> = grants.iter().map(|it| it.grantee_name.as_str()).collect();
+        let grantees: BTreeSet<&str> =
+            grants.iter().map(|it| it.grant.grantee_name.as_str()).collect();
         assert_eq!(grantees, granted.iter().map(String::as_str).collect(), "node {node}");
     }
 }

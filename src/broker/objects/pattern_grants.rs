@@ -1,0 +1,154 @@
+//! Pattern grants give a user permissions on all of one owner's queues and topics whose names match
+//! a pattern, including those created later.
+//!
+//! They are stored in the owner's user record. They therefore never apply to a name that another
+//! user has claimed, they are deleted with the owner, and a transferred object is covered by its
+//! new owner's grants only. Like other grants, they identify the grantee by id [R43, H55].
+
+use super::Objects;
+use super::grants::{ListedGrant, grantee_key, parse_grantee_name, validate_permissions};
+use crate::access::permissions::format_permissions;
+use crate::access::users::{live_user, user_draft, user_key};
+use crate::records::Step;
+use crate::{BrokerError, BrokerResult, Caller, Page};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use tertulia_base::limits::PATTERN_GRANTS_PER_USER_MAX;
+use tertulia_base::names::{NamePattern, UserName};
+use tertulia_protocol::record::{Grant, Permission, Record, User};
+
+impl Objects {
+    /// Lists the pattern grants on a user's queues and topics, sorted by grantee and pattern. The
+    /// caller must be that user or an administrator.
+    ///
+    /// # Errors
+    /// `Invalid`, `OutOfScope`, `Forbidden`, `UserNotFound`, `NotEnoughReplicas`.
+    pub async fn list_pattern_grants(
+        &self,
+        caller: &Caller,
+        owner: &str,
+        cursor: Option<&str>,
+        limit: i32,
+    ) -> BrokerResult<Page<ListedGrant>> {
+        let (_, record) = self.resolve_grantor(caller, owner).await?;
+        let (_, user) = live_user(Some(&record))?;
+        let grants = self.listed_pattern_grants(user).collect();
+        self.paginate_grants(record.generation, grants, cursor, limit)
+    }
+
+    /// Grants permissions on the owner's queues and topics that match `pattern` to a user, or to
+    /// everyone (`*`). Replaces that grantee's previous grant with the same pattern.
+    ///
+    /// # Errors
+    /// `Invalid`, `OutOfScope`, `Forbidden`, `UserNotFound`, `QuotaExceeded`, `Overloaded`,
+    /// `NotEnoughReplicas`.
+    pub async fn put_pattern_grant(
+        &self,
+        caller: &Caller,
+        owner: &str,
+        pattern: &NamePattern,
+        grantee: &str,
+        permissions: impl IntoIterator<Item = Permission>,
+    ) -> BrokerResult<ListedGrant> {
+        let grant = Grant {
+            permissions: validate_permissions(permissions, &Permission::ALL, "pattern")?,
+            granted_by: caller.name.to_string(),
+            granted_ms: self.clock.wall_ms(),
+            grantee_name: parse_grantee_name(caller, grantee)?,
+        };
+        let name = &grant.grantee_name;
+        let owner = self.set_pattern_grant(caller, owner, pattern, name, Some(&grant)).await?;
+        let permissions = format_permissions(&grant.permissions);
+        let detail = format!("pattern={pattern} user={name} permissions={permissions}");
+        caller.audit("grant", ("user", owner.as_str()), &detail);
+        Ok(ListedGrant { pattern: Some(pattern.clone()), grant })
+    }
+
+    /// Deletes the grant with exactly this pattern. Succeeds even if there is no such grant.
+    ///
+    /// # Errors
+    /// `Invalid`, `OutOfScope`, `Forbidden`, `UserNotFound`, `Overloaded`, `NotEnoughReplicas`.
+    pub async fn delete_pattern_grant(
+        &self,
+        caller: &Caller,
+        owner: &str,
+        pattern: &NamePattern,
+        grantee: &str,
+    ) -> BrokerResult<()> {
+        let grantee = parse_grantee_name(caller, grantee)?;
+        let owner = self.set_pattern_grant(caller, owner, pattern, &grantee, None).await?;
+        let detail = format!("pattern={pattern} user={grantee}");
+        caller.audit("revoke", ("user", owner.as_str()), &detail);
+        Ok(())
+    }
+
+    /// Returns an owner's pattern grants, except those to deleted users.
+    pub(super) fn listed_pattern_grants(&self, owner: &User) -> impl Iterator<Item = ListedGrant> {
+        let active = owner.pattern_grants.iter().filter(|(to, _)| self.grantee_exists(**to));
+        active.flat_map(|(_, grants)| grants).map(|(pattern, grant)| ListedGrant {
+            pattern: Some(pattern.clone()),
+            grant: grant.clone(),
+        })
+    }
+
+    /// Looks up the owner whose pattern grants the caller wants to access. A pattern can reach
+    /// beyond the scopes and names of an API key, so only unrestricted credentials qualify.
+    async fn resolve_grantor(
+        &self,
+        caller: &Caller,
+        owner: &str,
+    ) -> BrokerResult<(UserName, Arc<Record>)> {
+        if caller.scopes().is_some() {
+            return Err(BrokerError::OutOfScope { required: "pattern grants" });
+        }
+        self.access.resolve_user(caller, owner, None).await
+    }
+
+    /// Stores a pattern grant, or deletes it if `grant` is `None`. Returns the owner's name.
+    async fn set_pattern_grant(
+        &self,
+        caller: &Caller,
+        owner: &str,
+        pattern: &NamePattern,
+        grantee_name: &str,
+        grant: Option<&Grant>,
+    ) -> BrokerResult<UserName> {
+        let (owner, _) = self.resolve_grantor(caller, owner).await?;
+        let mut is_changed = false;
+        let rule = |latest: Option<&Arc<Record>>| {
+            let (latest, user) = live_user(latest)?;
+            // The name may belong to another user by now.
+            if user.id != caller.user {
+                self.access.require_admin(caller)?;
+            }
+            let grantee = self.resolve_grantee(grantee_name)?;
+            let mut pattern_grants = user.pattern_grants.clone();
+            let grants = pattern_grants.entry(grantee).or_default();
+            is_changed = match grant {
+                Some(grant) => {
+                    grants.insert(pattern.clone(), grant.clone()).as_ref() != Some(grant)
+                }
+                None => grants.remove(pattern).is_some(),
+            };
+            if !is_changed {
+                return Ok(Step::Keep(Arc::clone(latest)));
+            }
+            pattern_grants.retain(|to, grants| !grants.is_empty() && !self.is_grantee_deleted(*to));
+            let limit = PATTERN_GRANTS_PER_USER_MAX;
+            if pattern_grants.values().map(BTreeMap::len).sum::<usize>() > limit {
+                let resource = "pattern grants per owner";
+                return Err(BrokerError::QuotaExceeded { resource, limit });
+            }
+            let next = User { pattern_grants, updated_ms: self.clock.wall_ms(), ..user.clone() };
+            Ok(Step::Write(user_draft(latest.generation, next)))
+        };
+        let (key, related) = (user_key(&owner), grantee_key(grantee_name));
+        self.records.update_with_related(&key, related.as_slice(), rule).await?;
+        if !is_changed {
+            // Another request may have just made the same change. Wait until no node still honors
+            // the previous grant [R42].
+            self.records.wait_until_propagated(&key).await?;
+        }
+        Ok(owner)
+    }
+}
