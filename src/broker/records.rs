@@ -78,8 +78,6 @@ impl Records {
             return Ok(value);
         }
         self.confirm_all(keys).await?;
-        // A newer record may have another owner.
-        self.refresh_pattern_grants(keys).await?;
         match check() {
             Err(error) if is_denial(&error) => self.confirm_owners(keys).boxed().await?,
             result => return result,
@@ -142,7 +140,8 @@ impl Records {
         for key in keys {
             self.confirm(key).await?;
         }
-        Ok(())
+        // A newer record may have an owner whose record has not been refreshed yet.
+        self.refresh_pattern_grants(keys).await
     }
 
     /// Fetches the records for which this node may have missed a revocation. Usually there are
@@ -215,7 +214,8 @@ impl Records {
                     return Err(map_change_error(error));
                 }
                 (Ok(Step::Keep(_)), _) | (Err(_), None) if !is_confirmed => {
-                    self.confirm(key).await.map_err(|error| unknown_outcome.unwrap_or(error))?;
+                    let result = self.confirm_all(from_ref(key)).await;
+                    result.map_err(|error| unknown_outcome.unwrap_or(error))?;
                     is_confirmed = true;
                     continue;
                 }
