@@ -140,20 +140,6 @@ segments! {
             name => UserName::parse(name).map(drop).map_err(|e| name_error("path.username", e)),
         },
         string_schema("^(\\*|[A-Za-z0-9][A-Za-z0-9._-]{0,127})$", 1, 128);
-    /// The owner of a pattern grant: a username, or `me` for the caller.
-    GrantorSegment,
-        |text| match text {
-            "me" => Ok(()),
-            name => UserName::parse(name).map(drop).map_err(|e| name_error("path.username", e)),
-        },
-        string_schema(NAME_PATTERN, 1, 128);
-    /// The recipient of a pattern grant: a username, or `*` for all users.
-    PatternGranteeSegment,
-        |text| match text {
-            "*" => Ok(()),
-            name => UserName::parse(name).map(drop).map_err(|e| name_error("path.grantee", e)),
-        },
-        GranteeSegment::schema();
     /// A session id.
     SessionSegment, |text| check_id("path.session_id", text), string_schema(OPAQUE_PATTERN, 1, ID_CHARS_MAX);
     /// An API key id.

@@ -3,9 +3,13 @@
 use super::page;
 use super::scalars::{Pattern, Time};
 use super::validate::{Bound, Constraint, Validate, Violations, bound};
+use crate::params::{GranteeSegment, Segment, UserSegment};
+use crate::problem::Problem;
+use poem_openapi::registry::MetaSchema;
 use poem_openapi::{Enum, Object};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
+use tertulia_base::names::UserName;
 use tertulia_broker::ListedGrant;
 use tertulia_protocol::record::{self, Grant};
 
@@ -60,6 +64,40 @@ impl From<Permission> for record::Permission {
 pub fn sorted_permissions(permissions: BTreeSet<record::Permission>) -> Vec<Permission> {
     let sorted: BTreeSet<Permission> = permissions.into_iter().map(Permission::from).collect();
     sorted.into_iter().collect()
+}
+
+/// The owner in the path of a pattern grant: a username, or `me` for the caller.
+pub struct Grantor(pub String);
+
+impl Segment for Grantor {
+    fn read(text: &str) -> Result<Self, Problem> {
+        read_user("path.username", text, "me").map(Self)
+    }
+
+    fn schema() -> MetaSchema {
+        UserSegment::schema()
+    }
+}
+
+/// The grantee in the path of a pattern grant: a username, or `*` for all users.
+pub struct Grantee(pub String);
+
+impl Segment for Grantee {
+    fn read(text: &str) -> Result<Self, Problem> {
+        read_user("path.grantee", text, "*").map(Self)
+    }
+
+    fn schema() -> MetaSchema {
+        GranteeSegment::schema()
+    }
+}
+
+/// Checks that `text` is a username or `alias`.
+fn read_user(field: &str, text: &str, alias: &str) -> Result<String, Problem> {
+    match UserName::parse(text) {
+        Err(error) if text != alias => Err(Problem::invalid(field, error.to_string(), "name")),
+        _ => Ok(text.to_owned()),
+    }
 }
 
 /// The permissions to grant a user on a queue or topic. They replace the user's existing grant.

@@ -3,11 +3,9 @@
 
 use crate::auth::Auth;
 use crate::body::{EmptyResponse, JsonBody, JsonResponse};
-use crate::dto::grants::{GrantPage, GrantRequest, GrantView};
+use crate::dto::grants::{GrantPage, GrantRequest, GrantView, Grantee, Grantor};
 use crate::dto::scalars::Pattern;
-use crate::params::{
-    Cursor, GranteeSegment, GrantorSegment, Limit, Path, PatternGranteeSegment, Query, QueueSegment,
-};
+use crate::params::{Cursor, GranteeSegment, Limit, Path, Query, QueueSegment};
 use crate::problem::Problem;
 use poem_openapi::OpenApi;
 use tertulia_protocol::record::Permission;
@@ -81,7 +79,7 @@ impl GrantRoutes {
         &self,
         auth: Auth,
         /// The owner of the queues and topics: a username, or `me`.
-        username: Path<GrantorSegment>,
+        username: Path<Grantor>,
         /// The maximum number of items per page. Default: 100.
         limit: Query<Limit>,
         /// The `next_cursor` of the previous page.
@@ -102,11 +100,11 @@ impl GrantRoutes {
         &self,
         auth: Auth,
         /// The owner of the queues and topics: a username, or `me`.
-        username: Path<GrantorSegment>,
+        username: Path<Grantor>,
         /// A name, or a prefix followed by `*`.
         pattern: Path<Pattern>,
         /// The username of the grantee, or `*` for all users.
-        grantee: Path<PatternGranteeSegment>,
+        grantee: Path<Grantee>,
         body: JsonBody<GrantRequest>,
     ) -> Result<JsonResponse<GrantView>, Problem> {
         let permissions = body.0.permissions.into_iter().map(Permission::from);
@@ -127,11 +125,11 @@ impl GrantRoutes {
         &self,
         auth: Auth,
         /// The owner of the queues and topics: a username, or `me`.
-        username: Path<GrantorSegment>,
+        username: Path<Grantor>,
         /// A name, or a prefix followed by `*`.
         pattern: Path<Pattern>,
         /// The username of the grantee, or `*` for all users.
-        grantee: Path<PatternGranteeSegment>,
+        grantee: Path<Grantee>,
     ) -> Result<EmptyResponse, Problem> {
         let (objects, owner) = (&auth.app.broker.objects, &username.0.0);
         objects.delete_pattern_grant(&auth.caller, owner, &pattern.0.0, &grantee.0.0).await?;
