@@ -81,7 +81,7 @@ impl Fixture {
         let server = TestServer::start("warn").await;
         let mut fixture = Self { server, callers: BTreeMap::new(), name_count: 0, stream: None };
         fixture.callers.insert("anonymous".into(), Auth::Anonymous);
-        for name in ["admin", "owner"].into_iter().chain(OTHER_USERS) {
+        for name in ["admin", "owner", "pattern"].into_iter().chain(OTHER_USERS) {
             fixture.register(name).await;
             let (token, _) = fixture.log_in(name).await;
             fixture.callers.insert(name.to_owned(), Auth::Bearer(token));
@@ -94,6 +94,28 @@ impl Fixture {
             fixture.callers.insert(column.to_owned(), Auth::Bearer(secret));
         }
         fixture
+    }
+
+    /// Creates the owner's keys that are limited by name, and the grants of the user `pattern`.
+    async fn add_patterns(&mut self) {
+        for (column, queues, topics) in
+            [("named_key", "queue*", "topic*"), ("other_key", "topic*", "queue*")]
+        {
+            let body = json!({ "name": "k", "queues": [queues, "queue"], "topics": [topics] });
+            let (secret, _) = self.create_key("owner", body).await;
+            self.callers.insert(column.to_owned(), Auth::Bearer(secret));
+        }
+        let everything = json!({ "permissions": ALL_SCOPES });
+        for (grantor, pattern, grantee) in [
+            ("owner", "queue*", "pattern"),
+            ("owner", "topic*", "pattern"),
+            // These must have no effect: the first does not match, and the second has another owner.
+            ("owner", "queue", "unrelated"),
+            ("admin", "*", "unrelated"),
+        ] {
+            let path = format!("/v1/users/me/grants/{pattern}/{grantee}");
+            self.call_ok("PUT", &path, &self.callers[grantor], everything.clone()).await;
+        }
     }
 
     /// Creates administrator credentials that are logged out, revoked or expired.
@@ -284,6 +306,9 @@ impl Fixture {
             "register_user" => {
                 body = json!({ "username": self.unique_name("user"), "password": PASSWORD });
             }
+            "put_pattern_grant" | "delete_pattern_grant" => {
+                path = path.replace("{pattern}", "unused.*").replace("{grantee}", "*");
+            }
             "update_user" => body = json!({}),
             "delete_user" => {
                 let name = self.unique_name("user");
@@ -317,7 +342,7 @@ impl Fixture {
 
     /// Returns whether the caller authenticates with its own session.
     fn has_own_session(&self, caller: &str) -> bool {
-        ["admin", "owner"].contains(&caller) || OTHER_USERS.contains(&caller)
+        ["admin", "owner", "pattern"].contains(&caller) || OTHER_USERS.contains(&caller)
     }
 }
 
@@ -325,6 +350,7 @@ impl Fixture {
 async fn every_operation_matches_permission_table() {
     let (callers, mut rows) = parse_table();
     let mut fixture = Fixture::new().await;
+    fixture.add_patterns().await;
     fixture.add_invalid_credentials().await;
     let known: Vec<_> = fixture.callers.keys().cloned().collect();
     let mut columns = callers.clone();
