@@ -129,9 +129,9 @@ segments! {
             name.map(drop).map_err(|e| name_error("path.subscription", e))
         },
         string_schema(NAME_PATTERN, 1, 128);
-    /// A username.
+    /// A username, or `me`. Apart from that reserved name, usernames and queue names are alike.
     UserSegment,
-        |text| UserName::parse(text).map(drop).map_err(|e| name_error("path.username", e)),
+        |text| QueueName::parse(text).map(drop).map_err(|e| name_error("path.username", e)),
         string_schema(NAME_PATTERN, 1, 128);
     /// A username, or `*` for all users.
     GranteeSegment,

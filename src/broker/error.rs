@@ -72,7 +72,7 @@ pub enum BrokerError {
     #[error("session not found; list your sessions to check the id")]
     SessionNotFound,
     /// The API key does not exist or belongs to another user.
-    #[error("API key not found; list your API keys to check the id")]
+    #[error("API key not found; list the API keys to check the id")]
     ApiKeyNotFound,
     #[error(
         "node {node} not found; list the node ids with `tertulia cluster status` or GET /v1/cluster"

@@ -161,5 +161,7 @@ mod tests {
         assert!(parse("tertulia api-key delete -hXy_1"));
         assert!(parse("tertulia send orders one --idempotency-key -order"));
         assert!(!parse("tertulia api-key delete"));
+        assert!(!parse("tertulia session revoke --user bob"));
+        assert!(!parse("tertulia session revoke hXy_1 --all"));
     }
 }

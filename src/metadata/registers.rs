@@ -298,6 +298,7 @@ fn is_revocation(current: &Record, next: &Record) -> bool {
                     let after = new.pattern_grants.get(grantee);
                     after.is_none_or(|after| loses_permission(grants, after))
                 })
+                || old.keys_epoch != new.keys_epoch
         }
         (Value::User(_) | Value::Session(_) | Value::ApiKey(_), _) => {
             next.state != RecordState::Live

@@ -352,7 +352,7 @@ def check_permissions(client, alice, bob, carol):
         if operation.can_return("not-owner"):
             client.problem("not-owner", method, path_of(operation), value, bob)
             client.problem("not-owner", method, path_of(operation), value, carol)
-        if operation.id in ("get_user", "update_user", "delete_user", "list_users"):
+        if operation.path.startswith("/v1/users/{username}") or operation.id == "list_users":
             for name in ("alice", "missing"):
                 path = path_of(operation, username=name)
                 client.problem("forbidden", method, path, value, bob)

@@ -44,7 +44,8 @@ impl ApiKeyRoutes {
         cursor: Query<Cursor>,
     ) -> Result<JsonResponse<ApiKeyPage>, Problem> {
         let broker = &auth.app.broker;
-        let page = broker.access.list_api_keys(&auth.caller, cursor.text(), limit.get()).await?;
+        let page =
+            broker.access.list_api_keys(&auth.caller, "me", cursor.text(), limit.get()).await?;
         Ok(JsonResponse::ok(ApiKeyPage::from_page(page, ApiKeyView::from)))
     }
 
@@ -56,7 +57,7 @@ impl ApiKeyRoutes {
         /// The API key id, as returned by `list_api_keys`.
         api_key_id: Path<ApiKeySegment>,
     ) -> Result<EmptyResponse, Problem> {
-        auth.app.broker.access.delete_api_key(&auth.caller, &api_key_id.0.0).await?;
+        auth.app.broker.access.delete_api_key(&auth.caller, "me", &api_key_id.0.0).await?;
         Ok(EmptyResponse::no_content())
     }
 }

@@ -13,16 +13,17 @@ pub mod stats;
 pub mod subscriptions;
 pub mod topic_messages;
 pub mod topics;
+pub mod user_credentials;
 pub mod users;
 
 use super::push::event_stream::MessageStreamRoutes;
 use super::push::events::EventRoutes;
 
-/// The tuple of all handler groups, from which the OpenAPI document is generated.
+/// The tuple of all handler groups, from which the OpenAPI document is generated. A tuple can have
+/// at most 16 elements, so related groups are nested.
 pub type Resources = (
     users::UserRoutes,
-    sessions::SessionRoutes,
-    api_keys::ApiKeyRoutes,
+    (sessions::SessionRoutes, api_keys::ApiKeyRoutes, user_credentials::UserCredentialRoutes),
     queues::QueueRoutes,
     grants::GrantRoutes,
     messages::MessageRoutes,
@@ -40,8 +41,7 @@ pub type Resources = (
 
 pub const RESOURCES: Resources = (
     users::UserRoutes,
-    sessions::SessionRoutes,
-    api_keys::ApiKeyRoutes,
+    (sessions::SessionRoutes, api_keys::ApiKeyRoutes, user_credentials::UserCredentialRoutes),
     queues::QueueRoutes,
     grants::GrantRoutes,
     messages::MessageRoutes,

@@ -42,15 +42,7 @@ impl SessionRoutes {
         /// The `next_cursor` of the previous page.
         cursor: Query<Cursor>,
     ) -> Result<JsonResponse<SessionPage>, Problem> {
-        let current = match &auth.caller.credential {
-            Credential::Session { id, .. } => Some(*id),
-            _ => None,
-        };
-        let broker = &auth.app.broker;
-        let page = broker.access.list_sessions(&auth.caller, cursor.text(), limit.get()).await?;
-        Ok(JsonResponse::ok(SessionPage::from_page(page, |session| {
-            SessionView::new(session, current)
-        })))
+        list(&auth, "me", cursor.text(), limit.get()).await
     }
 
     /// Log out
@@ -68,7 +60,22 @@ impl SessionRoutes {
         /// The session id, as returned by `list_sessions`.
         session_id: Path<SessionSegment>,
     ) -> Result<EmptyResponse, Problem> {
-        auth.app.broker.access.delete_session(&auth.caller, &session_id.0.0).await?;
+        auth.app.broker.access.delete_session(&auth.caller, "me", &session_id.0.0).await?;
         Ok(EmptyResponse::no_content())
     }
+}
+
+/// Returns a page of a user's sessions, and marks the one that authenticated the request.
+pub(super) async fn list(
+    auth: &Auth,
+    username: &str,
+    cursor: Option<&str>,
+    limit: i32,
+) -> Result<JsonResponse<SessionPage>, Problem> {
+    let current = match &auth.caller.credential {
+        Credential::Session { id, .. } => Some(*id),
+        _ => None,
+    };
+    let page = auth.app.broker.access.list_sessions(&auth.caller, username, cursor, limit).await?;
+    Ok(JsonResponse::ok(SessionPage::from_page(page, |session| SessionView::new(session, current))))
 }

@@ -21,8 +21,6 @@ pub enum AccessRule {
     Admin,
     /// The user named in the path, or administrators.
     SelfOrAdmin,
-    /// The owner of the resource, or administrators.
-    OwnerOrAdmin,
     /// The queue's owner, or administrators.
     QueueOwner,
     /// Users with any permission on the queue.
@@ -54,7 +52,6 @@ impl AccessRule {
             Self::AnyUser => "Available to any authenticated user.".to_owned(),
             Self::Admin => "Restricted to administrators.".to_owned(),
             Self::SelfOrAdmin => "Restricted to the specified user and administrators.".to_owned(),
-            Self::OwnerOrAdmin => "Restricted to the owner and administrators.".to_owned(),
             Self::QueueOwner => "Restricted to the queue's owner and administrators.".to_owned(),
             Self::TopicOwner => "Restricted to the topic's owner and administrators.".to_owned(),
             Self::AnyTopicPermission => "Requires any permission on the topic.".to_owned(),

@@ -2,8 +2,7 @@
 
 use super::Access;
 use super::permissions::format_permissions;
-use super::sessions::credential_sort_key;
-use crate::{BrokerError, BrokerResult, Caller, Credential, Page};
+use crate::{BrokerError, BrokerResult, Caller, Credential};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use tertulia_base::ids::ApiKeyId;
@@ -111,45 +110,6 @@ impl Access {
             _ => Ok(()),
         }
     }
-
-    /// Lists the caller's API keys, oldest first. Expired and revoked keys are omitted.
-    ///
-    /// # Errors
-    /// `Invalid`.
-    pub async fn list_api_keys(
-        &self,
-        caller: &Caller,
-        cursor: Option<&str>,
-        limit: i32,
-    ) -> BrokerResult<Page<ApiKey>> {
-        let now_ms = self.clock.wall_ms();
-        let records = self.catalog.api_keys_of(caller.user);
-        let api_keys = records.iter().filter_map(|(_, record)| record.api_key());
-        let is_valid = |key: &&ApiKey| {
-            self.with_caller(caller, |user| user.is_api_key_valid(key)) == Some(true)
-        };
-        let active =
-            api_keys.filter(|key| key.expires_ms.is_none_or(|expiry_ms| expiry_ms > now_ms));
-        let active = active.filter(is_valid).cloned();
-        let sort_key = |key: &ApiKey| credential_sort_key(key.created_ms, &key.id.0);
-        self.paginate_credentials(b"api-keys", caller, cursor, limit, active.collect(), sort_key)
-    }
-
-    /// Deletes one of the caller's API keys. Once this returns, no node accepts the key.
-    ///
-    /// # Errors
-    /// `ApiKeyNotFound` (also for another user's key), `Overloaded`, `NotEnoughReplicas`.
-    pub async fn delete_api_key(&self, caller: &Caller, id: &str) -> BrokerResult<()> {
-        let id = ApiKeyId::parse(id).ok_or(BrokerError::ApiKeyNotFound)?;
-        let key = RecordKey::new(Kind::ApiKey, id.0);
-        let record = self.records.find(&key, BrokerError::ApiKeyNotFound).await?;
-        if record.api_key().is_none_or(|key| key.user != caller.user) {
-            return Err(BrokerError::ApiKeyNotFound);
-        }
-        self.records.revoke(&key).await?;
-        caller.audit("delete_api_key", ("api_key", &id.to_string()), "");
-        Ok(())
-    }
 }
 
 /// Returns the credential of a caller who presents this key.
@@ -207,19 +167,19 @@ mod tests {
         let caller =
             broker.access.authenticate_bearer(expiring_token.as_str(), CLIENT_IP).await.unwrap();
         assert_eq!((caller.user, caller.is_admin), (ana.user, true));
-        let listed = broker.access.list_api_keys(&ana, None, 100).await.unwrap().items;
+        let listed = broker.access.list_api_keys(&ana, "me", None, 100).await.unwrap().items;
         assert_eq!(sorted(&listed), sorted(&[permanent_key.clone(), expiring_key]));
         clock.advance_ms(1_000);
         let auth_error = async |token: &Token| {
             broker.access.authenticate_bearer(token.as_str(), CLIENT_IP).await.unwrap_err()
         };
         assert_eq!(auth_error(&expiring_token).await, BrokerError::Unauthenticated);
-        let listed = broker.access.list_api_keys(&ana, None, 100).await.unwrap().items;
+        let listed = broker.access.list_api_keys(&ana, "me", None, 100).await.unwrap().items;
         assert_eq!(listed, std::slice::from_ref(&permanent_key));
         broker.access.authenticate_bearer(permanent_token.as_str(), CLIENT_IP).await.unwrap();
-        broker.access.delete_api_key(&ana, &permanent_key.id.to_string()).await.unwrap();
+        broker.access.delete_api_key(&ana, "me", &permanent_key.id.to_string()).await.unwrap();
         assert_eq!(auth_error(&permanent_token).await, BrokerError::Unauthenticated);
-        let result = broker.access.delete_api_key(&ana, &permanent_key.id.to_string()).await;
+        let result = broker.access.delete_api_key(&ana, "me", &permanent_key.id.to_string()).await;
         assert_eq!(result, Err(BrokerError::ApiKeyNotFound));
         clock.advance_ms(CREDENTIAL_GC_DELAY_MS);
         assert_eq!(broker.access.sweep().await, Ok(1));
@@ -238,10 +198,12 @@ mod tests {
         let ana = user(&broker, "ana").await;
         let (_, key) = broker.access.create_api_key(&ana, "ci", None, None).await.unwrap();
         for id in [key.id.to_string(), "nonsense".into()] {
-            let result = broker.access.delete_api_key(&root, &id).await;
+            let result = broker.access.delete_api_key(&root, "me", &id).await;
             assert_eq!(result, Err(BrokerError::ApiKeyNotFound));
         }
-        assert!(broker.access.list_api_keys(&root, None, 100).await.unwrap().items.is_empty());
+        assert!(
+            broker.access.list_api_keys(&root, "me", None, 100).await.unwrap().items.is_empty()
+        );
     }
 
     #[tokio::test]
@@ -274,8 +236,9 @@ mod tests {
         }
         let error = broker.access.create_api_key(&ana, "more", None, None).await.err();
         assert_eq!(error, Some(BrokerError::QuotaExceeded { resource: "API keys", limit: 100 }));
-        let first = broker.access.list_api_keys(&ana, None, 60).await.unwrap();
-        let next = broker.access.list_api_keys(&ana, first.next.as_deref(), 60).await.unwrap();
+        let first = broker.access.list_api_keys(&ana, "me", None, 60).await.unwrap();
+        let next =
+            broker.access.list_api_keys(&ana, "me", first.next.as_deref(), 60).await.unwrap();
         assert_eq!((first.items.len(), next.items.len(), next.next), (60, 40, None));
         assert!(next.items.iter().all(|key| !first.items.contains(key)));
     }

@@ -83,6 +83,7 @@ impl Access {
                 let user = User {
                     password_version: current.password_version.max(before.password_version) + 1,
                     sessions_epoch: current.sessions_epoch.max(before.sessions_epoch),
+                    keys_epoch: current.keys_epoch.max(before.keys_epoch),
                     ..before.clone()
                 };
                 Ok(Step::Write(user_draft(generation, user)))

@@ -3,9 +3,8 @@
 use super::Access;
 use super::users::{HASHERS_BUSY, user_key};
 use crate::audit::{self, AuditEntry};
-use crate::cursors::{Paginator, page_limit};
 use crate::records::Step;
-use crate::{BrokerError, BrokerResult, Caller, Credential, Page, RequestOrigin};
+use crate::{BrokerError, BrokerResult, Caller, Credential, RequestOrigin};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -214,29 +213,6 @@ impl Access {
         Ok(NewSession { token, session, user_name: name.to_string() })
     }
 
-    /// Lists the caller's sessions, oldest first.
-    ///
-    /// # Errors
-    /// `Invalid`.
-    pub async fn list_sessions(
-        &self,
-        caller: &Caller,
-        cursor: Option<&str>,
-        limit: i32,
-    ) -> BrokerResult<Page<Session>> {
-        let now_ms = self.clock.wall_ms();
-        let records = self.catalog.sessions_of(caller.user);
-        let sessions = records.iter().filter_map(|(_, record)| record.session());
-        let user = self.catalog.user_by_id(caller.user);
-        let user = user.as_ref().and_then(|(_, record)| record.user());
-        let is_active = |it: &&Session| {
-            !self.has_expired(it, now_ms) && user.is_some_and(|u| u.is_session_valid(it))
-        };
-        let active = sessions.filter(is_active).cloned();
-        let sort_key = |session: &Session| credential_sort_key(session.created_ms, &session.id.0);
-        self.paginate_credentials(b"sessions", caller, cursor, limit, active.collect(), sort_key)
-    }
-
     /// Revokes the caller's current session. Once this returns, no node accepts it.
     ///
     /// # Errors
@@ -247,23 +223,6 @@ impl Access {
         };
         self.records.revoke(key).await?;
         caller.audit("logout", ("session", &id.to_string()), "");
-        Ok(())
-    }
-
-    /// Revokes one of the caller's sessions. An administrator may revoke any session.
-    ///
-    /// # Errors
-    /// `SessionNotFound` (also for another user's session), `Overloaded`, `NotEnoughReplicas`.
-    pub async fn delete_session(&self, caller: &Caller, id: &str) -> BrokerResult<()> {
-        let id = SessionId::parse(id).ok_or(BrokerError::SessionNotFound)?;
-        let key = RecordKey::new(Kind::Session, id.0);
-        let record = self.records.find(&key, BrokerError::SessionNotFound).await?;
-        let is_own = record.session().is_some_and(|session| session.user == caller.user);
-        if !is_own && !self.is_admin(caller) {
-            return Err(BrokerError::SessionNotFound);
-        }
-        self.records.revoke(&key).await?;
-        caller.audit("revoke_session", ("session", &id.to_string()), "");
         Ok(())
     }
 
@@ -424,32 +383,6 @@ impl Access {
         };
         self.records.update(key, rule).await.map(|_| ())
     }
-
-    /// Returns one page of a short list that belongs to the caller, ordered by `sort_key`.
-    pub(crate) fn paginate_credentials<T>(
-        &self,
-        kind: &[u8],
-        caller: &Caller,
-        cursor: Option<&str>,
-        limit: i32,
-        mut items: Vec<T>,
-        sort_key: impl Fn(&T) -> Vec<u8>,
-    ) -> BrokerResult<Page<T>> {
-        let limit = page_limit(limit)?;
-        let parts: [&[u8]; 2] = [kind, &caller.user.0];
-        let paginator = Paginator::new(&parts);
-        if let Some(after) = paginator.decode_cursor(&self.keys, cursor)? {
-            items.retain(|item| sort_key(item) > after);
-        }
-        items.sort_by_key(&sort_key);
-        items.truncate(limit + 1);
-        Ok(paginator.page(&self.keys, items, limit, sort_key))
-    }
-}
-
-/// Returns a credential's sort key: its creation time, followed by its public id.
-pub(crate) fn credential_sort_key(created_ms: u64, id: &[u8; 16]) -> Vec<u8> {
-    [&created_ms.to_be_bytes()[..], id].concat()
 }
 
 fn session_ttl_ms(ttl_seconds: i32) -> BrokerResult<u64> {

@@ -244,7 +244,7 @@ impl Access {
     }
 
     /// Frees the records of the sessions and API keys that were revoked by an update to `user`.
-    async fn free_revoked_credentials(&self, user: &User) {
+    pub(super) async fn free_revoked_credentials(&self, user: &User) {
         let is_revoked = |record: &Record| {
             record.session().is_some_and(|session| !user.is_session_valid(session))
                 || record.api_key().is_some_and(|key| !user.is_api_key_valid(key))

@@ -1,11 +1,11 @@
 //! `tertulia api-key`: manages API keys.
 
 use super::grants::Permission;
-use super::parsers::{id, pattern, seconds};
+use super::parsers::{pattern, seconds};
 use super::request::CliRequest;
+use super::sessions::{HolderFlag, RevokeFlags};
 use super::table::Column;
 use clap::Subcommand;
-use hyper::Method;
 use serde_json::json;
 use tertulia_base::clock::{Clock as _, SystemClock};
 use time::OffsetDateTime;
@@ -47,14 +47,11 @@ pub(super) enum ApiKeyCommand {
         #[arg(long, value_name = "DURATION", value_parser = seconds)]
         expires_in: Option<i32>,
     },
-    /// List your API keys
-    List,
-    /// Delete an API key
-    Delete {
-        /// ID of the key, as shown by `list`
-        #[arg(value_parser = id, allow_hyphen_values = true)]
-        id: String,
-    },
+    /// List API keys
+    List(HolderFlag),
+    /// Delete one API key or all of them
+    #[command(after_help = "Examples:\n  tertulia api-key delete --user bob --all")]
+    Delete(RevokeFlags),
 }
 
 impl ApiKeyCommand {
@@ -75,13 +72,8 @@ impl ApiKeyCommand {
                 }
                 CliRequest::post("/v1/api-keys", FIELDS, body)
             }
-            Self::List => CliRequest::list("/v1/api-keys", COLUMNS),
-            Self::Delete { id } => {
-                let message = format!("API key {id} deleted");
-                // Ids are never reused, so a retry cannot delete another key.
-                CliRequest::with_message(Method::DELETE, format!("/v1/api-keys/{id}"), message)
-                    .retryable(true)
-            }
+            Self::List(holder) => CliRequest::list(&holder.path("api-keys"), COLUMNS),
+            Self::Delete(flags) => flags.into_request("api-keys", "API key", "deleted"),
         })
     }
 }

@@ -30,6 +30,7 @@ mod request;
 mod retry;
 mod send;
 mod send_request;
+mod sessions;
 mod settings;
 mod settle;
 mod table;
@@ -124,6 +125,8 @@ pub(super) enum RemoteCommand {
     Publish(RemoteArgs<send::PublishFlags>),
     /// Manage API keys
     ApiKey(RemoteSubcommand<api_keys::ApiKeyCommand>),
+    /// List and revoke sessions
+    Session(RemoteSubcommand<sessions::SessionCommand>),
     /// Show the cluster status and manage members
     Cluster(RemoteSubcommand<cluster::ClusterCommand>),
 }
@@ -187,6 +190,7 @@ async fn dispatch(command: RemoteCommand) -> Result<(), CliError> {
         RemoteCommand::Topic(args) => (args.command.into_request(), args.access),
         RemoteCommand::Subscription(args) => (args.command.into_request(), args.access),
         RemoteCommand::ApiKey(args) => (args.command.into_request()?, args.access),
+        RemoteCommand::Session(args) => (args.command.into_request(), args.access),
         RemoteCommand::Browse(args) => (args.flags.into_request(), args.access),
         RemoteCommand::Retry(args) => {
             return retry::retry(&mut broker(&args.access)?, args.flags).await;

@@ -55,7 +55,13 @@ pub(super) async fn remedy(
              node's data directory"
         ),
         ("forbidden", _) if problem.detail.contains("API key's scopes") => REPLACE_TOKEN.to_owned(),
-        ("api-key-not-found", _) => "list the ids with `tertulia api-key list`".to_owned(),
+        ("api-key-not-found" | "session-not-found", ["users", user, collection, ..]) => {
+            let command = collection.trim_end_matches('s');
+            match *user {
+                "me" => format!("list the ids with `tertulia {command} list`"),
+                _ => format!("list the ids with `tertulia {command} list --user {user}`"),
+            }
+        }
         ("user-owns-resources", _) => "delete them first, or pass `--owned delete` or \
                                        `--owned transfer --new-owner USER`"
             .to_owned(),

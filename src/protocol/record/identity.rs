@@ -63,7 +63,8 @@ impl User {
         session.user == self.id && is_current
     }
 
-    /// Returns whether the API key belongs to this user and was not revoked by a password change.
+    /// Returns whether the API key belongs to this user and was not revoked by a change to the
+    /// user.
     #[must_use]
     pub fn is_api_key_valid(&self, key: &ApiKey) -> bool {
         key.user == self.id && key.epoch >= self.keys_epoch

@@ -195,7 +195,7 @@ async fn run_root_requests(scenario: &Scenario) {
     let session = scenario
         .expect_status("login-new", ("POST", "/v1/sessions"), &Auth::Anonymous, login, 201)
         .await;
-    let session = format!("/v1/sessions/{}", session["session_id"].as_str().unwrap());
+    let session = format!("/v1/users/bob/sessions/{}", session["session_id"].as_str().unwrap());
     scenario.expect_status("revoke-session", ("DELETE", &session), &root, Value::Null, 204).await;
     scenario
         .expect_status("queue-delete", ("DELETE", "/v1/queues/orders"), &root, Value::Null, 204)

@@ -311,6 +311,22 @@ async fn dead_letters_topics_and_permissions() {
 }
 
 #[tokio::test]
+async fn credentials_are_listed_and_revoked() {
+    let alice = Shell::start().await;
+    alice.register_and_log_in();
+    let count = |command: &str| alice.run_json(command)["items"].as_array().unwrap().len();
+    alice.run_ok("api-key create first");
+    alice.run_ok("api-key create second");
+    assert_eq!(count("api-key list --user alice"), 2);
+    assert!(alice.run_ok("api-key delete --user alice --all").contains("all API keys deleted"));
+    assert_eq!(count("api-key list"), 0);
+    assert_eq!(alice.run_json("session list")["items"][0]["current"], true);
+    alice.run_ok("session revoke --all");
+    let rejected = alice.run(&mut alice.command(&["session", "list"]), b"");
+    assert!(rejected.stderr.contains("was revoked"), "{rejected:?}");
+}
+
+#[tokio::test]
 async fn script_uses_api_key_without_login() {
     let alice = Shell::start().await;
     alice.register_and_log_in();

@@ -310,7 +310,7 @@ impl Fixture {
                 path = path.replace("{pattern}", "unused.*").replace("{grantee}", "*");
             }
             "update_user" => body = json!({}),
-            "delete_user" => {
+            "delete_user" | "delete_all_user_sessions" | "delete_all_user_api_keys" => {
                 let name = self.unique_name("user");
                 self.register(&name).await;
                 path = path.replace("{username}", &name);
@@ -322,7 +322,7 @@ impl Fixture {
             "delete_current_session" if self.has_own_session(caller) => {
                 auth = Auth::Bearer(self.log_in(caller).await.0);
             }
-            "delete_session" => {
+            "delete_session" | "delete_user_session" => {
                 path = path.replace("{session_id}", &self.log_in("owner").await.1);
             }
             "check_ok_to_stop" => {
@@ -331,7 +331,7 @@ impl Fixture {
                 path = path.replace("{node}", cluster["node"].as_str().unwrap());
             }
             "cancel_consumer" => path = path.replace("{consumer_id}", &self.open_stream().await),
-            "delete_api_key" => {
+            "delete_api_key" | "delete_user_api_key" => {
                 let (_, id) = self.create_key("owner", json!({ "name": "k" })).await;
                 path = path.replace("{api_key_id}", &id);
             }

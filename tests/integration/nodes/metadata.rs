@@ -465,8 +465,8 @@ async fn r41_revocation_by_id_queries_other_nodes() {
         let (key, api_key) = keys.swap_remove(7);
         let ids = (api_key.id.to_string(), session.session.id.to_string());
         let results = tokio::join!(
-            cluster.broker(2).access.delete_api_key(&caller, &ids.0),
-            cluster.broker(2).access.delete_session(&caller, &ids.1),
+            cluster.broker(2).access.delete_api_key(&caller, "me", &ids.0),
+            cluster.broker(2).access.delete_session(&caller, "me", &ids.1),
         );
         assert_eq!(results, (Ok(()), Ok(())));
         for token in [&key, &session.token] {
@@ -474,9 +474,33 @@ async fn r41_revocation_by_id_queries_other_nodes() {
             assert_eq!(result.err(), Some(BrokerError::Unauthenticated));
         }
     }
-    let result =
-        cluster.broker(2).access.delete_session(&caller, &SessionId([7; 16]).to_string()).await;
+    let result = cluster
+        .broker(2)
+        .access
+        .delete_session(&caller, "me", &SessionId([7; 16]).to_string())
+        .await;
     assert_eq!(result, Err(BrokerError::SessionNotFound));
+}
+
+/// [R41, F3] A node that was offline revokes all credentials, also those created in the meantime.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn r41_revoking_all_credentials_covers_unknown_ones() {
+    let mut cluster = Cluster::start().await;
+    cluster.register(0, "ana").await;
+    let caller = cluster.authenticate(0, &cluster.log_in(1, "ana").await).await.unwrap();
+    cluster.stop_node(2).await;
+    let (key, _) =
+        cluster.broker(0).access.create_api_key(&caller, "ci", None, None).await.unwrap();
+    let session = cluster.log_in(1, "ana").await;
+    cluster.start_node(2).await;
+    cluster.broker(2).access.delete_all_api_keys(&caller, "ana").await.unwrap();
+    cluster.broker(2).access.delete_all_sessions(&caller, "ana").await.unwrap();
+    for node in 0..3 {
+        for token in [key.as_str(), session.as_str()] {
+            let result = cluster.authenticate(node, token).await;
+            assert_eq!(result.err(), Some(BrokerError::Unauthenticated));
+        }
+    }
 }
 
 /// [R41] A node that was offline does not attribute a receipt or a message id to an earlier queue

@@ -28,8 +28,8 @@ macro_rules! operations {
 
 use AccessRule::{
     Admin, AnyQueuePermission, AnyTopicPermission, AnyUser, CreatorOrTopicOwner, OpenRegistration,
-    OwnerOrAdmin, Public, QueueOwner, QueuePermission, SelfOrAdmin, SubscriptionCreator,
-    TopicOwner, TopicPermission,
+    Public, QueueOwner, QueuePermission, SelfOrAdmin, SubscriptionCreator, TopicOwner,
+    TopicPermission,
 };
 
 operations! {
@@ -76,8 +76,17 @@ operations! {
         [204 "The session was revoked."] [SESSION_NOT_FOUND]
         "Revokes the session that authenticated this request. Its token stops working on all \
         nodes.";
-    delete_session DELETE "/v1/sessions/{session_id}" sessions OwnerOrAdmin;
+    delete_session DELETE "/v1/sessions/{session_id}" sessions AnyUser;
         [204 "The session was revoked."] [SESSION_NOT_FOUND]
+        "Revokes one of your own sessions. Its token stops working on all nodes.";
+    list_user_sessions GET "/v1/users/{username}/sessions" sessions SelfOrAdmin;
+        [200 "A page of the user's sessions, oldest first."] [FORBIDDEN, USER_NOT_FOUND] "";
+    delete_all_user_sessions DELETE "/v1/users/{username}/sessions" sessions SelfOrAdmin;
+        [204 "The sessions were revoked."] [FORBIDDEN, USER_NOT_FOUND]
+        "Every session of the user stops working on all nodes, including the one that \
+        authenticated this request. The user's password and API keys keep working.";
+    delete_user_session DELETE "/v1/users/{username}/sessions/{session_id}" sessions SelfOrAdmin;
+        [204 "The session was revoked."] [FORBIDDEN, USER_NOT_FOUND, SESSION_NOT_FOUND]
         "The session's token stops working on all nodes.";
 
     create_api_key POST "/v1/api-keys" api_keys AnyUser;
@@ -86,8 +95,16 @@ operations! {
         [200 "A page of your API keys."] [] "";
     delete_api_key DELETE "/v1/api-keys/{api_key_id}" api_keys AnyUser;
         [204 "The API key was deleted."] [API_KEY_NOT_FOUND]
-        "You can delete only your own keys. Another user's key returns 404, even for \
-        administrators.";
+        "Deletes one of your own keys. For another user's key, use `delete_user_api_key`.";
+    list_user_api_keys GET "/v1/users/{username}/api-keys" api_keys SelfOrAdmin;
+        [200 "A page of the user's API keys, oldest first."] [FORBIDDEN, USER_NOT_FOUND] "";
+    delete_all_user_api_keys DELETE "/v1/users/{username}/api-keys" api_keys SelfOrAdmin;
+        [204 "The API keys were deleted."] [FORBIDDEN, USER_NOT_FOUND]
+        "Every API key of the user stops working on all nodes, including the one that \
+        authenticated this request. The user's password and sessions keep working.";
+    delete_user_api_key DELETE "/v1/users/{username}/api-keys/{api_key_id}" api_keys SelfOrAdmin;
+        [204 "The API key was deleted."] [FORBIDDEN, USER_NOT_FOUND, API_KEY_NOT_FOUND]
+        "The key stops working on all nodes. Keys that were created with it keep working.";
 
     put_queue PUT "/v1/queues/{queue}" queues AnyUser;
         body etag [200 "The queue already exists with the requested settings.", 201 "The queue was created."]

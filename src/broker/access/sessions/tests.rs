@@ -257,15 +257,15 @@ async fn users_list_only_their_own_sessions() {
     }
     let ana = log_in(&broker, "ana").await;
     let list = async |cursor: Option<String>, limit| {
-        let page = broker.access.list_sessions(&ana, cursor.as_deref(), limit).await.unwrap();
+        let page = broker.access.list_sessions(&ana, "me", cursor.as_deref(), limit).await.unwrap();
         (page.items.iter().map(|it| it.id).collect::<Vec<_>>(), page.next)
     };
     let (first, next) = list(None, 4).await;
     assert_eq!(first, ids[..4]);
     let (second, cursor_after) = list(next.clone(), 4).await;
     assert_eq!((second[0], second.len(), cursor_after), (ids[4], 2, None));
-    assert!(broker.access.list_sessions(&root, None, 100).await.unwrap().items.is_empty());
-    let error = broker.access.list_sessions(&root, next.as_deref(), 4).await.unwrap_err();
+    assert!(broker.access.list_sessions(&root, "me", None, 100).await.unwrap().items.is_empty());
+    let error = broker.access.list_sessions(&root, "me", next.as_deref(), 4).await.unwrap_err();
     assert_eq!(invalid_field(&error), "query.cursor");
     clock.advance_ms(60_000);
     assert_eq!(list(None, 100).await.0.len(), 5);
@@ -284,12 +284,13 @@ async fn revoking_session_requires_owner_or_admin() {
         _ => unreachable!(),
     };
     let not_found = Err(BrokerError::SessionNotFound);
-    assert_eq!(broker.access.delete_session(&eva, &id(&first)).await, not_found);
-    assert_eq!(broker.access.delete_session(&eva, "nonsense").await, not_found);
-    broker.access.delete_session(&second, &id(&first)).await.unwrap();
+    assert_eq!(broker.access.delete_session(&eva, "me", &id(&first)).await, not_found);
+    assert_eq!(broker.access.delete_session(&eva, "me", "nonsense").await, not_found);
+    broker.access.delete_session(&second, "me", &id(&first)).await.unwrap();
     assert!(!broker.access.is_credential_valid(&first));
-    assert_eq!(broker.access.delete_session(&second, &id(&first)).await, not_found);
-    broker.access.delete_session(&root, &id(&second)).await.unwrap();
+    assert_eq!(broker.access.delete_session(&second, "me", &id(&first)).await, not_found);
+    assert_eq!(broker.access.delete_session(&root, "me", &id(&second)).await, not_found);
+    broker.access.delete_session(&root, "ana", &id(&second)).await.unwrap();
     assert!(!broker.access.is_credential_valid(&second));
     broker.access.log_out_current(&eva).await.unwrap();
     assert!(!broker.access.is_credential_valid(&eva));
@@ -383,7 +384,7 @@ async fn sessions_are_revoked_despite_crash_before_cleanup() {
     );
     assert!(broker.access.is_credential_valid(&current));
     assert!(!broker.access.is_credential_valid(&other));
-    let listed = broker.access.list_sessions(&ana, None, 100).await.unwrap().items;
+    let listed = broker.access.list_sessions(&ana, "me", None, 100).await.unwrap().items;
     assert_eq!(listed.len(), 1);
     let second = broker.access.log_in("ana", "password two", 600, CLIENT_IP).await.unwrap();
     assert!(broker.access.authenticate_bearer(second.token.as_str(), CLIENT_IP).await.is_ok());
@@ -476,7 +477,7 @@ async fn single_node_session_expiry_ignores_wall_clock_steps() {
     assert_eq!(access.sweep().await, Ok(0));
     let (ana, during_step) = (authenticate(&before_step).await.unwrap(), log_in().await);
     assert!(access.is_credential_valid(&ana));
-    assert_eq!(access.list_sessions(&ana, None, 10).await.unwrap().items.len(), 2);
+    assert_eq!(access.list_sessions(&ana, "me", None, 10).await.unwrap().items.len(), 2);
     let from_previous_boot = Session { kernel_boot_id: 2, ..before_step.session.clone() };
     assert!(access.has_expired(&from_previous_boot, access.clock.wall_ms()));
     clock.set_offset_ms(0);

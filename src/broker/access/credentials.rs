@@ -1,0 +1,281 @@
+//! Lists and revokes a user's sessions and API keys, on behalf of that user or an administrator.
+//!
+//! In every operation the username `me` refers to the caller. A caller who is neither the user nor
+//! an administrator gets `Forbidden`, whether or not the user exists.
+
+use super::Access;
+use super::users::{live_user, user_draft, user_key};
+use crate::cursors::{Paginator, page_limit};
+use crate::records::Step;
+use crate::{BrokerError, BrokerResult, Caller, Page};
+use std::sync::Arc;
+use tertulia_base::ids::{ApiKeyId, SessionId, UserId};
+use tertulia_base::names::UserName;
+use tertulia_protocol::record::{ApiKey, Kind, Record, RecordKey, Session, User};
+
+impl Access {
+    /// Lists a user's sessions, oldest first. Expired and revoked sessions are omitted.
+    ///
+    /// # Errors
+    /// `Forbidden`, `UserNotFound`, `Invalid`.
+    pub async fn list_sessions(
+        &self,
+        caller: &Caller,
+        username: &str,
+        cursor: Option<&str>,
+        limit: i32,
+    ) -> BrokerResult<Page<Session>> {
+        let (_, user) = self.resolve_holder(caller, username).await?;
+        let now_ms = self.clock.wall_ms();
+        let records = self.catalog.sessions_of(user.id);
+        let sessions = records.iter().filter_map(|(_, record)| record.session());
+        let active =
+            sessions.filter(|it| !self.has_expired(it, now_ms) && user.is_session_valid(it));
+        let sort_key = |session: &Session| sort_key(session.created_ms, &session.id.0);
+        self.paginate(b"sessions", user.id, cursor, limit, active.cloned().collect(), sort_key)
+    }
+
+    /// Lists a user's API keys, oldest first. Expired and revoked keys are omitted. The keys of a
+    /// disabled user are listed, because they work again once the user is enabled.
+    ///
+    /// # Errors
+    /// `Forbidden`, `UserNotFound`, `Invalid`.
+    pub async fn list_api_keys(
+        &self,
+        caller: &Caller,
+        username: &str,
+        cursor: Option<&str>,
+        limit: i32,
+    ) -> BrokerResult<Page<ApiKey>> {
+        let (_, user) = self.resolve_holder(caller, username).await?;
+        let now_ms = self.clock.wall_ms();
+        let records = self.catalog.api_keys_of(user.id);
+        let api_keys = records.iter().filter_map(|(_, record)| record.api_key());
+        let active = api_keys.filter(|key| {
+            key.expires_ms.is_none_or(|expiry_ms| expiry_ms > now_ms) && user.is_api_key_valid(key)
+        });
+        let sort_key = |key: &ApiKey| sort_key(key.created_ms, &key.id.0);
+        self.paginate(b"api-keys", user.id, cursor, limit, active.cloned().collect(), sort_key)
+    }
+
+    /// Revokes one of a user's sessions. Once this returns, no node accepts it.
+    ///
+    /// # Errors
+    /// `Forbidden`, `UserNotFound`, `SessionNotFound` (also for another user's session),
+    /// `Overloaded`, `NotEnoughReplicas`.
+    pub async fn delete_session(
+        &self,
+        caller: &Caller,
+        username: &str,
+        id: &str,
+    ) -> BrokerResult<()> {
+        let (_, user) = self.resolve_holder(caller, username).await?;
+        let id = SessionId::parse(id).ok_or(BrokerError::SessionNotFound)?;
+        let key = RecordKey::new(Kind::Session, id.0);
+        let record = self.records.find(&key, BrokerError::SessionNotFound).await?;
+        if record.session().is_none_or(|session| session.user != user.id) {
+            return Err(BrokerError::SessionNotFound);
+        }
+        self.records.revoke(&key).await?;
+        caller.audit("revoke_session", ("session", &id.to_string()), "");
+        Ok(())
+    }
+
+    /// Deletes one of a user's API keys. Once this returns, no node accepts it.
+    ///
+    /// # Errors
+    /// `Forbidden`, `UserNotFound`, `ApiKeyNotFound` (also for another user's key), `Overloaded`,
+    /// `NotEnoughReplicas`.
+    pub async fn delete_api_key(
+        &self,
+        caller: &Caller,
+        username: &str,
+        id: &str,
+    ) -> BrokerResult<()> {
+        let (_, user) = self.resolve_holder(caller, username).await?;
+        let id = ApiKeyId::parse(id).ok_or(BrokerError::ApiKeyNotFound)?;
+        let key = RecordKey::new(Kind::ApiKey, id.0);
+        let record = self.records.find(&key, BrokerError::ApiKeyNotFound).await?;
+        if record.api_key().is_none_or(|key| key.user != user.id) {
+            return Err(BrokerError::ApiKeyNotFound);
+        }
+        self.records.revoke(&key).await?;
+        caller.audit("delete_api_key", ("api_key", &id.to_string()), "");
+        Ok(())
+    }
+
+    /// Revokes all of a user's sessions, including the one that made this request. Once this
+    /// returns, no node accepts them.
+    ///
+    /// # Errors
+    /// `Forbidden`, `UserNotFound`, `Overloaded`, `NotEnoughReplicas`.
+    pub async fn delete_all_sessions(&self, caller: &Caller, username: &str) -> BrokerResult<()> {
+        let raise = |user: &mut User| {
+            user.sessions_epoch += 1;
+            user.exempt_session = None;
+        };
+        let name = self.raise_epoch(caller, username, raise).await?;
+        caller.audit("revoke_all_sessions", ("user", name.as_str()), "");
+        Ok(())
+    }
+
+    /// Deletes all of a user's API keys, including the one that made this request. Once this
+    /// returns, no node accepts them.
+    ///
+    /// # Errors
+    /// `Forbidden`, `UserNotFound`, `Overloaded`, `NotEnoughReplicas`.
+    pub async fn delete_all_api_keys(&self, caller: &Caller, username: &str) -> BrokerResult<()> {
+        let name = self.raise_epoch(caller, username, |user| user.keys_epoch += 1).await?;
+        caller.audit("delete_all_api_keys", ("user", name.as_str()), "");
+        Ok(())
+    }
+
+    /// Revokes credentials by raising an epoch in their user's record. Unlike freeing each record,
+    /// this also covers those that this node has not learned about yet.
+    async fn raise_epoch(
+        &self,
+        caller: &Caller,
+        username: &str,
+        raise: fn(&mut User),
+    ) -> BrokerResult<UserName> {
+        let (name, holder) = self.resolve_holder(caller, username).await?;
+        let rule = |latest: Option<&Arc<Record>>| {
+            let (latest, user) = live_user(latest)?;
+            // The name may have been reused in the meantime.
+            if user.id != holder.id {
+                return Err(BrokerError::UserNotFound);
+            }
+            let mut next = user.clone();
+            raise(&mut next);
+            Ok(Step::Write(user_draft(latest.generation, next)))
+        };
+        let record = self.records.update(&user_key(&name), rule).await?;
+        if let Some(user) = record.user() {
+            self.free_revoked_credentials(user).await;
+        }
+        Ok(name)
+    }
+
+    /// Returns the user whose credentials the caller wants to manage.
+    async fn resolve_holder(
+        &self,
+        caller: &Caller,
+        username: &str,
+    ) -> BrokerResult<(UserName, User)> {
+        let (name, record) = self.resolve_user(caller, username, None).await?;
+        let user = record.user().ok_or(BrokerError::UserNotFound)?;
+        if user.id != caller.user {
+            self.require_admin(caller)?;
+        }
+        Ok((name, user.clone()))
+    }
+
+    /// Returns one page of a short list that belongs to `user`, ordered by `sort_key`.
+    fn paginate<T>(
+        &self,
+        kind: &[u8],
+        user: UserId,
+        cursor: Option<&str>,
+        limit: i32,
+        mut items: Vec<T>,
+        sort_key: impl Fn(&T) -> Vec<u8>,
+    ) -> BrokerResult<Page<T>> {
+        let limit = page_limit(limit)?;
+        let parts: [&[u8]; 2] = [kind, &user.0];
+        let paginator = Paginator::new(&parts);
+        if let Some(after) = paginator.decode_cursor(&self.keys, cursor)? {
+            items.retain(|item| sort_key(item) > after);
+        }
+        items.sort_by_key(&sort_key);
+        items.truncate(limit + 1);
+        Ok(paginator.page(&self.keys, items, limit, sort_key))
+    }
+}
+
+/// Returns a credential's sort key: its creation time, followed by its public id.
+fn sort_key(created_ms: u64, id: &[u8; 16]) -> Vec<u8> {
+    [&created_ms.to_be_bytes()[..], id].concat()
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use crate::testing::*;
+    use crate::{Broker, UserPatch};
+
+    /// Creates an API key, and returns its id and a caller that uses it.
+    async fn new_key(broker: &Broker, owner: &Caller) -> (String, Caller) {
+        let (token, key) = broker.access.create_api_key(owner, "ci", None, None).await.unwrap();
+        let caller = broker.access.authenticate_bearer(token.as_str(), CLIENT_IP).await.unwrap();
+        (key.id.to_string(), caller)
+    }
+
+    #[tokio::test]
+    async fn other_users_learn_nothing() {
+        let broker = broker();
+        user(&broker, "root").await;
+        let (ana, eva) = (user(&broker, "ana").await, user(&broker, "eva").await);
+        let (access, (id, key)) = (&broker.access, new_key(&broker, &ana).await);
+        for name in ["ana", "missing"] {
+            let errors = [
+                access.list_api_keys(&eva, name, None, 10).await.err(),
+                access.list_sessions(&eva, name, None, 10).await.err(),
+                access.delete_api_key(&eva, name, &id).await.err(),
+                access.delete_session(&eva, name, &id).await.err(),
+                access.delete_all_api_keys(&eva, name).await.err(),
+                access.delete_all_sessions(&eva, name).await.err(),
+            ];
+            for error in errors {
+                assert_eq!(error, Some(BrokerError::Forbidden { required: "admin" }));
+            }
+        }
+        assert_eq!(access.delete_api_key(&eva, "eva", &id).await, Err(BrokerError::ApiKeyNotFound));
+        assert!(access.is_credential_valid(&key));
+    }
+
+    #[tokio::test]
+    async fn administrator_manages_the_keys_of_a_disabled_user() {
+        let broker = broker();
+        let (root, ana) = (user(&broker, "root").await, user(&broker, "ana").await);
+        let access = &broker.access;
+        let ((id, deleted), (_, kept)) =
+            (new_key(&broker, &ana).await, new_key(&broker, &ana).await);
+        let patch = |is_disabled| UserPatch { disabled: Some(is_disabled), ..UserPatch::default() };
+        access.update_user(&root, "ana", patch(true), None).await.unwrap();
+        assert_eq!(access.list_api_keys(&root, "ana", None, 10).await.unwrap().items.len(), 2);
+        access.delete_api_key(&root, "ana", &id).await.unwrap();
+        access.update_user(&root, "ana", patch(false), None).await.unwrap();
+        assert!(!access.is_credential_valid(&deleted) && access.is_credential_valid(&kept));
+    }
+
+    #[tokio::test]
+    async fn deleting_all_keys_spares_sessions_and_later_keys() {
+        let broker = broker();
+        let (root, ana) = (user(&broker, "root").await, user(&broker, "ana").await);
+        let (access, session) = (&broker.access, log_in(&broker, "ana").await);
+        let ((_, old), (_, other)) = (new_key(&broker, &ana).await, new_key(&broker, &root).await);
+        access.delete_all_api_keys(&root, "ana").await.unwrap();
+        assert!(!access.is_credential_valid(&old));
+        assert!(access.list_api_keys(&ana, "me", None, 10).await.unwrap().items.is_empty());
+        let (_, later) = new_key(&broker, &ana).await;
+        assert!([&session, &other, &later].iter().all(|it| access.is_credential_valid(it)));
+    }
+
+    #[tokio::test]
+    async fn revoking_all_sessions_includes_the_one_that_changed_the_password() {
+        let broker = broker();
+        let root = user(&broker, "root").await;
+        user(&broker, "ana").await;
+        let (access, session) = (&broker.access, log_in(&broker, "ana").await);
+        let patch = UserPatch {
+            password: Some("another one".into()),
+            current_password: Some(PASSWORD.into()),
+            ..UserPatch::default()
+        };
+        access.update_user(&session, "me", patch, None).await.unwrap();
+        let (_, key) = new_key(&broker, &session).await;
+        access.delete_all_sessions(&root, "ana").await.unwrap();
+        assert!(!access.is_credential_valid(&session) && access.is_credential_valid(&key));
+    }
+}
