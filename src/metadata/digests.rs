@@ -75,4 +75,12 @@ mod tests {
         let keys: BTreeSet<&RecordKey> = (0..=255).flat_map(|bucket| right.keys(bucket)).collect();
         assert_eq!(keys.len(), 1_000);
     }
+
+    /// Nodes of different versions compare these digests.
+    #[test]
+    fn digest_matches_golden_value() {
+        let mut buckets = Buckets::default();
+        buckets.update(&RecordKey::new(Kind::Queue, "q"), None, Some(3));
+        assert_eq!(buckets.digests()[144], 0xd2e3_febe_de5a_13c7);
+    }
 }

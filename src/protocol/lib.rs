@@ -12,6 +12,7 @@
 pub mod crdt;
 pub mod failure;
 pub mod filter;
+mod fixed;
 pub mod layout;
 pub mod lease;
 pub mod message;

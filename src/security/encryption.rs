@@ -1,13 +1,15 @@
 //! Message encryption with AES-256-GCM under subkeys of the stream's data key [F7], and the keyed
-//! hash of message content [F2].
+//! hashes of message content [F2].
 
 use super::ciphers::{self, NONCE_BYTES};
 use super::keys::{self, DataKey};
 use aes_gcm::Aes256Gcm;
 use std::sync::Arc;
-use tertulia_base::ids::{Incarnation, NodeId};
+use tertulia_base::ids::{Generation, Incarnation, NodeId, UserId};
 use tertulia_base::rng::Rng;
 use tertulia_protocol::crdt::dot::Dot;
+use tertulia_protocol::message::envelope::{Content, Envelope, GroupHash, Header, Original};
+use tertulia_protocol::message::format::Format;
 
 /// The number of low sequence number bits that share a subkey. One subkey thus encrypts 2^20
 /// messages, far below NIST's limit of 2^32 for random nonces.
@@ -17,12 +19,11 @@ const MESSAGE_LABEL: &[u8; 18] = b"tertulia/1 message";
 const REASON_LABEL: &[u8; 17] = b"tertulia/1 reason";
 
 /// An encrypted message.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Ciphertext {
+struct Ciphertext {
     /// The random nonce, which is stored next to the bytes.
-    pub nonce: [u8; 12],
+    nonce: [u8; 12],
     /// The encrypted content, 16 bytes longer than the plaintext.
-    pub bytes: Vec<u8>,
+    bytes: Vec<u8>,
 }
 
 /// Identifies a subkey of a data key. Consecutive messages from one incarnation share a subkey.
@@ -33,10 +34,37 @@ pub(super) struct SubkeyId {
     epoch: u64,
 }
 
+/// Encrypts a message for the stream with this key and generation. `plaintext` is the output of
+/// [`Content::to_bytes`], and `original` is set if the message is a keyed copy.
+#[must_use]
+pub fn encrypt_envelope(
+    (key, generation): (&DataKey, Generation),
+    (header, original): (Header, Option<Arc<Original>>),
+    plaintext: &[u8],
+    rng: &dyn Rng,
+) -> Envelope {
+    let (format, nonce, ciphertext) = (Format::CURRENT, [0; NONCE_BYTES], Default::default());
+    let envelope = Envelope { format, header, nonce, ciphertext, original };
+    let aad = envelope.associated_data(generation);
+    let encrypted = encrypt_message(key, &envelope.header.dot, &aad, plaintext, rng);
+    Envelope { nonce: encrypted.nonce, ciphertext: encrypted.bytes.into(), ..envelope }
+}
+
+/// Reverses [`encrypt_envelope`]. Returns `None` if authentication fails, which callers must treat
+/// as corruption, never as a missing message [R8].
+#[must_use]
+pub fn decrypt_envelope(
+    (key, generation): (&DataKey, Generation),
+    envelope: &Envelope,
+) -> Option<Content> {
+    let (dot, aad) = (&envelope.header.dot, envelope.associated_data(generation));
+    let plaintext = decrypt_message(key, dot, &aad, &envelope.nonce, &envelope.ciphertext)?;
+    Content::from_bytes(envelope.format, &plaintext)
+}
+
 /// Encrypts a message's content. `aad` must cover every field that is stored unencrypted with the
 /// message. Decryption needs the same `dot` and `aad`.
-#[must_use]
-pub fn encrypt_message(
+fn encrypt_message(
     key: &DataKey,
     dot: &Dot,
     aad: &[u8],
@@ -50,10 +78,8 @@ pub fn encrypt_message(
     Ciphertext { nonce, bytes }
 }
 
-/// Reverses [`encrypt_message`]. Returns `None` if authentication fails, which callers must treat
-/// as corruption, never as a missing message [R8].
-#[must_use]
-pub fn decrypt_message(
+/// Reverses [`encrypt_message`]. Returns `None` if authentication fails.
+fn decrypt_message(
     key: &DataKey,
     dot: &Dot,
     aad: &[u8],
@@ -91,11 +117,32 @@ fn reason_cipher(key: &DataKey, dot: &Dot) -> Aes256Gcm {
     ciphers::cipher(&keys::subkey(key.bytes(), &[REASON_LABEL, &dot.to_bytes()]))
 }
 
+/// Returns the content hash of a send. `content` is the output of [`Content::dedup_bytes`], and
+/// `times` encodes the delay and TTL that the sender requested.
+#[must_use]
+pub fn send_mac(key: &DataKey, content: &[u8], sender: UserId, times: &[u8]) -> [u8; 32] {
+    content_mac(key, &[content, &sender.0, times])
+}
+
+/// Returns the content hash of a message that is forwarded over a link. It covers the content, and
+/// the sender and TTL of the source message.
+#[must_use]
+pub fn copy_mac(key: &DataKey, content: &Content, source: &Header) -> [u8; 32] {
+    let ttl = source.ttl_ms.to_le_bytes();
+    content_mac(key, &[b"copy", &content.copy_bytes(), &source.sender.0, &ttl])
+}
+
+/// Returns the hash of the content's group id, if it has one.
+#[must_use]
+pub fn group_hash(key: &DataKey, content: &Content) -> Option<GroupHash> {
+    let hash = content_mac(key, &[b"group", content.group.as_ref()?.as_bytes()]);
+    Some(GroupHash(hash[..16].try_into().expect("the slice is 16 bytes long")))
+}
+
 /// Computes a keyed hash of a message's content. Encrypting the same content twice yields different
 /// ciphertexts, so contents are compared by this hash [F2]. The hash covers the boundaries between
 /// the parts.
-#[must_use]
-pub fn content_mac(key: &DataKey, parts: &[&[u8]]) -> [u8; 32] {
+fn content_mac(key: &DataKey, parts: &[&[u8]]) -> [u8; 32] {
     key.mac_key().mac(parts)
 }
 
@@ -126,7 +173,7 @@ fn derive_cipher(key: &DataKey, id: SubkeyId) -> Aes256Gcm {
     ciphers::cipher(&keys::subkey(key.bytes(), &info))
 }
 
-/// Builds the associated data from the format, the full dot (the subkey covers only part of it) and
+/// Builds the associated data from a label, the full dot (the subkey covers only part of it) and
 /// the caller's fields.
 fn associated_data(dot: &Dot, aad: &[u8]) -> Vec<u8> {
     const SEQUENCED_DOT_BYTES: usize = 1 + 3 * 8;
@@ -153,7 +200,14 @@ mod tests {
     use super::*;
     use crate::keys::tests::hex;
     use proptest::prelude::*;
+    use tertulia_base::hlc::Hlc;
+    use tertulia_base::ids::{LinkId, SubscriptionId};
     use tertulia_base::rng::{Rng, SystemRng};
+    use tertulia_protocol::crdt::dot::{DedupKey, DedupWindow, KeyedId};
+    use tertulia_protocol::failure::{FailureKind, LastError};
+    use tertulia_protocol::message::envelope::{
+        Body, DeadLetterInfo, DeadLetterReason, Reason, StoredMessage,
+    };
     use zeroize::Zeroizing;
 
     fn dot(node: u64, incarnation: u64, seq: u64) -> Dot {
@@ -277,6 +331,94 @@ mod tests {
         assert_eq!(hex(&encrypted.bytes), GOLDEN_CIPHERTEXT);
     }
 
+    /// Returns a header in which every field of format 1 is set.
+    fn golden_header() -> Header {
+        Header {
+            dot: Dot::Keyed(KeyedId([6; 16])),
+            sender: UserId([7; 16]),
+            sender_name: "alice".into(),
+            hlc: Hlc { wall_ms: 300, logical: 5, node: NodeId(1) },
+            sent_ms: 301,
+            waited_ms: 2,
+            dedup: Some(DedupWindow { key: DedupKey([4; 16]), from_ms: 10, until_ms: 20 }),
+            content_mac: [8; 32],
+            delay_ms: 11,
+            ttl_ms: 12,
+            group: Some(GroupHash([1; 16])),
+            hop: 200,
+            set_version: 13,
+            matched: vec![SubscriptionId([3; 16])],
+        }
+    }
+
+    /// Returns content in which every field of format 1 is set.
+    fn golden_content() -> Content {
+        let reason = Some(Reason("why".into()));
+        Content {
+            body: Body::Binary(vec![0, 255].into()),
+            content_type: "a/b".into(),
+            attributes: [("k".to_owned(), "v".to_owned())].into(),
+            routing_key: Some("r".into()),
+            group: Some("g".into()),
+            topic: Some("t".into()),
+            dead_letter: Some(DeadLetterInfo {
+                source: "q".into(),
+                reason: DeadLetterReason::Expired,
+                dead_lettered_ms: 3,
+                last_error: Some(LastError { kind: FailureKind::Disconnected, reason }),
+            }),
+            traceparent: Some("p".into()),
+        }
+    }
+
+    /// Every later version must decrypt this row. Never regenerate it.
+    #[test]
+    fn stored_message_of_format_1_decrypts() {
+        let byte = |index: usize| u8::from_str_radix(&GOLDEN_ROW[index..index + 2], 16).unwrap();
+        let row: Vec<u8> = (0..GOLDEN_ROW.len()).step_by(2).map(byte).collect();
+        let (key, stored) = (fixed_key(), StoredMessage::from_bytes(&row).unwrap());
+        let stream = (&key, Generation([9; 16]));
+        assert_eq!(decrypt_envelope(stream, &stored.envelope), Some(golden_content()));
+        assert_eq!(stored.received_ms, -7);
+        assert_eq!(stored.to_bytes(), row);
+        let original = Original {
+            stream: Generation([10; 16]),
+            reader: SubscriptionId([11; 16]),
+            dot: dot(2, 3, 4).derive_copy(LinkId([12; 16]), 1),
+            dead_letter_link: Some(LinkId([13; 16])),
+        };
+        let (fields, plaintext) =
+            ((golden_header(), Some(Arc::new(original))), golden_content().to_bytes());
+        assert_eq!(encrypt_envelope(stream, fields, &plaintext, &ConstantRng), *stored.envelope);
+    }
+
+    #[test]
+    fn content_hashes_and_reason_match_golden_values() {
+        let (key, header, content) = (fixed_key(), golden_header(), golden_content());
+        let plaintext = content.to_bytes();
+        assert_eq!(
+            hex(&send_mac(&key, content.dedup_bytes(&plaintext), header.sender, &[1, 2, 3])),
+            "050a46c5c80a88058f7d88da2a789b7e3bcb253255de47637c436d8d97fc70c7"
+        );
+        assert_eq!(
+            hex(&copy_mac(&key, &content, &header)),
+            "9cf88c374a3d9e131aad1c9d9235093ae567b33af5284809fb7b3f699334249b"
+        );
+        assert_eq!(hex(&group_hash(&key, &content).unwrap().0), "1aab3d012c793c3036569f2725008300");
+        assert_eq!(
+            hex(&encrypt_reason(&key, &dot(1, 2, 3), b"ad", b"why", &ConstantRng)),
+            "0707070707070707070707074e3208cc69bf773cf4441c5d29b210848ce5e1"
+        );
+    }
+
+    const GOLDEN_ROW: &str = "\
+        010d01060606060606060606060606060606060707070707070707070707070707070705616c696365ac0205\
+        01ad020201040404040404040404040404040404040a14080808080808080808080808080808080808080808\
+        08080808080808080808080b0c0101010101010101010101010101010101c80d010303030303030303030303\
+        030303030307070707070707070707070735d081aa16e82913460849f1cbdecc0d2ba3c24bd1b5793a94202b\
+        19476d0daa37669573e45977dfe10eb358e31987163a790a51e506010a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a\
+        0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b020c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c01020304010d0d0d0d0d0d\
+        0d0d0d0d0d0d0d0d0d0d";
     const GOLDEN_MAC: &str = "c4682155e4563962368019e10035b1b302219ae45c7165f25b30faee776c1b25";
     const GOLDEN_CIPHERTEXT: &str = "e78061f5e155d459473b11a58da95ef02058e368de";
 }

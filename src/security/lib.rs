@@ -5,7 +5,7 @@
 //! credential is authentic, but does not decide what the credential allows.
 //!
 //! At startup a node parses the [`ClusterSecret`] and derives all [`Keys`] from it with
-//! HKDF-SHA256 [F6]. Requests then use [`Passwords`], [`Token`], [`encrypt_message`] and
+//! HKDF-SHA256 [F6]. Requests then use [`Passwords`], [`Token`], [`encrypt_envelope`] and
 //! [`ReceiptCipher`].
 //!
 //! Two rules hold throughout. A long-lived key never encrypts data itself: it derives subkeys that
@@ -25,7 +25,7 @@ pub mod tokens;
 
 pub use certificate_names::{CertificateNames, is_host_name};
 pub use datagrams::{DATAGRAM_OVERHEAD_BYTES, DatagramCipher, DatagramSender};
-pub use encryption::{Ciphertext, content_mac, decrypt_message, encrypt_message};
+pub use encryption::{decrypt_envelope, encrypt_envelope};
 pub use keys::{ClusterSecret, DataKey, Keys, SecretError};
 pub use passwords::{HashQueueFull, Passwords};
 pub use receipts::ReceiptCipher;

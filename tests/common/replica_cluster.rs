@@ -37,6 +37,7 @@ use tertulia_protocol::layout::members::InitialLayout;
 use tertulia_protocol::layout::placement::Placement;
 use tertulia_protocol::layout::versions::Layout;
 use tertulia_protocol::message::envelope::{Body, Content, Envelope, Header};
+use tertulia_protocol::message::format::Format;
 use tertulia_protocol::op::{
     LeaseDot, LeaseOp, LeaseVote, OpHeader, Purpose, ReplicaError, Request, Response, Seal,
     SealScope, SettleAction, SettleItem, StoreOp, VoterResponse,
@@ -1442,7 +1443,12 @@ impl ReplicaCluster {
 fn store_request(op_header: OpHeader, dot: Dot) -> Request {
     let hlc = Hlc { wall_ms: SystemClock.wall_ms(), logical: 0, node: NodeId(0) };
     let header = Header::new((hlc, dot), UserId([1; 16]), [0; 32]);
-    let envelope =
-        Arc::new(Envelope { header, nonce: [0; 12], ciphertext: vec![1].into(), original: None });
+    let envelope = Arc::new(Envelope {
+        format: Format::CURRENT,
+        header,
+        nonce: [0; 12],
+        ciphertext: vec![1].into(),
+        original: None,
+    });
     Request::Store(StoreOp { header: op_header, envelopes: vec![envelope], closed: DotSet::new() })
 }

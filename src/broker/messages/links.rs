@@ -9,7 +9,7 @@ use crate::object::Object;
 use futures_util::future::join_all;
 use sha2::{Digest as _, Sha256};
 use std::sync::Arc;
-use tertulia_base::ids::{LinkId, SubscriptionId};
+use tertulia_base::ids::{Generation, LinkId, SubscriptionId};
 use tertulia_base::names::QueueName;
 use tertulia_metadata::Catalog;
 use tertulia_protocol::op;
@@ -49,13 +49,7 @@ impl DeadLetterRoute {
         // The queue may have been recreated by another owner.
         let has_same_owner = |it: &Arc<Record>| it.queue().is_some_and(|it| it.owner == owner);
         let target = catalog.queue(&name).filter(has_same_owner)?;
-        let hash = Sha256::new()
-            .chain_update(b"tertulia/1 dead")
-            .chain_update(stream.0)
-            .chain_update(reader.0)
-            .chain_update(target.generation.0)
-            .finalize();
-        let link = LinkId::for_dead_letters(hash[..16].try_into().expect("the slice has 16 bytes"));
+        let link = dead_letter_link(stream, reader, target.generation);
         Some(Self { link, reader, target })
     }
 
@@ -268,5 +262,29 @@ impl Messaging {
             }
             _ => false,
         }
+    }
+}
+
+/// Derives the id of the link to a dead-letter queue. Every node derives the same id [F17].
+fn dead_letter_link(stream: Generation, reader: SubscriptionId, target: Generation) -> LinkId {
+    let hash = Sha256::new()
+        .chain_update(b"tertulia/1 dead")
+        .chain_update(stream.0)
+        .chain_update(reader.0)
+        .chain_update(target.0)
+        .finalize();
+    LinkId::for_dead_letters(hash[..16].try_into().expect("the slice has 16 bytes"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn dead_letter_link_matches_golden_value() {
+        let link =
+            dead_letter_link(Generation([1; 16]), SubscriptionId([2; 16]), Generation([3; 16]));
+        let hash = 0x88df099a5647f52c6f04aac9b66214de_u128.to_be_bytes();
+        assert_eq!(link, LinkId::for_dead_letters(hash));
     }
 }

@@ -684,4 +684,13 @@ mod tests {
         send(&broker, &ana, "hello").await;
         assert_eq!(join_with_timeout(task).await.unwrap().len(), 1);
     }
+
+    #[tokio::test]
+    async fn idempotent_requester_id_matches_golden_value() {
+        let mut caller = user(&broker(), "ana").await;
+        caller.user.0 = [3; 16];
+        let source = (Generation([1; 16]), SubscriptionId([2; 16]));
+        let id = idempotent_requester_id(source, &caller, "k");
+        assert_eq!(u128::from_be_bytes(id.0), 0x2c90193ed7a3a976882a5747dfbbf09c);
+    }
 }

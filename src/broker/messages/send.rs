@@ -196,11 +196,6 @@ impl Messaging {
             Due::After(seconds) => ms(seconds),
             Due::At(at_ms) => at_ms.saturating_sub(self.clock.wall_ms()),
         };
-        let requested_due = match message.due {
-            Due::Default => (0u8, 0u64),
-            Due::After(seconds) => (1, ms(seconds)),
-            Due::At(at_ms) => (2, at_ms),
-        };
         let ttl_ms = message.ttl_seconds.map_or(0, ms);
         let send_key = match (&message.dedup_id, key) {
             // A message's own `dedup_id` takes precedence over the request's key.
@@ -215,8 +210,7 @@ impl Messaging {
             only_subscription: None,
             delay_ms,
             ttl_ms,
-            requested_times: postcard::to_stdvec(&(requested_due, ttl_ms))
-                .expect("integers are always serializable"),
+            requested_times: encode_requested_times(message.due, ttl_ms),
             content: message.content,
         }
     }
@@ -366,6 +360,17 @@ fn check_unique_dedup_ids(messages: &[OutgoingMessage]) -> BrokerResult<()> {
         }
     }
     Ok(())
+}
+
+/// Encodes the delay and TTL of a send for its content hash. The bytes must not change, or a retry
+/// would conflict with its original.
+fn encode_requested_times(due: Due, ttl_ms: u64) -> Vec<u8> {
+    let (kind, due_ms): (u8, u64) = match due {
+        Due::Default => (0, 0),
+        Due::After(seconds) => (1, u64::try_from(seconds).unwrap_or(0) * 1_000),
+        Due::At(at_ms) => (2, at_ms),
+    };
+    postcard::to_stdvec(&(kind, due_ms, ttl_ms)).expect("integers are always serializable")
 }
 
 #[cfg(test)]

@@ -9,6 +9,7 @@
 
 use super::dot::{Dot, KeyedId, Origin};
 use super::interval_set::IntervalSet;
+use crate::fixed::fixed_struct;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,6 +25,8 @@ pub struct DotSet {
     numbered: BTreeMap<Origin, IntervalSet>,
     keyed: BTreeSet<KeyedId>,
 }
+
+fixed_struct!(Encode for DotSet { numbered, keyed });
 
 impl DotSet {
     /// Creates an empty set.

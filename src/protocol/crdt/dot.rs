@@ -1,11 +1,11 @@
 //! Dots: the permanent ids of the messages in a stream.
 
+use crate::fixed::{encode, fixed_enum, fixed_newtypes, fixed_struct};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use std::fmt;
-use tertulia_base::encode::encode;
 use tertulia_base::ids::{Generation, Incarnation, LinkId, NodeId, UserId};
 use tertulia_base::rules::{Rule, rule_on};
 
@@ -149,6 +149,15 @@ pub struct Origin {
     pub incarnation: Incarnation,
 }
 
+fixed_newtypes!(KeyedId, DedupKey);
+fixed_struct!(Encode + Decode for DedupWindow { key, from_ms, until_ms });
+fixed_enum!(Encode + Decode for Dot {
+    0 => Sequenced { node, incarnation, seq },
+    1 => Keyed(id),
+    2 => Derived { link, hop, node, incarnation, seq }
+});
+fixed_struct!(Encode for Origin { route, node, incarnation });
+
 impl Dot {
     /// Returns the dot of the copy that `link` makes of this message. The result is deterministic,
     /// so copying twice stores only one message [F17].
@@ -208,7 +217,7 @@ impl Dot {
     /// Returns the canonical encoding.
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
-        encode(self, DOT_BYTES)
+        encode(&[self], DOT_BYTES)
     }
 }
 

@@ -1,5 +1,6 @@
 //! A set of integers stored as inclusive intervals, which is compact when the integers are dense.
 
+use crate::fixed::fixed_struct;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
 use std::collections::BTreeMap;
@@ -12,6 +13,8 @@ pub struct IntervalSet {
     #[serde(deserialize_with = "deserialize_disjoint")]
     intervals: BTreeMap<u64, u64>,
 }
+
+fixed_struct!(Encode for IntervalSet { intervals });
 
 impl IntervalSet {
     /// Creates an empty set.

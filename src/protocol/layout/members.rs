@@ -1,6 +1,7 @@
 //! The initial layout of a cluster.
 
 use super::view::ViewId;
+use crate::fixed::{encode, fixed_struct};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use std::collections::BTreeSet;
@@ -16,6 +17,8 @@ pub struct InitialLayout {
     pub slots: u16,
     pub members: BTreeSet<NodeId>,
 }
+
+fixed_struct!(Encode for InitialLayout { version, slots, members });
 
 impl InitialLayout {
     /// Creates the initial layout of a single-node cluster.
@@ -43,7 +46,6 @@ impl InitialLayout {
     /// Returns a hash of the entire layout. The hash of version 1 is the cluster id.
     #[must_use]
     pub fn hash(&self) -> [u8; 32] {
-        let bytes = postcard::to_stdvec(self).expect("a layout always encodes");
-        Sha256::digest(&bytes).into()
+        Sha256::digest(encode(&[self], 64)).into()
     }
 }

@@ -271,6 +271,15 @@ mod tests {
         Placement::new(&Layout::initial(&layout))
     }
 
+    /// Nodes of different versions must agree on where a stream is placed.
+    #[test]
+    fn hashes_match_golden_values() {
+        let slot = placement([1]).slot_of(Generation([1; 16]));
+        assert_eq!(slot, 0xcc8c % tertulia_base::limits::SLOTS);
+        assert_eq!(score(7, NodeId(1), 0), 0x670f_0611_2539_3911);
+        assert_eq!(score(7, NodeId(1), 2), 0xf18b_7d49_d77d_93a3);
+    }
+
     #[test]
     fn single_node_replicates_everything() {
         let view = placement([7]).view_of(Generation([1; 16]), 3);

@@ -17,9 +17,10 @@
 //! replica immediately. The size of a majority then stays the same, so every majority with this
 //! member includes another replica that knows what was decided in its absence.
 
-use super::changes::LayoutTransition;
+use super::changes::{ChangePhase, LayoutCommand, LayoutTransition};
 use super::members::InitialLayout;
 use super::view::ViewId;
+use crate::fixed::{encode, fixed_enum, fixed_struct};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use std::collections::{BTreeMap, BTreeSet};
@@ -71,6 +72,26 @@ pub struct Layout {
     pub last_loss_version: u64,
 }
 
+// The encoding from which `Layout::id` is computed.
+fixed_struct!(Encode for Layout {
+    version, slots, members, change, former_members, last_loss_version
+});
+fixed_struct!(Encode for LayoutMember { node, since, weight, is_excluded, rejoining_since, zone });
+fixed_struct!(Encode for LayoutTransition {
+    command, members, lost, start_version, has_shrunk, phase
+} except { copied });
+fixed_enum!(Encode for ChangePhase { 0 => Copy, 1 => Joint });
+fixed_enum!(Encode for LayoutCommand {
+    0 => Replace { old, new, zone },
+    1 => Join { node, weight, zone },
+    2 => Drain(node),
+    3 => Remove(node),
+    4 => SetWeight { node, weight },
+    5 => Exclude(node),
+    6 => Rejoin(node),
+    7 => SetZone { node, zone }
+});
+
 /// An upper bound on the number of fencing tokens allocated between two layout versions. Even after
 /// a million versions, the tokens still fit in a JSON integer.
 const COUNTERS_PER_VERSION: u64 = 1 << 32;
@@ -92,9 +113,6 @@ impl Layout {
 
     /// Returns the id that identifies this layout on the wire. The id does not depend on which
     /// nodes have finished copying.
-    ///
-    /// # Panics
-    /// Does not panic, because a layout always encodes.
     #[must_use]
     pub fn id(&self) -> ViewId {
         if self.version == 1 {
@@ -102,12 +120,7 @@ impl Layout {
             let members = self.member_ids().collect();
             return InitialLayout { version: 1, slots: self.slots, members }.id();
         }
-        let mut normalized = self.clone();
-        if let Some(change) = &mut normalized.change {
-            change.copied.clear();
-        }
-        let bytes = postcard::to_stdvec(&normalized).expect("a layout always encodes");
-        let hash: [u8; 32] = Sha256::digest(&bytes).into();
+        let hash: [u8; 32] = Sha256::digest(encode(&[self], 256)).into();
         let hash = u64::from_be_bytes(
             hash[..8].try_into().expect("a SHA-256 digest has at least 8 bytes"),
         );

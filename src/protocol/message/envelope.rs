@@ -1,6 +1,7 @@
 //! The message envelope: a plaintext header and encrypted content, which are authenticated
 //! together.
 
+use super::format::Format;
 use crate::crdt::dot::DedupWindow;
 use crate::crdt::dot::Dot;
 use crate::failure::LastError;
@@ -9,23 +10,15 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use tertulia_base::encode::encode;
 use tertulia_base::hlc::Hlc;
 use tertulia_base::ids::{Generation, LinkId, SubscriptionId, UserId};
 use tertulia_base::limits::ATTRIBUTE_KEY_CHARS_MAX;
-
-/// The version of the envelope format. It is part of the associated data.
-const FORMAT: u8 = 2;
 
 /// The maximum encoded size of an envelope's fixed fields, in bytes.
 const HEADER_BYTES: usize = 304;
 
 /// The maximum encoded size of an [`Original`], in bytes.
 const ORIGINAL_BYTES: usize = 104;
-
-/// The typical encoded size of a [`Content`] in bytes, excluding its body, media type and
-/// attributes.
-const CONTENT_BYTES: usize = 64;
 
 /// A message body, in the form in which it was sent.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -77,8 +70,7 @@ pub struct Content {
     pub topic: Option<String>,
     /// Where and why the message was dead-lettered, if it was moved to this queue as a dead letter.
     pub dead_letter: Option<DeadLetterInfo>,
-    /// The W3C trace context of the send request. It must remain the last field, because
-    /// [`Self::dedup_bytes`] cuts it off the end of the encoding.
+    /// The W3C trace context of the send request.
     pub traceparent: Option<String>,
 }
 
@@ -147,30 +139,11 @@ impl Content {
         }
     }
 
-    /// Returns the prefix of `bytes`, the encoded content, that deduplication compares. It omits
-    /// the trace context, which differs for each retry [F2].
-    #[must_use]
-    pub fn dedup_bytes<'a>(&self, bytes: &'a [u8]) -> &'a [u8] {
-        &bytes[..bytes.len() - encode(&self.traceparent, CONTENT_BYTES).len()]
-    }
-
     /// Returns the size in bytes that counts against a queue's `max_message_bytes`.
     #[must_use]
     pub fn size(&self) -> usize {
         let attributes: usize = self.attributes.iter().map(|(k, v)| k.len() + v.len()).sum();
         self.body.len() + self.content_type.len() + attributes
-    }
-
-    /// Returns the canonical encoding. Attributes are sorted, so equal contents have equal bytes.
-    #[must_use]
-    pub fn to_bytes(&self) -> Vec<u8> {
-        encode(self, self.size() + CONTENT_BYTES)
-    }
-
-    /// Decodes the output of `to_bytes`.
-    #[must_use]
-    pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
-        postcard::from_bytes(bytes).ok()
     }
 }
 
@@ -246,19 +219,6 @@ pub struct StoredMessage {
 }
 
 impl StoredMessage {
-    /// Returns the stored encoding.
-    #[must_use]
-    pub fn to_bytes(&self) -> Vec<u8> {
-        encode(&(self.received_ms, &*self.envelope), self.envelope.size_hint())
-    }
-
-    /// Decodes the output of `to_bytes`.
-    #[must_use]
-    pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
-        let (received_ms, envelope): (i64, Envelope) = postcard::from_bytes(bytes).ok()?;
-        Some(Self { received_ms, envelope: Arc::new(envelope) })
-    }
-
     /// Returns the moment at which the message entered the stream.
     #[must_use]
     pub fn entered_at(&self) -> Moment {
@@ -275,6 +235,8 @@ impl StoredMessage {
 /// An encrypted message with its header.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Envelope {
+    /// The format in which the message was encrypted. It never changes afterwards.
+    pub format: Format,
     pub header: Header,
     /// The encryption nonce.
     pub nonce: [u8; 12],
@@ -309,18 +271,6 @@ impl Header {
     fn size_hint(&self) -> usize {
         HEADER_BYTES + self.sender_name.len() + size_of_val(&self.matched[..])
     }
-
-    /// Returns the associated data for encryption: the format, the generation and every plaintext
-    /// field. An envelope that is moved to another stream or has any field changed fails to
-    /// decrypt.
-    #[must_use]
-    pub fn associated_data(&self, generation: Generation, original: Option<&Original>) -> Vec<u8> {
-        let mut aad = encode(&(FORMAT, generation, self), self.size_hint());
-        if let Some(original) = original {
-            aad.extend(encode(original, ORIGINAL_BYTES));
-        }
-        aad
-    }
 }
 
 impl Envelope {
@@ -330,23 +280,12 @@ impl Envelope {
         let original = if self.original.is_some() { ORIGINAL_BYTES } else { 1 };
         self.header.size_hint() + original + self.ciphertext.len()
     }
-
-    /// Returns the encoding used on disk and on the wire.
-    #[must_use]
-    pub fn to_bytes(&self) -> Vec<u8> {
-        encode(self, self.size_hint())
-    }
-
-    /// Decodes the output of `to_bytes`.
-    #[must_use]
-    pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
-        postcard::from_bytes(bytes).ok()
-    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::message::format::DecodeError;
     use tertulia_base::ids::{Incarnation, NodeId};
 
     fn envelope() -> Envelope {
@@ -368,13 +307,19 @@ mod tests {
             set_version: 2,
             matched: vec![SubscriptionId([3; 16])],
         };
-        Envelope { header, nonce: [9; 12], ciphertext: Bytes::from_static(b"xyz"), original: None }
+        Envelope {
+            format: Format::V1,
+            header,
+            nonce: [9; 12],
+            ciphertext: Bytes::from_static(b"xyz"),
+            original: None,
+        }
     }
 
     #[test]
     fn golden_bytes_of_the_envelope() {
-        let bytes = envelope().to_bytes();
-        let mut expected = vec![0, 1, 2, 3];
+        let stored = StoredMessage { received_ms: 7, envelope: Arc::new(envelope()) };
+        let mut expected = vec![1, 14, 0, 1, 2, 3];
         expected.extend([7; 16]);
         expected.extend(b"\x05alice");
         expected.extend([4, 5, 1, 4, 0, 0]);
@@ -386,22 +331,24 @@ mod tests {
         expected.extend([9; 12]);
         expected.extend(b"\x03xyz");
         expected.push(0);
-        assert_eq!(bytes, expected);
-        assert_eq!(Envelope::from_bytes(&bytes), Some(envelope()));
-        let stored = StoredMessage { received_ms: 7, envelope: Arc::new(envelope()) };
-        assert_eq!(stored.to_bytes(), [&[14], &bytes[..]].concat());
-        assert_eq!(StoredMessage::from_bytes(&stored.to_bytes()), Some(stored));
+        assert_eq!(stored.to_bytes(), expected);
+        assert_eq!(StoredMessage::from_bytes(&expected), Ok(stored));
+        for len in 0..expected.len() {
+            assert_eq!(StoredMessage::from_bytes(&expected[..len]), Err(DecodeError::Malformed));
+        }
+        expected[0] = 2;
+        assert_eq!(StoredMessage::from_bytes(&expected), Err(DecodeError::UnknownFormat(2)));
     }
 
     #[test]
-    fn associated_data_includes_the_generation() {
-        let header = envelope().header;
+    fn associated_data_includes_the_generation_and_the_original() {
         let (stream, reader) = (Generation([1; 16]), SubscriptionId([2; 16]));
-        let original = Original { stream, reader, dot: header.dot, dead_letter_link: None };
-        let aad = header.associated_data(Generation([1; 16]), None);
-        assert_ne!(aad, header.associated_data(Generation([2; 16]), None));
-        assert_ne!(aad, header.associated_data(Generation([1; 16]), Some(&original)));
-        assert_eq!(aad[0], FORMAT);
+        let dot = envelope().header.dot;
+        let original = Some(Arc::new(Original { stream, reader, dot, dead_letter_link: None }));
+        let aad = envelope().associated_data(stream);
+        assert_ne!(aad, envelope().associated_data(Generation([2; 16])));
+        assert_ne!(aad, Envelope { original, ..envelope() }.associated_data(stream));
+        assert_eq!(aad[0], 1);
     }
 
     #[test]
@@ -437,8 +384,9 @@ mod tests {
         for (content, suffix) in [(untraced, &[0][..]), (traced, &[1, 1, b't'])] {
             assert_eq!(content.to_bytes(), [&bytes[..], suffix].concat());
             assert_eq!(content.dedup_bytes(&content.to_bytes()), bytes);
+            assert_eq!(content.copy_bytes(), bytes[..9]);
             assert!(!format!("{content:?}").contains("why"));
-            assert_eq!(Content::from_bytes(&content.to_bytes()), Some(content));
+            assert_eq!(Content::from_bytes(Format::V1, &content.to_bytes()), Some(content));
         }
     }
 
@@ -455,7 +403,7 @@ mod tests {
             traceparent: None,
         };
         assert_eq!(content.size(), 3 + 3 + 3);
-        assert_eq!(Content::from_bytes(&content.to_bytes()), Some(content.clone()));
+        assert_eq!(Content::from_bytes(Format::V1, &content.to_bytes()), Some(content.clone()));
         assert!(!format!("{content:?}").contains("añ"));
     }
 }

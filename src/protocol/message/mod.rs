@@ -2,6 +2,7 @@
 //!
 //! This module defines the envelope, including which parts are encrypted and which are
 //! authenticated. It must not know about keys (`security`), streams (`protocol`) or API types. It
-//! depends only on `base` and `crdt`, and is used by `protocol` and the crates above it.
+//! depends only on `base`, `crdt` and `fixed`, and is used by `protocol` and the crates above it.
 
 pub mod envelope;
+pub mod format;

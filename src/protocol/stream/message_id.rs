@@ -2,11 +2,11 @@
 
 use super::Position;
 use crate::crdt::dot::Dot;
+use crate::fixed::encode;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
-use tertulia_base::encode::encode;
 use tertulia_base::hlc::Hlc;
 use tertulia_base::ids::Generation;
 
@@ -54,7 +54,7 @@ impl MessageId {
     fn to_bytes(self) -> Vec<u8> {
         match self {
             Self::Keyed(dot) => dot.to_bytes(),
-            Self::At((hlc, dot)) => encode(&(dot, hlc), POSITION_BYTES),
+            Self::At((hlc, dot)) => encode(&[&dot, &hlc], POSITION_BYTES),
         }
     }
 

@@ -65,6 +65,7 @@ use super::op::{Change, ReplicaError, Seal, SealScope};
 use super::record::Filter;
 use crate::crdt::context::DotSet;
 use crate::crdt::dot::{Dot, KeyedId};
+use crate::fixed::fixed_struct;
 use crate::time::ClockOffset;
 use known_keys::{DedupTable, DenyList};
 use reader::Reader;
@@ -102,6 +103,9 @@ pub struct SubscriptionSet {
     pub backfilling: BTreeSet<SubscriptionId>,
 }
 
+fixed_struct!(Encode for SubscriptionSet { version, filters, backfilling });
+fixed_struct!(Encode for Filter { routing_key, attributes });
+
 /// The version and hash of a subscription set. Replicas use it to compare their sets.
 pub type SetFingerprint = (u64, u64);
 
@@ -110,10 +114,7 @@ impl SubscriptionSet {
     /// mean that two sets were decided under one version, which violates [R36].
     #[must_use]
     pub fn fingerprint(&self) -> SetFingerprint {
-        (
-            self.version,
-            fnv(&postcard::to_stdvec(self).expect("serializing a subscription set cannot fail")),
-        )
+        (self.version, fnv(self))
     }
 }
 

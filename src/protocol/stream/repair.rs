@@ -16,9 +16,10 @@ use super::settle::SettleContext;
 use super::{Position, SetFingerprint, Stream, StreamKind, push_unique};
 use crate::crdt::context::DotSet;
 use crate::crdt::dot::Dot;
+use crate::fixed::{Encode, encode, fixed_enum, fixed_struct};
 use crate::lease::{Attempt, DeadLetterState, LeaseState};
 use crate::message::envelope::{Envelope, StoredMessage};
-use crate::op::{Change, Seal};
+use crate::op::{Change, Seal, SealScope};
 use crate::time::Moment;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -49,6 +50,12 @@ pub struct Summary {
     pub seal: Option<Seal>,
 }
 
+fixed_struct!(Encode for Summary {
+    context, pending, dead_letter_states, keyed, subscriptions, seal
+} except { corrupt });
+fixed_struct!(Encode for Seal { record_version, scope, name });
+fixed_enum!(Encode for SealScope { 0 => Sends, 1 => All });
+
 /// A message sent to a replica that is missing it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct RepairMessage {
@@ -78,18 +85,17 @@ impl Summary {
     /// have equal digests.
     #[must_use]
     pub fn digest(mut self) -> u64 {
-        self.corrupt = DotSet::new();
         // A reader without pending messages is equivalent to an unknown reader.
         self.pending.retain(|_, pending| !pending.is_empty());
         self.dead_letter_states.retain(|_, states| !states.is_empty());
-        fnv(&postcard::to_stdvec(&self).expect("serializing a summary cannot fail"))
+        fnv(&self)
     }
 }
 
-/// Computes FNV-1a, which is sufficient to detect accidental differences.
-pub(super) fn fnv(bytes: &[u8]) -> u64 {
+/// Computes FNV-1a of a value's encoding, which is sufficient to detect accidental differences.
+pub(super) fn fnv(value: &dyn Encode) -> u64 {
     let step = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
-    bytes.iter().fold(0xcbf2_9ce4_8422_2325, step)
+    encode(&[value], 256).iter().fold(0xcbf2_9ce4_8422_2325, step)
 }
 
 impl Stream {

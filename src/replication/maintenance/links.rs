@@ -29,6 +29,7 @@ use tertulia_protocol::op::{
     Purpose, ReplicaError, Request, SettleAction, SettleItem, StoreOp, StoreVote,
 };
 use tertulia_protocol::stream::{MessageState, Position};
+use tertulia_security::encryption::{copy_mac, group_hash};
 use tokio::time::Instant;
 
 /// A one-way connection from a reader of one stream to another stream.
@@ -385,7 +386,7 @@ impl Maintenance {
         &self,
         link: &Link,
         (position, order_hlc): (Position, Option<Hlc>),
-        (mut content, message): (Content, StoredMessage),
+        (content, message): (Content, StoredMessage),
         (dead_letter, last_error): (Option<DeadLetterRecord>, Option<LastError>),
     ) -> Option<LinkCopy> {
         let source = &message.envelope.header;
@@ -394,11 +395,7 @@ impl Maintenance {
             metrics::counter!("tertulia_link_loops_total").increment(1);
             return None;
         }
-        // The content hash excludes the time and reason of this and any earlier dead-lettering.
-        // Replicas may disagree on those, and must still produce the same copy [F2].
-        let (info, traceparent) = (content.dead_letter.take(), content.traceparent.take());
-        let mac = self.operations.copy_mac(&link.target, &content.to_bytes(), source);
-        (content.dead_letter, content.traceparent) = (info, traceparent);
+        let mac = copy_mac(&link.target.key, &content, source);
         let content = match &link.provenance {
             Provenance::Topic(topic) => Content { topic: Some(topic.clone()), ..content },
             Provenance::DeadLetter(source_name) => {
@@ -432,7 +429,7 @@ impl Maintenance {
             dot,
             hlc: copy_timestamp(source, order_hlc, content.group.is_some() || is_dead_letter),
             content_mac: mac,
-            group: self.operations.group_hash(&link.target, &content),
+            group: group_hash(&link.target.key, &content),
             // The delay already elapsed in the source.
             delay_ms: 0,
             // The TTL no longer applies once a message is dead-lettered [R35].

@@ -384,6 +384,7 @@ impl Operations {
         let (mut payloads, permit) = self.read_with_permit(stream, vec![position], 1).await;
         let now_ms = replica.service_clock().now_ms();
         let status = read_statuses(&cell, reader, &[position], now_ms).pop();
+        let is_read = !payloads.is_empty();
         let decrypted = match payloads.pop() {
             Some(Payload::Found(stored)) => {
                 stream.decrypt(&stored.envelope).map(|content| (stored, content))
@@ -392,7 +393,9 @@ impl Operations {
         };
         drop(permit);
         let (Some((stored, content)), Some(status)) = (decrypted, status) else {
-            self.replica.mark_message_corrupt(&cell, position);
+            if is_read {
+                self.replica.mark_message_corrupt(&cell, position);
+            }
             // A message that cannot be decrypted still exists [G18], and another replica may have
             // an intact copy.
             let is_unsettled =

@@ -19,11 +19,11 @@ use tertulia_base::env::run_cpu_bound;
 use tertulia_base::ids::{SubscriptionId, UserId};
 use tertulia_base::rules::{Rule, rule_on};
 use tertulia_protocol::crdt::dot::{DedupKey, DedupWindow, KeyedId};
-use tertulia_protocol::message::envelope::{Content, Envelope, GroupHash, Header, Original};
+use tertulia_protocol::message::envelope::{Content, Envelope, Header, Original};
 use tertulia_protocol::op::ReplicaError;
 use tertulia_protocol::quorum::is_quorum;
 use tertulia_protocol::stream::{MessageId, StreamKind};
-use tertulia_security::encryption::{content_mac, encrypt_message};
+use tertulia_security::encryption::{encrypt_envelope, group_hash, send_mac};
 use tertulia_store::WriteClass;
 
 /// Maximum number of times that filters are evaluated when the subscriptions keep changing.
@@ -296,10 +296,8 @@ impl Operations {
         let plaintexts: Vec<Vec<u8>> = messages.iter().map(|m| m.content.to_bytes()).collect();
         let bytes = plaintexts.iter().map(|p| p.len() + ROW_BYTES).sum();
         let mac = |((sender, message), plaintext): (&(&Sender, &NewMessage), &Vec<u8>)| {
-            content_mac(
-                &stream.key,
-                &[message.content.dedup_bytes(plaintext), &sender.id.0, &message.requested_times],
-            )
+            let content = message.content.dedup_bytes(plaintext);
+            send_mac(&stream.key, content, sender.id, &message.requested_times)
         };
         let macs: Vec<[u8; 32]> =
             run_cpu_bound(bytes, || entries.iter().zip(&plaintexts).map(mac).collect());
@@ -359,7 +357,7 @@ impl Operations {
             dedup,
             delay_ms: message.delay_ms,
             ttl_ms: message.ttl_ms,
-            group: self.group_hash(stream, &message.content),
+            group: group_hash(&stream.key, &message.content),
             ..Header::new(position, sender.id, content_mac)
         };
         match &message.dedup {
@@ -370,24 +368,6 @@ impl Operations {
         }
     }
 
-    pub(crate) fn group_hash(&self, stream: &StreamRef, content: &Content) -> Option<GroupHash> {
-        let group = content.group.as_ref()?;
-        let hash = content_mac(&stream.key, &[b"group", group.as_bytes()]);
-        Some(GroupHash(hash[..16].try_into().expect("the slice is 16 bytes long")))
-    }
-
-    /// Returns the content hash of a message forwarded over a link. It covers the content, sender
-    /// and TTL.
-    pub(crate) fn copy_mac(
-        &self,
-        stream: &StreamRef,
-        plaintext: &[u8],
-        source: &Header,
-    ) -> [u8; 32] {
-        let times = source.ttl_ms.to_le_bytes();
-        content_mac(&stream.key, &[b"copy", plaintext, &source.sender.0, &times])
-    }
-
     /// Encrypts a message into an envelope. `original` is set if the message is a keyed copy.
     pub(crate) fn encrypt_message(
         &self,
@@ -395,15 +375,8 @@ impl Operations {
         (header, original): (Header, Option<Arc<Original>>),
         plaintext: &[u8],
     ) -> Arc<Envelope> {
-        let aad = header.associated_data(stream.generation, original.as_deref());
-        let encrypted =
-            encrypt_message(&stream.key, &header.dot, &aad, plaintext, self.coordinator.rng());
-        Arc::new(Envelope {
-            header,
-            nonce: encrypted.nonce,
-            ciphertext: encrypted.bytes.into(),
-            original,
-        })
+        let (key, rng) = ((&stream.key, stream.generation), self.coordinator.rng());
+        Arc::new(encrypt_envelope(key, (header, original), plaintext, rng))
     }
 }
 

@@ -332,6 +332,7 @@ mod tests {
     use tertulia_protocol::crdt::dot::Dot;
     use tertulia_protocol::layout::view::ViewId;
     use tertulia_protocol::message::envelope::{Envelope, Header};
+    use tertulia_protocol::message::format::Format;
     use tertulia_protocol::op::{OpHeader, StoreVote, Voter};
 
     const PEER: NodeId = NodeId(2);
@@ -381,6 +382,7 @@ mod tests {
         );
         let header = Header::new(position, UserId([0; 16]), [0; 32]);
         let envelopes = vec![Arc::new(Envelope {
+            format: Format::CURRENT,
             header,
             nonce: [0; 12],
             ciphertext: Bytes::new(),

@@ -30,7 +30,7 @@ use tertulia_protocol::op::{
 };
 use tertulia_protocol::quorum::{Tally, min_responses};
 use tertulia_protocol::record::Value;
-use tertulia_security::encryption::decrypt_message;
+use tertulia_security::encryption::decrypt_envelope;
 use tertulia_security::keys::{DataKey, Keys};
 use tokio::sync::watch;
 
@@ -68,17 +68,8 @@ impl StreamRef {
     /// Decrypts a stored message. Returns `None` if it cannot be decrypted or decoded.
     #[must_use]
     pub fn decrypt(&self, envelope: &Envelope) -> Option<Content> {
-        let Envelope { header, nonce, ciphertext, original } = envelope;
-        let associated_data = header.associated_data(self.generation, original.as_deref());
-        run_cpu_bound(ciphertext.len(), || {
-            Content::from_bytes(&decrypt_message(
-                &self.key,
-                &header.dot,
-                &associated_data,
-                nonce,
-                ciphertext,
-            )?)
-        })
+        let decrypt = || decrypt_envelope((&self.key, self.generation), envelope);
+        run_cpu_bound(envelope.ciphertext.len(), decrypt)
     }
 }
 

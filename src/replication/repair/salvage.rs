@@ -15,6 +15,7 @@ use crate::replica::rows::{
     parse_reason_key, parse_sizes_key, parse_unsettled_key, put, sizes_key, subscriptions_key,
     unsettled_key,
 };
+use crate::replica::scan::decode_message;
 use serde::de::DeserializeOwned;
 use std::collections::BTreeSet;
 use std::ops::Bound;
@@ -24,7 +25,7 @@ use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::crdt::dot::{Dot, KeyedId};
 use tertulia_protocol::filter::{KeyCache, Matcher};
 use tertulia_protocol::lease::{Attempt, GrantRow};
-use tertulia_protocol::message::envelope::{Envelope, StoredMessage};
+use tertulia_protocol::message::envelope::Envelope;
 use tertulia_protocol::stream::{
     DedupEntry, DeliveryMeta, Position, ReaderMeta, Sizes, StreamKind, StreamMeta, SubscriptionSet,
 };
@@ -76,6 +77,11 @@ impl Repairer {
         inventory.read_indexes(&mut rows).await?;
         rows.for_each(Table::Messages, |key, row, ops| inventory.add_message(key, row, ops))
             .await?;
+        if inventory.has_unknown_format {
+            return Err(
+                "failed to recover data: a later version wrote some messages; upgrade this node",
+            );
+        }
         let lost = inventory.write_sizes(&mut rows).await?;
         inventory.drop_stale_rows(&mut rows).await?;
         inventory.write_meta(&mut rows).await?;
@@ -223,13 +229,25 @@ struct Inventory<'a> {
     present: DotSet,
     sizes: Sizes,
     corrupt: Vec<Position>,
+    /// Whether a message has an unknown format, in which case the inventory is incomplete.
+    has_unknown_format: bool,
 }
 
 impl<'a> Inventory<'a> {
     fn new(stream: &'a StreamRef) -> Self {
         let (dedup_entries, unsettled, present, sizes, corrupt) = Default::default();
         let (redundancy, set) = (Redundancy::Replicated, None);
-        Self { stream, redundancy, set, dedup_entries, unsettled, present, sizes, corrupt }
+        Self {
+            stream,
+            redundancy,
+            set,
+            dedup_entries,
+            unsettled,
+            present,
+            sizes,
+            corrupt,
+            has_unknown_format: false,
+        }
     }
 
     fn has_reader(&self, id: SubscriptionId) -> bool {
@@ -262,8 +280,11 @@ impl<'a> Inventory<'a> {
         let Some(position @ (hlc, dot)) = parse_message_key(key) else {
             return ops.push(delete(Table::Messages, key.to_vec()));
         };
-        let (stream, message) =
-            (self.stream.generation, row.and_then(|it| StoredMessage::from_bytes(&it.bytes)));
+        let Ok(message) = row.map_or(Ok(None), decode_message) else {
+            self.has_unknown_format = true;
+            return;
+        };
+        let stream = self.stream.generation;
         let restored =
             self.readers_to_restore(dot, message.as_ref().map(|message| &*message.envelope));
         let is_needed = self.set.is_none() || self.unsettled.contains(dot) || !restored.is_empty();

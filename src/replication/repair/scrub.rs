@@ -39,6 +39,7 @@ impl Replica {
             for position in positions {
                 match scan::message(&store, stream, position) {
                     Ok(Some(message)) => bytes += message.envelope.ciphertext.len() as u64,
+                    Err(error @ scan::LoadError::UnknownFormat(_)) => return Err(error),
                     _ => unreadable.push(position),
                 }
             }

@@ -81,6 +81,12 @@ impl Replica {
         generation: Generation,
         error: &LoadError,
     ) -> ReplicaError {
+        if let LoadError::UnknownFormat(error) = error {
+            let name = settings::name(&self.deps.catalog, generation);
+            tracing::error!(%error, name, stream = %generation, "cannot read a message on this disk");
+            // The request fails, but nothing is marked, because repair may discard corrupt data.
+            return ReplicaError::Corrupt;
+        }
         if !error.is_corruption() {
             return ReplicaError::Stopping;
         }

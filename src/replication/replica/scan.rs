@@ -14,6 +14,7 @@ use tertulia_base::limits;
 use tertulia_protocol::crdt::dot::{Dot, KeyedId};
 use tertulia_protocol::lease::{Attempt, GrantRow};
 use tertulia_protocol::message::envelope::StoredMessage;
+use tertulia_protocol::message::format::DecodeError;
 use tertulia_protocol::stream::{
     DedupEntry, DeliveryMeta, LoadedStream, Position, ReaderMeta, StreamKind, StreamMeta,
 };
@@ -32,13 +33,17 @@ pub enum LoadError {
     /// A required row is corrupt. It is repaired from a peer, never guessed [R8].
     #[error("a row in table {0:?} is corrupt")]
     Corrupt(Table),
+    /// A message is intact, but a later version wrote it. It must not be repaired or discarded.
+    #[error("{0}")]
+    UnknownFormat(DecodeError),
 }
 
 impl LoadError {
-    /// Returns whether the error is due to the disk, as opposed to a closed store.
+    /// Returns whether the error is due to the disk, as opposed to a closed store or an unknown
+    /// format.
     #[must_use]
     pub fn is_corruption(&self) -> bool {
-        !matches!(self, Self::Read(ReadError::Closed))
+        !matches!(self, Self::Read(ReadError::Closed) | Self::UnknownFormat(_))
     }
 }
 
@@ -254,16 +259,26 @@ pub fn positions(
 /// Reads one message. Returns `None` if its row is missing or corrupt.
 ///
 /// # Errors
-/// Returns [`ReadError`] if the disk read fails, in which case the state of the message is unknown.
+/// Returns [`LoadError`] if the disk read fails or the message's format is unknown. In both cases
+/// the state of the message is unknown.
 pub fn message(
     store: &Store,
     stream: Generation,
     position: Position,
-) -> Result<Option<StoredMessage>, ReadError> {
+) -> Result<Option<StoredMessage>, LoadError> {
     match store.get(Table::Messages, &message_key(stream, position)) {
-        Ok(row) => Ok(row.and_then(|row| StoredMessage::from_bytes(&row.bytes))),
-        Err(ReadError::Corrupt(_)) => Ok(None),
-        Err(error) => Err(error),
+        Ok(Some(row)) => decode_message(&row),
+        Ok(None) | Err(ReadError::Corrupt(_)) => Ok(None),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Decodes a message's row. Returns `None` if it is malformed.
+pub(crate) fn decode_message(row: &Row) -> Result<Option<StoredMessage>, LoadError> {
+    match StoredMessage::from_bytes(&row.bytes) {
+        Ok(message) => Ok(Some(message)),
+        Err(DecodeError::Malformed) => Ok(None),
+        Err(error @ DecodeError::UnknownFormat(_)) => Err(LoadError::UnknownFormat(error)),
     }
 }
 
@@ -274,7 +289,7 @@ pub(crate) fn payload(
     (stream, is_only_replica): (Generation, bool),
     position: Position,
 ) -> Result<Option<StoredMessage>, LoadError> {
-    match message(store, stream, position).map_err(LoadError::from) {
+    match message(store, stream, position) {
         Err(error) if is_only_replica && error.is_corruption() => Ok(None),
         read => read,
     }

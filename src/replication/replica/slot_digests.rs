@@ -167,4 +167,10 @@ mod tests {
         let empty_slots = SlotDigests::default().differing_slots(&local.digests(), 3);
         assert_eq!(local.differing_streams(SLOT, &empty_slots[0].1).len(), 2);
     }
+
+    /// Nodes of different versions compare these digests.
+    #[test]
+    fn digest_matches_golden_value() {
+        assert_eq!(mix(Generation([1; 16]), 2), 0x834e_509e_8e26_5100);
+    }
 }

@@ -122,3 +122,10 @@ async fn delay_or_ttl_beyond_retention_is_rejected() {
     let statuses = settle(15 * DAY).await.unwrap();
     assert!(matches!(statuses[0], crate::SettleStatus::Done { .. }), "a release delay is clamped");
 }
+
+#[test]
+fn requested_times_match_golden_bytes() {
+    assert_eq!(encode_requested_times(Due::Default, 0), [0, 0, 0]);
+    assert_eq!(encode_requested_times(Due::After(1), 5), [1, 232, 7, 5]);
+    assert_eq!(encode_requested_times(Due::At(3), 5), [2, 3, 5]);
+}

@@ -3,6 +3,7 @@ use crate::crdt::dot::{DedupKey, DedupWindow, KeyedId};
 use crate::layout::view::ViewId;
 use crate::lease::GrantRow;
 use crate::message::envelope::{Envelope, Header};
+use crate::message::format::Format;
 use crate::op::{
     LeaseDot, LeaseOp, LeaseVote, OpHeader, Purpose, ReleaseOutcome, SettleAction, SettleItem,
     SettleOp, SettleVote, StoreOp, StoreVote,
@@ -56,6 +57,7 @@ pub(super) fn keyed_envelope(key: u8, content: u8, wall_ms: u64) -> Arc<Envelope
 
 pub(super) fn envelope_with(header: Header) -> Arc<Envelope> {
     Arc::new(Envelope {
+        format: Format::CURRENT,
         header,
         nonce: [0; 12],
         ciphertext: Bytes::from_static(b"sealed"),

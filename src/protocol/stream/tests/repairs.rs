@@ -403,3 +403,13 @@ fn f1_late_lease_request_does_not_resurrect_forgotten_message() {
     assert_eq!(votes, [LeaseVote::NeedsPayload]);
     assert!(!replica.stream.is_known(position.1));
 }
+
+/// Nodes of different versions compare these digests.
+#[test]
+fn keyed_digest_matches_golden_value() {
+    let mut replica = TestReplica::new();
+    let op = store_op(vec![envelope(Dot::Keyed(KeyedId([6; 16])), 20)]);
+    let (_, changes) = replica.stream.store(&op, LIMITS, 20, true).unwrap();
+    replica.commit(changes);
+    assert_eq!(Vec::from_iter(replica.stream.keyed_digests(20)), [(6, 0x7b17_a0c3_dfb5_553a)]);
+}

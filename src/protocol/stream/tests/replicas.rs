@@ -270,7 +270,7 @@ impl Cluster {
     fn stored_message(&self, node: usize, position: Position) -> Option<StoredMessage> {
         let replica = &self.replicas[node];
         let local = replica.stream.local_position(position);
-        replica.messages.get(&local).and_then(|row| StoredMessage::from_bytes(row))
+        replica.messages.get(&local).and_then(|row| StoredMessage::from_bytes(row).ok())
     }
 
     fn lease_at(&mut self, n: usize, op: &LeaseOp) -> LeaseVote {

@@ -7,6 +7,7 @@ use tertulia_base::hlc::Hlc;
 use tertulia_base::ids::{NodeId, UserId};
 use tertulia_protocol::crdt::dot::{DedupKey, DedupWindow, Dot, KeyedId};
 use tertulia_protocol::message::envelope::{Envelope, Header};
+use tertulia_protocol::message::format::Format;
 use tertulia_protocol::op::{LeaseDot, LeaseVote, SettleAction, SettleVote, StoreVote};
 use tertulia_protocol::stream::{
     DedupEntry, KeyOccupant, KeyOccupants, KeyedSummary, Position, RepairMessage, Stream,
@@ -85,7 +86,13 @@ fn message(send: SendId) -> Arc<Envelope> {
     let content = SENDS[usize::from(send)].0;
     let header = Header::new(position(send), UserId([0; 16]), [content; 32]);
     let header = Header { dedup: Some(window(send)), ..header };
-    Arc::new(Envelope { header, nonce: [0; 12], ciphertext: vec![content].into(), original: None })
+    Arc::new(Envelope {
+        format: Format::CURRENT,
+        header,
+        nonce: [0; 12],
+        ciphertext: vec![content].into(),
+        original: None,
+    })
 }
 
 pub(crate) fn sends_in(mask: u8) -> impl Iterator<Item = SendId> {

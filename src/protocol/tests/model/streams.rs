@@ -13,6 +13,7 @@ use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::layout::view::ViewId;
 use tertulia_protocol::lease::DeliveryRules;
 use tertulia_protocol::message::envelope::{Envelope, Header};
+use tertulia_protocol::message::format::Format;
 use tertulia_protocol::op::{
     LeaseDot, LeaseOp, LeaseVote, OpHeader, Purpose, Reasons, SettleAction, SettleItem, SettleOp,
     SettleVote, StoreOp, StoreVote,
@@ -128,7 +129,13 @@ fn empty_stream() -> Stream {
 /// Returns a message whose content is a single byte.
 pub(crate) fn message(position: Position, content: u8) -> Arc<Envelope> {
     let header = Header::new(position, UserId([0; 16]), [content; 32]);
-    Arc::new(Envelope { header, nonce: [0; 12], ciphertext: vec![content].into(), original: None })
+    Arc::new(Envelope {
+        format: Format::CURRENT,
+        header,
+        nonce: [0; 12],
+        ciphertext: vec![content].into(),
+        original: None,
+    })
 }
 
 pub(crate) fn store(stream: &mut Stream, message: Arc<Envelope>, now_ms: u64) -> StoreVote {

@@ -1,11 +1,13 @@
 //! Tests that reads other than deliveries also report corruption [G18].
 
 use super::{LEASE_MS, ReplicaCluster, id_of};
+use std::ops::Bound;
 use tertulia_base::ids::{RequesterId, SubscriptionId};
 use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::op::{LeaseDot, LeaseOp, Purpose, Request, StoreOp};
 use tertulia_protocol::stream::MessageId;
 use tertulia_replication::replica::scan;
+use tertulia_store::{Row, RowOp, Table, WriteClass};
 
 const QUEUE: SubscriptionId = SubscriptionId::QUEUE;
 
@@ -102,4 +104,37 @@ async fn g22_browse_is_not_empty_when_first_read_fails() {
     cluster.send("one", true).await;
     cluster.fail_reads(node, true);
     assert_ne!(cluster.browse_at(node).await, Ok(0));
+}
+
+/// Sets the format byte of every message on a node.
+async fn set_format(cluster: &ReplicaCluster, node: usize, format: u8) {
+    let (replica, _, _) = cluster.components(node);
+    let store = replica.store();
+    let rows = store.scan(Table::Messages, Bound::Unbounded, Bound::Unbounded, 10).unwrap();
+    for (key, row) in rows {
+        let Row { tag, bytes } = row.unwrap();
+        let bytes = [&[format][..], &bytes[1..]].concat();
+        let op = RowOp::Put { table: Table::Messages, key, tag, bytes };
+        let admission = store.admit(WriteClass::Reserve, op.bytes()).unwrap();
+        store.submit(admission, vec![op]).await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn message_in_unknown_format_is_not_treated_as_corrupt() {
+    let cluster = ReplicaCluster::start().await;
+    let node = cluster.replicas_and_others().0[0];
+    let (replica, maintenance, stream) = cluster.components(node);
+    let MessageId::At(position) = id_of(&cluster.send("one", true).await) else {
+        panic!("expected a sequenced message id")
+    };
+    set_format(&cluster, node, 200).await;
+    let error = scan::message(replica.store(), stream.generation, position).unwrap_err();
+    assert!(error.to_string().contains("format 200"), "{error}");
+    _ = maintenance.is_head_expired(&stream, QUEUE, 60_000).await;
+    assert_ne!(cluster.browse_at(node).await, Ok(0));
+    assert!(replica.corruption().is_empty());
+    assert_eq!(cluster.corrupt_count(node).await, 0);
+    set_format(&cluster, node, 1).await;
+    assert_eq!(cluster.browse_at(node).await, Ok(1));
 }

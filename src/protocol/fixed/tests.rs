@@ -1,0 +1,102 @@
+//! Golden values of everything that this crate hashes. Nodes of different versions compare these
+//! hashes, so a failure here calls for a new format and not for a new value.
+
+#![allow(clippy::unwrap_used)]
+use super::*;
+use crate::crdt::context::DotSet;
+use crate::crdt::dot::{DedupKey, DedupWindow, Dot, KeyedId, SendKey};
+use crate::failure::FailureKind;
+use crate::layout::changes::{ChangePhase, LayoutCommand, LayoutTransition};
+use crate::layout::members::InitialLayout;
+use crate::layout::versions::{Layout, LayoutMember};
+use crate::message::envelope::DeadLetterReason;
+use crate::op::{Seal, SealScope};
+use crate::record::Filter;
+use crate::stream::{MessageId, SubscriptionSet, Summary};
+
+const SEQUENCED: Dot = Dot::Sequenced { node: NodeId(1), incarnation: Incarnation(2), seq: 3 };
+const KEYED: Dot = Dot::Keyed(KeyedId([6; 16]));
+const READER: SubscriptionId = SubscriptionId([3; 16]);
+
+fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+#[test]
+fn derived_ids_match_golden_values() {
+    let stream = Generation([1; 16]);
+    let key = |key| hex(&DedupKey::new(stream, 2, UserId([3; 16]), key).0);
+    assert_eq!(key(SendKey::Item("k", 4)), "b447299be2eb23410426199737776211");
+    assert_eq!(key(SendKey::Dedup("k")), "1362555955c8aa348f618b2f4bc60c81");
+    let window = DedupWindow::new(DedupKey([4; 16]), 25, 10);
+    assert_eq!(hex(&window.message_id(&[8; 32]).0), "047c8a36e295f7d846833b88d1a7cb78");
+    let copy = KEYED.derive_copy(LinkId([9; 16]), 2).key().unwrap();
+    assert_eq!(hex(&copy.0), "86558c1dccb7ac8eb6a464efc0c86161");
+    assert_eq!(hex(&KEYED.moved_id(stream, 2).0), "adff218f228dab6c0f05941ee2a9bb62");
+    let id = MessageId::At((Hlc { wall_ms: 4, logical: 5, node: NodeId(1) }, SEQUENCED));
+    assert_eq!(id.to_text(stream), "AAECAwQFAfWEVpA");
+}
+
+#[test]
+fn repair_digests_match_golden_values() {
+    let attributes = BTreeMap::from([("k".to_owned(), "v".to_owned())]);
+    let filter = Filter { routing_key: Some("a.*".into()), attributes };
+    let (filters, backfilling) = (BTreeMap::from([(READER, filter)]), BTreeSet::from([READER]));
+    let set = SubscriptionSet { version: 2, filters, backfilling };
+    assert_eq!(set.fingerprint(), (2, 0xe390_9c13_930b_067c));
+    let dots = DotSet::from_iter([SEQUENCED, KEYED]);
+    let states = BTreeMap::from([((1, true, 4), dots.clone())]);
+    let summary = Summary {
+        context: dots.clone(),
+        pending: BTreeMap::from([(READER, dots.clone())]),
+        corrupt: dots,
+        dead_letter_states: BTreeMap::from([(READER, states)]),
+        keyed: BTreeMap::from([(200, 300)]),
+        subscriptions: (2, 9),
+        seal: Some(Seal { record_version: 7, scope: SealScope::All, name: "q".into() }),
+    };
+    assert_eq!(summary.digest(), 0x118e_98b6_aed4_dc21);
+}
+
+#[test]
+fn layout_ids_match_golden_values() {
+    let members = BTreeSet::from([NodeId(1), NodeId(2)]);
+    assert_eq!(
+        hex(&InitialLayout { version: 1, slots: 256, members }.hash()),
+        "c96470b477bce8709e5244df7b1e303adadfa5eb6156b0655d8fa55212ec6f5e"
+    );
+    let (node, zone) = (NodeId(2), Some(Zone::parse("eu").unwrap()));
+    let members = BTreeMap::from([(NodeId(1), LayoutMember::new(node, 3, 4, zone))]);
+    let change = Some(LayoutTransition {
+        command: LayoutCommand::Join { node, weight: 4, zone },
+        members: members.clone(),
+        lost: BTreeSet::from([NodeId(7)]),
+        start_version: 3,
+        has_shrunk: true,
+        phase: ChangePhase::Joint,
+        copied: BTreeSet::from([node]),
+    });
+    let former_members = BTreeSet::from([NodeId(8)]);
+    let layout =
+        Layout { version: 5, slots: 256, members, change, former_members, last_loss_version: 4 };
+    assert_eq!(layout.id().hash, 0xe5bf_9809_0ae8_2360);
+}
+
+#[test]
+fn variants_match_golden_bytes() {
+    let (node, zone) = (NodeId(9), None);
+    let commands = vec![
+        LayoutCommand::Replace { old: node, new: NodeId(8), zone },
+        LayoutCommand::Drain(node),
+        LayoutCommand::Remove(node),
+        LayoutCommand::SetWeight { node, weight: 8 },
+        LayoutCommand::Exclude(node),
+        LayoutCommand::Rejoin(node),
+        LayoutCommand::SetZone { node, zone },
+    ];
+    assert_eq!(hex(&encode(&[&commands], 0)), "07000908000209030904090805090609070900");
+    let reasons = (DeadLetterReason::MaxFailures, DeadLetterReason::Poison);
+    let failures = (FailureKind::Released, FailureKind::LeaseExpired, FailureKind::Unknown);
+    let others = (ChangePhase::Copy, SealScope::Sends);
+    assert_eq!(encode(&[&reasons, &failures, &others], 0), [0, 1, 0, 1, 3, 0, 0]);
+}

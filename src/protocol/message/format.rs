@@ -1,0 +1,163 @@
+//! The formats in which messages are stored and encrypted.
+//!
+//! An encrypted message is never rewritten, so the encodings of a released format must not change.
+//! To store another field, add a [`Format`], and list the field after `except` in the encodings of
+//! the older ones.
+
+use super::envelope::{
+    Body, Content, DeadLetterInfo, DeadLetterReason, Envelope, GroupHash, Header, Original, Reason,
+    StoredMessage,
+};
+use crate::failure::{FailureKind, LastError};
+use crate::fixed::{Decode, encode, fixed_enum, fixed_newtypes, fixed_struct};
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+use tertulia_base::ids::Generation;
+
+/// The typical encoded size of a [`Content`] in bytes, excluding its body, media type and
+/// attributes.
+const CONTENT_BYTES: usize = 64;
+
+/// Determines how an envelope's stored form, associated data and plaintext are encoded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Format {
+    V1,
+}
+
+impl Format {
+    /// The format of new messages.
+    pub const CURRENT: Self = Self::V1;
+}
+
+/// The reason why a stored message cannot be decoded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum DecodeError {
+    /// The message is not corrupt, and must be kept for a version that can read it.
+    #[error(
+        "a message is stored in format {0}, which this version cannot read; upgrade this node to the version that wrote it"
+    )]
+    UnknownFormat(u8),
+    #[error("a stored message is malformed")]
+    Malformed,
+}
+
+fixed_enum!(Encode + Decode for Format { 1 => V1 });
+
+// The encodings of format 1.
+fixed_struct!(Encode + Decode for Header {
+    dot, sender, sender_name, hlc, sent_ms, waited_ms, dedup, content_mac, delay_ms, ttl_ms, group,
+    hop, set_version, matched
+});
+fixed_struct!(Encode + Decode for Original { stream, reader, dot, dead_letter_link });
+// `dedup_bytes` relies on `traceparent` being last.
+fixed_struct!(Encode + Decode for Content {
+    body, content_type, attributes, routing_key, group, topic, dead_letter, traceparent
+});
+fixed_enum!(Encode + Decode for Body { 0 => Text(text), 1 => Binary(bytes) });
+fixed_struct!(Encode + Decode for DeadLetterInfo { source, reason, dead_lettered_ms, last_error });
+fixed_enum!(Encode + Decode for DeadLetterReason { 0 => MaxFailures, 1 => Poison, 2 => Expired });
+fixed_struct!(Encode + Decode for LastError { kind, reason });
+fixed_enum!(Encode + Decode for FailureKind {
+    0 => Released, 1 => LeaseExpired, 2 => Disconnected, 3 => Unknown
+});
+fixed_newtypes!(GroupHash, Reason);
+
+impl Content {
+    /// Returns the plaintext in [`Format::CURRENT`]. Attributes are sorted, so equal contents have
+    /// equal bytes.
+    #[must_use]
+    pub fn to_bytes(&self) -> Vec<u8> {
+        match Format::CURRENT {
+            Format::V1 => encode(&[self], self.size() + CONTENT_BYTES),
+        }
+    }
+
+    /// Decodes the plaintext of an envelope in the given format.
+    #[must_use]
+    pub fn from_bytes(format: Format, mut bytes: &[u8]) -> Option<Self> {
+        match format {
+            Format::V1 => Self::read_from(&mut bytes),
+        }
+    }
+
+    /// Returns the prefix of `bytes`, the output of `to_bytes`, that deduplication compares. It
+    /// omits the trace context, which differs for each retry [F2]. A later format must yield the
+    /// same bytes for content that format 1 can hold, or a retry would conflict with its original.
+    #[must_use]
+    pub fn dedup_bytes<'a>(&self, bytes: &'a [u8]) -> &'a [u8] {
+        match Format::CURRENT {
+            Format::V1 => &bytes[..bytes.len() - encode(&[&self.traceparent], CONTENT_BYTES).len()],
+        }
+    }
+
+    /// Returns the bytes that identify the content of a link's copy, in every format. They omit the
+    /// trace context, and the time and reason of a dead-lettering. Replicas may disagree on those,
+    /// and must still produce the same copy [F2].
+    #[must_use]
+    pub fn copy_bytes(&self) -> Vec<u8> {
+        let Self {
+            body,
+            content_type,
+            attributes,
+            routing_key,
+            group,
+            topic,
+            dead_letter: _,
+            traceparent: _,
+        } = self;
+        let capacity = self.size() + CONTENT_BYTES;
+        encode(&[body, content_type, attributes, routing_key, group, topic], capacity)
+    }
+}
+
+impl Envelope {
+    /// Returns the associated data for encryption: the format, the generation and every plaintext
+    /// field. An envelope that is moved to another stream or has any field changed fails to
+    /// decrypt.
+    #[must_use]
+    pub fn associated_data(&self, generation: Generation) -> Vec<u8> {
+        let Self { format, header, nonce: _, ciphertext, original } = self;
+        let capacity = self.size_hint() - ciphertext.len();
+        match format {
+            Format::V1 => encode(&[format, &generation, header, original], capacity),
+        }
+    }
+}
+
+impl StoredMessage {
+    /// Returns the stored encoding, which starts with the format byte.
+    #[must_use]
+    pub fn to_bytes(&self) -> Vec<u8> {
+        let Self { received_ms, envelope } = self;
+        let Envelope { format, header, nonce, ciphertext, original } = &**envelope;
+        match format {
+            Format::V1 => encode(
+                &[format, received_ms, header, nonce, ciphertext, original],
+                envelope.size_hint(),
+            ),
+        }
+    }
+
+    /// Decodes the output of `to_bytes`.
+    ///
+    /// # Errors
+    /// See [`DecodeError`].
+    pub fn from_bytes(mut bytes: &[u8]) -> Result<Self, DecodeError> {
+        let first = *bytes.first().ok_or(DecodeError::Malformed)?;
+        match Format::read_from(&mut bytes).ok_or(DecodeError::UnknownFormat(first))? {
+            Format::V1 => Self::read_v1(&mut bytes).ok_or(DecodeError::Malformed),
+        }
+    }
+
+    fn read_v1(input: &mut &[u8]) -> Option<Self> {
+        let received_ms = Decode::read_from(input)?;
+        let envelope = Envelope {
+            format: Format::V1,
+            header: Decode::read_from(input)?,
+            nonce: Decode::read_from(input)?,
+            ciphertext: Decode::read_from(input)?,
+            original: Decode::read_from(input)?,
+        };
+        Some(Self { received_ms, envelope: Arc::new(envelope) })
+    }
+}
