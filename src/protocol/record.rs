@@ -19,9 +19,9 @@ use tertulia_base::names::NamePattern;
 pub enum Kind {
     /// A user, by name.
     User,
-    /// A session, by the keyed hash of its token.
+    /// A session, by the hash of its token.
     Session,
-    /// An API key, by the keyed hash of its secret.
+    /// An API key, by the hash of its secret.
     ApiKey,
     /// A queue, by name.
     Queue,
@@ -38,8 +38,8 @@ pub enum Kind {
     Layout,
 }
 
-/// Identifies a record by its kind and name. For sessions and API keys the name is the 32-byte
-/// keyed hash, and for the first administrator it is empty.
+/// Identifies a record by its kind and name. For sessions and API keys the name is the 16-byte
+/// hash, and for the first administrator it is empty.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct RecordKey {
     pub kind: Kind,

@@ -75,8 +75,6 @@ impl ClusterSecret {
 /// identical on every node, and none of them encrypts data directly [F7].
 pub struct Keys {
     id: u32,
-    /// Hashes session tokens and API keys.
-    pub(super) token: MacKey,
     /// Derives the subkeys for receipts.
     pub(super) receipt: Zeroizing<[u8; 32]>,
     /// The seed for the private key of the client CA. It is longer than a P-256 scalar, so that
@@ -101,7 +99,6 @@ impl Keys {
         let hkdf = Hkdf::<Sha256>::new(Some(cluster_name.as_bytes()), &secret.0);
         Self {
             id: u32::from_be_bytes(*expand(&hkdf, &[b"tertulia/1 key id"])),
-            token: MacKey::new(&expand(&hkdf, &[b"tertulia/1 tokens"])),
             receipt: expand(&hkdf, &[b"tertulia/1 receipts"]),
             client_ca: expand(&hkdf, &[b"tertulia/1 client ca"]),
             node_ca: expand(&hkdf, &[b"tertulia/1 node ca"]),

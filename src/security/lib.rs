@@ -31,4 +31,4 @@ pub use passwords::{HashQueueFull, Passwords};
 pub use receipts::ReceiptCipher;
 pub use tls::peers::{PeerTls, node_id_of};
 pub use tls::{Certificate, ClientCa, IssuedCert, ServingCert, TlsError, server_config};
-pub use tokens::{Token, TokenKind, redact_tokens};
+pub use tokens::{Token, TokenKind, generate_token, redact_tokens, token_hash};

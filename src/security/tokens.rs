@@ -1,16 +1,17 @@
-//! Session tokens and API keys. A token has 256 random bits, and only a keyed hash of it is stored.
+//! Session tokens and API keys. A token has 256 random bits, and only a hash of it is stored.
 //! The encoded hash is the id of the session or key: any node can use it to look up the record, but
-//! it does not reveal the token.
+//! it does not reveal the token. A token cannot be guessed, so the hash needs no key, and tokens
+//! stay valid when the cluster secret changes.
 
-use super::keys::Keys;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use sha2::{Digest as _, Sha256};
 use tertulia_base::rng::Rng;
 use zeroize::Zeroizing;
 
 const PREFIX_CHARS: usize = 4;
 const RANDOM_BYTES: usize = 32;
-/// The length to which a token's HMAC-SHA-256 is truncated, which is the length of an id.
+/// The length to which a token's SHA-256 hash is truncated, which is the length of an id.
 const HASH_BYTES: usize = 16;
 /// The length of a token: its prefix plus 32 bytes in base64url.
 const TOKEN_CHARS: usize = PREFIX_CHARS + 43;
@@ -33,13 +34,6 @@ impl TokenKind {
         match self {
             Self::Session => "tts_",
             Self::ApiKey => "ttk_",
-        }
-    }
-
-    fn byte(self) -> u8 {
-        match self {
-            Self::Session => 1,
-            Self::ApiKey => 2,
         }
     }
 }
@@ -74,65 +68,58 @@ pub fn redact_tokens(text: &str) -> String {
     redacted
 }
 
-impl Keys {
-    /// Generates a token and returns it with the keyed hash under which it is stored.
-    #[must_use]
-    pub fn generate_token(&self, kind: TokenKind, rng: &dyn Rng) -> (Token, [u8; HASH_BYTES]) {
-        let mut random = Zeroizing::new([0; RANDOM_BYTES]);
-        rng.fill(&mut *random);
-        // Preallocate, because reallocating would leave a copy of the token in memory.
-        let mut text = Zeroizing::new(String::with_capacity(2 * TOKEN_CHARS));
-        text.push_str(kind.prefix());
-        URL_SAFE_NO_PAD.encode_string(random.as_slice(), &mut text);
-        let hash = self.hash_of(kind, &text);
-        (Token(text), hash)
-    }
+/// Generates a token and returns it with the hash under which it is stored.
+#[must_use]
+pub fn generate_token(kind: TokenKind, rng: &dyn Rng) -> (Token, [u8; HASH_BYTES]) {
+    let mut random = Zeroizing::new([0; RANDOM_BYTES]);
+    rng.fill(&mut *random);
+    // Preallocate, because reallocating would leave a copy of the token in memory.
+    let mut text = Zeroizing::new(String::with_capacity(2 * TOKEN_CHARS));
+    text.push_str(kind.prefix());
+    URL_SAFE_NO_PAD.encode_string(random.as_slice(), &mut text);
+    let hash = hash_of(&text);
+    (Token(text), hash)
+}
 
-    /// Returns the kind and keyed hash of a token, or `None` if it is malformed. Does not check
-    /// that the token exists.
-    #[must_use]
-    pub fn token_hash(&self, text: &str) -> Option<(TokenKind, [u8; HASH_BYTES])> {
-        let kind = TokenKind::ALL.into_iter().find(|kind| text.starts_with(kind.prefix()))?;
-        if text.len() != TOKEN_CHARS {
-            return None;
-        }
-        // Decode strictly, so that each token has exactly one encoding and therefore one hash.
-        let mut random = Zeroizing::new([0; RANDOM_BYTES]);
-        let decoded = URL_SAFE_NO_PAD.decode_slice(&text[PREFIX_CHARS..], &mut *random);
-        (decoded == Ok(RANDOM_BYTES)).then(|| (kind, self.hash_of(kind, text)))
+/// Returns the kind and hash of a token, or `None` if it is malformed. Does not check that the
+/// token exists.
+#[must_use]
+pub fn token_hash(text: &str) -> Option<(TokenKind, [u8; HASH_BYTES])> {
+    let kind = TokenKind::ALL.into_iter().find(|kind| text.starts_with(kind.prefix()))?;
+    if text.len() != TOKEN_CHARS {
+        return None;
     }
+    // Decode strictly, so that each token has exactly one encoding and therefore one hash.
+    let mut random = Zeroizing::new([0; RANDOM_BYTES]);
+    let decoded = URL_SAFE_NO_PAD.decode_slice(&text[PREFIX_CHARS..], &mut *random);
+    (decoded == Ok(RANDOM_BYTES)).then(|| (kind, hash_of(text)))
+}
 
-    fn hash_of(&self, kind: TokenKind, text: &str) -> [u8; HASH_BYTES] {
-        let hash = self.token.mac_concatenated(&[&[kind.byte()], text.as_bytes()]);
-        hash[..HASH_BYTES].try_into().expect("the slice has the length of the array")
-    }
+fn hash_of(text: &str) -> [u8; HASH_BYTES] {
+    let hash = Sha256::digest(text.as_bytes());
+    hash[..HASH_BYTES].try_into().expect("the slice has the length of the array")
 }
 
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::keys::tests::{golden_keys, hex};
-    use crate::{ClusterSecret, Keys};
+    use crate::keys::tests::hex;
     use tertulia_base::rng::SystemRng;
 
     #[test]
     fn generated_token_matches_its_stored_hash() {
-        let keys = golden_keys();
         for (kind, prefix) in [(TokenKind::Session, "tts_"), (TokenKind::ApiKey, "ttk_")] {
-            let (token, hash) = keys.generate_token(kind, &SystemRng);
+            let (token, hash) = generate_token(kind, &SystemRng);
             assert!(token.as_str().starts_with(prefix));
             assert_eq!(token.as_str().len(), TOKEN_CHARS);
-            assert_eq!(keys.token_hash(token.as_str()), Some((kind, hash)));
-            let other_keys = Keys::derive(&ClusterSecret::generate(&SystemRng), "prod");
-            assert_ne!(other_keys.token_hash(token.as_str()).unwrap().1, hash);
+            assert_eq!(token_hash(token.as_str()), Some((kind, hash)));
         }
     }
 
     #[test]
     fn malformed_token_has_no_hash() {
-        let keys = golden_keys();
-        let (token, _) = keys.generate_token(TokenKind::Session, &SystemRng);
+        let (token, _) = generate_token(TokenKind::Session, &SystemRng);
         let text = token.as_str();
         let non_canonical = format!("{}B", &text[..TOKEN_CHARS - 1]); // nonzero trailing bits
         for bad in [
@@ -148,7 +135,7 @@ mod tests {
             &format!("tts_+{}", &text[5..]),
             &non_canonical,
         ] {
-            assert!(keys.token_hash(bad).is_none(), "{bad}");
+            assert!(token_hash(bad).is_none(), "{bad}");
         }
     }
 
@@ -156,10 +143,10 @@ mod tests {
     #[test]
     fn hash_matches_golden_value() {
         let text = format!("tts_{}", "A".repeat(43));
-        let (kind, hash) = golden_keys().token_hash(&text).unwrap();
+        let (kind, hash) = token_hash(&text).unwrap();
         assert_eq!(kind, TokenKind::Session);
         assert_eq!(hex(&hash), GOLDEN_HASH);
     }
 
-    const GOLDEN_HASH: &str = "009a31ab79a9d4cd487e6b8beef8ea5f";
+    const GOLDEN_HASH: &str = "91c76bff1b3a0b9149d52eaa4b3d651a";
 }

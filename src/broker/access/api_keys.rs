@@ -79,7 +79,7 @@ impl Access {
                 limit: API_KEYS_PER_USER_MAX,
             });
         }
-        let (token, hash) = self.keys.generate_token(TokenKind::ApiKey, &*self.rng);
+        let (token, hash) = tertulia_security::generate_token(TokenKind::ApiKey, &*self.rng);
         let api_key = ApiKey {
             id: ApiKeyId(hash),
             user: caller.user,

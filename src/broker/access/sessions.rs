@@ -74,7 +74,7 @@ impl Access {
         origin: impl Into<RequestOrigin>,
     ) -> BrokerResult<Caller> {
         let origin = origin.into();
-        let key = match self.keys.token_hash(token).ok_or(BrokerError::Unauthenticated)? {
+        let key = match tertulia_security::token_hash(token).ok_or(BrokerError::Unauthenticated)? {
             (TokenKind::Session, hash) => RecordKey::new(Kind::Session, hash),
             (TokenKind::ApiKey, hash) => RecordKey::new(Kind::ApiKey, hash),
         };
@@ -184,7 +184,7 @@ impl Access {
         let (options, origin) = (options.into(), origin.into());
         let ttl_ms = session_ttl_ms(options.ttl_seconds)?;
         let (name, user) = self.check_password(name, password, &origin, "login").await?;
-        let (token, hash) = self.keys.generate_token(TokenKind::Session, &*self.rng);
+        let (token, hash) = tertulia_security::generate_token(TokenKind::Session, &*self.rng);
         let now_ms = self.clock.wall_ms();
         let session = Session {
             id: SessionId(hash),

@@ -81,7 +81,7 @@ impl std::fmt::Debug for User {
 /// A login session. Only the client knows its token.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Session {
-    /// The keyed hash of the token, which serves as both the public id and the record name.
+    /// The hash of the token, which serves as both the public id and the record name.
     pub id: SessionId,
     /// The user who owns the session.
     pub user: UserId,
@@ -107,7 +107,7 @@ pub struct Session {
 /// An API key. Only the client knows its secret.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ApiKey {
-    /// The keyed hash of the secret, which serves as both the public id and the record name.
+    /// The hash of the secret, which serves as both the public id and the record name.
     pub id: ApiKeyId,
     /// The user who owns the key.
     pub user: UserId,

@@ -35,7 +35,7 @@ async fn session_authenticates_until_it_expires() {
     let auth_error =
         async |token: &str| broker.access.authenticate_bearer(token, CLIENT_IP).await.err();
     assert_eq!(auth_error(login.token.as_str()).await, Some(BrokerError::Unauthenticated));
-    let (unknown, _) = broker.access.keys.generate_token(TokenKind::Session, &*broker.access.rng);
+    let (unknown, _) = tertulia_security::generate_token(TokenKind::Session, &*broker.access.rng);
     for token in ["", "tts_", "nonsense", unknown.as_str()] {
         assert_eq!(auth_error(token).await, Some(BrokerError::Unauthenticated));
     }
