@@ -204,6 +204,11 @@ rules! {
         /// The replica that stores a forwarded publish also delivers it to linked queues.
         CoordinatorsRunLinks = "F45",
     }
+    /// Rules for rotating the cluster secret. A simulated cluster runs with and without the rule.
+    ROTATION: 1 = {
+        /// Keys are rewrapped only while all members report the same first secret.
+        RewrapRequiresAllMembers = "F48",
+    }
     /// Rules that the store enforces. Tests open a store with one of them disabled.
     STORAGE: 1 = {
         /// At startup the store reads from the disk, not from pages that a failed fsync left in the

@@ -7,11 +7,14 @@ pub mod layout;
 pub(super) mod layout_changes;
 pub mod ok_to_stop;
 pub(super) mod replacement;
+mod rewrap;
 pub(super) mod rollback;
+pub mod rotation;
 
 use super::access::Access;
 use super::{BrokerDeps, BrokerResult, Caller, Page};
 use health_issues::{confirmed_issues, describe_issues, describe_links};
+use rotation::Rotation;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tertulia_base::env::Rng;
@@ -20,13 +23,14 @@ use tertulia_base::names::Zone;
 use tertulia_base::tasks::{TaskRegistry, TaskState};
 use tertulia_metadata::{Catalog, Registers};
 pub use tertulia_net::health::HealthIssue;
-use tertulia_net::membership::{Health, Member, Members};
+use tertulia_net::membership::{Health, Member, Members, SecretReport};
 use tertulia_protocol::layout::members::InitialLayout;
 use tertulia_protocol::layout::versions::Layout;
 use tertulia_replication::operations::Operations;
 use tertulia_replication::operations::stats::NodeLag;
 use tertulia_replication::quorum::coordinator::Coordinator;
 use tertulia_replication::repair::Repairer;
+use tertulia_security::Keys;
 use tokio::sync::watch;
 
 /// This node's identity and its sources of cluster information.
@@ -42,6 +46,8 @@ pub struct ClusterDeps {
     pub initial_layout: InitialLayout,
     /// The nodes known through gossip, and whether they appear alive.
     pub members: watch::Receiver<Members>,
+    /// What this node tells the others about its secrets.
+    pub secrets: watch::Sender<SecretReport>,
 }
 
 /// The state of the cluster as seen from one node.
@@ -56,6 +62,8 @@ pub struct ClusterState {
     pub problems: Vec<String>,
     /// The nodes, ordered by id.
     pub members: Vec<NodeState>,
+    /// The progress of a rotation of the cluster secret, if one is under way.
+    pub rotation: Option<Rotation>,
 }
 
 /// The state of a node as seen from the reporting node.
@@ -83,6 +91,8 @@ pub struct NodeState {
     pub issues: BTreeSet<HealthIssue>,
     /// The member that this node replaces, after setting aside that member's corrupt store.
     pub replaces: Option<NodeId>,
+    /// The node's last report on its secrets.
+    pub secrets: SecretReport,
 }
 
 /// A node's role in the layout.
@@ -119,6 +129,7 @@ pub struct ClusterControl {
     coordinator: Arc<Coordinator>,
     operations: Arc<Operations>,
     repairer: Arc<Repairer>,
+    keys: Arc<Keys>,
     rng: Arc<dyn Rng>,
     tasks: Arc<TaskRegistry>,
     cluster: ClusterDeps,
@@ -133,6 +144,7 @@ impl ClusterControl {
             coordinator: deps.replication.coordinator.clone(),
             operations: deps.replication.operations.clone(),
             repairer: deps.replication.repairer.clone(),
+            keys: deps.keys.clone(),
             rng: deps.rng.clone(),
             tasks: deps.tasks.clone(),
             cluster: deps.cluster.clone(),
@@ -243,6 +255,7 @@ impl ClusterControl {
             layout_version: active.layout.version,
             problems,
             members,
+            rotation: Rotation::from_reports(&self.secret_reports()),
         }
     }
 
@@ -299,6 +312,10 @@ impl ClusterControl {
                 .and_then(|member| member.replaces)
                 .filter(|old| layout.is_member(*old)),
             issues: self.issues_of(node),
+            secrets: match is_local {
+                true => deps.secrets.borrow().clone(),
+                false => gossiped.map(|member| member.secrets.clone()).unwrap_or_default(),
+            },
             health: match is_local {
                 true => self.coordinator.health(),
                 false => gossiped.map(|member| member.health).unwrap_or_default(),

@@ -4,7 +4,6 @@
 use super::{BrokerError, BrokerResult, Page};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use subtle::ConstantTimeEq as _;
 use tertulia_base::limits::PAGE_SIZE_MAX;
 use tertulia_security::Keys;
 
@@ -27,16 +26,17 @@ impl<'a> Paginator<'a> {
         Self { parts }
     }
 
-    fn mac(&self, keys: &Keys, last: &[u8]) -> [u8; MAC_BYTES] {
-        let mut parts = self.parts.to_vec();
+    /// Returns the parts that the MAC of a cursor covers.
+    fn mac_input<'b>(&'b self, last: &'b [u8]) -> Vec<&'b [u8]> {
+        let mut parts: Vec<&'b [u8]> = self.parts.to_vec();
         parts.push(last);
-        keys.cursor_mac(&parts)
+        parts
     }
 
     /// Returns the cursor for the page that follows the item with the sort key `last`.
     #[must_use]
     pub fn encode_cursor(&self, keys: &Keys, last: &[u8]) -> String {
-        URL_SAFE_NO_PAD.encode([&self.mac(keys, last), last].concat())
+        URL_SAFE_NO_PAD.encode([keys.cursor_mac(&self.mac_input(last)).as_slice(), last].concat())
     }
 
     /// Returns the sort key of the last item on the previous page, or `None` for the first page.
@@ -64,7 +64,7 @@ impl<'a> Paginator<'a> {
         }
         let bytes = URL_SAFE_NO_PAD.decode(cursor).ok()?;
         let (mac, last) = bytes.split_first_chunk::<MAC_BYTES>()?;
-        bool::from(mac.ct_eq(&self.mac(keys, last))).then(|| last.to_vec())
+        keys.is_cursor_mac(&self.mac_input(last), mac).then(|| last.to_vec())
     }
 
     /// Builds a page of up to `limit` items. An extra item in `items` indicates that another page

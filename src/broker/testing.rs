@@ -131,6 +131,7 @@ fn build_broker(
             zone: None,
             initial_layout: InitialLayout::single_node(LOCAL_NODE),
             members: watch::channel(Members::new()).1,
+            secrets: watch::channel(Default::default()).0,
         },
         tasks: TaskRegistry::new(clock.clone()),
         settings,

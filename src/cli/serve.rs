@@ -49,7 +49,7 @@ pub(super) struct ServeFlags {
     /// Data directory of this node
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// File containing the cluster secret
+    /// File containing the cluster secret, or one secret per line during a rotation
     #[arg(long, value_name = "FILE")]
     secret_file: Option<PathBuf>,
     /// Join the cluster of the member at this cluster address, such as broker1:7421
@@ -390,6 +390,7 @@ async fn unless_signaled<T>(
 fn exit_code(error: &StartError) -> u8 {
     match error {
         StartError::WrongSecret { .. }
+        | StartError::MissingSecret { .. }
         | StartError::SeedsMissing
         | StartError::JoinMissing { .. }
         | StartError::OtherCluster { .. }

@@ -50,6 +50,7 @@ mod single_node;
 #[cfg(any(test, feature = "checks"))]
 pub mod testing;
 mod tombstone_gc;
+mod undecided;
 mod version_floor;
 mod vote_repair;
 mod wire;

@@ -133,6 +133,7 @@ impl TestCluster {
             records: Some(digest),
             replaces: None,
             health: Health::default(),
+            secrets: Default::default(),
             is_alive: true,
         };
         self.gossip.send_modify(|members| _ = members.insert(node, member));

@@ -9,6 +9,7 @@ use tertulia_base::hlc::Hlc;
 use tertulia_base::ids::{Incarnation, NodeId};
 use tertulia_protocol::layout::bootstrap::BootstrapState;
 use tertulia_protocol::layout::starts::{NodeStart, StartHistory};
+use tertulia_security::{Keys, SecretId};
 use tertulia_store::{Row, RowOp, Table};
 
 const FORMAT: u8 = 1;
@@ -20,8 +21,8 @@ const STAMP_KEY: &[u8] = b"stamp";
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeIdentity {
     pub node: NodeId,
-    /// Identifies the cluster secret that the data is encrypted with.
-    pub secret_id: u32,
+    /// The secrets that were listed at the last start, in the order in which they were added.
+    pub secret_ids: Vec<SecretId>,
     /// The cluster name at the time the directory was created. It is the salt from which all
     /// cryptographic keys are derived.
     pub cluster_name: String,
@@ -50,6 +51,26 @@ pub struct CorruptIdentity;
 impl NodeIdentity {
     /// The row key.
     pub const KEY: &'static [u8] = IDENTITY_KEY;
+
+    /// Creates the identity for a new data directory.
+    #[must_use]
+    pub fn new(node: NodeId, keys: &Keys, cluster_name: &str) -> Self {
+        Self { node, secret_ids: keys.ids(), cluster_name: cluster_name.to_owned() }
+    }
+
+    /// Returns whether a secret of the last start is still listed.
+    #[must_use]
+    pub fn shares_secret(&self, keys: &Keys) -> bool {
+        keys.ids().iter().any(|id| self.secret_ids.contains(id))
+    }
+
+    /// Removes the secrets that are no longer listed, and appends the new ones.
+    pub fn update_secrets(&mut self, keys: &Keys) {
+        let mut listed = keys.ids();
+        self.secret_ids.retain(|id| listed.contains(id));
+        listed.retain(|id| !self.secret_ids.contains(id));
+        self.secret_ids.append(&mut listed);
+    }
 
     /// Returns the write that stores this identity.
     #[must_use]
@@ -169,9 +190,13 @@ mod tests {
 
     #[test]
     fn golden_bytes_of_identity_and_stamp() {
-        let identity = NodeIdentity { node: NodeId(1), secret_id: 2, cluster_name: "t".into() };
+        let identity = NodeIdentity {
+            node: NodeId(1),
+            secret_ids: vec![SecretId(2)],
+            cluster_name: "t".into(),
+        };
         let RowOp::Put { bytes, .. } = identity.put() else { panic!("expected a put") };
-        assert_eq!(bytes, [1, 2, 1, b't']);
+        assert_eq!(bytes, [1, 1, 2, 1, b't']);
         let service = ServiceStamp { service_ms: 3, boottime_ms: 4, kernel_boot_id: 5 };
         let hlc = Hlc { wall_ms: 6, logical: 7, node: NodeId(1) };
         let stamp = Stamp { incarnation: Incarnation(1), commit: 2, service, hlc };

@@ -142,8 +142,12 @@ fn read_identity(
         return Err(StartError::UnusableStore("the store is empty".to_owned()));
     };
     let (identity, stamp) = (NodeIdentity::read(&identity)?, Stamp::read(&stamp)?);
-    if identity.secret_id != keys.id() || identity.cluster_name != settings.cluster.name {
+    if !identity.shares_secret(keys) || identity.cluster_name != settings.cluster.name {
         return Err(StartError::WrongSecret { setting: "secret or cluster.name" });
+    }
+    if let Ok(catalog) = Catalog::open(|table, from, to, limit| store.scan(table, from, to, limit))
+    {
+        crate::store_init::check_required_secrets(&catalog, keys)?;
     }
     Ok((identity, stamp))
 }

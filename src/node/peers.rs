@@ -185,7 +185,7 @@ impl PeerNetwork {
         let cipher = DatagramCipher::new(keys, node, incarnation, &*deps.rng);
         let (cluster_name, catalog) = (settings.cluster.name.clone(), startup.catalog.clone());
         let (store, corruption) = (startup.store.clone(), startup.corruption.clone());
-        let clock = startup.clock.clone();
+        let (clock, secrets) = (startup.clock.clone(), startup.secrets.subscribe());
         let member = Member {
             incarnation,
             rpc: None,
@@ -196,6 +196,7 @@ impl PeerNetwork {
             records: None,
             replaces: startup.replaces,
             health: Health::default(),
+            secrets: Default::default(),
             is_alive: true,
         };
         Box::new(move |socket, advertised| MembershipDeps {
@@ -211,6 +212,7 @@ impl PeerNetwork {
                 (
                     catalog.digest(),
                     Health { clock_offset_seconds: offset_seconds, ..corruption.health(&store) },
+                    secrets.borrow().clone(),
                 )
             }),
         })

@@ -118,7 +118,7 @@ impl SurvivorData {
         };
         let identity = NodeIdentity::read(&identity).map_err(StartError::from)?;
         let stamp = Stamp::read(&stamp).map_err(StartError::from)?;
-        if identity.secret_id != keys.id() || identity.cluster_name != settings.cluster.name {
+        if !identity.shares_secret(&keys) || identity.cluster_name != settings.cluster.name {
             return Err(StartError::WrongSecret { setting: "secret or cluster.name" }.into());
         }
         let state =

@@ -225,6 +225,7 @@ mod tests {
             records: None,
             replaces: None,
             health: Health::default(),
+            secrets: Default::default(),
             is_alive: false,
         };
         let [local, offline, replaced] = [1, 2, 3].map(NodeId);

@@ -9,7 +9,7 @@ use tertulia_base::ids::NodeId;
 use tertulia_broker::BrokerError;
 use tertulia_metadata::RegistersOpenError;
 use tertulia_net::membership::GossipError;
-use tertulia_security::TlsError;
+use tertulia_security::{SecretId, TlsError};
 use tertulia_store::{OpenError, ReadError};
 
 /// The remedy for the loss of a majority of members.
@@ -38,6 +38,13 @@ pub enum StartError {
         /// The setting that differs.
         setting: &'static str,
     },
+    /// Records are wrapped with a secret that is no longer listed.
+    #[error(
+        "the cluster secret with id {secret} is not listed, but this node's records still need it \
+         ({records} in total); nothing was changed. List that secret again, and remove it only when \
+         the cluster status says that it is safe"
+    )]
+    MissingSecret { secret: SecretId, records: usize },
     /// The node's identity is corrupt.
     #[error(transparent)]
     Identity(#[from] CorruptIdentity),

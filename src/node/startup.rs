@@ -12,15 +12,19 @@ use tertulia_base::env::Clock;
 use tertulia_base::hlc::HlcClock;
 use tertulia_base::ids::{Incarnation, NodeId};
 use tertulia_metadata::Catalog;
+use tertulia_net::membership::SecretReport;
 use tertulia_protocol::layout::bootstrap::BootstrapState;
 use tertulia_protocol::layout::starts::{NodeStart, StartHistory};
 use tertulia_replication::replica::corruption::CorruptionTracker;
 use tertulia_security::Keys;
 use tertulia_store::{OpenStore, RowOp, Store, StoreOptions, Table, WriteClass};
+use tokio::sync::watch;
 
 /// The node's state after its store is opened, used for the rest of startup.
 pub(super) struct StartupState {
     pub identity: NodeIdentity,
+    /// What this node tells the others about its secrets.
+    pub secrets: watch::Sender<SecretReport>,
     /// Whether the store was created by this start.
     pub is_fresh: bool,
     /// See [`NodeDeps::replaces`].
@@ -55,19 +59,16 @@ impl StartupState {
         settings: &Settings,
         keys: &Keys,
     ) -> Result<(Self, Vec<RowOp>), StartError> {
-        let identity = match open.get(Table::Node, NodeIdentity::KEY)? {
+        let mut identity = match open.get(Table::Node, NodeIdentity::KEY)? {
             Some(row) => NodeIdentity::read(&row)?,
-            None => NodeIdentity {
-                node: NodeId((*deps.rng).u64()),
-                secret_id: keys.id(),
-                cluster_name: settings.cluster.name.clone(),
-            },
+            None => NodeIdentity::new(NodeId((*deps.rng).u64()), keys, &settings.cluster.name),
         };
         let bootstrap_state = match open.get(Table::Node, identity::BOOTSTRAP_STATE_KEY)? {
             Some(row) => identity::read_bootstrap_state(&row)?,
             None => BootstrapState::Waiting,
         };
         check_secret_and_name(&identity, settings, keys, &bootstrap_state, &catalog)?;
+        identity.update_secrets(keys);
         let bootstrap_state = initial_state(bootstrap_state, identity.node, settings, deps)?;
         let mut rows = vec![identity.put(), identity::put_bootstrap_state(&bootstrap_state)];
         let data_loss =
@@ -101,6 +102,7 @@ impl StartupState {
         let (is_fresh, corruption) = (last.is_none(), CorruptionTracker::open(&store)?);
         rows.extend(corruption.record_lost(&data_loss.streams));
         let startup = Self {
+            secrets: watch::channel(SecretReport::new(keys.ids(), &identity.secret_ids)).0,
             identity,
             is_fresh,
             replaces: deps.replaces,

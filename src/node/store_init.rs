@@ -16,7 +16,7 @@ use tertulia_protocol::layout::bootstrap::BootstrapState;
 use tertulia_protocol::layout::members::InitialLayout;
 use tertulia_protocol::record::{RecordKey, Value};
 use tertulia_replication::replica::scan::has_stream_rows;
-use tertulia_security::Keys;
+use tertulia_security::{Keys, required_secret};
 use tertulia_store::{LostRange, OpenStore, RowOp, Store, clear_data_loss};
 use tokio::time::{Instant, timeout};
 
@@ -50,7 +50,7 @@ pub(super) async fn open_store(
     }
 }
 
-/// Checks that the data was created with this secret and cluster name. On a mismatch, returns
+/// Checks that the data was last used with a listed secret and this name. On a mismatch, returns
 /// [`StartError::UnusedStore`] if the data is not in use yet, and [`StartError::WrongSecret`]
 /// otherwise.
 pub(super) fn check_secret_and_name(
@@ -62,10 +62,10 @@ pub(super) fn check_secret_and_name(
 ) -> Result<(), StartError> {
     let checks = [
         (identity.cluster_name != settings.cluster.name, "cluster.name"),
-        (identity.secret_id != keys.id(), "secret"),
+        (!identity.shares_secret(keys), "secret"),
     ];
     let Some((_, setting)) = checks.into_iter().find(|(differs, _)| *differs) else {
-        return Ok(());
+        return check_required_secrets(catalog, keys);
     };
     let is_in_cluster = match state {
         BootstrapState::Waiting => false,
@@ -79,6 +79,17 @@ pub(super) fn check_secret_and_name(
         return Err(StartError::WrongSecret { setting });
     }
     Err(StartError::UnusedStore { reason: "the cluster secret or name has changed" })
+}
+
+/// Checks that every secret that a record needs is listed [R65].
+pub(super) fn check_required_secrets(catalog: &Catalog, keys: &Keys) -> Result<(), StartError> {
+    let listed = keys.ids();
+    let records = catalog
+        .with_wrapped_key(|record| required_secret(record).is_some_and(|id| !listed.contains(&id)));
+    match records.first().and_then(|(_, record)| required_secret(record)) {
+        Some(secret) => Err(StartError::MissingSecret { secret, records: records.len() }),
+        None => Ok(()),
+    }
 }
 
 /// Returns the bootstrap state to start with, given the stored state and the settings. A node that

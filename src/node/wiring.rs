@@ -23,12 +23,14 @@ use tertulia_base::tasks::{Task, TaskRegistry};
 use tertulia_broker::cluster::ClusterDeps;
 use tertulia_broker::{Broker, BrokerDeps, BrokerError, BrokerSettings};
 use tertulia_metadata::{Registers, RegistersDeps, TombstoneGcCursor};
+use tertulia_net::membership::SecretReport;
 use tertulia_replication::Replication;
 use tertulia_replication::quorum::coordinator::CoordinatorDeps;
 use tertulia_replication::quorum::peers::Peers;
 use tertulia_replication::replica::timers::Timers;
 use tertulia_replication::replica::{Replica, ReplicaDeps};
 use tertulia_security::{Keys, Passwords, ReceiptCipher};
+use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -89,7 +91,7 @@ pub(super) fn assemble(
     let peer_listen_addr = peers.endpoint.listener().map(Listener::local_addr);
     let (gossip, addresses) = (peers.endpoint.membership().clone(), peers.addresses.clone());
     let (cluster, superseded) =
-        (cluster_deps(settings, &peers, &listener), CancellationToken::new());
+        (cluster_deps(settings, &peers, &listener, startup.secrets), CancellationToken::new());
     let reporter =
         StartReporter::new(identity.node, (start, starts), (store.clone(), superseded.clone()));
     let join = (peers.join_handler.clone(), peers.joiner.take());
@@ -207,6 +209,7 @@ fn spawn_broker_tasks(
     spawn_task(Box::pin(
         broker.messages.clone().run_maintenance(task_registry.register("maintenance")),
     ));
+    spawn_task(Box::pin(broker.cluster.clone().run_rewrap(task_registry.register("key_rewrap"))));
     spawn_task(Box::pin(broker.stats.clone().run(task_registry.register("stats"))));
     spawn_task(Box::pin(run_credential_gc(
         broker.clone(),
@@ -231,13 +234,19 @@ fn password_hasher(deps: &NodeDeps) -> Passwords {
 }
 
 /// Builds the cluster information that the broker exposes.
-fn cluster_deps(settings: &Settings, peers: &PeerNetwork, listener: &HttpListener) -> ClusterDeps {
+fn cluster_deps(
+    settings: &Settings,
+    peers: &PeerNetwork,
+    listener: &HttpListener,
+    secrets: watch::Sender<SecretReport>,
+) -> ClusterDeps {
     ClusterDeps {
         node: peers.local.node,
         address: client_address(settings, listener),
         zone: settings.cluster.zone,
         initial_layout: peers.initial_layout.clone(),
         members: peers.endpoint.membership().members(),
+        secrets,
     }
 }
 

@@ -3,6 +3,7 @@
 //! wins [F8].
 
 mod identity;
+mod wrapped;
 
 pub use identity::{ApiKey, NameLimits, Quotas, Session, User};
 

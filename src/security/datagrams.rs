@@ -3,11 +3,11 @@
 
 use super::ciphers::{self, NONCE_BYTES, TAG_BYTES};
 use super::keys::{self, Keys};
+use super::secret::SecretId;
 use aes_gcm::Aes256Gcm;
 use std::collections::BTreeMap;
 use tertulia_base::ids::{Incarnation, NodeId};
 use tertulia_base::rng::Rng;
-use zeroize::Zeroizing;
 
 const FORMAT: u8 = 1;
 /// Domain separation label. Data encrypted for another purpose cannot be decrypted as a datagram.
@@ -47,8 +47,7 @@ struct VerifiedSender {
 
 /// Encrypts the datagrams of one incarnation of a node, and decrypts those of its peers.
 pub struct DatagramCipher {
-    key: Zeroizing<[u8; 32]>,
-    key_id: u32,
+    keys: Keys,
     local: DatagramSender,
     /// The number of datagrams encrypted so far. It serves as the nonce, so nonces never repeat
     /// under a subkey.
@@ -63,9 +62,8 @@ impl DatagramCipher {
     #[must_use]
     pub fn new(keys: &Keys, node: NodeId, incarnation: Incarnation, rng: &dyn Rng) -> Self {
         let local = DatagramSender { node, incarnation, salt: rng.u64() };
-        let (key, key_id) = (keys.gossip.clone(), keys.id());
-        let senders = BTreeMap::new();
-        Self { key, key_id, local, counter: 0, cipher: None, senders, received: 0 }
+        let (keys, senders) = (keys.clone(), BTreeMap::new());
+        Self { keys, local, counter: 0, cipher: None, senders, received: 0 }
     }
 
     /// Encrypts a datagram. The result is [`DATAGRAM_OVERHEAD_BYTES`] longer than `plaintext`.
@@ -73,11 +71,11 @@ impl DatagramCipher {
     pub fn encrypt(&mut self, plaintext: &[u8]) -> Vec<u8> {
         let counter = self.counter;
         self.counter += 1;
-        let header = write_header(self.key_id, self.local, counter);
+        let header = write_header(self.keys.id().0, self.local, counter);
         let epoch = epoch_of(counter);
         let cipher = match self.cipher.take().filter(|(cached_epoch, _)| *cached_epoch == epoch) {
             Some((_, cipher)) => cipher,
-            None => derive_cipher(&self.key, self.local, epoch),
+            None => derive_cipher(&self.keys.first().gossip, self.local, epoch),
         };
         let mut bytes = Vec::with_capacity(DATAGRAM_OVERHEAD_BYTES + plaintext.len());
         bytes.extend_from_slice(&header);
@@ -98,7 +96,8 @@ impl DatagramCipher {
     pub fn decrypt(&mut self, bytes: &[u8]) -> Option<(DatagramSender, Vec<u8>)> {
         let (header, ciphertext) = bytes.split_first_chunk::<HEADER_BYTES>()?;
         let (key_id, sender, counter) = read_header(header)?;
-        if key_id != self.key_id || sender == self.local {
+        let key = &self.keys.find(SecretId(key_id))?.gossip;
+        if sender == self.local {
             return None;
         }
         let epoch = epoch_of(counter);
@@ -106,7 +105,7 @@ impl DatagramCipher {
         if state.is_some_and(|state| state.is_replay(counter)) {
             return None;
         }
-        let new_cipher = state.is_none().then(|| derive_cipher(&self.key, sender, epoch));
+        let new_cipher = state.is_none().then(|| derive_cipher(key, sender, epoch));
         let cipher = new_cipher.as_ref().or(state.map(|state| &state.cipher))?;
         let plaintext =
             ciphers::decrypt(cipher, &nonce_of(counter), &associated_data(header), ciphertext)?;
@@ -224,7 +223,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
     use crate::ClusterSecret;
-    use crate::keys::tests::{golden_keys, hex};
+    use crate::keys::tests::{check_rotation, golden_keys, hex};
     use tertulia_base::rng::SystemRng;
 
     struct ConstantRng;
@@ -236,6 +235,15 @@ mod tests {
 
     fn new_cipher(node: u64) -> DatagramCipher {
         DatagramCipher::new(&golden_keys(), NodeId(node), Incarnation(1), &SystemRng)
+    }
+
+    #[test]
+    fn datagrams_survive_a_rotation() {
+        let cipher =
+            |keys: &Keys, node| DatagramCipher::new(keys, NodeId(node), Incarnation(1), &SystemRng);
+        check_rotation(|from, to| {
+            cipher(to, 2).decrypt(&cipher(from, 1).encrypt(b"plain")).is_some()
+        });
     }
 
     #[test]

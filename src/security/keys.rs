@@ -1,80 +1,24 @@
-//! The cluster secret, the keys derived from it, and per-stream data keys.
+//! The keys derived from the cluster secret, and per-stream data keys.
 
 use super::ciphers::{self, CipherCache, NONCE_BYTES};
 use super::encryption::SubkeyId;
+use super::secret::{ClusterSecret, SecretId};
 use aws_lc_rs::hmac;
 use base64::Engine as _;
-use base64::alphabet::STANDARD;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use hkdf::Hkdf;
 use sha2::Sha256;
 use std::sync::Arc;
 use subtle::ConstantTimeEq as _;
 use tertulia_base::ids::Generation;
 use tertulia_base::rng::Rng;
+use tertulia_protocol::record::Record;
 use zeroize::Zeroizing;
 
-pub const SECRET_BYTES_MIN: usize = 32;
-
-/// Accepts base64 with or without padding, since the tools that generate secrets differ.
-const BASE64: GeneralPurpose = GeneralPurpose::new(
-    &STANDARD,
-    GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent),
-);
-
-/// The reason a cluster secret is invalid. It never includes the secret.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum SecretError {
-    /// The secret is not standard base64 (the alphabet with `+` and `/`).
-    #[error("the cluster secret is not valid base64; generate one with `openssl rand -base64 32`")]
-    NotBase64,
-    /// The secret is shorter than [`SECRET_BYTES_MIN`].
-    #[error(
-        "the cluster secret has {bytes} bytes but needs at least 32 random bytes; generate one with `openssl rand -base64 32`"
-    )]
-    TooShort {
-        /// The decoded length.
-        bytes: usize,
-    },
-}
-
-/// The secret shared by the nodes of a cluster. It consists of at least 32 random bytes.
-pub struct ClusterSecret(Zeroizing<Vec<u8>>);
-
-impl ClusterSecret {
-    /// Parses a base64 secret, ignoring surrounding whitespace such as a trailing newline.
-    ///
-    /// # Errors
-    /// Returns a [`SecretError`] if the text is not base64 or the secret is too short.
-    pub fn parse(text: &str) -> Result<Self, SecretError> {
-        let mut bytes = Zeroizing::new(Vec::with_capacity(text.len()));
-        BASE64.decode_vec(text.trim(), &mut bytes).map_err(|_| SecretError::NotBase64)?;
-        if bytes.len() < SECRET_BYTES_MIN {
-            return Err(SecretError::TooShort { bytes: bytes.len() });
-        }
-        Ok(Self(bytes))
-    }
-
-    /// Generates a random secret.
-    #[must_use]
-    pub fn generate(rng: &dyn Rng) -> Self {
-        let mut bytes = Zeroizing::new(vec![0; SECRET_BYTES_MIN]);
-        rng.fill(&mut bytes);
-        Self(bytes)
-    }
-
-    /// Encodes the secret in the format that [`ClusterSecret::parse`] reads.
-    #[must_use]
-    pub fn to_base64(&self) -> Zeroizing<String> {
-        Zeroizing::new(BASE64.encode(&*self.0))
-    }
-}
-
-/// The long-lived keys of a cluster: HKDF-SHA256(secret, salt = cluster name, label) [F6]. They are
-/// identical on every node, and none of them encrypts data directly [F7].
-pub struct Keys {
-    id: u32,
+/// The long-lived keys that derive from one secret: HKDF-SHA256(secret, salt = cluster name,
+/// label) [F6]. None of them encrypts data directly [F7].
+pub(super) struct KeySet {
+    pub(super) id: SecretId,
     /// Derives the subkeys for receipts.
     pub(super) receipt: Zeroizing<[u8; 32]>,
     /// The seed for the private key of the client CA. It is longer than a P-256 scalar, so that
@@ -92,13 +36,11 @@ pub struct Keys {
     setup: Zeroizing<[u8; 32]>,
 }
 
-impl Keys {
-    /// Derives all keys of the named cluster.
-    #[must_use]
-    pub fn derive(secret: &ClusterSecret, cluster_name: &str) -> Self {
-        let hkdf = Hkdf::<Sha256>::new(Some(cluster_name.as_bytes()), &secret.0);
+impl KeySet {
+    fn derive(secret: &[u8], cluster_name: &str) -> Self {
+        let hkdf = Hkdf::<Sha256>::new(Some(cluster_name.as_bytes()), secret);
         Self {
-            id: u32::from_be_bytes(*expand(&hkdf, &[b"tertulia/1 key id"])),
+            id: SecretId(u32::from_be_bytes(*expand(&hkdf, &[b"tertulia/1 key id"]))),
             receipt: expand(&hkdf, &[b"tertulia/1 receipts"]),
             client_ca: expand(&hkdf, &[b"tertulia/1 client ca"]),
             node_ca: expand(&hkdf, &[b"tertulia/1 node ca"]),
@@ -109,51 +51,97 @@ impl Keys {
         }
     }
 
-    /// Returns a fingerprint of the secret and the cluster name that does not reveal the secret.
-    /// Stored rows include it, to detect a wrong secret and to identify a previous one.
-    #[must_use]
-    pub fn id(&self) -> u32 {
-        self.id
-    }
-
-    /// Returns the token for registering the first administrator. It is the same on every node and
-    /// does not reveal the secret.
-    #[must_use]
-    pub fn setup_token(&self) -> Zeroizing<String> {
+    fn setup_token(&self) -> Zeroizing<String> {
         let mut token = Zeroizing::new(String::with_capacity(48));
         token.push_str("ttf_");
         URL_SAFE_NO_PAD.encode_string(&self.setup[..], &mut token);
         token
     }
 
-    /// Returns whether `text` is the setup token, comparing in constant time.
-    #[must_use]
-    pub fn is_setup_token(&self, text: &str) -> bool {
-        text.trim().as_bytes().ct_eq(self.setup_token().as_bytes()).into()
+    fn cursor_mac(&self, parts: &[&[u8]]) -> [u8; 16] {
+        let mac = self.cursor.mac(parts);
+        let mut truncated = [0; 16];
+        truncated.copy_from_slice(&mac[..16]);
+        truncated
     }
 
-    /// Wraps a stream's data key for storage in its record. The result has 61 bytes: format tag,
-    /// nonce and encrypted key.
+    /// Derives one key per generation, so that the store key never encrypts data directly [F7].
+    fn wrapping_key(&self, generation: Generation) -> Zeroizing<[u8; 32]> {
+        subkey(&self.store, &[b"tertulia/1 wrap", &generation.0])
+    }
+}
+
+/// The keys of all listed secrets. Those of the first secret encrypt and sign, and all are
+/// accepted. Clones share the keys.
+#[derive(Clone)]
+pub struct Keys(Arc<[KeySet]>);
+
+impl Keys {
+    /// Derives all keys of the named cluster.
+    #[must_use]
+    pub fn derive(secret: &ClusterSecret, cluster_name: &str) -> Self {
+        Self(secret.0.iter().map(|bytes| KeySet::derive(bytes, cluster_name)).collect())
+    }
+
+    /// Returns the id of the first secret.
+    #[must_use]
+    pub fn id(&self) -> SecretId {
+        self.first().id
+    }
+
+    /// Returns the ids of all secrets, in the order in which they are listed.
+    #[must_use]
+    pub fn ids(&self) -> Vec<SecretId> {
+        self.0.iter().map(|set| set.id).collect()
+    }
+
+    pub(super) fn first(&self) -> &KeySet {
+        &self.0[0]
+    }
+
+    pub(super) fn all(&self) -> &[KeySet] {
+        &self.0
+    }
+
+    pub(super) fn find(&self, id: SecretId) -> Option<&KeySet> {
+        self.0.iter().find(|set| set.id == id)
+    }
+
+    /// Returns the token for registering the first administrator. It is the same on every node and
+    /// does not reveal the secret.
+    #[must_use]
+    pub fn setup_token(&self) -> Zeroizing<String> {
+        self.first().setup_token()
+    }
+
+    /// Returns whether `text` is the setup token of a listed secret, comparing in constant time.
+    #[must_use]
+    pub fn is_setup_token(&self, text: &str) -> bool {
+        let bytes = text.trim().as_bytes();
+        self.0.iter().any(|set| bool::from(bytes.ct_eq(set.setup_token().as_bytes())))
+    }
+
+    /// Wraps a stream's data key with the first secret, for storage in its record. The result has
+    /// 65 bytes: format byte, secret id, nonce and encrypted key.
     #[must_use]
     pub fn wrap(&self, generation: Generation, key: &DataKey, rng: &dyn Rng) -> Vec<u8> {
-        let nonce = rng.bytes();
+        let (set, nonce) = (self.first(), rng.bytes());
         let mut out = Vec::with_capacity(WRAPPED_BYTES);
         out.push(WRAP_FORMAT);
+        out.extend_from_slice(&set.id.0.to_be_bytes());
         out.extend_from_slice(&nonce);
-        let cipher = ciphers::cipher(&self.wrapping_key(generation));
+        let cipher = ciphers::cipher(&set.wrapping_key(generation));
         ciphers::encrypt_into(&cipher, &nonce, &wrap_aad(generation), &*key.0.bytes, &mut out);
         out
     }
 
     /// Reverses [`Keys::wrap`]. Returns `None` unless the key was wrapped for the same generation
-    /// under the same secret.
+    /// with a listed secret.
     #[must_use]
     pub fn unwrap(&self, generation: Generation, wrapped: &[u8]) -> Option<DataKey> {
-        let (&WRAP_FORMAT, rest) = wrapped.split_first()? else {
-            return None;
-        };
+        let (id, rest) = split_wrapped(wrapped)?;
         let (nonce, ciphertext) = rest.split_first_chunk::<NONCE_BYTES>()?;
-        let cipher = ciphers::cipher(&self.wrapping_key(generation));
+        let cipher = ciphers::cipher(&self.find(id)?.wrapping_key(generation));
         let plaintext = ciphers::decrypt(&cipher, nonce, &wrap_aad(generation), ciphertext)?;
         let plaintext = Zeroizing::new(plaintext);
         let mut bytes = Zeroizing::new([0; 32]);
@@ -168,20 +156,34 @@ impl Keys {
     /// the boundaries between the parts.
     #[must_use]
     pub fn cursor_mac(&self, parts: &[&[u8]]) -> [u8; 16] {
-        let mac = self.cursor.mac(parts);
-        let mut truncated = [0; 16];
-        truncated.copy_from_slice(&mac[..16]);
-        truncated
+        self.first().cursor_mac(parts)
     }
 
-    /// Derives one key per generation, so that the store key never encrypts data directly [F7].
-    fn wrapping_key(&self, generation: Generation) -> Zeroizing<[u8; 32]> {
-        subkey(&self.store, &[b"tertulia/1 wrap", &generation.0])
+    /// Returns whether `mac` is the MAC of `parts` under a listed secret, comparing in constant
+    /// time.
+    #[must_use]
+    pub fn is_cursor_mac(&self, parts: &[&[u8]], mac: &[u8]) -> bool {
+        self.0.iter().any(|set| bool::from(mac.ct_eq(set.cursor_mac(parts).as_slice())))
     }
 }
 
 const WRAP_FORMAT: u8 = 1;
-const WRAPPED_BYTES: usize = 1 + NONCE_BYTES + 32 + ciphers::TAG_BYTES;
+const WRAPPED_BYTES: usize = 1 + 4 + NONCE_BYTES + 32 + ciphers::TAG_BYTES;
+
+/// Returns the id of the secret that a record depends on, or `None` if it has no wrapped key.
+#[must_use]
+pub fn required_secret(record: &Record) -> Option<SecretId> {
+    split_wrapped(record.wrapped_key()?).map(|(id, _)| id)
+}
+
+/// Splits a wrapped key into the id of its secret and the rest.
+fn split_wrapped(wrapped: &[u8]) -> Option<(SecretId, &[u8])> {
+    let (&WRAP_FORMAT, rest) = wrapped.split_first()? else {
+        return None;
+    };
+    let (id, rest) = rest.split_first_chunk::<4>()?;
+    Some((SecretId(u32::from_be_bytes(*id)), rest))
+}
 
 fn wrap_aad(generation: Generation) -> [u8; 17] {
     let mut out = [WRAP_FORMAT; 17];
@@ -262,14 +264,6 @@ impl MacKey {
         }
         tag_bytes(&context.sign())
     }
-
-    /// Computes the MAC of the concatenated `parts`. All parts but the last must have a fixed
-    /// length.
-    pub(super) fn mac_concatenated(&self, parts: &[&[u8]]) -> [u8; 32] {
-        let mut context = hmac::Context::with_key(&self.0);
-        parts.iter().for_each(|part| context.update(part));
-        tag_bytes(&context.sign())
-    }
 }
 
 fn tag_bytes(tag: &hmac::Tag) -> [u8; 32] {
@@ -284,7 +278,7 @@ pub(super) mod tests {
 
     /// Returns the keys for the golden vectors: secret bytes 0 to 31, cluster name "prod".
     pub(crate) fn golden_keys() -> Keys {
-        let secret = ClusterSecret(Zeroizing::new((0..32).collect()));
+        let secret = ClusterSecret(vec![Zeroizing::new((0..32).collect())]);
         Keys::derive(&secret, "prod")
     }
 
@@ -292,46 +286,54 @@ pub(super) mod tests {
         bytes.iter().map(|byte| format!("{byte:02x}")).collect()
     }
 
-    #[test]
-    fn secret_round_trips_through_base64() {
-        let secret = ClusterSecret::generate(&SystemRng);
-        let text = secret.to_base64();
-        assert_eq!(*ClusterSecret::parse(&text).unwrap().0, *secret.0);
-        let with_whitespace = format!("  {}\n", text.trim_end_matches('='));
-        assert_eq!(*ClusterSecret::parse(&with_whitespace).unwrap().0, *secret.0);
+    /// Returns the keys for a list of secrets, each of which repeats one byte.
+    pub(crate) fn keys_of(list: &[u8]) -> Keys {
+        let secrets = list.iter().map(|byte| Zeroizing::new(vec![*byte; 32])).collect();
+        Keys::derive(&ClusterSecret(secrets), "prod")
+    }
+
+    /// Checks that `accepts(sender, receiver)` holds exactly if the receiver lists the sender's
+    /// first secret, for all steps of a rotation.
+    pub(crate) fn check_rotation(accepts: impl Fn(&Keys, &Keys) -> bool) {
+        let steps: [&[u8]; 4] = [&[1], &[1, 2], &[2, 1], &[2]];
+        for sender in steps {
+            for receiver in steps {
+                let is_accepted = accepts(&keys_of(sender), &keys_of(receiver));
+                assert_eq!(is_accepted, receiver.contains(&sender[0]), "{sender:?} {receiver:?}");
+            }
+        }
     }
 
     #[test]
-    fn short_or_malformed_secret_is_rejected() {
-        let short = BASE64.encode([7; 31]);
-        assert_eq!(ClusterSecret::parse(&short).err(), Some(SecretError::TooShort { bytes: 31 }));
-        let empty = ClusterSecret::parse("");
-        assert_eq!(empty.err(), Some(SecretError::TooShort { bytes: 0 }));
-        let malformed = ClusterSecret::parse("not base64!");
-        assert_eq!(malformed.err(), Some(SecretError::NotBase64));
+    fn wrapped_keys_cursors_and_setup_token_survive_a_rotation() {
+        let (generation, key) = (Generation([9; 16]), DataKey::generate(&SystemRng));
+        check_rotation(|from, to| {
+            to.unwrap(generation, &from.wrap(generation, &key, &SystemRng)).is_some()
+        });
+        check_rotation(|from, to| to.is_cursor_mac(&[b"a"], &from.cursor_mac(&[b"a"])));
+        check_rotation(|from, to| to.is_setup_token(&from.setup_token()));
     }
 
     #[test]
     fn keys_differ_by_label_secret_and_cluster_name() {
-        let keys = golden_keys();
+        let keys = KeySet::derive(&[1; 32], "prod");
         assert_ne!(*keys.store, *keys.receipt);
         assert_ne!(*keys.store, *keys.gossip);
-        let secret = ClusterSecret(Zeroizing::new((0..32).collect()));
-        assert_ne!(*Keys::derive(&secret, "test").store, *keys.store);
-        assert_ne!(Keys::derive(&secret, "test").id(), keys.id());
-        let other = ClusterSecret(Zeroizing::new((1..33).collect()));
-        assert_ne!(*Keys::derive(&other, "prod").store, *keys.store);
+        for other in [KeySet::derive(&[1; 32], "test"), KeySet::derive(&[2; 32], "prod")] {
+            assert_ne!(*other.store, *keys.store);
+            assert_ne!(other.id, keys.id);
+        }
     }
 
     /// Changing a derivation would lock every existing cluster out of its data.
     #[test]
     fn derivation_matches_golden_values() {
         let keys = golden_keys();
-        assert_eq!(keys.id(), GOLDEN_ID);
-        assert_eq!(hex(&*keys.receipt), GOLDEN_RECEIPT);
-        assert_eq!(hex(&*keys.store), GOLDEN_STORE);
-        assert_eq!(hex(&*keys.client_ca), GOLDEN_CLIENT_CA);
-        assert_eq!(hex(&*keys.node_ca), GOLDEN_NODE_CA);
+        assert_eq!(keys.id().0, GOLDEN_ID);
+        assert_eq!(hex(&*keys.first().receipt), GOLDEN_RECEIPT);
+        assert_eq!(hex(&*keys.first().store), GOLDEN_STORE);
+        assert_eq!(hex(&*keys.first().client_ca), GOLDEN_CLIENT_CA);
+        assert_eq!(hex(&*keys.first().node_ca), GOLDEN_NODE_CA);
         assert_eq!(hex(&keys.cursor_mac(&[b"ab", b"c"])), GOLDEN_CURSOR_MAC);
     }
 
@@ -379,5 +381,5 @@ pub(super) mod tests {
     const GOLDEN_CLIENT_CA: &str = "2cb9b3c771ff856e544b32b67a5621dd873ef02a27eed5568f4217a61367fce4de8af8a88fb99e723ed96ca2cb10c2c6";
     const GOLDEN_NODE_CA: &str = "f8b3f5698266e493cf66af520e2aa8e86feddbea4eb5ae6905354d104d969077b671166467b11733d075c398a6a1dc87";
     const GOLDEN_CURSOR_MAC: &str = "c4723dd407299e71cec64655016fdabb";
-    const GOLDEN_WRAPPED: &str = "01000102030405060708090a0bf4d0d014dee28a2907526ade7e6ce0fe14e63ef924854c223d3b9dcd03a29fd8776e9591e701c26e90d1038780455295";
+    const GOLDEN_WRAPPED: &str = "0142403365000102030405060708090a0bf4d0d014dee28a2907526ade7e6ce0fe14e63ef924854c223d3b9dcd03a29fd8776e9591e701c26e90d1038780455295";
 }

@@ -20,15 +20,17 @@ pub mod encryption;
 pub mod keys;
 pub mod passwords;
 pub mod receipts;
+mod secret;
 pub mod tls;
 pub mod tokens;
 
 pub use certificate_names::{CertificateNames, is_host_name};
 pub use datagrams::{DATAGRAM_OVERHEAD_BYTES, DatagramCipher, DatagramSender};
 pub use encryption::{decrypt_envelope, encrypt_envelope};
-pub use keys::{ClusterSecret, DataKey, Keys, SecretError};
+pub use keys::{DataKey, Keys, required_secret};
 pub use passwords::{HashQueueFull, Passwords};
 pub use receipts::ReceiptCipher;
+pub use secret::{ClusterSecret, SECRET_BYTES_MIN, SECRETS_MAX, SecretError, SecretId};
 pub use tls::peers::{PeerTls, node_id_of};
 pub use tls::{Certificate, ClientCa, IssuedCert, ServingCert, TlsError, server_config};
 pub use tokens::{Token, TokenKind, generate_token, redact_tokens, token_hash};

@@ -3,7 +3,8 @@
 //! cluster.
 
 use super::ciphers::{self, CipherCache, NONCE_BYTES, TAG_BYTES};
-use super::keys::{self, Keys};
+use super::keys::{self, KeySet, Keys};
+use super::secret::SecretId;
 use aes_gcm::Aes256Gcm;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -13,13 +14,12 @@ use tertulia_base::ids::{Incarnation, NodeId};
 use tertulia_base::invariant;
 use tertulia_base::limits::RECEIPT_CHARS_MAX;
 use tertulia_base::rng::Rng;
-use zeroize::Zeroizing;
 
 const FORMAT: u8 = 1;
 /// Domain separation label. Data encrypted for another purpose cannot be decrypted as a receipt.
 const PURPOSE: &[u8; 18] = b"tertulia/1 receipt";
-/// The size of the header, which holds the format, node, incarnation, salt and counter.
-const HEADER_BYTES: usize = 1 + 4 * 8;
+/// The size of the header, which holds the format, secret id, node, incarnation, salt and counter.
+const HEADER_BYTES: usize = 1 + 4 + 4 * 8;
 
 /// The largest plaintext whose receipt fits in [`RECEIPT_CHARS_MAX`].
 pub const RECEIPT_BYTES_MAX: usize = RECEIPT_CHARS_MAX / 4 * 3 - HEADER_BYTES - TAG_BYTES;
@@ -27,6 +27,7 @@ pub const RECEIPT_BYTES_MAX: usize = RECEIPT_CHARS_MAX / 4 * 3 - HEADER_BYTES - 
 /// Identifies a subkey of the receipt key. Sent in the plaintext header.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct SubkeyId {
+    secret: SecretId,
     node: NodeId,
     incarnation: Incarnation,
     /// Random for each `ReceiptCipher`. Without it, a node restored from a snapshot could reuse an
@@ -38,7 +39,7 @@ struct SubkeyId {
 
 /// Encrypts the receipts of one incarnation of a node, and decrypts those of any node.
 pub struct ReceiptCipher {
-    key: Zeroizing<[u8; 32]>,
+    keys: Keys,
     node: NodeId,
     incarnation: Incarnation,
     salt: u64,
@@ -53,7 +54,7 @@ impl ReceiptCipher {
     #[must_use]
     pub fn new(keys: &Keys, node: NodeId, incarnation: Incarnation, rng: &dyn Rng) -> Self {
         Self {
-            key: keys.receipt.clone(),
+            keys: keys.clone(),
             node,
             incarnation,
             salt: rng.u64(),
@@ -63,7 +64,7 @@ impl ReceiptCipher {
     }
 
     /// Encrypts `plaintext` and encodes it as base64url. The result has 4 characters per 3 bytes,
-    /// plus 66 for the header and tag.
+    /// plus 71 for the header and tag.
     ///
     /// # Panics
     /// Panics if `plaintext` is longer than [`RECEIPT_BYTES_MAX`], because the API would reject
@@ -78,13 +79,14 @@ impl ReceiptCipher {
         );
         let counter = self.counter.fetch_add(1, Ordering::Relaxed);
         let id = SubkeyId {
+            secret: self.keys.id(),
             node: self.node,
             incarnation: self.incarnation,
             salt: self.salt,
             epoch: epoch_of(counter),
         };
         let cipher = self.subkeys.get(&id).unwrap_or_else(|| {
-            let cipher = self.derive_cipher(id);
+            let cipher = Self::derive_cipher(self.keys.first(), id);
             self.subkeys.insert(id, Arc::clone(&cipher));
             cipher
         });
@@ -101,7 +103,8 @@ impl ReceiptCipher {
         URL_SAFE_NO_PAD.encode(bytes)
     }
 
-    /// Decrypts a receipt. Returns `None` unless it was issued by a node of this cluster.
+    /// Decrypts a receipt. Returns `None` unless a node of this cluster issued it with a secret
+    /// that is still listed.
     #[must_use]
     pub fn decrypt(&self, text: &str) -> Option<Vec<u8>> {
         if text.len() > RECEIPT_CHARS_MAX {
@@ -116,7 +119,7 @@ impl ReceiptCipher {
         if let Some(cipher) = self.subkeys.get(&id) {
             return decrypt(&cipher);
         }
-        let cipher = self.derive_cipher(id);
+        let cipher = Self::derive_cipher(self.keys.find(id.secret)?, id);
         let plaintext = decrypt(&cipher)?;
         // Cache the subkey only after authentication, so that forged headers cannot evict subkeys
         // in use.
@@ -124,7 +127,7 @@ impl ReceiptCipher {
         Some(plaintext)
     }
 
-    fn derive_cipher(&self, id: SubkeyId) -> Arc<Aes256Gcm> {
+    fn derive_cipher(set: &KeySet, id: SubkeyId) -> Arc<Aes256Gcm> {
         let info: [&[u8]; 5] = [
             PURPOSE,
             &id.node.0.to_be_bytes(),
@@ -132,7 +135,7 @@ impl ReceiptCipher {
             &id.salt.to_be_bytes(),
             &id.epoch.to_be_bytes(),
         ];
-        Arc::new(ciphers::cipher(&keys::subkey(&self.key, &info)))
+        Arc::new(ciphers::cipher(&keys::subkey(&set.receipt, &info)))
     }
 }
 
@@ -155,8 +158,9 @@ fn associated_data(header: &[u8; HEADER_BYTES]) -> [u8; PURPOSE.len() + HEADER_B
 
 fn write_header(id: SubkeyId, counter: u64) -> [u8; HEADER_BYTES] {
     let mut header = [FORMAT; HEADER_BYTES];
+    header[1..5].copy_from_slice(&id.secret.0.to_be_bytes());
     let fields = [id.node.0, id.incarnation.0, id.salt, counter];
-    for (chunk, field) in header[1..].chunks_exact_mut(8).zip(fields) {
+    for (chunk, field) in header[5..].chunks_exact_mut(8).zip(fields) {
         chunk.copy_from_slice(&field.to_be_bytes());
     }
     header
@@ -166,11 +170,13 @@ fn read_header(header: &[u8; HEADER_BYTES]) -> Option<(SubkeyId, u64)> {
     let (&FORMAT, fields) = header.split_first()? else {
         return None;
     };
+    let (secret, fields) = fields.split_first_chunk::<4>()?;
     let mut fields =
         fields.chunks_exact(8).filter_map(|field| field.try_into().ok().map(u64::from_be_bytes));
     let (node, incarnation, salt) = (fields.next()?, fields.next()?, fields.next()?);
     let counter = fields.next()?;
     let id = SubkeyId {
+        secret: SecretId(u32::from_be_bytes(*secret)),
         node: NodeId(node),
         incarnation: Incarnation(incarnation),
         salt,
@@ -184,7 +190,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
     use crate::ClusterSecret;
-    use crate::keys::tests::golden_keys;
+    use crate::keys::tests::{check_rotation, golden_keys};
     use proptest::prelude::*;
     use std::collections::BTreeSet;
     use tertulia_base::rng::SystemRng;
@@ -246,10 +252,16 @@ mod tests {
     }
 
     #[test]
+    fn receipts_survive_a_rotation() {
+        let cipher = |keys: &Keys| ReceiptCipher::new(keys, NodeId(1), Incarnation(2), &SystemRng);
+        check_rotation(|from, to| cipher(to).decrypt(&cipher(from).encrypt(b"plain")).is_some());
+    }
+
+    #[test]
     fn receipts_are_short() {
         let cipher = new_cipher(u64::MAX, u64::MAX);
-        assert_eq!(cipher.encrypt(&[0; 48]).len(), 130);
-        assert_eq!(cipher.encrypt(&[0; 120]).len(), 226);
+        assert_eq!(cipher.encrypt(&[0; 48]).len(), 135);
+        assert_eq!(cipher.encrypt(&[0; 120]).len(), 231);
         assert_eq!(cipher.encrypt(&[0; RECEIPT_BYTES_MAX]).len(), RECEIPT_CHARS_MAX);
     }
 
@@ -268,7 +280,7 @@ mod tests {
                 .collect();
             threads.into_iter().flat_map(|thread| thread.join().unwrap()).collect::<Vec<_>>()
         });
-        let headers: BTreeSet<_> = texts.iter().map(|text| &text[..44]).collect();
+        let headers: BTreeSet<_> = texts.iter().map(|text| &text[..50]).collect();
         assert_eq!(headers.len(), 2_000);
     }
 
@@ -295,7 +307,7 @@ mod tests {
         let (id, _) = read_header(bytes.first_chunk().unwrap()).unwrap();
         for node in 100..120 {
             let mut forged = bytes.clone();
-            forged[8] = node;
+            forged[12] = node;
             assert_eq!(local.decrypt(&URL_SAFE_NO_PAD.encode(forged)), None);
         }
         assert!(local.subkeys.get(&id).is_some());
@@ -309,5 +321,5 @@ mod tests {
     }
 
     const GOLDEN_RECEIPT: &str =
-        "AQAAAAAAABERAAAAAAAAABYzMzMzRERERAAAAAUAAAAGtiBWSt7aNvJZMdowGHhbIe6-6ZQh";
+        "AUJAM2UAAAAAAAAREQAAAAAAAAAWMzMzM0REREQAAAAFAAAABrYgVkre0eBlnqDuAwmML2QoSaveHg";
 }

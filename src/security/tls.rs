@@ -67,7 +67,8 @@ pub enum TlsError {
     Unusable(#[from] rustls::Error),
 }
 
-/// The CA that clients trust. It is byte-for-byte identical on every node of a cluster.
+/// The CA that clients trust. It is byte-for-byte identical on all nodes that list the same
+/// secrets.
 pub struct ClientCa {
     issuer: Issuer<'static, CaKey>,
     pem: String,
@@ -84,16 +85,20 @@ pub struct IssuedCert {
 }
 
 impl ClientCa {
-    /// Derives the CA's P-256 key from the cluster's keys, and creates its certificate with fixed
+    /// Derives the CA's P-256 key from the first secret, and creates its certificate with fixed
     /// dates.
     #[must_use]
     pub fn derive(keys: &Keys, cluster_name: &str, names: &CertificateNames) -> Self {
         let name = format!("Tertulia client CA {cluster_name}");
-        let (issuer, certificate) = build_ca(&keys.client_ca, &name, Some(names));
-        Self { issuer, pem: certificate.pem() }
+        let (issuer, certificate) = build_ca(&keys.first().client_ca, &name, Some(names));
+        let mut pem = certificate.pem();
+        for set in &keys.all()[1..] {
+            pem.push_str(&build_ca(&set.client_ca, &name, Some(names)).1.pem());
+        }
+        Self { issuer, pem }
     }
 
-    /// Returns the CA certificate that clients should trust, as PEM.
+    /// Returns the CA certificates that clients should trust, one per listed secret, as PEM.
     #[must_use]
     pub fn pem(&self) -> String {
         self.pem.clone()

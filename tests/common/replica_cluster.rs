@@ -70,7 +70,7 @@ use tertulia_replication::replica::stream_cell::Side;
 use tertulia_replication::replica::timers::Timers;
 use tertulia_replication::replica::{Replica, ReplicaDeps};
 use tertulia_replication::server::{forward_handler, repair_handler, replica_handlers};
-use tertulia_security::keys::{ClusterSecret, DataKey, Keys};
+use tertulia_security::{ClusterSecret, DataKey, Keys};
 use tertulia_store::{Row, RowOp, ScannedRow, Store, StoreOptions, Table, WriteClass};
 use tokio::sync::{Notify, watch};
 

@@ -203,7 +203,10 @@ impl Cluster {
                 latency: machine.latency.clone(),
                 failures: self.partial_failures.clone(),
             }),
-            secret: secret(),
+            secret: match self.shared.secrets.borrow().get(&index) {
+                Some(list) => ClusterSecret::parse(list).unwrap(),
+                None => secret(),
+            },
             admin_password: None,
             password_cost_log2: 1,
             metrics: Arc::new(String::new),

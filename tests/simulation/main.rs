@@ -37,6 +37,7 @@ mod persistence;
 mod rare_cases;
 mod recovery;
 mod rng;
+mod rotation;
 mod scenarios;
 mod sometimes;
 mod spares;

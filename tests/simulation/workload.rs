@@ -47,6 +47,8 @@ pub struct Shared {
     /// Whether trace lines are also printed as they are recorded.
     pub prints_trace: bool,
     pub token: RefCell<String>,
+    /// The list of secrets for the next start of each machine that does not use the default one.
+    pub secrets: RefCell<BTreeMap<usize, String>>,
     /// The queue, key and body of each keyed send.
     pub keyed_sends: RefCell<Vec<(&'static str, String, String)>>,
     /// The hit count of each coverage point in `sometimes`.

@@ -5,6 +5,7 @@ use super::scalars::Time;
 use poem_openapi::Object;
 use serde::Serialize;
 use tertulia_base::tasks::TaskState;
+use tertulia_broker::cluster::rotation::{Rotation, RotationPhase};
 use tertulia_broker::cluster::{self, HealthIssue};
 
 /// The result of a successful liveness check.
@@ -42,6 +43,43 @@ pub struct ClusterView {
     pub problems: Vec<String>,
     /// The nodes in the cluster, sorted by id.
     pub members: Vec<MemberView>,
+    /// The progress of a rotation of the cluster secret. Omitted if the reachable nodes have only
+    /// one secret.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub secret_rotation: Option<SecretRotation>,
+}
+
+/// The progress of a rotation of the cluster secret.
+#[derive(Debug, Object, Serialize)]
+pub struct SecretRotation {
+    /// The current phase. `adding`: only some nodes list the new secret. `added`: all nodes list
+    /// it, but none has it first. `switching`: the nodes have different first secrets.
+    /// `rewrapping`: records are being checked and rewrapped with the first secret. `removing`: it
+    /// is safe to remove the old secret. `waiting`: a member is unreachable. New values may be
+    /// added.
+    pub phase: String,
+    /// The highest `old_secret_records` of any reachable node.
+    pub old_secret_records: i64,
+    /// A human-readable description of what the operator should do next.
+    pub next_step: String,
+}
+
+impl From<Rotation> for SecretRotation {
+    fn from(rotation: Rotation) -> Self {
+        let phase = match rotation.phase {
+            RotationPhase::Waiting => "waiting",
+            RotationPhase::Adding => "adding",
+            RotationPhase::Added => "added",
+            RotationPhase::Switching => "switching",
+            RotationPhase::Rewrapping => "rewrapping",
+            RotationPhase::Removing => "removing",
+        };
+        Self {
+            phase: phase.to_owned(),
+            old_secret_records: i64::try_from(rotation.old_records).unwrap_or(i64::MAX),
+            next_step: rotation.next_step,
+        }
+    }
 }
 
 /// The status of a node in the cluster.
@@ -94,6 +132,12 @@ pub struct MemberView {
     /// pass completes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub scrubbed_at: Option<Time>,
+    /// The ids of the node's cluster secrets, as 8 hex digits each, or an empty list if not known
+    /// yet. The first secret encrypts and signs. An id does not reveal its secret.
+    pub secret_ids: Vec<String>,
+    /// The number of records on this node, such as those of queues and topics, that need a secret
+    /// other than its first.
+    pub old_secret_records: i64,
 }
 
 impl From<cluster::ClusterState> for ClusterView {
@@ -106,6 +150,7 @@ impl From<cluster::ClusterState> for ClusterView {
             healthy: state.problems.is_empty(),
             problems: state.problems,
             members: state.members.into_iter().map(Into::into).collect(),
+            secret_rotation: state.rotation.map(Into::into),
         }
     }
 }
@@ -158,6 +203,8 @@ impl From<cluster::NodeState> for MemberView {
             clock_offset_seconds: health.clock_offset_seconds,
             scrub_remaining: to_i32(health.scrub_remaining),
             scrubbed_at: (health.last_scrub_ms > 0).then_some(Time(health.last_scrub_ms)),
+            secret_ids: state.secrets.ids.iter().map(ToString::to_string).collect(),
+            old_secret_records: i64::try_from(state.secrets.old_records).unwrap_or(i64::MAX),
             corrupt: state.replaces.is_some()
                 || health.had_corrupt_metadata
                 || health.corrupt_streams > 0

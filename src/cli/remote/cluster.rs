@@ -30,6 +30,12 @@ const MEMBER_COLUMNS: &[Column] = &[
     ("SCRUBBED", "/scrubbed_at"),
 ];
 
+const SECRET_COLUMNS: &[Column] = &[
+    ("NODE", "/node"),
+    ("SECRETS", "/secret_ids"),
+    ("RECORDS THAT NEED AN OLD SECRET", "/old_secret_records"),
+];
+
 #[derive(Debug, Subcommand)]
 pub(super) enum ClusterCommand {
     /// Show the nodes and any health issues; exits with 1 if the cluster is unhealthy
@@ -279,11 +285,22 @@ fn format_stop_check(check: &Value) -> String {
     }
 }
 
+/// Formats the progress of a rotation of the cluster secret, if one is under way.
+fn format_rotation(rotation: &Value, members: &[Value]) -> String {
+    if rotation.is_null() {
+        return String::new();
+    }
+    let (phase, step) = (format_value(&rotation["phase"]), format_value(&rotation["next_step"]));
+    let table = format_table(SECRET_COLUMNS, members);
+    format!("\nSecret rotation: {phase}\n{table}Next step: {step}\n")
+}
+
 /// Runs `tertulia cluster status`.
 pub(super) async fn status(broker: &mut RemoteBroker) -> Result<(), CliError> {
     let request = CliRequest::new(Method::GET, "/v1/cluster".to_owned(), |_, cluster| {
         let members = cluster["members"].as_array().map_or(&[][..], Vec::as_slice);
         format_table(MEMBER_COLUMNS, members)
+            + &format_rotation(&cluster["secret_rotation"], members)
     });
     let cluster = match request.execute(broker).await {
         Ok(cluster) => cluster,

@@ -10,6 +10,26 @@ use tertulia_protocol::record::{Kind, Record, RecordKey, RecordState};
 const BATCH_SIZE: usize = 256;
 
 impl Catalog {
+    /// Returns the live and sealed records that have a wrapped key and match `filter`.
+    #[must_use]
+    pub fn with_wrapped_key(
+        &self,
+        filter: impl Fn(&Record) -> bool,
+    ) -> Vec<(RecordKey, Arc<Record>)> {
+        let mut matches = Vec::new();
+        for kind in Kind::WITH_WRAPPED_KEY {
+            let mut from = Bound::Included(RecordKey::new(kind, ""));
+            loop {
+                let mut batch = self.read_batch(from, &[]);
+                let Some((last, _)) = batch.last() else { break };
+                from = Bound::Excluded(last.clone());
+                batch.retain(|(_, record)| record.wrapped_key().is_some() && filter(record));
+                matches.append(&mut batch);
+            }
+        }
+        matches
+    }
+
     /// Returns up to `limit` live records of a kind that match `filter` and whose names start with
     /// `prefix` and sort after `after`, in name order. `filter` runs without the lock, so it may
     /// read the catalog.

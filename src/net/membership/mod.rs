@@ -12,9 +12,11 @@
 
 mod fragments;
 mod ping;
+mod secrets;
 mod transport;
 
 pub use ping::{PingReply, ping};
+pub use secrets::SecretReport;
 pub use transport::EncryptedTransport;
 
 use chitchat::{
@@ -40,6 +42,7 @@ const LAYOUT_KEY: &str = "layout";
 const RECORDS_KEY: &str = "records";
 const REPLACES_KEY: &str = "replaces";
 const HEALTH_KEY: &str = "health";
+const SECRETS_KEY: &str = "secrets";
 
 /// A node's self-reported health.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -67,9 +70,9 @@ pub struct Health {
     pub clock_offset_seconds: i64,
 }
 
-/// Returns the changing part of a node's gossip state: the digest of all its metadata records, and
-/// its health.
-pub type StatusProvider = Box<dyn Fn() -> (u64, Health) + Send + Sync>;
+/// Returns the changing part of a node's gossip state: the digest of all its metadata records, its
+/// health and its secrets.
+pub type StatusProvider = Box<dyn Fn() -> (u64, Health, SecretReport) + Send + Sync>;
 
 /// The gossiped state of a node's latest known incarnation.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -92,6 +95,7 @@ pub struct Member {
     /// and restarted under a new id, this is its previous id.
     pub replaces: Option<NodeId>,
     pub health: Health,
+    pub secrets: SecretReport,
     /// Whether the failure detector considers the node alive.
     pub is_alive: bool,
 }
@@ -150,8 +154,8 @@ impl Membership {
         let Some(addr) = deps.local.rpc else {
             return Err(GossipError("this node has no RPC address".to_owned()));
         };
-        let (records, health) = (deps.status)();
-        let local = Member { records: Some(records), health, ..deps.local };
+        let (records, health, secrets) = (deps.status)();
+        let local = Member { records: Some(records), health, secrets, ..deps.local };
         let entries = gossip_entries(&local);
         let bytes: usize = entries.iter().map(|(key, value)| key.len() + value.len()).sum();
         if bytes > limits::GOSSIP_NODE_BYTES_MAX {
@@ -241,8 +245,12 @@ impl GossipMonitor {
         let mut ticker = tokio::time::interval(limits::GOSSIP_INTERVAL);
         loop {
             ticker.tick().await;
-            let (records, health) = (self.status)();
-            let entries = [(RECORDS_KEY, to_hex(records)), (HEALTH_KEY, format_health(health))];
+            let (records, health, secrets) = (self.status)();
+            let entries = [
+                (RECORDS_KEY, to_hex(records)),
+                (HEALTH_KEY, format_health(health)),
+                (SECRETS_KEY, secrets.encode()),
+            ];
             let update = self.handle.with_chitchat(|chitchat| {
                 for (key, value) in &entries {
                     if chitchat.self_node_state().get(key) != Some(value) {
@@ -296,6 +304,7 @@ fn parse_member(id: &ChitchatId, state: &NodeState, is_alive: bool) -> Option<(N
         records: state.get(RECORDS_KEY).and_then(|hex| u64::from_str_radix(hex, 16).ok()),
         replaces: state.get(REPLACES_KEY).and_then(NodeId::parse),
         health: state.get(HEALTH_KEY).and_then(parse_health).unwrap_or_default(),
+        secrets: state.get(SECRETS_KEY).and_then(SecretReport::decode).unwrap_or_default(),
         is_alive,
     };
     Some((node, member))
@@ -355,6 +364,7 @@ fn gossip_entries(local: &Member) -> Vec<(String, String)> {
         (RECORDS_KEY, local.records.map(to_hex)),
         (REPLACES_KEY, local.replaces.map(|node| node.to_string())),
         (HEALTH_KEY, Some(format_health(local.health))),
+        (SECRETS_KEY, Some(local.secrets.encode())),
     ];
     entries.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?))).collect()
 }

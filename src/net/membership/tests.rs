@@ -69,6 +69,7 @@ async fn start(
         records: None,
         replaces: None,
         health: Health::default(),
+        secrets: SecretReport::default(),
         is_alive: true,
     };
     let records = Arc::new(AtomicU64::new(node.0));
@@ -92,7 +93,7 @@ async fn start(
                 clock_offset_seconds,
                 ..Health::default()
             };
-            move || (records.load(Ordering::SeqCst), health)
+            move || (records.load(Ordering::SeqCst), health, SecretReport::default())
         }),
     };
     let tasks = AbortableSpawn::default();
@@ -176,18 +177,19 @@ fn r38_gossip_state_is_small() {
         records: Some(u64::MAX),
         replaces: None,
         health: Health::default(),
+        secrets: SecretReport::new(vec![tertulia_security::SecretId(u32::MAX)], &[]),
         is_alive: true,
     };
     let entries = gossip_entries(&typical);
     let keys: Vec<&str> = entries.iter().map(|(key, _)| key.as_str()).collect();
     assert_eq!(
         keys,
-        ["rpc", "http", "zone", "version", "layout", "records", "health"],
+        ["rpc", "http", "zone", "version", "layout", "records", "health", "secrets"],
         "at most 16 keys are allowed"
     );
     assert_size(
         "gossip state of a node",
         entries.iter().map(|(key, value)| key.len() + value.len()).sum(),
-        139,
+        160,
     );
 }

@@ -5,6 +5,7 @@ use super::handshake::HandshakeError;
 use std::io::{self, ErrorKind};
 use tertulia_base::limits::PEER_START_GRACE;
 use tokio::time::Instant;
+use tokio_rustls::rustls::{self, AlertDescription};
 
 /// The recent failures of one connection.
 pub(super) struct DialFailures {
@@ -32,6 +33,7 @@ impl DialFailures {
     /// starting and [`PEER_START_GRACE`] has not elapsed.
     pub(super) fn should_warn(&mut self, error: &DialError) -> bool {
         let may_be_starting = match error {
+            _ if error.is_secret_mismatch() => false,
             DialError::NoAddress => true,
             DialError::Handshake { error, .. } => {
                 matches!(error, HandshakeError::NoCluster | HandshakeError::Io(_))
@@ -60,6 +62,28 @@ pub(super) fn is_hangup(error: &io::Error) -> bool {
         error.kind(),
         ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset | ErrorKind::BrokenPipe
     )
+}
+
+/// Returns whether either side rejected the other's certificate, which means that it does not list
+/// the other's first secret.
+pub(super) fn is_secret_mismatch(error: &io::Error) -> bool {
+    use AlertDescription::{BadCertificate, DecryptError, UnknownCA};
+    matches!(
+        error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()),
+        Some(
+            rustls::Error::InvalidCertificate(_)
+                | rustls::Error::AlertReceived(BadCertificate | DecryptError | UnknownCA)
+        )
+    )
+}
+
+/// Returns the text to append to an error message: an explanation if `is_mismatch`, else nothing.
+pub(super) fn secret_hint(is_mismatch: bool) -> &'static str {
+    if !is_mismatch {
+        return "";
+    }
+    "; the peer has a different secret or cluster.name. Each node must list the first secret of \
+     every other node"
 }
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
 //! Outbound connections to other nodes: address lookup, connection, TLS and the RPC handshake.
 
+use super::dial_failures::{is_secret_mismatch, secret_hint};
 use super::handshake::{Handshake, HandshakeError, LocalIdentity};
 use super::{Class, PeerClient};
 use futures_util::future::BoxFuture;
@@ -19,11 +20,24 @@ pub enum DialError {
     #[error("the peer's address is not known yet")]
     NoAddress,
     /// The connection or the TLS handshake failed.
-    #[error("{addr}: {error}")]
+    #[error("{addr}: {error}{}", secret_hint(self.is_secret_mismatch()))]
     Unreachable { addr: SocketAddr, error: io::Error },
     /// The RPC handshake failed. A different node may be listening at the address.
-    #[error("{addr}: {error}")]
+    #[error("{addr}: {error}{}", secret_hint(self.is_secret_mismatch()))]
     Handshake { addr: SocketAddr, error: HandshakeError },
+}
+
+impl DialError {
+    /// Returns whether one of the two nodes does not list the other's first secret.
+    #[must_use]
+    pub fn is_secret_mismatch(&self) -> bool {
+        match self {
+            // With TLS 1.3, the server rejects a client's certificate after the TLS handshake.
+            Self::Unreachable { error, .. }
+            | Self::Handshake { error: HandshakeError::Io(error), .. } => is_secret_mismatch(error),
+            _ => false,
+        }
+    }
 }
 
 /// A node's address and incarnation. A change of incarnation means that the node restarted, and

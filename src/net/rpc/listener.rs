@@ -1,7 +1,7 @@
 //! Inbound connections from other nodes: accepts them, performs the TLS and RPC handshakes, and
 //! serves calls.
 
-use super::dial_failures::is_hangup;
+use super::dial_failures::{is_hangup, is_secret_mismatch, secret_hint};
 use super::handshake::{Handshake, HandshakeError, LocalIdentity, NO_CLUSTER};
 use super::{Class, ClientPool, Handler, PeerAddress, serve};
 use std::collections::BTreeMap;
@@ -41,7 +41,7 @@ pub struct PeerServer {
 /// The reasons for rejecting an inbound connection.
 #[derive(Debug, thiserror::Error)]
 enum AcceptError {
-    #[error("TLS handshake failed: {0}")]
+    #[error("TLS handshake failed: {0}{hint}", hint = secret_hint(is_secret_mismatch(.0)))]
     Tls(#[from] io::Error),
     #[error(transparent)]
     Handshake(#[from] HandshakeError),

@@ -170,12 +170,10 @@ fn check_ping_result(
 fn diagnose(error: &DialError, is_connected: bool) -> TcpFailure {
     const FIREWALL: &str = "check the address, that the peer's machine is up, and that firewalls \
                             allow TCP and UDP to this port";
-    let (kind, tls_error) = match error {
-        DialError::Unreachable { error, .. } => {
-            (error.kind(), error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()))
-        }
-        DialError::Handshake { error: HandshakeError::Timeout, .. } => (ErrorKind::TimedOut, None),
-        _ => (ErrorKind::Other, None),
+    let kind = match error {
+        DialError::Unreachable { error, .. } => error.kind(),
+        DialError::Handshake { error: HandshakeError::Timeout, .. } => ErrorKind::TimedOut,
+        _ => ErrorKind::Other,
     };
     let (cause, remedy) = match (is_connected, kind) {
         (false, ErrorKind::ConnectionRefused) => (
@@ -189,7 +187,7 @@ fn diagnose(error: &DialError, is_connected: bool) -> TcpFailure {
             "connected, but the handshake timed out".to_owned(),
             "check that the peer is not frozen or overloaded, and that this is its cluster port",
         ),
-        _ if matches!(tls_error, Some(rustls::Error::InvalidCertificate(_))) => (
+        _ if error.is_secret_mismatch() => (
             "the peer has a different secret or cluster name".to_owned(),
             "use the same secret and cluster.name on every node",
         ),

@@ -33,7 +33,8 @@ pub(super) async fn check_secret(
     let check = match with_disk_timeout(NAME, read).await {
         Ok(Ok(Some(secret))) => {
             let keys = Keys::derive(&secret, &settings.cluster.name);
-            return (Check::passed(NAME, "well-formed"), Some(keys));
+            let ids: Vec<String> = keys.ids().iter().map(ToString::to_string).collect();
+            return (Check::passed(NAME, format!("well-formed ({})", ids.join(", "))), Some(keys));
         }
         Ok(Ok(None)) if has_peers => {
             Check::failed(NAME, "not set, but the node needs the same one as its peers", REMEDY)

@@ -125,7 +125,7 @@ impl Contact {
         };
         match tls_error {
             // The CA for peer certificates is derived from the secret and the cluster name.
-            Some(rustls::Error::InvalidCertificate(_)) => JoinError::WrongSecret { address },
+            _ if error.is_secret_mismatch() => JoinError::WrongSecret { address },
             Some(
                 rustls::Error::AlertReceived(AlertDescription::NoApplicationProtocol)
                 | rustls::Error::InvalidMessage(_),

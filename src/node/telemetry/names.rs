@@ -57,6 +57,8 @@ pub const METRICS: &[Metric] = &[
         "Build information. The value is always 1, and the version label holds the running version."),
     metric("tertulia_ready", Gauge, Count, &[],
         "Whether the node is ready to serve requests, as reported by /readyz. 1 if it is, 0 otherwise."),
+    metric("tertulia_old_secret_records", Gauge, Count, &[],
+        "Records on this node whose keys are wrapped with a cluster secret other than the first. It falls to 0 during a rotation."),
     metric("tertulia_disk_slow", Gauge, Count, &[],
         "Whether reads or writes have taken more than a second for the last five seconds. 1 if they have, 0 otherwise."),
     metric("tertulia_disk_stalled", Gauge, Count, &[],

@@ -35,7 +35,8 @@ pub struct PeerTls {
 }
 
 impl PeerTls {
-    /// Derives the node CA from the cluster's keys and issues a certificate for this node.
+    /// Issues a certificate for this node from the node CA of the first secret, and trusts the node
+    /// CAs of all listed secrets.
     ///
     /// # Errors
     /// Returns a [`TlsError`] if signing fails or the provider does not support TLS 1.3.
@@ -45,11 +46,14 @@ impl PeerTls {
         node: NodeId,
         rng: &dyn Rng,
     ) -> Result<Self, TlsError> {
-        let (issuer, root) =
-            build_ca(&keys.node_ca, &format!("Tertulia node CA {cluster_name}"), None);
+        let name = format!("Tertulia node CA {cluster_name}");
+        let (issuer, root) = build_ca(&keys.first().node_ca, &name, None);
         let (leaf, key) = issue(&issuer, node, rng)?;
         let mut roots = RootCertStore::empty();
         roots.add(root.der().clone())?;
+        for set in &keys.all()[1..] {
+            roots.add(build_ca(&set.node_ca, &name, None).1.der().clone())?;
+        }
         let roots = Arc::new(roots);
         let key = || PrivateKeyDer::from(PrivatePkcs8KeyDer::from(key.to_vec()));
         let client = client_config(roots.clone(), leaf.clone(), key())?;
@@ -164,7 +168,7 @@ impl TimeProvider for FixedTime {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::keys::tests::golden_keys;
+    use crate::keys::tests::{golden_keys, keys_of};
     use crate::{Certificate, ClientCa, ClusterSecret, ServingCert};
     use rustls_pki_types::pem::PemObject as _;
     use tertulia_base::rng::SystemRng;
@@ -218,6 +222,18 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn nodes_connect_only_if_at_most_one_step_of_a_rotation_apart() {
+        let steps: [&[u8]; 4] = [&[1], &[1, 2], &[2, 1], &[2]];
+        let nodes = steps.map(|list| peer_tls(&keys_of(list), 1));
+        for (client_step, client) in nodes.iter().enumerate() {
+            for (server_step, server) in nodes.iter().enumerate() {
+                let result = handshake(client.client_config(), server.server_config()).await;
+                assert_eq!(result.is_ok(), client_step.abs_diff(server_step) <= 1);
+            }
+        }
+    }
+
+    #[tokio::test]
     async fn f30_nodes_reject_certificate_from_client_ca() {
         let keys = golden_keys();
         let node = peer_tls(&keys, 1);
@@ -233,7 +249,7 @@ mod tests {
         let leaf = CertificateDer::from_pem_slice(issued.chain_pem.as_bytes()).unwrap();
         let key = PrivateKeyDer::from_pem_slice(issued.key_pem.as_bytes()).unwrap();
         let mut roots = RootCertStore::empty();
-        let (_, root) = build_ca(&keys.node_ca, "Tertulia node CA prod", None);
+        let (_, root) = build_ca(&keys.first().node_ca, "Tertulia node CA prod", None);
         roots.add(root.der().clone()).unwrap();
         let client = client_config(Arc::new(roots), leaf, key).unwrap();
         assert!(handshake(Arc::new(client), node.server_config()).await.is_err());
@@ -246,7 +262,7 @@ mod tests {
         let mut roots = RootCertStore::empty();
         let ca = ClientCa::derive(&keys, "prod", &Default::default()).pem();
         roots.add(CertificateDer::from_pem_slice(ca.as_bytes()).unwrap()).unwrap();
-        let (issuer, _) = build_ca(&keys.node_ca, "Tertulia node CA prod", None);
+        let (issuer, _) = build_ca(&keys.first().node_ca, "Tertulia node CA prod", None);
         let (leaf, key) = issue(&issuer, NodeId(2), &SystemRng).unwrap();
         let key = PrivateKeyDer::from(PrivatePkcs8KeyDer::from(key.to_vec()));
         let client = client_config(Arc::new(roots), leaf, key).unwrap();
@@ -259,7 +275,7 @@ mod tests {
         let keys = golden_keys();
         let node = peer_tls(&keys, 1);
         let mut roots = RootCertStore::empty();
-        let (_, root) = build_ca(&keys.node_ca, "Tertulia node CA prod", None);
+        let (_, root) = build_ca(&keys.first().node_ca, "Tertulia node CA prod", None);
         roots.add(root.der().clone()).unwrap();
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let mut no_cert_client = ClientConfig::builder_with_details(provider, Arc::new(FixedTime))

@@ -1,0 +1,137 @@
+//! Rewraps the keys in records with the first secret, so that the other secrets can be removed. The
+//! keys themselves do not change, so messages, deduplication keys and groups are unaffected.
+
+use super::ClusterControl;
+use super::rotation::Rotation;
+use futures_util::future::join_all;
+use std::sync::Arc;
+use std::time::Duration;
+use tertulia_base::rules::{Rule, rule_on};
+use tertulia_base::tasks::Task;
+use tertulia_metadata::{ChangeError, Draft};
+use tertulia_protocol::record::{Kind, Record, RecordKey, RecordState};
+use tertulia_security::required_secret;
+
+/// The maximum number of records that a node changes in one run.
+const BATCH_MAX: usize = 64;
+/// The shortest pause after a run. Jitter adds up to the same again.
+const PAUSE_MS: u64 = 250;
+/// Like [`PAUSE_MS`], after a run that failed or had nothing to do.
+const IDLE_PAUSE_MS: u64 = 1_000;
+
+impl ClusterControl {
+    /// Runs the task that counts and rewraps the records that need an old secret. It sleeps unless
+    /// a rotation is under way.
+    pub async fn run_rewrap(self: Arc<Self>, task: Task) {
+        let mut members = self.cluster.members.clone();
+        self.report_old_records(0, false);
+        loop {
+            while Rotation::from_reports(&self.secret_reports()).is_none() {
+                if members.changed().await.is_err() {
+                    return;
+                }
+            }
+            task.start_run();
+            let result = self.rewrap_batch().await;
+            let pause_ms = if result == Ok(true) { PAUSE_MS } else { IDLE_PAUSE_MS };
+            let backlog = self.cluster.secrets.borrow().old_records;
+            task.finish_run(usize::try_from(backlog).unwrap_or(usize::MAX), result.err());
+            tokio::time::sleep(Duration::from_millis(pause_ms + self.rng.below(pause_ms))).await;
+        }
+    }
+
+    /// Counts the records that need an old secret, and rewraps some. Returns whether it tried to.
+    async fn rewrap_batch(&self) -> Result<bool, String> {
+        let (first, reports) = (self.keys.id(), self.secret_reports());
+        // A member that is offline may lack the secret, and one that has another secret first would
+        // keep creating records with it [F48].
+        let is_unanimous = reports
+            .iter()
+            .all(|(_, report)| report.as_ref().is_some_and(|it| it.ids.first() == Some(&first)));
+        let may_rewrap = is_unanimous || !rule_on(Rule::RewrapRequiresAllMembers);
+        let mut records = self.catalog.with_wrapped_key(|record| self.needs_old_secret(record));
+        if may_rewrap && records.is_empty() {
+            return self.complete_old_changes().await.map_err(|error| error.to_string());
+        }
+        self.report_old_records(records.len(), false);
+        if !may_rewrap {
+            return Ok(false);
+        }
+        // Each record is left to one node, unless that node may lack the old secret. A non-member
+        // is not told about changes, so it must update its own copies.
+        let ids = self.keys.ids();
+        let is_member = self.coordinator.layouts().current().layout.is_member(self.cluster.node);
+        if is_member && reports.iter().flat_map(|(_, report)| report).all(|it| it.ids == ids) {
+            records.retain(|(key, _)| self.registers.is_cleanup_owner(key));
+        }
+        if records.is_empty() {
+            return Ok(false);
+        }
+        // Start at a random record, so that records that keep failing do not block the others.
+        let start = self.rng.below(records.len() as u64) as usize;
+        records.rotate_left(start);
+        records.truncate(BATCH_MAX);
+        let changes: Vec<_> =
+            records.iter().map(|(key, record)| self.rewrap(key, record)).collect();
+        join_all(changes).await.into_iter().collect::<Result<(), String>>()?;
+        Ok(true)
+    }
+
+    fn needs_old_secret(&self, record: &Record) -> bool {
+        required_secret(record).is_some_and(|id| id != self.keys.id())
+    }
+
+    /// Replaces a record's wrapped key by compare-and-swap. If the record has changed, the next run
+    /// finds it again.
+    async fn rewrap(&self, key: &RecordKey, record: &Record) -> Result<(), String> {
+        let Record { generation, version, state, .. } = *record;
+        let name = String::from_utf8_lossy(&key.name);
+        let result = if state == RecordState::Live {
+            let wrapped = record.wrapped_key().unwrap_or_default();
+            let Some(data_key) = self.keys.unwrap(generation, wrapped) else {
+                return Err(format!("cannot rewrap {name}: this node does not list its secret"));
+            };
+            let wrapped = self.keys.wrap(generation, &data_key, &*self.rng);
+            let value = record.value.clone().with_wrapped_key(wrapped);
+            let draft = Draft { generation, state, value };
+            self.registers.change(key.clone(), version, draft).await.map(|_| ())
+        } else {
+            // The deletion frees the record or makes it live again.
+            self.registers.confirm(key).await
+        };
+        match result {
+            Ok(()) | Err(ChangeError::Conflict(_) | ChangeError::Superseded) => Ok(()),
+            Err(error) => Err(format!("cannot rewrap {name}: {error}")),
+        }
+    }
+
+    /// Completes the interrupted changes that could bring back a key wrapped with an old
+    /// secret [R65]. Returns whether there were any.
+    async fn complete_old_changes(&self) -> Result<bool, ChangeError> {
+        // A layout change copies undecided records between nodes.
+        if self.coordinator.layouts().current().layout.change.is_some() {
+            self.report_old_records(0, false);
+            return Ok(false);
+        }
+        if self.cluster.secrets.borrow().is_complete {
+            return Ok(false);
+        }
+        let mut records = self.registers.undecided(&Kind::WITH_WRAPPED_KEY).await?;
+        // Read the catalog again, because a record may have been decided in the meantime.
+        let decided = self.catalog.with_wrapped_key(|record| self.needs_old_secret(record)).len();
+        records.retain(|(_, record)| self.needs_old_secret(record));
+        let count = decided + records.len();
+        self.report_old_records(count, count == 0);
+        for (key, _) in records.into_iter().take(BATCH_MAX) {
+            self.registers.complete_change(&key).await?;
+        }
+        Ok(count > 0)
+    }
+
+    fn report_old_records(&self, count: usize, is_complete: bool) {
+        metrics::gauge!("tertulia_old_secret_records").set(count as f64);
+        self.cluster.secrets.send_modify(|report| {
+            (report.old_records, report.is_complete) = (count as u64, is_complete);
+        });
+    }
+}
