@@ -1,0 +1,221 @@
+"""Rotates the cluster secret, as docs/rotation.md describes."""
+
+import base64
+import itertools
+import os
+import re
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+from harness import NETWORK_ERRORS, Client, wait_for_value, wait_until
+
+TIMEOUT_SECONDS = 90
+CONFIGURATION, DATA_DIR = 3, 4
+MISMATCH = "the peer has a different secret"
+
+
+def new_secret():
+    return base64.b64encode(os.urandom(32)).decode()
+
+
+def status(node):
+    return node.client("alice", retry_interval=0.1).expect(200, "GET", "/v1/cluster")
+
+
+def wait_for_phase(node, phase):
+    wait_for_value(f"the phase on {node.name}", lambda: status(node).get("secret_rotation", {}).get("phase"), phase,
+                   timeout=TIMEOUT_SECONDS, interval=0.25)
+
+
+def failed_start(node, code):
+    """Starts a node that must exit with `code`, and returns its output."""
+    logged = len(node.log())
+    assert node.spawn().process.wait(TIMEOUT_SECONDS) == code, node.log()
+    return node.log()[logged:]
+
+
+class FailoverClient:
+    """Retries a request on the next node if a node is down or unavailable. Any other error fails the test."""
+
+    def __init__(self, nodes, ca_file, token):
+        self.clients = [Client(node.port, ca_file, f"Bearer {token}") for node in nodes]
+        self.turns = itertools.count()
+
+    def expect(self, status, method, path, body=None, headers=(), may_lose_lease=False):
+        errors = []
+
+        def attempt():
+            try:
+                response = self.clients[next(self.turns) % len(self.clients)].request(method, path, body, headers)
+            except NETWORK_ERRORS as error:
+                assert "CERTIFICATE" not in str(error), error
+                return errors.append(error)
+            return errors.append(response) if response.status == 503 else response
+        response = wait_until(lambda: errors[-3:], attempt, TIMEOUT_SECONDS)
+        assert response.status == status, response
+        # A lease can expire on a starved machine, and its message is then delivered again.
+        codes = set(re.findall(r'"code":"([a-z-]+)"', response.text)) if (response.json or {}).get("failed_count") else set()
+        assert codes <= ({"lease-lost", "not-enough-replicas"} if may_lose_lease else set()), response
+        return response.json
+
+    def send(self, path, body, **fields):
+        return self.expect(201, "POST", f"{path}/messages", {"messages": [{"body": body} | fields]})
+
+    def take(self, path, count):
+        """Receives and acknowledges messages until it has `count`, and returns their bodies."""
+        bodies = []
+
+        def is_complete():
+            options = {"max_messages": 100, "wait_seconds": 1, "auto_ack": True}
+            bodies.extend(it["body"] for it in self.expect(200, "POST", f"{path}/leases", options)["messages"])
+            return len(bodies) >= count
+        wait_until(lambda: f"{count} messages from {path}, got {bodies}", is_complete, TIMEOUT_SECONDS)
+        return bodies
+
+
+def test_full_rotation_under_load(sandbox):
+    old, new = new_secret(), new_secret()
+    cluster = sandbox.cluster(SECRET=old, SHUTDOWN__DELAY_SECONDS=0).start()
+    nodes, first = cluster.nodes, cluster.nodes[0]
+    first.register("alice", retry_interval=0.1)
+    # The file that the operator gives to clients.
+    ca_file = sandbox.directory / "trusted.pem"
+
+    def distribute_ca():
+        (staged := ca_file.with_suffix(".new")).write_text(first.ca_file.read_text())
+        staged.replace(ca_file)
+        return ca_file.read_text().count("BEGIN CERTIFICATE")
+
+    assert distribute_ca() == 1
+    session = FailoverClient(nodes, ca_file, first.tokens["alice"])
+    worker = FailoverClient(nodes, ca_file, session.expect(201, "POST", "/v1/api-keys", {"name": "worker"})["secret"])
+    grouped, load, failing, topic = "/v1/queues/grouped", "/v1/queues/load", "/v1/queues/failing", "/v1/topics/news"
+    for path, settings in [(grouped, {"ordering": "group"}), (load, {}), (failing, {}), (topic, {}),
+                           (f"{topic}/subscriptions/all", {})]:
+        session.expect(201, "PUT", path, settings)
+    updated_at = session.expect(200, "GET", grouped)["updated_at"]
+    worker.send(topic, "published")
+    worker.send(failing, "dead letter")
+    [leased] = worker.expect(200, "POST", f"{failing}/leases", {"wait_seconds": 10})["messages"]
+    worker.expect(204, "POST", f"{failing}/leases/{leased['receipt']}/releases", {"outcome": "poison"})
+    worker.send(grouped, "old", group_id="g", dedup_id="once")
+    keyed = (201, "POST", f"{grouped}/messages", {"messages": [{"body": "keyed", "group_id": "g"}]}, {"idempotency-key": "k"})
+    worker.expect(*keyed)
+
+    sent, received, stopped = set(), set(), threading.Event()
+
+    def produce():
+        for number in itertools.count():
+            if stopped.wait(0.2):
+                return
+            worker.send(load, str(number), dedup_id=str(number))
+            sent.add(str(number))
+
+    # Held while the consumer has receipts.
+    settling = threading.Lock()
+
+    def consume_batch():
+        with settling:
+            options = {"max_messages": 100, "wait_seconds": 1, "lease_seconds": 5}
+            if messages := worker.expect(200, "POST", f"{load}/leases", options)["messages"]:
+                received.update(it["body"] for it in messages)
+                worker.expect(200, "POST", f"{load}/settlements", {"ack": [it["receipt"] for it in messages]}, may_lose_lease=True)
+
+    def consume():
+        while not stopped.wait(0.2):
+            consume_batch()
+
+    ids, created = [status(node)["node"] for node in nodes], []
+
+    def restart_all(*secrets):
+        for node, node_id in zip(nodes, ids):
+            wait_until(f"{node.name} may stop",
+                       lambda: session.expect(200, "GET", f"/v1/cluster/nodes/{node_id}/ok-to-stop")["ok_to_stop"],
+                       TIMEOUT_SECONDS, 0.25)
+            node.stop()
+            node.settings["SECRET"] = ",".join(secrets)
+            node.start()
+            # Each mixed state creates a queue, which the next node must be able to use.
+            created.append(path := f"/v1/queues/created-{len(created)}")
+            node.client("alice", retry_interval=0.1).expect(range(200, 202), "PUT", path, {})
+            worker.send(path, path, dedup_id="once")
+            worker.send(grouped, path, group_id="g", dedup_id=path.rpartition("/")[2])
+
+    with ThreadPoolExecutor() as pool:
+        workers = [pool.submit(produce), pool.submit(consume)]
+        try:
+            restart_all(old, new)
+            wait_for_phase(first, "added")
+            assert distribute_ca() == 2
+            [held] = worker.expect(200, "POST", f"{created[0]}/leases", {"wait_seconds": 10, "lease_seconds": 900})["messages"]
+            cursor = session.expect(200, "GET", "/v1/queues?limit=1")["next_cursor"]
+
+            restart_all(new, old)
+            wait_for_phase(first, "removing")
+            assert [(len(it["secret_ids"]), it["old_secret_records"]) for it in status(first)["members"]] == [(2, 0)] * 3
+            assert [node.metrics("alice")["tertulia_old_secret_records"] for node in nodes] == [0] * 3
+            session.expect(200, "GET", f"/v1/queues?limit=1&cursor={cursor}")
+            worker.expect(204, "DELETE", f"{created[0]}/leases/{held['receipt']}")
+
+            with settling:
+                pass  # The receipts from before step 2 are now settled.
+            restart_all(new)
+            wait_for_phase(first, None)
+            assert distribute_ca() == 1
+        finally:
+            stopped.set()
+        for future in workers:
+            future.result()
+
+    wait_until(lambda: f"{sent - received} are delivered", lambda: consume_batch() or sent <= received, TIMEOUT_SECONDS)
+    assert len(sent) > len(created)
+    # The keys of the sends from before the rotation still match, so these two add nothing.
+    worker.send(grouped, "old", group_id="g", dedup_id="once")
+    worker.expect(*keyed)
+    worker.send(grouped, "last", group_id="g")
+    assert worker.take(grouped, len(created) + 3) == ["old", "keyed", *created, "last"]
+    assert [worker.take(path, 1) for path in created[1:]] == [[path] for path in created[1:]]
+    assert worker.take(f"{topic}/subscriptions/all", 1) == ["published"]
+    session.expect(200, "POST", f"{failing}/redrives", {})
+    assert worker.take(failing, 1) == ["dead letter"]
+    assert session.expect(200, "GET", grouped)["updated_at"] == updated_at
+
+    logged = [len(node.log()) for node in nodes]
+    intruder = cluster.spawn_extra_node(SECRET=old)
+    wait_until("the node with the old secret reports the cause", lambda: MISMATCH in intruder.log(), TIMEOUT_SECONDS)
+    wait_until("a member reports the cause", lambda: any(MISMATCH in node.log()[start:] for node, start in zip(nodes, logged)))
+    assert intruder.status("/readyz") == 503 and len(status(first)["members"]) == 3
+    assert not any(secret in node.log() for node in cluster.nodes for secret in (old, new))
+
+
+def test_skipped_step_loses_nothing(sandbox):
+    node = sandbox.node(SHUTDOWN__DELAY_SECONDS=0).start()
+    alice, secret_file = node.register("alice"), node.data_dir / "secret"
+    alice.expect(201, "PUT", "/v1/queues/orders", {})
+    alice.expect(201, "POST", "/v1/queues/orders/messages", {"messages": [{"body": "kept"}]})
+    old, new = secret_file.read_text(), new_secret() + "\n"
+    node.stop()
+
+    secret_file.write_text(old + old)
+    output = failed_start(node, CONFIGURATION)
+    assert "entry 2 of the list" in output and old.strip() not in output
+    secret_file.write_text(new)
+    assert "different secret" in failed_start(node, DATA_DIR)
+
+    secret_file.write_text(old + new)
+    wait_for_phase(node.start(), "added")
+    old_id, new_id = status(node)["members"][0]["secret_ids"]
+    node.stop()
+    secret_file.write_text(new)
+    assert f"secret with id {old_id} is not listed" in failed_start(node, DATA_DIR)
+
+    secret_file.write_text(new + old)
+    wait_for_phase(node.start(), "removing")
+    assert f"safe to remove secret {old_id}" in status(node)["secret_rotation"]["next_step"]
+    node.stop()
+    secret_file.write_text(old)
+    assert f"secret with id {new_id} is not listed" in failed_start(node, DATA_DIR)
+
+    secret_file.write_text(new)
+    leased = node.start().admin.expect(200, "POST", "/v1/queues/orders/leases", {"wait_seconds": 10})["messages"]
+    assert [it["body"] for it in leased] == ["kept"] and "secret_rotation" not in status(node)
