@@ -141,15 +141,19 @@ pub(super) async fn authenticate_header(
         (Ok(text), None) => parse(text),
         _ => None,
     };
-    let broker = &ctx.app.broker;
     let result = match credentials {
-        Some(Credentials::Bearer(token)) => {
-            broker.access.authenticate_bearer(&token, ctx.origin()).await
-        }
+        Some(Credentials::Bearer(token)) => authenticate_token(&token, ctx).await,
         Some(Credentials::Basic { name, password }) => {
-            broker.access.authenticate_basic(&name, &password, ctx.origin()).await
+            let mut attempt = PasswordAttempt { name: &name, ctx, is_accepted: false };
+            let access = &ctx.app.broker.access;
+            let result = access.authenticate_basic(&name, &password, ctx.origin()).await;
+            attempt.finish(&result);
+            result
         }
-        None => Err(BrokerError::Unauthenticated),
+        None => {
+            ctx.audit.set_claim(None, "malformed".to_owned());
+            Err(BrokerError::Unauthenticated)
+        }
     };
     let caller = result.map_err(|error| match error {
         // `bad-credentials` is reserved for login. Other routes use one code for all credential
@@ -157,8 +161,43 @@ pub(super) async fn authenticate_header(
         BrokerError::BadCredentials => Problem::new(codes::UNAUTHENTICATED, error.to_string()),
         other => Problem::from(other),
     })?;
-    let _ = ctx.user.set(caller.name.to_string());
+    ctx.set_caller(&caller);
     Ok(Some(caller))
+}
+
+/// Authenticates a bearer token. If it is rejected, the audit record names it.
+pub(super) async fn authenticate_token(
+    token: &str,
+    ctx: &RequestContext,
+) -> Result<Caller, BrokerError> {
+    let access = &ctx.app.broker.access;
+    let result = access.authenticate_bearer(token, ctx.origin()).await;
+    result.inspect_err(|error| access.audit_rejected_token(token, error, &ctx.origin()))
+}
+
+/// Adds a password that was not accepted to the audit record, even if the client disconnects before
+/// it has been checked.
+struct PasswordAttempt<'a> {
+    name: &'a str,
+    ctx: &'a RequestContext,
+    is_accepted: bool,
+}
+
+impl PasswordAttempt<'_> {
+    fn finish(&mut self, result: &Result<Caller, BrokerError>) {
+        match result {
+            Ok(_) => self.is_accepted = true,
+            Err(error) => self.ctx.audit.deny_for(error),
+        }
+    }
+}
+
+impl Drop for PasswordAttempt<'_> {
+    fn drop(&mut self) {
+        if !self.is_accepted {
+            self.ctx.app.broker.access.audit_password_attempt(self.name, &self.ctx.origin());
+        }
+    }
 }
 
 #[cfg(test)]

@@ -9,6 +9,7 @@ use std::ops::Deref;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 use tertulia_base::limits;
+use tertulia_broker::audit::AuditTrail;
 use tertulia_broker::{Caller, RequestOrigin};
 use tokio::time::Instant;
 
@@ -34,6 +35,8 @@ pub struct RequestInfo {
     pub admitted: OnceLock<(Caller, Instant)>,
     /// The caller's name for the access log. Set after authentication.
     pub user: OnceLock<String>,
+    /// Collects the request's audit record.
+    pub audit: Arc<AuditTrail>,
     pub deadline: ResponseDeadline,
 }
 
@@ -110,12 +113,21 @@ impl RequestInfo {
         self.mom.and_then(|call| call.op)
     }
 
+    /// Names the authenticated caller in the access log and in the audit record.
+    pub(super) fn set_caller(&self, caller: &Caller) {
+        let _ = self.user.set(caller.name.to_string());
+        // Most requests are not recorded. If one turns out to be, `admitted` supplies the caller.
+        if !self.requires_auth() || self.audit.may_be_recorded() {
+            caller.audit_trail();
+        }
+    }
+
     /// Returns the request's origin in the form that the broker expects.
     #[must_use]
     pub fn origin(&self) -> RequestOrigin {
         RequestOrigin {
             address: self.address,
-            request_id: self.request_id.as_str().into(),
+            audit: Arc::clone(&self.audit),
             is_local: self.is_local,
         }
     }

@@ -5,7 +5,7 @@
 //! or storage.
 //!
 //! [`httpd`] accepts a connection and calls [`endpoint`]. A request passes through `middleware`
-//! (deadline, headers, logging), `admission` (authentication, memory quota) and `dispatch`. It then
+//! (deadline, headers, `audit`), `admission` (authentication, memory quota) and `dispatch`. It then
 //! reaches a handler in [`resources`], which parses its [`params`] and [`body`]. Every error
 //! becomes a [`problem`]. [`spec`] builds the OpenAPI document from the handlers.
 #![forbid(unsafe_code)]
@@ -14,6 +14,7 @@
 #![allow(clippy::result_large_err)]
 
 mod admission;
+mod audit;
 pub mod auth;
 pub mod body;
 mod client_address;

@@ -6,6 +6,7 @@
 //! request into another future.
 
 use super::admission;
+use super::audit::{self, RequestAudit};
 use super::client_address::client_address;
 use super::codes;
 use super::context::{RequestContext, RequestInfo, ResponseDeadline};
@@ -69,6 +70,7 @@ impl Endpoint for ApiEndpoint {
         let origin = cors::allowed_origin(&self.app.cors_origins, &request);
         let ctx = RequestContext(Arc::new(self.request_info(&request, route)));
         request.set_data(ctx.clone());
+        let _audit = RequestAudit::start(&ctx, route, request.uri());
         // HSTS on localhost would make browsers require HTTPS on all of its ports.
         let use_hsts = *request.scheme() == Scheme::HTTPS && !site::has_loopback_host(&request);
         let is_browser =
@@ -95,6 +97,7 @@ impl Endpoint for ApiEndpoint {
             response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
         }
         add_common_headers(&mut response, &ctx, origin, use_hsts);
+        audit::set_status(&ctx.audit, response.status());
         record_request(&method, route, &ctx, response.status(), started);
         Ok(response)
     }
@@ -109,14 +112,17 @@ impl ApiEndpoint {
             _ => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
         };
         let address = client_address(peer, &self.app.trusted_proxies, request.headers());
+        let request_id = request_id(self.app.rng.as_ref(), request);
+        // Legacy MOM routes have a path template but no entry in the operations table.
+        let mom = route
+            .filter(|route| route.operation.is_none())
+            .and_then(|_| MomCall::from_request(request));
         RequestInfo {
             app: self.app.clone(),
-            request_id: request_id(self.app.rng.as_ref(), request),
+            audit: audit::new_trail(route, mom, address, &request_id),
+            request_id,
             operation: route.and_then(|route| route.operation),
-            // Legacy MOM routes have a path template but no entry in the operations table.
-            mom: route
-                .filter(|route| route.operation.is_none())
-                .and_then(|_| MomCall::from_request(request)),
+            mom,
             query: query.unwrap_or_default(),
             traceparent: super::trace::parse_traceparent(request),
             address,
@@ -330,6 +336,7 @@ fn respond_checked(problem: Problem, ctx: &RequestContext, route: Option<Matched
 
 /// Converts a problem to the response for this request.
 fn respond(mut problem: Problem, ctx: &RequestContext, route: Option<MatchedPath>) -> Response {
+    audit::set_problem(&ctx.audit, &problem);
     problem.request_id.clone_from(&ctx.request_id);
     problem.node.clone_from(&ctx.app.node);
     let mut response = problem.to_response();

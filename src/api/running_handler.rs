@@ -2,14 +2,17 @@
 //! Receives are the exception: they are canceled when the client disconnects, and their leases are
 //! released.
 
+use super::audit;
 use super::context::RequestContext;
 use super::dispatch::HandlerFuture;
 use crate::httpd::in_flight::SlotGuard;
 use poem::Response;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use tertulia_base::env::{Spawn, spawn_from_drop};
 use tertulia_base::memory::Reservation;
+use tertulia_broker::audit::{AuditOutcome, AuditTrail};
 
 /// The write operations that are canceled when the client disconnects.
 const CANCEL_ON_DISCONNECT: [&str; 2] = ["receive_messages", "receive_subscription_messages"];
@@ -23,6 +26,7 @@ pub(super) struct RunningHandler<'a> {
     work: Option<(HandlerFuture, SlotGuard, Option<Reservation>)>,
     /// Spawns the handler if it is dropped early. `None` means that it is canceled instead.
     spawn_on_drop: Option<&'a dyn Spawn>,
+    audit: Arc<AuditTrail>,
 }
 
 impl<'a> RunningHandler<'a> {
@@ -35,6 +39,7 @@ impl<'a> RunningHandler<'a> {
         Self {
             work: Some(work),
             spawn_on_drop: (ctx.is_write() && !is_cancelable).then_some(spawn),
+            audit: Arc::clone(&ctx.audit),
         }
     }
 }
@@ -54,9 +59,14 @@ impl Future for RunningHandler<'_> {
 impl Drop for RunningHandler<'_> {
     fn drop(&mut self) {
         if let Some((spawn, (future, slot, body))) = self.spawn_on_drop.zip(self.work.take()) {
+            // The audit record waits for the handler. If that panics or the node stops first, the
+            // outcome remains unknown.
+            let (trail, audit_guard) = (Arc::clone(&self.audit), self.audit.guard());
+            trail.set_outcome(AuditOutcome::Unknown, "");
             let task = async move {
-                let _guards = (slot, body);
-                let _ = future.await;
+                let _guards = (slot, body, audit_guard);
+                let result = future.await;
+                audit::set_result(&trail, &result);
             };
             spawn_from_drop(spawn, Box::pin(task));
         }

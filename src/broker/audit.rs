@@ -1,78 +1,370 @@
-//! The audit log: one line for each login attempt and each change to users, permissions, resources
-//! or the layout.
+//! The audit log: one record for each security-relevant request, whatever its outcome.
 //!
-//! All lines have the target `audit` and the same fields, so they are easy to route and to parse.
-//! They never contain secrets, hashes or messages.
+//! Every request has an [`AuditTrail`], to which authentication adds the caller and handlers add
+//! what they change. The record is written when the last [`AuditGuard`] of the trail is dropped, so
+//! no error, panic or cancellation can skip it. The node's log folds repeated records.
+//!
+//! Records never contain secrets or messages.
 
-use super::{BrokerError, Caller, RequestOrigin};
-use tertulia_base::names::UserName;
+mod record;
+#[cfg(test)]
+mod tests;
 
-/// The outcome of a successful operation.
-pub(super) const OK: &str = "ok";
+pub use record::{AUDIT_TARGET, AuditClass, AuditOutcome, AuditRecord};
 
-/// Logged in place of an invalid username, which may be a password typed into the wrong field.
-pub(super) const INVALID_NAME: &str = "(invalid)";
+use super::{BrokerError, Caller, Credential};
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use tertulia_protocol::settings::{Change, Config};
 
-/// One line of the audit log.
-pub(super) struct AuditEntry<'a> {
-    pub(super) event: &'static str,
-    /// The acting user, or the username that a failed attempt claimed.
-    pub(super) actor: &'a str,
-    /// The kind and the name of the object.
-    pub(super) object: (&'static str, &'a str),
-    /// `OK`, or the reason for the rejection.
-    pub(super) outcome: &'static str,
-    /// Additional information. May be empty.
-    pub(super) detail: &'a str,
+/// Logged in place of a missing value.
+const NONE: &str = "-";
+/// The user of the actions that a node takes by itself.
+pub const NODE_USER: &str = "(node)";
+/// The maximum length of a logged name, which fits a subscription with its topic.
+const NAME_BYTES_MAX: usize = 257;
+
+/// What is known about a request so far.
+#[derive(Debug)]
+pub struct AuditTrail {
+    operation: &'static str,
+    /// Whether the request is recorded even if nothing is denied or changed.
+    is_always_recorded: bool,
+    address: IpAddr,
+    request_id: String,
+    state: Mutex<State>,
 }
 
-impl AuditEntry<'_> {
-    /// Writes the entry to the audit log.
-    pub(super) fn log(&self, origin: &RequestOrigin) {
-        let Self { event, actor, object: (kind, name), outcome, detail } = *self;
-        let (address, request_id) = (origin.address.to_canonical(), &*origin.request_id);
-        tracing::info!(
-            target: "audit", event, actor, object = format_args!("{kind}/{name}"), outcome, detail,
-            %address, request_id,
-        );
+#[derive(Debug, Default)]
+struct State {
+    /// The number of live guards. Without one, the request is over, though its stream may be open.
+    guards: usize,
+    /// The user and the credential id.
+    identity: Option<(String, String)>,
+    /// Whether `identity` was verified, as opposed to claimed.
+    is_authenticated: bool,
+    object: Option<String>,
+    /// The other names in the request, as `key=value`.
+    parameters: Vec<String>,
+    changes: Vec<ChangeEntry>,
+    outcome: AuditOutcome,
+    reason: String,
+    /// The reason for a denial that the response may not reveal.
+    denial: Option<&'static str>,
+    is_admin_read: bool,
+}
+
+/// A change that a request made or attempted.
+#[derive(Debug)]
+struct ChangeEntry {
+    event: &'static str,
+    object: String,
+    detail: String,
+}
+
+/// Delays a request's record until the guard is dropped.
+#[must_use]
+pub struct AuditGuard(Arc<AuditTrail>);
+
+impl Drop for AuditGuard {
+    fn drop(&mut self) {
+        let mut state = self.0.state();
+        state.guards -= 1;
+        // A request without credentials is how some clients ask for an authentication challenge.
+        let is_challenge = state.identity.is_none() && state.reason == "unauthenticated";
+        if state.guards == 0 && self.0.is_relevant(&state) && !is_challenge {
+            let (record, class) = self.0.summarize(&state);
+            drop(state);
+            record.log(class);
+        }
+    }
+}
+
+impl AuditTrail {
+    /// Creates the trail of a request. Unless `is_always_recorded` is set, the request is recorded
+    /// only if it is denied, changes something or is a read that needs the administrator role.
+    #[must_use]
+    pub fn new(
+        operation: &'static str,
+        is_always_recorded: bool,
+        address: IpAddr,
+        request_id: String,
+    ) -> Arc<Self> {
+        let state = Mutex::default();
+        Arc::new(Self { operation, is_always_recorded, address, request_id, state })
+    }
+
+    /// Returns a guard. The record is written when the last guard is dropped.
+    pub fn guard(self: &Arc<Self>) -> AuditGuard {
+        self.state().guards += 1;
+        AuditGuard(Arc::clone(self))
+    }
+
+    /// Returns false if dropping one guard will certainly not lead to a record, in which case the
+    /// request need not be described.
+    #[must_use]
+    pub fn may_be_recorded(&self) -> bool {
+        let state = self.state();
+        state.guards > 1 || self.is_relevant(&state)
+    }
+
+    /// Sets the authenticated user and credential, unless they are already set.
+    pub fn set_identity(&self, user: &str, credential: String) {
+        let mut state = self.state();
+        if !state.is_authenticated {
+            (state.identity, state.is_authenticated) = (Some((user.to_owned(), credential)), true);
+        }
+    }
+
+    /// Sets a credential that has not been accepted, and the existing user that it belongs to.
+    pub fn set_claim(&self, user: Option<&str>, credential: String) {
+        let mut state = self.state();
+        if !state.is_authenticated {
+            state.identity = Some((user.unwrap_or(NONE).to_owned(), credential));
+        }
+    }
+
+    /// Sets the kind and name of the request's object, unless it is already set. The default is the
+    /// object of the last change.
+    pub fn set_object(&self, object: (&str, &str)) {
+        self.state().object.get_or_insert_with(|| format_object(object));
+    }
+
+    /// Adds a name that the request specifies in addition to its object.
+    pub fn add_parameter(&self, key: &str, name: &str) {
+        self.state().parameters.push(format!("{key}={}", safe_name(name)));
+    }
+
+    /// Sets the outcome. The first definite outcome is final, so a handler that finishes after its
+    /// request has timed out replaces `unknown`.
+    pub fn set_outcome(&self, outcome: AuditOutcome, reason: &str) {
+        let mut state = self.state();
+        let is_open = match state.outcome {
+            AuditOutcome::Cancelled => true,
+            AuditOutcome::Unknown => outcome != AuditOutcome::Unknown || state.reason.is_empty(),
+            _ => false,
+        };
+        if is_open {
+            (state.outcome, state.reason) = (outcome, reason.to_owned());
+        }
+    }
+
+    /// Notes a denial that the response may not reveal: one that is reported as "not found", or
+    /// that concerns only a part of the request.
+    pub fn deny(&self, reason: &'static str) {
+        self.state().denial.get_or_insert(reason);
+    }
+
+    /// Notes `error` like [`Self::deny`] if it is a denial.
+    pub fn deny_for(&self, error: &BrokerError) {
+        if let Some(reason) = denial_reason(error) {
+            self.deny(reason);
+        }
+    }
+
+    /// Writes a record if `error` is a denial. This is for WebSocket frames and open streams, whose
+    /// HTTP request is already over.
+    pub fn log_denial(
+        &self,
+        operation: &'static str,
+        object: Option<(&str, &str)>,
+        error: &BrokerError,
+    ) {
+        if let Some(reason) = denial_reason(error) {
+            let mut record = self.record(&self.state(), AuditOutcome::Denied);
+            (record.operation, record.reason) = (operation.to_owned(), reason.to_owned());
+            record.object = object.map_or_else(|| NONE.to_owned(), format_object);
+            record.log(AuditClass::Repeatable);
+        }
+    }
+
+    /// Notes a change. It replaces an earlier one with the same event and object, so a
+    /// compare-and-swap rule can call this on every attempt.
+    pub(crate) fn add_change(&self, event: &'static str, object: (&str, &str), detail: &str) {
+        let entry = ChangeEntry { event, object: format_object(object), detail: detail.to_owned() };
+        let mut state = self.state();
+        if state.guards > 0 {
+            state.changes.retain(|it| (it.event, &it.object) != (event, &entry.object));
+            state.changes.push(entry);
+            return;
+        }
+        let record = self.record(&state, AuditOutcome::Ok);
+        drop(state);
+        let detail = entry.describe(&entry.object);
+        AuditRecord { object: entry.object, detail, ..record }.log(AuditClass::Change);
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn is_relevant(&self, state: &State) -> bool {
+        self.is_always_recorded
+            || state.outcome == AuditOutcome::Denied
+            || state.denial.is_some()
+            || state.is_admin_read
+            || !state.changes.is_empty()
+            || (state.identity.is_some() && !state.is_authenticated)
+    }
+
+    /// Returns a record without an object, a reason or details.
+    fn record(&self, state: &State, outcome: AuditOutcome) -> AuditRecord {
+        let (user, credential) =
+            state.identity.clone().unwrap_or_else(|| (NONE.to_owned(), NONE.to_owned()));
+        AuditRecord {
+            operation: self.operation.to_owned(),
+            outcome: outcome.as_str().to_owned(),
+            user,
+            credential,
+            address: self.address.to_canonical().to_string(),
+            request_id: self.request_id.clone(),
+            count: 1,
+            ..AuditRecord::default()
+        }
+    }
+
+    /// Returns the record of a finished request.
+    fn summarize(&self, state: &State) -> (AuditRecord, AuditClass) {
+        let outcome = match (state.outcome, state.denial) {
+            (AuditOutcome::Ok, Some(_)) => AuditOutcome::Partial,
+            (AuditOutcome::Invalid | AuditOutcome::Cancelled, Some(_)) => AuditOutcome::Denied,
+            (outcome, _) => outcome,
+        };
+        let object = state.object.as_ref().or(state.changes.last().map(|it| &it.object));
+        let object = object.map_or(NONE, String::as_str);
+        let mut details = state.parameters.clone();
+        details.extend(state.is_admin_read.then(|| ADMIN_READ.to_owned()));
+        details.extend(state.changes.iter().map(|it| it.describe(object)));
+        let record = AuditRecord {
+            object: object.to_owned(),
+            reason: state.denial.unwrap_or(&state.reason).to_owned(),
+            detail: details.join("; "),
+            ..self.record(state, outcome)
+        };
+        let may_have_run = matches!(state.outcome, AuditOutcome::Ok | AuditOutcome::Unknown);
+        let is_change = !state.changes.is_empty()
+            || (self.is_always_recorded && state.is_authenticated && may_have_run);
+        let is_denied = matches!(outcome, AuditOutcome::Denied | AuditOutcome::Partial);
+        let class = match is_change {
+            true => AuditClass::Change,
+            false if state.is_admin_read && !is_denied => AuditClass::AdminRead,
+            false => AuditClass::Repeatable,
+        };
+        (record, class)
+    }
+}
+
+/// The detail of a read that only the administrator role permits.
+const ADMIN_READ: &str = "admin_read";
+
+impl ChangeEntry {
+    /// Formats the change, omitting its object if that is the record's.
+    fn describe(&self, record_object: &str) -> String {
+        let object = if self.object == record_object { "" } else { self.object.as_str() };
+        let parts = [self.event, object, self.detail.as_str()];
+        parts.into_iter().filter(|it| !it.is_empty()).collect::<Vec<_>>().join(" ")
+    }
+}
+
+impl Credential {
+    /// Returns the kind and the public id of the credential, which do not reveal it.
+    #[must_use]
+    pub fn audit_id(&self) -> String {
+        match self {
+            Self::Session { id, .. } => format!("session/{id}"),
+            Self::ApiKey { id, .. } => format!("api_key/{id}"),
+            Self::Password { .. } => "password".to_owned(),
+        }
     }
 }
 
 impl Caller {
-    /// Writes an audit entry for a successful operation by this caller.
-    pub(super) fn audit(&self, event: &'static str, object: (&'static str, &str), detail: &str) {
-        let actor = self.name.as_str();
-        AuditEntry { event, actor, object, outcome: OK, detail }.log(&self.origin);
+    /// Names this caller in the record of its request, and returns the request's trail.
+    pub fn audit_trail(&self) -> &AuditTrail {
+        self.origin.audit.set_identity(self.name.as_str(), self.credential.audit_id());
+        &self.origin.audit
+    }
+
+    /// Adds a change to the record of this caller's request. Call it before a write where possible,
+    /// so that the record has the detail even if the outcome is unknown.
+    pub(crate) fn audit(&self, event: &'static str, object: (&'static str, &str), detail: &str) {
+        self.audit_trail().add_change(event, object, detail);
+    }
+
+    /// Notes that only the administrator role lets this caller read the messages of `object`.
+    pub(crate) fn audit_admin_read(&self, object: (&'static str, &str)) {
+        let trail = self.audit_trail();
+        let mut state = trail.state();
+        state.is_admin_read = true;
+        if state.guards == 0 {
+            let record = trail.record(&state, AuditOutcome::Ok);
+            drop(state);
+            let (object, detail) = (format_object(object), ADMIN_READ.to_owned());
+            AuditRecord { object, detail, ..record }.log(AuditClass::AdminRead);
+        }
     }
 }
 
-/// Logs a rejected registration, login or password change.
-pub(super) fn log_rejection(
-    event: &'static str,
-    name: &str,
-    error: &BrokerError,
-    origin: &RequestOrigin,
+/// Records an action that this node took by itself.
+pub fn log_node_action(
+    operation: &'static str,
+    object: (&str, &str),
+    outcome: AuditOutcome,
+    detail: &str,
 ) {
-    let name = UserName::parse(name).map_or(INVALID_NAME.to_owned(), |it| it.to_string());
-    let (actor, object) = (name.as_str(), ("user", name.as_str()));
-    AuditEntry { event, actor, object, outcome: outcome_code(error), detail: "" }.log(origin);
+    let record = AuditRecord {
+        operation: operation.to_owned(),
+        object: format_object(object),
+        outcome: outcome.as_str().to_owned(),
+        reason: String::new(),
+        user: NODE_USER.to_owned(),
+        credential: NONE.to_owned(),
+        address: NONE.to_owned(),
+        request_id: NONE.to_owned(),
+        detail: detail.to_owned(),
+        count: 1,
+    };
+    record.log(AuditClass::Change);
 }
 
-/// Returns a short code for the error, for use in the audit log and metrics.
-pub(super) fn outcome_code(error: &BrokerError) -> &'static str {
+/// Formats the settings that `change` would alter in `config`, as `name=old->new`.
+pub(crate) fn format_update<T: Config>(change: &impl Change<Config = T>, config: &T) -> String {
+    let altered = change.values().into_iter().filter_map(|(setting, new)| {
+        let old = config.get(setting.tag).filter(|old| *old != new)?;
+        Some(format!("{}={old}->{new}", setting.name))
+    });
+    altered.collect::<Vec<_>>().join(" ")
+}
+
+/// Formats the settings that `change` specifies, as `name=value`.
+pub(crate) fn format_settings(change: &impl Change) -> String {
+    let given = change.values().into_iter().map(|(it, value)| format!("{}={value}", it.name));
+    given.collect::<Vec<_>>().join(" ")
+}
+
+fn format_object((kind, name): (&str, &str)) -> String {
+    format!("{kind}/{}", safe_name(name))
+}
+
+/// Returns `name` if it looks like a name or an id. Other client input could be anything, including
+/// a secret or text that imitates a field.
+fn safe_name(name: &str) -> &str {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-*/@:".contains(&byte);
+    let is_safe = (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_allowed);
+    if is_safe { name } else { "(invalid)" }
+}
+
+/// Returns the API's code for an error that denies access, or `None` for any other error.
+fn denial_reason(error: &BrokerError) -> Option<&'static str> {
     match error {
-        BrokerError::BadCredentials => "bad_credentials",
-        BrokerError::RateLimited { .. } => "rate_limited",
-        BrokerError::RegistrationClosed => "closed",
-        BrokerError::AlreadyExists { .. } => "already_exists",
-        BrokerError::Invalid(_) => "invalid",
-        BrokerError::Unauthenticated => "unauthenticated",
+        BrokerError::Unauthenticated => Some("unauthenticated"),
+        BrokerError::BadCredentials => Some("bad-credentials"),
+        BrokerError::RateLimited { .. } => Some("rate-limited"),
         BrokerError::Forbidden { .. }
-        | BrokerError::LastAdmin
         | BrokerError::OutOfScope { .. }
-        | BrokerError::NameOutOfScope { .. }
-        | BrokerError::NotOwner { .. } => "forbidden",
-        BrokerError::NotEnoughReplicas { .. } => "unknown",
-        _ => "overloaded",
+        | BrokerError::NameOutOfScope { .. } => Some("forbidden"),
+        BrokerError::NotOwner { .. } => Some("not-owner"),
+        BrokerError::InvalidReceipt => Some("invalid-receipt"),
+        _ => None,
     }
 }

@@ -5,13 +5,13 @@
 //!
 //! The API crate authenticates a request as a [`Caller`] and calls a method of the [`Broker`]. The
 //! method checks permissions and settings against the local catalog. It then changes metadata by
-//! compare-and-swap, or passes messages to the replication crate. Security-relevant events go to
-//! the log target `audit`.
+//! compare-and-swap, or passes messages to the replication crate. It adds what it changed to the
+//! request's [`audit`] record.
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 
 pub mod access;
-mod audit;
+pub mod audit;
 #[cfg(test)]
 mod clock_step_tests;
 pub mod cluster;
@@ -57,6 +57,7 @@ pub use tertulia_protocol::settings::{DeliveryChange, Difference, QueueChange, T
 pub use tertulia_security::redact_tokens;
 
 use access::Access;
+use audit::AuditTrail;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use cluster::{ClusterControl, ClusterDeps};
@@ -211,11 +212,11 @@ impl Caller {
 }
 
 /// The origin of a request, used for rate limits and the audit log.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 pub struct RequestOrigin {
     pub address: IpAddr,
-    /// The request id that appears in responses and in the log.
-    pub request_id: Arc<str>,
+    /// Collects the request's audit record.
+    pub audit: Arc<AuditTrail>,
     /// Whether the request came from this machine, and the node is not reachable from any other.
     pub is_local: bool,
 }
@@ -223,7 +224,11 @@ pub struct RequestOrigin {
 impl From<IpAddr> for RequestOrigin {
     /// Creates the origin of an in-process call that is not part of a client request.
     fn from(address: IpAddr) -> Self {
-        Self { address, request_id: "-".into(), is_local: true }
+        Self {
+            address,
+            audit: AuditTrail::new("-", false, address, "-".to_owned()),
+            is_local: true,
+        }
     }
 }
 

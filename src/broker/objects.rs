@@ -130,12 +130,13 @@ impl Objects {
 
     /// Creates an object from `draft`, which may read the records in `related`. If the object
     /// already exists and the caller may manage it, this checks its settings with `compare`
-    /// instead. Returns whether the object was created.
+    /// instead. `settings` is for the audit log. Returns whether the object was created.
     async fn put_object<T: Object>(
         &self,
         caller: &Caller,
         key: &RecordKey,
         related: &[RecordKey],
+        settings: &str,
         compare: impl Fn(&T) -> BrokerResult<Vec<Difference>> + Sync,
         draft: impl Fn(Option<&Arc<Record>>) -> BrokerResult<Draft> + Sync,
     ) -> BrokerResult<(bool, Entry<T>)> {
@@ -145,7 +146,10 @@ impl Objects {
         let rule = |latest: Option<&Arc<Record>>| {
             is_created = latest.is_none_or(|latest| latest.state == RecordState::Free);
             if is_created {
-                return draft(latest).map(Step::Write);
+                let draft = draft(latest)?;
+                let event = if T::KIND == Kind::Topic { "create_topic" } else { "create_queue" };
+                caller.audit(event, (T::KIND_NAME, &record_name(key)), settings);
+                return Ok(Step::Write(draft));
             }
             // An object that is being deleted keeps its name until its record is freed.
             let managed = require_live::<T>(latest)
@@ -163,10 +167,6 @@ impl Objects {
             // The owner was deleted concurrently, and that deletion missed the new object.
             self.delete_owned_object::<T>(key, &record).await?;
             return Err(BrokerError::Unauthenticated);
-        }
-        if is_created {
-            let event = if T::KIND == Kind::Topic { "create_topic" } else { "create_queue" };
-            caller.audit(event, (T::KIND_NAME, &record_name(key)), "");
         }
         Ok((is_created, to_entry(key, record)?))
     }

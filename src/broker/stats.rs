@@ -357,7 +357,8 @@ impl Watcher {
         if collector.stopping.run_until_cancelled(round).await.is_none() {
             return Ok(None);
         }
-        collector.access.revalidate(&self.caller).await?;
+        let validity = collector.access.revalidate(&self.caller).await;
+        validity.inspect_err(|it| self.caller.audit_trail().log_denial("reauthorize", None, it))?;
         let totals = |collector: &StatsCollector, caller: &Caller| {
             let (generations, stats) =
                 (collector.visible_generations(caller), collector.lock_stats());

@@ -53,7 +53,10 @@ pub async fn get_owned_queue(
 ) -> Result<Entry<Queue>, MomError> {
     match broker.objects.get_queue(caller, name).await {
         Ok(entry) if entry.value.owner == caller.user => Ok(entry),
-        Ok(_) | Err(BrokerError::QueueNotFound | BrokerError::Forbidden { .. }) => {
+        result @ (Ok(_) | Err(BrokerError::QueueNotFound | BrokerError::Forbidden { .. })) => {
+            if !matches!(result, Err(BrokerError::QueueNotFound)) {
+                caller.origin.audit.deny("not-owner");
+            }
             Err(MomError::new(400, format!("No tiene una cola con el nombre {name}.")))
         }
         Err(other) => Err(other.into()),

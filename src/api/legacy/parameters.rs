@@ -46,6 +46,10 @@ pub async fn read(
     if request.method() == Method::POST {
         pairs.extend(read_body(op, request, body, context).await?);
     }
+    // The audit record is described from the query, unless the body has parameters too.
+    if pairs.len() > context.query.len() {
+        crate::audit::describe_legacy_parameters(&context.audit, Some(op), &pairs);
+    }
     let mut values: BTreeMap<&'static str, Zeroizing<String>> = BTreeMap::new();
     for (name, value) in pairs {
         let value = Zeroizing::new(value);

@@ -50,8 +50,8 @@ pub async fn authenticate_cookie(
     context: &RequestContext,
 ) -> Result<Option<Caller>, Problem> {
     let Some(token) = cookie_token(request) else { return Ok(None) };
-    let caller = context.app.broker.access.authenticate_bearer(&token, context.origin()).await?;
-    let _ = context.user.set(caller.name.to_string());
+    let caller = auth::authenticate_token(&token, context).await?;
+    context.set_caller(&caller);
     Ok(Some(caller))
 }
 

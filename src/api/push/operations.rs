@@ -9,7 +9,7 @@ use crate::resources::settlements::settle_one;
 use crate::resources::topic_messages::publish_response;
 use std::sync::Arc;
 use tertulia_broker::error::BrokerError;
-use tertulia_broker::{Action, Broker, Caller, Durability, Settlement};
+use tertulia_broker::{Action, Broker, Caller, Durability, Settlement, Source};
 
 /// Converts a broker error to a problem. An error that names the `Idempotency-Key` header is
 /// changed to name the frame's `idempotency_key` field.
@@ -27,6 +27,13 @@ fn to_frame_problem(error: BrokerError) -> Problem {
     }
 }
 
+/// Writes an audit record if a settlement was denied.
+fn log_settle_denial(caller: &Caller, source: Source<'_>, problem: &Problem) {
+    if problem.status == 403 {
+        source.log_denial(caller, "settle", &BrokerError::Forbidden { required: "receive" });
+    }
+}
+
 /// Executes an operation in the same way as the corresponding REST route.
 pub(super) async fn execute(
     broker: &Arc<Broker>,
@@ -35,8 +42,14 @@ pub(super) async fn execute(
 ) -> Result<FrameResult, Problem> {
     broker.access.revalidate(caller).await?;
     let settle = async |settlement: Settlement| {
-        let source = broker.messages.receipt_source(&settlement.receipt).await?;
-        settle_one(broker, caller, source.as_source(), settlement).await
+        let source = broker.messages.receipt_source(&settlement.receipt).await;
+        let source =
+            source.inspect_err(|it| caller.audit_trail().log_denial("settle", None, it))?;
+        let result = settle_one(broker, caller, source.as_source(), settlement).await;
+        result.inspect_err(|problem| log_settle_denial(caller, source.as_source(), problem))
+    };
+    let log_denial = |operation: &'static str, object: (&str, &str), error: &BrokerError| {
+        caller.audit_trail().log_denial(operation, Some(object), error);
     };
     match op {
         Op::Send(frame) => {
@@ -44,6 +57,7 @@ pub(super) async fn execute(
             let key = frame.idempotency_key.as_deref();
             let result =
                 broker.messages.send(caller, &frame.queue, messages, Durability::Quorum, key).await;
+            let result = result.inspect_err(|it| log_denial("send", ("queue", &frame.queue), it));
             send_response(result.map_err(to_frame_problem)?, ("queue", &frame.queue))
                 .map(FrameResult::Sent)
                 .map_err(|problem| problem.with_name("queue", &frame.queue))
@@ -53,7 +67,9 @@ pub(super) async fn execute(
             let (durability, key) = (Durability::Quorum, frame.idempotency_key.as_deref());
             let publish =
                 broker.messages.publish(caller, &frame.topic, messages, durability, false, key);
-            publish_response(publish.await.map_err(to_frame_problem)?, &frame.topic)
+            let result =
+                publish.await.inspect_err(|it| log_denial("publish", ("topic", &frame.topic), it));
+            publish_response(result.map_err(to_frame_problem)?, &frame.topic)
                 .map(FrameResult::Published)
                 .map_err(|problem| problem.with_name("topic", &frame.topic))
         }

@@ -8,7 +8,7 @@ use super::metered::{self, Incoming, MeteredStream};
 use super::operations::execute;
 use super::outbox::{Outbox, Progress};
 use super::socket::{CloseReason, Socket, close, close_reason};
-use crate::auth::identify;
+use crate::auth::{authenticate_token, identify};
 use crate::context::RequestContext;
 use crate::httpd::in_flight::{SlotHandle, SlotPermit, TooManyRequests};
 use crate::httpd::stall::{BusyProbe, StallExemption};
@@ -181,10 +181,9 @@ async fn authenticate(
     };
     let (reference, op) = frames::parse(&text);
     let caller = match op {
-        Ok(Op::Hello(hello)) => broker
-            .access
-            .authenticate_bearer(hello.token.as_str(), context.origin())
+        Ok(Op::Hello(hello)) => authenticate_token(hello.token.as_str(), context)
             .await
+            .inspect_err(|error| context.audit.log_denial("hello", None, error))
             .map_err(Problem::from),
         Ok(_) => Err(crate::problem::no_credentials()),
         Err(problem) => Err(problem),
@@ -250,6 +249,10 @@ impl WebSocketSession {
             Ok(never) => match never {},
             Err(reason) => reason,
         };
+        if matches!(reason, CloseReason::Unauthenticated) {
+            let error = BrokerError::Unauthenticated;
+            self.caller.audit_trail().log_denial("reauthorize", None, &error);
+        }
         let close_mode = match reason {
             CloseReason::Closed { is_clean: true }
             | CloseReason::Unauthenticated
@@ -470,12 +473,13 @@ impl WebSocketSession {
         }
         let source = request.source().ok_or_else(frames::internal_error)?;
         let options = ConsumerOptions {
-            source,
+            source: source.clone(),
             lease_seconds: request.lease_seconds,
             flow_control: FlowControl::Credit(usize::try_from(request.credit).unwrap_or(0)),
         };
-        let consumer =
-            self.context.app.broker.messages.consume(self.caller.clone(), options).await?;
+        let result = self.context.app.broker.messages.consume(self.caller.clone(), options).await;
+        let consumer = result
+            .inspect_err(|it| source.as_source().log_denial(&self.caller, "subscribe", it))?;
         self.last_consumer_id += 1;
         let id = self.last_consumer_id;
         self.consumers.insert(id, consumer.handle());

@@ -191,6 +191,30 @@ impl Operation {
             )
     }
 
+    /// Returns whether every request gets an audit record. That is the default for a write. Reads
+    /// and the operations that clients call for each message are recorded only if they are denied
+    /// or need the administrator role.
+    #[must_use]
+    pub fn is_always_audited(&self) -> bool {
+        !self.is_read()
+            && !matches!(
+                self.id,
+                "send_messages"
+                    | "publish_messages"
+                    | "receive_messages"
+                    | "ack_message"
+                    | "extend_lease"
+                    | "release_message"
+                    | "settle_messages"
+                    | "receive_subscription_messages"
+                    | "ack_subscription_message"
+                    | "extend_subscription_lease"
+                    | "release_subscription_message"
+                    | "settle_subscription_messages"
+                    | "test_filters"
+            )
+    }
+
     /// Returns whether the operation is read-only.
     #[must_use]
     pub fn is_read(&self) -> bool {

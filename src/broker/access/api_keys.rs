@@ -92,9 +92,9 @@ impl Access {
             names,
         };
         let key = RecordKey::new(Kind::ApiKey, hash);
-        self.add_credential(&key, Value::ApiKey(api_key.clone())).await?;
         let (id, detail) = (api_key.id.to_string(), format_limits(&api_key));
         caller.audit("create_api_key", ("api_key", &id), &detail);
+        self.add_credential(&key, Value::ApiKey(api_key.clone())).await?;
         Ok((token, api_key))
     }
 

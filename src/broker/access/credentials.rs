@@ -74,6 +74,7 @@ impl Access {
         let key = RecordKey::new(Kind::Session, id.0);
         let record = self.records.find(&key, BrokerError::SessionNotFound).await?;
         if record.session().is_none_or(|session| session.user != user.id) {
+            caller.origin.audit.deny("not-owner");
             return Err(BrokerError::SessionNotFound);
         }
         self.records.revoke(&key).await?;
@@ -97,6 +98,7 @@ impl Access {
         let key = RecordKey::new(Kind::ApiKey, id.0);
         let record = self.records.find(&key, BrokerError::ApiKeyNotFound).await?;
         if record.api_key().is_none_or(|key| key.user != user.id) {
+            caller.origin.audit.deny("not-owner");
             return Err(BrokerError::ApiKeyNotFound);
         }
         self.records.revoke(&key).await?;

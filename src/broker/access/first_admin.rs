@@ -4,9 +4,9 @@
 use super::Access;
 use super::users::{HASHERS_BUSY, InitialRole, live_user, user_draft, user_key, validate_new_user};
 use crate::access::deleted_users::MISSING_GRACE_MS;
-use crate::audit::{AuditEntry, OK};
+use crate::audit::{AuditOutcome, log_node_action};
 use crate::records::{Step, free_draft};
-use crate::{BrokerError, BrokerResult, Outcome, RequestOrigin};
+use crate::{BrokerError, BrokerResult, Outcome};
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::{Arc, PoisonError};
 use tertulia_base::ids::{Generation, UserId};
@@ -188,12 +188,5 @@ impl Access {
 
 /// Writes the audit entry for the first administrator, with the node as the actor.
 fn audit_first_admin(name: &str, reason: &str) {
-    let entry = AuditEntry {
-        event: "first_admin",
-        actor: "(node)",
-        object: ("user", name),
-        outcome: OK,
-        detail: reason,
-    };
-    entry.log(&RequestOrigin::from(INTERNAL_ADDRESS));
+    log_node_action("first_admin", ("user", name), AuditOutcome::Ok, reason);
 }

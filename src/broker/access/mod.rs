@@ -1,6 +1,7 @@
 //! Authentication and authorization: users, sessions, API keys, permissions and rate limits.
 
 pub mod api_keys;
+mod claims;
 mod credentials;
 pub(super) mod deleted_users;
 pub(super) mod first_admin;

@@ -97,6 +97,24 @@ impl Access {
         permissions.filter(|it| self.allows(&principal, name, object, from_ref(it))).collect()
     }
 
+    /// Returns whether the caller has an owner's permissions on every object.
+    pub(crate) fn has_admin_role(&self, caller: &Caller) -> bool {
+        self.principal(caller).is_some_and(|it| it.is_admin)
+    }
+
+    /// Returns whether the caller would have a permission even without the administrator role.
+    pub(crate) fn is_granted<T: Object>(
+        &self,
+        caller: &Caller,
+        name: &str,
+        object: &T,
+        permission: Permission,
+    ) -> bool {
+        self.principal(caller).is_some_and(|it| {
+            self.allows(&Principal { is_admin: false, ..it }, name, object, &[permission])
+        })
+    }
+
     /// Returns whether a user has a permission on a queue or topic, for operations that the broker
     /// performs on the user's behalf.
     pub(crate) fn user_has<T: Object>(

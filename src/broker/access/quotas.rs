@@ -63,9 +63,10 @@ impl QuotaChange {
     }
 
     /// Formats the change for the audit log.
-    pub(super) fn audit_detail(self) -> String {
+    pub(super) fn audit_detail(self, old: &Quotas) -> String {
         let format_quota = |(quota, value): (Quota, Option<u64>)| {
-            Some(format!("quotas.{}={}", quota.name(), value?))
+            let old = quota.limit_in(old).unwrap_or(0);
+            Some(format!("quotas.{}={old}->{}", quota.name(), value?))
         };
         Quota::ALL.into_iter().zip(self.0).filter_map(format_quota).collect::<Vec<_>>().join(" ")
     }

@@ -2,7 +2,7 @@
 
 use super::Access;
 use super::users::{HASHERS_BUSY, user_key};
-use crate::audit::{self, AuditEntry};
+use crate::audit::{AuditOutcome, log_node_action};
 use crate::records::Step;
 use crate::{BrokerError, BrokerResult, Caller, Credential, RequestOrigin};
 use std::collections::BTreeSet;
@@ -109,9 +109,7 @@ impl Access {
             && session.is_address_bound
             && session.address != format_address(origin.address)
         {
-            let id = session.id.to_string();
-            let (event, object, outcome) = ("use_session", ("session", &*id), "wrong_address");
-            AuditEntry { event, actor: name.as_str(), object, outcome, detail: "" }.log(&origin);
+            origin.audit.deny("wrong-address");
             return Err(BrokerError::Unauthenticated);
         }
         // A scoped API key never has administrator privileges.
@@ -134,7 +132,7 @@ impl Access {
         // Check the rate limit before the cache. Otherwise guesses from a cached client's address
         // would be unlimited.
         let limit_check = self.login_rate.check(&network_of(address), self.clock.boottime_ms());
-        limit_check.inspect_err(|error| log_failed_login("login", name, error, &origin))?;
+        limit_check.inspect_err(|error| self.log_failed_login(name, error, &origin))?;
         if let Ok(name) = UserName::parse(name) {
             self.records.refresh(&[user_key(&name)]).await?;
             if let Some(caller) = self.cached_caller(&name, password, &origin) {
@@ -146,7 +144,7 @@ impl Access {
                 return Ok(caller);
             }
         }
-        let (name, user) = self.check_password(name, password, &origin, "login").await?;
+        let (name, user) = self.check_password(name, password, &origin).await?;
         let entry = self.password_cache.entry(user.id, user.password_version, password, address);
         self.password_cache.insert(entry);
         let caller = password_caller(name, &user, &origin);
@@ -183,7 +181,7 @@ impl Access {
     ) -> BrokerResult<NewSession> {
         let (options, origin) = (options.into(), origin.into());
         let ttl_ms = session_ttl_ms(options.ttl_seconds)?;
-        let (name, user) = self.check_password(name, password, &origin, "login").await?;
+        let (name, user) = self.check_password(name, password, &origin).await?;
         let (token, hash) = tertulia_security::generate_token(TokenKind::Session, &*self.rng);
         let now_ms = self.clock.wall_ms();
         let session = Session {
@@ -254,20 +252,30 @@ impl Access {
     }
 
     /// Verifies a username and password, subject to the rate limits, and returns the user. Costs
-    /// one scrypt hash even if the user does not exist. Failures are audited as `event`.
+    /// one scrypt hash even if the user does not exist.
     pub(crate) async fn check_password(
         &self,
         name: &str,
         password: &str,
         origin: &RequestOrigin,
-        event: &'static str,
     ) -> BrokerResult<(UserName, User)> {
         let result = self.try_password(name, password, origin.address).await;
         match &result {
-            Ok(_) => count_login(audit::OK),
-            Err(error) => log_failed_login(event, name, error, origin),
+            Ok(_) => count_login("ok"),
+            Err(error) => self.log_failed_login(name, error, origin),
         }
         result
+    }
+
+    fn log_failed_login(&self, name: &str, error: &BrokerError, origin: &RequestOrigin) {
+        count_login(match error {
+            BrokerError::BadCredentials => "bad_credentials",
+            BrokerError::RateLimited { .. } => "rate_limited",
+            BrokerError::NotEnoughReplicas { .. } => "unknown",
+            _ => "overloaded",
+        });
+        self.audit_password_attempt(name, origin);
+        origin.audit.deny_for(error);
     }
 
     async fn try_password(
@@ -367,7 +375,14 @@ impl Access {
             let count = sessions.len().saturating_sub(SESSIONS_PER_USER_MAX);
             excess.extend(sessions.into_iter().take(count).map(|(key, _)| key));
         }
-        self.records.free_all(excess).await
+        let ids = excess.iter().filter_map(|key| Some(self.catalog.live(key)?.session()?.id));
+        let ids: Vec<_> = ids.collect();
+        let result = self.records.free_all(excess).await;
+        let outcome = if result.is_ok() { AuditOutcome::Ok } else { AuditOutcome::Unknown };
+        for id in ids {
+            log_node_action("revoke_excess_session", ("session", &id.to_string()), outcome, "");
+        }
+        result
     }
 
     /// Creates a credential's record. The key is random, so the record cannot exist yet.
@@ -411,11 +426,6 @@ fn format_address(address: IpAddr) -> String {
 
 fn count_login(outcome: &'static str) {
     metrics::counter!("tertulia_logins_total", "outcome" => outcome).increment(1);
-}
-
-fn log_failed_login(event: &'static str, name: &str, err: &BrokerError, origin: &RequestOrigin) {
-    count_login(audit::outcome_code(err));
-    audit::log_rejection(event, name, err, origin);
 }
 
 #[cfg(test)]

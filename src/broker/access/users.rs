@@ -3,7 +3,6 @@
 use super::Access;
 use super::quotas::QuotaChange;
 use crate::RegistrationPolicy;
-use crate::audit::{AuditEntry, OK, log_rejection};
 use crate::cursors::{Paginator, page_limit};
 use crate::records::Step;
 use crate::{
@@ -89,21 +88,9 @@ impl Access {
         name: &str,
         password: &str,
     ) -> BrokerResult<Entry<User>> {
-        let result = self.try_register(setup_token, caller, &origin, name, password).await;
-        if let Err(error) = &result {
-            log_rejection("register", name, error, &origin);
+        if setup_token.is_some() {
+            origin.audit.set_claim(None, "setup_token".to_owned());
         }
-        result
-    }
-
-    async fn try_register(
-        &self,
-        setup_token: Option<&str>,
-        caller: Option<&Caller>,
-        origin: &RequestOrigin,
-        name: &str,
-        password: &str,
-    ) -> BrokerResult<Entry<User>> {
         let is_admin = caller.is_some_and(|caller| self.is_admin(caller));
         let is_open = match self.settings.registration {
             RegistrationPolicy::Auto => origin.is_local,
@@ -122,10 +109,9 @@ impl Access {
         }
         let is_trusted = setup_token.is_some() || origin.is_local;
         let role = if is_trusted { InitialRole::Trusted } else { InitialRole::Regular };
+        origin.audit.set_object(("user", name.as_str()));
         self.create_user(&name, password, role, origin.address).await?;
-        let actor = caller.map_or(name.as_str(), |caller| caller.name.as_str());
-        let object = ("user", name.as_str());
-        AuditEntry { event: "register", actor, object, outcome: OK, detail: "" }.log(origin);
+        origin.audit.add_change("register", ("user", name.as_str()), "");
         self.promote_first_admin().await?;
         if !is_open && !is_admin {
             self.remove_unless_first_admin(&name).await?;
@@ -202,7 +188,7 @@ impl Access {
             true => Some(self.admin_lock.lock().await),
             false => None,
         };
-        let (mut revokes_sessions, mut is_changed, mut before) = (false, false, None);
+        let (mut revokes_sessions, mut before) = (false, None);
         let rule = |latest: Option<&Arc<Record>>| {
             let (latest, user) = live_user(latest)?;
             check_if_match(if_match, latest)?;
@@ -218,11 +204,11 @@ impl Access {
             }
             let mut next = self.apply_patch(user, &patch, password.as_deref())?;
             revokes_sessions = password.is_some() || (next.disabled && !user.disabled);
-            is_changed = next != *user;
             before = Some(user.clone());
-            if !is_changed {
+            if next == *user {
                 return Ok(Step::Keep(Arc::clone(latest)));
             }
+            audit_update(caller, &name, user, &patch);
             if revokes_sessions {
                 next.sessions_epoch += 1;
                 next.exempt_session = self.session_to_keep(caller, user).filter(|_| !next.disabled);
@@ -233,9 +219,6 @@ impl Access {
         let record = self.records.update(&user_key(&name), rule).await?;
         if let Some(before) = &before {
             self.ensure_admin_remains(&user_key(&name), before, &record).await?;
-        }
-        if is_changed {
-            audit_update(caller, &name, &patch);
         }
         if revokes_sessions && let Some(user) = record.user() {
             self.free_revoked_credentials(user).await;
@@ -360,7 +343,7 @@ impl Access {
                 "changing your own password requires the current one; set `current_password`";
             return Err(BrokerError::invalid("current_password", "required", message));
         };
-        match self.check_password(name.as_str(), current, &caller.origin, "set_password").await {
+        match self.check_password(name.as_str(), current, &caller.origin).await {
             Ok(_) => Ok(Some(user.password_version)),
             Err(BrokerError::BadCredentials) => Err(wrong_password()),
             Err(error) => Err(error),
@@ -427,17 +410,18 @@ fn user_entry(name: &UserName, record: Arc<Record>) -> BrokerResult<Entry<User>>
     Ok(Entry { name: name.to_string(), record, value })
 }
 
-/// Writes the audit entries for an update: one for the password and one for the other fields.
-fn audit_update(caller: &Caller, name: &UserName, patch: &UserPatch) {
+/// Adds an update of `user` to the audit record.
+fn audit_update(caller: &Caller, name: &UserName, user: &User, patch: &UserPatch) {
     let object = ("user", name.as_str());
     if patch.password.is_some() {
         caller.audit("set_password", object, "");
     }
-    let format_flag = |key: &str, value: Option<bool>| value.map(|value| format!("{key}={value}"));
+    let format_flag =
+        |key: &str, old: bool, new: Option<bool>| new.map(|new| format!("{key}={old}->{new}"));
     let flags = [
-        format_flag("admin", patch.admin),
-        format_flag("disabled", patch.disabled),
-        patch.quotas.map(|it| it.audit_detail()),
+        format_flag("admin", user.admin, patch.admin),
+        format_flag("disabled", user.disabled, patch.disabled),
+        patch.quotas.map(|it| it.audit_detail(&user.quotas)),
     ];
     let flags = flags.into_iter().flatten().collect::<Vec<_>>().join(" ");
     if !flags.is_empty() {

@@ -4,7 +4,8 @@
 //! layout.
 
 use super::ClusterControl;
-use super::layout::ChangeRequest;
+use super::layout::{ChangeRequest, change_outcome};
+use crate::audit::log_node_action;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -102,6 +103,10 @@ impl ClusterControl {
     pub(super) async fn request_change(&self, command: LayoutCommand) -> Result<(), String> {
         let request = ChangeRequest { command, accept_loss: false, is_dry_run: false };
         let result = self.submit_change(request).await;
+        if let Some(outcome) = change_outcome(&result) {
+            let node = command.node().to_string();
+            log_node_action("change_layout", ("node", &node), outcome, &request.audit_detail());
+        }
         result.map(|_| ()).map_err(|error| {
             format!(
                 "layout change {:?} for node {} failed: {error}",

@@ -2,6 +2,7 @@
 
 use super::ClusterControl;
 use super::layout_changes::UPDATE_ATTEMPTS_MAX;
+use crate::audit::AuditOutcome;
 use crate::error::Outcome;
 use crate::{BrokerError, BrokerResult, Caller};
 use std::collections::BTreeSet;
@@ -37,6 +38,29 @@ pub struct ChangeRequest {
     pub accept_loss: bool,
     /// Whether to report the effect without applying the change.
     pub is_dry_run: bool,
+}
+
+impl ChangeRequest {
+    /// Formats the request for the audit log.
+    pub(super) fn audit_detail(self) -> String {
+        let command = match self.command {
+            LayoutCommand::SetWeight { weight, .. } => format!("set_weight weight={weight}"),
+            LayoutCommand::Replace { new, .. } => format!("replace new={new}"),
+            command => format!("{:?}", command.kind()).to_lowercase(),
+        };
+        format!("command={command} accept_loss={}", self.accept_loss)
+    }
+}
+
+/// Returns the outcome of a submitted change, or `None` if the layout has certainly not changed.
+pub(super) fn change_outcome(result: &BrokerResult<(ChangeState, bool)>) -> Option<AuditOutcome> {
+    match result {
+        Ok((_, true)) => Some(AuditOutcome::Ok),
+        Err(BrokerError::NotEnoughReplicas { outcome: Outcome::Unknown }) => {
+            Some(AuditOutcome::Unknown)
+        }
+        _ => None,
+    }
 }
 
 /// The progress of a layout change.
@@ -117,22 +141,13 @@ impl ClusterControl {
         request: ChangeRequest,
     ) -> BrokerResult<ChangeState> {
         self.access.confirm_admin(caller).await?;
-        let (state, is_new) = self.submit_change(request).await?;
-        let ChangeRequest { command, accept_loss, .. } = request;
-        if is_new {
-            let mut detail = match command {
-                LayoutCommand::SetWeight { .. } => "set_weight".to_owned(),
-                _ => format!("{:?}", command.kind()).to_lowercase(),
-            };
-            if let LayoutCommand::Replace { new, .. } = command {
-                detail += &format!(" by {new}");
-            }
-            if accept_loss {
-                detail += ", data loss accepted";
-            }
-            caller.audit("change_layout", ("node", &command.node().to_string()), &detail);
+        let node = request.command.node().to_string();
+        caller.origin.audit.set_object(("node", &node));
+        let result = self.submit_change(request).await;
+        if change_outcome(&result).is_some() {
+            caller.audit("change_layout", ("node", &node), &request.audit_detail());
         }
-        Ok(state)
+        result.map(|(state, _)| state)
     }
 
     /// Submits a layout change without checking permissions. Also returns whether the layout was

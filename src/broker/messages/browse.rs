@@ -149,11 +149,7 @@ impl Messaging {
                 return Err(BrokerError::NotEnoughReplicas { outcome: Outcome::Unknown });
             }
         }
-        caller.audit(
-            "delete_message",
-            (info.address.kind(), &info.address.to_string()),
-            &format!("message={id}"),
-        );
+        caller.audit("delete_message", (info.address.kind(), &info.address.to_string()), "");
         self.objects.notify_if_drained(info.stream.generation);
         Ok(())
     }

@@ -242,7 +242,12 @@ impl ConsumerState {
     }
 
     fn stop(&self, reason: StopReason) {
-        self.lock().stop_reason.get_or_insert(reason);
+        self.lock().stop_reason.get_or_insert_with(|| {
+            if let StopReason::Rejected(error) = &reason {
+                self.source.as_source().log_denial(&self.caller, "reauthorize", error);
+            }
+            reason
+        });
         self.stop_token.cancel();
     }
 

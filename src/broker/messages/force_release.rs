@@ -60,8 +60,7 @@ impl Messaging {
                 .pop()
             {
                 Some(SettleStatus::Done { .. }) => {
-                    let detail =
-                        format!("message={id} failed={}", outcome != ReleaseOutcome::Requeue);
+                    let detail = format!("failed={}", outcome != ReleaseOutcome::Requeue);
                     caller.audit("force_release", (address.kind(), &address.to_string()), &detail);
                     return Ok(());
                 }

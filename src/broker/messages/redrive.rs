@@ -309,7 +309,10 @@ impl Messaging {
             ) => {
                 return Err(error);
             }
-            Err(_) => return Ok(None),
+            Err(error) => {
+                caller.origin.audit.deny_for(&error);
+                return Ok(None);
+            }
         };
         let record = self.catalog.stream_by_generation(origin.stream.generation);
         let is_draining = record.is_some_and(|(_, it)| {

@@ -66,7 +66,7 @@ impl Messaging {
             );
             match self.translate_result(address, request.await).await? {
                 moves::RescheduleOutcome::Done => {
-                    caller.audit("reschedule", ("queue", queue), &format!("message={id}"));
+                    caller.audit("reschedule", ("queue", queue), "");
                     return Ok(RescheduledMessage {
                         id: id.to_owned(),
                         ready_ms: now_ms + delay_ms,

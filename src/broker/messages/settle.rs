@@ -113,6 +113,9 @@ impl Messaging {
                 }),
             }
         }
+        if receipts.iter().any(|it| matches!(it, Err(SettleStatus::Invalid))) {
+            caller.origin.audit.deny_for(&BrokerError::InvalidReceipt);
+        }
         let started_ms = self.clock.boottime_ms();
         let now_ms = self.clock.wall_ms();
         let (mut on_time, mut late) = (Vec::new(), Vec::new());

@@ -23,6 +23,16 @@ pub enum Source<'a> {
 }
 
 impl<'a> Source<'a> {
+    /// Writes an audit record if `error` denies the caller access to this source. This is for
+    /// WebSocket frames and open streams.
+    pub fn log_denial(self, caller: &Caller, operation: &'static str, error: &BrokerError) {
+        let (kind, name) = match self {
+            Self::Queue(name) => ("queue", name.to_owned()),
+            Self::Subscription { topic, name } => ("subscription", format!("{topic}/{name}")),
+        };
+        caller.audit_trail().log_denial(operation, Some((kind, &name)), error);
+    }
+
     /// Returns the kind and name of the queue, or of the subscription's topic.
     pub(super) fn object(self) -> (Kind, &'a str) {
         match self {
@@ -167,7 +177,25 @@ impl Messaging {
         if permission == Permission::Browse {
             self.require_not_suspended(caller, &info)?;
         }
+        let is_read = matches!(permission, Permission::Browse | Permission::Receive);
+        if is_read && info.owner != caller.user && self.needs_admin_role(caller, &info, permission)
+        {
+            caller.audit_admin_read((info.address.kind(), &info.address.to_string()));
+        }
         Ok(info)
+    }
+
+    /// Returns whether a caller who has `permission` on another user's source has it only as an
+    /// administrator.
+    fn needs_admin_role(&self, caller: &Caller, info: &SourceInfo, permission: Permission) -> bool {
+        let Address::Queue(name) = &info.address else { return true };
+        self.access.has_admin_role(caller)
+            && self.catalog.queue(name).is_some_and(|record| {
+                let is_granted = |queue: &Queue| {
+                    self.access.is_granted(caller, name.as_str(), queue, permission)
+                };
+                !record.queue().is_some_and(is_granted)
+            })
     }
 
     /// Fails if the subscription is suspended because its creator lost the subscribe permission.

@@ -203,13 +203,14 @@ impl Objects {
                     limit,
                 });
             }
+            let old = object.grants().get(&grantee).map(|it| format_permissions(&it.permissions));
+            let detail = format!("permissions={}->{permission_names}", old.unwrap_or_default());
+            caller.audit("grant", (T::KIND_NAME, &record_name(&key)), &detail);
             Ok(Step::Write(self.next_version_draft(latest, next)))
         };
         self.records
             .update_with_related(&key, grantee_key(&grant.grantee_name).as_slice(), rule)
             .await?;
-        let detail = format!("user={} permissions={permission_names}", grant.grantee_name);
-        caller.audit("grant", (T::KIND_NAME, &record_name(&key)), &detail);
         Ok(grant)
     }
 
@@ -241,7 +242,7 @@ impl Objects {
             // it [R42].
             return self.records.wait_until_propagated(&key).await;
         }
-        caller.audit("revoke", (T::KIND_NAME, &record_name(&key)), &format!("user={username}"));
+        caller.audit("revoke", (T::KIND_NAME, &record_name(&key)), "");
         Ok(())
     }
 

@@ -3,6 +3,7 @@
 use super::Object;
 use super::Objects;
 use super::deletions::to_unknown_outcome;
+use super::record_name;
 use crate::access::last_admin::is_enabled_admin;
 use crate::access::users::{user_draft, user_key};
 use crate::records::free_draft;
@@ -65,6 +66,9 @@ impl Objects {
             self.resolve_new_owner(user.id, to).await?;
         }
         let has_objects = policy != OwnershipPolicy::Fail && self.count_owned_locally(user.id) > 0;
+        if has_objects {
+            self.audit_disposal(caller, (user.id, &name), &policy);
+        }
         let map_error = |error| if has_objects { to_unknown_outcome(error) } else { error };
         if has_objects && is_enabled_admin(user) {
             // Demote first: if the user turns out to be the last administrator, its objects must
@@ -98,6 +102,26 @@ impl Objects {
         let result = self.delete_subscriptions_owned_by(user.id).await;
         self.access.free_credentials(user.id).await;
         result.map_err(to_unknown_outcome)
+    }
+
+    /// Adds the queues and topics that are about to be deleted or transferred to the audit record.
+    fn audit_disposal(
+        &self,
+        caller: &Caller,
+        (id, name): (UserId, &UserName),
+        policy: &OwnershipPolicy,
+    ) {
+        let (queues, topics) =
+            (Queue::owned_by(&self.catalog, id), Topic::owned_by(&self.catalog, id));
+        let queues = queues.into_iter().map(|(key, _)| format!("queue/{}", record_name(&key)));
+        let topics = topics.into_iter().map(|(key, _)| format!("topic/{}", record_name(&key)));
+        let objects: Vec<_> = queues.chain(topics).collect();
+        let list = format!("total={} objects={}", objects.len(), objects.join(","));
+        let (event, detail) = match policy {
+            OwnershipPolicy::Transfer(to) => ("transfer_owned", format!("to={to} {list}")),
+            _ => ("delete_owned", list),
+        };
+        caller.audit(event, ("user", name.as_str()), &detail);
     }
 
     /// Applies `policy` to the objects of a user whose record was already demoted or freed

@@ -59,7 +59,7 @@ impl Objects {
         let name = &grant.grantee_name;
         let owner = self.set_pattern_grant(caller, owner, pattern, name, Some(&grant)).await?;
         let permissions = format_permissions(&grant.permissions);
-        let detail = format!("pattern={pattern} user={name} permissions={permissions}");
+        let detail = format!("permissions={permissions}");
         caller.audit("grant", ("user", owner.as_str()), &detail);
         Ok(ListedGrant { pattern: Some(pattern.clone()), grant })
     }
@@ -77,8 +77,7 @@ impl Objects {
     ) -> BrokerResult<()> {
         let grantee = parse_grantee_name(caller, grantee)?;
         let owner = self.set_pattern_grant(caller, owner, pattern, &grantee, None).await?;
-        let detail = format!("pattern={pattern} user={grantee}");
-        caller.audit("revoke", ("user", owner.as_str()), &detail);
+        caller.audit("revoke", ("user", owner.as_str()), "");
         Ok(())
     }
 

@@ -3,6 +3,7 @@
 use super::Objects;
 use super::{covered_key, optional_queue_key, require_live, to_entry};
 use crate::access::permissions::{parse_queue_name, require_scope};
+use crate::audit::{format_settings, format_update};
 use crate::records::Step;
 use crate::{BrokerError, BrokerResult, Caller, Entry, Page, check_if_match};
 use std::collections::BTreeMap;
@@ -47,7 +48,8 @@ impl Objects {
             self.new_queue_draft(caller, &change, previous)
         };
         let (key, related) = (queue_key(&name), optional_queue_key(dead_letter_queue));
-        self.put_object(caller, &key, related.as_slice(), compare, draft).await
+        self.put_object(caller, &key, related.as_slice(), &format_settings(&change), compare, draft)
+            .await
     }
 
     /// Returns a queue if the caller has any permission on it.
@@ -106,12 +108,13 @@ impl Objects {
             if !is_changed {
                 return Ok(Step::Keep(Arc::clone(latest)));
             }
+            let detail = format_update(&change, &queue.config);
+            caller.audit("update_queue", ("queue", name.as_str()), &detail);
             let next = Queue { config, ..queue.clone() };
             Ok(Step::Write(self.next_version_draft(latest, next)))
         };
         let record = self.records.update_with_related(&key, related.as_slice(), rule).await?;
         if is_changed {
-            caller.audit("update_queue", ("queue", name.as_str()), "");
             self.wake_consumers(record.generation, SubscriptionId::QUEUE).await;
         }
         to_entry(&key, record)

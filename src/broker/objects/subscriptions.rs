@@ -8,6 +8,7 @@
 use super::Objects;
 use super::{Object, optional_queue_key, record_name, require_live};
 use crate::access::permissions::{parse_queue_name, require_scope};
+use crate::audit::format_update;
 use crate::cursors::{Paginator, page_limit};
 use crate::error::CHANGED_CONCURRENTLY;
 use crate::records::{Step, free_draft};
@@ -90,8 +91,15 @@ impl Objects {
                 }
                 None => {
                     is_created = true;
-                    self.new_subscription_draft(caller, topic_record, (topic, value), change)
-                        .map(Step::Write)
+                    let draft =
+                        self.new_subscription_draft(caller, topic_record, (topic, value), change)?;
+                    let detail = change.audit_detail();
+                    caller.audit(
+                        "create_subscription",
+                        ("subscription", &record_name(&key)),
+                        &detail,
+                    );
+                    Ok(Step::Write(draft))
                 }
             }
         };
@@ -108,9 +116,6 @@ impl Objects {
             BrokerError::SubscriptionNotFound => CHANGED_CONCURRENTLY,
             other => other,
         })?;
-        if is_created {
-            caller.audit("create_subscription", ("subscription", &record_name(&key)), "");
-        }
         Ok((is_created, subscription_entry(name, record)?))
     }
 
@@ -224,6 +229,12 @@ impl Objects {
                     config.dead_letter_queue.as_deref(),
                 )?;
             }
+            let detail = format_update(&change.delivery, &subscription.config);
+            caller.audit(
+                "update_subscription",
+                ("subscription", &record_name(&resolved.key)),
+                &detail,
+            );
             let updated_ms = self.clock.wall_ms();
             let next = Subscription { config, updated_ms, ..subscription.clone() };
             Ok(Step::Write(subscription_draft(latest.generation, RecordState::Live, next)))
@@ -232,7 +243,6 @@ impl Objects {
         let record =
             self.records.update_with_related(&resolved.key, related.as_slice(), rule).await?;
         if is_changed {
-            caller.audit("update_subscription", ("subscription", &record_name(&resolved.key)), "");
             let reader = SubscriptionId::from_generation(record.generation);
             self.wake_consumers(resolved.topic.generation, reader).await;
         }

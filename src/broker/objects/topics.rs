@@ -3,6 +3,7 @@
 use super::Objects;
 use super::{Object, covered_key, require_live, to_entry};
 use crate::access::permissions::require_scope;
+use crate::audit::{format_settings, format_update};
 use crate::records::Step;
 use crate::{BrokerError, BrokerResult, Caller, Entry, MessagePolicy, Page, check_if_match};
 use std::sync::Arc;
@@ -49,7 +50,7 @@ impl Objects {
         require_scope(caller, Permission::Manage)?;
         change.validate()?;
         let compare = |topic: &Topic| Ok(change.differences(&topic.config));
-        self.put_object(caller, &key, &[], compare, |_| {
+        self.put_object(caller, &key, &[], &format_settings(&change), compare, |_| {
             self.new_topic_draft(caller, &change, public_permissions)
         })
         .await
@@ -93,22 +94,18 @@ impl Objects {
     ) -> BrokerResult<Entry<Topic>> {
         let key = covered_key::<Topic>(caller, name)?;
         change.validate()?;
-        let mut is_changed = false;
         let rule = |latest: Option<&Arc<Record>>| {
             let (latest, topic) = require_live::<Topic>(latest)?;
             self.access.require(caller, name, topic, Permission::Manage)?;
             check_if_match(if_match, latest)?;
             let config = change.update(&topic.config)?;
-            is_changed = config != topic.config;
-            if !is_changed {
+            if config == topic.config {
                 return Ok(Step::Keep(Arc::clone(latest)));
             }
+            caller.audit("update_topic", ("topic", name), &format_update(&change, &topic.config));
             Ok(Step::Write(self.next_version_draft(latest, Topic { config, ..topic.clone() })))
         };
         let record = self.records.update(&key, rule).await?;
-        if is_changed {
-            caller.audit("update_topic", ("topic", name), "");
-        }
         to_entry(&key, record)
     }
 

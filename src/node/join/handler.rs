@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 use tertulia_base::ids::NodeId;
+use tertulia_broker::audit::{AuditOutcome, AuditTrail, NODE_USER};
 use tertulia_broker::cluster::ClusterControl;
 use tertulia_broker::cluster::admission::AdmissionError;
 use tertulia_net::rpc::{Dialer, Handler};
@@ -64,7 +65,25 @@ impl JoinHandler {
         })
     }
 
-    async fn handle(&self, JoinRequest { node, cluster, addr }: JoinRequest) -> JoinResponse {
+    /// Decides a request and writes its audit record.
+    async fn handle(&self, request: JoinRequest) -> JoinResponse {
+        let trail = AuditTrail::new("join", true, request.addr.ip(), "-".to_owned());
+        let _guard = trail.guard();
+        trail.set_identity(NODE_USER, "cluster_secret".to_owned());
+        trail.set_object(("node", &request.node.to_string()));
+        // The call may be canceled at any point.
+        trail.set_outcome(AuditOutcome::Unknown, "");
+        let response = self.decide(request).await;
+        let outcome = match response {
+            JoinResponse::Accepted => AuditOutcome::Ok,
+            JoinResponse::Retry(_) => AuditOutcome::Failed,
+            JoinResponse::Rejected(_) => AuditOutcome::Denied,
+        };
+        trail.set_outcome(outcome, "");
+        response
+    }
+
+    async fn decide(&self, JoinRequest { node, cluster, addr }: JoinRequest) -> JoinResponse {
         let Some(control) = self.control.get() else {
             return JoinResponse::Retry("the node at that address is still starting".to_owned());
         };

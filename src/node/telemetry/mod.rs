@@ -5,6 +5,7 @@
 //! must not know what is being measured; other modules report through the `metrics` and `tracing`
 //! macros.
 
+mod audit;
 mod log;
 pub mod names;
 mod repeats;

@@ -8,6 +8,7 @@ use std::fmt::{Debug, Write as _};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use tertulia_base::limits::LOG_VARIANTS_MAX;
+use tertulia_broker::audit::AUDIT_TARGET;
 use tokio::time::Instant;
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level, Metadata, Subscriber};
@@ -19,7 +20,7 @@ const TEXT_BYTES_MAX: usize = 512;
 /// The lines logged within the last minute, indexed by kind and then by text.
 pub(super) struct Repeats(Mutex<BTreeMap<LineKind, BTreeMap<String, Repeat>>>);
 
-/// A line's call site and its status or outcome. Neither contains client-supplied text.
+/// A line's call site and its status. Neither contains client-supplied text.
 type LineKind = (&'static str, String);
 
 struct Repeat {
@@ -75,14 +76,11 @@ impl Repeats {
         }
         drop(by_kind);
         for (metadata, line, repeats, seconds) in due {
-            match (metadata.target(), *metadata.level()) {
-                ("audit", _) => {
-                    tracing::info!(target: "audit", event = "repeated", repeats, seconds, line)
-                }
-                (_, Level::ERROR) => {
+            match *metadata.level() {
+                Level::ERROR => {
                     tracing::error!(repeats, seconds, line, "suppressed repeated log lines")
                 }
-                (_, Level::WARN) => {
+                Level::WARN => {
                     tracing::warn!(repeats, seconds, line, "suppressed repeated log lines")
                 }
                 _ => tracing::info!(repeats, seconds, line, "suppressed repeated log lines"),
@@ -97,7 +95,9 @@ pub(super) struct RepeatFilter(pub(super) &'static Repeats);
 impl<S: Subscriber> Layer<S> for RepeatFilter {
     fn event_enabled(&self, event: &Event<'_>, _: Context<'_, S>) -> bool {
         let metadata = event.metadata();
-        if *metadata.level() > Level::INFO || metadata.fields().field("repeats").is_some() {
+        let is_exempt =
+            metadata.target() == AUDIT_TARGET || metadata.fields().field("repeats").is_some();
+        if *metadata.level() > Level::INFO || is_exempt {
             return true;
         }
         let mut line = LineText::default();
@@ -111,7 +111,7 @@ impl<S: Subscriber> Layer<S> for RepeatFilter {
 #[derive(Default)]
 struct LineText {
     text: String,
-    /// The status of a failed request, or the outcome of an unsuccessful audit event.
+    /// The status of a failed request.
     failure: String,
     /// The client address field.
     address: String,
@@ -126,9 +126,6 @@ impl Visit for LineText {
     }
 
     fn record_str(&mut self, field: &Field, value: &str) {
-        if field.name() == "outcome" && value != "ok" {
-            self.failure = format!("outcome={value}");
-        }
         self.record_debug(field, &format_args!("{value}"));
     }
 
@@ -194,9 +191,9 @@ mod tests {
     #[test]
     fn distinct_lines_are_capped_per_kind() {
         let lines = capture_log(|repeats| {
-            let reject = |name: u64, outcome: &str| tracing::info!(target: "audit", name, outcome, address = 7);
-            (0..1_000).for_each(|name| reject(name, "bad_credentials"));
-            reject(0, "unknown");
+            let reject = |name: u64, status: u16| tracing::info!(name, status, address = 7);
+            (0..1_000).for_each(|name| reject(name, 401));
+            reject(0, 503);
             repeats.log_counts(Duration::ZERO);
         });
         assert_eq!(lines.len(), LOG_VARIANTS_MAX + 2);

@@ -1,6 +1,7 @@
 //! Validates requested subscription settings and compares them with existing ones.
 
 use super::*;
+use crate::audit::format_settings;
 use tertulia_protocol::settings::DeliveryChange;
 
 /// The subscription settings in a request. `None` means that a setting was not specified.
@@ -18,6 +19,12 @@ pub struct SubscriptionChange {
 }
 
 impl SubscriptionChange {
+    /// Formats the target and the settings of a new subscription for the audit log.
+    pub(super) fn audit_detail(&self) -> String {
+        let target = self.deliver_to.as_ref().map(|queue| format!("deliver_to={queue} "));
+        (target.unwrap_or_default() + &format_settings(&self.delivery)).trim_end().to_owned()
+    }
+
     /// Validates the settings, and checks that the caller's credential covers the queues in them.
     pub(super) fn validate_for(&self, caller: &Caller) -> BrokerResult<()> {
         self.validate()?;

@@ -1,0 +1,233 @@
+//! Folds repeated audit records, so that a flood of denials costs a bounded amount of log and
+//! memory.
+//!
+//! The first record of a kind is logged at once. Its repeats are counted, and the count is logged
+//! once a minute as a record with the same fields. Records of changes are never folded.
+
+use std::collections::BTreeMap;
+use std::fmt::Debug;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use tertulia_broker::audit::{AuditClass, AuditRecord};
+use tokio::time::Instant;
+use tracing::field::{Field, Visit};
+use tracing::{Event, Subscriber};
+use tracing_subscriber::layer::{Context, Layer};
+
+/// Maximum number of distinct records that are tracked. Others are counted by user and address.
+const RECORDS_MAX: usize = 2_048;
+/// The share of [`RECORDS_MAX`] that one user at one address can take.
+const RECORDS_PER_SOURCE_MAX: usize = 256;
+/// Maximum number of counts by user and address. Other records are counted by outcome and reason.
+const SOURCE_COUNTS_MAX: usize = 1_024;
+/// Replaces a field that differs between the requests in a count.
+const VARIOUS: &str = "(various)";
+
+/// The records logged within the last minute.
+pub(super) struct AuditRepeats(Mutex<Tables>);
+
+struct Tables {
+    /// The records without their request ids.
+    records: BTreeMap<AuditRecord, Repeat>,
+    /// The number of entries in `records` for each user and address.
+    shares: BTreeMap<(String, String), usize>,
+    /// The counts of the records that did not fit.
+    overflow: BTreeMap<AuditRecord, Repeat>,
+    /// When each read by an administrator was logged, by operation, object, user and outcome.
+    admin_reads: BTreeMap<[String; 4], Instant>,
+}
+
+struct Repeat {
+    /// When the record or its count was last logged.
+    logged_at: Instant,
+    /// The number of repeats since then.
+    count: u64,
+    last_request_id: String,
+}
+
+impl Repeat {
+    fn new() -> Self {
+        Self { logged_at: Instant::now(), count: 0, last_request_id: String::new() }
+    }
+}
+
+fn source_of(record: &AuditRecord) -> (String, String) {
+    (record.user.clone(), record.address.clone())
+}
+
+impl Tables {
+    /// Returns whether to log a repeatable record. If not, the record is counted.
+    fn admit(&mut self, mut record: AuditRecord) -> bool {
+        let request_id = std::mem::take(&mut record.request_id);
+        let repeat = if let Some(repeat) = self.records.get_mut(&record) {
+            repeat
+        } else {
+            let source = source_of(&record);
+            let share = self.shares.get(&source).copied().unwrap_or(0);
+            if self.records.len() < RECORDS_MAX && share < RECORDS_PER_SOURCE_MAX {
+                self.shares.insert(source, share + 1);
+                self.records.insert(record, Repeat::new());
+                return true;
+            }
+            for field in [&mut record.operation, &mut record.object, &mut record.credential] {
+                VARIOUS.clone_into(field);
+            }
+            record.detail = String::new();
+            if self.overflow.len() >= SOURCE_COUNTS_MAX && !self.overflow.contains_key(&record) {
+                // Outcomes and reasons are fixed sets, so these keys are bounded too.
+                (record.user, record.address) = (VARIOUS.to_owned(), VARIOUS.to_owned());
+            }
+            self.overflow.entry(record).or_insert_with(Repeat::new)
+        };
+        repeat.count += 1;
+        repeat.last_request_id = request_id;
+        false
+    }
+
+    /// Returns whether to log a read by an administrator. If the table is full, all are logged.
+    fn admit_admin_read(&mut self, record: AuditRecord) -> bool {
+        let key = [record.operation, record.object, record.user, record.outcome];
+        let is_new = !self.admin_reads.contains_key(&key);
+        if is_new && self.admin_reads.len() < RECORDS_MAX {
+            self.admin_reads.insert(key, Instant::now());
+        }
+        is_new
+    }
+
+    /// Returns the counts of the records last logged at least `age` ago, and evicts those that have
+    /// not recurred.
+    fn take_counts(&mut self, age: Duration) -> Vec<AuditRecord> {
+        let mut due = Vec::new();
+        for table in [&mut self.records, &mut self.overflow] {
+            table.retain(|record, repeat| {
+                if repeat.logged_at.elapsed() < age {
+                    return true;
+                }
+                let Repeat { count, last_request_id: request_id, .. } =
+                    std::mem::replace(repeat, Repeat::new());
+                if count > 0 {
+                    due.push(AuditRecord { count, request_id, ..record.clone() });
+                }
+                count > 0
+            });
+        }
+        self.shares.clear();
+        for record in self.records.keys() {
+            *self.shares.entry(source_of(record)).or_default() += 1;
+        }
+        self.admin_reads.retain(|_, logged_at| logged_at.elapsed() < age);
+        due
+    }
+}
+
+impl AuditRepeats {
+    pub(super) const fn new() -> Self {
+        Self(Mutex::new(Tables {
+            records: BTreeMap::new(),
+            shares: BTreeMap::new(),
+            overflow: BTreeMap::new(),
+            admin_reads: BTreeMap::new(),
+        }))
+    }
+
+    fn tables(&self) -> MutexGuard<'_, Tables> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Logs the counts of the records last logged at least `age` ago.
+    pub(super) fn log_counts(&self, age: Duration) {
+        let due = self.tables().take_counts(age);
+        for record in due {
+            record.log(AuditClass::Count);
+        }
+    }
+}
+
+/// A layer that passes only the first of a series of repeated audit records.
+pub(super) struct AuditFilter(pub(super) &'static AuditRepeats);
+
+impl<S: Subscriber> Layer<S> for AuditFilter {
+    fn event_enabled(&self, event: &Event<'_>, _: Context<'_, S>) -> bool {
+        let admit: fn(&mut Tables, AuditRecord) -> bool = match AuditClass::of(event.metadata()) {
+            Some(AuditClass::Repeatable) => Tables::admit,
+            Some(AuditClass::AdminRead) => Tables::admit_admin_read,
+            Some(AuditClass::Change | AuditClass::Count) | None => return true,
+        };
+        let mut fields = RecordFields(AuditRecord::default());
+        event.record(&mut fields);
+        let should_log = admit(&mut self.0.tables(), fields.0);
+        if !should_log {
+            metrics::counter!("tertulia_audit_records_folded_total").increment(1);
+        }
+        should_log
+    }
+}
+
+/// Reads an audit record back from its log event.
+struct RecordFields(AuditRecord);
+
+impl Visit for RecordFields {
+    fn record_str(&mut self, field: &Field, value: &str) {
+        let text = match field.name() {
+            "operation" => &mut self.0.operation,
+            "object" => &mut self.0.object,
+            "outcome" => &mut self.0.outcome,
+            "reason" => &mut self.0.reason,
+            "user" => &mut self.0.user,
+            "credential" => &mut self.0.credential,
+            "address" => &mut self.0.address,
+            "request_id" => &mut self.0.request_id,
+            "detail" => &mut self.0.detail,
+            _ => return,
+        };
+        value.clone_into(text);
+    }
+
+    fn record_debug(&mut self, _: &Field, _: &dyn Debug) {}
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn denial(address: u64, object: u64) -> AuditRecord {
+        let (address, object) = (address.to_string(), object.to_string());
+        AuditRecord { address, object, ..AuditRecord::default() }
+    }
+
+    #[test]
+    fn flood_is_counted_exactly_in_bounded_memory() {
+        let repeats = AuditRepeats::new();
+        let mut tables = repeats.tables();
+        let logged = (0..20_000).filter(|n| tables.admit(denial(n % 5_000, *n))).count();
+        assert_eq!((logged, tables.overflow.len()), (RECORDS_MAX, SOURCE_COUNTS_MAX + 1));
+        let counted: u64 = tables.take_counts(Duration::ZERO).iter().map(|it| it.count).sum();
+        assert_eq!(logged as u64 + counted, 20_000);
+        assert!(tables.take_counts(Duration::ZERO).is_empty());
+        assert!(
+            tables.records.is_empty() && tables.overflow.is_empty() && tables.shares.is_empty()
+        );
+    }
+
+    #[test]
+    fn one_source_cannot_hide_the_denials_of_another() {
+        let repeats = AuditRepeats::new();
+        let mut tables = repeats.tables();
+        let logged = (0..5_000).filter(|n| tables.admit(denial(1, *n))).count();
+        assert_eq!(logged, RECORDS_PER_SOURCE_MAX);
+        assert!(tables.admit(denial(2, 0)));
+    }
+
+    #[test]
+    fn counts_and_admin_reads_are_logged_once_per_window() {
+        let repeats = AuditRepeats::new();
+        for is_first in [true, false, false] {
+            assert_eq!(repeats.tables().admit(denial(1, 1)), is_first);
+            assert_eq!(repeats.tables().admit_admin_read(denial(1, 1)), is_first);
+        }
+        assert!(repeats.tables().take_counts(Duration::MAX).is_empty());
+        let counts = repeats.tables().take_counts(Duration::ZERO);
+        assert_eq!(counts, [AuditRecord { count: 2, ..denial(1, 1) }]);
+        assert!(repeats.tables().admit_admin_read(denial(1, 1)));
+    }
+}
