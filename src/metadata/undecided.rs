@@ -53,3 +53,32 @@ impl Registers {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use crate::Draft;
+    use crate::testing::{MEMBERS, TestCluster, queue};
+    use tertulia_protocol::register::{Acceptor, Ballot};
+    use tertulia_store::WriteClass;
+
+    #[tokio::test]
+    async fn r65_interrupted_creation_is_found_and_completed() {
+        let nodes = TestCluster::default();
+        let [registers, _other] = MEMBERS.map(|node| nodes.start(node));
+        let (key, Draft { generation, state, value }) = queue("q");
+        let record = Arc::new(Record { generation, version: 1, state, value });
+        let vote = Arc::clone(&record);
+        let accept = |it: &mut Acceptor| it.accept(Ballot::default(), vote);
+        let acceptors = &registers.client.acceptors;
+        acceptors.execute(&key, WriteClass::Reserve, accept).await.unwrap().unwrap();
+
+        assert!(registers.undecided(&[Kind::Topic]).await.unwrap().is_empty());
+        let undecided = registers.undecided(&[Kind::Queue]).await.unwrap();
+        assert_eq!(undecided, [(key.clone(), Arc::clone(&record))]);
+        registers.complete_change(&key).await.unwrap();
+        assert_eq!(registers.catalog().get(&key), Some(record));
+        assert!(registers.undecided(&[Kind::Queue]).await.unwrap().is_empty());
+    }
+}
