@@ -250,7 +250,8 @@ impl From<BrokerError> for Problem {
 
 fn error_code(error: &BrokerError) -> Code {
     match error {
-        BrokerError::Unauthenticated => codes::UNAUTHENTICATED,
+        BrokerError::Unauthenticated | BrokerError::InvalidToken { .. } => codes::UNAUTHENTICATED,
+        BrokerError::TokenNotAllowed { .. } => codes::FORBIDDEN,
         BrokerError::BadCredentials => codes::BAD_CREDENTIALS,
         BrokerError::Forbidden { .. }
         | BrokerError::OutOfScope { .. }

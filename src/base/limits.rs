@@ -235,6 +235,19 @@ pub const KNOWN_ADDRESS_TTL_MS: u64 = 30 * 24 * 3_600 * 1_000;
 pub const LOGINS_PER_MINUTE: u32 = 300;
 /// Maximum number of registrations per address. Further attempts get 429 `rate-limited`.
 pub const REGISTRATIONS_PER_MINUTE: u32 = 100;
+/// Maximum size of an OIDC token. A larger one gets 401 `unauthenticated`.
+pub const OIDC_TOKEN_BYTES_MAX: usize = 12 << 10;
+/// Maximum number of OIDC tokens per address that fail verification within 10 seconds. Further
+/// tokens that have not been verified before get 429 `rate-limited`.
+pub const OIDC_FAILURES_PER_10_SECONDS: u32 = 100;
+/// Maximum number of verified OIDC tokens that a node caches.
+pub const OIDC_CACHED_TOKENS_MAX: usize = 4_096;
+/// Maximum size of an identity provider's discovery document or key set.
+pub const OIDC_DOCUMENT_BYTES_MAX: usize = 256 << 10;
+/// Timeout for fetching an identity provider's keys, including discovery.
+pub const OIDC_FETCH_TIMEOUT: Duration = Duration::from_secs(10);
+/// Minimum interval between the key fetches that tokens can trigger.
+pub const OIDC_FETCH_INTERVAL_MIN: Duration = Duration::from_secs(5);
 /// Maximum number of names and addresses that a rate limiter tracks.
 pub const RATE_LIMIT_ENTRIES_MAX: usize = 100_000;
 /// Delay between the expiry of a session or API key and the deletion of its record. A node whose

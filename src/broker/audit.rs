@@ -274,6 +274,7 @@ impl Credential {
             Self::Session { id, .. } => format!("session/{id}"),
             Self::ApiKey { id, .. } => format!("api_key/{id}"),
             Self::Password { .. } => "password".to_owned(),
+            Self::Token { claims } => format!("token/{}", claims.id),
         }
     }
 }
@@ -357,11 +358,12 @@ fn safe_name(name: &str) -> &str {
 /// Returns the API's code for an error that denies access, or `None` for any other error.
 fn denial_reason(error: &BrokerError) -> Option<&'static str> {
     match error {
-        BrokerError::Unauthenticated => Some("unauthenticated"),
+        BrokerError::Unauthenticated | BrokerError::InvalidToken { .. } => Some("unauthenticated"),
         BrokerError::BadCredentials => Some("bad-credentials"),
         BrokerError::RateLimited { .. } => Some("rate-limited"),
         BrokerError::Forbidden { .. }
         | BrokerError::OutOfScope { .. }
+        | BrokerError::TokenNotAllowed { .. }
         | BrokerError::NameOutOfScope { .. } => Some("forbidden"),
         BrokerError::NotOwner { .. } => Some("not-owner"),
         BrokerError::InvalidReceipt => Some("invalid-receipt"),

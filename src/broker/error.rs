@@ -17,6 +17,15 @@ pub enum BrokerError {
     /// The credentials are missing, unknown, expired or revoked.
     #[error("the credentials are unknown, expired or revoked; log in again or use a valid API key")]
     Unauthenticated,
+    /// An OIDC token was rejected.
+    #[error("the token {reason}")]
+    InvalidToken {
+        /// The rest of the message: the cause, then the remedy.
+        reason: &'static str,
+    },
+    /// The operation is not available with an OIDC token, whatever its role.
+    #[error("an OIDC token cannot {action}; use the credentials of a local user")]
+    TokenNotAllowed { action: &'static str },
     /// The password is wrong, or the user is unknown or disabled.
     #[error("incorrect username or password")]
     BadCredentials,

@@ -57,6 +57,7 @@ pub use tertulia_protocol::settings::{DeliveryChange, Difference, QueueChange, T
 pub use tertulia_security::redact_tokens;
 
 use access::Access;
+use access::oidc::{TokenClaims, TokenVerifier};
 use audit::AuditTrail;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -112,6 +113,8 @@ pub struct BrokerDeps {
     pub keys: Arc<Keys>,
     /// Hashes passwords at the configured cost.
     pub passwords: Arc<Passwords>,
+    /// Verifies OIDC tokens. `None` if OIDC is not configured.
+    pub token_verifier: Option<Arc<dyn TokenVerifier>>,
     pub clock: Arc<dyn Clock>,
     pub rng: Arc<dyn Rng>,
     pub replication: Replication,
@@ -206,7 +209,9 @@ impl Caller {
     pub fn scopes(&self) -> Option<&BTreeSet<Permission>> {
         match &self.credential {
             Credential::ApiKey { scopes, .. } => scopes.as_ref(),
-            Credential::Session { .. } | Credential::Password { .. } => None,
+            Credential::Session { .. } | Credential::Password { .. } | Credential::Token { .. } => {
+                None
+            }
         }
     }
 }
@@ -256,6 +261,11 @@ pub enum Credential {
         /// The version of the password that matched. A password change terminates long polls and
         /// connections.
         version: u64,
+    },
+    /// An OIDC token.
+    Token {
+        /// The token's expiry, and the role and grants that it maps to.
+        claims: Arc<TokenClaims>,
     },
 }
 

@@ -122,6 +122,7 @@ fn build_broker(
         memory: tertulia_base::memory::Memory::default(),
         keys,
         passwords: Arc::new(Passwords::new(4, Arc::new(SystemSpawn), rng.clone())),
+        token_verifier: None,
         clock: clock.clone(),
         rng,
         replication,

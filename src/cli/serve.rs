@@ -399,6 +399,7 @@ fn exit_code(error: &StartError) -> u8 {
         | StartError::BootstrapSettings(_)
         | StartError::Certificate(_)
         | StartError::Join(_)
+        | StartError::Oidc(_)
         | StartError::Advertise { .. } => CONFIGURATION,
         _ => FAILURE,
     }

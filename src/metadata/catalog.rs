@@ -154,6 +154,14 @@ impl Catalog {
         Some((name.clone(), Arc::clone(record.value())))
     }
 
+    /// Looks up the live user with the lowest id that starts with `prefix`.
+    #[must_use]
+    pub fn user_by_id_prefix(&self, prefix: &[u8]) -> Option<(UserName, Arc<Record>)> {
+        let lowest = UserId(std::array::from_fn(|at| prefix.get(at).copied().unwrap_or(0)));
+        let id = self.read().users.range(lowest..).next().map(|(id, _)| *id)?;
+        self.user_by_id(id).filter(|_| id.0.starts_with(prefix))
+    }
+
     /// Looks up a live queue by name.
     #[must_use]
     pub fn queue(&self, name: &QueueName) -> Option<Arc<Record>> {

@@ -23,6 +23,7 @@ mod join;
 mod lifecycle;
 pub mod member_file;
 pub mod merge;
+mod oidc;
 mod peers;
 mod ports;
 pub mod recovery;

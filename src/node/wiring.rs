@@ -6,6 +6,7 @@ use super::disk_space::run_reclaim;
 use super::http_listener::HttpListener;
 use super::join::{JoinHandler, JoinStatus, Joiner};
 use super::lifecycle::Node;
+use super::oidc::Provider;
 use super::peers::PeerNetwork;
 use super::start_error::StartError;
 use super::starts::StartReporter;
@@ -20,6 +21,7 @@ use tertulia_base::cluster_clock::ClusterClock;
 use tertulia_base::env::Listener;
 use tertulia_base::limits;
 use tertulia_base::tasks::{Task, TaskRegistry};
+use tertulia_broker::access::oidc::TokenVerifier;
 use tertulia_broker::cluster::ClusterDeps;
 use tertulia_broker::{Broker, BrokerDeps, BrokerError, BrokerSettings};
 use tertulia_metadata::{Registers, RegistersDeps, TombstoneGcCursor};
@@ -97,11 +99,13 @@ pub(super) fn assemble(
     let join = (peers.join_handler.clone(), peers.joiner.take());
     let (registers, replication) =
         connect_replication((deps, &listener, clock), peers, replica, keys.clone(), reporter)?;
+    let token_verifier = start_oidc(deps, settings, &listener)?;
     let broker = Arc::new(Broker::new(&BrokerDeps {
         registers: registers.clone(),
         receipts: Arc::new(ReceiptCipher::new(&keys, identity.node, incarnation, &*deps.rng)),
         keys,
         passwords: Arc::new(password_hasher(deps)),
+        token_verifier,
         clock: deps.clock.clone(),
         rng: deps.rng.clone(),
         replication: replication.clone(),
@@ -139,6 +143,19 @@ pub(super) fn assemble(
         tasks,
         server: listener.server,
     })
+}
+
+/// Starts fetching the identity provider's keys, if one is configured.
+fn start_oidc(
+    deps: &NodeDeps,
+    settings: &Settings,
+    listener: &HttpListener,
+) -> Result<Option<Arc<dyn TokenVerifier>>, StartError> {
+    let Some(oidc) = &settings.auth.oidc else { return Ok(None) };
+    let provider = Provider::open(oidc, &settings.data_dir, deps).map_err(StartError::Oidc)?;
+    let task = listener.task_registry.register("oidc_keys");
+    listener.spawn.task(Box::pin(provider.clone().run(task)));
+    Ok(Some(provider))
 }
 
 fn build_replica(

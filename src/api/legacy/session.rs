@@ -38,7 +38,9 @@ fn cookie_token(request: &Request) -> Option<Zeroizing<String>> {
     let pairs = headers.filter_map(|value| value.to_str().ok()).flat_map(|text| text.split(';'));
     let mut values =
         pairs.filter_map(|pair| pair.trim().strip_prefix(COOKIE_NAME)?.strip_prefix('='));
-    values.next().filter(|value| !value.is_empty()).map(|value| Zeroizing::new(value.to_owned()))
+    // A value with a dot could be an OIDC token, which must not act as a browser session.
+    let is_session = |value: &&str| !value.is_empty() && !value.contains('.');
+    values.next().filter(is_session).map(|value| Zeroizing::new(value.to_owned()))
 }
 
 /// Authenticates the caller by cookie. Returns `None` if the request has no session cookie.

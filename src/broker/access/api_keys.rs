@@ -43,6 +43,7 @@ impl Access {
         scopes: Option<BTreeSet<Permission>>,
         names: Option<NameLimits>,
     ) -> BrokerResult<(Token, ApiKey)> {
+        caller.reject_token("create API keys")?;
         let now_ms = self.clock.wall_ms();
         check_name(name)?;
         if scopes.as_ref().is_some_and(BTreeSet::is_empty) {

@@ -1,7 +1,7 @@
 //! Names the credentials that were not accepted, for the audit log.
 
 use super::Access;
-use crate::{BrokerError, RequestOrigin};
+use crate::{BrokerError, Credential, RequestOrigin};
 use tertulia_base::ids::{ApiKeyId, SessionId};
 use tertulia_base::names::UserName;
 use tertulia_protocol::record::{Kind, RecordKey};
@@ -25,7 +25,11 @@ impl Access {
             Some((TokenKind::ApiKey, hash)) => {
                 (Some(RecordKey::new(Kind::ApiKey, hash)), format!("api_key/{}", ApiKeyId(hash)))
             }
-            None => (None, "bearer".to_owned()),
+            None => match self.token_verifier.as_ref().and_then(|it| it.cached(token)) {
+                // A genuine OIDC token that has expired, for example.
+                Some(claims) => (None, Credential::Token { claims }.audit_id()),
+                None => (None, "bearer".to_owned()),
+            },
         };
         let record = key.and_then(|key| self.catalog.live(&key));
         let user = record.as_ref().and_then(|record| {

@@ -8,6 +8,7 @@ pub(super) mod first_admin;
 pub(super) mod last_admin;
 mod logins;
 mod name_limits;
+pub mod oidc;
 pub(super) mod password_cache;
 pub mod permissions;
 pub mod quotas;
@@ -34,6 +35,7 @@ pub struct Access {
     registers: Arc<Registers>,
     keys: Arc<Keys>,
     passwords: Arc<Passwords>,
+    token_verifier: Option<Arc<dyn oidc::TokenVerifier>>,
     layouts: Arc<Layouts>,
     clock: Arc<dyn Clock>,
     /// Cached because the system clock reads it from a file.
@@ -48,6 +50,8 @@ pub struct Access {
     request_rate: RateLimiter<UserId>,
     /// Counts password checks per address.
     login_rate: RateLimiter<IpAddr>,
+    /// Counts the OIDC tokens per address that failed verification.
+    invalid_token_rate: RateLimiter<IpAddr>,
     /// Counts registrations per address.
     registration_rate: RateLimiter<IpAddr>,
     /// Held during changes that may remove the last administrator or promote the first, so that two
@@ -67,6 +71,7 @@ impl Access {
             registers: deps.registers.clone(),
             keys: deps.keys.clone(),
             passwords: deps.passwords.clone(),
+            token_verifier: deps.token_verifier.clone(),
             layouts: deps.replication.coordinator.layouts().clone(),
             clock: deps.clock.clone(),
             kernel_boot_id: deps.clock.kernel_boot_id(),
@@ -78,6 +83,7 @@ impl Access {
             hash_limiter: logins::HashLimiter::default(),
             request_rate: RateLimiter::new(1_000, u32::MAX),
             login_rate: RateLimiter::per_minute(limits::LOGINS_PER_MINUTE),
+            invalid_token_rate: RateLimiter::new(10_000, limits::OIDC_FAILURES_PER_10_SECONDS),
             registration_rate: RateLimiter::per_minute(limits::REGISTRATIONS_PER_MINUTE),
             admin_lock: tokio::sync::Mutex::new(()),
             missing_users: deleted_users::MissingUsers::default(),

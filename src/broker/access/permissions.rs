@@ -42,7 +42,8 @@ impl Access {
     /// Returns the principal of a request, or `None` if its user is disabled or deleted. This reads
     /// the user's current record, so a long poll can call it again to detect changes [R45].
     fn principal<'a>(&self, caller: &'a Caller) -> Option<Principal<'a>> {
-        let is_admin = self.with_caller(caller, |user| user.admin)?;
+        let is_admin = self.with_caller(caller, |user| user.admin)?
+            || caller.token().is_some_and(|claims| claims.is_admin);
         Some(Principal { user: caller.user, is_admin, caller: Some(caller) })
     }
 
@@ -50,8 +51,8 @@ impl Access {
     /// topic called `name`. Every permission check ends here.
     ///
     /// The owner and administrators have all permissions. Other users have those in the object's
-    /// grants and in its owner's matching pattern grants. An API key's scopes and names restrict
-    /// the result.
+    /// grants, and in the matching pattern grants that its owner has stored or that their token
+    /// carries. An API key's scopes and names restrict the result.
     fn allows<T: Object>(
         &self,
         principal: &Principal<'_>,
@@ -77,10 +78,16 @@ impl Access {
         if grants.any(|grant| suffices(&grant.permissions)) {
             return true;
         }
-        let Some((_, record)) = self.catalog.user_by_id(object.owner()) else { return false };
+        let Some((owner_name, record)) = self.catalog.user_by_id(object.owner()) else {
+            return false;
+        };
         let Some(owner) = record.user() else { return false };
+        let token = principal.caller.and_then(Caller::token);
+        let mapped = token.iter().flat_map(|claims| &claims.grants);
+        let mapped = mapped.filter(|it| it.owner == owner_name).map(|it| &it.grant);
         let stored = grantees.iter().filter_map(|grantee| owner.pattern_grants.get(grantee));
-        let mut patterns = stored.flatten().map(|(pattern, grant)| (pattern, &grant.permissions));
+        let stored = stored.flatten().map(|(pattern, grant)| (pattern, &grant.permissions));
+        let mut patterns = stored.chain(mapped.map(|grant| (&grant.pattern, &grant.permissions)));
         patterns.any(|(pattern, permissions)| pattern.matches(name) && suffices(permissions))
     }
 
@@ -167,6 +174,7 @@ impl Access {
             Credential::Password { version } => {
                 self.with_caller(caller, |user| user.password_version) == Some(*version)
             }
+            Credential::Token { claims } => self.is_token_valid(claims, now_ms),
         };
         is_valid && self.with_caller(caller, |_| ()).is_some()
     }
@@ -206,7 +214,7 @@ impl Access {
             Credential::ApiKey { id, .. } => {
                 self.records.refresh(&[RecordKey::new(Kind::ApiKey, id.0)]).await?;
             }
-            Credential::Password { .. } => {}
+            Credential::Password { .. } | Credential::Token { .. } => {}
         }
         self.records.refresh(&[user_key(&caller.name)]).await
     }

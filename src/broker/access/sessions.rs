@@ -64,7 +64,7 @@ pub struct NewSession {
 }
 
 impl Access {
-    /// Authenticates a session token or an API key.
+    /// Authenticates a session token, an API key or an OIDC token.
     ///
     /// # Errors
     /// `Unauthenticated` for any invalid token, or `NotEnoughReplicas` if it cannot be verified.
@@ -74,6 +74,10 @@ impl Access {
         origin: impl Into<RequestOrigin>,
     ) -> BrokerResult<Caller> {
         let origin = origin.into();
+        // A JWT has dots, and the broker's own tokens do not.
+        if let Some(verifier) = self.token_verifier.as_deref().filter(|_| token.contains('.')) {
+            return self.authenticate_token(verifier, token, origin).await;
+        }
         let key = match tertulia_security::token_hash(token).ok_or(BrokerError::Unauthenticated)? {
             (TokenKind::Session, hash) => RecordKey::new(Kind::Session, hash),
             (TokenKind::ApiKey, hash) => RecordKey::new(Kind::ApiKey, hash),
@@ -326,7 +330,7 @@ impl Access {
         address: IpAddr,
     ) -> BrokerResult<bool> {
         let _permit = self.hash_limiter.acquire(address).await?;
-        let user = record.and_then(Record::user);
+        let user = record.and_then(Record::user).filter(|user| !user.is_oidc());
         let verified =
             self.passwords.verify(password, user.map(|user| user.password.as_str())).await;
         Ok(verified.map_err(|_| HASHERS_BUSY)? && user.is_some_and(|user| !user.disabled))

@@ -1,6 +1,7 @@
 //! User records, passwords and the administrator role.
 
 use super::Access;
+use super::oidc::is_oidc_username;
 use super::quotas::QuotaChange;
 use crate::RegistrationPolicy;
 use crate::cursors::{Paginator, page_limit};
@@ -91,6 +92,7 @@ impl Access {
         if setup_token.is_some() {
             origin.audit.set_claim(None, "setup_token".to_owned());
         }
+        caller.map_or(Ok(()), |caller| caller.reject_token("create users"))?;
         let is_admin = caller.is_some_and(|caller| self.is_admin(caller));
         let is_open = match self.settings.registration {
             RegistrationPolicy::Auto => origin.is_local,
@@ -103,6 +105,8 @@ impl Access {
             None => return Err(BrokerError::RegistrationClosed),
         }
         let name = validate_new_user(name, password)?;
+        let is_first = self.needs_first_admin() && (setup_token.is_some() || origin.is_local);
+        self.check_reserved_name(&name, is_admin || is_first)?;
         if !is_admin {
             self.registration_rate
                 .acquire(&network_of(origin.address), self.clock.boottime_ms())?;
@@ -177,7 +181,9 @@ impl Access {
             self.confirm_admin(caller).await?;
         }
         let (name, record) = self.resolve_user(caller, name, if_match).await?;
-        let id = record.user().ok_or(BrokerError::UserNotFound)?.id;
+        let target = record.user().ok_or(BrokerError::UserNotFound)?;
+        patch.check_oidc(caller, target)?;
+        let id = target.id;
         let known_version = self.check_password_change(caller, &name, &record, &patch).await?;
         let password = match &patch.password {
             Some(password) => Some(self.hash_password(password, caller.origin.address).await?),
@@ -439,8 +445,11 @@ fn wrong_password() -> BrokerError {
 
 pub(crate) fn validate_new_user(name: &str, password: &str) -> BrokerResult<UserName> {
     let parsed = UserName::parse(name);
-    let name_error =
-        parsed.clone().err().map(|e| FieldViolation::new("username", "name", e.to_string()));
+    let parsed = parsed.map_err(|error| error.to_string()).and_then(|name| {
+        let reserved = "names that start with `oidc.` are reserved for OIDC users; choose another";
+        if is_oidc_username(name.as_str()) { Err(reserved.to_owned()) } else { Ok(name) }
+    });
+    let name_error = parsed.clone().err().map(|it| FieldViolation::new("username", "name", it));
     let password_error = validate_password(name, password).err();
     match parsed {
         Ok(name) if password_error.is_none() => Ok(name),

@@ -111,7 +111,7 @@ impl Messaging {
     ) -> BrokerResult<Vec<ReceivedMessage>> {
         metrics::counter!("tertulia_receives_total").increment(1);
         let wait = Duration::from_secs(u64::try_from(request.wait_seconds).unwrap_or(0));
-        let until = Instant::now() + wait;
+        let until = Instant::now() + self.access.limit_wait(caller, wait);
         let deadline = tokio::time::sleep_until(until);
         tokio::pin!(deadline);
         let info = self.authorize_consumer(caller, source).await?;

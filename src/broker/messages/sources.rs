@@ -232,7 +232,9 @@ impl Messaging {
         // A subscription delivers nothing while it is suspended or not yet in the topic's
         // subscription set.
         let is_active = subscription.phase == Phase::Active;
-        let is_suspended = self.objects.suspension_reason(topic, value, subscription).is_some();
+        let is_suspended = self.objects.suspension_reason(topic, value, subscription).is_some()
+            || (caller.token().is_some()
+                && self.access.require(caller, topic, value, Permission::Subscribe).is_err());
         let config = &subscription.config;
         Ok(SourceInfo {
             stream: self.objects.stream_ref(record, value)?,

@@ -44,7 +44,10 @@ impl Objects {
         policy: OwnershipPolicy,
         if_match: Option<&str>,
     ) -> BrokerResult<()> {
-        self.access.resolve_user(caller, name, if_match).await?;
+        if self.access.resolve_user(caller, name, if_match).await?.0 == caller.name {
+            // The next request would recreate the user without its quotas.
+            caller.reject_token("delete its own user")?;
+        }
         // Sync first, or objects that this node does not know yet would be left without an owner.
         if !self.registers.wait_for_sync(PROPOSAL_TIMEOUT).await {
             return Err(BrokerError::NotEnoughReplicas { outcome: Outcome::NotStored });

@@ -237,6 +237,9 @@ impl Objects {
             );
             let updated_ms = self.clock.wall_ms();
             let next = Subscription { config, updated_ms, ..subscription.clone() };
+            if next.config.dead_letter_queue != subscription.config.dead_letter_queue {
+                self.require_stored_grants(topic, &next)?;
+            }
             Ok(Step::Write(subscription_draft(latest.generation, RecordState::Live, next)))
         };
         let related = optional_queue_key(change.delivery.dead_letter_queue.as_deref());
@@ -373,6 +376,7 @@ impl Objects {
             created_ms: now_ms,
             updated_ms: now_ms,
         };
+        self.require_stored_grants(topic_name, &subscription)?;
         Ok(subscription_draft(Generation::random(&*self.rng), RecordState::Live, subscription))
     }
 

@@ -6,10 +6,13 @@
 //! crates use a setting.
 
 mod cluster;
+mod oidc;
 mod settings;
 mod sources;
 
 pub use cluster::ClusterSettings;
+pub(crate) use oidc::parse_provider_url;
+pub use oidc::{KeySource, MappedAccess, OidcSettings, RawOidc};
 pub use settings::{
     AuthSettings, CertificateFiles, FirstAdmin, HostPort, HttpSettings, LogFormat, LogSettings,
     Settings, ShutdownSettings,

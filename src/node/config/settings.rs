@@ -1,6 +1,7 @@
 //! Validated settings, as used by the rest of the node.
 
 use super::cluster::{self, ClusterSettings};
+use super::oidc::{self, OidcSettings};
 use super::sources::{RawAuth, RawHttp, RawLog, RawSettings, RawStore};
 use ipnet::IpNet;
 use std::fmt;
@@ -117,6 +118,8 @@ pub struct AuthSettings {
     pub registration: RegistrationPolicy,
     /// `auth.admin_username` and `auth.admin_password_file`: the first administrator.
     pub first_admin: Option<FirstAdmin>,
+    /// `auth.oidc.*`: the identity provider whose tokens are accepted.
+    pub oidc: Option<OidcSettings>,
 }
 
 /// The administrator account that is created on first startup.
@@ -175,7 +178,11 @@ impl Default for Settings {
                 ca_permitted_names: CertificateNames::default(),
                 metrics_access: MetricsAccess::Local,
             },
-            auth: AuthSettings { registration: RegistrationPolicy::Auto, first_admin: None },
+            auth: AuthSettings {
+                registration: RegistrationPolicy::Auto,
+                first_admin: None,
+                oidc: None,
+            },
             store: StoreSettings {
                 cache_bytes: limits::CACHE_BYTES,
                 segment_bytes: limits::SEGMENT_BYTES,
@@ -237,7 +244,12 @@ impl Settings {
     }
 }
 
-fn check_range(key: &'static str, value: u64, min: u64, max: u64) -> Result<u64, InvalidSetting> {
+pub(super) fn check_range(
+    key: &'static str,
+    value: u64,
+    min: u64,
+    max: u64,
+) -> Result<u64, InvalidSetting> {
     if (min..=max).contains(&value) {
         return Ok(value);
     }
@@ -427,7 +439,7 @@ fn check_auth(raw: &RawAuth) -> Result<AuthSettings, InvalidSetting> {
             return invalid("auth.admin_username", problem, "set both");
         }
     };
-    Ok(AuthSettings { registration, first_admin })
+    Ok(AuthSettings { registration, first_admin, oidc: oidc::check(&raw.oidc)? })
 }
 
 fn check_store(raw: &RawStore) -> Result<StoreSettings, InvalidSetting> {

@@ -1,6 +1,7 @@
 //! The sources of settings, and the raw settings before validation.
 
 use super::SettingsError;
+use super::oidc::{MAPPINGS_FIX, RawOidc};
 use super::settings::InvalidSetting;
 use figment::providers::{Format as _, Toml};
 use figment::value::{Dict, Map, Value};
@@ -24,6 +25,8 @@ enum ValueType {
     Number,
     Bool,
     List,
+    /// A list of tables, which an environment variable gives in TOML syntax.
+    Tables,
 }
 
 /// All settings and their types.
@@ -51,6 +54,15 @@ const KEYS: &[(&str, ValueType)] = &[
     ("auth.registration", ValueType::String),
     ("auth.admin_username", ValueType::String),
     ("auth.admin_password_file", ValueType::String),
+    ("auth.oidc.issuer", ValueType::String),
+    ("auth.oidc.audience", ValueType::String),
+    ("auth.oidc.jwks_url", ValueType::String),
+    ("auth.oidc.jwks_file", ValueType::String),
+    ("auth.oidc.ca_file", ValueType::String),
+    ("auth.oidc.refresh_seconds", ValueType::Number),
+    ("auth.oidc.username_claim", ValueType::String),
+    ("auth.oidc.groups_claim", ValueType::String),
+    ("auth.oidc.mappings", ValueType::Tables),
     ("store.cache_bytes", ValueType::Number),
     ("store.segment_bytes", ValueType::Number),
     ("store.reserve_bytes", ValueType::Number),
@@ -129,6 +141,7 @@ raw! {
         registration: String,
         admin_username: Option<String>,
         admin_password_file: Option<PathBuf>,
+        oidc: RawOidc,
     }
 }
 raw! {
@@ -354,6 +367,10 @@ fn parse(value_type: ValueType, text: &str) -> Value {
         ValueType::String => Value::from(text),
         ValueType::Number => text.parse::<u64>().map_or_else(|_| Value::from(text), Value::from),
         ValueType::Bool => text.parse::<bool>().map_or_else(|_| Value::from(text), Value::from),
+        ValueType::Tables => Layer::from_toml(String::new(), &format!("value = {text}"))
+            .ok()
+            .and_then(|mut layer| layer.dict.remove("value"))
+            .unwrap_or_else(|| Value::from(text)),
         ValueType::List => {
             let items = text.split(',').map(str::trim).filter(|item| !item.is_empty());
             Value::from(items.map(Value::from).collect::<Vec<_>>())
@@ -364,13 +381,17 @@ fn parse(value_type: ValueType, text: &str) -> Value {
 pub(super) fn extract(figment: &Figment) -> Result<RawSettings, SettingsError> {
     figment.extract().map_err(|error: figment::Error| {
         let key = error.path.join(".");
-        let fix = match type_of(&key) {
+        // An error in an element of a list belongs to the list's setting.
+        let setting =
+            known_keys().into_iter().find(|it| is_in_table(&key, it)).unwrap_or(key.as_str());
+        let fix = match type_of(setting) {
             Some(ValueType::Number) => "use a non-negative integer",
             Some(ValueType::Bool) => "use true or false",
             Some(ValueType::List) => "use a list of strings",
+            Some(ValueType::Tables) => MAPPINGS_FIX,
             Some(ValueType::String) | None => "use a quoted string",
         };
-        let origin = origin_of(figment, &key);
+        let origin = origin_of(figment, setting);
         SettingsError::Invalid { key, origin, problem: error.kind.to_string(), fix: fix.to_owned() }
     })
 }

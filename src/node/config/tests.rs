@@ -35,7 +35,7 @@ fn embedded_file_matches_defaults() {
 #[test]
 fn embedded_file_documents_every_setting() {
     for key in known_keys() {
-        let (table, name) = key.split_once('.').unwrap_or(("", key));
+        let (table, name) = key.rsplit_once('.').unwrap_or(("", key));
         let mut current_table = String::new();
         let mut previous_line = "";
         let mut is_documented = false;
@@ -66,6 +66,8 @@ fn embedded_file_examples_are_valid() {
         }
         _ => line,
     });
+    // This setting is an alternative to `jwks_url`.
+    let uncommented = uncommented.filter(|line| !line.starts_with("jwks_file = "));
     let text = uncommented.collect::<Vec<_>>().join("\n");
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("all.toml");
@@ -74,6 +76,42 @@ fn embedded_file_examples_are_valid() {
     assert_eq!(settings.http.advertise.unwrap().to_string(), "broker1.example.com:7420");
     assert!(settings.http.certificate.is_some() && settings.auth.first_admin.is_some());
     assert!(settings.secret_file.is_some());
+}
+
+#[test]
+fn invalid_oidc_settings_are_named() {
+    let valid = [
+        ("TERTULIA_AUTH__OIDC__ISSUER", "https://id.example.com"),
+        ("TERTULIA_AUTH__OIDC__AUDIENCE", "tertulia"),
+        ("TERTULIA_AUTH__OIDC__MAPPINGS", "[{ group = 'ops', role = 'admin' }]"),
+    ];
+    let oidc = load_with("", &valid, Overrides::default()).unwrap().auth.oidc.unwrap();
+    assert_eq!(oidc.mappings, [("ops".to_owned(), MappedAccess::Admin)]);
+    for (key, value) in [
+        ("issuer", ""),
+        ("issuer", "http://id.example.com"),
+        ("issuer", "http://localhost.example.com"),
+        ("audience", ""),
+        ("jwks_url", "https://user:hunter2@id.example.com/keys"),
+        ("refresh_seconds", "0"),
+        ("mappings", ""),
+        ("mappings", "ops=admin"),
+        ("mappings", "[{ group = 'a', role = 'root' }]"),
+        ("mappings", "[{ group = 'a', role = 'admin', patern = 'a.*' }]"),
+        ("mappings", "[{ group = 'a', role = 'admin', pattern = 'a.*' }]"),
+        ("mappings", "[{ group = 'a', pattern = 'a.*', permissions = ['send'] }]"),
+        ("mappings", "[{ group = 'a', owner = 'b', pattern = '*.a', permissions = ['send'] }]"),
+        ("mappings", "[{ group = 'a', owner = 'b', pattern = '*', permissions = ['read'] }]"),
+        ("mappings", "[{ group = 'a', owner = 'oidc.b', pattern = '*', permissions = ['send'] }]"),
+    ] {
+        let name = format!("TERTULIA_AUTH__OIDC__{}", key.to_uppercase());
+        let mut variables: Vec<(&str, &str)> = valid.to_vec();
+        variables.retain(|it| it.0 != name);
+        variables.push((name.as_str(), value));
+        let error = load_error("", &variables);
+        assert!(error.starts_with(&format!("auth.oidc.{key}")), "{value}: {error}");
+        assert!(!error.contains("hunter2"), "{error}");
+    }
 }
 
 #[test]

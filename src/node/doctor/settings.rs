@@ -11,12 +11,24 @@ use tertulia_security::Keys;
 use zeroize::Zeroizing;
 
 pub(super) async fn check(settings: &Settings) -> Vec<Check> {
-    let (bootstrap, addresses, certificate) = tokio::join!(
+    let (bootstrap, addresses, certificate, oidc) = tokio::join!(
         check_bootstrap(settings),
         check_addresses(settings),
-        check_certificate(settings)
+        check_certificate(settings),
+        check_oidc(settings)
     );
-    [bootstrap, Some(addresses), certificate].into_iter().flatten().collect()
+    [bootstrap, Some(addresses), certificate, oidc].into_iter().flatten().collect()
+}
+
+/// Checks that the identity provider's keys can be fetched, if one is configured.
+async fn check_oidc(settings: &Settings) -> Option<Check> {
+    const NAME: &str = "oidc";
+    const REMEDY: &str = "check the auth.oidc settings and the identity provider";
+    Some(match crate::oidc::probe(settings.auth.oidc.as_ref()?).await {
+        Ok(0) => Check::failed(NAME, "the provider has no RSA, ECDSA or Ed25519 key", REMEDY),
+        Ok(count) => Check::passed(NAME, format!("signing keys: {count}")),
+        Err(error) => Check::from_error(NAME, error, REMEDY),
+    })
 }
 
 /// Checks the cluster secret, and returns its keys if there is one.

@@ -11,7 +11,7 @@ use tertulia_base::names::NamePattern;
 pub struct User {
     /// A user who is recreated with the same name gets a different id.
     pub id: UserId,
-    /// The password's scrypt hash as a PHC string.
+    /// The password's scrypt hash as a PHC string. Empty for an OIDC user.
     pub password: String,
     /// Increases with each new password, which invalidates cached checks of the old one [F21].
     pub password_version: u64,
@@ -53,6 +53,12 @@ pub struct Quotas {
 }
 
 impl User {
+    /// Returns whether the user authenticates with OIDC tokens, and therefore has no password.
+    #[must_use]
+    pub fn is_oidc(&self) -> bool {
+        self.password.is_empty()
+    }
+
     /// Returns whether the session belongs to this user and was not revoked by a change to the
     /// user. A session from a later epoch is valid: it only means that the local user record is
     /// outdated.

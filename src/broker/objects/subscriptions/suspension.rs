@@ -2,6 +2,7 @@
 
 use crate::object::Object as _;
 use crate::objects::Objects;
+use crate::{BrokerError, BrokerResult};
 use tertulia_protocol::record::{Permission, Subscription, Topic};
 
 impl Objects {
@@ -15,6 +16,12 @@ impl Objects {
         topic: &Topic,
         subscription: &Subscription,
     ) -> Option<&'static str> {
+        let moves_messages =
+            subscription.deliver_to.is_some() || subscription.config.dead_letter_queue.is_some();
+        if !moves_messages && self.access.is_oidc_user(subscription.owner) {
+            // The creator's permissions depend on the token, so each request checks them instead.
+            return None;
+        }
         if !self.access.user_has(subscription.owner, topic_name, topic, Permission::Subscribe) {
             return Some(
                 "the subscription's creator lacks the `subscribe` permission on the topic; \
@@ -40,6 +47,23 @@ impl Objects {
             "the subscription's creator lacks the `send` permission on the target queue; \
              grant it to resume delivery",
         )
+    }
+
+    /// Rejects settings that would suspend an OIDC user's subscription at once. The broker has no
+    /// token when it moves messages on the user's behalf, so only stored grants count.
+    pub(super) fn require_stored_grants(
+        &self,
+        topic: &str,
+        subscription: &Subscription,
+    ) -> BrokerResult<()> {
+        if self.access.is_oidc_user(subscription.owner)
+            && self.suspension_reason_by_name(topic, subscription).is_some()
+        {
+            let action = "authorize `deliver_to` or `dead_letter_queue` on a subscription unless \
+                          the owner has also granted the permissions to its user";
+            return Err(BrokerError::TokenNotAllowed { action });
+        }
+        Ok(())
     }
 
     /// Like [`Self::suspension_reason`], but looks up the topic by name.

@@ -1,0 +1,142 @@
+//! Fetches the provider's key set.
+
+use crate::config::{KeySource, OidcSettings, parse_provider_url};
+use bytes::Bytes;
+use http_body_util::{BodyExt as _, Empty, Limited};
+use hyper::header::{ACCEPT, HOST, USER_AGENT};
+use hyper::{Request, StatusCode, Uri};
+use hyper_util::rt::TokioIo;
+use rustls_pki_types::pem::PemObject as _;
+use rustls_pki_types::{CertificateDer, ServerName};
+use serde_json::Value;
+use std::io::Read as _;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+use tertulia_base::env::{ByteStream, Net, Spawn, blocking};
+use tertulia_base::limits::{OIDC_DOCUMENT_BYTES_MAX, OIDC_FETCH_TIMEOUT};
+use tokio::time::timeout;
+use tokio_rustls::TlsConnector;
+
+/// How long to try one address of the provider before the next.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+
+type FetchResult<T> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
+
+/// Fetches the key set from the configured source. Redirects are not followed.
+pub(super) struct Fetcher {
+    net: Arc<dyn Net>,
+    spawn: Arc<dyn Spawn>,
+    tls: TlsConnector,
+}
+
+impl Fetcher {
+    /// Loads the CA certificates, which blocks on the disk.
+    pub(super) fn new(
+        settings: &OidcSettings,
+        net: Arc<dyn Net>,
+        spawn: Arc<dyn Spawn>,
+    ) -> Result<Self, String> {
+        let mut roots = rustls::RootCertStore::empty();
+        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+        if let Some(file) = &settings.ca_file {
+            let certificates = CertificateDer::pem_file_iter(file).into_iter().flatten();
+            if roots.add_parsable_certificates(certificates.map_while(Result::ok)).0 == 0 {
+                return Err(format!(
+                    "auth.oidc.ca_file: cannot read a certificate from {}; specify a readable PEM file",
+                    file.display()
+                ));
+            }
+        }
+        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+        let config = rustls::ClientConfig::builder_with_provider(provider)
+            .with_safe_default_protocol_versions()
+            .map_err(|error| error.to_string())?
+            .with_root_certificates(roots)
+            .with_no_client_auth();
+        Ok(Self { net, spawn, tls: TlsConnector::from(Arc::new(config)) })
+    }
+
+    /// Returns the key set as JSON, or a description of the failure.
+    pub(super) async fn fetch(&self, settings: &OidcSettings) -> Result<Value, String> {
+        let result = timeout(OIDC_FETCH_TIMEOUT, self.fetch_from_source(settings)).await;
+        result.map_err(|_| format!("no response within {} s", OIDC_FETCH_TIMEOUT.as_secs()))?
+    }
+
+    async fn fetch_from_source(&self, settings: &OidcSettings) -> Result<Value, String> {
+        let url = match &settings.key_source {
+            KeySource::File(path) => {
+                let path = path.clone();
+                return blocking(&*self.spawn, move || read_json(&path)).await;
+            }
+            KeySource::Url(url) => url.clone(),
+            KeySource::Discovery(url) => {
+                let document = self.get(url).await.map_err(|error| format!("{url}: {error}"))?;
+                if document["issuer"].as_str() != Some(settings.issuer.as_str()) {
+                    return Err(format!("{url}: `issuer` differs from auth.oidc.issuer"));
+                }
+                let jwks_url = document["jwks_uri"].as_str().and_then(parse_provider_url);
+                // A remote provider must not direct requests at plain HTTP services on this host.
+                jwks_url
+                    .filter(|it| is_https(it) || !is_https(url))
+                    .ok_or_else(|| format!("{url}: `jwks_uri` is not an HTTPS URL"))?
+            }
+        };
+        self.get(&url).await.map_err(|error| format!("{url}: {error}"))
+    }
+
+    async fn get(&self, url: &Uri) -> FetchResult<Value> {
+        let stream = TokioIo::new(self.connect(url).await?);
+        let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await?;
+        let request = Request::get(url.path_and_query().map_or("/", |it| it.as_str()))
+            .header(HOST, url.authority().map_or("", |it| it.as_str()))
+            .header(ACCEPT, "application/json")
+            .header(USER_AGENT, "tertulia")
+            .body(Empty::<Bytes>::new())?;
+        // The sender is dropped with this future, which lets the connection end.
+        let exchange = async move {
+            let response = sender.send_request(request).await.map_err(|it| it.to_string())?;
+            if response.status() != StatusCode::OK {
+                return Err(format!("unexpected status {}", response.status()));
+            }
+            let body = Limited::new(response.into_body(), OIDC_DOCUMENT_BYTES_MAX).collect().await;
+            body.map(|it| it.to_bytes()).map_err(|it| it.to_string())
+        };
+        let (body, _) = tokio::join!(exchange, connection);
+        Ok(serde_json::from_slice(&body?)?)
+    }
+
+    async fn connect(&self, url: &Uri) -> FetchResult<Box<dyn ByteStream>> {
+        let host = url.host().unwrap_or_default();
+        let port = url.port_u16().unwrap_or(if is_https(url) { 443 } else { 80 });
+        let mut result = Err(std::io::Error::other("the host has no address"));
+        let addresses = self.net.resolve(&format!("{host}:{port}")).await?;
+        for address in addresses {
+            let attempt = timeout(CONNECT_TIMEOUT, self.net.connect(address)).await;
+            result = attempt.unwrap_or_else(|elapsed| Err(elapsed.into()));
+            if result.is_ok() {
+                break;
+            }
+        }
+        let stream = result?;
+        if !is_https(url) {
+            return Ok(stream);
+        }
+        let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned())?;
+        let stream: Box<dyn ByteStream> = Box::new(self.tls.connect(name, stream).await?);
+        Ok(stream)
+    }
+}
+
+fn is_https(url: &Uri) -> bool {
+    url.scheme_str() == Some("https")
+}
+
+/// Reads a JSON file of limited size.
+pub(super) fn read_json(path: &Path) -> Result<Value, String> {
+    let read = || -> FetchResult<Value> {
+        let file = std::fs::File::open(path)?.take(2 * OIDC_DOCUMENT_BYTES_MAX as u64);
+        Ok(serde_json::from_reader(std::io::BufReader::new(file))?)
+    };
+    read().map_err(|error| format!("{}: {error}", path.display()))
+}
