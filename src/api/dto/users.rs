@@ -7,7 +7,7 @@ use super::{non_null, page};
 use poem_openapi::{Enum, Object};
 use serde::{Deserialize, Serialize};
 use tertulia_base::limits::QUOTA_MAX;
-use tertulia_broker::{self as broker, Entry, Quota, QuotaChange};
+use tertulia_broker::{self as broker, Caller, Credential, Entry, Quota, QuotaChange};
 use tertulia_protocol::record::{Quotas, User};
 
 /// The valid length of a password, in characters.
@@ -28,7 +28,7 @@ pub enum Role {
 #[derive(Debug, Object, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Registration {
-    /// The username. It must be unique in the cluster and cannot be `me`.
+    /// The username. It must be unique in the cluster and cannot be `me` or start with `oidc.`.
     pub username: String,
     /// The password: 8 to 128 characters, and different from the username.
     pub password: Secret,
@@ -187,8 +187,13 @@ impl From<UserPatch> for broker::UserPatch {
 pub struct UserView {
     /// The username.
     pub username: String,
-    /// The user's roles.
+    /// The user's roles. For an OIDC user, `get_current_user` returns the roles of the request's
+    /// token, and other operations return none.
     pub roles: Vec<Role>,
+    /// The kind of credential that authenticated the request: `password`, `session`, `api_key` or
+    /// `token` (an OIDC token). New values may be added. Only `get_current_user` returns this field.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub credential: Option<String>,
     /// Whether the user is disabled. All credentials of a disabled user are rejected.
     pub disabled: bool,
     /// The user's quotas. Omitted if none are set.
@@ -206,12 +211,30 @@ pub struct UserView {
     pub etag: String,
 }
 
+impl UserView {
+    /// Adds what depends on the credential to the caller's own user.
+    #[must_use]
+    pub fn with_credential(mut self, caller: &Caller) -> Self {
+        let kind = match &caller.credential {
+            Credential::Password { .. } => "password",
+            Credential::Session { .. } => "session",
+            Credential::ApiKey { .. } => "api_key",
+            Credential::Token { claims } => {
+                self.roles.extend(claims.is_admin.then_some(Role::Admin));
+                "token"
+            }
+        };
+        Self { credential: Some(kind.to_owned()), ..self }
+    }
+}
+
 impl From<Entry<User>> for UserView {
     fn from(entry: Entry<User>) -> Self {
         let user = entry.value;
         Self {
             username: entry.name,
             roles: if user.admin { vec![Role::Admin] } else { Vec::new() },
+            credential: None,
             disabled: user.disabled,
             quotas: (user.quotas != Quotas::default())
                 .then(|| UserQuotas::from_record(&user.quotas)),

@@ -188,8 +188,10 @@ async fn authenticate(
         Ok(_) => Err(crate::problem::no_credentials()),
         Err(problem) => Err(problem),
     };
-    let reason_if_rejected =
-        if caller.is_ok() { CloseReason::Overloaded } else { CloseReason::Unauthenticated };
+    let reason_if_rejected = match &caller {
+        Err(problem) if !problem.retryable => CloseReason::Unauthenticated,
+        _ => CloseReason::Overloaded,
+    };
     let admitted = caller.and_then(|caller| AdmittedCaller::admit(caller, context));
     let outcome = admitted
         .as_ref()

@@ -59,10 +59,9 @@ impl UserRoutes {
         let user = auth.app.broker.access.get_user(&auth.caller, auth.caller.name.as_str()).await?;
         // Clients call this to check their credentials, so skip the expensive usage count unless
         // the user has quotas.
-        if user.value.quotas == Quotas::default() {
-            return Ok(user_response(JsonResponse::ok, user));
-        }
-        Ok(user_response_with_usage(&auth, user).await)
+        let has_quotas = user.value.quotas != Quotas::default();
+        let view = if has_quotas { view_with_usage(&auth, user).await } else { user.into() };
+        Ok(user_response(JsonResponse::ok, view.with_credential(&auth.caller)))
     }
 
     /// Get a user
@@ -74,7 +73,7 @@ impl UserRoutes {
         username: Path<UserSegment>,
     ) -> Result<JsonResponse<UserView>, Problem> {
         let user = auth.app.broker.access.get_user(&auth.caller, &username.0.0).await?;
-        Ok(user_response_with_usage(&auth, user).await)
+        Ok(user_response(JsonResponse::ok, view_with_usage(&auth, user).await))
     }
 
     /// Update a user
@@ -123,21 +122,17 @@ impl UserRoutes {
 /// Builds the response for a user, with its `ETag` header.
 fn user_response(
     respond: fn(UserView) -> JsonResponse<UserView>,
-    user: broker::Entry<User>,
+    user: impl Into<UserView>,
 ) -> JsonResponse<UserView> {
-    let view = UserView::from(user);
+    let view: UserView = user.into();
     let etag = view.etag.clone();
     respond(view).etag(&etag)
 }
 
-/// Builds the response for a user, including the usage of their queues and topics.
-async fn user_response_with_usage(
-    auth: &Auth,
-    user: broker::Entry<User>,
-) -> JsonResponse<UserView> {
+/// Describes a user, including the usage of their queues and topics.
+async fn view_with_usage(auth: &Auth, user: broker::Entry<User>) -> UserView {
     let usage = Some(auth.app.broker.messages.user_usage(user.value.id).await.into());
-    let etag = broker::etag(&user.record);
-    JsonResponse::ok(UserView { usage, ..user.into() }).etag(&etag)
+    UserView { usage, ..user.into() }
 }
 
 /// Combines the `owned` and `new_owner` parameters, and checks that they are consistent.

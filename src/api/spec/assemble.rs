@@ -399,7 +399,7 @@ fn security_schemes() -> Value {
         },
         "bearer": {
             "type": "http", "scheme": "bearer",
-            "description": "A session token (`tts_…`) or an API key secret (`ttk_…`).",
+            "description": "A session token (`tts_…`), an API key secret (`ttk_…`) or an OIDC token.",
         },
     }))
 }

@@ -43,7 +43,7 @@ pub trait TokenVerifier: Send + Sync {
 }
 
 /// A verified token's identity and the access that it maps to.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TokenClaims {
     /// Identifies the token in the audit log. It is a prefix of the token's hash.
     pub id: String,

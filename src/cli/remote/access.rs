@@ -38,10 +38,10 @@ pub(super) struct AccessFlags {
     /// CA certificate to trust, in PEM format [env: TERTULIA_CA]
     #[arg(long, value_name = "FILE", global = true)]
     ca: Option<PathBuf>,
-    /// Read an API key secret or a session token from a file [env: TERTULIA_TOKEN, the token
-    /// itself]
+    /// Read an API key secret, a session token or an OIDC token from a file [env: TERTULIA_TOKEN,
+    /// the token itself]
     #[arg(long, value_name = "FILE", global = true)]
-    token_file: Option<PathBuf>,
+    pub token_file: Option<PathBuf>,
     /// File in which `login` saves the connection options [env: TERTULIA_PROFILE] [default:
     /// ~/.config/tertulia/profile.json]
     #[arg(long, value_name = "FILE", global = true)]
@@ -113,9 +113,11 @@ impl AccessFlags {
         merge(explicit, profile)
     }
 
-    /// Resolves the connection options for `login`, which needs no token.
+    /// Resolves the connection options for `login`. They include no token.
     pub(super) fn resolve_for_login(&self) -> anyhow::Result<RemoteAccess> {
-        let explicit = AccessOptions { token: None, ..self.explicit_options()? };
+        // Standard input can be read only once, so the token file is left to the caller.
+        let flags = Self { token_file: None, ..self.clone() };
+        let explicit = AccessOptions { token: None, ..flags.explicit_options()? };
         let profile = Profile::read(&self.profile_path()?);
         if explicit.endpoints.is_empty() {
             return Ok(RemoteAccess { token: None, ..merge(explicit, profile?)? });

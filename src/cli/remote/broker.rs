@@ -365,7 +365,8 @@ impl RemoteBroker {
     pub(super) async fn explain(&mut self, error: RequestError) -> CliError {
         let Cause::Rejected(response) = &error.cause else { return error.into() };
         let problem = Problem::parse(response);
-        if problem.code == "unauthenticated" {
+        // The broker's message for an OIDC token gives the exact cause.
+        if problem.code == "unauthenticated" && !problem.detail.starts_with("the token ") {
             return anyhow!(remedies::unauthenticated(&self.access)).into();
         }
         let remedy = if problem.code.is_empty() && self.endpoint().is_plain_http() {

@@ -8,7 +8,7 @@ use super::profile::Profile;
 use crate::cli::env::PASSWORD_VARIABLE;
 use crate::cli::exit::{CliError, USAGE};
 use crate::cli::process::print;
-use crate::cli::secrets::{prompt_password, secret_from_file_or_env};
+use crate::cli::secrets::{prompt_password, read_secret, secret_from_file_or_env};
 use anyhow::{Context as _, anyhow};
 use bytes::Bytes;
 use clap::Args;
@@ -31,10 +31,13 @@ from the broker's data directory with --ca.
 
 If you have no account yet, create one with `tertulia user create`.
 
+With --token-file and no username, the token is checked and saved in place of a new session.
+
 Examples:
   tertulia login alice
   tertulia login alice --endpoint https://broker1.example.com:7420 --ca ca.pem
-  tertulia login alice --password-file - <password")]
+  tertulia login alice --password-file - <password
+  tertulia login --token-file - <oidc-token")]
 pub(super) struct LoginFlags {
     /// Username [default: the user of the last login]
     #[arg(value_parser = name)]
@@ -52,6 +55,9 @@ pub(super) struct LoginFlags {
 pub(super) async fn login(flags: LoginFlags, access: &AccessFlags) -> Result<(), CliError> {
     let path = access.profile_path()?;
     let resolved = access.resolve_for_login()?;
+    if let (Some(file), None, None) = (&access.token_file, &flags.name, &flags.password_file) {
+        return save_token(read_secret(file)?, resolved, access.output, &path).await;
+    }
     let name = flags.name.or_else(|| resolved.username.clone());
     let missing = || anyhow!("a username is required; run `tertulia login NAME`");
     let name = name.ok_or_else(|| CliError::new(USAGE, missing()))?;
@@ -89,6 +95,38 @@ pub(super) async fn login(flags: LoginFlags, access: &AccessFlags) -> Result<(),
             "logged in as {name} at {node} until {expires_at}\n  profile saved to {}\n",
             path.display()
         )
+    })
+}
+
+/// Checks an existing token and saves it in the profile at `path`.
+async fn save_token(
+    token: Zeroizing<String>,
+    access: RemoteAccess,
+    output: Output,
+    path: &Path,
+) -> Result<(), CliError> {
+    // Find the CA that verifies the broker first, because a token is never sent under a fallback.
+    let mut anonymous = RemoteBroker::new(access, output)?;
+    let probe = Call::new(Method::GET, "/livez", Bytes::new());
+    if let Err(error) = anonymous.call(&probe, true, Duration::ZERO).await {
+        return Err(anonymous.explain(error).await);
+    }
+    let access = anonymous.access().clone();
+    let access = RemoteAccess {
+        token: Some(token.clone()),
+        is_token_explicit: true,
+        fallback_ca: None,
+        ..access
+    };
+    let mut broker = RemoteBroker::new(access, output)?;
+    let (_, user) = broker.call_json(Method::GET, "/v1/users/me", None, true).await?;
+    let name = user["username"].as_str().unwrap_or_default();
+    let node = broker.endpoint().clone();
+    let RemoteAccess { mut endpoints, ca, .. } = broker.access().clone();
+    discover_endpoints(&mut broker, &mut endpoints).await;
+    Profile { endpoints, ca, username: name.to_owned(), token }.write(path)?;
+    broker.print(&user, |_| {
+        format!("logged in as {name} at {node}\n  profile saved to {}\n", path.display())
     })
 }
 
@@ -142,6 +180,8 @@ async fn revoke_session(access: &AccessFlags, profile: &Profile) -> Result<(), C
         Ok(_) => Ok(()),
         // The session has already expired or been revoked.
         Err(error) if error.code() == "unauthenticated" => Ok(()),
+        // The saved token is an OIDC token or an API key, which has no session.
+        Err(error) if error.code() == "session-not-found" => Ok(()),
         Err(error) => Err(error.into()),
     }
 }

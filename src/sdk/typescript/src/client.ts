@@ -20,7 +20,7 @@ const BATCH_SIZE_MAX = 100;
 export interface ConnectOptions {
   /** Node URLs. Default: `TERTULIA_ENDPOINT`, the CLI's profile, or `https://localhost:7420`. */
   endpoints?: string | readonly string[] | undefined;
-  /** An API key or a session token. Default: `TERTULIA_TOKEN`, or the CLI's profile. */
+  /** An API key, a session token or an OIDC token. Default: `TERTULIA_TOKEN`, or the CLI's profile. */
   token?: string | undefined;
   /** Replaces the global `fetch`, for example to trust a CA. It must honor `signal`. */
   fetch?: typeof fetch | undefined;
