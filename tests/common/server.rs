@@ -29,9 +29,14 @@ pub struct TestResponse {
 impl TestServer {
     /// Starts a node that logs in JSON.
     pub async fn start(log_level: &str) -> Self {
+        Self::start_with(log_level, &[]).await
+    }
+
+    /// Starts a node that logs in JSON, with additional environment variables.
+    pub async fn start_with(log_level: &str, settings: &[(&str, &str)]) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let log = [("TERTULIA_LOG__LEVEL", log_level), ("TERTULIA_LOG__FORMAT", "json")];
-        let process = Process::start(dir.path(), &log).await;
+        let process = Process::start(dir.path(), &[&log[..], settings].concat()).await;
         Self { client: process.client(None), process, _dir: dir }
     }
 

@@ -8,6 +8,8 @@ use super::common::eventually::eventually;
 use super::common::server::{Auth, TestResponse, TestServer};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use jsonwebtoken::jwk::Jwk;
+use jsonwebtoken::{Algorithm, EncodingKey, Header};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -22,6 +24,36 @@ const OTHER_USERS: [&str; 7] =
 const QUEUE_PERMISSIONS: [&str; 4] = ["send", "receive", "browse", "manage"];
 const TOPIC_PERMISSIONS: [&str; 3] = ["publish", "subscribe", "manage"];
 const ALL_SCOPES: [&str; 6] = ["send", "receive", "browse", "publish", "subscribe", "manage"];
+const ISSUER: &str = "https://id.example.com";
+
+/// Returns the identity provider's Ed25519 key.
+fn signing_key() -> EncodingKey {
+    let pkcs8_prefix = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
+    EncodingKey::from_ed_der(&[&pkcs8_prefix[..], &[7_u8; 32][..]].concat())
+}
+
+/// Starts a node that accepts OIDC tokens. Each group is named after its column in the table.
+async fn start_server(jwks_file: &std::path::Path) -> TestServer {
+    let key = Jwk::from_encoding_key(&signing_key(), Algorithm::EdDSA).unwrap();
+    std::fs::write(jwks_file, json!({ "keys": [key] }).to_string()).unwrap();
+    let grants = [
+        ("named_token", "owner", "queue*"),
+        ("named_token", "owner", "topic*"),
+        ("other_token", "owner", "queue"),
+        ("other_token", "admin", "*"),
+    ]
+    .map(|(group, owner, pattern)| {
+        format!("{{ group = '{group}', owner = '{owner}', pattern = '{pattern}', permissions = {ALL_SCOPES:?} }}")
+    });
+    let mappings = format!("[{{ group = 'admin_token', role = 'admin' }}, {}]", grants.join(", "));
+    let settings = [
+        ("TERTULIA_AUTH__OIDC__ISSUER", ISSUER),
+        ("TERTULIA_AUTH__OIDC__AUDIENCE", "tertulia"),
+        ("TERTULIA_AUTH__OIDC__JWKS_FILE", jwks_file.to_str().unwrap()),
+        ("TERTULIA_AUTH__OIDC__MAPPINGS", mappings.as_str()),
+    ];
+    TestServer::start_with("warn", &settings).await
+}
 
 /// An operation in the OpenAPI document.
 struct Operation {
@@ -74,12 +106,20 @@ struct Fixture {
     name_count: u32,
     /// The event stream that `cancel_consumer` is called on.
     stream: Option<reqwest::Response>,
+    _jwks_file: tempfile::NamedTempFile,
 }
 
 impl Fixture {
     async fn new() -> Self {
-        let server = TestServer::start("warn").await;
-        let mut fixture = Self { server, callers: BTreeMap::new(), name_count: 0, stream: None };
+        let jwks_file = tempfile::NamedTempFile::new().unwrap();
+        let server = start_server(jwks_file.path()).await;
+        let mut fixture = Self {
+            server,
+            callers: BTreeMap::new(),
+            name_count: 0,
+            stream: None,
+            _jwks_file: jwks_file,
+        };
         fixture.callers.insert("anonymous".into(), Auth::Anonymous);
         for name in ["admin", "owner", "pattern"].into_iter().chain(OTHER_USERS) {
             fixture.register(name).await;
@@ -115,6 +155,19 @@ impl Fixture {
         ] {
             let path = format!("/v1/users/me/grants/{pattern}/{grantee}");
             self.call_ok("PUT", &path, &self.callers[grantor], everything.clone()).await;
+        }
+    }
+
+    /// Issues an OIDC token for each mapped group.
+    fn add_tokens(&mut self) {
+        let exp = OffsetDateTime::now_utc().unix_timestamp() + 86_400;
+        for column in ["admin_token", "named_token", "other_token"] {
+            let claims = json!({
+                "iss": ISSUER, "aud": "tertulia", "sub": column, "exp": exp, "groups": [column],
+            });
+            let token =
+                jsonwebtoken::encode(&Header::new(Algorithm::EdDSA), &claims, &signing_key());
+            self.callers.insert(column.to_owned(), Auth::Bearer(token.unwrap()));
         }
     }
 
@@ -351,6 +404,7 @@ async fn every_operation_matches_permission_table() {
     let (callers, mut rows) = parse_table();
     let mut fixture = Fixture::new().await;
     fixture.add_patterns().await;
+    fixture.add_tokens();
     fixture.add_invalid_credentials().await;
     let known: Vec<_> = fixture.callers.keys().cloned().collect();
     let mut columns = callers.clone();
