@@ -1,13 +1,14 @@
 //! Limits password guessing. Nodes broadcast each attempt, so a cluster allows no more guesses than
 //! a single node would. The counts are held in memory only.
 
+use super::password_cache::Fingerprint;
 use super::rate_limits::RateLimiter;
 use super::users::HASHERS_BUSY;
 use crate::BrokerResult;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use tertulia_base::env::Clock;
 use tertulia_base::limits;
 use tertulia_base::names::UserName;
@@ -49,9 +50,89 @@ impl LoginCounts {
     }
 }
 
+/// The requests from one network that are checking the same username and password.
+#[derive(Default)]
+struct PendingGuess {
+    requests: usize,
+    /// Whether one of the requests has recorded the result.
+    is_settled: bool,
+}
+
+type PendingGuesses = BTreeMap<UserName, BTreeMap<(Fingerprint, IpAddr), PendingGuess>>;
+
+/// One request's attempt at a password.
+///
+/// It counts against the limits from the start, and becomes a failure if it is dropped without a
+/// result, so closing the connection gains nothing. Concurrent attempts with the same password count
+/// as one until they are settled.
+pub(super) struct Guess<'a> {
+    limiter: &'a LoginLimiter,
+    pub(super) name: UserName,
+    pub(super) address: IpAddr,
+    key: (Fingerprint, IpAddr),
+    is_first: bool,
+    /// Whether no other password was being checked for this username at the start.
+    is_alone: bool,
+    /// Whether this request was settled or withdrawn.
+    is_done: bool,
+}
+
+impl Guess<'_> {
+    /// Returns whether no other request from this network was checking this password at the start.
+    pub(super) fn is_first(&self) -> bool {
+        self.is_first
+    }
+
+    /// Records whether the password is correct. A request records at most one failure.
+    ///
+    /// # Errors
+    /// `RateLimited`, for either result, if other attempts have reached the limit in the meantime.
+    pub(super) fn settle(&mut self, is_correct: bool) -> BrokerResult<()> {
+        if self.is_done && !is_correct {
+            return Ok(());
+        }
+        let mut pending = self.limiter.lock_pending();
+        self.limiter.check(&self.name, self.address)?;
+        self.limiter.record(&self.name, self.address, is_correct);
+        if let Some(guess) = pending.get_mut(&self.name).and_then(|it| it.get_mut(&self.key)) {
+            guess.is_settled = true;
+        }
+        self.is_done = true;
+        Ok(())
+    }
+
+    /// Ends the attempt without a failure, because the node could not check the password. This has
+    /// no effect if other passwords were pending, because the remaining allowance has then revealed
+    /// whether this password is one of them.
+    pub(super) fn withdraw(&mut self) {
+        self.is_done |= self.is_alone;
+    }
+}
+
+impl Drop for Guess<'_> {
+    fn drop(&mut self) {
+        let mut pending = self.limiter.lock_pending();
+        let Some(guesses) = pending.get_mut(&self.name) else { return };
+        let Some(guess) = guesses.get_mut(&self.key) else { return };
+        if !self.is_done && !guess.is_settled {
+            guess.is_settled = true;
+            self.limiter.record(&self.name, self.address, false);
+        }
+        guess.requests -= 1;
+        if guess.requests == 0 {
+            guesses.remove(&self.key);
+        }
+        if guesses.is_empty() {
+            pending.remove(&self.name);
+        }
+    }
+}
+
 /// Decides whether a login attempt is allowed.
 pub(super) struct LoginLimiter {
     counts: Arc<LoginCounts>,
+    /// Each entry belongs to a request in progress on this node.
+    pending: Mutex<PendingGuesses>,
     registers: Arc<Registers>,
 }
 
@@ -72,7 +153,39 @@ impl LoginLimiter {
                 remote_counts.add(&name, network, is_success);
             }
         });
-        Self { counts, registers: registers.clone() }
+        Self { counts, pending: Mutex::default(), registers: registers.clone() }
+    }
+
+    fn lock_pending(&self) -> MutexGuard<'_, PendingGuesses> {
+        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Starts an attempt if the failures and the pending attempts together are below the limits.
+    /// The decision does not depend on the password.
+    ///
+    /// # Errors
+    /// `RateLimited`.
+    pub(super) fn begin(
+        &self,
+        name: UserName,
+        address: IpAddr,
+        password: Fingerprint,
+    ) -> BrokerResult<Guess<'_>> {
+        let key = (password, network_of(address));
+        let mut pending = self.lock_pending();
+        let (mut from_network, mut passwords) = (0, BTreeSet::new());
+        for ((other, network), guess) in pending.get(&name).into_iter().flatten() {
+            if !guess.is_settled {
+                from_network += usize::from(*network == key.1);
+                passwords.insert(*other);
+            }
+        }
+        self.check_pending(&name, address, from_network, passwords.len())?;
+        let is_alone = passwords.iter().all(|other| *other == password);
+        let guess = pending.entry(name.clone()).or_default().entry(key).or_default();
+        guess.requests += 1;
+        let is_first = guess.requests == 1;
+        Ok(Guess { limiter: self, name, address, key, is_first, is_alone, is_done: false })
     }
 
     /// Rejects a login if the username has reached its failure limit, either for this address or
@@ -81,12 +194,23 @@ impl LoginLimiter {
     ///
     /// # Errors
     /// `RateLimited`.
-    pub(super) fn check(&self, name: &UserName, address: IpAddr) -> BrokerResult<()> {
+    fn check(&self, name: &UserName, address: IpAddr) -> BrokerResult<()> {
+        self.check_pending(name, address, 0, 0)
+    }
+
+    /// Like [`Self::check`], but assumes that the given numbers of pending attempts will fail.
+    fn check_pending(
+        &self,
+        name: &UserName,
+        address: IpAddr,
+        from_network: usize,
+        total: usize,
+    ) -> BrokerResult<()> {
         let LoginCounts { clock, failed_by_network, failed_by_name, known_networks } =
             &*self.counts;
         let (key, now_ms) = ((name.clone(), network_of(address)), clock.boottime_ms());
-        failed_by_network.check(&key, now_ms)?;
-        failed_by_name.check(name, now_ms).or_else(|error| {
+        failed_by_network.check_pending(&key, from_network, now_ms)?;
+        failed_by_name.check_pending(name, total, now_ms).or_else(|error| {
             let is_known_network =
                 known_networks.check(&key, now_ms).is_err() || self.has_session(&key);
             if is_known_network { Ok(()) } else { Err(error) }
@@ -105,7 +229,7 @@ impl LoginLimiter {
     }
 
     /// Counts a password check locally and reports it to the other nodes.
-    pub(super) fn record(&self, name: &UserName, address: IpAddr, is_success: bool) {
+    fn record(&self, name: &UserName, address: IpAddr, is_success: bool) {
         let network = network_of(address);
         if self.counts.add(name, network, is_success) {
             let attempt = LoginAttempt { name: name.to_string(), network, is_success };

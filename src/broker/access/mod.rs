@@ -10,6 +10,7 @@ mod logins;
 mod name_limits;
 pub mod oidc;
 pub(super) mod password_cache;
+mod passwords;
 pub mod permissions;
 pub mod quotas;
 pub(super) mod rate_limits;

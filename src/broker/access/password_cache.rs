@@ -1,8 +1,8 @@
 //! Caches verified passwords, so that HTTP Basic does not cost one scrypt hash per request [F21].
 //!
 //! An entry is a keyed hash of the user id, password version, client address and password. Every
-//! lookup reads the user's current record. The address is included because a cache hit bypasses the
-//! failed-login limits, and must not confirm a guess that those limits would reject.
+//! lookup reads the user's current record. The address is included so that guesses from other
+//! addresses still cost a hash each.
 
 use hmac::{Hmac, KeyInit as _, Mac as _};
 use sha2::Sha256;
@@ -15,8 +15,15 @@ use tertulia_base::limits::PASSWORD_CACHE_ENTRIES_MAX;
 use tertulia_base::rules::{Rule, rule_on};
 use zeroize::Zeroizing;
 
-/// A keyed hash of the user id, password version, client address and password.
+/// Half of a keyed hash of the user id, password version and client address, followed by half of a
+/// keyed hash that also covers the password.
 pub(crate) type CacheEntry = [u8; 32];
+
+/// The length of the part of an entry that does not depend on the password.
+const CLIENT_BYTES: usize = 16;
+
+/// A keyed hash of a password alone, for recognizing concurrent attempts with the same password.
+pub(super) type Fingerprint = [u8; 32];
 
 pub(crate) struct PasswordCache {
     /// The key is random per process, so entries are useless outside this process.
@@ -45,16 +52,37 @@ impl PasswordCache {
         password: &str,
         address: IpAddr,
     ) -> CacheEntry {
-        let mut mac =
-            Hmac::<Sha256>::new_from_slice(&*self.key).expect("HMAC takes a key of any length");
+        let mut mac = self.mac();
         mac.update(&user.0);
         if rule_on(Rule::PasswordCacheIsVersioned) {
             mac.update(&password_version.to_le_bytes());
         }
         mac.update(&address.to_canonical().to_string().len().to_le_bytes());
         mac.update(address.to_canonical().to_string().as_bytes());
+        let client: [u8; 32] = mac.clone().finalize().into_bytes().into();
+        mac.update(password.as_bytes());
+        let mut entry: CacheEntry = mac.finalize().into_bytes().into();
+        entry[..CLIENT_BYTES].copy_from_slice(&client[..CLIENT_BYTES]);
+        entry
+    }
+
+    pub(super) fn fingerprint(&self, password: &str) -> Fingerprint {
+        let mut mac = self.mac();
         mac.update(password.as_bytes());
         mac.finalize().into_bytes().into()
+    }
+
+    fn mac(&self) -> Hmac<Sha256> {
+        Hmac::new_from_slice(&*self.key).expect("HMAC takes a key of any length")
+    }
+
+    /// Returns whether any password is cached for the entry's user, password version and address.
+    pub(super) fn contains_client_of(&self, entry: &CacheEntry) -> bool {
+        let (mut first, mut last) = (*entry, *entry);
+        first[CLIENT_BYTES..].fill(0);
+        last[CLIENT_BYTES..].fill(u8::MAX);
+        let entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
+        entries.set.range(first..=last).next().is_some()
     }
 
     pub(crate) fn contains(&self, entry: &CacheEntry) -> bool {
@@ -91,6 +119,8 @@ mod tests {
         assert!(cache.contains(&cache.entry(user, 1, "secret", address)));
         assert!(!cache.contains(&cache.entry(user, 2, "secret", address)));
         assert!(!cache.contains(&cache.entry(user, 1, "secreT", address)));
+        assert!(cache.contains_client_of(&cache.entry(user, 1, "secreT", address)));
+        assert!(!cache.contains_client_of(&cache.entry(user, 2, "secret", address)));
         assert!(!cache.contains(&cache.entry(UserId([2; 16]), 1, "secret", address)));
         let other_address = IpAddr::V4(Ipv4Addr::new(10, 0, 0, 1));
         assert!(!cache.contains(&cache.entry(user, 1, "secret", other_address)));

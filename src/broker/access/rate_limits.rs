@@ -44,6 +44,18 @@ impl<K: Ord + Clone> RateLimiter<K> {
         self.lock().check(key, now_ms, self.limit)
     }
 
+    /// Like [`Self::check`], but also fails if `pending` more attempts would reach the limit. Their
+    /// results are due soon, so the client is then told to retry after one second.
+    pub(crate) fn check_pending(&self, key: &K, pending: usize, now_ms: u64) -> BrokerResult<()> {
+        let windows = self.lock();
+        windows.check(key, now_ms, self.limit)?;
+        let remaining = self.limit.saturating_sub(u32::try_from(pending).unwrap_or(u32::MAX));
+        if remaining == 0 || windows.check(key, now_ms, remaining).is_err() {
+            return Err(BrokerError::RateLimited { retry_after_seconds: 1 });
+        }
+        Ok(())
+    }
+
     /// Counts an attempt, or rejects it without counting it.
     pub(crate) fn acquire(&self, key: &K, now_ms: u64) -> BrokerResult<()> {
         self.acquire_with_limit(key, self.limit, now_ms)

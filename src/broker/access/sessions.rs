@@ -1,7 +1,7 @@
-//! Sessions, and authentication by password, session token or API key.
+//! Sessions, and authentication by session token or API key.
 
 use super::Access;
-use super::users::{HASHERS_BUSY, user_key};
+use super::passwords::password_caller;
 use crate::audit::{AuditOutcome, log_node_action};
 use crate::records::Step;
 use crate::{BrokerError, BrokerResult, Caller, Credential, RequestOrigin};
@@ -12,7 +12,6 @@ use tertulia_base::ids::{Generation, SessionId, UserId};
 use tertulia_base::limits;
 use tertulia_base::limits::{SESSION_SECONDS_MAX, SESSIONS_PER_USER_MAX};
 use tertulia_base::names::UserName;
-use tertulia_base::shares::network_of;
 use tertulia_metadata::Draft;
 use tertulia_protocol::record::{Kind, Record, RecordKey, RecordState, Session, User, Value};
 use tertulia_security::{Token, TokenKind};
@@ -121,56 +120,6 @@ impl Access {
         Ok(Caller { user, name, is_admin: is_admin && !is_scoped, credential, origin })
     }
 
-    /// Authenticates a username and password, which HTTP Basic sends with every request.
-    ///
-    /// # Errors
-    /// `BadCredentials`, `RateLimited`, `Overloaded`.
-    pub async fn authenticate_basic(
-        &self,
-        name: &str,
-        password: &str,
-        origin: impl Into<RequestOrigin>,
-    ) -> BrokerResult<Caller> {
-        let origin = origin.into();
-        let address = origin.address;
-        // Check the rate limit before the cache. Otherwise guesses from a cached client's address
-        // would be unlimited.
-        let limit_check = self.login_rate.check(&network_of(address), self.clock.boottime_ms());
-        limit_check.inspect_err(|error| self.log_failed_login(name, error, &origin))?;
-        if let Ok(name) = UserName::parse(name) {
-            self.records.refresh(&[user_key(&name)]).await?;
-            if let Some(caller) = self.cached_caller(&name, password, &origin) {
-                return Ok(caller);
-            }
-            // Wait for earlier hashes, then recheck the cache, so a burst costs only a few hashes.
-            drop(self.hash_limiter.acquire(address).await?);
-            if let Some(caller) = self.cached_caller(&name, password, &origin) {
-                return Ok(caller);
-            }
-        }
-        let (name, user) = self.check_password(name, password, &origin).await?;
-        let entry = self.password_cache.entry(user.id, user.password_version, password, address);
-        self.password_cache.insert(entry);
-        let caller = password_caller(name, &user, &origin);
-        // Log only on a cache miss, because one line per request would flood the log.
-        caller.audit("login", ("user", caller.name.as_str()), "basic");
-        Ok(caller)
-    }
-
-    fn cached_caller(
-        &self,
-        name: &UserName,
-        password: &str,
-        origin: &RequestOrigin,
-    ) -> Option<Caller> {
-        let record = self.catalog.user(name)?;
-        // Use the current record [F21]. Disabled users miss the cache, so timing reveals nothing.
-        let user = record.user().filter(|user| !user.disabled)?;
-        let entry =
-            self.password_cache.entry(user.id, user.password_version, password, origin.address);
-        self.password_cache.contains(&entry).then(|| password_caller(name.clone(), user, origin))
-    }
-
     /// Starts a session. If the user then has more than 100, a background task revokes the oldest.
     ///
     /// # Errors
@@ -255,89 +204,8 @@ impl Access {
         })
     }
 
-    /// Verifies a username and password, subject to the rate limits, and returns the user. Costs
-    /// one scrypt hash even if the user does not exist.
-    pub(crate) async fn check_password(
-        &self,
-        name: &str,
-        password: &str,
-        origin: &RequestOrigin,
-    ) -> BrokerResult<(UserName, User)> {
-        let result = self.try_password(name, password, origin.address).await;
-        match &result {
-            Ok(_) => count_login("ok"),
-            Err(error) => self.log_failed_login(name, error, origin),
-        }
-        result
-    }
-
-    fn log_failed_login(&self, name: &str, error: &BrokerError, origin: &RequestOrigin) {
-        count_login(match error {
-            BrokerError::BadCredentials => "bad_credentials",
-            BrokerError::RateLimited { .. } => "rate_limited",
-            BrokerError::NotEnoughReplicas { .. } => "unknown",
-            _ => "overloaded",
-        });
-        self.audit_password_attempt(name, origin);
-        origin.audit.deny_for(error);
-    }
-
-    async fn try_password(
-        &self,
-        name: &str,
-        password: &str,
-        address: IpAddr,
-    ) -> BrokerResult<(UserName, User)> {
-        let name = UserName::parse(name).ok();
-        let key = name.as_ref().map(user_key);
-        self.records.refresh(key.as_slice()).await?;
-        let now_ms = self.clock.boottime_ms();
-        self.login_rate.acquire(&network_of(address), now_ms)?;
-        if let Some(name) = &name {
-            self.login_limiter.check(name, address)?;
-        }
-        let latest = || key.as_ref().and_then(|key| self.catalog.live(key));
-        let mut record = latest();
-        let mut is_match = self.password_matches(password, record.as_deref(), address).await?;
-        let Some(name) = name else { return Err(BrokerError::BadCredentials) };
-        if !is_match {
-            // Count before awaiting, so parallel guesses get no more attempts than serial ones.
-            self.login_limiter.check(&name, address)?;
-            self.login_limiter.record(&name, address, false);
-            // The local record may be stale [R41]. Unknown names are queried too, for equal timing.
-            self.records.confirm_all(key.as_slice()).await?;
-            if latest() != record {
-                record = latest();
-                is_match = self.password_matches(password, record.as_deref(), address).await?;
-            }
-        }
-        match record.as_deref().and_then(Record::user) {
-            Some(user) if is_match && self.is_user_unchanged(&name, user) => {
-                // Concurrent attempts may have reached the limit during the hash.
-                self.login_limiter.check(&name, address)?;
-                self.login_limiter.record(&name, address, true);
-                Ok((name, user.clone()))
-            }
-            _ => Err(BrokerError::BadCredentials),
-        }
-    }
-
-    /// Returns whether the record is an enabled user with this password. Always costs one hash.
-    async fn password_matches(
-        &self,
-        password: &str,
-        record: Option<&Record>,
-        address: IpAddr,
-    ) -> BrokerResult<bool> {
-        let _permit = self.hash_limiter.acquire(address).await?;
-        let user = record.and_then(Record::user).filter(|user| !user.is_oidc());
-        let verified =
-            self.passwords.verify(password, user.map(|user| user.password.as_str())).await;
-        Ok(verified.map_err(|_| HASHERS_BUSY)? && user.is_some_and(|user| !user.disabled))
-    }
-
     /// Returns whether the user still has the id, password and epoch of `checked`, and is enabled.
-    fn is_user_unchanged(&self, name: &UserName, checked: &User) -> bool {
+    pub(super) fn is_user_unchanged(&self, name: &UserName, checked: &User) -> bool {
         self.catalog.user(name).is_some_and(|record| {
             record.user().is_some_and(|current| {
                 current.id == checked.id
@@ -418,18 +286,9 @@ fn session_ttl_ms(ttl_seconds: i32) -> BrokerResult<u64> {
     }
 }
 
-fn password_caller(name: UserName, user: &User, origin: &RequestOrigin) -> Caller {
-    let credential = Credential::Password { version: user.password_version };
-    Caller { user: user.id, name, is_admin: user.admin, credential, origin: origin.clone() }
-}
-
 /// Formats an address the way session records store it.
 fn format_address(address: IpAddr) -> String {
     address.to_canonical().to_string()
-}
-
-fn count_login(outcome: &'static str) {
-    metrics::counter!("tertulia_logins_total", "outcome" => outcome).increment(1);
 }
 
 #[cfg(test)]
