@@ -18,6 +18,8 @@ pub mod cluster;
 pub mod cursors;
 pub mod error;
 #[cfg(test)]
+mod indirect_read_tests;
+#[cfg(test)]
 mod loading_tests;
 #[cfg(test)]
 mod lookup_tests;

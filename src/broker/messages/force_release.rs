@@ -31,6 +31,10 @@ impl Messaging {
         };
         let (info, parsed_id) =
             self.resolve_message(caller, source, Permission::Manage, id).await?;
+        // A failure can move the message to the dead-letter queue, where the caller may read it.
+        if outcome != ReleaseOutcome::Requeue && info.delivery.dead_letter_queue.is_some() {
+            self.resolve_source(caller, source, Permission::Receive).await?;
+        }
         let (stream, reader, address) = (&info.stream, info.reader, &info.address);
         let leases = match self.operations.active_leases(stream, reader, parsed_id.dot()).await {
             Ok(leases) => leases,

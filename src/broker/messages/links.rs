@@ -13,7 +13,9 @@ use tertulia_base::ids::{Generation, LinkId, SubscriptionId};
 use tertulia_base::names::QueueName;
 use tertulia_metadata::Catalog;
 use tertulia_protocol::op;
-use tertulia_protocol::record::{Phase, Queue, Record, RecordKey, RecordState, Topic, Value};
+use tertulia_protocol::record::{
+    Permission, Phase, Queue, Record, RecordKey, RecordState, Topic, Value,
+};
 use tertulia_protocol::stream::MessageId;
 use tertulia_replication::maintenance::links::{Link, Provenance};
 use tertulia_replication::operations::send::StoreOutcome;
@@ -210,10 +212,17 @@ impl Messaging {
             let provenance = Provenance::DeadLetter(crate::objects::record_name(key));
             Some(Link { id: link, source: source.clone(), reader, target, provenance })
         };
-        if record.topic().is_none() {
+        let Some(topic) = record.topic() else {
             return to_link(key, record).into_iter().collect();
-        }
-        let subscriptions = self.catalog.subscriptions_of(record.generation);
+        };
+        let name = crate::objects::record_name(key);
+        let mut subscriptions = self.catalog.subscriptions_of(record.generation);
+        // A creator who lost the subscribe permission must not get messages as dead letters either.
+        subscriptions.retain(|(_, record)| {
+            record.subscription().is_some_and(|it| {
+                self.access.user_has(it.owner, &name, topic, Permission::Subscribe)
+            })
+        });
         subscriptions.iter().filter_map(|(key, record)| to_link(key, record)).collect()
     }
 

@@ -241,6 +241,11 @@ impl Messaging {
         (max, blocked_groups): (usize, &mut BTreeSet<String>),
         report: &mut RedriveReport,
     ) -> BrokerResult<bool> {
+        // As with a move, the caller could read the messages in their destination.
+        if !messages.is_empty() {
+            let name = from.address.to_string();
+            self.resolve_source(caller, Source::Queue(&name), Permission::Receive).await?;
+        }
         let mut origins: BTreeMap<&str, Option<SourceInfo>> = BTreeMap::new();
         for dead_letter in
             messages.iter().filter_map(|snapshot| snapshot.content.dead_letter.as_ref())

@@ -16,7 +16,7 @@ use tertulia_metadata::Draft;
 use tertulia_protocol::record::{
     DeletionState, Kind, Permission, Queue, Record, RecordKey, RecordState, Value,
 };
-use tertulia_protocol::settings::{Change as _, QueueChange};
+use tertulia_protocol::settings::{Change as _, QueueChange, QueueConfig};
 use tertulia_replication::replica::stream_cell::Side;
 use tertulia_security::DataKey;
 
@@ -45,6 +45,10 @@ impl Objects {
         let draft = |previous: Option<&Arc<Record>>| {
             self.check_dead_letter_queue(&name, caller.user, dead_letter_queue)?;
             self.require_send_permission(caller, dead_letter_queue)?;
+            if dead_letter_queue.is_some_and(|name| !name.is_empty()) {
+                // Otherwise a key could read a queue by recreating it with a dead-letter queue.
+                require_scope(caller, Permission::Receive)?;
+            }
             self.new_queue_draft(caller, &change, previous)
         };
         let (key, related) = (queue_key(&name), optional_queue_key(dead_letter_queue));
@@ -76,7 +80,8 @@ impl Objects {
         self.list_objects(caller, owner, prefix, cursor, limit)
     }
 
-    /// Updates a queue's mutable settings.
+    /// Updates a queue's mutable settings. A change that can move messages to a dead-letter queue
+    /// requires `receive` as well as `manage`.
     ///
     /// # Errors
     /// `Invalid` (also when changing `ordering` or `replicas`), `QueueNotFound`, `Forbidden`,
@@ -103,6 +108,9 @@ impl Objects {
             self.check_dead_letter_queue(&name, queue.owner, change.dead_letter_queue.as_deref())?;
             if config.dead_letter_queue != queue.config.dead_letter_queue {
                 self.require_send_permission(caller, config.dead_letter_queue.as_deref())?;
+            }
+            if affects_dead_letters(&queue.config, &config) {
+                self.access.require(caller, name.as_str(), queue, Permission::Receive)?;
             }
             is_changed = config != queue.config;
             if !is_changed {
@@ -229,6 +237,23 @@ impl Objects {
         };
         Ok(Draft { generation, state: RecordState::Live, value: Value::Queue(queue) })
     }
+}
+
+/// Returns whether a change of settings can affect which messages move to a dead-letter queue, or
+/// when. Such a change is a read of the queue, because the caller may have access to the target.
+/// A new setting counts until it is exempted here.
+fn affects_dead_letters(before: &QueueConfig, after: &QueueConfig) -> bool {
+    let mut harmless = before.clone();
+    harmless.dedup_window_seconds = after.dedup_window_seconds;
+    harmless.max_message_bytes = after.max_message_bytes;
+    harmless.max_bytes = after.max_bytes;
+    // These hold messages back, possibly until they expire.
+    if !after.dead_letter_expired {
+        harmless.paused = after.paused;
+        harmless.max_in_flight = after.max_in_flight;
+        harmless.delay_seconds = after.delay_seconds;
+    }
+    after.dead_letter_queue.is_some() && *after != harmless
 }
 
 /// Returns the key of a queue's record.

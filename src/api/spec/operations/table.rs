@@ -120,7 +120,9 @@ operations! {
     update_queue PATCH "/v1/queues/{queue}" queues QueuePermission("manage");
         body etag [200 "The updated queue."]
         [FORBIDDEN, QUEUE_NOT_FOUND, PRECONDITION_FAILED]
-        "Omitted fields are left unchanged. `ordering` and `replicas` cannot be changed.";
+        "Omitted fields are left unchanged. `ordering` and `replicas` cannot be changed. If the queue \
+        has a `dead_letter_queue` after the change, changing it or any setting that affects when \
+        messages become dead letters also requires `receive`.";
     delete_queue DELETE "/v1/queues/{queue}" queues QueueOwner;
         [202 "The queue is draining and will be deleted when its last message is settled.",
         204 "The queue and its messages were deleted."]
@@ -146,8 +148,8 @@ operations! {
         "Makes dead letters deliverable again, oldest first, and resets their failure counts. \
         Messages that were dead-lettered in this queue become ready again. If this is a \
         dead-letter queue, its dead letters return to their source queue or subscription with new \
-        ids, which requires permission to send to the source. Repeat the request until \
-        `remaining_count` is 0. To limit the rate, adjust `max_messages` and the delay between \
+        ids, which requires `receive` on this queue and permission to send to the source. Repeat \
+        the request until `remaining_count` is 0. To limit the rate, adjust `max_messages` and the delay between \
         requests.";
     move_messages POST "/v1/queues/{queue}/moves" queues QueuePermission("manage");
         body [200 "The number of messages moved."]
@@ -207,7 +209,8 @@ operations! {
         "Works like `release_message` but does not need the receipt. Use it when a consumer has \
         crashed or is stuck. If that consumer is still running, it may process the message \
         concurrently with the next consumer, and its receipt fails with `lease-lost`. Retrying \
-        this request may revoke the next consumer's lease.";
+        this request may revoke the next consumer's lease. If the queue has a dead-letter queue, a \
+        release that counts as a failure also requires `receive`.";
     receive_messages POST "/v1/queues/{queue}/leases" messages QueuePermission("receive");
         body [200 "The leased messages. The list is empty if no message was available."]
         [FORBIDDEN, QUEUE_NOT_FOUND]

@@ -1,0 +1,132 @@
+//! Tests that nobody can read messages by making them move to another queue.
+#![allow(clippy::unwrap_used)]
+
+use crate::messages::redrive::Selection;
+use crate::testing::{broker, queue_record, user};
+use crate::{
+    Action, Body, Broker, BrokerError, Caller, DeliveryChange, Durability, OutgoingMessage,
+    QueueChange, ReceiveRequest, ReceivedMessage, ReleaseOutcome, Settlement, Source,
+    SubscriptionChange, TopicChange,
+};
+use std::sync::Arc;
+use tertulia_protocol::record::Permission::{self, Manage, Receive, Subscribe};
+
+const NEEDS_RECEIVE: Option<BrokerError> = Some(BrokerError::Forbidden { required: "receive" });
+const POISON: Action = Action::Release { outcome: ReleaseOutcome::Poison, delay_seconds: None };
+const PAYROLL: Source<'static> = Source::Queue("payroll");
+
+fn unchanged() -> QueueChange {
+    QueueChange::default()
+}
+
+fn dead_letter_to(name: &str) -> QueueChange {
+    QueueChange { dead_letter_queue: Some(name.to_owned()), ..unchanged() }
+}
+
+fn messages() -> Vec<OutgoingMessage> {
+    vec![OutgoingMessage::from_body(Body::Text("private".into()))]
+}
+
+async fn receive(broker: &Broker, caller: &Caller, source: Source<'_>) -> Vec<ReceivedMessage> {
+    broker.messages.receive(caller, source, ReceiveRequest::default(), || ()).await.unwrap()
+}
+
+async fn dead_letter_one(broker: &Broker, caller: &Caller, source: Source<'_>) {
+    let receipt = receive(broker, caller, source).await.remove(0).receipt.unwrap();
+    broker.messages.settle(caller, source, vec![Settlement::new(receipt, POISON)]).await.unwrap();
+}
+
+/// Ana owns `payroll`, which holds a message, and `shared`. Eva may manage the first and use the
+/// second.
+async fn setup(payroll: QueueChange) -> (Arc<Broker>, Caller, Caller) {
+    let broker = broker();
+    let (ana, eva) = (user(&broker, "ana").await, user(&broker, "eva").await);
+    broker.objects.put_queue(&ana, "shared", unchanged()).await.unwrap();
+    broker.objects.put_queue(&ana, "payroll", payroll).await.unwrap();
+    broker.objects.put_grant(&ana, "shared", "eva", [Permission::Send, Receive]).await.unwrap();
+    broker.objects.put_grant(&ana, "payroll", "eva", [Manage]).await.unwrap();
+    broker.messages.send(&ana, "payroll", messages(), Durability::Quorum, None).await.unwrap();
+    (broker, ana, eva)
+}
+
+#[tokio::test]
+async fn settings_that_affect_dead_letters_require_receive() {
+    let (broker, ana, eva) = setup(unchanged()).await;
+    let update = async |caller: &Caller, change: QueueChange| {
+        broker.objects.update_queue(caller, "payroll", change, None).await.err()
+    };
+    assert_eq!(update(&eva, QueueChange { max_failures: Some(5), ..unchanged() }).await, None);
+    assert_eq!(update(&eva, dead_letter_to("shared")).await, NEEDS_RECEIVE);
+    assert_eq!(update(&ana, dead_letter_to("shared")).await, None);
+    let expire = || QueueChange { dead_letter_expired: Some(true), ..unchanged() };
+    for change in [
+        expire(),
+        QueueChange { retention_seconds: Some(60), ..unchanged() },
+        QueueChange { max_failures: Some(1), ..unchanged() },
+        QueueChange { lease_seconds: Some(1), ..unchanged() },
+        QueueChange { max_renewal_seconds: Some(0), ..unchanged() },
+        QueueChange { backoff_max_seconds: Some(1), ..unchanged() },
+    ] {
+        assert_eq!(update(&eva, change.clone()).await, NEEDS_RECEIVE, "{change:?}");
+    }
+    let pause = |paused| QueueChange { paused: Some(paused), ..unchanged() };
+    assert_eq!(update(&eva, pause(true)).await, None);
+    assert_eq!(update(&eva, pause(false)).await, None);
+    assert_eq!(update(&ana, expire()).await, None);
+    assert_eq!(update(&eva, pause(true)).await, NEEDS_RECEIVE);
+    assert_eq!(update(&eva, QueueChange { max_bytes: Some(1 << 30), ..unchanged() }).await, None);
+    assert_eq!(update(&eva, dead_letter_to("")).await, None);
+}
+
+#[tokio::test]
+async fn forcing_a_message_into_the_dead_letter_queue_requires_receive() {
+    let (broker, ana, eva) = setup(dead_letter_to("shared")).await;
+    let id = receive(&broker, &ana, PAYROLL).await.remove(0).id;
+    let release = async |outcome: ReleaseOutcome| {
+        let action = Action::Release { outcome, delay_seconds: None };
+        let release = Settlement::new(String::new(), action);
+        broker.messages.force_release(&eva, PAYROLL, &id, release).await.err()
+    };
+    assert_eq!(release(ReleaseOutcome::Poison).await, NEEDS_RECEIVE);
+    assert_eq!(release(ReleaseOutcome::Requeue).await, None);
+}
+
+#[tokio::test]
+async fn redrive_out_of_a_dead_letter_queue_requires_receive() {
+    let (broker, ana, eva) = setup(dead_letter_to("shared")).await;
+    dead_letter_one(&broker, &ana, PAYROLL).await;
+    broker.messages.maintain_stream(queue_record(&broker, "payroll").generation).await.unwrap();
+    broker.objects.put_grant(&ana, "payroll", "eva", [Permission::Send, Receive]).await.unwrap();
+    broker.objects.put_grant(&ana, "shared", "eva", [Manage]).await.unwrap();
+    let redrive = || broker.messages.redrive(&eva, Source::Queue("shared"), Selection::Oldest(1));
+    assert_eq!(redrive().await.err(), NEEDS_RECEIVE);
+    broker.objects.put_grant(&ana, "shared", "eva", [Manage, Receive]).await.unwrap();
+    assert_eq!(redrive().await.unwrap().moved, 1);
+}
+
+#[tokio::test]
+async fn dead_letters_of_a_suspended_subscription_stay_in_place() {
+    let (broker, ana, eva) = setup(unchanged()).await;
+    let (objects, source) = (&broker.objects, Source::Subscription { topic: "news", name: "s" });
+    let (_, topic) = objects.put_topic(&ana, "news", TopicChange::default()).await.unwrap();
+    objects.put_topic_grant(&ana, "news", "eva", [Subscribe]).await.unwrap();
+    objects.put_queue(&eva, "own", unchanged()).await.unwrap();
+    objects.put_subscription(&eva, "news", "s", &SubscriptionChange::default()).await.unwrap();
+    broker
+        .messages
+        .publish(&ana, "news", messages(), Durability::Quorum, false, None)
+        .await
+        .unwrap();
+    dead_letter_one(&broker, &eva, source).await;
+    objects.delete_topic_grant(&ana, "news", "eva").await.unwrap();
+    let delivery = DeliveryChange { dead_letter_queue: Some("own".into()), ..Default::default() };
+    let change = SubscriptionChange { delivery, ..SubscriptionChange::default() };
+    objects.update_subscription(&eva, "news", "s", &change, None).await.unwrap();
+    let count_moved = async || {
+        broker.messages.maintain_stream(topic.record.generation).await.unwrap();
+        receive(&broker, &eva, Source::Queue("own")).await.len()
+    };
+    assert_eq!(count_moved().await, 0);
+    objects.put_topic_grant(&ana, "news", "eva", [Subscribe]).await.unwrap();
+    assert_eq!(count_moved().await, 1);
+}
