@@ -207,7 +207,10 @@ pub const PAGE_SIZE_DEFAULT: i32 = 100;
 pub const QUEUES_PER_USER_MAX: usize = 10_000;
 /// Maximum number of topics per user. Creating more fails with 429 `quota-exceeded`.
 pub const TOPICS_PER_USER_MAX: usize = 10_000;
-/// Maximum number of subscriptions per topic. Creating more fails with 429 `quota-exceeded`.
+/// Maximum number of subscriptions per user. Creating more fails with 429 `quota-exceeded`.
+pub const SUBSCRIPTIONS_PER_USER_MAX: usize = 10_000;
+/// Maximum number of subscriptions per topic. Users other than the topic's owner get a fair share.
+/// Creating more fails with 429 `quota-exceeded`.
 pub const SUBSCRIPTIONS_PER_TOPIC_MAX: usize = 1_000;
 /// Maximum number of sessions per user. Starting another one revokes the oldest.
 pub const SESSIONS_PER_USER_MAX: usize = 100;

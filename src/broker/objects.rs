@@ -162,7 +162,12 @@ impl Objects {
                 differences => Err(caller.config_conflict(differences)),
             }
         };
+        let guard = match self.access.has_queue_quota(caller.user) {
+            true => Some(self.access.lock_creations(caller).await),
+            false => None,
+        };
         let record = self.records.update_with_related(key, related, rule).await?;
+        drop(guard);
         if is_created && self.catalog.user_by_id(caller.user).is_none() {
             // The owner was deleted concurrently, and that deletion missed the new object.
             self.delete_owned_object::<T>(key, &record).await?;

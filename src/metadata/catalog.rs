@@ -353,6 +353,12 @@ impl Catalog {
         records_of(&index, index.subscriptions_by_owner.get(&user))
     }
 
+    /// Counts the live and sealed subscriptions that a user created.
+    #[must_use]
+    pub fn count_subscriptions_owned_by(&self, user: UserId) -> usize {
+        self.read().subscriptions_by_owner.get(&user).map_or(0, BTreeSet::len)
+    }
+
     /// Returns the live subscriptions that are not yet in their topic's subscription set.
     #[must_use]
     pub fn starting_subscriptions(&self) -> Vec<(RecordKey, Arc<Record>)> {

@@ -57,7 +57,7 @@ mod wire;
 
 pub use catalog::Catalog;
 pub use client::RegistersDeps;
-pub use key_lock::KeyLocks;
+pub use key_lock::{KeyLock, KeyLocks};
 pub use layouts::Layouts;
 pub use registers::{ChangeError, Draft, Registers, RegistersOpenError};
 pub use tombstone_gc::TombstoneGcCursor;

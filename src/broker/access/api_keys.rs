@@ -55,6 +55,7 @@ impl Access {
             return Err(BrokerError::invalid("expires_at", "in-the-past", message));
         }
         self.check_expiry_limit(caller, expires_ms)?;
+        let _guard = self.lock_creations(caller).await;
         // Read the epoch before revalidating the caller, so that the key cannot survive a
         // concurrent password change.
         let epoch = self

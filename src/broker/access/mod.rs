@@ -26,7 +26,7 @@ use std::sync::{Arc, Mutex};
 use tertulia_base::env::{Clock, Rng};
 use tertulia_base::ids::UserId;
 use tertulia_base::limits;
-use tertulia_metadata::{Catalog, Layouts, Registers};
+use tertulia_metadata::{Catalog, KeyLocks, Layouts, Registers};
 use tertulia_security::{Keys, Passwords};
 
 /// Manages users and their credentials, and authorizes callers.
@@ -49,6 +49,8 @@ pub struct Access {
     hash_limiter: logins::HashLimiter,
     /// Counts the requests of users that have a request quota.
     request_rate: RateLimiter<UserId>,
+    /// See [`Self::lock_creations`].
+    creation_locks: KeyLocks,
     /// Counts password checks per address.
     login_rate: RateLimiter<IpAddr>,
     /// Counts the OIDC tokens per address that failed verification.
@@ -83,6 +85,7 @@ impl Access {
             login_limiter: logins::LoginLimiter::new(&deps.registers, deps.clock.clone()),
             hash_limiter: logins::HashLimiter::default(),
             request_rate: RateLimiter::new(1_000, u32::MAX),
+            creation_locks: KeyLocks::default(),
             login_rate: RateLimiter::per_minute(limits::LOGINS_PER_MINUTE),
             invalid_token_rate: RateLimiter::new(10_000, limits::OIDC_FAILURES_PER_10_SECONDS),
             registration_rate: RateLimiter::per_minute(limits::REGISTRATIONS_PER_MINUTE),

@@ -1,8 +1,10 @@
 //! Quotas: limits that an administrator sets for one user.
 
 use super::Access;
+use super::users::user_key;
 use crate::{BrokerError, BrokerResult, Caller};
 use tertulia_base::ids::UserId;
+use tertulia_metadata::KeyLock;
 use tertulia_protocol::record::{Kind, Quotas, Record, RecordKey};
 
 /// One of a user's quotas.
@@ -12,7 +14,7 @@ pub enum Quota {
     Messages,
     /// The total size of those messages.
     Bytes,
-    /// Queues and topics that the user owns.
+    /// Queues, topics and subscriptions that the user owns.
     Queues,
     /// Requests per second, counted per node.
     RequestsPerSecond,
@@ -128,14 +130,30 @@ impl Access {
         result.map_err(|_| user.exceeded_error(Quota::RequestsPerSecond, limit))
     }
 
-    /// Returns the number of queues and topics that a user owns.
-    pub(crate) fn count_queues_and_topics(&self, user: UserId) -> u64 {
-        (self.catalog.count_queues_of(user) + self.catalog.count_topics_of(user)) as u64
+    /// Returns the number of queues, topics and subscriptions that a user owns.
+    pub(crate) fn count_objects(&self, user: UserId) -> u64 {
+        let streams = self.catalog.count_queues_of(user) + self.catalog.count_topics_of(user);
+        (streams + self.catalog.count_subscriptions_owned_by(user)) as u64
     }
 
-    /// Fails if one more queue or topic would exceed the user's quota.
-    pub(crate) fn check_queue_quota(&self, user: UserId) -> BrokerResult<()> {
-        self.user_quotas(user)
-            .map_or(Ok(()), |it| it.check(Quota::Queues, self.count_queues_and_topics(user) + 1))
+    /// Fails if `additional` more queues, topics or subscriptions would exceed the user's quota.
+    pub(crate) fn check_queue_quota(&self, user: UserId, additional: usize) -> BrokerResult<()> {
+        match self.user_quotas(user) {
+            Some(quotas) if additional > 0 => {
+                quotas.check(Quota::Queues, self.count_objects(user) + additional as u64)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Makes the caller's creations on this node take turns. Otherwise any number of concurrent
+    /// requests could pass a limit's check before the first one is counted.
+    pub(crate) async fn lock_creations(&self, caller: &Caller) -> KeyLock<'_> {
+        self.creation_locks.lock(&user_key(&caller.name)).await
+    }
+
+    /// Returns whether the user has a quota of queues, topics and subscriptions.
+    pub(crate) fn has_queue_quota(&self, user: UserId) -> bool {
+        self.user_quotas(user).is_some_and(|it| it.quotas.queues > 0)
     }
 }

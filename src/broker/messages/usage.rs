@@ -28,7 +28,7 @@ pub struct Usage {
     pub messages: u64,
     /// The total size of these messages.
     pub bytes: u64,
-    /// The number of queues and topics.
+    /// The number of queues, topics and subscriptions.
     pub queues: u64,
 }
 
@@ -94,7 +94,7 @@ impl Messaging {
     /// Returns a user's usage. The count is cached, so it may be slightly stale.
     pub async fn user_usage(&self, user: UserId) -> Usage {
         let (messages, bytes) = self.current_meter(user).await.borrow().total;
-        Usage { messages, bytes, queues: self.access.count_queues_and_topics(user) }
+        Usage { messages, bytes, queues: self.access.count_objects(user) }
     }
 
     /// Charges messages to the quotas of the owner of their queue or topic.

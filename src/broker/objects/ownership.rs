@@ -217,7 +217,8 @@ impl Objects {
         self.check_transfer_limits(new_owner, from).map(|()| new_owner)
     }
 
-    /// Fails if the transfer would put the new owner over the per-user limit for queues or topics.
+    /// Fails if the transfer would put the new owner over its quota, or over the per-user limit
+    /// for queues or topics.
     fn check_transfer_limits(&self, new_owner: UserId, from: UserId) -> BrokerResult<()> {
         let queues = self.catalog.count_queues_of(new_owner) + self.catalog.count_queues_of(from);
         if queues > QUEUES_PER_USER_MAX {
@@ -233,7 +234,7 @@ impl Objects {
                 limit: TOPICS_PER_USER_MAX,
             });
         }
-        Ok(())
+        self.access.check_queue_quota(new_owner, self.count_owned_locally(from))
     }
 
     async fn delete_owned_objects<T: Object>(&self, user: UserId) -> BrokerResult<()> {

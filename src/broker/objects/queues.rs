@@ -217,7 +217,7 @@ impl Objects {
                 limit: QUEUES_PER_USER_MAX,
             });
         }
-        self.access.check_queue_quota(caller.user)?;
+        self.access.check_queue_quota(caller.user, 1)?;
         let config = change.create()?;
         let rng = &*self.rng;
         let generation = match previous {

@@ -17,7 +17,6 @@ use crate::{
 };
 use std::sync::Arc;
 use tertulia_base::ids::{Generation, SubscriptionId, UserId};
-use tertulia_base::limits::SUBSCRIPTIONS_PER_TOPIC_MAX;
 use tertulia_base::names::{QueueName, SubscriptionName};
 use tertulia_metadata::Draft;
 use tertulia_protocol::record::{
@@ -31,6 +30,7 @@ mod authorization;
 mod change;
 pub mod filter_test;
 mod lifecycle;
+mod limits;
 pub(crate) mod readers;
 mod suspension;
 
@@ -103,7 +103,9 @@ impl Objects {
                 }
             }
         };
+        let guard = self.lock_subscription_limits(caller, &topic_key).await;
         let record = self.records.update_with_related(&key, &related, rule).await?;
+        drop(guard);
         if is_created {
             self.require_dependencies(&key, &record).await?;
         }
@@ -359,11 +361,7 @@ impl Objects {
         };
         let config = change.delivery.create()?;
         self.require_dead_letter_queue(caller, caller.user, config.dead_letter_queue.as_deref())?;
-        let count = self.catalog.count_subscriptions_of(topic_record.generation);
-        if count >= SUBSCRIPTIONS_PER_TOPIC_MAX {
-            let limit = SUBSCRIPTIONS_PER_TOPIC_MAX;
-            return Err(BrokerError::QuotaExceeded { resource: "subscriptions per topic", limit });
-        }
+        self.check_subscription_limits(caller, topic_record.generation, topic)?;
         let now_ms = self.clock.wall_ms();
         let subscription = Subscription {
             topic: topic_record.generation,

@@ -145,7 +145,7 @@ impl Objects {
                 limit: TOPICS_PER_USER_MAX,
             });
         }
-        self.access.check_queue_quota(caller.user)?;
+        self.access.check_queue_quota(caller.user, 1)?;
         let rng = &*self.rng;
         let (generation, now_ms) = (Generation::random(rng), self.clock.wall_ms());
         let public_grant = (!public_permissions.is_empty()).then(|| Grant {

@@ -3,7 +3,9 @@ use super::*;
 use crate::DeliveryChange;
 use crate::testing::*;
 use crate::{Broker, MessagePolicy, OwnershipPolicy, QueueChange, TopicChange, etag};
+use futures_util::future::join_all;
 use std::collections::BTreeMap;
+use tertulia_base::limits::SUBSCRIPTIONS_PER_TOPIC_MAX;
 
 fn defaults() -> SubscriptionChange {
     SubscriptionChange::default()
@@ -321,8 +323,8 @@ async fn link_is_suspended_when_creator_loses_permission() {
 
 #[tokio::test]
 async fn topic_has_at_most_1000_subscriptions() {
-    let (broker, _, _, eva) = setup().await;
-    let record = put(&broker, &eva, "s", &defaults()).await;
+    let (broker, _, ana, _) = setup().await;
+    let record = put(&broker, &ana, "s", &defaults()).await;
     for n in 1..SUBSCRIPTIONS_PER_TOPIC_MAX {
         let subscription = record.subscription().unwrap().clone();
         let next = subscription_draft(
@@ -333,14 +335,53 @@ async fn topic_has_at_most_1000_subscriptions() {
         broker.records.registers.change(key(&format!("x{n}")), 0, next).await.unwrap();
     }
     let limit = SUBSCRIPTIONS_PER_TOPIC_MAX;
-    let result = broker.objects.put_subscription(&eva, "news", "more", &defaults()).await;
+    let result = broker.objects.put_subscription(&ana, "news", "more", &defaults()).await;
     assert_eq!(
         result,
         Err(BrokerError::QuotaExceeded { resource: "subscriptions per topic", limit })
     );
-    broker.objects.put_subscription(&eva, "news", "s", &defaults()).await.unwrap();
-    broker.objects.delete_subscription(&eva, "news", "s", None).await.unwrap();
-    put(&broker, &eva, "more", &defaults()).await;
+    broker.objects.put_subscription(&ana, "news", "s", &defaults()).await.unwrap();
+    broker.objects.delete_subscription(&ana, "news", "s", None).await.unwrap();
+    put(&broker, &ana, "more", &defaults()).await;
+}
+
+#[tokio::test]
+async fn concurrent_requests_of_one_user_get_at_most_half_of_a_topics_subscriptions() {
+    let (broker, _, ana, eva) = setup().await;
+    let (record, half) =
+        (put(&broker, &eva, "s", &defaults()).await, SUBSCRIPTIONS_PER_TOPIC_MAX / 2);
+    for n in 3..half {
+        let subscription = record.subscription().unwrap().clone();
+        let generation = Generation::random(&*broker.objects.rng);
+        let next = subscription_draft(generation, RecordState::Live, subscription);
+        broker.records.registers.change(key(&format!("x{n}")), 0, next).await.unwrap();
+    }
+    let change = defaults();
+    let create = |name| broker.objects.put_subscription(&eva, "news", name, &change);
+    let results = join_all(["a", "b", "c", "d", "e"].map(create)).await;
+    let errors: Vec<_> = results.into_iter().filter_map(Result::err).collect();
+    let resource = "subscriptions per user to this topic";
+    assert_eq!(errors, vec![BrokerError::QuotaExceeded { resource, limit: half }; 3]);
+    put(&broker, &ana, "anas", &change).await;
+    put(&broker, &user(&broker, "leo").await, "leos", &change).await;
+}
+
+#[tokio::test]
+async fn subscriptions_and_transfers_count_against_the_queue_quota() {
+    let (broker, root, _, eva) = setup().await;
+    let quotas = Some(crate::QuotaChange([None, None, Some(3), None]));
+    let patch = crate::UserPatch { quotas, ..crate::UserPatch::default() };
+    broker.access.update_user(&root, "eva", patch, None).await.unwrap();
+    let change = defaults();
+    let create = |name| broker.objects.put_subscription(&eva, "news", name, &change);
+    let results = join_all(["a", "b", "c", "d", "e"].map(create)).await;
+    assert_eq!(results.iter().filter(|it| it.is_ok()).count(), 2);
+    assert_eq!(broker.messages.user_usage(eva.user).await.queues, 3);
+    let (user, quota) = ("eva".to_owned(), crate::Quota::Queues);
+    let exceeded = Some(BrokerError::UserQuotaExceeded { user, quota, limit: 3 });
+    assert_eq!(broker.objects.put_queue(&eva, "q", QueueChange::default()).await.err(), exceeded);
+    let transfer = OwnershipPolicy::Transfer(eva.name.clone());
+    assert_eq!(broker.objects.delete_user(&root, "ana", transfer, None).await.err(), exceeded);
 }
 
 #[tokio::test]
