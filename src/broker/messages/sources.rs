@@ -221,7 +221,7 @@ impl Messaging {
         topic: &str,
         name: &str,
     ) -> BrokerResult<SourceInfo> {
-        let entry = self.objects.local_subscription(&subscription_keys(topic, name)?)?;
+        let entry = self.objects.local_subscription(caller, &subscription_keys(topic, name)?)?;
         let subscription = entry.record.subscription().ok_or(BrokerError::SubscriptionNotFound)?;
         self.objects.require_creator(caller, topic, &entry.record)?;
         if subscription.deliver_to.is_some() {

@@ -312,17 +312,31 @@ impl Objects {
     ) -> BrokerResult<ResolvedSubscription> {
         let keys = subscription_keys(topic, name)?;
         caller.require_name(Kind::Topic, topic)?;
-        let check = || self.local_subscription(&keys).and_then(|it| authorize(&it).map(|()| it));
+        let check =
+            || self.local_subscription(caller, &keys).and_then(|it| authorize(&it).map(|()| it));
         self.records.look_up(&keys, check).await
     }
 
-    /// Looks up a live subscription and its topic in this node's catalog only.
+    /// Looks up a live subscription and its topic in this node's catalog only. A caller without any
+    /// permission on the topic gets the same error for every name, except for its own subscriptions.
     pub(crate) fn local_subscription(
         &self,
+        caller: &Caller,
         [topic, key]: &[RecordKey; 2],
     ) -> BrokerResult<ResolvedSubscription> {
+        let name = &topic.name;
         let topic = self.catalog.live(topic).ok_or(BrokerError::TopicNotFound)?;
         let record = self.catalog.live(key).filter(|it| belongs_to_topic(it, &topic));
+        let owner = record.as_ref().and_then(|it| Some(it.subscription()?.owner));
+        let has_access = |topic: &Topic| {
+            self.access
+                .require_any_permission(caller, &String::from_utf8_lossy(name), topic)
+                .is_ok()
+        };
+        if owner != Some(caller.user) && !topic.topic().is_some_and(has_access) {
+            require_scope(caller, Permission::Subscribe)?;
+            return Err(BrokerError::NotOwner { kind: "subscription" });
+        }
         let record = record.ok_or(BrokerError::SubscriptionNotFound)?;
         Ok(ResolvedSubscription { topic, key: key.clone(), record })
     }
@@ -335,12 +349,13 @@ impl Objects {
         latest: &Record,
         change: &SubscriptionChange,
     ) -> BrokerResult<()> {
-        let name_taken = BrokerError::AlreadyExists { kind: "subscription" };
-        let Some(subscription) = latest.subscription() else { return Err(name_taken) };
-        if !self.access.may_act_for(caller, (Kind::Topic, topic_name), subscription.owner) {
+        let is_own = |it: &&Subscription| {
+            self.access.may_act_for(caller, (Kind::Topic, topic_name), it.owner)
+        };
+        let Some(subscription) = latest.subscription().filter(is_own) else {
             self.access.require(caller, topic_name, topic, Permission::Subscribe)?;
-            return Err(name_taken);
-        }
+            return Err(BrokerError::AlreadyExists { kind: "subscription" });
+        };
         match change.differences(subscription) {
             differences if differences.is_empty() => Ok(()),
             differences => Err(caller.config_conflict(differences)),

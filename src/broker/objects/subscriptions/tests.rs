@@ -247,6 +247,29 @@ async fn only_creator_and_topic_owner_can_read_and_delete() {
 }
 
 #[tokio::test]
+async fn user_without_access_to_the_topic_cannot_probe_subscription_names() {
+    let (broker, _, ana, eva) = setup().await;
+    let (objects, leo) = (&broker.objects, user(&broker, "leo").await);
+    put(&broker, &eva, "evas", &defaults()).await;
+    objects.delete_topic_grant(&ana, "news", "*").await.unwrap();
+    for name in ["evas", "nothing"] {
+        let source = crate::Source::Subscription { topic: "news", name };
+        let errors = [
+            objects.get_subscription(&leo, "news", name).await.err(),
+            objects.update_subscription(&leo, "news", name, &defaults(), None).await.err(),
+            objects.delete_subscription(&leo, "news", name, None).await.err(),
+            broker.messages.browse(&leo, source, None, None, 1).await.err(),
+        ];
+        for error in errors {
+            assert_eq!(error, Some(BrokerError::NotOwner { kind: "subscription" }), "{name}");
+        }
+        let error = objects.put_subscription(&leo, "news", name, &defaults()).await.err();
+        assert_eq!(error, Some(BrokerError::Forbidden { required: "subscribe" }), "{name}");
+    }
+    objects.delete_subscription(&eva, "news", "evas", None).await.unwrap();
+}
+
+#[tokio::test]
 async fn listing_resumes_at_cursor() {
     let (broker, _, ana, eva) = setup().await;
     for n in 0..5 {
