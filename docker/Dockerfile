@@ -21,6 +21,8 @@ RUN useradd --system --uid 10001 tertulia \
 COPY --from=build /usr/local/bin/tertulia /usr/local/bin/tertulia
 USER 10001
 ENV TERTULIA_DATA_DIR=/data
+# Only administrators create users. The first one registers with /data/setup-token.
+ENV TERTULIA_AUTH__REGISTRATION=closed
 VOLUME /data
 EXPOSE 7420 7421/tcp 7421/udp
 HEALTHCHECK --interval=2s --timeout=5s --start-period=60s --retries=3 \

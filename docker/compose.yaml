@@ -20,6 +20,7 @@ x-settings: &settings
   TERTULIA_CLUSTER__LISTEN: 0.0.0.0:7421
   TERTULIA_HTTP__LISTEN: 0.0.0.0:7420
   TERTULIA_HTTP__CA_PERMITTED_NAMES: node-1,node-2,node-3
+  TERTULIA_AUTH__REGISTRATION: closed
   # Lets Prometheus scrape without credentials. Ports are published only on the loopback interface here.
   # In other deployments, give Prometheus an API key instead.
   TERTULIA_HTTP__METRICS_ACCESS: all

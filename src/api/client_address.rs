@@ -6,15 +6,16 @@ use std::net::IpAddr;
 
 const FORWARDED_FOR: &str = "x-forwarded-for";
 
+/// Returns whether an address belongs to one of the trusted proxies.
+pub(super) fn is_proxy(address: IpAddr, trusted: &[IpNet]) -> bool {
+    trusted.iter().any(|net| net.contains(&address.to_canonical()))
+}
+
 /// Returns the client's address. If the peer is a trusted proxy, this is the last address in
 /// `X-Forwarded-For` that is not a trusted proxy, since the client can forge earlier entries.
 /// Otherwise it is the peer's address.
 pub(super) fn client_address(peer: IpAddr, trusted: &[IpNet], headers: &HeaderMap) -> IpAddr {
-    let is_trusted = |address: IpAddr| {
-        let address = address.to_canonical();
-        trusted.iter().any(|net| net.contains(&address))
-    };
-    if !is_trusted(peer) {
+    if !is_proxy(peer, trusted) {
         return peer;
     }
     let lines: Vec<&str> =
@@ -24,7 +25,7 @@ pub(super) fn client_address(peer: IpAddr, trusted: &[IpNet], headers: &HeaderMa
         // An unparsable entry cannot have come from a trusted proxy.
         let Ok(address) = text.trim().parse() else { break };
         client = address;
-        if !is_trusted(address) {
+        if !is_proxy(address, trusted) {
             break;
         }
     }

@@ -5,16 +5,21 @@ use super::context::RequestContext;
 use super::{problem, site};
 use crate::MetricsAccess;
 use futures_util::future::join_all;
+use ipnet::IpNet;
 use poem::Request;
 use std::fmt::Write as _;
 use tertulia_broker::messages::browse::MessageStatus;
 use tertulia_broker::{Broker, Caller, Quota};
 
 /// Returns whether a request may read the metrics without credentials.
-pub(super) fn allows_anonymous(request: &Request, access: MetricsAccess) -> bool {
+pub(super) fn allows_anonymous(
+    request: &Request,
+    access: MetricsAccess,
+    proxies: &[IpNet],
+) -> bool {
     match access {
         MetricsAccess::All => true,
-        MetricsAccess::Local => site::is_local(request),
+        MetricsAccess::Local => site::is_local(request, proxies),
         MetricsAccess::Authenticated => false,
     }
 }
@@ -25,8 +30,9 @@ pub(super) fn allows_anonymous(request: &Request, access: MetricsAccess) -> bool
 /// Returns 401 if credentials are required but missing or invalid.
 pub(super) async fn render(request: &Request) -> Result<String, problem::Problem> {
     let ctx = RequestContext::from_extensions(request);
+    let is_open = allows_anonymous(request, ctx.app.metrics_access, &ctx.app.trusted_proxies);
     let caller = match identify(request, &ctx).await {
-        caller if allows_anonymous(request, ctx.app.metrics_access) => caller.unwrap_or(None),
+        caller if is_open => caller.unwrap_or(None),
         caller => Some(caller?.ok_or_else(problem::no_credentials)?),
     };
     ctx.app.broker.messages.update_total_metrics();

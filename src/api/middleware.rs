@@ -126,7 +126,7 @@ impl ApiEndpoint {
             query: query.unwrap_or_default(),
             traceparent: super::trace::parse_traceparent(request),
             address,
-            is_local: site::is_local_only(request),
+            is_local: site::is_local_only(request, &self.app.trusted_proxies),
             admitted: OnceLock::new(),
             user: OnceLock::new(),
             deadline: ResponseDeadline::default(),

@@ -1,5 +1,7 @@
 //! Checks whether a request comes from this machine, and whether it comes from another web origin.
 
+use super::client_address::is_proxy;
+use ipnet::IpNet;
 use poem::http::header::{HOST, ORIGIN};
 use poem::http::uri::{Authority, Scheme};
 use poem::{Addr, Request};
@@ -25,19 +27,21 @@ pub(super) fn has_loopback_host(request: &Request) -> bool {
 }
 
 /// Returns whether a request was made on this machine and was not forwarded by a local proxy.
-pub(super) fn is_local(request: &Request) -> bool {
+/// A peer in `proxies` is never local, whatever headers it sends.
+pub(super) fn is_local(request: &Request, proxies: &[IpNet]) -> bool {
     let is_proxy_header =
         |name: &str| name.contains("forwarded") || name.ends_with("-ip") || name == "via";
     is_loopback(request.remote_addr())
+        && request.remote_addr().as_socket_addr().is_some_and(|it| !is_proxy(it.ip(), proxies))
         && !request.headers().keys().any(|name| is_proxy_header(name.as_str()))
         && has_loopback_host(request)
 }
 
 /// Returns whether a request is local and the listener is bound to a loopback address. A TCP proxy
-/// adds no headers, so its requests would pass [`is_local`]. For that reason, this returns false on
+/// adds no headers, so it passes [`is_local`] unless it is listed. For that reason, this returns false on
 /// any listener that other machines can reach.
-pub(super) fn is_local_only(request: &Request) -> bool {
-    is_loopback(request.local_addr()) && is_local(request)
+pub(super) fn is_local_only(request: &Request, proxies: &[IpNet]) -> bool {
+    is_loopback(request.local_addr()) && is_local(request, proxies)
 }
 
 /// Returns whether a browser reports that the request comes from another origin. A different port

@@ -8,6 +8,7 @@ use super::{Readiness, codes};
 use crate::MetricsAccess;
 use crate::httpd::App;
 use futures_util::future::BoxFuture;
+use ipnet::IpNet;
 use poem::endpoint::DynEndpoint;
 use poem::http::Version;
 use poem::http::header::{CACHE_CONTROL, CONNECTION, HeaderValue};
@@ -28,6 +29,8 @@ pub struct StartupEndpoint {
     pub metrics: Arc<dyn Fn() -> String + Send + Sync>,
     /// Which clients can read the metrics. Credentials cannot be checked during startup.
     pub metrics_access: MetricsAccess,
+    /// The proxies whose requests never count as local.
+    pub trusted_proxies: Vec<IpNet>,
     /// Generates request ids.
     pub rng: Arc<dyn Rng>,
     /// The API endpoint, set by [`Self::serve`].
@@ -53,9 +56,11 @@ impl StartupEndpoint {
             "/livez" => {
                 Response::builder().content_type("application/json").body(r#"{"status":"live"}"#)
             }
-            "/metrics" if allows_anonymous(request, self.metrics_access) => Response::builder()
-                .content_type("text/plain; version=0.0.4; charset=utf-8")
-                .body((self.metrics)()),
+            "/metrics" if allows_anonymous(request, self.metrics_access, &self.trusted_proxies) => {
+                Response::builder()
+                    .content_type("text/plain; version=0.0.4; charset=utf-8")
+                    .body((self.metrics)())
+            }
             _ => self.problem(&id).to_response(),
         };
         let headers = response.headers_mut();
@@ -113,6 +118,7 @@ mod tests {
             ready: receiver,
             metrics: Arc::new(|| "up 1\n".to_owned()),
             metrics_access: MetricsAccess::All,
+            trusted_proxies: Vec::new(),
             rng: Arc::new(SystemRng),
             api: OnceLock::new(),
         });

@@ -7,6 +7,10 @@ use tertulia_node::{Node, certificate_warning, data_dir};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
+/// Printed while clients can register merely because they connect from a loopback address.
+pub(super) const LOCAL_REGISTRATION_WARNING: &str = "Warning: anyone on this machine, or behind a \
+    proxy or tunnel on it, can register. To prevent this, set auth.registration = \"closed\".\n";
+
 /// Extracts the base URL from the API line of the [`banner`].
 pub(super) fn parse_api_url(line: &str) -> Option<String> {
     line.trim().strip_prefix("API")?.trim().strip_suffix("/v1").map(str::to_owned)
@@ -43,6 +47,10 @@ pub(super) fn banner(settings: &Settings, node: &Node) -> String {
         text += &format!("  CA file     {}  (for clients to trust)\n", ca.display());
     }
     text += &format!("  Data        {}\n\n", settings.data_dir.display());
+    let warnings = warnings(settings);
+    if !warnings.is_empty() {
+        text += &format!("{warnings}\n");
+    }
     if let Some(reason) = certificate_warning(settings) {
         text += &format!("Clients cannot connect yet: {reason}.\n\n");
     }
@@ -68,6 +76,15 @@ pub(super) fn banner(settings: &Settings, node: &Node) -> String {
         );
     } else {
         text += &format!("To check that the node is ready:\n\n  curl {ca_flag}{url}/readyz\n");
+    }
+    text
+}
+
+/// Returns one line for each default that is convenient on a laptop but unsafe on a server.
+fn warnings(settings: &Settings) -> String {
+    let mut text = String::new();
+    if settings.allows_local_admin() {
+        text += LOCAL_REGISTRATION_WARNING;
     }
     text
 }

@@ -72,6 +72,7 @@ impl HttpListener {
             ready: ready.subscribe(),
             metrics: deps.metrics.clone(),
             metrics_access: settings.http.metrics_access,
+            trusted_proxies: settings.http.trusted_proxies.clone(),
             rng: deps.rng.clone(),
             api: OnceLock::new(),
         });

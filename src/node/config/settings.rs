@@ -215,7 +215,10 @@ impl Settings {
     /// token.
     #[must_use]
     pub fn allows_local_admin(&self) -> bool {
-        self.http.is_loopback() && self.auth.registration != RegistrationPolicy::Closed
+        let address = self.http.listen.ip();
+        self.http.is_loopback()
+            && self.auth.registration != RegistrationPolicy::Closed
+            && !self.http.trusted_proxies.iter().any(|net| net.contains(&address))
     }
 
     pub(super) fn check(raw: &RawSettings) -> Result<Self, InvalidSetting> {

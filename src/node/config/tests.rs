@@ -329,5 +329,7 @@ fn setup_token_is_optional_only_on_loopback() {
     assert!(!is_allowed("http.listen = \"10.0.0.1:1\""));
     assert!(!is_allowed("http.listen = \"10.0.0.1:1\"\nauth.registration = \"open\""));
     assert!(!is_allowed("auth.registration = \"closed\""));
+    assert!(!is_allowed("http.trusted_proxies = [\"127.0.0.0/8\"]"));
+    assert!(is_allowed("http.trusted_proxies = [\"10.0.0.5\"]"));
     assert!(!is_allowed("http.listen = \"0.0.0.0:1\"\nhttp.advertise = \"[fe80::1]:1\""));
 }
