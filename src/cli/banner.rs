@@ -1,6 +1,7 @@
 //! The text that a node prints once it has started.
 
 use super::suggest;
+use std::path::PathBuf;
 use tertulia_api::Readiness;
 use tertulia_node::config::Settings;
 use tertulia_node::{Node, certificate_warning, data_dir};
@@ -86,5 +87,21 @@ fn warnings(settings: &Settings) -> String {
     if settings.allows_local_admin() {
         text += LOCAL_REGISTRATION_WARNING;
     }
+    if let Some(path) = secret_in_data_dir(settings) {
+        text += &format!(
+            "Warning: anyone with a copy of the data directory can decrypt it, because it contains \
+             the secret. Move {} to another volume and set secret_file.\n",
+            path.display()
+        );
+    }
     text
+}
+
+/// Returns the path of a secret inside the data directory. A leftover default file counts even if
+/// the node reads its secret from elsewhere.
+fn secret_in_data_dir(settings: &Settings) -> Option<PathBuf> {
+    let dir = settings.data_dir.canonicalize().ok()?;
+    let default = settings.data_dir.join(data_dir::SECRET_FILE);
+    let mut paths = settings.secret_file.iter().cloned().chain([default]);
+    paths.find(|path| path.canonicalize().is_ok_and(|path| path.starts_with(&dir)))
 }
