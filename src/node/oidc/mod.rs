@@ -19,7 +19,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use tertulia_base::env::{Rng, Spawn, SystemNet, SystemSpawn, blocking};
-use tertulia_base::limits::OIDC_FETCH_INTERVAL_MIN;
+use tertulia_base::limits::{OIDC_FETCH_INTERVAL_MIN, OIDC_FETCH_TIMEOUT};
 use tertulia_base::names::UserName;
 use tertulia_base::tasks::Task;
 use tertulia_broker::access::oidc::{TokenClaims, TokenVerifier};
@@ -32,7 +32,7 @@ const SAVED_KEYS_FILE: &str = "oidc-keys.json";
 /// The longest time between attempts while the provider is unavailable.
 const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 /// How long a token with an unknown key waits for the next fetch.
-const FETCH_WAIT: Duration = Duration::from_secs(8);
+const FETCH_WAIT: Duration = OIDC_FETCH_INTERVAL_MIN.saturating_add(OIDC_FETCH_TIMEOUT);
 
 const KEYS_UNAVAILABLE: BrokerError = BrokerError::Overloaded {
     reason: "the token's key is unknown and the identity provider's keys are unavailable; retry later",
