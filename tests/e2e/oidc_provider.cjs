@@ -14,7 +14,7 @@ const alg = { RSA: "RS256", EC: "ES256", OKP: "EdDSA" }[keys[0].kty];
 import(require.resolve("oidc-provider")).then(({ default: Provider }) => {
   const provider = new Provider(`https://localhost:${port}`, {
     jwks: { keys },
-    clients: ["operators", "billing", "strangers"].map((name) => ({
+    clients: ["operators", "billing", "guests"].map((name) => ({
       client_id: name,
       client_secret: "secret",
       grant_types: ["client_credentials"],

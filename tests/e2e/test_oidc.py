@@ -123,8 +123,8 @@ def test_groups_map_to_the_admin_role_and_to_grants(provider, node):
         billing.expect(403, "POST", f"/v1/queues/{queue}/messages", MESSAGE)
     assert [it["name"] for it in billing.expect(200, "GET", "/v1/queues")["items"]] == ["orders.eu"]
     assert bearer(node, provider.sign("billing", "staff")).expect(200, "GET", "/v1/queues")["items"] == []
-    assert "auth.oidc.mappings" in bearer(node, provider.issue("strangers")).expect(401, "GET", ME)["detail"]
-    node.admin.expect(404, "GET", "/v1/users/oidc.strangers")
+    assert "auth.oidc.mappings" in bearer(node, provider.issue("guests")).expect(401, "GET", ME)["detail"]
+    node.admin.expect(404, "GET", "/v1/users/oidc.guests")
 
 
 def test_forged_tokens_are_rejected(provider, node):
