@@ -31,6 +31,9 @@ export const icon = (name) => html`<svg class="icon" viewBox="0 0 24 24" aria-hi
  */
 export const badge = (text, tone = "plain") => html`<span class="badge ${tone}">${text}</span>`;
 
+/** @param {string} text */
+export const chip = (text) => html`<code class="chip">${text}</code>`;
+
 /**
  * A button. `subject` tells screen readers what it acts on.
  * @param {string} text

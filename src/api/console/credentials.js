@@ -1,14 +1,13 @@
 // The current user's API keys and sessions.
 import { call, fetchPages } from "./api.js";
-import { actionColumn, badge, button, card, emptyState, note, table, timestamp, whenLoaded } from "./components.js";
+import { actionColumn, badge, button, card, chip, emptyState, note, table, timestamp } from "./components.js";
+import { whenLoaded } from "./components.js";
 import { checkField, Dialog, field, fieldset, openDialog, showForm } from "./forms.js";
 import { h, html, useState } from "./lib.js";
-import { permissionBadges, permissionFields } from "./settings.js";
+import { permissionBadges, permissionFields, PERMISSIONS } from "./settings.js";
 import { useLoad } from "./state.js";
 import { t } from "./text.js";
 /** @import { ApiKeyView, SessionView } from "tertulia-api" */
-
-const SCOPES = /** @type {const} */ (["send", "receive", "browse", "publish", "subscribe", "manage"]);
 
 /** @param {{secret: string, close: () => void}} props */
 function SecretDialog({ secret, close }) {
@@ -29,16 +28,21 @@ const openCreateKey = () => showForm({
   title: t("key.new"),
   fields: html`${field("name", t("name"), { hint: t("key.nameHint"), input: { required: true, maxlength: 128 } })}
     ${field("days", t("key.days"), { input: { type: "number", min: 1, max: 36_500, placeholder: t("noLimit") } })}
-    ${fieldset(t("key.scopes"), html`${permissionFields(SCOPES)}
-      ${checkField("all", t("key.all"), { hint: t("key.allHint") })}`)}`,
+    ${fieldset(t("key.scopes"), html`${permissionFields(PERMISSIONS)}
+      ${checkField("all", t("key.all"), { hint: t("key.allHint") })}`)}
+    ${fieldset(t("key.limits"), html`<p class="hint">${t("key.limitsHint")}</p><div class="pairs">
+      ${field("queues", t("nav.queues"))}${field("topics", t("nav.topics"))}</div>`)}`,
   confirm: t("create"),
   async run(values) {
     if (values.has("all") === values.has("permissions")) throw new Error(t("key.choose"));
-    const days = values.number("days");
+    const [days, queues, topics] = [values.number("days"), values.list("queues"), values.list("topics")];
+    if (values.has("all") && (queues || topics)) throw new Error(t("key.allLimited"));
     const { secret } = await call("post", "/v1/api-keys", {
       body: {
         name: values.text("name"),
-        scopes: values.has("all") ? undefined : values.selected("permissions", SCOPES),
+        scopes: values.has("all") ? undefined : values.selected("permissions", PERMISSIONS),
+        queues,
+        topics,
         expires_at: days ? new Date(Date.now() + days * 86_400_000).toISOString() : undefined,
       },
     });
@@ -55,6 +59,18 @@ const openRevokeKey = ({ name, api_key_id }) => showForm({
   run: () => call("delete", "/v1/api-keys/{api_key_id}", { path: { api_key_id } }).then(() => t("key.revoked")),
 });
 
+/** @param {ApiKeyView} key */
+function keyAccessCell({ scopes, queues, topics }) {
+  if (!queues && !topics) return scopes ? permissionBadges(scopes) : badge(t("key.all"), "warn");
+  /**
+   * @param {string} label
+   * @param {string[] | undefined} patterns
+   */
+  const limit = (label, patterns) => html`<div class="inline-list limit">
+    <span class="muted">${label}:</span> ${patterns?.map(chip) ?? t("key.noAccess")}</div>`;
+  return [permissionBadges(scopes ?? PERMISSIONS), limit(t("nav.queues"), queues), limit(t("nav.topics"), topics)];
+}
+
 export function ApiKeys() {
   const loaded = useLoad(() => fetchPages((cursor) => call("get", "/v1/api-keys", { query: { cursor } })), [], 10);
   const head = { title: t("keys"), lead: t("keys.lead"), actions: button(t("key.new"), openCreateKey, "primary") };
@@ -62,8 +78,7 @@ export function ApiKeys() {
     ? emptyState(t("key.none"), t("key.noneText"))
     : table(t("keys"), items, (key) => key.api_key_id, [
       { head: t("name"), cell: (key) => key.name },
-      { head: t("permissions"), cell: ({ scopes }) =>
-        (scopes ? permissionBadges(scopes) : badge(t("key.all"), "warn")) },
+      { head: t("permissions"), cell: keyAccessCell },
       { head: t("created"), style: "wide number", cell: (key) => timestamp(key.created_at) },
       { head: t("expires"), style: "wide number", cell: (key) =>
         (key.expires_at ? timestamp(key.expires_at) : t("never")) },

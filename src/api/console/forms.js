@@ -84,6 +84,15 @@ export class FormValues {
   number = (name) => (this.optional(name) === undefined ? undefined : Number(this.text(name)));
 
   /**
+   * Parses a list that is separated by commas or whitespace, and removes duplicates.
+   * @param {string} name
+   */
+  list(name) {
+    const items = this.text(name).match(/[^\s,]+/g);
+    return items ? [...new Set(items)] : undefined;
+  }
+
+  /**
    * @template {string} T
    * @param {string} name
    * @param {readonly T[]} allowed

@@ -1,7 +1,7 @@
 // The detail page for a queue or subscription.
 import { call, errorCode } from "./api.js";
 import { Charts, statTiles } from "./charts.js";
-import { badge, button, card, errorAlert, note, pageHeader, propertyList, tabs, timestamp } from "./components.js";
+import { badge, button, card, chip, errorAlert, note, pageHeader, propertyList, tabs, timestamp } from "./components.js";
 import { whenLoaded } from "./components.js";
 import { DeadLetters } from "./dead-letters.js";
 import { describeDiagnosis, diagnose } from "./diagnosis.js";
@@ -20,11 +20,10 @@ import { openMove } from "./transfer.js";
 /** @import { Source } from "./source.js" */
 
 /** @param {SubscriptionFilter | undefined} filter */
-export function filterView({ routing_key: key, attributes = {} } = {}) {
+export function filterView({ routing_key: key = "", attributes = {} } = {}) {
   const conditions = [key, ...Object.entries(attributes).map(([name, value]) => `${name}=${value}`)].filter(Boolean);
   if (conditions.length === 0) return t("filter.all");
-  const chips = conditions.map((condition) => html`<code class="chip">${condition}</code>`);
-  return html`<div class="inline-list">${chips}</div>`;
+  return html`<div class="inline-list">${conditions.map(chip)}</div>`;
 }
 
 /**

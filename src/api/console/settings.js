@@ -154,6 +154,8 @@ function grantCalls(kind, name) {
   };
 }
 
+export const PERMISSIONS = /** @type {const} */ (["send", "receive", "browse", "publish", "subscribe", "manage"]);
+
 /**
  * @param {readonly Permission[]} available
  * @param {Permission[]} granted
@@ -165,7 +167,7 @@ export const permissionFields = (available, granted = []) => available.map((perm
     checked: granted.includes(permission),
   }));
 
-/** @param {Permission[]} permissions */
+/** @param {readonly Permission[]} permissions */
 export const permissionBadges = (permissions) =>
   html`<div class="inline-list">${permissions.map((permission) => badge(t(`permission.${permission}`)))}</div>`;
 

@@ -118,6 +118,18 @@ export const ADMIN_TEXTS = {
     "Select either specific scopes or “Full access”.",
     "Selecciona ámbitos concretos o «Acceso total», pero no ambos.",
   ],
+  "key.limits": ["Limit by name (optional)", "Limitar por nombre (opcional)"],
+  "key.limitsHint": [
+    "Enter names or prefixes, such as invoices, orders.*. If you fill in either field, the key can use only the " +
+      "queues and topics that you list.",
+    "Escribe nombres o prefijos, como facturas, pedidos.*. Si rellenas algún campo, la clave solo podrá usar las " +
+      "colas y los tópicos que indiques.",
+  ],
+  "key.allLimited": [
+    "A key with full access cannot be limited by name. Select specific scopes instead.",
+    "Una clave con acceso total no se puede limitar por nombre. Selecciona ámbitos concretos.",
+  ],
+  "key.noAccess": ["no access", "sin acceso"],
   "key.created": ["API key created", "Clave de API creada"],
   "key.once": ["Copy the key now. It will not be shown again.", "Copia la clave ahora. No se volverá a mostrar."],
   "key.none": ["No API keys", "No hay claves de API"],
