@@ -1,11 +1,11 @@
-// The current user's API keys and sessions.
+// A user's API keys and sessions.
 import { call, fetchPages } from "./api.js";
 import { actionColumn, badge, button, card, chip, emptyState, note, table, timestamp } from "./components.js";
 import { whenLoaded } from "./components.js";
 import { checkField, Dialog, field, fieldset, openDialog, showForm } from "./forms.js";
 import { h, html, useState } from "./lib.js";
 import { permissionBadges, permissionFields, PERMISSIONS } from "./settings.js";
-import { useLoad } from "./state.js";
+import { isMe, useLoad } from "./state.js";
 import { t } from "./text.js";
 /** @import { ApiKeyView, SessionView } from "tertulia-api" */
 
@@ -50,14 +50,31 @@ const openCreateKey = () => showForm({
   },
 });
 
-/** @param {ApiKeyView} key */
-const openRevokeKey = ({ name, api_key_id }) => showForm({
+/**
+ * @param {string} username
+ * @param {ApiKeyView} key
+ */
+const openRevokeKey = (username, { name, api_key_id }) => showForm({
   title: t("key.revokeTitle", { name }),
   text: t("key.revokeText"),
   confirm: t("revoke"),
   danger: true,
-  run: () => call("delete", "/v1/api-keys/{api_key_id}", { path: { api_key_id } }).then(() => t("key.revoked")),
+  run: () => call("delete", "/v1/users/{username}/api-keys/{api_key_id}", { path: { username, api_key_id } })
+    .then(() => t("key.revoked")),
 });
+
+/**
+ * @param {string} username
+ * @param {"api-keys" | "sessions"} kind
+ */
+const revokeAllButton = (username, kind) => button(t("revokeAll"), () => showForm({
+  title: t(`revokeAllTitle.${kind}`, { name: username }),
+  text: t(`revokeAllText.${kind}`),
+  confirm: t("revokeAll"),
+  danger: true,
+  run: () => call("delete", `/v1/users/{username}/${kind}`, { path: { username } })
+    .then(() => t(`revokedAll.${kind}`)),
+}), "danger");
 
 /** @param {ApiKeyView} key */
 function keyAccessCell({ scopes, queues, topics }) {
@@ -71,10 +88,15 @@ function keyAccessCell({ scopes, queues, topics }) {
   return [permissionBadges(scopes ?? PERMISSIONS), limit(t("nav.queues"), queues), limit(t("nav.topics"), topics)];
 }
 
-export function ApiKeys() {
-  const loaded = useLoad(() => fetchPages((cursor) => call("get", "/v1/api-keys", { query: { cursor } })), [], 10);
-  const head = { title: t("keys"), lead: t("keys.lead"), actions: button(t("key.new"), openCreateKey, "primary") };
-  return card(head, whenLoaded(loaded, ({ items }) => (items.length === 0
+/** @param {{username: string}} props */
+export function ApiKeys({ username }) {
+  const loaded = useLoad(() => fetchPages((cursor) =>
+    call("get", "/v1/users/{username}/api-keys", { path: { username }, query: { cursor } })), [], 10);
+  const actions = [
+    Boolean(loaded.data?.items.length) && revokeAllButton(username, "api-keys"),
+    isMe({ username }) && button(t("key.new"), openCreateKey, "primary"),
+  ];
+  return card({ title: t("keys"), lead: t("keys.lead"), actions }, whenLoaded(loaded, ({ items }) => (items.length === 0
     ? emptyState(t("key.none"), t("key.noneText"))
     : table(t("keys"), items, (key) => key.api_key_id, [
       { head: t("name"), cell: (key) => key.name },
@@ -82,28 +104,37 @@ export function ApiKeys() {
       { head: t("created"), style: "wide number", cell: (key) => timestamp(key.created_at) },
       { head: t("expires"), style: "wide number", cell: (key) =>
         (key.expires_at ? timestamp(key.expires_at) : t("never")) },
-      actionColumn((key) => button(t("revoke"), () => openRevokeKey(key), "small danger", key.name)),
+      actionColumn((key) => button(t("revoke"), () => openRevokeKey(username, key), "small danger", key.name)),
     ]))));
 }
 
-/** @param {SessionView} session */
-const openRevokeSession = ({ session_id, address }) => showForm({
+/**
+ * @param {string} username
+ * @param {SessionView} session
+ */
+const openRevokeSession = (username, { session_id, address }) => showForm({
   title: t("session.revoke"),
   text: t("session.revokeText", { address }),
   confirm: t("session.revoke"),
   danger: true,
-  run: () => call("delete", "/v1/sessions/{session_id}", { path: { session_id } }).then(() => t("session.revoked")),
+  run: () => call("delete", "/v1/users/{username}/sessions/{session_id}", { path: { username, session_id } })
+    .then(() => t("session.revoked")),
 });
 
-export function Sessions() {
-  const loaded = useLoad(() => fetchPages((cursor) => call("get", "/v1/sessions", { query: { cursor } })), [], 10);
-  return card({ title: t("sessions"), lead: t("sessions.lead") }, whenLoaded(loaded, ({ items }) =>
-    table(t("sessions"), items, (session) => session.session_id, [
+/** @param {{username: string}} props */
+export function Sessions({ username }) {
+  const loaded = useLoad(() => fetchPages((cursor) =>
+    call("get", "/v1/users/{username}/sessions", { path: { username }, query: { cursor } })), [], 10);
+  const actions = Boolean(loaded.data?.items.length) && revokeAllButton(username, "sessions");
+  const head = { title: t("sessions"), lead: t("sessions.lead"), actions };
+  return card(head, whenLoaded(loaded, ({ items }) => (items.length === 0
+    ? emptyState(t("session.none"), t("session.noneText"))
+    : table(t("sessions"), items, (session) => session.session_id, [
       { head: t("session.address"), cell: (session) => session.address },
       { head: t("session.started"), style: "number", cell: (session) => timestamp(session.created_at) },
       { head: t("expires"), style: "wide number", cell: (session) => timestamp(session.expires_at) },
       actionColumn((session) => (session.current
         ? badge(t("session.current"), "good")
-        : button(t("session.revoke"), () => openRevokeSession(session), "small danger", session.session_id))),
-    ])));
+        : button(t("session.revoke"), () => openRevokeSession(username, session), "small danger", session.session_id))),
+    ]))));
 }

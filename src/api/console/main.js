@@ -19,21 +19,23 @@ const SECTIONS = /** @type {const} */ (["overview", "queues", "topics", "dead", 
  * Returns the page for a route. Its key does not change when switching tabs.
  * @param {string[]} segments
  */
-function pageForRoute([section = "overview", name, tab, subscription, subscriptionTab]) {
+function pageForRoute([section = "overview", name, tab, nested, nestedTab]) {
   if (section === "overview") return h(OverviewPage, { key: section });
   if (section === "queues" && !name) return h(ResourceListPage, { key: section, kind: "queue" });
   if (section === "topics" && !name) return h(ResourceListPage, { key: section, kind: "topic" });
   if (section === "dead") return h(DeadLettersPage, { key: section });
   if (section === "cluster") return h(ClusterPage, { key: section });
   if (section === "queues" && name) return h(QueuePage, { key: `queue ${name}`, name, tab });
-  if (section === "topics" && name && subscription) {
-    const fullName = `${name}/${subscription}`;
-    return h(QueuePage, { key: `subscription ${fullName}`, name: fullName, tab: subscriptionTab });
+  if (section === "topics" && name && nested) {
+    const fullName = `${name}/${nested}`;
+    return h(QueuePage, { key: `subscription ${fullName}`, name: fullName, tab: nestedTab });
   }
   if (section === "topics" && name) return h(TopicPage, { key: `topic ${name}`, topic: name, tab });
   // In API paths, `me` is an alias for the caller.
   const username = tab === "me" ? state.me?.username : tab;
-  if (section === "access" && name === "users" && username) return h(UserPage, { key: `user ${tab}`, username });
+  if (section === "access" && name === "users" && username) {
+    return h(UserPage, { key: `user ${username}`, username, tab: nested });
+  }
   if (section === "access") return h(AccessPage, { key: section, tab: name });
   const homeLink = html`<a href="#/">${t("nav.overview")}</a>`;
   return html`${pageHeader({ title: t("notFound") })}

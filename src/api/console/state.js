@@ -83,6 +83,9 @@ export function setSession(token, expired = false) {
 
 export const isAdmin = () => Boolean(state.me?.roles.includes("admin"));
 
+/** @param {{username: string}} user */
+export const isMe = (user) => user.username === state.me?.username;
+
 /** @param {{owner: string}} resource */
 export const isOwner = (resource) => isAdmin() || resource.owner === state.me?.username;
 

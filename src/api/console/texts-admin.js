@@ -99,8 +99,8 @@ export const ADMIN_TEXTS = {
   "quota.unlimited": ["{used} (no limit)", "{used} (sin límite)"],
   keys: ["API keys", "Claves de API"],
   "keys.lead": [
-    "Applications use API keys to authenticate without your password.",
-    "Las aplicaciones usan claves de API para autenticarse sin tu contraseña.",
+    "Applications use API keys to authenticate without a password.",
+    "Las aplicaciones usan claves de API para autenticarse sin contraseña.",
   ],
   "key.new": ["New API key", "Nueva clave de API"],
   "key.nameHint": [
@@ -151,7 +151,12 @@ export const ADMIN_TEXTS = {
   ],
   expires: ["Expires", "Vence"],
   sessions: ["Sessions", "Sesiones"],
-  "sessions.lead": ["Your active sessions.", "Tus sesiones activas."],
+  "sessions.lead": ["Each sign-in with a password starts a session.", "Cada acceso con contraseña inicia una sesión."],
+  "session.none": ["No active sessions", "No hay sesiones activas"],
+  "session.noneText": [
+    "Expired and revoked sessions are not listed.",
+    "Las sesiones vencidas o revocadas no se muestran.",
+  ],
   "session.address": ["IP address", "Dirección IP"],
   "session.started": ["Started", "Inicio"],
   "session.current": ["Current session", "Sesión actual"],
@@ -161,6 +166,20 @@ export const ADMIN_TEXTS = {
     "El cliente que usa esta sesión desde {address} tendrá que volver a iniciar sesión.",
   ],
   "session.revoked": ["Session revoked.", "Sesión revocada."],
+  revokeAll: ["Revoke all", "Revocar todas"],
+  "revokeAllTitle.api-keys": ["Revoke all API keys of {name}?", "¿Revocar todas las claves de API de {name}?"],
+  "revokeAllText.api-keys": [
+    "Applications that use any of these keys will lose access. This cannot be undone.",
+    "Las aplicaciones que usen alguna de estas claves perderán el acceso. Esta acción no se puede deshacer.",
+  ],
+  "revokedAll.api-keys": ["All API keys revoked.", "Se revocaron todas las claves de API."],
+  "revokeAllTitle.sessions": ["Revoke all sessions of {name}?", "¿Revocar todas las sesiones de {name}?"],
+  "revokeAllText.sessions": [
+    "The user will be signed out everywhere, but can sign in again with their password. API keys keep working.",
+    "Se cerrarán todas las sesiones del usuario, que podrá volver a entrar con su contraseña. Las claves de API " +
+      "seguirán funcionando.",
+  ],
+  "revokedAll.sessions": ["All sessions revoked.", "Se revocaron todas las sesiones."],
   "cluster.lead": [
     "Cluster state as seen by the node serving this page. All nodes are equal peers.",
     "Estado del clúster según el nodo que sirve esta página. Todos los nodos son iguales.",

@@ -6,15 +6,12 @@ import { ApiKeys, Sessions } from "./credentials.js";
 import { checkField, field, fieldset, NAME_PATTERN, nameField, showForm } from "./forms.js";
 import { h, html } from "./lib.js";
 import { dangerCard } from "./settings.js";
-import { isAdmin, setSession, state, useLoad } from "./state.js";
+import { isAdmin, isMe, setSession, state, useLoad } from "./state.js";
 import { useSearch } from "./stats.js";
 import { formatBytes, formatNumber, t } from "./text.js";
 /** @import { UserPatch, UserView } from "tertulia-api" */
 
 const QUOTAS = /** @type {const} */ (["messages", "bytes", "queues", "requests_per_second"]);
-
-/** @param {UserView} user */
-const isMe = (user) => user.username === state.me?.username;
 
 /**
  * @param {UserView} user
@@ -163,16 +160,21 @@ function Users() {
   </div>`;
 }
 
-/** @param {{username: string}} props */
-export const UserPage = ({ username }) => html`
+/** @param {string} username */
+const userTabs = (username) => [
+  { id: "account", text: t(isMe({ username }) ? "account.mine" : "account"), view: () => h(Account, { username }) },
+  { id: "keys", text: t("keys"), view: () => h(ApiKeys, { username }) },
+  { id: "sessions", text: t("sessions"), view: () => h(Sessions, { username }) },
+];
+
+/** @param {{username: string, tab?: string}} props */
+export const UserPage = ({ username, tab }) => html`
   ${pageHeader({ title: username, breadcrumbs: [[t("nav.access"), "#/access"]], lead: t("user.permissionsLead") })}
-  ${h(Account, { username })}`;
+  ${tabs(`#/access/users/${username}`, tab, userTabs(username))}`;
 
 /** @param {{tab?: string}} props */
 export const AccessPage = ({ tab }) => html`${pageHeader({ title: t("nav.access"), lead: t("access.lead") })}
   ${tabs("#/access", tab, [
     isAdmin() && { id: "users", text: t("users"), view: () => h(Users, {}) },
-    { id: "account", text: t("account.mine"), view: () => h(Account, { username: state.me?.username ?? "" }) },
-    { id: "keys", text: t("keys"), view: () => h(ApiKeys, {}) },
-    { id: "sessions", text: t("sessions"), view: () => h(Sessions, {}) },
+    ...userTabs(state.me?.username ?? ""),
   ])}`;
