@@ -1,6 +1,6 @@
 // Settings and access grants for queues, topics and subscriptions.
 import { call, fetchPages } from "./api.js";
-import { actionColumn, badge, button, card, emptyState, table, timestamp, whenLoaded } from "./components.js";
+import { actionColumn, badge, button, card, chip, emptyState, table, timestamp, whenLoaded } from "./components.js";
 import { checkField, field, fieldset, NAME_PATTERN, showForm } from "./forms.js";
 import { html } from "./lib.js";
 import { useLoad } from "./state.js";
@@ -8,6 +8,7 @@ import { enumLabel, formatBytes, formatDuration, formatNumber, t } from "./text.
 /** @import { GrantView, Permission, QueueConfig, SubscriptionConfig, TopicConfig } from "tertulia-api" */
 /** @import { FormValues } from "./forms.js" */
 /** @import { View } from "./lib.js" */
+/** @import { Loaded } from "./state.js" */
 
 /** @typedef {QueueConfig & TopicConfig & SubscriptionConfig} Config */
 /** @typedef {Exclude<keyof Config, "filter" | "start" | "deliver_to" | "paused">} Setting */
@@ -171,44 +172,97 @@ export const permissionFields = (available, granted = []) => available.map((perm
 export const permissionBadges = (permissions) =>
   html`<div class="inline-list">${permissions.map((permission) => badge(t(`permission.${permission}`)))}</div>`;
 
+/** @param {GrantView} grant */
+const granteeName = ({ username }) => (username === "*" ? t("grant.allUsers") : username);
+
+/** @param {GrantView} grant */
+const grantLabel = (grant) => granteeName(grant) + (grant.pattern ? ` (${grant.pattern})` : "");
+
+/**
+ * Opens the form for a new grant or, with `grant`, for an existing one.
+ * @param {readonly Permission[]} available
+ * @param {(username: string, permissions: Permission[], values: FormValues) => Promise<unknown>} save
+ * @param {GrantView} [grant]
+ * @param {View} [fields] Additional fields for a new grant.
+ */
+const openGrant = (available, save, grant, fields) => showForm({
+  title: grant ? t("grant.of", { name: grantLabel(grant) }) : t("grant.new"),
+  fields: html`${!grant && fields}
+    ${!grant && field("username", t("username"), {
+      hint: t("grant.hint"),
+      // Keep segments such as `..` out of the request path.
+      input: { required: true, pattern: ` *(\\*|${NAME_PATTERN}) *`, title: t("nameHint") },
+    })}
+    ${fieldset(t("permissions"), permissionFields(available, grant?.permissions))}`,
+  confirm: t("save"),
+  async run(values) {
+    if (!values.has("permissions")) throw new Error(t("grant.empty"));
+    await save(grant?.username ?? values.text("username").trim(), values.selected("permissions", available), values);
+    return t("saved");
+  },
+});
+
+/**
+ * @param {GrantView} grant
+ * @param {string} name The queue, topic or pattern that the grant applies to.
+ * @param {() => unknown} edit
+ * @param {() => Promise<unknown>} remove
+ */
+const grantButtons = (grant, name, edit, remove) => [
+  button(t("edit"), edit, "small", grantLabel(grant)),
+  button(t("revoke"), () => showForm({
+    title: t("grant.revokeTitle", { name: granteeName(grant) }),
+    text: t("grant.revokeText", { name }),
+    confirm: t("revoke"),
+    danger: true,
+    run: () => remove().then(() => t("grant.revoked")),
+  }), "small danger", grantLabel(grant)),
+];
+
+/**
+ * @param {{title: string, lead: string, actions: View}} head
+ * @param {Loaded<{items: GrantView[]}>} loaded
+ * @param {(grant: GrantView) => View} actions
+ */
+const grantsCard = (head, loaded, actions) => card(head, whenLoaded(loaded, ({ items }) => (items.length === 0
+  ? emptyState(t("grant.none"), t("grant.noneText"))
+  : table(head.title, items, (grant) => `${grant.username} ${grant.pattern ?? ""}`, [
+    { head: t("user"), cell: (grant) => html`<div class="inline-list">
+      ${granteeName(grant)} ${grant.pattern && chip(grant.pattern)}</div>` },
+    { head: t("permissions"), cell: (grant) => permissionBadges(grant.permissions) },
+    { head: t("grant.by"), style: "wide", cell: (grant) => html`${grant.granted_by}, ${timestamp(grant.granted_at)}` },
+    actionColumn(actions),
+  ]))));
+
 /** @param {{kind: "queue" | "topic", name: string, owner: string}} props */
 export function Grants({ kind, name, owner }) {
   const calls = grantCalls(kind, name);
   const loaded = useLoad(() => fetchPages(calls.list), [], 10);
   /** @type {Permission[]} */
   const available = kind === "queue" ? ["send", "receive", "browse", "manage"] : ["publish", "subscribe", "manage"];
-  const grantee = (/** @type {GrantView} */ { username }) => (username === "*" ? t("grant.allUsers") : username);
   /** @param {GrantView} [grant] */
-  const edit = (grant) => showForm({
-    title: grant ? t("grant.of", { name: grantee(grant) }) : t("grant.new"),
-    fields: html`${!grant && field("username", t("username"), { hint: t("grant.hint"), input: { required: true } })}
-      ${fieldset(t("permissions"), permissionFields(available, grant?.permissions))}`,
-    confirm: t("save"),
-    async run(values) {
-      if (!values.has("permissions")) throw new Error(t("grant.empty"));
-      await calls.put(grant?.username ?? values.text("username").trim(), values.selected("permissions", available));
-      return t("saved");
-    },
-  });
-  /** @param {GrantView} grant */
-  const revoke = (grant) => showForm({
-    title: t("grant.revokeTitle", { name: grantee(grant) }),
-    text: t("grant.revokeText", { name }),
-    confirm: t("revoke"),
-    danger: true,
-    run: () => calls.remove(grant.username).then(() => t("grant.revoked")),
-  });
+  const edit = (grant) => openGrant(available, calls.put, grant);
   const head = { title: t("access"), lead: t("grant.lead", { owner }), actions: button(t("grant.new"), edit) };
-  return card(head, whenLoaded(loaded, ({ items }) => (items.length === 0
-    ? emptyState(t("grant.none"), t("grant.noneText"))
-    : table(t("access"), items, (grant) => grant.username, [
-      { head: t("user"), cell: grantee },
-      { head: t("permissions"), cell: (grant) => permissionBadges(grant.permissions) },
-      { head: t("grant.by"), style: "wide", cell: (grant) =>
-        html`${grant.granted_by}, ${timestamp(grant.granted_at)}` },
-      actionColumn((grant) => [
-        button(t("edit"), () => edit(grant), "small", grantee(grant)),
-        button(t("revoke"), () => revoke(grant), "small danger", grantee(grant)),
-      ]),
-    ]))));
+  // A pattern grant covers other queues and topics too, so it is edited on its owner's page.
+  return grantsCard(head, loaded, (grant) => (grant.pattern
+    ? html`<a href="#/access/users/${owner}/grants">${t("patternGrant")}</a>`
+    : grantButtons(grant, name, () => edit(grant), () => calls.remove(grant.username))));
+}
+
+/** @param {{username: string}} props `username` is the owner of the queues and topics. */
+export function PatternGrants({ username }) {
+  const loaded = useLoad(() => fetchPages((cursor) =>
+    call("get", "/v1/users/{username}/grants", { path: { username }, query: { cursor } })), [], 10);
+  const route = "/v1/users/{username}/grants/{pattern}/{grantee}";
+  const input = { required: true, pattern: `\\*|${NAME_PATTERN}\\*?`, title: t("patternGrant.hint") };
+  /** @param {GrantView} [grant] */
+  const edit = (grant) => openGrant(PERMISSIONS, (grantee, permissions, values) => call("put", route, {
+    path: { username, pattern: grant?.pattern ?? values.text("pattern"), grantee },
+    body: { permissions },
+  }), grant, field("pattern", t("patternGrant.pattern"), { hint: t("patternGrant.hint"), input }));
+  const lead = t("patternGrants.lead", { owner: username });
+  return grantsCard({ title: t("patternGrants"), lead, actions: button(t("grant.new"), edit) }, loaded, (grant) => {
+    const path = { username, pattern: grant.pattern ?? "", grantee: grant.username };
+    return grantButtons(grant, path.pattern, () => edit(grant), () => call("delete", route, { path }));
+  });
 }

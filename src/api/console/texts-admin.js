@@ -39,6 +39,17 @@ export const ADMIN_TEXTS = {
     "Los clientes que dependan de estos permisos perderán el acceso a {name}.",
   ],
   "grant.revoked": ["Permissions revoked.", "Permisos revocados."],
+  patternGrant: ["Pattern grant", "Permiso por patrón"],
+  patternGrants: ["Pattern grants", "Permisos por patrón"],
+  "patternGrants.lead": [
+    "Permissions on all queues and topics of {owner} whose names match, including those created later.",
+    "Permisos sobre todas las colas y los tópicos de {owner} cuyo nombre coincida, incluidos los que se creen después.",
+  ],
+  "patternGrant.pattern": ["Name or prefix", "Nombre o prefijo"],
+  "patternGrant.hint": [
+    "A prefix ends with *, as in orders.*. A single * matches every name.",
+    "Un prefijo termina en *, como en pedidos.*. Un solo * coincide con todos los nombres.",
+  ],
   "access.lead": ["Manage accounts and credentials.", "Administra cuentas y credenciales."],
   users: ["Users", "Usuarios"],
   user: ["User", "Usuario"],

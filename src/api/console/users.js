@@ -5,7 +5,7 @@ import { timestamp, usePagination, whenLoaded } from "./components.js";
 import { ApiKeys, Sessions } from "./credentials.js";
 import { checkField, field, fieldset, NAME_PATTERN, nameField, showForm } from "./forms.js";
 import { h, html } from "./lib.js";
-import { dangerCard } from "./settings.js";
+import { dangerCard, PatternGrants } from "./settings.js";
 import { isAdmin, isMe, setSession, state, useLoad } from "./state.js";
 import { useSearch } from "./stats.js";
 import { formatBytes, formatNumber, t } from "./text.js";
@@ -163,6 +163,7 @@ function Users() {
 /** @param {string} username */
 const userTabs = (username) => [
   { id: "account", text: t(isMe({ username }) ? "account.mine" : "account"), view: () => h(Account, { username }) },
+  { id: "grants", text: t("patternGrants"), view: () => h(PatternGrants, { username }) },
   { id: "keys", text: t("keys"), view: () => h(ApiKeys, { username }) },
   { id: "sessions", text: t("sessions"), view: () => h(Sessions, { username }) },
 ];
