@@ -1,5 +1,5 @@
 // The API client. Request and response types are derived from the OpenAPI document by method and path.
-import { emitTick, setSession, state, updateState } from "./state.js";
+import { emitTick, hasSession, setSession, state, updateState } from "./state.js";
 /** @import { Method, Options, Path, ResponseBody } from "tertulia-calls" */
 /** @import { Problem } from "tertulia-api" */
 
@@ -45,7 +45,9 @@ async function request(method, pathTemplate, abortSignal, { path = {}, query = {
   }).catch(throwUnreachable);
   if (response.ok) return response;
   const problem = await response.json().catch(throwUnreachable);
-  if (problem.code === "unauthenticated" && token && token === state.token) setSession(undefined, true);
+  if (problem.code === "unauthenticated" && token && token === state.token) {
+    setSession(undefined, hasSession() ? "session" : "token");
+  }
   throw new ApiError(problem);
 }
 
@@ -67,6 +69,18 @@ export async function call(method, path, options) {
   const response = await request(method, path, timeout, /** @type {object} */ (options));
   const text = await response.text().catch(throwUnreachable);
   return text ? JSON.parse(text) : /** @type {any} */ (undefined);
+}
+
+/**
+ * Checks that the broker accepts a token, before it is stored.
+ * @param {string} token
+ */
+export async function checkToken(token) {
+  const path = /** @satisfies {Path<"get">} */ ("/v1/users/me");
+  const header = { authorization: `Bearer ${token}` };
+  await request("get", path, AbortSignal.timeout(REQUEST_TIMEOUT_MS), { header }).catch((error) => {
+    throw errorCode(error) === "unauthenticated" ? new ApiError({ ...error.problem, code: "token-rejected" }) : error;
+  });
 }
 
 /**

@@ -7,7 +7,8 @@ import { h, html, render, useLayoutEffect, useRef, useState } from "./lib.js";
 import { OverviewPage } from "./overview.js";
 import { QueuePage } from "./queue.js";
 import { SignInPage } from "./sign-in.js";
-import { addListener, browserStorage, currentRoute, notify, setSession, state, updateState, useLoad } from "./state.js";
+import { addListener, browserStorage, currentRoute, hasSession, notify, setSession, state } from "./state.js";
+import { updateState, useLoad } from "./state.js";
 import { DeadLettersPage, ResourceListPage } from "./stats.js";
 import { t } from "./text.js";
 import { TopicPage } from "./topic.js";
@@ -63,9 +64,9 @@ function pageFooter() {
   </footer>`;
 }
 
-/** Clears the local token even if the request to revoke the session fails. */
+/** Clears the local token even if the request to revoke the session fails. Only a session is revoked. */
 async function signOut() {
-  const error = await call("delete", "/v1/sessions/current", {}).catch((error) => error);
+  const error = hasSession() && await call("delete", "/v1/sessions/current", {}).catch((error) => error);
   setSession(undefined);
   if (error) notify(t("signOut.failed"));
 }

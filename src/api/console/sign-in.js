@@ -1,5 +1,5 @@
 // The sign-in and registration page.
-import { call } from "./api.js";
+import { call, checkToken } from "./api.js";
 import { button, errorAlert, note } from "./components.js";
 import { field, NAME_PATTERN, submitButton, useSubmit } from "./forms.js";
 import { h, html, useState } from "./lib.js";
@@ -30,18 +30,41 @@ function SignInForm({ isSignUp }) {
   </form>`;
 }
 
+function TokenForm() {
+  const { busy, error, submit } = useSubmit(async (values) => {
+    const token = values.text("token").trim().replace(/^bearer +/i, "");
+    // `fetch` reports an invalid header value like a network failure.
+    if (!/^[!-~]+$/.test(token)) throw new Error(t("token.malformed"));
+    await checkToken(token);
+    setSession(token);
+  });
+  return html`<form class="stack" onSubmit=${submit}>
+    ${field("token", t("token"), {
+      hint: t("token.hint"),
+      // `one-time-code` asks password managers not to save the token.
+      input: { required: true, autofocus: true, type: "password", autocomplete: "one-time-code" },
+    })}
+    ${errorAlert(error)}
+    ${submitButton(t("signIn"), busy)}
+  </form>`;
+}
+
 export function SignInPage() {
-  const [isSignUp, setSignUp] = useState(false);
+  const [mode, setMode] = useState(/** @type {"session" | "token" | "signUp"} */ (state.expired ?? "session"));
+  const [isSignUp, isToken] = [mode === "signUp", mode === "token"];
   const title = t(isSignUp ? "register" : "signIn");
   document.title = `${title} · Tertulia`;
   return html`<main class="stack">
     <p class="brand"><img src="/console/icon.svg" alt="" />Tertulia</p>
     <div class="card padded stack">
       <div><h1>${title}</h1><p class="muted">${t(isSignUp ? "register.lead" : "signIn.lead")}</p></div>
-      ${state.expired && !isSignUp && html`<div role="alert">${note("info", t("problem.unauthenticated"))}</div>`}
-      ${h(SignInForm, { key: String(isSignUp), isSignUp })}
+      ${state.expired === mode &&
+        html`<div role="alert">${note("info", t(isToken ? "token.expired" : "problem.unauthenticated"))}</div>`}
+      ${isToken ? h(TokenForm, {}) : h(SignInForm, { key: mode, isSignUp })}
+      ${!isSignUp && html`<p class="switch-form">${button(
+        t(isToken ? "signIn.password" : "signIn.token"), () => setMode(isToken ? "session" : "token"), "link")}</p>`}
     </div>
     <p class="muted switch-form">${t(isSignUp ? "signIn.prompt" : "register.prompt")}${" "}
-      ${button(t(isSignUp ? "signIn" : "register"), () => setSignUp(!isSignUp), "link")}</p>
+      ${button(t(isSignUp ? "signIn" : "register"), () => setMode(isSignUp ? "session" : "signUp"), "link")}</p>
   </main>`;
 }

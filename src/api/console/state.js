@@ -35,8 +35,8 @@ const language = browserStorage.get("localStorage", "language") ?? navigator.lan
 
 export const state = {
   token: browserStorage.get("sessionStorage", "token"),
-  /** Whether the last session expired or was revoked, as opposed to the user signing out. */
-  expired: false,
+  /** The kind of the last credential if it expired or was revoked, as opposed to the user signing out. */
+  expired: /** @type {"session" | "token" | undefined} */ (undefined),
   me: /** @type {UserView | undefined} */ (undefined),
   cluster: /** @type {ClusterView | undefined} */ (undefined),
   totals: /** @type {StatsSample | undefined} */ (undefined),
@@ -71,17 +71,23 @@ export function updateState(patch) {
   signals.dispatchEvent(new Event("state"));
 }
 
+/** Whether the tab holds a session token, as opposed to an OIDC token or an API key that the user pasted. */
+export const hasSession = () => Boolean(state.token?.startsWith("tts_"));
+
 /**
  * @param {string | undefined} token
- * @param {boolean} expired
+ * @param {typeof state.expired} [expired]
  */
-export function setSession(token, expired = false) {
+export function setSession(token, expired) {
   browserStorage.set("sessionStorage", "token", token);
   const cleared = { me: undefined, cluster: undefined, totals: undefined, notice: undefined };
   updateState({ ...cleared, token, expired, dialogs: [], connection: "connecting" });
 }
 
 export const isAdmin = () => Boolean(state.me?.roles.includes("admin"));
+
+/** An OIDC token cannot create users or credentials, set passwords or assign the admin role. */
+export const hasOidcToken = () => state.me?.credential === "token";
 
 /** @param {{username: string}} user */
 export const isMe = (user) => user.username === state.me?.username;

@@ -57,6 +57,11 @@ export const ADMIN_TEXTS = {
   "user.created": ["Created user {name}.", "Se creó el usuario {name}."],
   "user.search": ["Search by username prefix", "Buscar por prefijo del nombre"],
   "user.noMatch": ["No username starts with this prefix.", "Ningún nombre de usuario empieza por este prefijo."],
+  "user.oidc": ["External (OIDC)", "Externo (OIDC)"],
+  "user.oidcLead": [
+    "This user signs in with tokens from the identity provider, which also determine the role.",
+    "Este usuario inicia sesión con tokens del proveedor de identidad, que también determinan su rol.",
+  ],
   "user.role": ["Role", "Rol"],
   "user.permissionsLead": [
     "To grant permissions on a queue or topic, open its “Access” tab.",
@@ -81,8 +86,8 @@ export const ADMIN_TEXTS = {
   ],
   disabled: ["Disabled", "Desactivado"],
   "disabled.hint": [
-    "The user's password, sessions and API keys are rejected.",
-    "Se rechazan la contraseña, las sesiones y las claves de API del usuario.",
+    "The user's password, sessions, API keys and tokens are rejected.",
+    "Se rechazan la contraseña, las sesiones, las claves de API y los tokens del usuario.",
   ],
   account: ["Account", "Cuenta"],
   "account.mine": ["My account", "Mi cuenta"],

@@ -34,6 +34,21 @@ export const COMMON_TEXTS = {
   signIn: ["Sign in", "Iniciar sesión"],
   "signIn.lead": ["Monitor and manage your queues.", "Supervisa y administra tus colas."],
   "signIn.prompt": ["Already have an account?", "¿Ya tienes una cuenta?"],
+  "signIn.token": ["Use a token instead", "Usar un token"],
+  "signIn.password": ["Use a password instead", "Usar una contraseña"],
+  token: ["Token", "Token"],
+  "token.hint": [
+    "Paste a token from your identity provider (OIDC), or an API key with full access.",
+    "Pega un token de tu proveedor de identidad (OIDC) o una clave de API con acceso total.",
+  ],
+  "token.malformed": [
+    "The token contains spaces or other invalid characters. Copy it again.",
+    "El token contiene espacios u otros caracteres no válidos. Vuelve a copiarlo.",
+  ],
+  "token.expired": [
+    "Your token has expired or is no longer accepted. Paste a new one.",
+    "Tu token venció o ya no se acepta. Pega uno nuevo.",
+  ],
   signOut: ["Sign out", "Cerrar sesión"],
   "signOut.failed": [
     "You are signed out in this tab, but the session could not be revoked. Sign in and revoke it under “Sessions”.",
@@ -354,6 +369,7 @@ export const COMMON_TEXTS = {
     "Your session is no longer valid. Sign in again.",
     "Tu sesión ya no es válida. Vuelve a iniciar sesión.",
   ],
+  "problem.token-rejected": ["The token was rejected.", "Se rechazó el token."],
   "problem.bad-credentials": ["Incorrect username or password.", "Nombre de usuario o contraseña incorrectos."],
   "problem.forbidden": ["You do not have permission to do this.", "No tienes permiso para hacer esto."],
   "problem.not-owner": ["Only the owner can do this.", "Solo el propietario puede hacer esto."],

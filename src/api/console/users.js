@@ -6,12 +6,18 @@ import { ApiKeys, Sessions } from "./credentials.js";
 import { checkField, field, fieldset, NAME_PATTERN, nameField, showForm } from "./forms.js";
 import { h, html } from "./lib.js";
 import { dangerCard, PatternGrants } from "./settings.js";
-import { isAdmin, isMe, setSession, state, useLoad } from "./state.js";
+import { hasOidcToken, isAdmin, isMe, setSession, state, useLoad } from "./state.js";
 import { useSearch } from "./stats.js";
 import { formatBytes, formatNumber, t } from "./text.js";
 /** @import { UserPatch, UserView } from "tertulia-api" */
 
 const QUOTAS = /** @type {const} */ (["messages", "bytes", "queues", "requests_per_second"]);
+
+/**
+ * An OIDC user has no password, API keys or sessions, and gets its role from each token.
+ * @param {{username: string}} user
+ */
+const isOidcUser = ({ username }) => username.startsWith("oidc.");
 
 /**
  * @param {UserView} user
@@ -54,15 +60,22 @@ const openChangePassword = (user) => showForm({
 });
 
 /** @param {UserView} user */
-const openChangeRole = (user) => showForm({
-  title: t("user.roleOf", { name: user.username }),
-  fields: [
-    checkField("admin", t("administrator"), { hint: t("administrator.hint"), checked: user.roles.includes("admin") }),
-    checkField("disabled", t("disabled"), { hint: t("disabled.hint"), checked: user.disabled }),
-  ],
-  confirm: t("save"),
-  run: (values) => updateUser(user, { roles: values.has("admin") ? ["admin"] : [], disabled: values.has("disabled") }),
-});
+function openChangeRole(user) {
+  const hasRole = user.roles.includes("admin");
+  const canChange = hasRole || !(isOidcUser(user) || hasOidcToken());
+  showForm({
+    title: t("user.roleOf", { name: user.username }),
+    fields: [
+      canChange && checkField("admin", t("administrator"), { hint: t("administrator.hint"), checked: hasRole }),
+      checkField("disabled", t("disabled"), { hint: t("disabled.hint"), checked: user.disabled }),
+    ],
+    confirm: t("save"),
+    run: (values) => updateUser(user, {
+      roles: values.has("admin") === hasRole ? undefined : hasRole ? [] : ["admin"],
+      disabled: values.has("disabled"),
+    }),
+  });
+}
 
 /** @param {UserView} user */
 const openChangeQuotas = (user) => showForm({
@@ -102,7 +115,8 @@ function openDeleteUser(user) {
 
 /** @param {UserView} user */
 const roleBadges = (user) => html`<div class="inline-list">
-  ${user.roles.includes("admin") ? badge(t("administrator"), "info") : badge(t("user"))}
+  ${isOidcUser(user) ? badge(t("user.oidc"), "info")
+    : user.roles.includes("admin") ? badge(t("administrator"), "info") : badge(t("user"))}
   ${user.disabled && badge(t("disabled"), "bad")}</div>`;
 
 /** @param {UserView} user */
@@ -128,16 +142,17 @@ function Account({ username }) {
   const loaded = useLoad(() => call("get", "/v1/users/{username}", { path: { username } }), [], 5);
   if (/not-found|forbidden/.test(errorCode(loaded.error) ?? "")) return errorAlert(loaded.error);
   return whenLoaded(loaded, (user) => html`
-    ${card({ title: t("account"), actions: [
+    ${card({ title: t("account"), lead: isOidcUser(user) && t("user.oidcLead"), actions: [
       isAdmin() && button(t("user.changeRole"), () => openChangeRole(user)),
-      button(t("password.change"), () => openChangePassword(user)),
+      !isOidcUser(user) && !hasOidcToken() && button(t("password.change"), () => openChangePassword(user)),
     ] }, propertyList([
       [t("username"), username],
       [t("user.role"), roleBadges(user)],
       [t("created"), timestamp(user.created_at)],
     ]))}
     ${quotasCard(user)}
-    ${dangerCard([[t("user.deleteLead"), button(t("user.delete"), () => openDeleteUser(user), "danger")]])}`);
+    ${dangerCard([!(isMe(user) && hasOidcToken()) &&
+      [t("user.deleteLead"), button(t("user.delete"), () => openDeleteUser(user), "danger")]])}`);
 }
 
 function Users() {
@@ -147,7 +162,7 @@ function Users() {
     ? call("get", "/v1/users", { query: { prefix: search, cursor, limit: 50 } })
     : { items: [], next_cursor: undefined }), [search, cursor], 10);
   return html`<div class="card">
-    <div class="toolbar">${input}${button(t("user.new"), openCreateUser, "primary")}</div>
+    <div class="toolbar">${input}${!hasOidcToken() && button(t("user.new"), openCreateUser, "primary")}</div>
     ${whenLoaded(loaded, ({ items, next_cursor }) => html`${items.length === 0
       ? emptyState(t("noMatch"), t("user.noMatch"))
       : table(t("users"), items, (user) => user.username, [
@@ -164,8 +179,8 @@ function Users() {
 const userTabs = (username) => [
   { id: "account", text: t(isMe({ username }) ? "account.mine" : "account"), view: () => h(Account, { username }) },
   { id: "grants", text: t("patternGrants"), view: () => h(PatternGrants, { username }) },
-  { id: "keys", text: t("keys"), view: () => h(ApiKeys, { username }) },
-  { id: "sessions", text: t("sessions"), view: () => h(Sessions, { username }) },
+  !isOidcUser({ username }) && { id: "keys", text: t("keys"), view: () => h(ApiKeys, { username }) },
+  !isOidcUser({ username }) && { id: "sessions", text: t("sessions"), view: () => h(Sessions, { username }) },
 ];
 
 /** @param {{username: string, tab?: string}} props */
