@@ -1,12 +1,13 @@
 // The cluster page: nodes, layout changes and background tasks.
 import { ApiError, call } from "./api.js";
-import { actionColumn, badge, button, card, countCell, errorAlert, note, pageHeader } from "./components.js";
+import { actionColumn, badge, button, card, chip, countCell, errorAlert, note, pageHeader } from "./components.js";
 import { propertyList, table, timestamp, whenLoaded } from "./components.js";
 import { checkField, Dialog, field, openDialog, showForm } from "./forms.js";
 import { h, html, useState } from "./lib.js";
 import { isAdmin, state, useLoad } from "./state.js";
 import { enumLabel, formatNumber, t } from "./text.js";
 /** @import { ClusterView, LayoutChange, LayoutChangeKind, LayoutView, MemberView } from "tertulia-api" */
+/** @import { SecretRotation } from "tertulia-api" */
 
 /**
  * A node's display name: its address if known, otherwise its id.
@@ -164,6 +165,22 @@ const changeProgressCard = (change) => card(
     ${atRiskNote(change)}
   </div>`);
 
+/**
+ * @param {ClusterView} cluster
+ * @param {SecretRotation} rotation
+ */
+const rotationCard = (cluster, { phase, next_step: nextStep }) => card(
+  { title: t("rotation"), lead: enumLabel("rotationPhase", phase) },
+  html`<div class="padded">
+    ${note("info", html`<strong>${t("rotation.next")}</strong><p class="sentence" lang="en">${nextStep}.</p>`)}</div>
+  ${table(t("rotation"), membersByName(cluster), (member) => member.node, [
+    { head: t("node"), cell: nodeName },
+    { head: t("rotation.secrets"), cell: ({ secret_ids: ids }) =>
+      html`<div class="inline-list">${ids.length ? ids.map(chip) : "–"}</div>` },
+    { head: t("rotation.records"), style: "number", cell: (member) =>
+      (member.secret_ids.length ? countCell(member.old_secret_records, "caution") : "–") },
+  ])}`);
+
 /** @param {MemberView} member */
 const scrubCell = ({ scrubbed_at: at, scrub_remaining: n }) => html`
   ${at ? timestamp(at) : html`<span class="muted">–</span>`}
@@ -220,6 +237,7 @@ export function ClusterPage() {
       ${cluster.problems.length > 0 && note("warn", html`<strong>${t("cluster.problems")}</strong>
         ${cluster.problems.map((problem) => html`<p lang="en">${problem}</p>`)}`)}
       ${layout?.change && changeProgressCard(layout.change)}
+      ${cluster.secret_rotation && rotationCard(cluster, cluster.secret_rotation)}
       ${membersCard(cluster, layout)}
       ${card({ title: t("details") }, propertyList([
         [t("id"), html`<code>${cluster.cluster_id}</code>`],
