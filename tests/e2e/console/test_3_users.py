@@ -17,7 +17,7 @@ def test_users(admin_tab, api):
     admin_tab.fill({"Username": "bob"})
     admin_tab.submit("Create", "Created user bob.")
     admin_tab.expect_title("bob")
-    admin_tab.open_dialog("Edit quotas", {"Queues and topics": 1, "Messages": 5000})
+    admin_tab.open_dialog("Edit quotas", {"Queues, topics and subscriptions": 1, "Messages": 5000})
     admin_tab.submit("Save", "Saved.")
     admin_tab.expect_text("0 of 5,000")
     admin_tab.audit("user")
