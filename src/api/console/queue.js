@@ -1,8 +1,8 @@
 // The detail page for a queue or subscription.
 import { call, errorCode } from "./api.js";
 import { Charts, statTiles } from "./charts.js";
-import { badge, button, card, chip, errorAlert, note, pageHeader, propertyList, tabs, timestamp } from "./components.js";
-import { whenLoaded } from "./components.js";
+import { badge, button, card, chip, errorAlert, note, pageHeader, propertyList, tabs } from "./components.js";
+import { timestamp, whenLoaded } from "./components.js";
 import { DeadLetters } from "./dead-letters.js";
 import { describeDiagnosis, diagnose } from "./diagnosis.js";
 import { checkField, fieldset, runAction, showForm } from "./forms.js";
