@@ -47,12 +47,12 @@ def seen_errors():
 
 @pytest.fixture(scope="package")
 def open_tab(pytestconfig, browser, node_modules, cluster, seen_errors):
-    """Opens the console of the node with this index. Tabs are closed after the test, unless `keep_open` is set."""
+    """Opens the console of the node with this index, or of `node`. Tabs close after the test, unless `keep_open` is set."""
     axe = (node_modules / "axe-core/axe.min.js").read_text()
     tabs = pytestconfig.stash[OPEN_TABS] = []
 
-    def open_tab(index=0, **options):
-        tabs.append(ConsoleTab(browser, cluster.nodes[index], pytestconfig.option, axe, seen_errors, **options))
+    def open_tab(index=0, node=None, **options):
+        tabs.append(ConsoleTab(browser, node or cluster.nodes[index], pytestconfig.option, axe, seen_errors, **options))
         return tabs[-1]
     yield open_tab
     for tab in tabs:
