@@ -38,8 +38,8 @@ pub(super) fn is_local(request: &Request, proxies: &[IpNet]) -> bool {
 }
 
 /// Returns whether a request is local and the listener is bound to a loopback address. A TCP proxy
-/// adds no headers, so it passes [`is_local`] unless it is listed. For that reason, this returns false on
-/// any listener that other machines can reach.
+/// adds no headers, so it passes [`is_local`] unless it is listed. For that reason, this returns
+/// false on any listener that other machines can reach.
 pub(super) fn is_local_only(request: &Request, proxies: &[IpNet]) -> bool {
     is_loopback(request.local_addr()) && is_local(request, proxies)
 }
