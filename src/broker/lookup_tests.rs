@@ -12,7 +12,7 @@ use futures_util::FutureExt as _;
 use std::sync::Arc;
 use tertulia_base::ids::UserId;
 use tertulia_base::limits::PROPOSAL_TIMEOUT;
-use tertulia_base::names::QueueName;
+use tertulia_base::names::{NamePattern, QueueName};
 use tertulia_base::rules::{Rule, without};
 use tertulia_metadata::testing::{MEMBERS, TestCluster, queue};
 use tertulia_metadata::{Draft, Registers};
@@ -262,4 +262,45 @@ async fn r41_stale_topic_record_does_not_replace_new_subscription() {
     let created = peer.objects.put_subscription(&root, "news", "s", &change).await.unwrap().1;
     let result = node.objects.put_subscription(&root, "news", "s", &change).await;
     assert_eq!(result, Ok((false, created)));
+}
+
+/// A pattern grant is in the owner's record, so confirming the queue's record does not reveal it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn r41_owner_is_confirmed_before_a_pattern_grantee_is_denied() {
+    let nodes = TestCluster::default();
+    let (node, peer) = (broker_in_cluster(&nodes), broker_at(&nodes, MEMBERS[1]));
+    let (root, eva) = (user(&node, "root").await, user(&node, "eva").await);
+    for name in ["get", "update", "declare"] {
+        node.objects.put_queue(&root, name, QueueChange::default()).await.unwrap();
+    }
+    assert!(peer.records.registers.wait_for_sync(10 * PROPOSAL_TIMEOUT).await);
+    nodes.block_sync(MEMBERS[0]);
+    let grant = async |pattern: &str| {
+        let (pattern, manage) = (NamePattern::parse(pattern).unwrap(), [Permission::Manage]);
+        peer.objects.put_pattern_grant(&root, "me", &pattern, "eva", manage).await.unwrap();
+    };
+    grant("g*").await;
+    node.objects.get_queue(&eva, "get").await.unwrap();
+    grant("u*").await;
+    node.objects.update_queue(&eva, "update", QueueChange::default(), None).await.unwrap();
+    grant("d*").await;
+    node.objects.put_queue(&eva, "declare", QueueChange::default()).await.unwrap();
+}
+
+/// The node misses the revocation, so it must stop trusting its copy of the owner's record.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn r42_stale_node_does_not_honor_a_revoked_pattern_grant() {
+    let nodes = TestCluster::default();
+    let (node, peer) = (broker_in_cluster(&nodes), broker_at(&nodes, MEMBERS[1]));
+    let _third = nodes.start(MEMBERS[2]);
+    let (root, eva) = (user(&node, "root").await, user(&node, "eva").await);
+    node.objects.put_queue(&root, "q", QueueChange::default()).await.unwrap();
+    let (pattern, send) = (NamePattern::parse("q*").unwrap(), [Permission::Send]);
+    node.objects.put_pattern_grant(&root, "me", &pattern, "eva", send).await.unwrap();
+    assert!(peer.records.registers.wait_for_sync(10 * PROPOSAL_TIMEOUT).await);
+    node.objects.get_queue(&eva, "q").await.unwrap();
+    nodes.block_sync(MEMBERS[0]);
+    peer.objects.delete_pattern_grant(&root, "me", &pattern, "eva").await.unwrap();
+    let error = node.objects.get_queue(&eva, "q").await.err();
+    assert!(matches!(error, Some(BrokerError::Forbidden { .. })), "{error:?}");
 }

@@ -172,7 +172,8 @@ def path_of(operation, names=None, **overrides):
     path = operation.path
     values = {"queue": "orders", "username": "bob", "session_id": "AAAA", "api_key_id": "AAAA", "consumer_id": "AAAA",
               "receipt": "AAAA", "message_id": "AAAA", "node": "0123456789abcdef",
-              "topic": "news", "subscription": "sports", **(names or {}), **overrides}
+              "topic": "news", "subscription": "sports", "pattern": "unused.*", "grantee": "bob",
+              **(names or {}), **overrides}
     for name, value in values.items():
         path = path.replace("{" + name + "}", value)
     return path

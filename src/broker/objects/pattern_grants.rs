@@ -151,3 +151,48 @@ impl Objects {
         Ok(owner)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use crate::testing::{CLIENT_IP, broker, user};
+    use tertulia_protocol::record::NameLimits;
+
+    fn pattern(text: &str) -> NamePattern {
+        NamePattern::parse(text).unwrap()
+    }
+
+    #[tokio::test]
+    async fn owner_has_at_most_100_pattern_grants() {
+        let broker = broker();
+        let ana = user(&broker, "ana").await;
+        let put = async |n: usize, permission: Permission| {
+            let pattern = pattern(&format!("q{n}*"));
+            broker.objects.put_pattern_grant(&ana, "me", &pattern, "*", [permission]).await
+        };
+        let limit = PATTERN_GRANTS_PER_USER_MAX;
+        for n in 0..limit {
+            put(n, Permission::Send).await.unwrap();
+        }
+        let exceeded = BrokerError::QuotaExceeded { resource: "pattern grants per owner", limit };
+        assert_eq!(put(limit, Permission::Send).await, Err(exceeded));
+        put(0, Permission::Receive).await.unwrap();
+        broker.objects.delete_pattern_grant(&ana, "me", &pattern("q0*"), "*").await.unwrap();
+        put(limit, Permission::Send).await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn limited_key_is_not_admin_and_cannot_grant_by_pattern() {
+        let broker = broker();
+        let root = user(&broker, "root").await;
+        let names = Some(NameLimits { queues: [pattern("a*")].into(), ..NameLimits::default() });
+        let created = broker.access.create_limited_api_key(&root, "k", None, None, names).await;
+        let (token, _) = created.unwrap();
+        let key = broker.access.authenticate_bearer(token.as_str(), CLIENT_IP).await.unwrap();
+        assert!(!key.is_admin && !broker.access.is_admin(&key));
+        let everything = pattern("*");
+        let put = broker.objects.put_pattern_grant(&key, "me", &everything, "*", Permission::ALL);
+        assert_eq!(put.await, Err(BrokerError::OutOfScope { required: "pattern grants" }));
+    }
+}

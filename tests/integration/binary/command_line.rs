@@ -306,6 +306,13 @@ async fn dead_letters_topics_and_permissions() {
     assert_eq!(alice.run_json("queue grants orders")["items"].as_array().unwrap().len(), 2);
     alice.run_ok("queue revoke orders *");
     assert!(alice.run_ok("queue grants orders").contains("send, browse"));
+    alice.run_ok("queue grant ord* bob receive");
+    assert!(alice.run_ok("queue grants orders").contains("ord*"));
+    assert_eq!(alice.run_json("queue grants")["items"][0]["pattern"], "ord*");
+    alice.run_ok("queue revoke ord* bob --owner alice");
+    assert_eq!(alice.run_json("topic grants --owner alice")["items"], serde_json::json!([]));
+    alice.run_ok("api-key create worker --queue ord*,jobs --topic news");
+    assert!(alice.run_ok("api-key list").contains("jobs, ord*"));
     alice.run_ok("user delete bob");
     assert!(!alice.run_ok("user list").contains("bob"));
 }
