@@ -173,7 +173,7 @@ def test_websocket_applies_the_limits_to_every_frame(node):
 @pytest.mark.parametrize("patterns", [[], ["a*b"], ["*.eu"], [""], ["a", "a"], [f"q{n}" for n in range(33)]])
 def test_invalid_patterns_are_rejected(node, patterns):
     problem = node.admin.expect(422, "POST", "/v1/api-keys", {"name": "k", "queues": patterns})
-    assert problem["errors"][0]["field"].startswith("queues")
+    assert problem["errors"][0]["field"].startswith("queues") and problem["errors"][0]["code"] != "unknown"
 
 
 def test_pattern_grant_follows_owner_and_grantee(node):
