@@ -105,10 +105,16 @@ pub(super) fn describe_legacy_parameters(
     let kinds = [("nameTopic", "topic"), ("nameExchange", "exchange"), ("nameQueue", "queue")];
     let is_defined =
         |name: &str| op.is_some_and(|op| op.parameters.iter().any(|it| it.name == name));
-    for (parameter, kind) in kinds.into_iter().filter(|(name, _)| is_defined(name)) {
-        if let Some((_, name)) = pairs.iter().find(|(key, _)| key == parameter) {
-            return trail.set_object((kind, name));
-        }
+    let mut names = kinds.into_iter().filter(|(parameter, _)| is_defined(parameter)).filter_map(
+        |(parameter, kind)| {
+            pairs.iter().find(|(key, _)| key == parameter).map(|(_, name)| (kind, name.as_str()))
+        },
+    );
+    if let Some(object) = names.next() {
+        trail.set_object(object);
+    }
+    for (key, name) in names {
+        trail.add_parameter(key, name);
     }
 }
 
@@ -119,7 +125,7 @@ pub(super) fn set_problem(trail: &AuditTrail, problem: &Problem) {
         _ if problem.code == codes::INVALID_RECEIPT.id => AuditOutcome::Denied,
         500 => AuditOutcome::Unknown,
         _ if problem.outcome.as_deref() == Some("unknown") => AuditOutcome::Unknown,
-        501.. => AuditOutcome::Failed,
+        429 | 501.. => AuditOutcome::Failed,
         _ => AuditOutcome::Invalid,
     };
     trail.set_outcome(outcome, &problem.code);
@@ -132,6 +138,7 @@ pub(super) fn set_status(trail: &AuditTrail, status: StatusCode) {
         ..400 => (AuditOutcome::Ok, ""),
         401 => (AuditOutcome::Denied, codes::UNAUTHENTICATED.id),
         403 => (AuditOutcome::Denied, codes::FORBIDDEN.id),
+        429 => (AuditOutcome::Failed, ""),
         500.. => (AuditOutcome::Unknown, ""),
         _ => (AuditOutcome::Invalid, ""),
     };

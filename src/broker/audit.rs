@@ -13,6 +13,7 @@ mod tests;
 pub use record::{AUDIT_TARGET, AuditClass, AuditOutcome, AuditRecord};
 
 use super::{BrokerError, Caller, Credential};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tertulia_protocol::settings::{Change, Config};
@@ -44,8 +45,8 @@ struct State {
     /// Whether `identity` was verified, as opposed to claimed.
     is_authenticated: bool,
     object: Option<String>,
-    /// The other names in the request, as `key=value`.
-    parameters: Vec<String>,
+    /// The other names in the request, by kind.
+    parameters: BTreeMap<&'static str, String>,
     changes: Vec<ChangeEntry>,
     outcome: AuditOutcome,
     reason: String,
@@ -131,8 +132,8 @@ impl AuditTrail {
     }
 
     /// Adds a name that the request specifies in addition to its object.
-    pub fn add_parameter(&self, key: &str, name: &str) {
-        self.state().parameters.push(format!("{key}={}", safe_name(name)));
+    pub fn add_parameter(&self, key: &'static str, name: &str) {
+        self.state().parameters.entry(key).or_insert_with(|| safe_name(name).to_owned());
     }
 
     /// Sets the outcome. The first definite outcome is final, so a handler that finishes after its
@@ -227,12 +228,13 @@ impl AuditTrail {
     fn summarize(&self, state: &State) -> (AuditRecord, AuditClass) {
         let outcome = match (state.outcome, state.denial) {
             (AuditOutcome::Ok, Some(_)) => AuditOutcome::Partial,
-            (AuditOutcome::Invalid | AuditOutcome::Cancelled, Some(_)) => AuditOutcome::Denied,
-            (outcome, _) => outcome,
+            (outcome @ AuditOutcome::Unknown, _) | (outcome, None) => outcome,
+            (_, Some(_)) => AuditOutcome::Denied,
         };
         let object = state.object.as_ref().or(state.changes.last().map(|it| &it.object));
         let object = object.map_or(NONE, String::as_str);
-        let mut details = state.parameters.clone();
+        let mut details: Vec<_> =
+            state.parameters.iter().map(|(key, name)| format!("{key}={name}")).collect();
         details.extend(state.is_admin_read.then(|| ADMIN_READ.to_owned()));
         details.extend(state.changes.iter().map(|it| it.describe(object)));
         let record = AuditRecord {

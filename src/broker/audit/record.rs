@@ -18,7 +18,7 @@ pub enum AuditOutcome {
     Denied,
     /// The request was rejected for another reason.
     Invalid,
-    /// The node could not serve the request.
+    /// The node could not serve the request, or a rate limit or quota was exceeded.
     Failed,
     /// The request may or may not have taken effect.
     Unknown,

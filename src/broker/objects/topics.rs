@@ -2,7 +2,7 @@
 
 use super::Objects;
 use super::{Object, covered_key, require_live, to_entry};
-use crate::access::permissions::require_scope;
+use crate::access::permissions::{format_permissions, require_scope};
 use crate::audit::{format_settings, format_update};
 use crate::records::Step;
 use crate::{BrokerError, BrokerResult, Caller, Entry, MessagePolicy, Page, check_if_match};
@@ -50,7 +50,12 @@ impl Objects {
         require_scope(caller, Permission::Manage)?;
         change.validate()?;
         let compare = |topic: &Topic| Ok(change.differences(&topic.config));
-        self.put_object(caller, &key, &[], &format_settings(&change), compare, |_| {
+        let mut settings = format_settings(&change);
+        if !public_permissions.is_empty() {
+            let permissions = format_permissions(&public_permissions.iter().copied().collect());
+            settings = format!("everyone={permissions} {settings}");
+        }
+        self.put_object(caller, &key, &[], settings.trim_end(), compare, |_| {
             self.new_topic_draft(caller, &change, public_permissions)
         })
         .await

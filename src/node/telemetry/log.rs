@@ -25,7 +25,7 @@ const REPEAT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// for ordinary lines by enough to hold a minute of folded records.
 const DENIAL_BACKLOG_BYTES_MAX: usize = 4 * LOG_WAITING_BYTES_MAX;
 /// The backlog above which even the audit records of changes are dropped. No other line can take
-/// the room between the two limits.
+/// the space between the two limits.
 const CHANGE_BACKLOG_BYTES_MAX: usize = 8 * LOG_WAITING_BYTES_MAX;
 
 static QUEUE: LogQueue =
@@ -180,7 +180,7 @@ impl LogQueue {
         self.backlog.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Queues a line, or drops it if there is no room. `class` is set for an audit record.
+    /// Queues a line, or drops it if the queue is full. `class` is set for an audit record.
     fn push(&self, line: &[u8], class: Option<AuditClass>) {
         let bytes_max = match class {
             None => LOG_WAITING_BYTES_MAX,
