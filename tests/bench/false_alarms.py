@@ -64,7 +64,8 @@ class Monitor:
         for line in lines:
             if line.startswith(b"{"):
                 entry = json.loads(line)
-                yield f"log: {entry['level']} {entry.get('message')}", line.decode()
+                if entry["target"] != "audit":
+                    yield f"log: {entry['level']} {entry.get('message')}", line.decode()
             elif b"panicked" in line:
                 yield "log: panicked", line.decode()
 

@@ -13,8 +13,17 @@ const BOB_PASSWORD: &str = "bob's first password";
 const BOB_NEW_PASSWORD: &str = "bob's second password";
 const WRONG_PASSWORD: &str = "an incorrect password";
 /// The fields of an audit line, in the order of the columns in `audit.tsv`.
-const FIELDS: [&str; 7] =
-    ["request_id", "address", "event", "actor", "object", "outcome", "detail"];
+const FIELDS: [&str; 9] = [
+    "request_id",
+    "address",
+    "operation",
+    "object",
+    "outcome",
+    "reason",
+    "user",
+    "credential",
+    "detail",
+];
 
 /// A running node and an HTTP client for it.
 struct Scenario {
@@ -222,6 +231,15 @@ async fn hit_rate_limits(scenario: &Scenario) {
     assert_eq!(status, 429);
 }
 
+/// Replaces the id in a word such as `session/ID` or `message=ID;` with `*`.
+fn hide_id(word: &str) -> String {
+    let prefixes = ["session/", "session=", "api_key/", "message="];
+    match prefixes.iter().find(|prefix| word.starts_with(**prefix)) {
+        Some(prefix) => format!("{prefix}*{}", if word.ends_with(';') { ";" } else { "" }),
+        None => word.to_owned(),
+    }
+}
+
 /// Converts the audit log to the format of `audit.tsv`. Ids become `*`, and consecutive duplicate
 /// lines are collapsed.
 fn audit_lines(log: &str) -> Vec<String> {
@@ -234,11 +252,7 @@ fn audit_lines(log: &str) -> Vec<String> {
         );
         let field = |name: &&str| {
             let text = line[*name].as_str().unwrap_or_else(|| panic!("no {name} in {line}"));
-            match text.split_once('/') {
-                Some((kind @ ("session" | "api_key"), id)) if id.len() == 22 => format!("{kind}/*"),
-                _ if text.starts_with("message=") => "message=*".to_owned(),
-                _ => text.to_owned(),
-            }
+            text.split(' ').map(hide_id).collect::<Vec<_>>().join(" ")
         };
         lines.push(FIELDS.iter().map(field).collect::<Vec<_>>().join("\t"));
     }
@@ -248,7 +262,7 @@ fn audit_lines(log: &str) -> Vec<String> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn audit_log_matches_expected_lines() {
-    let server = TestServer::start("off,audit=info").await;
+    let server = TestServer::start("off").await;
     let client = server.client_from(None);
     let scenario = Scenario { server, client };
     for (name, password) in [("root", ROOT_PASSWORD), ("bob", BOB_PASSWORD)] {
