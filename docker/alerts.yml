@@ -155,8 +155,8 @@ groups:
         expr: increase(tertulia_log_lines_dropped_total[10m]) > 0
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} is dropping log lines, which may include audit events."
-          next_step: Check why the process that reads the node's standard error is blocked or slow.
+          summary: "{{ $labels.instance }} is dropping log lines."
+          next_step: Check why the process that reads the node's standard error is blocked or slow. If tertulia_audit_records_dropped_total has increased, audit records were lost too.
 
       - alert: TertuliaClockSkew
         expr: tertulia_clock_offset_seconds != 0
