@@ -14,7 +14,7 @@ use poem::http::{Method, StatusCode};
 use poem::{Request, Response};
 
 /// The request headers that a script may send.
-const ALLOWED_HEADERS: &str = "authorization, baggage, content-encoding, content-type, idempotency-key, \
+const ALLOWED_HEADERS: &str = "authorization, baggage, content-type, idempotency-key, \
      if-match, last-event-id, traceparent, tracestate, x-request-id";
 /// The response headers that a script may read.
 const EXPOSED_HEADERS: &str = "etag, retry-after, x-consumer-id, x-request-id";

@@ -330,12 +330,17 @@ def test_a_stream_ignores_unknown_parameters_and_escapes_line_separators(queue):
     queue.expect(422, "GET", "/messages?lastEventId=x")
 
 
-def test_a_gzip_body_is_decompressed(queue):
+def test_a_compressed_body_is_rejected_without_being_decoded(node, queue):
     plain = b'{"messages":[{"body":"packed"}]}'
-    queue.expect(201, "POST", "/messages", gzip.compress(plain), content_encoding="gzip")
+    # Empty deflate blocks produce no output, so no size limit would bound the time to decode them.
+    empty_blocks = gzip.compress(b"")[:10] + bytes.fromhex("0208208000") * 12_000 + b"\x03" + bytes(9)
+    for body in (gzip.compress(plain), empty_blocks, gzip.compress(b"") * 3_000, plain):
+        for encoding in ("gzip", "X-GZIP", "deflate", "identity, gzip"):
+            assert "uncompressed" in queue.expect(415, "POST", "/messages", body, content_encoding=encoding)["detail"]
+        for method, path in (("POST", "/v1/sessions"), ("POST", "/loginUser"), ("GET", "/livez"), ("POST", "/unknown")):
+            node.client().expect(415, method, path, body, headers=[("content-encoding", "gzip")])
+    queue.expect(201, "POST", "/messages", plain, content_encoding="identity")
     assert bodies(queue.receive()) == ["packed"]
-    assert "gzip" in queue.expect(400, "POST", "/messages", plain, content_encoding="gzip")["detail"]
-    queue.expect(413, "POST", "/messages", gzip.compress(b" " * (100 << 20)), content_encoding="gzip")
 
 
 def test_traceparent_is_allowed_by_cors_and_stored(node, queue):

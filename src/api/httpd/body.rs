@@ -4,7 +4,6 @@
 //! a while, because closing a socket with unread data resets the connection and the client loses
 //! the response.
 
-use super::gzip;
 use super::upgrade::ConnectionTasks;
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _};
@@ -112,8 +111,7 @@ impl BodyReader {
     /// optional tighter size limit for this route, in bytes.
     ///
     /// # Errors
-    /// Returns one of this module's errors, or a plain 415 or 400 error if the body's encoding is
-    /// unsupported or invalid.
+    /// Returns one of this module's errors, or a plain 415 error if the body is compressed.
     pub async fn buffer_body(
         &self,
         request: &mut Request,
@@ -154,9 +152,8 @@ impl BodyReader {
             Err(_) => Err(BodyError::Timeout(BodyTimeout { timeout })),
         };
         match result {
-            Ok(bytes) if !bytes.is_empty() && gzip::is_compressed(request)? => {
-                // Boxed so that this rarely used future does not enlarge every request's future.
-                request.set_body(Box::pin(gzip::decompress(&bytes, limit, reservation)).await?);
+            Ok(bytes) if !bytes.is_empty() && is_encoded(request) => {
+                return Err(BodyError::UnsupportedEncoding);
             }
             Ok(bytes) => request.set_body(bytes),
             Err(error) => {
@@ -209,6 +206,13 @@ pub fn declared_bytes(request: &Request) -> Option<usize> {
     Some(text.parse().unwrap_or(usize::MAX))
 }
 
+/// Returns whether the body has a content encoding. None is supported, because no size limit bounds
+/// the CPU time of decompression.
+fn is_encoded(request: &Request) -> bool {
+    let mut encodings = request.headers().get_all(header::CONTENT_ENCODING).iter();
+    encodings.any(|it| !it.is_empty() && !it.as_bytes().eq_ignore_ascii_case(b"identity"))
+}
+
 /// Reads a whole body. Memory is reserved as bytes arrive, not up front for the declared length.
 async fn collect(
     frames: &mut BodyFrames,
@@ -238,13 +242,12 @@ async fn collect(
 }
 
 /// The reason why a body was rejected.
-pub(super) enum BodyError {
+enum BodyError {
     TooLarge(BodyTooLarge),
     Timeout(BodyTimeout),
     MemoryFull,
     Incomplete,
     UnsupportedEncoding,
-    InvalidGzip,
 }
 
 impl BodyError {
@@ -255,16 +258,12 @@ impl BodyError {
             Self::MemoryFull => ("memory_full", BodyMemoryFull(MemoryFull).into()),
             Self::Incomplete => ("body_broken", BodyIncomplete.into()),
             Self::UnsupportedEncoding => {
-                let detail = "unsupported Content-Encoding; send the body uncompressed or use gzip";
+                let detail = "compressed request bodies are not supported; send the body \
+                              uncompressed, without a Content-Encoding header";
                 (
                     "body_broken",
                     poem::Error::from_string(detail, StatusCode::UNSUPPORTED_MEDIA_TYPE),
                 )
-            }
-            Self::InvalidGzip => {
-                let detail =
-                    "Content-Encoding is gzip, but the body is not a valid, complete gzip stream";
-                ("body_broken", poem::Error::from_string(detail, StatusCode::BAD_REQUEST))
             }
         };
         metrics::counter!("tertulia_http_rejected_total", "reason" => reason).increment(1);

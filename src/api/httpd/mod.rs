@@ -12,7 +12,6 @@
 pub mod body;
 mod buffers;
 mod connection;
-mod gzip;
 pub mod head_error;
 mod heads;
 mod http2;
