@@ -7,12 +7,11 @@ use super::auth::authenticate_header;
 use super::context::RequestContext;
 use super::legacy;
 use super::problem::{self, Problem};
-use crate::httpd::body::declared_bytes;
-use poem::http::Version;
+use crate::httpd::inbox::Inbox;
 use poem::{Request, Response};
 use std::pin::pin;
 use std::task::Poll;
-use tertulia_base::limits::{HTTP2_WINDOW_BYTES, REQUEST_OVERHEAD_BYTES, RESPONSE_OVERHEAD_BYTES};
+use tertulia_base::limits::{REQUEST_OVERHEAD_BYTES, RESPONSE_OVERHEAD_BYTES};
 use tertulia_base::memory::{Account, MemoryFull, Reservation, attach_reservation};
 use tertulia_broker::{BrokerError, Caller};
 use tokio::time::Instant;
@@ -26,10 +25,10 @@ pub(super) async fn admit(
     request: &Request,
     ctx: &RequestContext,
 ) -> Result<(Account, Reservation), Problem> {
-    let (broker, bytes) = (&ctx.app.broker, REQUEST_OVERHEAD_BYTES + 2 * head_bytes(request));
+    let broker = &ctx.app.broker;
     let account = match ctx.requires_auth() {
         true => {
-            let caller = authenticate(request, ctx, bytes).await?;
+            let caller = authenticate(request, ctx).await?;
             broker.access.count_request(&caller)?;
             let account = broker.memory.user_account(caller.user, ctx.address);
             let _ = ctx.admitted.set((caller, Instant::now()));
@@ -37,17 +36,13 @@ pub(super) async fn admit(
         }
         false => broker.memory.anonymous_account(ctx.address),
     };
-    let reservation = account.reserve(bytes).map_err(memory_full_problem)?;
+    let reservation = charge_request(request, &account)?;
     Ok((account, reservation))
 }
 
 /// Authenticates the caller of a route that requires credentials. The request is charged to the
 /// anonymous pool while it waits for password hashing or for other nodes.
-async fn authenticate(
-    request: &Request,
-    ctx: &RequestContext,
-    bytes: usize,
-) -> Result<Caller, Problem> {
+async fn authenticate(request: &Request, ctx: &RequestContext) -> Result<Caller, Problem> {
     let mut authentication = pin!(async {
         match authenticate_header(request, ctx).await? {
             None if ctx.mom.is_some() => legacy::authenticate_cookie(request, ctx).await,
@@ -58,9 +53,7 @@ async fn authenticate(
         Poll::Ready(caller) => caller?,
         Poll::Pending => {
             let anonymous = ctx.app.broker.memory.anonymous_account(ctx.address);
-            let _reservation = anonymous
-                .reserve(bytes + buffered_body_bytes(request, ctx))
-                .map_err(memory_full_problem)?;
+            let _reservation = charge_request(request, &anonymous)?;
             authentication.await?
         }
     };
@@ -80,13 +73,15 @@ fn head_bytes(request: &Request) -> usize {
             .sum::<usize>()
 }
 
-/// Returns how many body bytes a client can make the node buffer before the body is read.
-fn buffered_body_bytes(request: &Request, ctx: &RequestContext) -> usize {
-    let window_bytes =
-        if request.version() == Version::HTTP_2 { HTTP2_WINDOW_BYTES as usize } else { 0 };
-    declared_bytes(request)
-        .unwrap_or(if ctx.is_write() { window_bytes } else { 0 })
-        .min(window_bytes)
+/// Charges a request's head to `account`, and also the part of its body that arrives before it is
+/// read. Only HTTP/2 receives such data: HTTP/1.1 leaves it in the socket.
+fn charge_request(request: &Request, account: &Account) -> Result<Reservation, Problem> {
+    let bytes = REQUEST_OVERHEAD_BYTES + 2 * head_bytes(request);
+    let reservation = account.reserve(bytes).map_err(memory_full_problem)?;
+    if let Some(inbox) = request.data::<Inbox>() {
+        inbox.charge_to(account);
+    }
+    Ok(reservation)
 }
 
 pub(super) fn memory_full_problem(error: MemoryFull) -> Problem {

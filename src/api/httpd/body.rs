@@ -200,7 +200,7 @@ async fn drain(mut frames: BodyFrames, options: BodyOptions) {
 type BodyFrames = Pin<Box<dyn Stream<Item = io::Result<Bytes>> + Send>>;
 
 /// Returns the request's `Content-Length`, if present.
-pub fn declared_bytes(request: &Request) -> Option<usize> {
+fn declared_bytes(request: &Request) -> Option<usize> {
     let text = request.headers().get(header::CONTENT_LENGTH)?.to_str().ok()?;
     // hyper has already rejected non-numeric values. A value that overflows exceeds every limit.
     Some(text.parse().unwrap_or(usize::MAX))
@@ -223,7 +223,10 @@ async fn collect(
     let max_capacity = declared.unwrap_or(limit).min(limit);
     let mut body = Vec::new();
     while let Some(frame) = frames.next().await {
-        let frame = frame.map_err(|_| BodyError::Incomplete)?;
+        let frame = frame.map_err(|error| match error.get_ref() {
+            Some(cause) if cause.is::<MemoryFull>() => BodyError::MemoryFull,
+            _ => BodyError::Incomplete,
+        })?;
         let needed = body.len() + frame.len();
         if needed > limit {
             return Err(BodyError::TooLarge(BodyTooLarge { limit }));

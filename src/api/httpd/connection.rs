@@ -28,6 +28,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tertulia_base::connections::ConnectionPermit;
 use tertulia_base::env::{ByteStream, Spawn};
+use tertulia_base::limits::HEADER_FIELDS_MAX;
 use tertulia_base::memory::Account;
 use tokio::io::AsyncReadExt as _;
 use tokio_util::sync::CancellationToken;
@@ -241,6 +242,10 @@ impl ListenerState {
         }
         if let Some(error) = head_error::validate(&request, self.options.header_bytes_max) {
             request.set_data(error);
+            // One byte of HPACK can decode to a whole field, and this request is never charged.
+            let fields = request.headers().iter().take(HEADER_FIELDS_MAX);
+            let fields = fields.map(|(name, value)| (name.clone(), value.clone())).collect();
+            *request.headers_mut() = fields;
         }
         let is_head = request.method() == Method::HEAD;
         async move {

@@ -3,21 +3,21 @@
 //! flow-control window is exhausted.
 
 use super::connection::{ClientStream, ListenerState};
+use super::inbox::Inbox;
 use super::response::ResponseBody;
 use super::stall::{Exemptions, StallExemption, timeout_unless};
 use bytes::Bytes;
 use h2::server::{Builder, Connection, SendResponse};
-use h2::{Ping, PingPong, Reason, RecvStream, SendStream};
+use h2::{Ping, PingPong, Reason, SendStream};
 use hyper::body::Body as _;
 use hyper::header::{CONNECTION, CONTENT_LENGTH, EXPECT, TRANSFER_ENCODING};
-use hyper::{Request, Response, StatusCode};
+use hyper::{Request, Response, StatusCode, Uri};
 use poem::Body;
 use poem::web::headers::{Date, HeaderMapExt as _};
 use std::future::{Future, poll_fn};
-use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, SystemTime};
 use tertulia_base::limits::HTTP2_WINDOW_BYTES;
@@ -38,6 +38,10 @@ pub(super) struct Http2Connection<'a, A> {
     /// Whether a request or body chunk has arrived since the last liveness check.
     is_active: Arc<AtomicBool>,
     exemptions: Exemptions,
+    /// The bodies that are still arriving.
+    inboxes: Vec<Inbox>,
+    /// The bytes read during the current poll. The stream limits them.
+    turn_bytes: Arc<AtomicUsize>,
 }
 
 impl<'a, A> Http2Connection<'a, A> {
@@ -51,7 +55,7 @@ impl<'a, A> Http2Connection<'a, A> {
         // Headers of up to twice the limit get an error response with a body. Larger ones get an
         // empty response.
         let header_bytes_max = state.options.header_bytes_max.saturating_mul(2);
-        let exemptions = stream.exemptions();
+        let (exemptions, turn_bytes) = (stream.exemptions(), stream.turn_bytes());
         let mut connection = Builder::new()
             .max_concurrent_streams(state.options.http2_streams_max)
             .max_header_list_size(u32::try_from(header_bytes_max).unwrap_or(u32::MAX))
@@ -62,7 +66,9 @@ impl<'a, A> Http2Connection<'a, A> {
         let is_active = Arc::<AtomicBool>::default();
         let pings = connection.ping_pong().expect("ping_pong is called only once");
         let ping_timeout = wait_for_ping_timeout(pings, is_active.clone(), exemptions.clone());
-        Ok((Self { state, connection, handler, is_active, exemptions }, ping_timeout))
+        let inboxes = Vec::new();
+        let this = Self { state, connection, handler, is_active, exemptions, inboxes, turn_bytes };
+        Ok((this, ping_timeout))
     }
 
     /// Sends GOAWAY so that the client starts no new requests. The connection closes after the last
@@ -83,13 +89,40 @@ where
     type Output = Result<(), h2::Error>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        let this = &mut *self;
+        this.turn_bytes.store(0, Ordering::Relaxed);
+        let poll = this.accept_requests(cx);
+        let mark_active = || this.is_active.store(true, Ordering::Relaxed);
+        this.inboxes.retain(|inbox| inbox.fill(mark_active));
+        poll
+    }
+}
+
+impl<A, F> Http2Connection<'_, A>
+where
+    A: Fn(Request<Body>) -> F,
+    F: Future<Output = Response<ResponseBody>> + Send + 'static,
+{
+    fn accept_requests(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), h2::Error>> {
         while let Some((request, respond)) = ready!(self.connection.poll_accept(cx)?) {
             self.is_active.store(true, Ordering::Relaxed);
-            let expects_continue = request.headers().get(EXPECT);
+            let (mut head, stream) = request.into_parts();
+            head.uri = copy_uri(head.uri);
+            let expects_continue = head.headers.get(EXPECT);
             let expects_continue = expects_continue
                 .is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"100-continue"));
             let (body_read_tx, body_read_rx) = expects_continue.then(oneshot::channel).unzip();
-            let request = request.map(|body| request_body(body, body_read_tx, &self.is_active));
+            let body = if stream.is_end_stream() {
+                Body::empty()
+            } else {
+                let (inbox, body) = Inbox::open(stream, body_read_tx);
+                if inbox.fill(|| ()) {
+                    self.inboxes.push(inbox.clone());
+                }
+                head.extensions.insert(inbox);
+                body
+            };
+            let request = Request::from_parts(head, body);
             // Boxed so that the futures that wrap this one do not each reserve space for it.
             let response = Box::pin((self.handler)(request));
             let (stall_timeout, exemptions) =
@@ -123,28 +156,12 @@ async fn wait_for_ping_timeout(
     }
 }
 
-/// Wraps a request body. `body_read_tx` is notified when the body is first polled.
-fn request_body(
-    mut body: RecvStream,
-    mut body_read_tx: Option<oneshot::Sender<()>>,
-    is_active: &Arc<AtomicBool>,
-) -> Body {
-    if body.is_end_stream() {
-        return Body::empty();
-    }
-    let is_active = is_active.clone();
-    Body::from_bytes_stream(futures_util::stream::poll_fn(move |cx| {
-        if let Some(body_read_tx) = body_read_tx.take() {
-            // The response may already have been sent.
-            let _ = body_read_tx.send(());
-        }
-        let chunk = ready!(body.poll_data(cx)).map(|chunk| {
-            let chunk = chunk?;
-            is_active.store(true, Ordering::Relaxed);
-            body.flow_control().release_capacity(chunk.len()).map(|()| chunk)
-        });
-        Poll::Ready(chunk.map(|chunk| chunk.map_err(io::Error::other)))
-    }))
+/// Copies a URI. The original is a slice of a read buffer and would keep all of it alive.
+fn copy_uri(uri: Uri) -> Uri {
+    let mut parts = uri.clone().into_parts();
+    parts.authority = parts.authority.map(|it| it.as_str().parse().unwrap_or(it));
+    parts.path_and_query = parts.path_and_query.map(|it| it.as_str().parse().unwrap_or(it));
+    Uri::from_parts(parts).unwrap_or(uri)
 }
 
 /// Serves one request. The request is canceled if the client resets the stream or reads none of the

@@ -19,6 +19,10 @@ use tertulia_base::memory::Account;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Sleep;
 
+/// How much an HTTP/2 connection reads before it yields. The `h2` crate decodes all that it can
+/// read before it returns the first request, and none of that is charged yet.
+const TURN_BYTES_MAX: usize = 64 << 10;
+
 /// Tracks whether an HTTP/1.1 connection has a request in progress. If it has none, incoming bytes
 /// belong to a request head.
 #[derive(Clone, Default)]
@@ -114,6 +118,8 @@ pub(super) struct GuardedStream<S> {
     exemptions: Exemptions,
     headers: Option<HeaderTimer>,
     frames: Option<FrameTracker>,
+    /// The bytes of HTTP/2 frames read since the connection last reset this counter.
+    turn_bytes: Arc<AtomicUsize>,
     charge: HeadCharge,
     on_head_error: Option<HeadErrorHandler>,
     /// The final response on this connection, if a head was rejected.
@@ -134,6 +140,7 @@ impl<S> GuardedStream<S> {
             exemptions: Exemptions::default(),
             headers,
             frames,
+            turn_bytes: Arc::default(),
             charge,
             on_head_error,
             rejection,
@@ -143,6 +150,11 @@ impl<S> GuardedStream<S> {
     /// Returns the exemptions that suspend this stream's stall timeout.
     pub(super) fn exemptions(&self) -> Exemptions {
         self.exemptions.clone()
+    }
+
+    /// Returns the counter that an HTTP/2 connection must reset whenever it is polled.
+    pub(super) fn turn_bytes(&self) -> Arc<AtomicUsize> {
+        self.turn_bytes.clone()
     }
 
     /// Starts tracking HTTP/2 frames. The prefix must be the HTTP/2 preface.
@@ -229,11 +241,16 @@ impl<S: AsyncRead + Unpin> AsyncRead for GuardedStream<S> {
         let is_large = self.headers.as_ref().is_some_and(HeaderTimer::is_in_large_head)
             || self.frames.as_ref().is_some_and(FrameTracker::is_in_large_head);
         self.charge.update(is_large)?;
+        if self.turn_bytes.load(Ordering::Relaxed) >= TURN_BYTES_MAX {
+            cx.waker().wake_by_ref();
+            return Poll::Pending;
+        }
         let before = out.filled().len();
         let poll = self.poll_bytes(cx, out);
         let bytes = out.filled().len() - before;
         if let Some(frames) = &mut self.frames {
             frames.observe(&out.filled()[before..]);
+            self.turn_bytes.fetch_add(bytes, Ordering::Relaxed);
         }
         let is_timed_out = self
             .headers

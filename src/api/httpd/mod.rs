@@ -16,6 +16,7 @@ pub mod head_error;
 mod heads;
 mod http2;
 pub mod in_flight;
+pub mod inbox;
 mod io;
 mod response;
 pub mod stall;
