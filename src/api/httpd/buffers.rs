@@ -47,11 +47,7 @@ impl<S> ChargedSocket<S> {
     fn charge(&self) -> io::Result<()> {
         let write_bytes = if self.is_blocked { CONNECTION_BUFFER_BYTES_MAX } else { 0 };
         let bytes = CONNECTION_OVERHEAD_BYTES + self.read_bytes + write_bytes;
-        self.permit.charge(&self.account, bytes).map_err(|error| {
-            metrics::counter!("tertulia_http_rejected_total", "reason" => "memory_full")
-                .increment(1);
-            io::Error::other(error)
-        })
+        self.permit.charge(&self.account, bytes).map_err(super::heads::reject)
     }
 
     fn set_blocked(&mut self, is_blocked: bool) -> io::Result<()> {

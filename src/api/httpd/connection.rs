@@ -174,7 +174,8 @@ impl ListenerState {
         peer: SocketAddr,
         guard: &Arc<ConnectionGuard>,
     ) -> ConnectionResult {
-        stream.enable_http2_checks();
+        let is_proxy = self.options.is_proxy(peer);
+        stream.enable_http2_checks(&self.options.memory.connection_account(peer.ip(), is_proxy));
         let state = self.clone();
         let handler = move |request| {
             let (response, request_guard) =

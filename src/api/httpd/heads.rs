@@ -1,9 +1,10 @@
 //! Memory accounting for large, incomplete request heads. Until a head is complete, the client
 //! cannot be authenticated, so the memory is charged to the anonymous account of its address.
 
+use super::hpack_table::TableTracker;
 use std::io;
 use tertulia_base::limits::LARGE_HEAD_CHARGE_BYTES;
-use tertulia_base::memory::{Account, Reservation};
+use tertulia_base::memory::{Account, MemoryFull, Reservation};
 
 /// The memory charged for one connection's incomplete request head.
 pub(super) struct HeadCharge {
@@ -26,25 +27,26 @@ impl HeadCharge {
         if !is_large {
             self.reservation = None;
         } else if self.reservation.is_none() {
-            self.reservation =
-                Some(self.account.reserve(LARGE_HEAD_CHARGE_BYTES).map_err(|error| {
-                    metrics::counter!("tertulia_http_rejected_total", "reason" => "memory_full")
-                        .increment(1);
-                    io::Error::other(error)
-                })?);
+            self.reservation = Some(self.account.reserve(LARGE_HEAD_CHARGE_BYTES).map_err(reject)?);
         }
         Ok(())
     }
 }
 
+/// Counts a connection that is closed for lack of memory, and returns the error that closes it.
+pub(super) fn reject(error: MemoryFull) -> io::Error {
+    metrics::counter!("tertulia_http_rejected_total", "reason" => "memory_full").increment(1);
+    io::Error::other(error)
+}
+
 /// The size of a frame header: length (3 bytes), type, flags and stream id (4 bytes). See RFC 9113,
 /// section 4.1.
 const FRAME_HEADER_BYTES: usize = 9;
-const HEADERS: u8 = 1;
+pub(super) const HEADERS: u8 = 1;
 /// A frame type that clients must not send. It is tracked anyway, because the `h2` crate rejects it
 /// only once its header block is complete.
-const PUSH_PROMISE: u8 = 5;
-const CONTINUATION: u8 = 9;
+pub(super) const PUSH_PROMISE: u8 = 5;
+pub(super) const CONTINUATION: u8 = 9;
 const END_HEADERS: u8 = 4;
 
 /// Tracks the frames of an HTTP/2 connection to detect a head that spans several frames. The HTTP/2
@@ -58,6 +60,7 @@ pub(super) struct FrameTracker {
     is_head_incomplete: bool,
     /// Whether the current frame is the last frame of a head.
     is_last_head_frame: bool,
+    pub(super) table: TableTracker,
 }
 
 impl FrameTracker {
@@ -68,6 +71,7 @@ impl FrameTracker {
             header: Vec::new(),
             is_head_incomplete: false,
             is_last_head_frame: false,
+            table: TableTracker::default(),
         }
     }
 
@@ -80,16 +84,18 @@ impl FrameTracker {
     pub(super) fn observe(&mut self, mut bytes: &[u8]) {
         loop {
             let skipped = self.remaining.min(bytes.len());
+            self.table.observe_payload(&bytes[..skipped], skipped == self.remaining);
             (self.remaining, bytes) = (self.remaining - skipped, &bytes[skipped..]);
             self.is_head_incomplete &= !(self.is_last_head_frame && self.remaining == 0);
             let (part, tail) =
                 bytes.split_at((FRAME_HEADER_BYTES - self.header.len()).min(bytes.len()));
             self.header.extend_from_slice(part);
-            let [high, middle, low, kind, flags, _, _, _, _] = self.header[..] else { return };
+            let [high, middle, low, kind, flags, a, b, c, d] = self.header[..] else { return };
             let is_head = matches!(kind, HEADERS | PUSH_PROMISE | CONTINUATION);
             self.is_last_head_frame = is_head && flags & END_HEADERS != 0;
             self.is_head_incomplete |= is_head && !self.is_last_head_frame;
             (self.remaining, bytes) = (u32::from_be_bytes([0, high, middle, low]) as usize, tail);
+            self.table.start_frame(kind, flags, u32::from_be_bytes([a, b, c, d]), self.remaining);
             self.header.clear();
         }
     }

@@ -59,6 +59,8 @@ impl<'a, A> Http2Connection<'a, A> {
         let mut connection = Builder::new()
             .max_concurrent_streams(state.options.http2_streams_max)
             .max_header_list_size(u32::try_from(header_bytes_max).unwrap_or(u32::MAX))
+            // See `hpack_table`.
+            .header_table_size(0)
             .initial_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(HTTP2_WINDOW_BYTES)
             .handshake(stream)

@@ -3,7 +3,7 @@
 //! If hyper rejects a head, the endpoint's error response replaces hyper's.
 
 use super::head_error::{self, BuiltinResponse, HeadRejection};
-use super::heads::{FrameTracker, HeadCharge};
+use super::heads::{FrameTracker, HeadCharge, reject};
 use super::stall::{Exemptions, StallTimer};
 use bytes::{Buf, Bytes};
 use futures_util::future::BoxFuture;
@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tertulia_base::limits::SMALL_HEAD_BYTES_MAX;
-use tertulia_base::memory::Account;
+use tertulia_base::memory::{Account, Reservation};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Sleep;
 
@@ -117,7 +117,8 @@ pub(super) struct GuardedStream<S> {
     stall_timer: Option<StallTimer>,
     exemptions: Exemptions,
     headers: Option<HeaderTimer>,
-    frames: Option<FrameTracker>,
+    /// The frames of an HTTP/2 connection, and the memory charged for its HPACK table.
+    frames: Option<(FrameTracker, Reservation)>,
     /// The bytes of HTTP/2 frames read since the connection last reset this counter.
     turn_bytes: Arc<AtomicUsize>,
     charge: HeadCharge,
@@ -157,9 +158,10 @@ impl<S> GuardedStream<S> {
         self.turn_bytes.clone()
     }
 
-    /// Starts tracking HTTP/2 frames. The prefix must be the HTTP/2 preface.
-    pub(super) fn enable_http2_checks(&mut self) {
-        self.frames = Some(FrameTracker::new(self.prefix.len()));
+    /// Starts tracking HTTP/2 frames. The prefix must be the HTTP/2 preface. The HPACK table is
+    /// charged to `account`.
+    pub(super) fn enable_http2_checks(&mut self, account: &Account) {
+        self.frames = Some((FrameTracker::new(self.prefix.len()), account.empty_reservation()));
     }
 
     /// Enables the timeout for each HTTP/1.1 head, and custom responses to heads that hyper
@@ -239,8 +241,13 @@ impl<S: AsyncRead + Unpin> AsyncRead for GuardedStream<S> {
     ) -> Poll<io::Result<()>> {
         // Check before reading: at this point hyper has parsed all earlier bytes and needs more.
         let is_large = self.headers.as_ref().is_some_and(HeaderTimer::is_in_large_head)
-            || self.frames.as_ref().is_some_and(FrameTracker::is_in_large_head);
+            || self.frames.as_ref().is_some_and(|(frames, _)| frames.is_in_large_head());
         self.charge.update(is_large)?;
+        if let Some((frames, reservation)) = &mut self.frames {
+            let bytes = frames.table.retained_bytes();
+            reservation.grow_to(bytes).map_err(reject)?;
+            reservation.set(bytes);
+        }
         if self.turn_bytes.load(Ordering::Relaxed) >= TURN_BYTES_MAX {
             cx.waker().wake_by_ref();
             return Poll::Pending;
@@ -248,7 +255,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for GuardedStream<S> {
         let before = out.filled().len();
         let poll = self.poll_bytes(cx, out);
         let bytes = out.filled().len() - before;
-        if let Some(frames) = &mut self.frames {
+        if let Some((frames, _)) = &mut self.frames {
             frames.observe(&out.filled()[before..]);
             self.turn_bytes.fetch_add(bytes, Ordering::Relaxed);
         }

@@ -14,6 +14,7 @@ mod buffers;
 mod connection;
 pub mod head_error;
 mod heads;
+mod hpack_table;
 mod http2;
 pub mod in_flight;
 pub mod inbox;
@@ -67,6 +68,12 @@ pub struct Options {
     pub stall_timeout: Duration,
     /// The maximum number of concurrent requests on one HTTP/2 connection.
     pub http2_streams_max: u32,
+}
+
+impl Options {
+    fn is_proxy(&self, peer: SocketAddr) -> bool {
+        self.proxies.iter().any(|net| net.contains(&peer.ip().to_canonical()))
+    }
 }
 
 impl Default for Options {
@@ -142,8 +149,7 @@ async fn accept_loop(listener: Box<dyn Listener>, state: &Arc<ListenerState>) {
     let connections = Connections::new(state.options.connections_max);
     loop {
         let (stream, peer) = accept_with_retry(listener.as_ref()).await;
-        let is_proxy =
-            state.options.proxies.iter().any(|net| net.contains(&peer.ip().to_canonical()));
+        let is_proxy = state.options.is_proxy(peer);
         let Some(permit) = connections.admit(peer.ip(), is_proxy) else {
             let reason = "too_many_connections";
             metrics::counter!("tertulia_http_rejected_total", "reason" => reason).increment(1);
