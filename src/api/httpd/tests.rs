@@ -499,4 +499,5 @@ async fn oversized_chunked_body_gets_413_on_both_protocols() {
 }
 
 mod heads;
+mod inbox;
 mod stall;
