@@ -31,6 +31,7 @@ pub mod httpd;
 pub mod legacy;
 mod lenient;
 mod middleware;
+mod pacing;
 pub mod params;
 mod parsers;
 pub mod problem;
@@ -115,6 +116,7 @@ pub struct ApiState {
     /// Limits the number of open event streams and WebSockets.
     pub push_slots: push::PushSlots,
     parsers: parsers::ParserPool,
+    pacer: pacing::Pacer,
 }
 
 /// Builds the endpoint that serves the whole API. The endpoint converts every error to a response,
@@ -146,6 +148,7 @@ fn endpoint_with(deps: ApiDeps, handlers: middleware::Dispatch) -> BoxEndpoint<'
         trusted_proxies: deps.trusted_proxies,
         push_slots: push::PushSlots::default(),
         parsers: parsers::ParserPool::new(deps.spawn),
+        pacer: pacing::Pacer::default(),
     };
     middleware::ApiEndpoint {
         app: Arc::new(app),

@@ -195,6 +195,7 @@ impl ApiEndpoint {
         account: Option<Account>,
     ) -> poem::Result<RunningHandler<'_>> {
         let body = self.bodies.buffer_body(request, account.as_ref(), ctx.body_bytes_max()).await?;
+        super::pacing::wait(ctx, route).await?;
         let slot = self.slots.acquire(request, account.as_ref())?;
         ctx.deadline.set(OPERATION_TIMEOUT);
         let future = (self.handlers)(std::mem::take(request), route);
