@@ -4,6 +4,7 @@ import os
 import re
 import signal
 import socket
+import time
 from pathlib import Path
 
 from .client import NETWORK_ERRORS, Client, tls_context
@@ -142,8 +143,8 @@ class Node:
         return sum(path.stat().st_blocks * 512 for path in (self.data_dir / "store").iterdir() if path.name != "ballast")
 
     def cpu_seconds(self):
-        fields = Path(f"/proc/{self.process.pid}/stat").read_text().rpartition(")")[2].split()
-        return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+        """Returns the CPU time of all threads. The clock id is the one that `clock_getcpuclockid` returns."""
+        return time.clock_gettime(~self.process.pid << 3 | 2)
 
     def log(self):
         """Returns the combined stdout and stderr of all runs of this node."""

@@ -1,0 +1,98 @@
+"""Checks that input which a node has received but not processed cannot escape its memory budget. Nothing is timed."""
+
+import contextlib
+import sys
+from pathlib import Path
+
+import pytest
+
+from harness import MIB, PASSWORD, ROOT, basic_auth, http2
+from harness.http2 import DATA, END_HEADERS, END_STREAM, HEADERS, UNKNOWN, frame
+
+# What one address may use without credentials, two password hashes, and an allowance for the allocator.
+ANONYMOUS_LIMIT, PASSWORD_HASH_BYTES, SLACK_BYTES = (32 + 16) // 2 * MIB, 2 * 32 * MIB, 24 * MIB
+CONNECTION_BYTES = 200 << 10
+ATTACKER = "127.0.0.2"
+
+# The number of connections, the streams on each, extra header fields, and the frames that follow a stream's head.
+UNREAD_BODIES = {
+    "no_content_length": (200, 1, [], lambda n: frame(DATA, 0, n, bytes(16_000)) * 65),
+    "pinned_buffers": (5, 1, [("content-length", str(MIB))],
+                       lambda n: (frame(DATA, 0, n, bytes(256)) + frame(UNKNOWN, 0, 0, bytes(8_000))) * 4_095),
+    # Each byte decodes to a whole field.
+    "trailers": (2, 125, [], lambda n: frame(HEADERS, END_HEADERS | END_STREAM, n, b"\x93" * 3_400)),
+}
+
+
+def connect(node):
+    stream = http2.connect(node, source=ATTACKER)
+    frames = http2.read_frames(stream)
+    http2.synchronize(stream, frames)
+    return stream, frames
+
+
+def reset_peak_memory(node):
+    Path(f"/proc/{node.process.pid}/clear_refs").write_text("5")
+    return node.memory()
+
+
+@pytest.mark.parametrize("variant", UNREAD_BODIES)
+def test_bodies_that_wait_for_a_password_check(node, variant):
+    count, streams, fields, make_body = UNREAD_BODIES[variant]
+
+    def guess(name, *extra):
+        return http2.header_block("GET", "/v1/users/me", [("authorization", basic_auth(name, "a wrong guess")), *extra])
+    before = reset_peak_memory(node)
+    (busy, _), *connections = (connect(node) for _ in range(count + 1))
+    # These keep the address's hashing slots busy. All requests together stay below its limit of 300 logins a minute.
+    busy.sendall(b"".join(http2.request(n, guess(f"busy{n}")) for n in range(1, 90, 2)))
+    for index, (stream, frames) in enumerate(connections):
+        with contextlib.suppress(OSError):
+            for n in range(1, 2 * streams, 2):
+                stream.sendall(frame(HEADERS, END_HEADERS, n, guess(f"nobody{index}-{n}", *fields)) + make_body(n))
+        http2.synchronize(stream, frames)
+    growth = node.memory("VmHWM") - before
+    print(f"{variant}: RSS +{growth // MIB} MiB, {node.metric_sum('tertulia_http_memory_bytes') // MIB:.0f} MiB charged")
+    assert growth <= ANONYMOUS_LIMIT + PASSWORD_HASH_BYTES + count * CONNECTION_BYTES + SLACK_BYTES
+
+
+def test_a_large_body_survives_the_wait_for_a_password_check(node):
+    node.register("alice").expect(201, "PUT", "/v1/queues/orders", {})
+    stream, frames = connect(node)
+    fields = [("authorization", basic_auth("alice", PASSWORD)), ("content-type", "application/json")]
+    body = "".join(map(str, range(150_000)))
+    block = http2.header_block("POST", "/v1/queues/orders/messages", fields)
+    stream.sendall(http2.request(1, block, b'{"messages":[{"body":"%s"}]}' % body.encode()))
+    assert b'"results"' in next(payload for kind, _, _, payload in frames if kind == DATA)
+    assert node.client("alice").expect(200, "POST", "/v1/queues/orders/leases", {})["messages"][0]["body"] == body
+
+
+def test_buffers_kept_alive_by_the_hpack_table_are_charged(node):
+    """Each request adds its path to the table, and an ignored frame makes the next one arrive in another buffer."""
+    requests = b"".join(http2.request(n, b"\x83\x87\x44\x02/a") + frame(UNKNOWN, 0, 0, bytes(8_000)) for n in range(1, 210, 2))
+    before = node.memory()
+    connections = [connect(node) for _ in range(70)]
+    for stream, frames in connections:
+        with contextlib.suppress(OSError):
+            stream.sendall(requests)
+        http2.synchronize(stream, frames)
+    growth, charged = node.memory() - before, node.metric_sum("tertulia_http_memory_bytes")
+    print(f"RSS +{growth // MIB} MiB, {charged // MIB:.0f} MiB charged")
+    assert growth <= charged + SLACK_BYTES
+
+
+def test_pages_and_metrics_are_paced_by_address(node):
+    """The node gets more requests than an address may have waiting, so it has to reject some."""
+    block = http2.header_block("HEAD", "/docs/")
+    for stream, _ in [connect(node) for _ in range(8)]:
+        stream.sendall(b"".join(http2.request(n, block) for n in range(1, 250, 2)))
+    node.wait_for_metric('tertulia_http_rejected_total{reason="too_many_requests"', 1)
+    node.client().expect(200, "GET", "/docs/")
+
+
+def test_the_benchmark_runs(sandbox):
+    """Its verdicts depend on CPU time, so they are not checked."""
+    command = [sys.executable, ROOT / "tests/bench/anonymous_cost.py", sandbox.binary, "--seconds", "0.001",
+               "--only", "^GET /readyz, [^B]|gzip|pipelining|PING|ping|cluster port"]
+    sandbox.run("benchmark", command, timeout=120)
+    assert " cases (" in sandbox.log("benchmark").splitlines()[-1], sandbox.log("benchmark")
