@@ -2,8 +2,10 @@
 //! that tracks it, if any. When a limit is "divided fairly", no user or address gets more than half
 //! of it; see [`crate::shares`].
 
+mod pacing;
 mod peers;
 
+pub use pacing::*;
 pub use peers::*;
 use std::time::Duration;
 
@@ -26,13 +28,6 @@ pub const REQUESTS_IN_FLIGHT_MAX: usize = 2_048;
 /// Maximum number of receive requests waiting for a message, divided fairly among users. Further
 /// requests get 503 `overloaded`. Metric `tertulia_consumers_waiting`.
 pub const CONSUMERS_WAITING_MAX: usize = 20_000;
-/// The interval between requests for the console, the API documents or the metrics from one address,
-/// once it has used up [`PACED_BURST`]. Faster requests wait.
-pub const PACED_INTERVAL: Duration = Duration::from_millis(20);
-/// How many paced requests an address can make without waiting.
-pub const PACED_BURST: u32 = 100;
-/// A paced request that would have to wait longer gets 503 `overloaded`.
-pub const PACED_WAIT_MAX: Duration = Duration::from_secs(5);
 /// Maximum number of parameters in a query string or form. A request with more gets 422
 /// `validation-failed`.
 pub const PARAMETERS_MAX: usize = 32;
