@@ -9,6 +9,7 @@ use super::problem::{self, Problem};
 use super::spec::routes::{MatchedPath, percent_decode};
 use poem::Response;
 use poem::http::{StatusCode, Uri};
+use std::borrow::Cow;
 use std::net::IpAddr;
 use std::sync::Arc;
 use tertulia_broker::audit::{AuditGuard, AuditOutcome, AuditTrail};
@@ -57,7 +58,8 @@ impl Drop for RequestAudit<'_> {
         if let Some(call) = self.ctx.mom {
             describe_legacy_parameters(trail, call.op, &self.ctx.query);
         } else if let Some(route) = self.route {
-            describe_path(trail, route.template, self.uri.path());
+            let user = self.ctx.user.get().map(String::as_str);
+            describe_path(trail, route.template, self.uri.path(), user);
         }
     }
 }
@@ -80,11 +82,16 @@ fn parameter_key(placeholder: &str) -> Option<&'static str> {
     })
 }
 
-/// Takes the object from the first path parameter, and adds the others as details.
-fn describe_path(trail: &AuditTrail, template: &str, path: &str) {
+/// Takes the object from the first path parameter, and adds the others as details. `user` is the
+/// caller's name, which replaces `me`.
+fn describe_path(trail: &AuditTrail, template: &str, path: &str, user: Option<&str>) {
     let pairs = template.split('/').zip(path.split('/'));
     let mut names = pairs
         .filter_map(|(it, value)| Some((parameter_key(it)?, percent_decode(value)?)))
+        .map(|(key, name)| match (key, user) {
+            ("user" | "grantee", Some(user)) if name == "me" => (key, Cow::Borrowed(user)),
+            _ => (key, name),
+        })
         .peekable();
     let Some((kind, name)) = names.next() else { return };
     match names.next_if(|(key, _)| *key == "subscription") {

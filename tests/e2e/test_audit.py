@@ -78,6 +78,7 @@ def test_each_action_has_one_record_with_the_facts(node):
         (mallory, "GET", "/consumeMessage?nameQueue=payroll", None, 403, "denied mallory queue/payroll"),
         (mallory, "POST", "/vinculateQueue", {"nameExchange": "x", "nameQueue": "payroll"}, 400,
          "denied mallory exchange/x queue=payroll"),
+        (mallory, "DELETE", "/v1/users/me/api-keys", None, 204, "ok mallory user/mallory delete_all_api_keys"),
         (mallory, "PUT", "/v1/queues/a%0A%22user%22", {}, 422, "invalid mallory queue/(invalid)"),
         (mallory, "DELETE", "/v1/api-keys/" + full[7:], None, 404, "invalid mallory api_key/ttk_[redacted]"),
         (scoped, "POST", f"{queue}/leases", {}, 403, f"denied alice queue/payroll {scoped_id}"),

@@ -98,7 +98,10 @@ impl Access {
     ) -> BrokerResult<(UserName, User)> {
         let result = self.try_password(name, password, origin.address).await;
         match &result {
-            Ok(_) => count_login("ok"),
+            Ok((name, _)) => {
+                count_login("ok");
+                origin.audit.set_identity(name.as_str(), "password".to_owned());
+            }
             Err(error) => self.log_failed_login(name, error, origin),
         }
         result

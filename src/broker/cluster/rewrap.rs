@@ -3,6 +3,7 @@
 
 use super::ClusterControl;
 use super::rotation::Rotation;
+use crate::audit::{AuditOutcome, log_node_action};
 use futures_util::future::join_all;
 use std::sync::Arc;
 use std::time::Duration;
@@ -73,8 +74,11 @@ impl ClusterControl {
         records.truncate(BATCH_MAX);
         let changes: Vec<_> =
             records.iter().map(|(key, record)| self.rewrap(key, record)).collect();
-        join_all(changes).await.into_iter().collect::<Result<(), String>>()?;
-        Ok(true)
+        let result = join_all(changes).await.into_iter().collect::<Result<(), String>>();
+        let outcome = if result.is_ok() { AuditOutcome::Ok } else { AuditOutcome::Unknown };
+        let detail = format!("records={}", records.len());
+        log_node_action("rewrap_keys", ("secret", &first.to_string()), outcome, &detail);
+        result.map(|()| true)
     }
 
     fn needs_old_secret(&self, record: &Record) -> bool {
