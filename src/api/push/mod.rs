@@ -12,6 +12,7 @@ mod outbox;
 mod socket;
 pub mod websocket;
 
+use super::context::RequestContext;
 use super::problem::Problem;
 use tertulia_base::ids::UserId;
 use tertulia_base::limits;
@@ -47,4 +48,11 @@ impl Drop for PushSlot {
     fn drop(&mut self) {
         metrics::gauge!("tertulia_push_connections", "kind" => self.kind).decrement(1.0);
     }
+}
+
+/// Fills in the request id and the node of a problem that is sent in a frame.
+fn with_request_info(mut problem: Problem, context: &RequestContext) -> Problem {
+    problem.request_id.clone_from(&context.request_id);
+    problem.node.clone_from(&context.app.node);
+    problem
 }

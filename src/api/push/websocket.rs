@@ -1,6 +1,5 @@
 //! The WebSocket API at `/v1/connect`, which uses the subprotocol `tertulia.v1`.
 
-use super::PushSlot;
 use super::frames::{self, FrameResult, Op, Reference, SubscribeResponse};
 use super::groups::GroupSequencer;
 use super::handshake::{PROTOCOL, invalid_handshake, validate_handshake};
@@ -8,6 +7,7 @@ use super::metered::{self, Incoming, MeteredStream};
 use super::operations::execute;
 use super::outbox::{Outbox, Progress};
 use super::socket::{CloseReason, Socket, close, close_reason};
+use super::{PushSlot, with_request_info};
 use crate::auth::{authenticate_token, identify};
 use crate::context::RequestContext;
 use crate::httpd::in_flight::{SlotHandle, SlotPermit, TooManyRequests};
@@ -201,12 +201,6 @@ async fn authenticate(
     let sent = timeout(limits::HELLO_TIMEOUT, socket.send(Message::text(response))).await;
     sent.map_err(|_| CloseReason::TimedOut)?.map_err(|_| CloseReason::Failed)?;
     admitted.map_err(|_| reason_if_rejected)
-}
-
-fn with_request_info(mut problem: Problem, context: &RequestContext) -> Problem {
-    problem.request_id.clone_from(&context.request_id);
-    problem.node.clone_from(&context.app.node);
-    problem
 }
 
 type PullResult = (u32, Consumer, Result<ReceivedMessage, StopReason>);
