@@ -22,6 +22,14 @@ UNREAD_BODIES = {
     # Each byte decodes to a whole field.
     "trailers": (2, 125, [], lambda n: frame(HEADERS, END_HEADERS | END_STREAM, n, b"\x93" * 3_400)),
 }
+# The number of connections, and the frames that each one sends.
+IDLE_CONNECTIONS = {
+    # Each request adds its path to the table, and an ignored frame makes the next one arrive in another buffer.
+    "hpack_table": (70, b"".join(http2.request(n, b"\x83\x87\x44\x02/a") + frame(UNKNOWN, 0, 0, bytes(8_000))
+                                 for n in range(1, 210, 2))),
+    "receive_queue": (150, frame(HEADERS, END_HEADERS, 1, http2.header_block("POST", "/a"))
+                      + frame(DATA, 0, 1, b" ") * 1_500 + frame(DATA, END_STREAM, 1)),
+}
 
 
 def connect(node):
@@ -49,7 +57,7 @@ def test_bodies_that_wait_for_a_password_check(node, variant):
     for index, (stream, frames) in enumerate(connections):
         with contextlib.suppress(OSError):
             for n in range(1, 2 * streams, 2):
-                stream.sendall(frame(HEADERS, END_HEADERS, n, guess(f"nobody{index}-{n}", *fields)) + make_body(n))
+                stream.sendall(frame(HEADERS, END_HEADERS, n, guess(f"stranger{index}-{n}", *fields)) + make_body(n))
         http2.synchronize(stream, frames)
     growth = node.memory("VmHWM") - before
     print(f"{variant}: RSS +{growth // MIB} MiB, {node.metric_sum('tertulia_http_memory_bytes') // MIB:.0f} MiB charged")
@@ -67,11 +75,11 @@ def test_a_large_body_survives_the_wait_for_a_password_check(node):
     assert node.client("alice").expect(200, "POST", "/v1/queues/orders/leases", {})["messages"][0]["body"] == body
 
 
-def test_buffers_kept_alive_by_the_hpack_table_are_charged(node):
-    """Each request adds its path to the table, and an ignored frame makes the next one arrive in another buffer."""
-    requests = b"".join(http2.request(n, b"\x83\x87\x44\x02/a") + frame(UNKNOWN, 0, 0, bytes(8_000)) for n in range(1, 210, 2))
+@pytest.mark.parametrize("variant", IDLE_CONNECTIONS)
+def test_memory_that_finished_requests_leave_behind_is_charged(node, variant):
+    count, requests = IDLE_CONNECTIONS[variant]
     before = node.memory()
-    connections = [connect(node) for _ in range(70)]
+    connections = [connect(node) for _ in range(count)]
     for stream, frames in connections:
         with contextlib.suppress(OSError):
             stream.sendall(requests)

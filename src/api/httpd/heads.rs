@@ -42,12 +42,18 @@ pub(super) fn reject(error: MemoryFull) -> io::Error {
 /// The size of a frame header: length (3 bytes), type, flags and stream id (4 bytes). See RFC 9113,
 /// section 4.1.
 const FRAME_HEADER_BYTES: usize = 9;
+const DATA: u8 = 0;
 pub(super) const HEADERS: u8 = 1;
 /// A frame type that clients must not send. It is tracked anyway, because the `h2` crate rejects it
 /// only once its header block is complete.
 pub(super) const PUSH_PROMISE: u8 = 5;
 pub(super) const CONTINUATION: u8 = 9;
 const END_HEADERS: u8 = 4;
+/// The memory for a frame in the `h2` crate's receive queue, which grows by doubling and never
+/// shrinks.
+const QUEUE_SLOT_BYTES: usize = 512;
+/// The number of slots that the connection's fixed charge covers.
+const FREE_QUEUE_SLOTS: usize = 32;
 
 /// Tracks the frames of an HTTP/2 connection to detect a head that spans several frames. The HTTP/2
 /// library decodes each frame on arrival but reports nothing until the last one.
@@ -60,7 +66,10 @@ pub(super) struct FrameTracker {
     is_head_incomplete: bool,
     /// Whether the current frame is the last frame of a head.
     is_last_head_frame: bool,
-    pub(super) table: TableTracker,
+    table: TableTracker,
+    /// The number of frames in the receive queue, and its peak.
+    queued_frames: usize,
+    queued_frames_peak: usize,
 }
 
 impl FrameTracker {
@@ -72,12 +81,25 @@ impl FrameTracker {
             is_head_incomplete: false,
             is_last_head_frame: false,
             table: TableTracker::default(),
+            queued_frames: 0,
+            queued_frames_peak: 0,
         }
     }
 
     /// Returns whether a multi-frame head is incomplete.
     pub(super) fn is_in_large_head(&self) -> bool {
         self.is_head_incomplete
+    }
+
+    /// Returns an upper bound for the memory that the `h2` crate keeps because of past frames.
+    pub(super) fn retained_bytes(&self) -> usize {
+        let slots = self.queued_frames_peak.saturating_sub(FREE_QUEUE_SLOTS);
+        self.table.retained_bytes() + slots * QUEUE_SLOT_BYTES
+    }
+
+    /// Records that the connection has emptied the receive queue, as it does before it yields.
+    pub(super) fn start_turn(&mut self) {
+        self.queued_frames = 0;
     }
 
     /// Processes the next bytes received on the connection.
@@ -96,6 +118,8 @@ impl FrameTracker {
             self.is_head_incomplete |= is_head && !self.is_last_head_frame;
             (self.remaining, bytes) = (u32::from_be_bytes([0, high, middle, low]) as usize, tail);
             self.table.start_frame(kind, flags, u32::from_be_bytes([a, b, c, d]), self.remaining);
+            self.queued_frames += usize::from(matches!(kind, DATA | HEADERS));
+            self.queued_frames_peak = self.queued_frames_peak.max(self.queued_frames);
             self.header.clear();
         }
     }

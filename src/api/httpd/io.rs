@@ -117,7 +117,7 @@ pub(super) struct GuardedStream<S> {
     stall_timer: Option<StallTimer>,
     exemptions: Exemptions,
     headers: Option<HeaderTimer>,
-    /// The frames of an HTTP/2 connection, and the memory charged for its HPACK table.
+    /// The frames of an HTTP/2 connection, and the memory charged for what they leave behind.
     frames: Option<(FrameTracker, Reservation)>,
     /// The bytes of HTTP/2 frames read since the connection last reset this counter.
     turn_bytes: Arc<AtomicUsize>,
@@ -158,8 +158,8 @@ impl<S> GuardedStream<S> {
         self.turn_bytes.clone()
     }
 
-    /// Starts tracking HTTP/2 frames. The prefix must be the HTTP/2 preface. The HPACK table is
-    /// charged to `account`.
+    /// Starts tracking HTTP/2 frames. The prefix must be the HTTP/2 preface. The memory that
+    /// they leave behind is charged to `account`.
     pub(super) fn enable_http2_checks(&mut self, account: &Account) {
         self.frames = Some((FrameTracker::new(self.prefix.len()), account.empty_reservation()));
     }
@@ -244,7 +244,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for GuardedStream<S> {
             || self.frames.as_ref().is_some_and(|(frames, _)| frames.is_in_large_head());
         self.charge.update(is_large)?;
         if let Some((frames, reservation)) = &mut self.frames {
-            let bytes = frames.table.retained_bytes();
+            let bytes = frames.retained_bytes();
             reservation.grow_to(bytes).map_err(reject)?;
             reservation.set(bytes);
         }
@@ -256,8 +256,10 @@ impl<S: AsyncRead + Unpin> AsyncRead for GuardedStream<S> {
         let poll = self.poll_bytes(cx, out);
         let bytes = out.filled().len() - before;
         if let Some((frames, _)) = &mut self.frames {
+            if self.turn_bytes.fetch_add(bytes, Ordering::Relaxed) == 0 {
+                frames.start_turn();
+            }
             frames.observe(&out.filled()[before..]);
-            self.turn_bytes.fetch_add(bytes, Ordering::Relaxed);
         }
         let is_timed_out = self
             .headers
