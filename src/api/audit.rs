@@ -142,7 +142,7 @@ pub(super) fn set_problem(trail: &AuditTrail, problem: &Problem) {
 /// routes fail without a problem.
 pub(super) fn set_status(trail: &AuditTrail, status: StatusCode) {
     let (outcome, reason) = match status.as_u16() {
-        ..400 => (AuditOutcome::Ok, ""),
+        0..=399 => (AuditOutcome::Ok, ""),
         401 => (AuditOutcome::Denied, codes::UNAUTHENTICATED.id),
         403 => (AuditOutcome::Denied, codes::FORBIDDEN.id),
         429 => (AuditOutcome::Failed, ""),
