@@ -286,7 +286,7 @@ mod tests {
         assert!(peer.decrypt(&foreign).is_none());
         // Copying this cluster's key id into the header does not help.
         let mut forged = foreign;
-        forged[1..5].copy_from_slice(&golden_keys().id().to_be_bytes());
+        forged[1..5].copy_from_slice(&golden_keys().id().0.to_be_bytes());
         assert!(peer.decrypt(&forged).is_none());
         let datagram = local.encrypt(b"hi");
         for bit in 0..datagram.len() * 8 {
