@@ -286,21 +286,3 @@ async fn r41_owner_is_confirmed_before_a_pattern_grantee_is_denied() {
     grant("d*").await;
     node.objects.put_queue(&eva, "declare", QueueChange::default()).await.unwrap();
 }
-
-/// The node misses the revocation, so it must stop trusting its copy of the owner's record.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r42_stale_node_does_not_honor_a_revoked_pattern_grant() {
-    let nodes = TestCluster::default();
-    let (node, peer) = (broker_in_cluster(&nodes), broker_at(&nodes, MEMBERS[1]));
-    let _third = nodes.start(MEMBERS[2]);
-    let (root, eva) = (user(&node, "root").await, user(&node, "eva").await);
-    node.objects.put_queue(&root, "q", QueueChange::default()).await.unwrap();
-    let (pattern, send) = (NamePattern::parse("q*").unwrap(), [Permission::Send]);
-    node.objects.put_pattern_grant(&root, "me", &pattern, "eva", send).await.unwrap();
-    assert!(peer.records.registers.wait_for_sync(10 * PROPOSAL_TIMEOUT).await);
-    node.objects.get_queue(&eva, "q").await.unwrap();
-    nodes.block_sync(MEMBERS[0]);
-    peer.objects.delete_pattern_grant(&root, "me", &pattern, "eva").await.unwrap();
-    let error = node.objects.get_queue(&eva, "q").await.err();
-    assert!(matches!(error, Some(BrokerError::Forbidden { .. })), "{error:?}");
-}

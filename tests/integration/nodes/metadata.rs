@@ -405,6 +405,27 @@ async fn r42_partitioned_node_fails_closed() {
     cluster.broker(2).objects.put_queue(&caller, "r", QueueChange::default()).await.unwrap();
 }
 
+/// [R42] A pattern grant is in the owner's record. A node that was offline during the revocation
+/// must refresh that record, although the request names only the queue.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn r42_returning_node_does_not_honor_a_revoked_pattern_grant() {
+    let mut cluster = Cluster::start().await;
+    cluster.register(0, "ana").await;
+    cluster.register(0, "eva").await;
+    let ana = cluster.authenticate(0, &cluster.log_in(0, "ana").await).await.unwrap();
+    let eva = cluster.authenticate(2, &cluster.log_in(0, "eva").await).await.unwrap();
+    let pattern = tertulia_base::names::NamePattern::parse("q*").unwrap();
+    let objects = &cluster.broker(0).objects;
+    objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
+    objects.put_pattern_grant(&ana, "me", &pattern, "eva", [Permission::Send]).await.unwrap();
+    cluster.broker(2).objects.get_queue(&eva, "q").await.unwrap();
+    cluster.stop_node(2).await;
+    cluster.broker(0).objects.delete_pattern_grant(&ana, "me", &pattern, "eva").await.unwrap();
+    cluster.start_node(2).await;
+    let error = cluster.broker(2).objects.get_queue(&eva, "q").await.err();
+    assert!(matches!(error, Some(BrokerError::Forbidden { .. })), "{error:?}");
+}
+
 /// [R41] A node that was offline syncs the records it missed, and queries the acceptors until it
 /// has them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
