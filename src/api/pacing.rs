@@ -82,7 +82,7 @@ mod tests {
         assert_eq!(waits.last(), Some(&PACED_WAIT_MAX));
         assert_eq!(pacer.book(greedy, now + PACED_INTERVAL), Some(PACED_WAIT_MAX));
         assert_eq!(pacer.book(other, now), Some(Duration::ZERO));
-        assert_eq!(pacer.book(other, now + 10 * PACED_WAIT_MAX), Some(Duration::ZERO));
+        assert_eq!(pacer.book(other, now + PACED_WAIT_MAX * 10), Some(Duration::ZERO));
         assert!(pacer.0.lock().is_ok_and(|schedule| schedule.idle_at.len() == 1));
     }
 }

@@ -255,8 +255,9 @@ impl<S: AsyncRead + Unpin> AsyncRead for GuardedStream<S> {
         let before = out.filled().len();
         let poll = self.poll_bytes(cx, out);
         let bytes = out.filled().len() - before;
-        if let Some((frames, _)) = &mut self.frames {
-            if self.turn_bytes.fetch_add(bytes, Ordering::Relaxed) == 0 {
+        let this = &mut *self;
+        if let Some((frames, _)) = &mut this.frames {
+            if this.turn_bytes.fetch_add(bytes, Ordering::Relaxed) == 0 {
                 frames.start_turn();
             }
             frames.observe(&out.filled()[before..]);
