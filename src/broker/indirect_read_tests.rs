@@ -1,4 +1,4 @@
-//! Tests that nobody can read messages by making them move to another queue.
+//! Tests that moving messages to another queue requires permission to read them.
 #![allow(clippy::unwrap_used)]
 
 use crate::messages::redrive::Selection;

@@ -124,8 +124,12 @@ impl Access {
         password: &str,
         address: IpAddr,
     ) -> BrokerResult<(UserName, User)> {
-        let mut guess = self.begin_guess(name, password, address).await?;
-        self.count_password_check(address)?;
+        let guess = self.begin_guess(name, password, address).await;
+        // A login counts against the address even if its username is rate limited.
+        if matches!(guess, Ok(_) | Err(BrokerError::RateLimited { .. })) {
+            self.count_password_check(address)?;
+        }
+        let mut guess = guess?;
         let permit = self.hash_limiter.acquire(address).await.inspect_err(|_| guess.withdraw())?;
         let (user, _) = self.verify_guess(&mut guess, password, permit).await?;
         Ok((guess.name.clone(), user))
