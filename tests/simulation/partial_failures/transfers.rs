@@ -7,7 +7,6 @@ use crate::cluster::Cluster;
 use crate::directed::{self, Script, TestResult, UNTIL_HEALED_MS, eventually, slow_tests};
 use crate::faults::Fault;
 use futures_util::future::{join, join_all};
-use hyper::Method;
 use serde_json::{Value, json};
 use std::rc::Rc;
 use std::time::Duration;
@@ -108,14 +107,10 @@ async fn move_large_groups(script: Rc<Script>) -> TestResult {
     Ok(())
 }
 
-/// Publishes one message per key, starting a request every `interval`, and ignores the responses.
-async fn publish_keys(script: &Script, node: usize, keys: &[String], interval: Duration) {
-    let publish = async |(key, index): (&String, u32)| {
-        sleep(interval * index).await;
-        let body = json!({ "messages": [{ "body": key }] });
-        script.call(node, Method::POST, "/topics/feed/messages", Some(key), Some(body)).await
-    };
-    join_all(keys.iter().zip(0..).map(publish)).await;
+/// Publishes a batch with one message per key.
+async fn publish_keys(script: &Script, node: usize, keys: &[String]) -> TestResult<Value> {
+    let messages: Vec<_> = keys.iter().map(|it| json!({ "body": it, "dedup_id": it })).collect();
+    script.post(node, "/topics/feed/messages", json!({ "messages": messages })).await
 }
 
 /// Only A stores the first attempts. The retries fall into the next deduplication period, so they
@@ -127,17 +122,14 @@ async fn retry_across_two_failovers(script: Rc<Script>) -> TestResult {
     let (a, b, c) = (replicas[0], replicas[1], replicas[2]);
     let kill = |node| Fault::Kill { node, down_ms: UNTIL_HEALED_MS };
     let mut keys: Vec<String> = (0..24).map(|number| format!("key-{number}")).collect();
-    publish_keys(&script, a, &["warm-up".to_owned()], Duration::ZERO).await;
+    publish_keys(&script, a, &["warm-up".to_owned()]).await?;
     let period_left_ms = WINDOW_MS - (SimClock::new(1, true).wall_ms() + 2_000) % WINDOW_MS;
     sleep(Duration::from_millis(period_left_ms)).await;
 
     let fail_writes = |node| Fault::FailWrites { node, tear_seed: 1, down_ms: 1_000 };
     script.inject(vec![fail_writes(b), fail_writes(c)]).await;
-    let fail_a = async {
-        sleep(WARM_UP / 2).await;
-        script.inject(vec![kill(a)]).await;
-    };
-    join(publish_keys(&script, a, &keys, Duration::ZERO), fail_a).await;
+    let _unconfirmed = publish_keys(&script, a, &keys).await;
+    script.inject(vec![kill(a)]).await;
     sleep(10 * WARM_UP).await;
 
     let latency = Duration::from_millis(50);
@@ -152,7 +144,11 @@ async fn retry_across_two_failovers(script: Rc<Script>) -> TestResult {
         };
         script.apply(swap).await;
     };
-    join(publish_keys(&script, b, &keys, latency), swap_nodes).await;
+    let retry = async |(key, index): (&[String], u32)| {
+        sleep(latency * index).await;
+        publish_keys(&script, b, key).await
+    };
+    join(join_all(keys.chunks(1).zip(0..).map(retry)), swap_nodes).await;
     set_latency(&script, Duration::from_millis(1)).await;
 
     let is_drained = async || {
