@@ -341,7 +341,9 @@ def check_permissions(client, alice, bob, carol):
         if "{queue}" in operation.path and "queue-not-found" in operation.problem_codes(404):
             path = path_of(operation, queue="missing")
             client.problem("queue-not-found", method, path, value, alice)
-        needs_permission = operation.can_return("forbidden") and not operation.can_return("not-owner")
+        # Subscriptions are filtered by permission. Only a key that is limited to other topics cannot list them.
+        needs_permission = (operation.can_return("forbidden") and not operation.can_return("not-owner")
+                            and operation.id != "list_subscriptions")
         if "{topic}" in operation.path and "topic-not-found" in operation.problem_codes(404):
             path = path_of(operation, topic="missing")
             client.problem("topic-not-found", method, path, value, alice)
@@ -379,7 +381,7 @@ def check_scopes(client, alice):
     created = client.ok(201, "POST", "/v1/api-keys", {"name": "k", "scopes": ["browse"]}, alice).json
     key = bearer_header(created["secret"])
     assert created["scopes"] == ["browse"], f"the API key has unexpected scopes: {created}"
-    allowed = ("get_queue", "browse_messages", "get_message", "get_queue_stats_history")
+    allowed = ("get_queue", "browse_messages", "get_message", "get_queue_stats_history", "list_subscriptions")
     for operation in client.operations:
         if operation.secured and operation.can_return("forbidden") and operation.id not in allowed:
             value = operation.example
@@ -390,6 +392,9 @@ def check_scopes(client, alice):
         value = {"name": "k", "scopes": invalid}
         client.problem("validation-failed", "POST", "/v1/api-keys", value, alice)
     client.ok(204, "DELETE", f"/v1/api-keys/{created['api_key_id']}", auth=alice)
+    limited = client.ok(201, "POST", "/v1/api-keys", {"name": "k", "queues": ["orders"]}, alice).json
+    client.problem("forbidden", "GET", "/v1/topics/news/subscriptions", auth=bearer_header(limited["secret"]))
+    client.ok(204, "DELETE", f"/v1/api-keys/{limited['api_key_id']}", auth=alice)
 
 
 def check_routes(client, auth):
