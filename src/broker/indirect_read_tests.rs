@@ -28,7 +28,8 @@ fn messages() -> Vec<OutgoingMessage> {
 }
 
 async fn receive(broker: &Broker, caller: &Caller, source: Source<'_>) -> Vec<ReceivedMessage> {
-    broker.messages.receive(caller, source, ReceiveRequest::default(), || ()).await.unwrap()
+    let request = ReceiveRequest { max_messages: 1, ..ReceiveRequest::default() };
+    broker.messages.receive(caller, source, request, || ()).await.unwrap()
 }
 
 async fn dead_letter_one(broker: &Broker, caller: &Caller, source: Source<'_>) {

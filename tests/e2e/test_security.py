@@ -85,7 +85,7 @@ def test_basic_guesses_from_the_address_of_a_basic_client(node, client):
     shared, login = node.client("alice", source=SHARED_ADDRESS), {"username": "alice", "password": PASSWORD}
     shared.expect(429, "POST", "/v1/sessions", login)
     shared.expect(429, "POST", "/loginUser", login)
-    shared.expect(429, "PATCH", "/v1/users/me", {"password": "another password", "current_password": PASSWORD})
+    shared.expect(429, "PATCH", "/v1/users/alice", {"password": "another password", "current_password": PASSWORD})
     shared.expect(200, "GET", "/v1/users/me")
 
 
