@@ -106,7 +106,7 @@ def test_full_rotation_under_load(sandbox):
 
     def produce():
         for number in itertools.count():
-            if stopped.wait(0.2):
+            if stopped.wait(0.5):
                 return
             worker.send(load, str(number), dedup_id=str(number))
             sent.add(str(number))
@@ -122,7 +122,7 @@ def test_full_rotation_under_load(sandbox):
                 worker.expect(200, "POST", f"{load}/settlements", {"ack": [it["receipt"] for it in messages]}, may_lose_lease=True)
 
     def consume():
-        while not stopped.wait(0.2):
+        while not stopped.wait(0.5):
             consume_batch()
 
     ids, created = [status(node)["node"] for node in nodes], []
@@ -134,7 +134,7 @@ def test_full_rotation_under_load(sandbox):
                        TIMEOUT_SECONDS, 0.25)
             node.stop()
             node.settings["SECRET"] = ",".join(secrets)
-            node.start()
+            node.spawn().wait_until_ready(interval=0.25)
             # Each mixed state creates a queue, which the next node must be able to use.
             created.append(path := f"/v1/queues/created-{len(created)}")
             node.client("alice", retry_interval=0.1).expect(range(200, 202), "PUT", path, {})
