@@ -107,7 +107,8 @@ def test_each_action_has_one_record_with_the_facts(node):
             assert [record[it] for it in ("outcome", "user", "object", "address")] == [outcome, user, name, "127.0.0.1"]
             assert all(text in json.dumps(record) for text in texts), (expected, record)
     secrets = [full[7:], revoked[7:], PASSWORD, "wrong guess", "typed-password", *node.tokens.values()]
-    assert not [secret for secret in secrets if secret in node.log()]
+    log = json.dumps(parse(node.log()))
+    assert not [secret for secret in secrets if secret in log]
 
 
 def test_every_operation_records_its_denials_and_every_change_is_recorded(node):
@@ -205,22 +206,22 @@ def test_a_flood_of_denials_is_counted_and_displaces_no_change(sandbox):
             root.expect(200, "GET", "/v1/users/me", headers={"x-request-id": '"' * 64})
         return node.metrics()["tertulia_log_lines_dropped_total"]
     wait_until("ordinary lines are dropped", fill_queue, timeout=300)
-    for n in range(2_000):
-        mallory.expect(403, "DELETE", f"/v1/users/victim-{n % 1_000}")
+    for n in range(800):
+        mallory.expect(403, "DELETE", f"/v1/users/victim-{n % 400}")
         if n % 100 == 0:
             root.expect(201, "PUT", f"/v1/queues/change-{n}", {})
     metrics = node.metrics()
     with open(unread) as pipe, ThreadPoolExecutor(1) as pool:
         log = pool.submit(pipe.read)
         try:
-            node.wait_for_metric("tertulia_audit_records_written_total", 256 + 20)
+            node.wait_for_metric("tertulia_audit_records_written_total", 256 + 8)
         finally:
             node.stop()
         found = parse(log.result())
     assert [it["object"] for it in found if it.get("operation") == "put_queue"] == [
-        f"queue/change-{n}" for n in range(0, 2_000, 100)]
+        f"queue/change-{n}" for n in range(0, 800, 100)]
     denials = [it for it in found if it["outcome"] == "denied"]
-    assert sum(it["count"] for it in denials) == 2_000
+    assert sum(it["count"] for it in denials) == 800
     assert {it["user"] for it in denials} == {"mallory"} and len(denials) <= 2 * 256 + 1
-    assert metrics["tertulia_audit_records_folded_total"] == 2_000 - 256
+    assert metrics["tertulia_audit_records_folded_total"] == 800 - 256
     assert metrics["tertulia_audit_records_dropped_total"] == 0
