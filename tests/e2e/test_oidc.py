@@ -164,6 +164,7 @@ def test_forged_tokens_are_rejected(provider, node):
         assert (response.status, response.code) == (401, "unauthenticated") and reason in response.json["detail"], (name, response)
     node.admin.expect(404, "GET", "/v1/users/oidc.forger")
     assert status(node, genuine) == status(node, sign(aud=["console", "tertulia"], nbf=now + 5)) == 200
+    wait_until("the audit log names the token", lambda: 'credential="token/' in node.log())
     assert signature not in node.log()
 
 
