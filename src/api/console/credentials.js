@@ -26,9 +26,12 @@ function SecretDialog({ secret, close }) {
 
 const openCreateKey = () => showForm({
   title: t("key.new"),
-  fields: html`${field("name", t("name"), { hint: t("key.nameHint"), input: { required: true, maxlength: 128 } })}
-    ${field("days", t("key.days"), { input: { type: "number", min: 1, max: 36_500, placeholder: t("noLimit") } })}
-    ${fieldset(t("key.scopes"), html`${permissionFields(PERMISSIONS)}
+  wide: true,
+  fields: html`<div class="pairs">
+      ${field("name", t("name"), { hint: t("key.nameHint"), input: { required: true, maxlength: 128 } })}
+      ${field("days", t("key.days"), { input: { type: "number", min: 1, max: 36_500, placeholder: t("noLimit") } })}
+    </div>
+    ${fieldset(t("key.scopes"), html`<div class="pairs">${permissionFields(PERMISSIONS)}</div>
       ${checkField("all", t("key.all"), { hint: t("key.allHint") })}`)}
     ${fieldset(t("key.limits"), html`<p class="hint">${t("key.limitsHint")}</p><div class="pairs">
       ${field("queues", t("nav.queues"))}${field("topics", t("nav.topics"))}</div>`)}`,
@@ -99,7 +102,7 @@ export function ApiKeys({ username }) {
   return card({ title: t("keys"), lead: t("keys.lead"), actions }, whenLoaded(loaded, ({ items }) => (items.length === 0
     ? emptyState(t("key.none"), t("key.noneText"))
     : table(t("keys"), items, (key) => key.api_key_id, [
-      { head: t("name"), cell: (key) => key.name },
+      { head: t("name"), style: "name", cell: (key) => key.name },
       { head: t("permissions"), cell: keyAccessCell },
       { head: t("created"), style: "wide number", cell: (key) => timestamp(key.created_at) },
       { head: t("expires"), style: "wide number", cell: (key) =>

@@ -42,13 +42,13 @@ export const ADMIN_TEXTS = {
   patternGrant: ["Pattern grant", "Permiso por patrón"],
   patternGrants: ["Pattern grants", "Permisos por patrón"],
   "patternGrants.lead": [
-    "Permissions on all queues and topics of {owner} whose names match, including those created later.",
-    "Permisos sobre todas las colas y los tópicos de {owner} cuyo nombre coincida, incluidos los que se creen después.",
+    "Share current and future queues and topics of {owner} by name.",
+    "Comparte por nombre las colas y los tópicos de {owner}, actuales y futuros.",
   ],
   "patternGrant.pattern": ["Name or prefix", "Nombre o prefijo"],
   "patternGrant.hint": [
-    "A prefix ends with *, as in orders.*. A single * matches every name.",
-    "Un prefijo termina en *, como en pedidos.*. Un solo * coincide con todos los nombres.",
+    "A prefix ends with *, as in “orders.*”. A single * matches every name.",
+    "Un prefijo termina en *, como en «pedidos.*». Un solo * coincide con todos los nombres.",
   ],
   "access.lead": ["Manage accounts and credentials.", "Administra cuentas y credenciales."],
   users: ["Users", "Usuarios"],
@@ -64,8 +64,8 @@ export const ADMIN_TEXTS = {
   ],
   "user.role": ["Role", "Rol"],
   "user.permissionsLead": [
-    "To grant permissions on a queue or topic, open its “Access” tab.",
-    "Para conceder permisos sobre una cola o un tópico, abre su pestaña «Acceso».",
+    "To grant permissions on a single queue or topic, open its “Access” tab.",
+    "Para conceder permisos sobre una sola cola o un solo tópico, abre su pestaña «Acceso».",
   ],
   "user.changeRole": ["Change role", "Cambiar rol"],
   "user.roleOf": ["Role for {name}", "Rol de {name}"],
@@ -136,10 +136,10 @@ export const ADMIN_TEXTS = {
   ],
   "key.limits": ["Limit by name (optional)", "Limitar por nombre (opcional)"],
   "key.limitsHint": [
-    "Enter names or prefixes, such as invoices, orders.*. If you fill in either field, the key can use only the " +
-      "queues and topics that you list.",
-    "Escribe nombres o prefijos, como facturas, pedidos.*. Si rellenas algún campo, la clave solo podrá usar las " +
-      "colas y los tópicos que indiques.",
+    "Enter names or prefixes, such as “invoices, orders.*”. If you fill in either field, the key can use only " +
+      "the queues and topics that you list.",
+    "Escribe nombres o prefijos, como «facturas, pedidos.*». Si rellenas algún campo, la clave solo podrá usar " +
+      "las colas y los tópicos que indiques.",
   ],
   "key.allLimited": [
     "A key with full access cannot be limited by name. Select specific scopes instead.",
