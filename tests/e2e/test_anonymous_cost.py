@@ -32,6 +32,14 @@ IDLE_CONNECTIONS = {
 }
 
 
+@pytest.fixture
+def node(sandbox):
+    """A node that returns freed memory immediately, so that its resident size shows what is in use."""
+    node = sandbox.node()
+    node.extra_env["MIMALLOC_PURGE_DELAY"] = "0"
+    return node.start()
+
+
 def connect(node):
     stream = http2.connect(node, source=ATTACKER)
     frames = http2.read_frames(stream)
