@@ -37,8 +37,9 @@ PRIORITY, PUSH_PROMISE, GOAWAY, WINDOW_UPDATE, PADDED = 2, 5, 7, 8, 8
 OUTLIER_FACTOR = 4
 # The SYN, ACK and FIN segments of a connection, and the client's part of a TLS handshake.
 TCP_BYTES, TLS_BYTES = 3 * 40, 600
-# What one address may use: half of the anonymous pools, and two password hashes.
-MEMORY_BYTES_MAX = (48 // 2 + 2 * 32) * MIB
+# What one address may use: half of the anonymous pools, and two password hashes. The allocator may not have
+# returned the memory of a third, finished hash yet.
+MEMORY_BYTES_MAX = (48 // 2 + 3 * 32) * MIB
 # The limit on one address's requests to the paced routes, per second and in a burst.
 PACED_RATE, PACED_BURST = 50, 100
 PACED = ["/", "/console/all.js", "/console/all.css", "/docs", "/docs/", "/docs/websocket", "/openapi.json",
