@@ -143,9 +143,9 @@ def route_cases(node):
     def random_tail(token):
         return "Bearer " + token[:4] + base64url(os.urandom(32))
     key = node.admin.expect(201, "POST", "/v1/api-keys", {"name": "sample"})["secret"]
-    jwt = ".".join(map(base64url, (b'{"alg":"RS256","kid":"unknown"}', b'{"sub":"stranger"}', os.urandom(256))))
+    jwt = ".".join(map(base64url, (b'{"alg":"RS256","kid":"unknown"}', b'{"sub":"unknown"}', os.urandom(256))))
     credentials = {"no credentials": None, "session": random_tail(node.tokens["admin"]), "API key": random_tail(key),
-                   "JWT": f"Bearer {jwt}", "Basic": basic_auth("stranger", "a wrong guess")}
+                   "JWT": f"Bearer {jwt}", "Basic": basic_auth("unknown", "a wrong guess")}
     routes = [("GET", path) for path in PACED + ["/v1/connect", "/console/unknown", "/v1/unknown"]] + [("OPTIONS", "/v1/queues")]
     for document in ("/openapi.json", "/mom/openapi.json"):
         for path, methods in node.client().expect(200, "GET", document)["paths"].items():
@@ -177,8 +177,8 @@ def decoding_cases():
             yield f"body: JSON {label}, {path}", post(b'{"ttl_seconds":' + value + b"}", path)
     form = [("content-type", "application/x-www-form-urlencoded")]
     yield "body: empty form fields", post(b"&" * 60_000, "/loginUser", form)
-    yield "body: combining marks in a password", post(f"username=stranger&password={marks}".encode(), "/loginUser", form)
-    yield "head: long Basic password", get("/v1/users/me", ("authorization", basic_auth("stranger", marks)))
+    yield "body: combining marks in a password", post(f"username=unknown&password={marks}".encode(), "/loginUser", form)
+    yield "head: long Basic password", get("/v1/users/me", ("authorization", basic_auth("unknown", marks)))
     yield "head: long bearer token", get("/v1/users/me", ("authorization", "Bearer " + "e30." * 15_000))
     yield "head: many cookies", get("/consumeMessage?nameQueue=a", ("cookie", "a=b;" * 15_000))
     yield "head: escaped query", get("/v1/queues?cursor=" + "%ff" * 20_000)

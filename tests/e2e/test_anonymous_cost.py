@@ -65,7 +65,7 @@ def test_bodies_that_wait_for_a_password_check(node, variant):
     for index, (stream, frames) in enumerate(connections):
         with contextlib.suppress(OSError):
             for n in range(1, 2 * streams, 2):
-                stream.sendall(frame(HEADERS, END_HEADERS, n, guess(f"stranger{index}-{n}", *fields)) + make_body(n))
+                stream.sendall(frame(HEADERS, END_HEADERS, n, guess(f"unknown{index}-{n}", *fields)) + make_body(n))
         http2.synchronize(stream, frames)
     growth = node.memory("VmHWM") - before
     print(f"{variant}: RSS +{growth // MIB} MiB, {node.metric_sum('tertulia_http_memory_bytes') // MIB:.0f} MiB charged")
