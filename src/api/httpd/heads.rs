@@ -48,7 +48,7 @@ pub(super) const HEADERS: u8 = 1;
 /// only once its header block is complete.
 pub(super) const PUSH_PROMISE: u8 = 5;
 pub(super) const CONTINUATION: u8 = 9;
-const END_HEADERS: u8 = 4;
+pub(super) const END_HEADERS: u8 = 4;
 /// The memory for a frame in the `h2` crate's receive queue, which grows by doubling and never
 /// shrinks.
 const QUEUE_SLOT_BYTES: usize = 512;
