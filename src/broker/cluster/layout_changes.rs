@@ -184,6 +184,16 @@ impl ClusterControl {
             stream.is_some_and(|it| it.view.must_copy(self.cluster.node))
         };
         let mut remaining = self.catalog.streams();
+        let lacks_secret = |stream: &Generation| {
+            self.coordinator.find_stream(*stream).is_none() && self.coordinator.has_record(*stream)
+        };
+        if remaining.iter().any(lacks_secret) {
+            tracing::warn!(
+                "cannot copy queues and topics that need a cluster secret which this node does not \
+                 list; restart it with the same secrets as the other members"
+            );
+            return false;
+        }
         remaining.retain(has_to_copy);
         while !remaining.is_empty() {
             self.coordinator.replica().corruption().set_replicas_pending(remaining.len());

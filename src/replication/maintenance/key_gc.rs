@@ -120,6 +120,7 @@ impl Maintenance {
                 let request = RepairRequest::NotPending(stream, reader, dots);
                 self.confirm_on_all(&source, request, copies.len()).await?
             }
+            None if self.coordinator.has_record(stream) => return None,
             // A deleted source cannot forward the messages again.
             None => vec![true; copies.len()],
         };

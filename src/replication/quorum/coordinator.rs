@@ -191,6 +191,13 @@ impl Coordinator {
         self.stream(generation, record.version, key, replicas)
     }
 
+    /// Returns whether a stream has a record. Unlike [`Self::find_stream`], this does not mistake a
+    /// stream whose secret this node lacks for a deleted one.
+    #[must_use]
+    pub fn has_record(&self, generation: Generation) -> bool {
+        self.deps.replica.catalog().stream_by_generation(generation).is_some()
+    }
+
     /// Returns the stream with its view under the active layout. The deadline is unchanged.
     pub(crate) fn with_current_view<'a>(&self, stream: &'a StreamRef) -> Cow<'a, StreamRef> {
         if stream.view.id() == self.deps.layouts.current().id {

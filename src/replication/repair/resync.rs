@@ -33,6 +33,7 @@ impl Repairer {
         for (generation, stage) in self.replica.corruption().stages() {
             let result = match self.coordinator.find_stream(generation) {
                 Some(stream) => self.resync(&stream, stage).await,
+                None if self.coordinator.has_record(generation) => Err("its secret is not listed"),
                 // The stream was deleted along with its rows.
                 None => self.clear_corruption(generation).await,
             };
