@@ -167,7 +167,9 @@ async fn confirm_and_recover(
 
 fn to_cli_error(error: RecoveryError) -> CliError {
     let code = match &error {
-        RecoveryError::Unusable(StartError::WrongSecret { .. }) => DATA_DIR,
+        RecoveryError::Unusable(
+            StartError::WrongSecret { .. } | StartError::MissingSecret { .. },
+        ) => DATA_DIR,
         _ => FAILURE,
     };
     CliError::new(code, error)

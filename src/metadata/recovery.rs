@@ -113,12 +113,14 @@ pub fn recover_as_single_node(
 /// Returns whether a record from another node's store is newer than the local one. It must have a
 /// higher version and must not have an earlier update time. The version alone is not enough,
 /// because this node has assigned its own versions since recovery, both to user changes and to
-/// records merged from other stores.
+/// records merged from other stores. If the versions are equal, the later update wins, because
+/// rewrapping a key raises the version but not the update time.
 #[must_use]
 pub fn is_newer(other: &Record, local: &Record) -> bool {
     let times = updated_ms(other).zip(updated_ms(local));
-    other.version > local.version.checked_sub(VERSION_JUMP).unwrap_or(local.version)
-        && times.is_none_or(|(other, local)| other >= local)
+    let version = local.version.checked_sub(VERSION_JUMP).unwrap_or(local.version);
+    (other.version > version && times.is_none_or(|(other, local)| other >= local))
+        || (other.version == version && times.is_some_and(|(other, local)| other > local))
 }
 
 /// Returns the wall time of a record's last update, if its kind has one.

@@ -469,6 +469,15 @@ mod tests {
         [(key, Arc::new(Record { generation, version, state, value }))]
     }
 
+    #[test]
+    fn local_rewrap_does_not_hide_an_update_in_the_source() {
+        let [(_, rewrapped)] = source_with_queue(6, 500);
+        let [(_, updated)] = source_with_queue(6, 600);
+        assert!(recovery::is_newer(&updated, &rewrapped));
+        assert!(!recovery::is_newer(&rewrapped, &updated));
+        assert!(!recovery::is_newer(&updated, &updated));
+    }
+
     #[tokio::test]
     async fn g17_older_record_does_not_replace_newer_one() {
         let (registers, mut report) =

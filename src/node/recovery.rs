@@ -73,6 +73,16 @@ pub enum RecoveryError {
         /// The node that responded.
         node: NodeId,
     },
+    /// A node at a member's address is running, and may be at another step of a secret rotation.
+    #[error(
+        "the node at {address} is running with a different secret, so the cluster may still be \
+         available; list the same secrets as that node, in the same order. If it belongs to \
+         another cluster, stop it or block its address during the recovery"
+    )]
+    SecretMismatch {
+        /// The address that responded.
+        address: String,
+    },
     /// Another member has more recent data.
     #[error(
         "node {node} has a newer cluster layout than this node; recover from that node's data instead"
@@ -138,6 +148,7 @@ impl SurvivorData {
                 .map(|rows| rows.into_iter().filter(is_readable).collect())
         });
         let catalog = catalog.map_err(|error| StartError::Records(error.to_string()))?;
+        crate::store_init::check_required_secrets(&catalog, &keys)?;
         let latest =
             recovery::latest_layout(|table, from, to, limit| store.scan(table, from, to, limit));
         let latest = latest.map_err(|error| StartError::Records(error.to_string()))?;
@@ -207,8 +218,8 @@ impl SurvivorData {
     /// second one.
     ///
     /// # Errors
-    /// Returns [`RecoveryError::MajorityAvailable`], [`RecoveryError::NewerDataAvailable`] or
-    /// [`RecoveryError::AlreadyRecovered`].
+    /// Returns [`RecoveryError::MajorityAvailable`], [`RecoveryError::NewerDataAvailable`],
+    /// [`RecoveryError::AlreadyRecovered`] or [`RecoveryError::SecretMismatch`].
     pub async fn check_peers(
         &self,
         deps: &NodeDeps,
@@ -228,7 +239,11 @@ impl SurvivorData {
         let mut seeds: BTreeSet<String> =
             self.addresses.values().map(SocketAddr::to_string).collect();
         seeds.extend(settings.other_seeds());
-        let round = Seeds::new(seeds, dialer, addresses).query_all().await;
+        let mut seeds = Seeds::new(seeds, dialer, addresses);
+        if let Some(address) = seeds.find_secret_mismatch().await {
+            return Err(RecoveryError::SecretMismatch { address });
+        }
+        let round = seeds.query_all().await;
         let is_same_cluster = |state: &BootstrapState| matches!(state, BootstrapState::Active { layout, .. } if *layout == self.initial);
         let mut reports: Vec<_> = round.into_values().flatten().collect();
         // If this cluster is itself the result of a recovery, ignore the members of its

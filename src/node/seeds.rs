@@ -83,6 +83,23 @@ impl Seeds {
         round
     }
 
+    /// Returns a seed that is running, but cannot be queried because its secrets differ. Returns
+    /// within [`limits::BOOTSTRAP_CALL_TIMEOUT`].
+    pub(super) async fn find_secret_mismatch(&self) -> Option<String> {
+        let dialer = &*self.dialer;
+        let probes = self.connections.keys().map(|seed| {
+            tokio::time::timeout(limits::BOOTSTRAP_CALL_TIMEOUT, async move {
+                for addr in dialer.net.resolve(seed).await.ok()? {
+                    if dialer.probe(addr).await.is_err_and(|error| error.is_secret_mismatch()) {
+                        return Some(seed.clone());
+                    }
+                }
+                None
+            })
+        });
+        join_all(probes).await.into_iter().find_map(|result| result.ok().flatten())
+    }
+
     /// Returns a background task that updates peer addresses from gossip and reports another
     /// cluster with the same name. `initial` identifies this cluster's initial layout.
     pub(super) fn track_gossip(

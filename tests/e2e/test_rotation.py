@@ -219,3 +219,44 @@ def test_skipped_step_loses_nothing(sandbox):
     secret_file.write_text(new)
     leased = node.start().admin.expect(200, "POST", "/v1/queues/orders/leases", {"wait_seconds": 10})["messages"]
     assert [it["body"] for it in leased] == ["kept"] and "secret_rotation" not in status(node)
+
+
+def test_recovery_and_replacement_need_both_secrets(sandbox):
+    old, new = new_secret(), new_secret()
+    cluster = sandbox.cluster(SECRET=f"{old},{new}", SHUTDOWN__DELAY_SECONDS=0).start()
+    first, second, lost = cluster.nodes
+    alice, path = first.register("alice", retry_interval=0.1), "/v1/queues/orders"
+    alice.expect(201, "PUT", path, {})
+    alice.expect(201, "POST", f"{path}/messages", {"messages": [{"body": "kept"}]})
+    wait_until("the queue is visible on the third node", lambda: lost.status(path, "alice") == 200)
+    lost_id = status(lost)["node"]
+    # The offline member prevents rewrapping, so the queue keeps needing the old secret.
+    for node in (lost, second, first):
+        node.stop()
+    for node in (first, second):
+        node.settings["SECRET"] = f"{new},{old}"
+        node.spawn()
+    for node in (first, second):
+        node.wait_until_ready()
+
+    for name, secret, code, text in [("old", old, 1, "running with a different secret"), ("new", new, DATA_DIR, "is not listed")]:
+        command, env = [lost.binary, "cluster", "recover", "--yes"], lost.environment() | {"TERTULIA_SECRET": secret}
+        assert sandbox.run(name, command, TIMEOUT_SECONDS, env=env)[0] == code and text in sandbox.log(name), sandbox.log(name)
+
+    def is_changing():
+        return bool(alice.expect(200, "GET", "/v1/cluster/layout").get("change"))
+
+    spare = cluster.spawn_extra_node(SECRET=new)
+    replace = {"kind": "replace", "node": lost_id, "new_node": spare.wait_for_non_member_id()}
+    wait_until("the replacement is accepted",
+               lambda: alice.request("POST", "/v1/cluster/layout/changes", replace).status == 202, TIMEOUT_SECONDS, 0.25)
+    wait_until("the copy stops", lambda: "this node does not list" in spare.log() or not is_changing(), TIMEOUT_SECONDS, 0.25)
+    assert is_changing(), "the replacement completed without a copy of the queue"
+
+    spare.stop()
+    spare.settings["SECRET"] = f"{new},{old}"
+    spare.start()
+    wait_until("the replacement is complete", lambda: not is_changing(), TIMEOUT_SECONDS, 0.25)
+    wait_for_phase(first, "removing")
+    leased = spare.client("alice", retry_interval=0.1).expect(200, "POST", f"{path}/leases", {"wait_seconds": 10})
+    assert [it["body"] for it in leased["messages"]] == ["kept"]
