@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used)]
 
 use crate::messages::redrive::Selection;
+use crate::messages::send::Due;
 use crate::testing::{broker, queue_record, user};
 use crate::{
     Action, Body, Broker, BrokerError, Caller, DeliveryChange, Durability, OutgoingMessage,
@@ -90,6 +91,25 @@ async fn forcing_a_message_into_the_dead_letter_queue_requires_receive() {
     };
     assert_eq!(release(ReleaseOutcome::Poison).await, NEEDS_RECEIVE);
     assert_eq!(release(ReleaseOutcome::Requeue).await, None);
+}
+
+#[tokio::test]
+async fn delaying_a_message_until_it_expires_requires_receive() {
+    let expiring = QueueChange { dead_letter_expired: Some(true), ..dead_letter_to("shared") };
+    let (broker, ana, eva) = setup(expiring).await;
+    let id = receive(&broker, &ana, PAYROLL).await.remove(0).id;
+    let action = Action::Release { outcome: ReleaseOutcome::Requeue, delay_seconds: Some(3_600) };
+    let release = async |caller: &Caller| {
+        let release = Settlement::new(String::new(), action);
+        broker.messages.force_release(caller, PAYROLL, &id, release).await.err()
+    };
+    assert_eq!(release(&eva).await, NEEDS_RECEIVE);
+    assert_eq!(release(&ana).await, None);
+    let reschedule = async |seconds: i32| {
+        broker.messages.reschedule(&eva, "payroll", &id, Due::After(seconds)).await.err()
+    };
+    assert_eq!(reschedule(7_200).await, NEEDS_RECEIVE);
+    assert_eq!(reschedule(0).await, None);
 }
 
 #[tokio::test]

@@ -26,7 +26,7 @@ impl Messaging {
         id: &str,
         release: Settlement,
     ) -> BrokerResult<()> {
-        let Action::Release { outcome, .. } = release.action else {
+        let Action::Release { outcome, delay_seconds } = release.action else {
             return Err(BrokerError::Internal);
         };
         let (info, parsed_id) =
@@ -34,6 +34,9 @@ impl Messaging {
         // A failure can move the message to the dead-letter queue, where the caller may read it.
         if outcome != ReleaseOutcome::Requeue && info.delivery.dead_letter_queue.is_some() {
             self.resolve_source(caller, source, Permission::Receive).await?;
+        }
+        if delay_seconds.is_some_and(|seconds| seconds > 0) {
+            self.authorize_delay(caller, source).await?;
         }
         let (stream, reader, address) = (&info.stream, info.reader, &info.address);
         let leases = match self.operations.active_leases(stream, reader, parsed_id.dot()).await {

@@ -58,6 +58,9 @@ impl Messaging {
             }
             let now_ms = self.clock.wall_ms();
             let delay_ms = new_delay_ms(&snapshot, due, now_ms, *retention_ms)?;
+            if delay_ms > 0 {
+                self.authorize_delay(caller, Source::Queue(queue)).await?;
+            }
             let request = self.operations.reschedule(
                 stream,
                 snapshot.position,
@@ -82,6 +85,21 @@ impl Messaging {
         Err(BrokerError::Overloaded {
             reason: "another request is moving or rescheduling the message; retry later",
         })
+    }
+
+    /// Requires `receive` if delaying a message until it expires would move it to a dead-letter
+    /// queue, where the caller may read it.
+    pub(super) async fn authorize_delay(
+        &self,
+        caller: &Caller,
+        source: Source<'_>,
+    ) -> BrokerResult<()> {
+        let Source::Queue(name) = source else { return Ok(()) };
+        let config = self.objects.get_queue(caller, name).await?.value.config;
+        if config.dead_letter_expired && config.dead_letter_queue.is_some() {
+            self.resolve_source(caller, source, Permission::Receive).await?;
+        }
+        Ok(())
     }
 
     /// Moves messages from `from` to their targets and counts them in `report`. A message is

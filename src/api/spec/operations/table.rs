@@ -202,7 +202,8 @@ operations! {
         "Applies only to a delayed or retrying message. The message keeps its id, its failure \
         count and its position, and its retention period starts at the new time. A \
         message that was redriven in place can be made due now, but not postponed. If two \
-        requests run concurrently, the one that finishes last sets the time.";
+        requests run concurrently, the one that finishes last sets the time. If the queue moves \
+        expired messages to a dead-letter queue, a time in the future also requires `receive`.";
     force_release_message POST "/v1/queues/{queue}/messages/{message_id}/releases" messages QueuePermission("manage");
         body [204 "The message was released."]
         [FORBIDDEN, QUEUE_NOT_FOUND, MESSAGE_NOT_FOUND, NOT_LEASED]
@@ -210,7 +211,8 @@ operations! {
         crashed or is stuck. If that consumer is still running, it may process the message \
         concurrently with the next consumer, and its receipt fails with `lease-lost`. Retrying \
         this request may revoke the next consumer's lease. If the queue has a dead-letter queue, a \
-        release that counts as a failure also requires `receive`.";
+        release that counts as a failure also requires `receive`. So does a release with a delay, \
+        if `dead_letter_expired` is set too.";
     receive_messages POST "/v1/queues/{queue}/leases" messages QueuePermission("receive");
         body [200 "The leased messages. The list is empty if no message was available."]
         [FORBIDDEN, QUEUE_NOT_FOUND]
