@@ -173,6 +173,9 @@ def test_names_cannot_be_taken_over(provider, node):
     assert impostor.expect(200, "GET", ME)["username"] == "oidc.alice"
     impostor.expect(403, "GET", "/v1/queues/payroll")
     assert status(node, provider.sign("2", "staff", preferred_username="alice")) == 401
+    for subject, name in ("zhang", "\u5f20\u4f1f"), ("li", "\u674e\u660e"):
+        user = bearer(node, provider.sign(subject, "staff", preferred_username=name))
+        assert user.expect(200, "GET", ME)["username"] == f"oidc.{subject}"
     node.admin.expect(422, "POST", "/v1/users", {"username": "OIDC.carol", "password": PASSWORD})
     Client(node.port, node.ca_file, basic_auth("oidc.alice", "")).expect(401, "GET", ME)
     # A mapping names this owner, who does not exist.

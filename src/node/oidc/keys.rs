@@ -168,7 +168,9 @@ fn map_claims(payload: &Value, settings: &OidcSettings) -> Option<TokenClaims> {
     // The cast saturates. OpenID Connect limits `sub` to 255 characters.
     let to_ms = |seconds: &Value| seconds.as_f64().map(|it| (it * 1_000.0) as u64);
     let subject = payload["sub"].as_str().filter(|it| (1..=255).contains(&it.len()))?;
-    let username = claim(payload, &settings.username_claim).as_str().filter(|it| !it.is_empty());
+    // Names in other scripts would all turn into underscores, and so collide.
+    let is_usable = |name: &&str| !name.is_empty() && name.is_ascii();
+    let username = claim(payload, &settings.username_claim).as_str().filter(is_usable);
     let groups: BTreeSet<&str> = match claim(payload, &settings.groups_claim) {
         Value::Array(items) => items.iter().filter_map(Value::as_str).collect(),
         // Only scopes are split. A single group named "not admin" must not match "admin".
