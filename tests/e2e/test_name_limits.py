@@ -177,10 +177,10 @@ def test_invalid_patterns_are_rejected(node, patterns):
 
 
 def test_pattern_grant_follows_owner_and_grantee(node):
-    owner, grantee, heir = (add_user(node, name) for name in ("d", "d-grantee", "d-heir"))
+    owner, grantee, successor = (add_user(node, name) for name in ("d", "d-grantee", "d-successor"))
     grant(owner, "d.*", "d-grantee", "send", "publish")
     create(owner, "queues/d.later", "queues/d-other", "topics/d.later")
-    create(heir, "queues/d.claimed")
+    create(successor, "queues/d.claimed")
     for path, status in (("queues/d.later", 201), ("topics/d.later", 201), ("queues/d-other", 403), ("queues/d.claimed", 403)):
         send(grantee, path, status)
     assert names(grantee, "queues") == names(grantee, "stats") == ["d.later"]
@@ -201,8 +201,8 @@ def test_pattern_grant_follows_owner_and_grantee(node):
     send(grantee, "queues/d.later", 403)
 
     grant(owner, "d.*", "d-grantee", "send")
-    grant(heir, "d-*", "d-grantee", "send")
-    node.admin.expect(204, "DELETE", "/v1/users/d?owned=transfer&new_owner=d-heir")
+    grant(successor, "d-*", "d-grantee", "send")
+    node.admin.expect(204, "DELETE", "/v1/users/d?owned=transfer&new_owner=d-successor")
     send(grantee, "queues/d.later", 403)
     send(grantee, "queues/d-other")
     create(add_user(node, "d"), "queues/d.again")
