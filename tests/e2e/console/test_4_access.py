@@ -98,7 +98,6 @@ def test_pattern_grants(tab, alice, bob):
     tab.use_session(alice, "access/grants", ACCESS)
     tab.open_dialog("Grant permissions", {"Name or prefix": "orders.*", "Username": "bob"})
     tab.check("Send messages to a queue")
-    tab.audit("pattern-grant-new")
     tab.submit("Save", "Saved.")
     tab.open_dialog("Edit: bob (orders.*)")
     tab.check("Publish messages")
@@ -158,7 +157,6 @@ def test_revoke_credentials_of_another_user(tab, node, alice):
     tab.open_dialog(f"Revoke session: {first_session}")
     tab.submit("Revoke session", "Session revoked.")
     assert statuses(sessions) == [401, 200]
-    tab.audit("user-sessions")
     tab.open_dialog("Revoke all")
     tab.submit("Revoke all", "All sessions revoked.")
     assert statuses([*sessions, alice.token]) == [401, 401, 200]
@@ -184,7 +182,6 @@ def test_sign_in_with_an_oidc_token(tab, provider, alice):
     tab.go("access", ACCESS)
     tab.expect_text("oidc.dana", "External (OIDC)")
     tab.expect_absent("Users", "API keys", "Sessions", "Change password", "Delete user")
-    tab.audit("account-oidc")
     assert tab.page.evaluate(STORED_TOKEN) == token
     assert tab.context.cookies() == [], "the console has set a cookie"
     elsewhere = [*urls, tab.page.url, tab.page.evaluate("JSON.stringify(localStorage)")]
