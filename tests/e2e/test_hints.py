@@ -233,6 +233,23 @@ def test_suggestion_resolves_the_error(shared, case):
     shell.ok(f"{check} {suggestion}" if suggestion.startswith("--") else f"{suggestion} >suggestion.out; {check}")
 
 
+REVOKE_PATTERN = Hint("cli/remote/grants.rs", "tertulia {kind} revoke '{pattern}' '{grantee}' --owner {owner}")
+
+
+@follows(REVOKE_PATTERN)
+def test_revoking_a_pattern_grant_keeps_the_other_kind(shared):
+    _, shell = shared
+
+    def permissions():
+        return [it["permissions"] for it in json.loads(shell.ok("t queue grants -o json"))["items"]]
+    shell.ok("t user create erin; t queue create cli.a; t queue grant 'cli.*' erin send,manage; t topic grant 'cli.*' erin publish")
+    assert permissions() == [["send", "publish", "manage"]]
+    assert "loses `manage`" in shell.ok(REVOKE_PATTERN.find(shell.ok("t queue revoke cli.a erin")))
+    assert permissions() == [["publish"]]
+    assert "warning" not in shell.ok("t queue revoke cli.a erin; t topic revoke 'cli.*' erin")
+    assert permissions() == []
+
+
 @follows(ENDPOINT)
 def test_hostname_mismatch(sandbox, shell):
     port = sandbox.allocate_ports()
@@ -384,6 +401,30 @@ def start_over(node):
     node.kill()
     shutil.rmtree(node.data_dir)
     node.start()
+
+
+@follows(LOGIN)
+def test_saved_session_during_a_secret_rotation(sandbox, shell):
+    node = sandbox.node(DATA_DIR=shell.cwd / "tertulia-data").start()
+    shell.ok(f"tertulia user create alice --endpoint {node.url}; tertulia login alice --endpoint {node.url}")
+    old, new = (node.data_dir / "secret").read_text().strip(), base64.b64encode(os.urandom(32)).decode()
+
+    def restart(*secrets):
+        node.stop()
+        (node.data_dir / "secret").write_text("\n".join(secrets))
+        node.start()
+    commands = "tertulia queue list; tertulia queue list --ca tertulia-data/ca.pem"
+    restart(old, new)
+    shell.ok(f"{commands}; tertulia login alice --profile updated --endpoint {node.url}")
+    restart(new, old)
+    shell.ok(commands)
+    shell.wait_for("tertulia cluster status", "safe to remove")
+    restart(new)
+    shell.ok(commands, TERTULIA_PROFILE="updated")
+    # The first profile now shares no certificate with the broker.
+    error = shell.fails("tertulia queue list")
+    assert "rotated secret" in error
+    shell.ok(f"{LOGIN.find(error)}; {commands}")
 
 
 @follows(LOGIN, CREATE_USER, CREATED, CA)

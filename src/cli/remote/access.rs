@@ -7,6 +7,8 @@ use crate::cli::env::{CA_VARIABLE, ENDPOINT_VARIABLE, TOKEN_VARIABLE};
 use crate::cli::secrets::{env_var, secret_from_file_or_env};
 use anyhow::{Context as _, anyhow};
 use clap::{Args, ValueEnum};
+use std::collections::BTreeSet;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use tertulia_client::Endpoint;
 use zeroize::Zeroizing;
@@ -63,14 +65,19 @@ pub(super) struct RemoteAccess {
     pub token: Option<Zeroizing<String>>,
     /// Whether the token comes from a flag or the environment instead of the profile.
     pub is_token_explicit: bool,
-    /// Another CA certificate to try if `ca` does not verify the broker.
+    /// The CA certificates that follow `ca` in a secret rotation. They are tried with the token.
+    pub rotated_ca: Option<String>,
+    /// Another CA certificate to try if the others do not verify the broker.
     pub fallback_ca: Option<String>,
 }
 
 impl RemoteAccess {
-    /// Returns the options to try if the broker's certificate is not trusted. They have no token,
-    /// because it was meant for a broker with the other CA.
+    /// Returns the options to try if the broker's certificate is not trusted. With an unrelated CA
+    /// they have no token, because it was meant for another broker.
     pub(super) fn fallback(&self) -> Option<Self> {
+        if self.rotated_ca.is_some() {
+            return Some(Self { ca: self.rotated_ca.clone(), rotated_ca: None, ..self.clone() });
+        }
         let ca = Some(self.fallback_ca.clone()?);
         Some(Self { ca, token: None, fallback_ca: None, ..self.clone() })
     }
@@ -146,6 +153,7 @@ fn merge(explicit: AccessOptions, profile: Option<Profile>) -> anyhow::Result<Re
             username: None,
             token: explicit.token,
             is_token_explicit,
+            rotated_ca: None,
             fallback_ca: None,
         });
     };
@@ -154,18 +162,53 @@ fn merge(explicit: AccessOptions, profile: Option<Profile>) -> anyhow::Result<Re
     // directory must never vouch for a remote host.
     let may_fall_back =
         explicit.ca.is_none() && !is_token_explicit && endpoints.iter().all(Endpoint::is_loopback);
-    let fallback_ca = if may_fall_back { local_ca().ok().flatten() } else { None };
-    let ca = explicit.ca.or_else(|| profile.ca.clone());
+    let mut fallback_ca = if may_fall_back { local_ca().ok().flatten() } else { None };
+    let mut ca = explicit.ca.or_else(|| profile.ca.clone());
     // Send the session token only to the saved endpoints, or to endpoints that are verified by the
     // saved cluster CA.
     let is_known = endpoints.iter().all(|endpoint| profile.endpoints.contains(endpoint));
     let is_verified = ca.is_some() && !endpoints.iter().any(Endpoint::is_plain_http);
-    let is_same_cluster = ca == profile.ca && (is_known || is_verified);
+    let shared_ca = ca.as_deref().zip(profile.ca.as_deref()).and_then(|(a, b)| shared_ca(a, b));
+    let is_same_cluster = (ca == profile.ca || shared_ca.is_some()) && (is_known || is_verified);
+    // A secret rotation adds and removes certificates, but a file can also combine the CAs of
+    // several clusters. At a new endpoint, only a saved certificate identifies the cluster.
+    if is_same_cluster && !is_known && !is_token_explicit && ca != profile.ca {
+        fallback_ca = std::mem::replace(&mut ca, shared_ca);
+    }
+    let rotated_ca = if may_fall_back && is_known { rotated_local_ca(&profile) } else { None };
     let (username, token) = match explicit.token {
         Some(token) => (None, Some(token)),
         None => (Some(profile.username), is_same_cluster.then_some(profile.token)),
     };
-    Ok(RemoteAccess { endpoints, ca, username, token, is_token_explicit, fallback_ca })
+    Ok(RemoteAccess { endpoints, ca, username, token, is_token_explicit, rotated_ca, fallback_ca })
+}
+
+/// Returns the base64 text of each certificate in a PEM file.
+fn certificates(pem: &str) -> BTreeSet<String> {
+    let blocks = pem.split("-----BEGIN CERTIFICATE-----").skip(1);
+    let bodies = blocks.filter_map(|block| block.split_once("-----END"));
+    bodies.map(|(body, _)| body.split_whitespace().collect::<String>()).collect()
+}
+
+/// Returns the certificates that are in both PEM files, or `None` if there are none.
+fn shared_ca(first: &str, second: &str) -> Option<String> {
+    let (first, second) = (certificates(first), certificates(second));
+    let to_pem =
+        |it: &String| format!("-----BEGIN CERTIFICATE-----\n{it}\n-----END CERTIFICATE-----\n");
+    let shared: Vec<String> = first.intersection(&second).map(to_pem).collect();
+    (!shared.is_empty()).then(|| shared.concat())
+}
+
+/// Returns the CA file of a broker in the current directory if it shares a certificate with the
+/// profile, as it does during a secret rotation. Use it only for saved loopback endpoints.
+/// Certificates are public, so another user's file proves nothing.
+fn rotated_local_ca(profile: &Profile) -> Option<String> {
+    let saved = profile.ca.as_deref()?;
+    let uid = rustix::process::geteuid().as_raw();
+    let paths = LOCAL_CA_PATHS.iter().map(Path::new);
+    let own = paths.filter(|path| path.metadata().is_ok_and(|it| it.uid() == uid));
+    own.filter_map(|path| read_pem(path).ok())
+        .find(|pem| pem != saved && shared_ca(pem, saved).is_some())
 }
 
 /// Returns the CA certificates of the brokers that were started in the current directory.
@@ -237,11 +280,40 @@ mod tests {
             username: Some("alice".to_owned()),
             token: Some(Zeroizing::new("tts_x".to_owned())),
             is_token_explicit: false,
+            rotated_ca: None,
             fallback_ca: Some("new".to_owned()),
         };
         let fallback = access.fallback().unwrap();
         assert_eq!(fallback.ca.as_deref(), Some("new"));
         assert!(fallback.token.is_none() && fallback.fallback().is_none());
+    }
+
+    #[test]
+    fn session_token_survives_a_secret_rotation() {
+        let pem = |names: &[&str]| {
+            let block = |it: &&str| {
+                format!("-----BEGIN CERTIFICATE-----\n{it}\n-----END CERTIFICATE-----\n")
+            };
+            names.iter().map(block).collect::<Vec<_>>().concat()
+        };
+        let (old, both, new) = (pem(&["old"]), pem(&["new", "old"]), pem(&["new"]));
+        assert!(is_token_sent("two", Some(&both), Some(&old)));
+        assert!(is_token_sent("two", Some(&new), Some(&both)));
+        assert!(!is_token_sent("two", Some(&new), Some(&old)));
+        assert!(!is_token_sent("http://localhost:1", Some(&both), Some(&old)));
+
+        let profile = Profile {
+            endpoints: vec![endpoint("one")],
+            ca: Some(old.clone()),
+            username: "alice".to_owned(),
+            token: Zeroizing::new("tts_x".to_owned()),
+        };
+        let ca = Some(both.clone());
+        let explicit = AccessOptions { endpoints: vec![endpoint("three")], ca, token: None };
+        let access = merge(explicit, Some(profile)).unwrap();
+        let fallback = access.fallback().unwrap();
+        assert_eq!((access.ca, access.token.is_some()), (Some(old), true));
+        assert_eq!((fallback.ca, fallback.token.is_some()), (Some(both), false));
     }
 
     #[test]

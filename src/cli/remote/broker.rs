@@ -267,13 +267,13 @@ impl RemoteBroker {
         is_retryable: bool,
         wait: Duration,
     ) -> Result<Response, RequestError> {
-        let result = self.call_endpoints(call, is_retryable, wait).await;
-        if result.as_ref().is_err_and(|error| error.is_untrusted() && !error.is_outcome_unknown)
+        let mut result = self.call_endpoints(call, is_retryable, wait).await;
+        while result.as_ref().is_err_and(|error| error.is_untrusted() && !error.is_outcome_unknown)
             && let Some(access) = self.access.fallback()
             && let Ok(broker) = Self::new(access, self.output)
         {
             *self = Self { request_timeout: self.request_timeout, ..broker };
-            return self.call_endpoints(call, is_retryable, wait).await;
+            result = self.call_endpoints(call, is_retryable, wait).await;
         }
         result
     }

@@ -1,12 +1,15 @@
 //! The `grant`, `revoke` and `grants` subcommands of queues and topics.
 
+use super::broker::RemoteBroker;
 use super::parsers::{self, grantee, pattern};
-use super::request::CliRequest;
+use super::request::{CliRequest, fetch_items};
 use super::table::Column;
+use crate::cli::exit::CliError;
 use clap::{Args, Subcommand, ValueEnum};
 use hyper::Method;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use serde_json::json;
+use std::collections::BTreeSet;
 
 const COLUMNS: &[Column] = &[
     ("USER", "/username"),
@@ -16,7 +19,7 @@ const COLUMNS: &[Column] = &[
 ];
 
 /// A permission on a queue or topic.
-#[derive(Clone, Copy, Debug, Serialize, ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ValueEnum)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Permission {
     /// Send messages to a queue
@@ -33,10 +36,21 @@ pub(super) enum Permission {
     Manage,
 }
 
+impl Permission {
+    /// Returns whether the permission applies to a `kind`, which is `queue` or `topic`.
+    fn applies_to(self, kind: &str) -> bool {
+        match self {
+            Self::Send | Self::Receive | Self::Browse => kind == "queue",
+            Self::Publish | Self::Subscribe => kind == "topic",
+            Self::Manage => true,
+        }
+    }
+}
+
 /// What a grant applies to.
 #[derive(Debug, Args)]
 pub(super) struct GrantTarget {
-    /// A name, or a prefix such as 'orders.*', which covers both your queues and your topics
+    /// A name, or a prefix such as 'orders.*', which covers only what you own
     #[arg(value_parser = pattern)]
     name: String,
     /// Treat NAME as a pattern over the queues and topics of this user
@@ -45,16 +59,90 @@ pub(super) struct GrantTarget {
 }
 
 impl GrantTarget {
-    /// Returns the path of `user`'s grant, and a description of what it applies to.
-    fn resolve(self, kind: &str, user: &str) -> (String, String) {
+    /// Builds the request that sets `user`'s permissions, or revokes them if `permissions` is empty.
+    async fn into_request(
+        self,
+        kind: &str,
+        user: &str,
+        mut permissions: BTreeSet<Permission>,
+        broker: &mut RemoteBroker,
+    ) -> Result<CliRequest, CliError> {
         let Self { name, owner } = self;
-        if owner.is_none() && !name.ends_with('*') {
-            return (format!("/v1/{kind}/{name}/grants/{user}"), name);
-        }
-        let path = format!("/v1/users/{}/grants/{name}/{user}", owner.as_deref().unwrap_or("me"));
-        let whose = owner.map_or_else(|| "your".to_owned(), |owner| format!("{owner}'s"));
-        (path, format!("{whose} queues and topics that match {name}"))
+        let action = if permissions.is_empty() { "revoked from" } else { "granted to" };
+        let mut warnings = Vec::new();
+        let (path, objects) = if owner.is_none() && !name.ends_with('*') {
+            if permissions.is_empty() {
+                warnings = remaining_access(broker, kind, &name, user).await;
+            }
+            (format!("/v1/{kind}s/{name}/grants/{user}"), name)
+        } else {
+            let list = format!("/v1/users/{}/grants", owner.as_deref().unwrap_or("me"));
+            let grants = fetch_items(broker, &list).await?;
+            let grant = grants.iter().find(|it| it["pattern"] == name && it["username"] == user);
+            let old = grant.and_then(|it| serde_json::from_value(it["permissions"].clone()).ok());
+            let old: BTreeSet<Permission> = old.unwrap_or_default();
+            permissions = merge_permissions(&old, permissions, kind);
+            let loses_manage =
+                old.contains(&Permission::Manage) && !permissions.contains(&Permission::Manage);
+            if loses_manage && !permissions.is_empty() {
+                warnings.push(format!("{user} loses `manage` on both queues and topics"));
+            }
+            let whose = owner.map_or_else(|| "your".to_owned(), |owner| format!("{owner}'s"));
+            (format!("{list}/{name}/{user}"), format!("{whose} {kind}s that match {name}"))
+        };
+        let message = format!("permissions on {objects} {action} {user}");
+        let request = if permissions.is_empty() {
+            CliRequest::with_message(Method::DELETE, path, message)
+        } else {
+            CliRequest::with_message(Method::PUT, path, message)
+                .with_body(json!({ "permissions": permissions }))
+        };
+        Ok(request.with_warnings(warnings))
     }
+}
+
+/// Replaces the permissions for `kind` in a pattern grant, which covers both queues and topics.
+/// `manage` applies to both, so it is kept only when `kind` is added to a grant for the other kind.
+fn merge_permissions(
+    old: &BTreeSet<Permission>,
+    mut new: BTreeSet<Permission>,
+    kind: &str,
+) -> BTreeSet<Permission> {
+    let has_kind = old.iter().any(|it| *it != Permission::Manage && it.applies_to(kind));
+    let has_other_kind = old.iter().any(|it| !it.applies_to(kind));
+    let keeps_all = !new.is_empty() && has_other_kind && !has_kind;
+    new.extend(old.iter().copied().filter(|it| keeps_all || !it.applies_to(kind)));
+    new
+}
+
+/// Returns a warning for each pattern grant that gives `user` access to a queue or topic. A failed
+/// lookup is ignored, because it must not prevent a revocation.
+async fn remaining_access(
+    broker: &mut RemoteBroker,
+    kind: &str,
+    name: &str,
+    user: &str,
+) -> Vec<String> {
+    let path = format!("/v1/{kind}s/{name}");
+    let mut grants = fetch_items(broker, &format!("{path}/grants")).await.unwrap_or_default();
+    grants.retain(|it| {
+        it["pattern"].is_string() && (it["username"] == user || it["username"] == "*")
+    });
+    if grants.is_empty() {
+        return Vec::new();
+    }
+    let (_, object) = broker.call_json(Method::GET, &path, None, true).await.unwrap_or_default();
+    let mut warnings = Vec::new();
+    for grant in &grants {
+        let [pattern, grantee, grantor] = ["pattern", "username", "granted_by"]
+            .map(|key| grant[key].as_str().unwrap_or_default());
+        let owner = object["owner"].as_str().unwrap_or(grantor);
+        warnings.push(format!(
+            "{user} keeps access through the pattern grant {pattern}; to revoke it, run \
+             `tertulia {kind} revoke '{pattern}' '{grantee}' --owner {owner}`"
+        ));
+    }
+    warnings
 }
 
 #[derive(Debug, Subcommand)]
@@ -89,26 +177,25 @@ pub(super) enum GrantCommand {
 }
 
 impl GrantCommand {
-    /// Builds the request. `kind` is `queues` or `topics`.
-    pub(super) fn into_request(self, kind: &str) -> CliRequest {
+    /// Builds the request. `kind` is `queue` or `topic`.
+    pub(super) async fn into_request(
+        self,
+        kind: &str,
+        broker: &mut RemoteBroker,
+    ) -> Result<CliRequest, CliError> {
         match self {
             Self::Grant { target, user, permissions } => {
-                let (path, objects) = target.resolve(kind, &user);
-                let message = format!("permissions on {objects} granted to {user}");
-                CliRequest::with_message(Method::PUT, path, message)
-                    .with_body(json!({ "permissions": permissions }))
+                target.into_request(kind, &user, permissions.into_iter().collect(), broker).await
             }
             Self::Revoke { target, user } => {
-                let (path, objects) = target.resolve(kind, &user);
-                let message = format!("permissions on {objects} revoked from {user}");
-                CliRequest::with_message(Method::DELETE, path, message)
+                target.into_request(kind, &user, BTreeSet::new(), broker).await
             }
             Self::Grants { name: Some(name), .. } => {
-                CliRequest::list(&format!("/v1/{kind}/{name}/grants"), COLUMNS)
+                Ok(CliRequest::list(&format!("/v1/{kind}s/{name}/grants"), COLUMNS))
             }
             Self::Grants { name: None, owner } => {
                 let owner = owner.as_deref().unwrap_or("me");
-                CliRequest::list(&format!("/v1/users/{owner}/grants"), COLUMNS)
+                Ok(CliRequest::list(&format!("/v1/users/{owner}/grants"), COLUMNS))
             }
         }
     }

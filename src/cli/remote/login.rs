@@ -115,6 +115,7 @@ async fn save_token(
     let access = RemoteAccess {
         token: Some(token.clone()),
         is_token_explicit: true,
+        rotated_ca: None,
         fallback_ca: None,
         ..access
     };
@@ -172,6 +173,7 @@ async fn revoke_session(access: &AccessFlags, profile: &Profile) -> Result<(), C
         username: None,
         token: Some(profile.token.clone()),
         is_token_explicit: false,
+        rotated_ca: None,
         fallback_ca: None,
     };
     let mut broker = RemoteBroker::new(saved, access.output)?;

@@ -186,8 +186,8 @@ async fn dispatch(command: RemoteCommand) -> Result<(), CliError> {
             let request = args.command.into_request(&mut broker).await?;
             return request.execute(&mut broker).await.map(drop);
         }
-        RemoteCommand::Queue(args) => (args.command.into_request(), args.access),
-        RemoteCommand::Topic(args) => (args.command.into_request(), args.access),
+        RemoteCommand::Queue(args) => return args.command.run(&mut broker(&args.access)?).await,
+        RemoteCommand::Topic(args) => return args.command.run(&mut broker(&args.access)?).await,
         RemoteCommand::Subscription(args) => (args.command.into_request(), args.access),
         RemoteCommand::ApiKey(args) => (args.command.into_request()?, args.access),
         RemoteCommand::Session(args) => (args.command.into_request(), args.access),

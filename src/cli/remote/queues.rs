@@ -1,10 +1,12 @@
 //! `tertulia queue`: manages queues.
 
+use super::broker::RemoteBroker;
 use super::grants::GrantCommand;
 use super::parsers::name;
 use super::request::{CliRequest, ConfirmFlags};
 use super::settings::{ListFlags, SettingFlags};
 use super::table::Column;
+use crate::cli::exit::CliError;
 use clap::{Subcommand, ValueEnum};
 use hyper::Method;
 use tertulia_protocol::settings::QueueChange;
@@ -89,9 +91,9 @@ pub(super) enum QueueCommand {
 }
 
 impl QueueCommand {
-    pub(super) fn into_request(self) -> CliRequest {
+    pub(super) async fn run(self, broker: &mut RemoteBroker) -> Result<(), CliError> {
         let queue_path = |name: &str| format!("/v1/queues/{name}");
-        match self {
+        let request = match self {
             Self::Create { name, settings } => {
                 CliRequest::create(queue_path(&name), format!("queue {name}"), settings.body())
             }
@@ -124,7 +126,8 @@ impl QueueCommand {
                     DeleteMode::Drain | DeleteMode::IfEmpty => request,
                 }
             }
-            Self::Grants(command) => command.into_request("queues"),
-        }
+            Self::Grants(command) => command.into_request("queue", broker).await?,
+        };
+        request.execute(broker).await.map(drop)
     }
 }

@@ -26,7 +26,9 @@ pub(super) fn unauthenticated(access: &RemoteAccess) -> String {
     let name = access.username.as_deref().unwrap_or("NAME");
     let cause = match (&access.token, &access.username) {
         (Some(_), _) => "the session has expired or was revoked",
-        (None, Some(_)) => "the saved session is for another broker or an earlier data directory",
+        (None, Some(_)) => {
+            "the saved session is for another broker, an earlier data directory or a rotated secret"
+        }
         (None, None) => "not logged in",
     };
     format!("{cause}; run `tertulia login {name}`, or set TERTULIA_TOKEN\n  {}", no_account(name))

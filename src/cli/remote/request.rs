@@ -3,6 +3,8 @@
 use super::broker::RemoteBroker;
 use super::table::{Column, format_record, format_table};
 use crate::cli::exit::CliError;
+use crate::cli::process::print_stderr;
+use crate::cli::suggest;
 use hyper::Method;
 use serde_json::{Value, json};
 use std::io::{IsTerminal as _, Write as _};
@@ -22,6 +24,8 @@ pub(super) struct CliRequest {
     formatter: Formatter,
     /// The confirmation prompt to show first, if running on a terminal.
     prompt: Option<String>,
+    /// Printed to standard error if the request succeeds.
+    warnings: Vec<String>,
 }
 
 /// The `--yes` flag of commands that delete messages.
@@ -65,6 +69,7 @@ impl CliRequest {
             is_list: false,
             formatter: Box::new(formatter),
             prompt: None,
+            warnings: Vec::new(),
         }
     }
 
@@ -111,6 +116,10 @@ impl CliRequest {
         Self { body: Some(body), ..self }
     }
 
+    pub(super) fn with_warnings(self, warnings: Vec<String>) -> Self {
+        Self { warnings, ..self }
+    }
+
     /// Sets whether the request is retried when its outcome is unknown, overriding the default of
     /// its method.
     pub(super) fn retryable(self, is_retryable: bool) -> Self {
@@ -124,7 +133,7 @@ impl CliRequest {
 
     /// Sends the request, then prints and returns the response.
     pub(super) async fn execute(self, broker: &mut RemoteBroker) -> Result<Value, CliError> {
-        let Self { method, path, body, is_retryable, is_list, formatter, prompt } = self;
+        let Self { method, path, body, is_retryable, is_list, formatter, prompt, warnings } = self;
         prompt.as_deref().map_or(Ok(()), confirm)?;
         let call = broker.call_json(method, &path, body.as_ref(), is_retryable);
         let (status, mut response) = call.await?;
@@ -132,8 +141,22 @@ impl CliRequest {
             response = fetch_all_pages(broker, &path, response).await?;
         }
         broker.print(&response, |response| formatter(status, response))?;
+        for warning in warnings {
+            print_stderr(&format!("warning: {}", suggest::complete_all(&warning)));
+        }
         Ok(response)
     }
+}
+
+/// Returns all items of the list at `path`, which must have no query string.
+pub(super) async fn fetch_items(
+    broker: &mut RemoteBroker,
+    path: &str,
+) -> Result<Vec<Value>, CliError> {
+    let path = format!("{path}?limit={PAGE_SIZE}");
+    let (_, first) = broker.call_json(Method::GET, &path, None, true).await?;
+    let list = fetch_all_pages(broker, &path, first).await?;
+    Ok(list["items"].as_array().cloned().unwrap_or_default())
 }
 
 /// Returns the items of the `first` page and of all following pages.

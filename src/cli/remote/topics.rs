@@ -1,10 +1,12 @@
 //! `tertulia topic` and `tertulia subscription`.
 
+use super::broker::RemoteBroker;
 use super::grants::GrantCommand;
 use super::parsers::{name, pair};
 use super::request::{CliRequest, ConfirmFlags};
 use super::settings::{ListFlags, SettingFlags};
 use super::table::Column;
+use crate::cli::exit::CliError;
 use clap::{Args, Subcommand, ValueEnum};
 use hyper::Method;
 use serde::Serialize;
@@ -91,9 +93,9 @@ pub(super) enum TopicCommand {
 }
 
 impl TopicCommand {
-    pub(super) fn into_request(self) -> CliRequest {
+    pub(super) async fn run(self, broker: &mut RemoteBroker) -> Result<(), CliError> {
         let topic_path = |name: &str| format!("/v1/topics/{name}");
-        match self {
+        let request = match self {
             Self::Create { name, settings } => {
                 CliRequest::create(topic_path(&name), format!("topic {name}"), settings.body())
             }
@@ -113,8 +115,9 @@ impl TopicCommand {
                 confirm_flags,
                 format!("Delete topic {name} and all its subscriptions?"),
             ),
-            Self::Grants(command) => command.into_request("topics"),
-        }
+            Self::Grants(command) => command.into_request("topic", broker).await?,
+        };
+        request.execute(broker).await.map(drop)
     }
 }
 
