@@ -164,6 +164,11 @@ fn check_mapping(raw: &RawMapping) -> Result<MappedAccess, String> {
             (None, Some(owner), Some(pattern), Some(names)) if !names.is_empty() => {
                 (owner, pattern, names)
             }
+            (Some(role), None, None, None) => return Err(format!("unknown role `{role}`")),
+            (Some(_), ..) => {
+                return Err("`role` cannot be combined with a grant in one mapping".to_owned());
+            }
+            (None, Some(_), Some(_), Some(_)) => return Err("`permissions` is empty".to_owned()),
             _ => return Err("neither a role nor a complete grant".to_owned()),
         };
     // Users may choose their own name at the provider, so an OIDC name proves nothing until taken.

@@ -136,7 +136,7 @@ impl KeySet {
         let claims = Arc::new(TokenClaims {
             id: hash[..8].iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat(),
             key_fingerprint: key.fingerprint,
-            ..map_claims(&payload, settings).ok_or(MALFORMED)?
+            ..map_claims(&payload, settings)?
         });
         let mut verified = self.verified.lock().unwrap_or_else(PoisonError::into_inner);
         // Starting over costs one signature check for each token that is still in use.
@@ -155,19 +155,30 @@ fn rejection(kind: &ErrorKind) -> BrokerError {
         }
         ErrorKind::InvalidIssuer => invalid("is from another issuer; check auth.oidc.issuer"),
         ErrorKind::InvalidAudience => invalid("is for another audience; check auth.oidc.audience"),
-        ErrorKind::MissingRequiredClaim(_) => {
-            invalid("lacks `iss`, `aud`, `exp` or `sub`; have the provider include all four")
-        }
+        // A claim that cannot be parsed is also reported as missing.
+        ErrorKind::MissingRequiredClaim(claim) => invalid_claim(claim),
         _ => MALFORMED,
     }
 }
 
-/// Reads a verified payload and applies the mappings. Returns `None` if a standard claim has the
-/// wrong type or an unreasonable length.
-fn map_claims(payload: &Value, settings: &OidcSettings) -> Option<TokenClaims> {
+/// Returns the error for a standard claim that is missing or unusable.
+fn invalid_claim(claim: &str) -> BrokerError {
+    invalid(match claim {
+        "iss" => "lacks a valid `iss`; have the provider send one string",
+        "aud" => "lacks a valid `aud`; have the provider send a string or a list of strings",
+        "exp" => "lacks a valid `exp`; have the provider send a Unix time in seconds",
+        "nbf" => "has a malformed `nbf`; have the provider send a Unix time in seconds",
+        _ => "lacks a valid `sub`; have the provider send a string of 1 to 255 bytes",
+    })
+}
+
+/// Reads a verified payload and applies the mappings. Fails if a standard claim has the wrong type
+/// or an unreasonable length.
+fn map_claims(payload: &Value, settings: &OidcSettings) -> BrokerResult<TokenClaims> {
     // The cast saturates. OpenID Connect limits `sub` to 255 characters.
     let to_ms = |seconds: &Value| seconds.as_f64().map(|it| (it * 1_000.0) as u64);
-    let subject = payload["sub"].as_str().filter(|it| (1..=255).contains(&it.len()))?;
+    let subject = payload["sub"].as_str().filter(|it| (1..=255).contains(&it.len()));
+    let subject = subject.ok_or_else(|| invalid_claim("sub"))?;
     // Names in other scripts would all turn into underscores, and so collide.
     let is_usable = |name: &&str| !name.is_empty() && name.is_ascii();
     let username = claim(payload, &settings.username_claim).as_str().filter(is_usable);
@@ -181,11 +192,14 @@ fn map_claims(payload: &Value, settings: &OidcSettings) -> Option<TokenClaims> {
         _ => BTreeSet::new(),
     };
     let mut claims = TokenClaims {
-        issuer: payload["iss"].as_str()?.to_owned(),
+        issuer: payload["iss"].as_str().ok_or_else(|| invalid_claim("iss"))?.to_owned(),
         subject: subject.to_owned(),
         username: username.unwrap_or(subject).chars().take(128).collect(),
-        not_before_ms: payload.get("nbf").map_or(Some(0), to_ms)?,
-        expires_ms: to_ms(&payload["exp"])?,
+        not_before_ms: payload
+            .get("nbf")
+            .map_or(Some(0), to_ms)
+            .ok_or_else(|| invalid_claim("nbf"))?,
+        expires_ms: to_ms(&payload["exp"]).ok_or_else(|| invalid_claim("exp"))?,
         ..TokenClaims::default()
     };
     for (_, access) in settings.mappings.iter().filter(|(group, _)| groups.contains(group.as_str()))
@@ -197,7 +211,7 @@ fn map_claims(payload: &Value, settings: &OidcSettings) -> Option<TokenClaims> {
             MappedAccess::Grant(grant) => claims.grants.push(grant.clone()),
         }
     }
-    Some(claims)
+    Ok(claims)
 }
 
 /// Returns the claim with this name, or else the one at this dotted path, or else null. Names come
