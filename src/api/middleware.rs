@@ -225,12 +225,14 @@ fn has_too_many_parameters(request: &Request) -> bool {
     request.uri().query().is_some_and(|query| query.split('&').nth(PARAMETERS_MAX).is_some())
 }
 
-/// Returns the client's request id if it is short, visible ASCII. Otherwise generates a new one.
+/// Returns the client's request id if it is short, visible ASCII and contains no token, because
+/// it is logged. Otherwise generates a new one.
 pub(super) fn request_id(rng: &dyn Rng, request: &Request) -> String {
     let provided = request.headers().get(X_REQUEST_ID).and_then(|value| value.to_str().ok());
     let is_valid = |text: &&str| {
         (1..=REQUEST_ID_CHARS_MAX).contains(&text.len())
             && text.bytes().all(|byte| byte.is_ascii_graphic())
+            && tertulia_broker::redact_tokens(text) == *text
     };
     let generate = || RequesterId::random(rng).to_string();
     provided.filter(is_valid).map_or_else(generate, str::to_owned)

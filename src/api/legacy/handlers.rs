@@ -66,9 +66,11 @@ impl Login {
 }
 
 async fn register(request: &Request, params: &Parameters, context: &RequestContext) -> RouteResult {
-    // The caller matters only if registration is closed, when it must be an administrator. Invalid
-    // credentials are ignored, so that a stale cookie does not prevent open registration.
-    let caller = session::identify_caller(request, context).await.ok().flatten();
+    let caller = match session::identify_caller(request, context).await {
+        // A stale cookie must not prevent open registration.
+        Err(error) if error.status() == 401 && request.header("authorization").is_none() => None,
+        other => other?,
+    };
     let (broker, name) = (&context.app.broker, params.text("username"));
     let password = params.text("password");
     let result =
