@@ -53,6 +53,8 @@ struct State {
     /// The reason for a denial that the response may not reveal.
     denial: Option<&'static str>,
     is_admin_read: bool,
+    /// A detail that is logged unless the request succeeds.
+    failure_detail: String,
 }
 
 /// A change that a request made or attempted.
@@ -175,8 +177,14 @@ impl AuditTrail {
             let mut record = self.record(&self.state(), AuditOutcome::Denied);
             (record.operation, record.reason) = (operation.to_owned(), reason.to_owned());
             record.object = object.map_or_else(|| NONE.to_owned(), format_object);
+            record.detail = std::mem::take(&mut self.state().failure_detail);
             record.log(AuditClass::Repeatable);
         }
+    }
+
+    /// Sets a detail that is logged unless the request succeeds.
+    pub(crate) fn set_failure_detail(&self, detail: String) {
+        self.state().failure_detail = detail;
     }
 
     /// Notes a change. It replaces an earlier one with the same event and object, so a
@@ -237,6 +245,9 @@ impl AuditTrail {
             state.parameters.iter().map(|(key, name)| format!("{key}={name}")).collect();
         details.extend(state.is_admin_read.then(|| ADMIN_READ.to_owned()));
         details.extend(state.changes.iter().map(|it| it.describe(object)));
+        if outcome != AuditOutcome::Ok && !state.failure_detail.is_empty() {
+            details.push(state.failure_detail.clone());
+        }
         let record = AuditRecord {
             object: object.to_owned(),
             reason: state.denial.unwrap_or(&state.reason).to_owned(),
@@ -294,6 +305,14 @@ impl Caller {
         self.audit_trail().add_change(event, object, detail);
     }
 
+    /// Notes what this caller's request asks for, which is logged unless the request succeeds. Call
+    /// it before authorization. Names that have not been validated must pass through [`safe_name`].
+    pub(crate) fn audit_attempt(&self, detail: &str) {
+        if !detail.is_empty() {
+            self.audit_trail().set_failure_detail(format!("attempted {detail}"));
+        }
+    }
+
     /// Notes that only the administrator role lets this caller read the messages of `object`.
     pub(crate) fn audit_admin_read(&self, object: (&'static str, &str)) {
         let trail = self.audit_trail();
@@ -341,7 +360,10 @@ pub(crate) fn format_update<T: Config>(change: &impl Change<Config = T>, config:
 
 /// Formats the settings that `change` specifies, as `name=value`.
 pub(crate) fn format_settings(change: &impl Change) -> String {
-    let given = change.values().into_iter().map(|(it, value)| format!("{}={value}", it.name));
+    let given = change.values().into_iter().map(|(it, value)| {
+        let value = value.to_string();
+        format!("{}={}", it.name, if value.is_empty() { "" } else { safe_name(&value) })
+    });
     given.collect::<Vec<_>>().join(" ")
 }
 
@@ -351,7 +373,7 @@ fn format_object((kind, name): (&str, &str)) -> String {
 
 /// Returns `name` if it looks like a name or an id. Other client input could be anything, including
 /// a secret or text that imitates a field.
-fn safe_name(name: &str) -> &str {
+pub(crate) fn safe_name(name: &str) -> &str {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-*/@:".contains(&byte);
     let is_safe = (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_allowed);
     if is_safe { name } else { "(invalid)" }

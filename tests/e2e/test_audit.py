@@ -12,6 +12,7 @@ from harness import PASSWORD, basic_auth, wait_until
 
 # The audit log must not depend on the log level.
 SETTINGS = {"LOG__LEVEL": "error", "LOG__FORMAT": "json"}
+NEW_PASSWORD = "a-new-password"
 # The writes that are recorded only if they are denied.
 MESSAGE_PATH = re.compile(r"(send|publish|receive|ack|extend|release|settle)_.*|test_filters")
 
@@ -71,9 +72,17 @@ def test_each_action_has_one_record_with_the_facts(node):
         (basic_auth("typed-password", "x"), "GET", "/v1/users/me", None, 401, "denied - - password"),
         (basic_auth("alice", "wrong guess"), "GET", "/metrics", None, 200, "partial alice - bad-credentials"),
         (mallory, "POST", f"{queue}/leases", {}, 403, "denied mallory queue/payroll session/"),
-        (mallory, "PUT", f"{queue}/grants/mallory", grant, 403, "denied mallory queue/payroll user=mallory"),
-        (mallory, "PATCH", "/v1/users/mallory", {"roles": ["admin"]}, 403, "denied mallory user/mallory"),
+        (mallory, "PUT", f"{queue}/grants/mallory", grant, 403, "denied mallory queue/payroll user=mallory permissions=receive"),
+        (mallory, "PATCH", "/v1/users/mallory", {"roles": ["admin"]}, 403, "denied mallory user/mallory admin=true"),
         (mallory, "PATCH", "/v1/users/root", {"password": PASSWORD + "!"}, 403, "denied mallory user/root"),
+        (mallory, "POST", f"{queue}/moves", {"to": "first"}, 403, "denied mallory queue/payroll attempted to=first"),
+        (mallory, "POST", f"{queue}/moves", {"to": "second"}, 403, "denied mallory queue/payroll to=second"),
+        (mallory, "PATCH", queue, {"dead_letter_queue": "loot"}, 403, "denied mallory queue/payroll dead_letter_queue=loot"),
+        (mallory, "PUT", "/v1/topics/news/subscriptions/s", {"deliver_to": "loot"}, 403,
+         "denied mallory subscription/news/s deliver_to=loot"),
+        (mallory, "DELETE", "/v1/users/alice?owned=transfer&new_owner=mallory", None, 403, "denied mallory user/alice to=mallory"),
+        (scoped, "POST", f"/registerUser?username=extra&password={NEW_PASSWORD}", None, 403, f"denied alice - {scoped_id}"),
+        (revoked, "POST", f"/registerUser?username=extra&password={NEW_PASSWORD}", None, 401, f"denied - - {revoked_id}"),
         (mallory, "DELETE", "/v1/api-keys/" + full_id[8:], None, 404, f"denied mallory {full_id} not-owner"),
         (mallory, "GET", "/consumeMessage?nameQueue=payroll", None, 403, "denied mallory queue/payroll"),
         (mallory, "POST", "/vinculateQueue", {"nameExchange": "x", "nameQueue": "payroll"}, 400,
@@ -109,6 +118,24 @@ def test_each_action_has_one_record_with_the_facts(node):
     secrets = [full[7:], revoked[7:], PASSWORD, "wrong guess", "typed-password", *node.tokens.values()]
     log = json.dumps(parse(node.log()))
     assert not [secret for secret in secrets if secret in log]
+
+
+def test_a_deletion_names_the_subscriptions_that_it_deletes(node):
+    alice = node.client("alice")
+    for path, body in [("queues/target", {}), ("topics/feed", {}), ("topics/feed/subscriptions/plain", {}),
+                       ("topics/feed/subscriptions/link", {"deliver_to": "target"})]:
+        alice.expect(201, "PUT", f"/v1/{path}", body)
+    for kind, name, subscription in ("queue", "target", "link"), ("topic", "feed", "plain"):
+        alice.expect(204, "DELETE", f"/v1/{kind}s/{name}")
+        wait_for_record(node, object=f"{kind}/{name}",
+                        detail=f"delete_{kind} messages=discard total=1 subscriptions=feed/{subscription}")
+
+
+def test_a_token_is_not_accepted_as_a_request_id(node):
+    token = node.tokens["alice"]
+    for request_id in token, f"id:{token}":
+        problem = node.client("alice").expect(404, "GET", "/v1/queues/missing", headers={"x-request-id": request_id})
+        assert "tts_" not in problem["request_id"]
 
 
 def test_every_operation_records_its_denials_and_every_change_is_recorded(node):

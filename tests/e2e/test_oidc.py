@@ -5,6 +5,7 @@ import contextlib
 import hmac
 import json
 import os
+import re
 import subprocess
 import sys
 import time
@@ -149,7 +150,7 @@ def test_forged_tokens_are_rejected(provider, node):
         "unknown key": (sign(key="other"), "unknown key"),
         "crit": (sign(header={"crit": ["b64"], "b64": True}), "crit"),
         "wrong issuer": (sign(iss=provider.issuer + "/"), "another issuer"),
-        "several issuers": (sign(iss=[provider.issuer, "https://example.com"]), "malformed"),
+        "several issuers": (sign(iss=[provider.issuer, "https://example.com"]), "`iss`"),
         "wrong audience": (sign(aud="console"), "another audience"),
         "empty audience": (sign(aud=[]), "another audience"),
         "expired": (sign(exp=now - 1), "expired"),
@@ -157,6 +158,8 @@ def test_forged_tokens_are_rejected(provider, node):
         "nbf as text": (sign(nbf="0"), "malformed"),
         "too large": (sign(padding="x" * 9500), "larger"),
         "a role as part of a string": (sign(realm_access={"roles": "not operators"}), "no group"),
+        "exp out of range": (sign(exp=1e30), "valid `exp`"),
+        "empty sub": (provider.sign("", "operators"), "valid `sub`"),
         "no sub": (provider.sign(None, "operators"), "lacks"),
     } | {f"no {claim}": (sign(**{claim: None}), "lacks") for claim in ("iss", "aud", "exp")}
     for name, (token, reason) in forged.items():
@@ -165,6 +168,8 @@ def test_forged_tokens_are_rejected(provider, node):
     node.admin.expect(404, "GET", "/v1/users/oidc.forger")
     assert status(node, genuine) == status(node, sign(aud=["console", "tertulia"], nbf=now + 5)) == 200
     wait_until("the audit log names the token", lambda: 'credential="token/' in node.log())
+    for cause in "has expired", "has no group":
+        wait_until(f"the audit log says that a token {cause}", lambda: re.search(rf"subject=\S+; the token {cause}", node.log()))
     assert signature not in node.log()
 
 
@@ -195,6 +200,8 @@ def test_a_user_cannot_escape_an_administrator(provider, node):
     node.admin.expect(200, "PATCH", path, {"disabled": True})
     for client in carol, renamed:
         client.expect(401, "GET", ME)
+    record = r'user="oidc.carol_example.com".*subject=3; the token belongs to a disabled user'
+    wait_until("the audit log names the disabled user", lambda: re.search(record, node.log()))
     node.admin.expect(204, "DELETE", path)
     carol.expect(403, "GET", "/v1/queues/payroll")
 
@@ -210,6 +217,7 @@ def test_a_token_cannot_become_a_lasting_credential(provider, node):
     for change in {"password": PASSWORD}, {"roles": ["admin"]}:
         node.admin.expect(422, "PATCH", "/v1/users/oidc.operators", change)
     operator.expect(403, "POST", "/registerUser", login)
+    bearer(node, provider.sign("9", "operators", exp=1)).expect(401, "POST", "/registerUser", login)
     operator.expect(200, "GET", "/getQueues")
     node.client().expect(401, "GET", "/getQueues", headers={"cookie": f"__Host-tertulia_session={token}"})
     node.admin.expect(404, "GET", "/v1/users/backdoor")
@@ -333,3 +341,9 @@ def test_the_provider_must_be_trusted(provider, sandbox):
     assert "differs from auth.oidc.issuer" in doctor(ISSUER=provider.issuer + "/")
     node = sandbox.node(**provider.settings(JWKS_FILE=sandbox.directory / "missing.json")).spawn()
     assert node.process.wait(60) != 0 and "auth.oidc.jwks_file" in node.log()
+
+
+def test_a_mapping_cannot_have_both_a_role_and_a_grant(provider, sandbox):
+    node = sandbox.node(**provider.settings(MAPPINGS="[{ group = 'a', role = 'admin', pattern = 'a.*' }]"))
+    assert node.spawn().process.wait(60) != 0
+    assert "`role` cannot be combined with a grant" in node.log()

@@ -1,6 +1,8 @@
-//! Names the credentials that were not accepted, for the audit log.
+//! Describes rejected credentials and attempted changes to users, for the audit log.
 
 use super::Access;
+use super::quotas::Quota;
+use super::users::UserPatch;
 use crate::{BrokerError, Credential, RequestOrigin};
 use tertulia_base::ids::{ApiKeyId, SessionId};
 use tertulia_base::names::UserName;
@@ -18,6 +20,7 @@ impl Access {
     /// Notes a bearer token that was not accepted. The public id is derived from the token, so it
     /// is known even after the session or API key has been deleted.
     pub fn audit_rejected_token(&self, token: &str, error: &BrokerError, origin: &RequestOrigin) {
+        let mut token_user = None;
         let (key, credential) = match tertulia_security::token_hash(token) {
             Some((TokenKind::Session, hash)) => {
                 (Some(RecordKey::new(Kind::Session, hash)), format!("session/{}", SessionId(hash)))
@@ -27,7 +30,13 @@ impl Access {
             }
             None => match self.token_verifier.as_ref().and_then(|it| it.cached(token)) {
                 // A genuine OIDC token that has expired, for example.
-                Some(claims) => (None, Credential::Token { claims }.audit_id()),
+                Some(claims) => {
+                    let is_safe = |c: char| c.is_ascii_alphanumeric() || ".-@:/".contains(c);
+                    let subject = claims.subject.replace(|c: char| !is_safe(c), "_");
+                    origin.audit.add_parameter("subject", &subject);
+                    token_user = self.token_user(&claims);
+                    (None, Credential::Token { claims }.audit_id())
+                }
                 None => (None, "bearer".to_owned()),
             },
         };
@@ -36,7 +45,25 @@ impl Access {
             let session_user = record.session().map(|it| it.user_name.as_str());
             session_user.or(record.api_key().map(|it| it.user_name.as_str()))
         });
-        origin.audit.set_claim(user, credential);
+        origin.audit.set_claim(user.or(token_user.as_ref().map(UserName::as_str)), credential);
         origin.audit.deny_for(error);
+        if let BrokerError::InvalidToken { reason } = error {
+            let cause = reason.split(';').next().unwrap_or_default();
+            origin.audit.set_failure_detail(format!("the token {cause}"));
+        }
+    }
+}
+
+impl UserPatch {
+    /// Formats the requested changes, without the passwords.
+    pub(super) fn audit_detail(&self) -> String {
+        let mut parts = Vec::new();
+        parts.extend(self.password.as_ref().map(|_| "set_password".to_owned()));
+        parts.extend(self.admin.map(|it| format!("admin={it}")));
+        parts.extend(self.disabled.map(|it| format!("disabled={it}")));
+        for (quota, value) in Quota::ALL.into_iter().zip(self.quotas.unwrap_or_default().0) {
+            parts.extend(value.map(|it| format!("quotas.{}={it}", quota.name())));
+        }
+        parts.join(" ")
     }
 }

@@ -209,6 +209,11 @@ impl Access {
         Some((name, record.user().filter(|user| user.is_oidc())?.id))
     }
 
+    /// Returns the name of the user that a verified token stands for, if that user exists.
+    pub(super) fn token_user(&self, claims: &TokenClaims) -> Option<UserName> {
+        self.find_subject(&claims.subject_hash()[..SUBJECT_HASH_BYTES]).map(|(name, _)| name)
+    }
+
     async fn create_subject(
         &self,
         hash: &[u8],

@@ -177,6 +177,7 @@ impl Access {
         patch: UserPatch,
         if_match: Option<&str>,
     ) -> BrokerResult<Entry<User>> {
+        caller.audit_attempt(&patch.audit_detail());
         if patch.admin.is_some() || patch.disabled.is_some() || patch.quotas.is_some() {
             self.confirm_admin(caller).await?;
         }

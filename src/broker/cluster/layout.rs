@@ -140,9 +140,10 @@ impl ClusterControl {
         caller: &Caller,
         request: ChangeRequest,
     ) -> BrokerResult<ChangeState> {
-        self.access.confirm_admin(caller).await?;
         let node = request.command.node().to_string();
         caller.origin.audit.set_object(("node", &node));
+        caller.audit_attempt(&request.audit_detail());
+        self.access.confirm_admin(caller).await?;
         let result = self.submit_change(request).await;
         if change_outcome(&result).is_some() {
             caller.audit("change_layout", ("node", &node), &request.audit_detail());

@@ -52,6 +52,7 @@ impl Messaging {
         (from, to): (&str, &str),
         selection: Selection,
     ) -> BrokerResult<RedriveReport> {
+        caller.audit_attempt(&format!("to={}", crate::audit::safe_name(to)));
         let route = &mut self.resolve_route(caller, from, to).await?;
         let mut report = RedriveReport::default();
         let result = match selection {

@@ -25,6 +25,8 @@ mod task;
 
 /// The maximum number of deletion attempts when other requests change the record concurrently.
 const ATTEMPTS_MAX: usize = 16;
+/// The maximum number of subscriptions that the audit record of a deletion names.
+const AUDITED_SUBSCRIPTIONS_MAX: usize = 32;
 const CONTENDED: BrokerError = BrokerError::Overloaded {
     reason: "the queue or topic was modified concurrently; retry the deletion",
 };
@@ -80,27 +82,40 @@ impl Objects {
         for _ in 0..ATTEMPTS_MAX {
             let (key, record) = self.find_object(caller, name, authorize).await?;
             let object = T::from_value(&record.value).ok_or(T::NOT_FOUND)?.clone();
+            let detail = self.describe_deletion(&record, policy);
+            caller.audit_attempt(&detail);
             match self.try_delete_object(&key, &record, object, policy).await {
                 // Another request changed the record concurrently. Retry unless the caller
                 // specified a version.
                 Err(BrokerError::PreconditionFailed) if if_match.is_none() => {}
                 Err(error) => return Err(error),
                 Ok(outcome) => {
-                    let (event, detail) = match (T::KIND, policy) {
-                        (Kind::Topic, MessagePolicy::IfEmpty) => {
-                            ("delete_topic", "messages=if_empty")
-                        }
-                        (Kind::Topic, _) => ("delete_topic", "messages=discard"),
-                        (_, MessagePolicy::Discard) => ("delete_queue", "messages=discard"),
-                        (_, MessagePolicy::Drain) => ("delete_queue", "messages=drain"),
-                        (_, MessagePolicy::IfEmpty) => ("delete_queue", "messages=if_empty"),
-                    };
-                    caller.audit(event, (T::KIND_NAME, &record_name(&key)), detail);
+                    let event =
+                        if T::KIND == Kind::Topic { "delete_topic" } else { "delete_queue" };
+                    caller.audit(event, (T::KIND_NAME, &record_name(&key)), &detail);
                     return Ok(outcome);
                 }
             }
         }
         Err(CONTENDED)
+    }
+
+    /// Formats a deletion for the audit log, with the subscriptions that it also deletes.
+    fn describe_deletion(&self, record: &Record, policy: MessagePolicy) -> String {
+        let messages = match policy {
+            MessagePolicy::Discard => "discard",
+            MessagePolicy::Drain => "drain",
+            MessagePolicy::IfEmpty => "if_empty",
+        };
+        let mut dependents = self.catalog.subscriptions_of(record.generation);
+        dependents.extend(self.catalog.links_into(record.generation));
+        dependents.retain(|(_, it)| it.state == RecordState::Live);
+        let listed = dependents.iter().take(AUDITED_SUBSCRIPTIONS_MAX);
+        let names = listed.map(|(key, _)| record_name(key)).collect::<Vec<_>>().join(",");
+        match dependents.len() {
+            0 => format!("messages={messages}"),
+            total => format!("messages={messages} total={total} subscriptions={names}"),
+        }
     }
 
     async fn try_delete_object<T: Object>(

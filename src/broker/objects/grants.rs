@@ -175,10 +175,12 @@ impl Objects {
         username: &str,
         permissions: impl IntoIterator<Item = Permission>,
     ) -> BrokerResult<Grant> {
+        let permissions: Vec<_> = permissions.into_iter().collect();
+        let requested = format_permissions(&permissions.iter().copied().collect());
+        caller.audit_attempt(&format!("permissions={requested}"));
         let key = covered_key::<T>(caller, name)?;
         let permissions = validate_permissions(permissions, T::PERMISSIONS, T::KIND_NAME)?;
         let grantee_name = parse_grantee_name(caller, username)?;
-        let permission_names = format_permissions(&permissions);
         let grant = Grant {
             permissions,
             granted_by: caller.name.to_string(),
@@ -204,7 +206,7 @@ impl Objects {
                 });
             }
             let old = object.grants().get(&grantee).map(|it| format_permissions(&it.permissions));
-            let detail = format!("permissions={}->{permission_names}", old.unwrap_or_default());
+            let detail = format!("permissions={}->{requested}", old.unwrap_or_default());
             caller.audit("grant", (T::KIND_NAME, &record_name(&key)), &detail);
             Ok(Step::Write(self.next_version_draft(latest, next)))
         };

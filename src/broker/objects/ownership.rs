@@ -29,6 +29,16 @@ pub enum OwnershipPolicy {
     Transfer(UserName),
 }
 
+impl OwnershipPolicy {
+    fn audit_detail(&self) -> String {
+        match self {
+            Self::Fail => String::new(),
+            Self::Delete => "owned=delete".to_owned(),
+            Self::Transfer(to) => format!("owned=transfer to={to}"),
+        }
+    }
+}
+
 impl Objects {
     /// Deletes a user along with its sessions, API keys and subscriptions. Its grants become
     /// invalid because they refer to its id.
@@ -44,6 +54,7 @@ impl Objects {
         policy: OwnershipPolicy,
         if_match: Option<&str>,
     ) -> BrokerResult<()> {
+        caller.audit_attempt(&policy.audit_detail());
         if self.access.resolve_user(caller, name, if_match).await?.0 == caller.name {
             // The next request would recreate the user without its quotas.
             caller.reject_token("delete its own user")?;

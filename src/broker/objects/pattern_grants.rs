@@ -57,9 +57,9 @@ impl Objects {
             grantee_name: parse_grantee_name(caller, grantee)?,
         };
         let name = &grant.grantee_name;
+        let detail = format!("permissions={}", format_permissions(&grant.permissions));
+        caller.audit_attempt(&detail);
         let owner = self.set_pattern_grant(caller, owner, pattern, name, Some(&grant)).await?;
-        let permissions = format_permissions(&grant.permissions);
-        let detail = format!("permissions={permissions}");
         caller.audit("grant", ("user", owner.as_str()), &detail);
         Ok(ListedGrant { pattern: Some(pattern.clone()), grant })
     }

@@ -33,6 +33,8 @@ impl Objects {
         name: &str,
         change: QueueChange,
     ) -> BrokerResult<(bool, Entry<Queue>)> {
+        let settings = format_settings(&change);
+        caller.audit_attempt(&settings);
         let name = parse_queue_name(name)?;
         require_scope(caller, Permission::Manage)?;
         change.validate()?;
@@ -52,8 +54,7 @@ impl Objects {
             self.new_queue_draft(caller, &change, previous)
         };
         let (key, related) = (queue_key(&name), optional_queue_key(dead_letter_queue));
-        self.put_object(caller, &key, related.as_slice(), &format_settings(&change), compare, draft)
-            .await
+        self.put_object(caller, &key, related.as_slice(), &settings, compare, draft).await
     }
 
     /// Returns a queue if the caller has any permission on it.
@@ -93,6 +94,7 @@ impl Objects {
         change: QueueChange,
         if_match: Option<&str>,
     ) -> BrokerResult<Entry<Queue>> {
+        caller.audit_attempt(&format_settings(&change));
         let name = parse_queue_name(name)?;
         caller.require_name(Kind::Queue, name.as_str())?;
         change.validate()?;

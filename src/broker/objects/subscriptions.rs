@@ -57,6 +57,7 @@ impl Objects {
         name: &str,
         change: &SubscriptionChange,
     ) -> BrokerResult<(bool, Entry<Subscription>)> {
+        caller.audit_attempt(&change.audit_detail());
         let [topic_key, key] = subscription_keys(topic, name)?;
         require_scope(caller, Permission::Subscribe)?;
         caller.require_name(Kind::Topic, topic)?;
@@ -93,12 +94,8 @@ impl Objects {
                     is_created = true;
                     let draft =
                         self.new_subscription_draft(caller, topic_record, (topic, value), change)?;
-                    let detail = change.audit_detail();
-                    caller.audit(
-                        "create_subscription",
-                        ("subscription", &record_name(&key)),
-                        &detail,
-                    );
+                    let (name, detail) = (record_name(&key), change.audit_detail());
+                    caller.audit("create_subscription", ("subscription", &name), &detail);
                     Ok(Step::Write(draft))
                 }
             }
@@ -206,6 +203,7 @@ impl Objects {
         change: &SubscriptionChange,
         if_match: Option<&str>,
     ) -> BrokerResult<Entry<Subscription>> {
+        caller.audit_attempt(&change.audit_detail());
         change.validate_for(caller)?;
         let authorize = |resolved: &ResolvedSubscription| {
             self.require_creator(caller, topic, &resolved.record)?;

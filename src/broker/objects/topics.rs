@@ -45,6 +45,7 @@ impl Objects {
         change: TopicChange,
         public_permissions: &[Permission],
     ) -> BrokerResult<(bool, Entry<Topic>)> {
+        caller.audit_attempt(&format_settings(&change));
         public_permissions.iter().try_for_each(|permission| require_scope(caller, *permission))?;
         let key = Topic::key(name)?;
         require_scope(caller, Permission::Manage)?;
@@ -97,6 +98,7 @@ impl Objects {
         change: TopicChange,
         if_match: Option<&str>,
     ) -> BrokerResult<Entry<Topic>> {
+        caller.audit_attempt(&format_settings(&change));
         let key = covered_key::<Topic>(caller, name)?;
         change.validate()?;
         let rule = |latest: Option<&Arc<Record>>| {

@@ -1,7 +1,7 @@
 //! Validates requested subscription settings and compares them with existing ones.
 
 use super::*;
-use crate::audit::format_settings;
+use crate::audit::{format_settings, safe_name};
 use tertulia_protocol::settings::DeliveryChange;
 
 /// The subscription settings in a request. `None` means that a setting was not specified.
@@ -21,7 +21,7 @@ pub struct SubscriptionChange {
 impl SubscriptionChange {
     /// Formats the target and the settings of a new subscription for the audit log.
     pub(super) fn audit_detail(&self) -> String {
-        let target = self.deliver_to.as_ref().map(|queue| format!("deliver_to={queue} "));
+        let target = self.deliver_to.as_deref().map(|it| format!("deliver_to={} ", safe_name(it)));
         (target.unwrap_or_default() + &format_settings(&self.delivery)).trim_end().to_owned()
     }
 
