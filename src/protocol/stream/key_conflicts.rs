@@ -114,13 +114,19 @@ impl Stream {
         }
     }
 
+    /// Returns whether this replica has pinned a message [F47].
+    #[must_use]
+    pub fn is_pinned(&self, dot: Dot) -> bool {
+        dot.key().and_then(|id| self.dedup_keys.get(id)).is_some_and(|it| it.is_pinned)
+    }
+
     /// Returns whether this replica has leased a keyed message to a consumer or pinned it for a
     /// link, or a reader has settled it.
     pub(super) fn is_delivered(&self, id: KeyedId) -> bool {
-        let (dot, entry) = (Dot::Keyed(id), self.dedup_keys.get(id));
-        let matched_count = entry.map_or(0, |it| it.matched_count);
+        let (dot, matched_count) =
+            (Dot::Keyed(id), self.dedup_keys.get(id).map_or(0, |it| it.matched_count));
         let mut attempts = self.readers.values().filter_map(|reader| reader.attempts.get(&dot));
-        entry.is_some_and(|it| it.is_pinned)
+        self.is_pinned(dot)
             || self.pending_readers(dot).len() < matched_count.max(1)
             || attempts.any(|it| it.attempt.receive_count > 0 || it.attempt.may_be_moved())
     }

@@ -64,6 +64,8 @@ pub struct RepairMessage {
     pub pending: Vec<SubscriptionId>,
     /// When the message's retention started. See [`Moment::retained_from_ms`].
     pub retained_from_ms: u64,
+    /// Whether a link may have copied the message [F47].
+    pub is_pinned: bool,
 }
 
 impl Summary {
@@ -225,12 +227,15 @@ impl Stream {
     /// Stores missing messages, each in the same batch as its context update [R12].
     pub fn merge_messages(&mut self, messages: &[RepairMessage], now_ms: u64) -> Vec<Change> {
         let mut changes = Vec::new();
-        for RepairMessage { envelope, pending, retained_from_ms } in messages {
+        for RepairMessage { envelope, pending, retained_from_ms, is_pinned } in messages {
             let header = &envelope.header;
             let position: Position = (header.hlc, header.dot);
             if !self.store_replicated((envelope, pending), *retained_from_ms, now_ms, &mut changes)
             {
                 continue;
+            }
+            if *is_pinned {
+                self.pin(header.dot, &mut changes);
             }
             // If a reader has settled the message on the sending replica, settle it locally too.
             let settled_readers: Vec<SubscriptionId> = self

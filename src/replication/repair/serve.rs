@@ -234,6 +234,7 @@ impl Replica {
                 |stored: tertulia_protocol::message::envelope::StoredMessage| RepairMessage {
                     pending: state.pending_readers(stored.envelope.header.dot),
                     retained_from_ms: state.retained_from_ms(&stored),
+                    is_pinned: state.is_pinned(stored.envelope.header.dot),
                     envelope: stored.envelope,
                 };
             // Skip messages that were settled during the read.

@@ -55,7 +55,10 @@ fn r36_backfilled_message_is_pending_on_late_replica() {
             };
             b.stream.lease(&op, 1, 1).unwrap().1
         } else {
-            b.stream.merge_messages(&[RepairMessage { envelope, pending, retained_from_ms: 0 }], 1)
+            b.stream.merge_messages(
+                &[RepairMessage { envelope, pending, retained_from_ms: 0, is_pinned: false }],
+                1,
+            )
         };
         b.commit(changes);
         (set.version, set.backfilling) = (3, BTreeSet::new());

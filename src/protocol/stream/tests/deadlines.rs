@@ -57,6 +57,7 @@ fn f11_message_copied_to_new_node_keeps_its_deadlines() {
             envelope: envelope_with(delayed_header()),
             pending: vec![Q],
             retained_from_ms: 0,
+            is_pinned: false,
         }],
         0,
     );
@@ -81,8 +82,12 @@ fn f11_clock_step_does_not_shorten_retention_on_new_replica() {
     let retained_from_ms = old.stream.retained_from_ms(&stored);
     let mut new = TestReplica::new();
     new.state_at(0, hours(900));
-    let repair_message =
-        RepairMessage { envelope: stored.envelope, pending: vec![Q], retained_from_ms };
+    let repair_message = RepairMessage {
+        envelope: stored.envelope,
+        pending: vec![Q],
+        retained_from_ms,
+        is_pinned: false,
+    };
     let changes = new.stream.merge_messages(&[repair_message], 0);
     new.commit(changes);
     assert_eq!(new.retained_until_ms(HOUR_MS), old.retained_until_ms(HOUR_MS) - HOUR_MS);

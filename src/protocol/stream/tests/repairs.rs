@@ -127,7 +127,8 @@ fn f23_replica_rejects_message_matched_against_newer_subscriptions() {
     let envelope = stored.unwrap().envelope;
     let op = store_op(vec![envelope.clone()]);
     assert_eq!(b.stream.store(&op, LIMITS, 0, true).unwrap_err(), ReplicaError::Behind);
-    let repaired = [RepairMessage { envelope, pending: vec![SUB], retained_from_ms: 0 }];
+    let repaired =
+        [RepairMessage { envelope, pending: vec![SUB], retained_from_ms: 0, is_pinned: false }];
     assert!(b.stream.merge_messages(&repaired, 0).is_empty() && !b.stream.is_known(dot));
     // Once the replica has the subscription set, it accepts the message and delivers it to the
     // reader.
@@ -170,8 +171,12 @@ fn repaired_message_is_deliverable_again() {
     );
     assert!(a.stream.mark_corrupt(position));
     assert!(a.receive(1, 1_000, 1).is_empty());
-    let repaired =
-        [RepairMessage { envelope: envelope(dot, 1), pending: vec![Q], retained_from_ms: 0 }];
+    let repaired = [RepairMessage {
+        envelope: envelope(dot, 1),
+        pending: vec![Q],
+        retained_from_ms: 0,
+        is_pinned: false,
+    }];
     let changes = a.stream.merge_messages(&repaired, 2);
     a.commit(changes);
     assert_eq!((a.stream.corrupt_count(), a.receive(1, 1_000, 3).len()), (0, 1));
@@ -194,8 +199,12 @@ fn r13_corrupt_dead_letter_is_deliverable_after_repair() {
     );
     assert!(a.stream.mark_corrupt(position));
     assert!(a.stream.pick_dead_letters(Q, 1).is_empty());
-    let repaired =
-        [RepairMessage { envelope: envelope(dot, 1), pending: vec![Q], retained_from_ms: 0 }];
+    let repaired = [RepairMessage {
+        envelope: envelope(dot, 1),
+        pending: vec![Q],
+        retained_from_ms: 0,
+        is_pinned: false,
+    }];
     let changes = a.stream.merge_messages(&repaired, 3);
     a.commit(changes);
     assert_eq!(a.stream.pick_dead_letters(Q, 1), [(position, None)]);
@@ -217,7 +226,8 @@ fn r13_restored_message_keeps_delay_ttl_and_group() {
     a.delivery_meta.remove(&first.1);
     a.restart(Incarnation(2), 0);
     assert!(a.stream.mark_corrupt(first));
-    let repaired = [RepairMessage { envelope, pending: vec![Q], retained_from_ms: 0 }];
+    let repaired =
+        [RepairMessage { envelope, pending: vec![Q], retained_from_ms: 0, is_pinned: false }];
     let changes = a.stream.merge_messages(&repaired, 0);
     a.commit(changes);
 
@@ -337,6 +347,7 @@ fn f1_late_repair_does_not_resurrect_forgotten_message() {
         envelope,
         pending: a.stream.pending_readers(Dot::Keyed(id)),
         retained_from_ms: 0,
+        is_pinned: false,
     };
     let items = a.receive(1, 1_000, 1);
     a.settle(items[0], SettleAction::Ack, 2);

@@ -356,8 +356,13 @@ impl Cluster {
                 continue;
             }
 
-            let repaired =
-                RepairMessage { envelope: stored.envelope, pending, retained_from_ms: 0 };
+            let is_pinned = self.replicas[peer].stream.is_pinned(stored.envelope.header.dot);
+            let repaired = RepairMessage {
+                envelope: stored.envelope,
+                pending,
+                retained_from_ms: 0,
+                is_pinned,
+            };
             let changes = self.replicas[node].stream.merge_messages(&[repaired], now_ms);
             self.replicas[node].commit(changes);
         }

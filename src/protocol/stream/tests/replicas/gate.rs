@@ -201,7 +201,8 @@ fn h69_pulled_page_arrives_after_key_gc() {
     let now_ms = cluster.now_ms;
     let pulled = cluster.replicas[2].stream.start_pull(&[position.1.key().unwrap()], now_ms);
     let envelope = cluster.stored_message(0, position).unwrap().envelope;
-    let page = [RepairMessage { envelope, pending: vec![Q], retained_from_ms: 0 }];
+    let page =
+        [RepairMessage { envelope, pending: vec![Q], retained_from_ms: 0, is_pinned: false }];
     cluster.lease(0, Purpose::Deliver, position, A | B, 0);
     cluster.settle(0, 0, A | B);
     cluster.now_ms += 5 * LIMITS.dedup_window_ms;

@@ -175,6 +175,17 @@ fn f47_pin_spreads_by_repair_and_prevents_replacement() {
 }
 
 #[test]
+fn f47_pulled_message_keeps_its_pin() {
+    let (message, mut cluster) = (keyed_envelope(7, 1, 10), Cluster::new());
+    cluster.try_store(&message, 0b011);
+    let mut changes = Vec::new();
+    cluster.replicas[1].stream.pin(message.header.dot, &mut changes);
+    cluster.replicas[1].commit(changes);
+    cluster.repair(2, 1);
+    assert!(cluster.replicas[2].stream.is_pinned(message.header.dot));
+}
+
+#[test]
 fn f1_conflict_winner_is_remembered_while_loser_is_pending() {
     let (winner, loser) = (keyed_envelope(7, 1, 990), keyed_envelope(7, 1, 1_005));
     let mut cluster = Cluster::with_competing_sends([&winner, &winner, &loser]);
