@@ -8,8 +8,8 @@ cluster port. CPU time is that of the node's process, so other load on the machi
 TLS records and TCP segments is not counted, so an attacker has to send more bytes than are shown.
 
 A case is an outlier if it costs over four times as much as a request for an unknown path, both per request or frame and
-per byte, or if resident memory grows by more than one address may use. Password hashes are expensive by design and are
-only labeled. An expensive page is not an outlier if the node paces it. Exits with 1 if there is an outlier.
+per byte, or if resident memory grows by more than one address may use. Password hashes and OIDC signature checks are
+limited per address, and are only labeled. An expensive page is not an outlier if the node paces it. Exits with 1 if there is an outlier.
 """
 
 import argparse
@@ -24,6 +24,7 @@ import re
 import socket
 import ssl
 import struct
+import subprocess
 import sys
 import time
 from pathlib import Path
@@ -42,6 +43,8 @@ TCP_BYTES, TLS_BYTES = 3 * 40, 600
 MEMORY_BYTES_MAX = (48 // 2 + 3 * 32) * MIB
 # The limit on one address's requests to the paced routes, per second and in a burst.
 PACED_RATE, PACED_BURST = 50, 100
+# The limit on one address's invalid OIDC tokens in ten seconds.
+OIDC_FAILURES_MAX = 100
 PACED = ["/", "/console/all.js", "/console/all.css", "/docs", "/docs/", "/docs/websocket", "/openapi.json",
          "/openapi.yaml", "/mom/docs/", "/mom/openapi.json", "/mom/openapi.yaml", "/metrics"]
 JSON = ("content-type", "application/json")
@@ -51,6 +54,30 @@ UPGRADE = (b"GET /v1/connect HTTP/1.1\r\nhost: localhost\r\nconnection: upgrade\
 
 def base64url(data):
     return base64.urlsafe_b64encode(data).decode().rstrip("=")
+
+
+def oidc_settings(directory):
+    """Configures an RSA key and a P-384 key, whose signatures are the slowest to check. Each is named after its algorithm."""
+    command = "openssl ecparam -name secp384r1 -genkey -noout | openssl ec -pubout -outform DER"
+    point = subprocess.run(command, shell=True, check=True, capture_output=True).stdout[-96:]
+    keys = [{"kid": "ES384", "kty": "EC", "crv": "P-384", "x": base64url(point[:48]), "y": base64url(point[48:])},
+            {"kid": "RS256", "kty": "RSA", "e": "AQAB", "n": base64url(b"\xff" + os.urandom(510) + b"\xff")}]
+    (path := directory / "jwks.json").write_text(json.dumps({"keys": keys}))
+    settings = {"ISSUER": "https://id.example.com", "AUDIENCE": "tertulia", "JWKS_FILE": path,
+                "MAPPINGS": "[{ group = 'users', role = 'user' }]"}
+    return {f"AUTH__OIDC__{name}": value for name, value in settings.items()}
+
+
+def forged_token(algorithm, key_id=None):
+    header = json.dumps({"alg": algorithm, "kid": key_id or algorithm}).encode()
+    signature = os.urandom(96) if algorithm == "ES384" else b"\x01" + os.urandom(511)
+    return "Bearer " + ".".join(map(base64url, (header, b'{"sub":"unknown"}', signature)))
+
+
+def signature_cases():
+    tokens = {"RSA-4096": forged_token("RS256"), "P-384": forged_token("ES384"), "unknown key": forged_token("ES384", "unknown")}
+    for name, token in tokens.items():
+        yield f"OIDC signature, {name}", lambda it, token=token: it.requests("GET", "/v1/queues", [("authorization", token)])
 
 
 class Attacker:
@@ -143,9 +170,8 @@ def route_cases(node):
     def random_tail(token):
         return "Bearer " + token[:4] + base64url(os.urandom(32))
     key = node.admin.expect(201, "POST", "/v1/api-keys", {"name": "sample"})["secret"]
-    jwt = ".".join(map(base64url, (b'{"alg":"RS256","kid":"unknown"}', b'{"sub":"unknown"}', os.urandom(256))))
     credentials = {"no credentials": None, "session": random_tail(node.tokens["admin"]), "API key": random_tail(key),
-                   "JWT": f"Bearer {jwt}", "Basic": basic_auth("unknown", "a wrong guess")}
+                   "JWT": forged_token("ES384"), "Basic": basic_auth("unknown", "a wrong guess")}
     routes = [("GET", path) for path in PACED + ["/v1/connect", "/console/unknown", "/v1/unknown"]] + [("OPTIONS", "/v1/queues")]
     for document in ("/openapi.json", "/mom/openapi.json"):
         for path, methods in node.client().expect(200, "GET", document)["paths"].items():
@@ -303,6 +329,8 @@ class Cost:
             return ""
         if self.hashes:
             return "password hash"
+        if self.name.startswith("OIDC signature"):
+            return "signature check"
         is_paced = self.is_paced_route and self.count <= PACED_BURST + PACED_RATE * self.wall_seconds
         return "paced" if is_paced else "OUTLIER (CPU)"
 
@@ -336,7 +364,7 @@ def main():
     args = parser.parse_args()
     exit_on_sigterm()
     with Sandbox(args.binary) as sandbox:
-        node = sandbox.node().start()
+        node = sandbox.node(**oidc_settings(sandbox.directory)).start()
         node.register("admin")
         sources = (f"127.1.{n // 250}.{1 + n % 250}" for n in itertools.count())
 
@@ -345,13 +373,16 @@ def main():
         def run(*cases):
             for name, attack in itertools.chain(*cases):
                 if re.search(args.only, name):
-                    # Basic cases share an address, so that they soon reach the limit on failed logins.
-                    cost = measure(node, name, attack, "127.0.0.2" if "Basic" in name else next(sources), args.seconds)
+                    # Basic and JWT cases share an address, so that they soon reach its limits on failures.
+                    cost = measure(node, name, attack, "127.0.0.2" if re.search("Basic|JWT", name) else next(sources), args.seconds)
+                    if "JWT" in name and cost.is_expensive(reference):
+                        # The limit's window may just have started over.
+                        cost = measure(node, name, attack, "127.0.0.2", args.seconds, count_min=10 * OIDC_FAILURES_MAX)
                     if cost.is_paced_route and cost.is_expensive(reference) and not cost.hashes:
                         cost = measure(node, name, attack, next(sources), 0, count_min=2 * PACED_BURST)
                     yield cost
         routes = sorted(run(route_cases(node)), key=lambda it: -it.per_byte)
-        others = list(run(decoding_cases(), http1_cases(), http2_cases(), websocket_cases(), transport_cases(node)))
+        others = list(run(signature_cases(), decoding_cases(), http1_cases(), http2_cases(), websocket_cases(), transport_cases(node)))
         assert not sandbox.panics(), sandbox.panics()
     ordinary = [it for it in routes if not it.verdict(reference)]
     hidden = [] if args.all else ordinary[10:]
