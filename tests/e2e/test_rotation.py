@@ -106,10 +106,11 @@ def test_full_rotation_under_load(sandbox):
 
     def produce():
         for number in itertools.count():
-            if stopped.wait(0.5):
+            if stopped.wait(0.1):
                 return
-            worker.send(load, str(number), dedup_id=str(number))
-            sent.add(str(number))
+            bodies = [f"{number}.{index}" for index in range(10)]
+            worker.expect(201, "POST", f"{load}/messages", {"messages": [{"body": it, "dedup_id": it} for it in bodies]})
+            sent.update(bodies)
 
     # Held while the consumer has receipts.
     settling = threading.Lock()
@@ -122,7 +123,7 @@ def test_full_rotation_under_load(sandbox):
                 worker.expect(200, "POST", f"{load}/settlements", {"ack": [it["receipt"] for it in messages]}, may_lose_lease=True)
 
     def consume():
-        while not stopped.wait(0.5):
+        while not stopped.wait(0.1):
             consume_batch()
 
     ids, created = [status(node)["node"] for node in nodes], []
@@ -185,6 +186,9 @@ def test_full_rotation_under_load(sandbox):
     wait_until("the node with the old secret reports the cause", lambda: MISMATCH in intruder.log(), TIMEOUT_SECONDS)
     wait_until("a member reports the cause", lambda: any(MISMATCH in node.log()[start:] for node, start in zip(nodes, logged)))
     assert intruder.status("/readyz") == 503 and len(status(first)["members"]) == 3
+    nodes[2].stop()
+    nodes[2].settings["SECRET"] = old
+    assert "different secret" in failed_start(nodes[2], DATA_DIR)
     assert not any(secret in node.log() for node in cluster.nodes for secret in (old, new))
 
 
