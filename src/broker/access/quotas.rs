@@ -146,7 +146,7 @@ impl Access {
         }
     }
 
-    /// Makes the caller's creations on this node take turns. Otherwise any number of concurrent
+    /// Serializes the caller's creations on this node. Otherwise any number of concurrent
     /// requests could pass a limit's check before the first one is counted.
     pub(crate) async fn lock_creations(&self, caller: &Caller) -> KeyLock<'_> {
         self.creation_locks.lock(&user_key(&caller.name)).await

@@ -36,7 +36,7 @@ impl Objects {
         self.access.check_queue_quota(caller.user, 1)
     }
 
-    /// Makes the caller's creations take turns if a quota or a fair share applies to them.
+    /// Serializes the caller's creations if a quota or a fair share applies to them.
     pub(super) async fn lock_subscription_limits(
         &self,
         caller: &Caller,
