@@ -287,7 +287,8 @@ def test_the_cli_and_the_library_accept_a_token(provider, node, tmp_path):
     assert "orders.eu" in run(node.binary, "queue", "list")
     program = "import tertulia\nwith tertulia.connect() as client: client.ensure_queue('from-python'); print('done')"
     assert run(sys.executable, "-Bc", program, PYTHONPATH=str(ROOT / "src/sdk/python")) == "done\n"
-    assert "logged out" in run(node.binary, "logout")
+    assert "oidc.billing logged out" in run(node.binary, "logout")
+    assert "not logged in" in run(node.binary, "queue", "list")
 
 
 def test_first_requests_on_several_nodes_create_one_user(provider, sandbox):
