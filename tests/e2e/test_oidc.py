@@ -252,7 +252,9 @@ def test_polls_and_streams_end_when_the_token_expires(provider, node):
                    "upgrade: websocket\r\nsec-websocket-version: 13\r\nsec-websocket-key: a2V5\r\n"
                    "sec-websocket-protocol: tertulia.v1\r\n\r\n".encode())
     with contextlib.closing(poll):
-        assert json.load(poll.getresponse())["messages"] == []
+        # The poll's own deadline races with the recheck of its token.
+        body = json.load(poll.getresponse())
+        assert body.get("messages") == [] or body["code"] == "unauthenticated", body
     for stream in streams:
         with contextlib.closing(stream):
             response = stream.getresponse()
