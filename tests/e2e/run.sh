@@ -23,10 +23,12 @@ unset PYTHONDONTWRITEBYTECODE
 
 install_programs() {
   local entry missing=() sudo=()
-  for entry in cc:build-essential chromium curl haproxy javac:default-jdk-headless jq npm openssl pkill:procps promtool:prometheus; do
+  for entry in cc:build-essential chromium curl haproxy javac:default-jdk-headless jq npm openssl \
+    php:php-cli pkill:procps promtool:prometheus; do
     command -v "${entry%:*}" >/dev/null || missing+=("${entry#*:}")
   done
   python3 -c 'import ensurepip' 2>/dev/null || missing+=(python3-venv)
+  [ -d /usr/share/php/Symfony/Component/Messenger/Bridge/AmazonSqs ] || missing+=(php-symfony-amazon-sqs-messenger)
   [ ${#missing[@]} -gt 0 ] || return 0
   echo "Installing with apt: ${missing[*]}"
   [ "$(id -u)" = 0 ] || sudo=(sudo)

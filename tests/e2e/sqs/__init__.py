@@ -1,0 +1,1 @@
+"""Tests of the SQS API, through botocore and other unmodified SQS clients."""

@@ -1,0 +1,100 @@
+"""Credentials and clients for the SQS API."""
+
+import contextlib
+import functools
+import json
+import urllib.parse
+import uuid
+from xml.etree import ElementTree
+
+import boto3
+import pytest
+from botocore.auth import SigV4Auth, SigV4QueryAuth
+from botocore.awsrequest import AWSRequest
+from botocore.config import Config
+from botocore.credentials import Credentials
+from botocore.exceptions import ClientError
+
+REGION = "us-east-1"
+TIMEOUT_SECONDS = 60
+FORM = "application/x-www-form-urlencoded"
+
+
+def create_key(node, user="alice", **fields):
+    """Creates an API key and returns the response, which includes `access_key_id` and `secret_access_key`."""
+    client = node.client(user, retry_interval=0.2, timeout=TIMEOUT_SECONDS)
+    return client.expect(201, "POST", "/v1/api-keys", {"name": unique_name("key")} | fields)
+
+
+def unique_name(prefix="queue"):
+    return f"{prefix}-{uuid.uuid4().hex[:12]}"
+
+
+def queue_name(url):
+    return url.rpartition("/")[2]
+
+
+def queue_arn(url):
+    return f"arn:aws:sqs:{REGION}:000000000000:{queue_name(url)}"
+
+
+@functools.cache
+def _session():
+    """All clients share a session, which loads the service model only once."""
+    return boto3.Session()
+
+
+def boto_client(node, key, endpoint=None, attempts=1, **config):
+    """Returns a boto3 client. By default it neither retries nor validates requests, so that the node sees bad input."""
+    defaults = {"retries": {"mode": "standard", "total_max_attempts": attempts}, "parameter_validation": False, "proxies": {}}
+    return _session().client(
+        "sqs", REGION, endpoint_url=endpoint or node.url, verify=str(node.ca_file), config=Config(**defaults | config),
+        aws_access_key_id=key["access_key_id"], aws_secret_access_key=key["secret_access_key"])
+
+
+@contextlib.contextmanager
+def raises(code, status=400):
+    """Asserts that a boto3 call fails with this error code of the Query protocol, which boto3 reports for both protocols."""
+    with pytest.raises(ClientError) as caught:
+        yield caught
+    response = caught.value.response
+    assert (response["Error"]["Code"], response["ResponseMetadata"]["HTTPStatusCode"]) == (code, status), response
+
+
+class SignedClient:
+    """Sends requests that botocore has signed, for what boto3 cannot send. Returns the harness's `Response`."""
+
+    def __init__(self, node, key):
+        self.node, self.credentials = node, Credentials(key["access_key_id"], key["secret_access_key"])
+
+    def sign(self, method, path, body=b"", headers=(), expires=None, service="sqs", region=REGION):
+        """Returns the arguments for `Client.request`. With `expires`, in seconds, the signature is in the query string."""
+        request = AWSRequest(method, self.node.url + path, dict(headers), body)
+        arguments = self.credentials, service, region
+        (SigV4Auth(*arguments) if expires is None else SigV4QueryAuth(*arguments, expires)).add_auth(request)
+        signed_headers = {name.lower(): value for name, value in request.headers.items()}
+        return method, request.url.removeprefix(self.node.url), request.body or None, signed_headers
+
+    def request(self, *arguments, **options):
+        """Signs a request, as `sign` does, and sends it."""
+        return self.node.client(timeout=TIMEOUT_SECONDS).request(*self.sign(*arguments, **options))
+
+    def json(self, action, body, **options):
+        """Calls an action in the JSON protocol. A `body` of bytes is sent unchanged."""
+        headers = {"content-type": "application/x-amz-json-1.0", "x-amz-target": f"AmazonSQS.{action}"}
+        return self.request("POST", "/", body if isinstance(body, bytes) else json.dumps(body).encode(), headers, **options)
+
+    def query(self, action, parameters=(), method="POST", path="/", **options):
+        """Calls an action in the Query protocol. Use `xml` to parse the response."""
+        form = urllib.parse.urlencode({"Action": action, "Version": "2012-11-05"} | dict(parameters), quote_via=urllib.parse.quote)
+        if method == "GET":
+            return self.request(method, f"{path}?{form}", **options)
+        return self.request(method, path, form.encode(), {"content-type": FORM}, **options)
+
+
+def xml(response):
+    """Parses a response of the Query protocol and strips the namespace, so that `findtext(".//Code")` works."""
+    root = ElementTree.fromstring(response.body)
+    for element in root.iter():
+        element.tag = element.tag.rpartition("}")[2]
+    return root
