@@ -42,6 +42,7 @@ pub mod resources;
 mod running_handler;
 mod site;
 pub mod spec;
+pub mod sqs;
 mod startup;
 mod trace;
 

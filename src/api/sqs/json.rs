@@ -1,0 +1,99 @@
+//! The JSON protocol. Bodies are converted directly to and from the actions' types.
+
+use super::action::Action;
+use super::error::SqsError;
+use poem::http::HeaderValue;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+/// The maximum number of values in a request of either protocol. A value of a few bytes takes far
+/// more memory once it is decoded. A full batch has about 400.
+pub(super) const VALUES_MAX: usize = 1_024;
+/// The typical size of a response, excluding its messages.
+pub(super) const RESPONSE_METADATA_BYTES: usize = 1_024;
+
+/// Returns the action that an `X-Amz-Target` header names.
+pub(super) fn action(target: &HeaderValue) -> Result<Action, SqsError> {
+    let name = target.to_str().ok().and_then(|target| target.strip_prefix("AmazonSQS."));
+    name.and_then(Action::parse).ok_or_else(|| {
+        SqsError::invalid_action("X-Amz-Target names no action; use `AmazonSQS.<Action>`")
+    })
+}
+
+/// Decodes a request body.
+pub(super) fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, SqsError> {
+    let body: &[u8] = if body.is_empty() { b"{}" } else { body };
+    if has_too_many_values(body) {
+        return Err(too_many_values());
+    }
+    serde_json::from_slice(body).or_else(|_| {
+        // Tracking the path is slow, so it is done only to describe an error.
+        let mut deserializer = serde_json::Deserializer::from_slice(body);
+        let value = serde_path_to_error::deserialize(&mut deserializer).map_err(to_sqs_error)?;
+        deserializer.end().map(|()| value).map_err(|error| malformed(&error))
+    })
+}
+
+/// Decodes parameters that have the shape of a request body.
+pub(super) fn decode_value<T: DeserializeOwned>(value: Value) -> Result<T, SqsError> {
+    serde_path_to_error::deserialize(value).map_err(to_sqs_error)
+}
+
+pub(super) fn too_many_values() -> SqsError {
+    SqsError::invalid_parameter_value(format!(
+        "the request has more than {VALUES_MAX} values; split it into several requests"
+    ))
+}
+
+/// Returns whether a body has at least [`VALUES_MAX`] commas outside its strings.
+fn has_too_many_values(body: &[u8]) -> bool {
+    // Counting all commas is much faster, and is enough for most bodies.
+    if body.iter().filter(|byte| **byte == b',').count() < VALUES_MAX {
+        return false;
+    }
+    let (mut commas, mut in_string, mut bytes) = (0, false, body.iter());
+    while let Some(byte) = bytes.next() {
+        match byte {
+            b'\\' => _ = bytes.next(),
+            b'"' => in_string = !in_string,
+            b',' if !in_string => commas += 1,
+            _ => {}
+        }
+    }
+    commas >= VALUES_MAX
+}
+
+fn malformed(error: &serde_json::Error) -> SqsError {
+    SqsError::serialization(format!("the request body is not valid JSON: {error}"))
+}
+
+fn to_sqs_error(error: serde_path_to_error::Error<serde_json::Error>) -> SqsError {
+    if !error.inner().is_data() {
+        return malformed(error.inner());
+    }
+    let (path, message) = (error.path().to_string(), error.inner().to_string());
+    let name_after = |prefix: &str| message.strip_prefix(prefix)?.split('`').next();
+    match (name_after("missing field `"), name_after("unknown field `")) {
+        // The Query protocol cannot tell an empty list from a missing one.
+        (Some("Entries"), _) => super::batch::empty(),
+        (Some(name), _) if path == "." => SqsError::required(name),
+        (Some(name), _) => SqsError::required(&format!("{path}.{name}")),
+        (_, Some(name)) => SqsError::invalid_parameter_value(format!(
+            "the parameter {name} is not supported; check the spelling or remove it"
+        )),
+        _ => SqsError::invalid_parameter_value(format!("{path}: {message}")),
+    }
+}
+
+/// Encodes an action's result, which contains `payload_bytes` of messages.
+pub(super) fn encode(result: &impl Serialize, payload_bytes: usize) -> Vec<u8> {
+    let mut body = Vec::with_capacity(payload_bytes + RESPONSE_METADATA_BYTES);
+    serde_json::to_writer(&mut body, result).expect("response types always serialize");
+    if body == b"null" { b"{}".to_vec() } else { body }
+}
+
+pub(super) fn encode_error(error: &SqsError) -> Vec<u8> {
+    let kind = format!("com.amazonaws.sqs#{}", error.kind);
+    encode(&serde_json::json!({ "__type": kind, "message": error.message }), 0)
+}

@@ -1,0 +1,9 @@
+//! The SQS API.
+
+pub mod action;
+mod batch;
+mod call;
+pub mod dispatch;
+pub mod error;
+mod json;
+mod query;
