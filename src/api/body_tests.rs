@@ -235,6 +235,7 @@ async fn responses_omit_absent_fields() {
         },
         sender: "alice".into(),
         sent_ms: 1_767_323_045_678,
+        first_received_ms: 1_767_323_045_678,
         receive_count: 1,
         failure_count: 0,
         is_suspect: false,

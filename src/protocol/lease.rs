@@ -3,8 +3,8 @@
 
 use super::op::{LeaseVote, SettleAction, SettleItem, SettleVote};
 use super::stream::Position;
-use crate::failure::{Failure, FailureKind};
-use crate::message::envelope::DeadLetterReason;
+use crate::failure::{Failure, FailureKind, LastError};
+use crate::message::envelope::{DeadLetterInfo, DeadLetterReason};
 use crate::time::Moment;
 use serde::{Deserialize, Serialize};
 use tertulia_base::ids::RequesterId;
@@ -46,6 +46,9 @@ pub struct Attempt {
     pub is_detached: bool,
     /// Whether the message may have crashed a consumer. Only a redrive clears this [R61].
     pub is_suspect: bool,
+    /// When this replica first granted the message to a consumer, in ms on the cluster clock, or 0
+    /// if it never did.
+    pub first_received_ms: u64,
 }
 
 /// The delay of a rescheduled message.
@@ -89,6 +92,33 @@ pub struct DeadLetterRecord {
     pub reason: DeadLetterReason,
     /// The wall time at the replica in ms, for display.
     pub dead_lettered_ms: u64,
+    /// The message's [`Attempt::receive_count`] at that time.
+    pub receive_count: u32,
+    /// The message's [`Attempt::first_received_ms`] at that time.
+    pub first_received_ms: u64,
+}
+
+impl DeadLetterRecord {
+    /// Describes this dead-lettering for consumers. `earlier` is the one that moved the message
+    /// into `source`, if any. Its receives are included.
+    #[must_use]
+    pub fn to_info(
+        self,
+        source: String,
+        last_error: Option<LastError>,
+        earlier: Option<&DeadLetterInfo>,
+    ) -> DeadLetterInfo {
+        let Self { reason, dead_lettered_ms, receive_count, first_received_ms } = self;
+        let first_received_ms = Some(first_received_ms).filter(|ms| *ms > 0);
+        DeadLetterInfo {
+            source,
+            reason,
+            dead_lettered_ms,
+            last_error,
+            receive_count: receive_count.saturating_add(earlier.map_or(0, |it| it.receive_count)),
+            first_received_ms: earlier.and_then(|it| it.first_received_ms).or(first_received_ms),
+        }
+    }
 }
 
 /// The leases that a replica granted to one receive request, as stored on disk.
@@ -171,15 +201,17 @@ impl Attempt {
             failure: None,
             is_detached: false,
             is_suspect: false,
+            first_received_ms: 0,
         }
     }
 
-    /// Returns this lease state with the redrive history, the schedule and the suspect mark copied
-    /// from `last`.
+    /// Returns this lease state with the redrive history, the schedule, the suspect mark and the
+    /// first receive time copied from `last`.
     #[must_use]
     pub fn with_history(self, last: Option<&Self>) -> Self {
-        let Self { redrives, redriven_ms, schedule, is_suspect, .. } = *last.unwrap_or(&self);
-        Self { redrives, redriven_ms, schedule, is_suspect, ..self }
+        let Self { redrives, redriven_ms, schedule, is_suspect, first_received_ms, .. } =
+            *last.unwrap_or(&self);
+        Self { redrives, redriven_ms, schedule, is_suspect, first_received_ms, ..self }
     }
 
     /// Returns the message's [`DeadLetterState`].
@@ -325,6 +357,7 @@ pub fn decide_lease(
     now_ms: u64,
 ) -> LeaseVote {
     let (mut receive_count, mut failure_count) = (0, 0);
+    let first_received_ms = last.map_or(0, |last| last.first_received_ms);
     let mut max_rejected = floor;
     if let Some(last) = last {
         // A repeated request gets the same vote, because the first response may have been lost.
@@ -333,6 +366,7 @@ pub fn decide_lease(
                 LeaseState::Leased { .. } => LeaseVote::Granted {
                     receive_count: last.receive_count,
                     failure_count: last.failure_count,
+                    first_received_ms,
                 },
                 LeaseState::Released { .. } | LeaseState::Dead => {
                     LeaseVote::LowBallot { max_rejected: last.counter }
@@ -350,7 +384,7 @@ pub fn decide_lease(
     if rule_on(Rule::FencingTokensIncrease) && counter <= max_rejected {
         return LeaseVote::LowBallot { max_rejected };
     }
-    LeaseVote::Granted { receive_count: receive_count + 1, failure_count }
+    LeaseVote::Granted { receive_count: receive_count + 1, failure_count, first_received_ms }
 }
 
 /// Decides whether the lease holder may settle, extend or release the message. `is_pending` means
@@ -485,6 +519,12 @@ mod tests {
 
     const X: RequesterId = RequesterId([1; 16]);
     const Y: RequesterId = RequesterId([2; 16]);
+    const POISONED: DeadLetterRecord = DeadLetterRecord {
+        reason: DeadLetterReason::Poison,
+        dead_lettered_ms: 1,
+        receive_count: 3,
+        first_received_ms: 0,
+    };
 
     fn position() -> Position {
         let dot = Dot::Sequenced { node: NodeId(1), incarnation: Incarnation(1), seq: 1 };
@@ -509,6 +549,7 @@ mod tests {
             failure: None,
             is_detached: false,
             is_suspect: false,
+            first_received_ms: 0,
         }
     }
 
@@ -528,7 +569,8 @@ mod tests {
     fn g3_active_lease_excludes_other_requesters() {
         let leased = attempt(X, 5, LeaseState::Leased { until_ms: 100 });
         assert_eq!(decide_lease(Some(&leased), 0, Y, 6, 99), LeaseVote::AlreadyLeased);
-        let granted = LeaseVote::Granted { receive_count: 4, failure_count: 2 };
+        let granted =
+            LeaseVote::Granted { receive_count: 4, failure_count: 2, first_received_ms: 0 };
         assert_eq!(
             decide_lease(Some(&leased), 0, Y, 6, 100),
             granted,
@@ -548,7 +590,8 @@ mod tests {
             LeaseVote::LowBallot { max_rejected: 9 }
         );
         assert_eq!(decide_lease(None, 9, Y, 9, 0), LeaseVote::LowBallot { max_rejected: 9 });
-        let granted = LeaseVote::Granted { receive_count: 4, failure_count: 1 };
+        let granted =
+            LeaseVote::Granted { receive_count: 4, failure_count: 1, first_received_ms: 0 };
         assert_eq!(
             decide_lease(Some(&released), 0, Y, 6, 0),
             granted,
@@ -559,7 +602,8 @@ mod tests {
     #[test]
     fn repeated_ballot_gets_the_same_vote() {
         let leased = attempt(X, 5, LeaseState::Leased { until_ms: 100 });
-        let granted = LeaseVote::Granted { receive_count: 3, failure_count: 1 };
+        let granted =
+            LeaseVote::Granted { receive_count: 3, failure_count: 1, first_received_ms: 0 };
         assert_eq!(decide_lease(Some(&leased), 5, X, 5, 50), granted);
     }
 
@@ -629,6 +673,15 @@ mod tests {
     }
 
     #[test]
+    fn dead_letter_includes_receives_from_earlier_queues() {
+        let record = |first_received_ms| DeadLetterRecord { first_received_ms, ..POISONED };
+        assert_eq!(POISONED.to_info("a".into(), None, None).first_received_ms, None);
+        let first = record(5).to_info("a".into(), None, None);
+        let second = record(9).to_info("b".into(), None, Some(&first));
+        assert_eq!((second.receive_count, second.first_received_ms), (6, Some(5)));
+    }
+
+    #[test]
     fn backoff_doubles_up_to_the_maximum() {
         let rules = DeliveryRules {
             max_failures: 3,
@@ -668,13 +721,7 @@ mod tests {
 
     #[test]
     fn redrive_needs_a_dead_message_and_remove_ignores_leases() {
-        let dead = Attempt {
-            dead_letter: Some(DeadLetterRecord {
-                reason: DeadLetterReason::Poison,
-                dead_lettered_ms: 1,
-            }),
-            ..attempt(X, 5, LeaseState::Dead)
-        };
+        let dead = Attempt { dead_letter: Some(POISONED), ..attempt(X, 5, LeaseState::Dead) };
         let redrive = item(Y, 0, SettleAction::Redrive);
         let vote = |last: &Attempt, now| decide_settle(Some(last), true, false, &redrive, now);
         assert_eq!(vote(&dead, 0), SettleVote::Accepted);
@@ -714,8 +761,7 @@ mod tests {
     #[test]
     fn r49_stale_lease_does_not_hide_dead_lettering_or_redrive() {
         let until = |until_ms| LeaseState::Leased { until_ms };
-        let dead_letter =
-            Some(DeadLetterRecord { reason: DeadLetterReason::Poison, dead_lettered_ms: 1 });
+        let dead_letter = Some(POISONED);
         let stale = attempt(X, 5, until(200));
         let dead = Attempt { dead_letter, ..attempt(Y, 6, LeaseState::Dead) };
         let moving = Attempt { dead_letter, ..attempt(Y, 7, until(900)) };
@@ -735,8 +781,7 @@ mod tests {
     /// The replica that recorded the release has missed an earlier redrive.
     #[test]
     fn r60_release_inherits_redrive_from_superseded_lease() {
-        let dead_letter =
-            Some(DeadLetterRecord { reason: DeadLetterReason::Poison, dead_lettered_ms: 1 });
+        let dead_letter = Some(POISONED);
         let stale = Attempt { redrives: 1, ..attempt(X, 5, LeaseState::Leased { until_ms: 200 }) };
         let dead = Attempt { dead_letter, ..attempt(X, 5, LeaseState::Dead) };
         for (local, remote) in [(stale, dead), (dead, stale)] {

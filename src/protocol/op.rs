@@ -107,6 +107,12 @@ pub enum Purpose {
 }
 
 impl Purpose {
+    /// Returns whether the lease is for a consumer rather than for the broker.
+    #[must_use]
+    pub fn is_delivery(self) -> bool {
+        matches!(self, Self::Deliver | Self::DeliverDead)
+    }
+
     /// Returns whether a replica must read the messages to verify that they have expired.
     #[must_use]
     pub fn needs_expiry_check(self) -> bool {
@@ -373,6 +379,8 @@ pub enum LeaseVote {
         receive_count: u32,
         /// The number of failures so far.
         failure_count: u32,
+        /// See [`Attempt::first_received_ms`].
+        first_received_ms: u64,
     },
     /// The message is already settled.
     Settled,

@@ -366,6 +366,8 @@ mod tests {
                 reason: DeadLetterReason::Expired,
                 dead_lettered_ms: 3,
                 last_error: Some(LastError { kind: FailureKind::Disconnected, reason }),
+                receive_count: 4,
+                first_received_ms: Some(5),
             }),
             traceparent: Some("p".into()),
         }

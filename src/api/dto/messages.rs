@@ -352,6 +352,9 @@ pub struct ReceivedMessage {
     pub sender: String,
     /// The time at which the message was sent.
     pub sent_at: Time,
+    /// The approximate time at which the message was first received from this queue or
+    /// subscription.
+    pub first_received_at: Time,
     /// The number of times the message has been leased. If it is greater than 1, a consumer may
     /// already have processed the message.
     pub receive_count: i32,
@@ -392,6 +395,12 @@ pub struct DeadLetterInfo {
     pub detail: Option<String>,
     /// The time at which the message was dead-lettered.
     pub dead_lettered_at: Time,
+    /// The number of times the message had been received until then, including in any queue that
+    /// dead-lettered it before.
+    pub receive_count: i32,
+    /// The approximate time of the first of those receives, if there was one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub first_received_at: Option<Time>,
 }
 
 impl From<broker::DeadLetterInfo> for DeadLetterInfo {
@@ -406,6 +415,8 @@ impl From<broker::DeadLetterInfo> for DeadLetterInfo {
             reason: reason.to_owned(),
             detail: info.last_error.and_then(|error| error.reason).map(|reason| reason.0),
             dead_lettered_at: Time(info.dead_lettered_ms),
+            receive_count: i32::try_from(info.receive_count).unwrap_or(i32::MAX),
+            first_received_at: info.first_received_ms.map(Time),
         }
     }
 }
@@ -431,6 +442,7 @@ impl From<broker::ReceivedMessage> for ReceivedMessage {
             attributes: content.attributes,
             sender: message.sender,
             sent_at: Time(message.sent_ms),
+            first_received_at: Time(message.first_received_ms),
             receive_count: message.receive_count,
             failure_count: message.failure_count,
             fencing_token: message.fence,

@@ -194,9 +194,9 @@ impl Messaging {
         caller.redact_content(&mut snapshot.content);
         let explanation = explain(&snapshot, info.is_paused);
         let wall_ms = self.clock.wall_ms();
-        let local_dead_letter = snapshot
-            .dead_letter
-            .map(|record| info.dead_letter_info(record, snapshot.last_error.clone()));
+        let local_dead_letter = snapshot.dead_letter.map(|record| {
+            info.dead_letter_info(record, snapshot.last_error.clone(), &snapshot.content)
+        });
         let content = Content {
             dead_letter: local_dead_letter.or(snapshot.content.dead_letter),
             ..snapshot.content

@@ -65,6 +65,9 @@ pub struct ReceivedMessage {
     pub sender: String,
     /// The send time (wall clock, ms).
     pub sent_ms: u64,
+    /// When the message was first received from this source (wall clock, ms). For earlier
+    /// receives of a dead letter, see its `DeadLetterInfo`.
+    pub first_received_ms: u64,
     /// The number of times the message has been leased.
     pub receive_count: i32,
     /// The number of failed deliveries.
@@ -308,7 +311,8 @@ impl Messaging {
         let remaining_ms = lease.duration_ms.saturating_sub(elapsed_ms);
         let expires_ms = self.clock.wall_ms() + remaining_ms;
         let receipt = (!auto_ack).then(|| self.issue_receipt(info, &lease, expires_ms));
-        let local_dead_letter = record.map(|record| info.dead_letter_info(record, last_error));
+        let local_dead_letter =
+            record.map(|record| info.dead_letter_info(record, last_error, &content));
         let content = Content { dead_letter: local_dead_letter.or(content.dead_letter), ..content };
         ReceivedMessage {
             id: MessageId::from_position(lease.position).to_text(info.stream.generation),
@@ -318,6 +322,7 @@ impl Messaging {
             content,
             sender: header.sender_name,
             sent_ms: header.sent_ms,
+            first_received_ms: lease.first_received_ms.max(header.sent_ms),
             receive_count: saturating_i32(u64::from(lease.receive_count)),
             failure_count: saturating_i32(u64::from(lease.failure_count)),
             is_suspect,

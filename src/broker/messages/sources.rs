@@ -9,7 +9,7 @@ use tertulia_base::ids::{SubscriptionId, UserId};
 use tertulia_base::names::{QueueName, TopicName};
 use tertulia_protocol::failure::LastError;
 use tertulia_protocol::lease::DeadLetterRecord;
-use tertulia_protocol::message::envelope::DeadLetterInfo;
+use tertulia_protocol::message::envelope::{Content, DeadLetterInfo};
 use tertulia_protocol::record::{Kind, Permission, Phase, Queue, RecordKey};
 use tertulia_protocol::settings::SubscriptionConfig;
 use tertulia_replication::quorum::coordinator::StreamRef;
@@ -112,9 +112,9 @@ impl SourceInfo {
         &self,
         record: DeadLetterRecord,
         last_error: Option<LastError>,
+        content: &Content,
     ) -> DeadLetterInfo {
-        let DeadLetterRecord { reason, dead_lettered_ms } = record;
-        DeadLetterInfo { source: self.address.to_string(), reason, dead_lettered_ms, last_error }
+        record.to_info(self.address.to_string(), last_error, content.dead_letter.as_ref())
     }
 }
 

@@ -91,6 +91,11 @@ pub struct DeadLetterInfo {
     pub dead_lettered_ms: u64,
     /// The last failure before the message was dead-lettered.
     pub last_error: Option<LastError>,
+    /// How often the message had been received, in `source` and in any queue that dead-lettered it
+    /// before.
+    pub receive_count: u32,
+    /// When the first of those receives happened, in wall-clock ms, if known.
+    pub first_received_ms: Option<u64>,
 }
 
 /// A failure reason reported by a consumer. It is as confidential as the message itself.
@@ -360,6 +365,8 @@ mod tests {
             reason: DeadLetterReason::Poison,
             dead_lettered_ms: 3,
             last_error,
+            receive_count: 4,
+            first_received_ms: Some(5),
         });
         let untraced = Content {
             content_type: "b".into(),
@@ -378,6 +385,7 @@ mod tests {
             b"q",
             &[1, 3, 1, 0, 1, 3],
             b"why",
+            &[4, 1, 5],
         ]
         .concat();
         let traced = Content { traceparent: Some("t".into()), ..untraced.clone() };

@@ -54,7 +54,9 @@ fixed_struct!(Encode + Decode for Content {
     body, content_type, attributes, routing_key, group, topic, dead_letter, traceparent
 });
 fixed_enum!(Encode + Decode for Body { 0 => Text(text), 1 => Binary(bytes) });
-fixed_struct!(Encode + Decode for DeadLetterInfo { source, reason, dead_lettered_ms, last_error });
+fixed_struct!(Encode + Decode for DeadLetterInfo {
+    source, reason, dead_lettered_ms, last_error, receive_count, first_received_ms
+});
 fixed_enum!(Encode + Decode for DeadLetterReason { 0 => MaxFailures, 1 => Poison, 2 => Expired });
 fixed_struct!(Encode + Decode for LastError { kind, reason });
 fixed_enum!(Encode + Decode for FailureKind {

@@ -295,6 +295,7 @@ mod tests {
             failure: None,
             is_detached: false,
             is_suspect: false,
+            first_received_ms: 0,
         }
     }
 

@@ -89,14 +89,19 @@ impl Stream {
             let has_conflict = |it: &Arc<Envelope>| {
                 !self.is_known(position.1) && self.key_conflict_vote(&it.header).is_some()
             };
-            let vote = match item.envelope.as_ref().is_some_and(has_conflict) {
+            let mut vote = match item.envelope.as_ref().is_some_and(has_conflict) {
                 true => LeaseVote::ContentConflict,
                 false if is_superfluous => LeaseVote::LowBallot { max_rejected: op.counter },
                 false => self.vote_on_lease(position, op, reported, now_ms),
             };
-            if let LeaseVote::Granted { receive_count, failure_count } = vote {
-                let counts = (receive_count, failure_count);
-                granted.push(self.new_attempt(position, op, counts, now_ms, wall_ms));
+            if let LeaseVote::Granted { receive_count, failure_count, first_received_ms } =
+                &mut vote
+            {
+                if *first_received_ms == 0 && op.purpose.is_delivery() {
+                    *first_received_ms = wall_ms;
+                }
+                let history = (*receive_count, *failure_count, *first_received_ms);
+                granted.push(self.new_attempt(position, op, history, now_ms, wall_ms));
             }
             votes.push(vote);
         }
@@ -126,12 +131,19 @@ impl Stream {
         &self,
         position: Position,
         op: &LeaseOp,
-        (receive_count, failure_count): (u32, u32),
+        (receive_count, failure_count, first_received_ms): (u32, u32, u64),
         now_ms: u64,
         wall_ms: u64,
     ) -> Attempt {
         let last = self.attempt(op.reader, position.1);
-        let dead_letter = |reason| Some(DeadLetterRecord { reason, dead_lettered_ms: wall_ms });
+        let dead_letter = |reason| {
+            Some(DeadLetterRecord {
+                reason,
+                dead_lettered_ms: wall_ms,
+                receive_count,
+                first_received_ms,
+            })
+        };
         let (record, state) = match op.purpose {
             Purpose::DeadLetter => (dead_letter(DeadLetterReason::MaxFailures), LeaseState::Dead),
             Purpose::DeadLetterExpired => {
@@ -145,6 +157,7 @@ impl Stream {
         let next = Attempt {
             receive_count,
             failure_count,
+            first_received_ms,
             dead_letter: record,
             is_move: op.purpose == Purpose::Move,
             failure: last.and_then(|last| last.last_failure(now_ms)),
@@ -203,11 +216,12 @@ impl Stream {
         let last = last.filter(|_| !may_preempt);
         match decide_lease(last, floor, op.requester, op.counter, now_ms) {
             // Dead-lettering or dropping a message does not count as a delivery.
-            LeaseVote::Granted { receive_count, failure_count }
-                if !is_retry && !matches!(op.purpose, Purpose::Deliver | Purpose::DeliverDead) =>
+            LeaseVote::Granted { receive_count, failure_count, first_received_ms }
+                if !is_retry && !op.purpose.is_delivery() =>
             {
                 let failure_count = failure_count.max(reported_failures);
-                LeaseVote::Granted { receive_count: receive_count - 1, failure_count }
+                let receive_count = receive_count - 1;
+                LeaseVote::Granted { receive_count, failure_count, first_received_ms }
             }
             vote => vote,
         }

@@ -233,6 +233,7 @@ fn restore_attempt(undone: Attempt, displaced: Option<Box<Attempt>>, now_ms: u64
             counter: 0,
             requester: RequesterId([0; 16]),
             receive_count: 0,
+            first_received_ms: 0,
             state: LeaseState::Released { ready_ms: 0 },
             is_move: false,
             ..undone

@@ -226,8 +226,13 @@ impl Stream {
             }
             ReleaseOutcome::Failed | ReleaseOutcome::Disconnected | ReleaseOutcome::Requeue => None,
         };
-        let new_record =
-            reason.map(|reason| DeadLetterRecord { reason, dead_lettered_ms: ctx.wall_ms });
+        let last = self.attempt(ctx.id, item.position.1);
+        let new_record = reason.map(|reason| DeadLetterRecord {
+            reason,
+            dead_lettered_ms: ctx.wall_ms,
+            receive_count: item.receive_count,
+            first_received_ms: last.map_or(0, |last| last.first_received_ms),
+        });
         let dead_letter = old_record.or(new_record);
         let backoff_ms = delay_ms.unwrap_or_else(|| match (outcome, current) {
             (ReleaseOutcome::Failed | ReleaseOutcome::Disconnected, Some(last)) => {

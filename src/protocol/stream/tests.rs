@@ -196,8 +196,11 @@ fn r27_replica_requests_missing_payload() {
     };
     assert_eq!(replica.stream.lease(&op, 0, 0).unwrap().0, [LeaseVote::NeedsPayload]);
     op.dots[0].envelope = Some(message);
-    let (votes, changes) = replica.stream.lease(&op, 0, 0).unwrap();
-    assert_eq!(votes, [LeaseVote::Granted { receive_count: 1, failure_count: 0 }]);
+    let (votes, changes) = replica.stream.lease(&op, 0, 7).unwrap();
+    assert_eq!(
+        votes,
+        [LeaseVote::Granted { receive_count: 1, failure_count: 0, first_received_ms: 7 }]
+    );
     replica.commit(changes);
     assert_eq!(
         (replica.messages.len(), replica.grants.len()),
@@ -411,10 +414,11 @@ fn lease_rows_match_golden_bytes() {
         }),
         is_detached: false,
         is_suspect: true,
+        first_received_ms: 15,
     };
     let mut bytes = vec![1, 2, 1, 0, 1, 1, 3, 4];
     bytes.extend([5; 16]);
-    bytes.extend([6, 7, 0, 8, 0, 9, 10, 1, 11, 12, 13, 14, 1, 1, 1, 1, 7, 0, 1]);
+    bytes.extend([6, 7, 0, 8, 0, 9, 10, 1, 11, 12, 13, 14, 1, 1, 1, 1, 7, 0, 1, 15]);
     assert_eq!(postcard::to_stdvec(&attempt).unwrap(), bytes);
     let (attempts, previous) = (vec![attempt], vec![attempt]);
     let row = GrantRow { counter: 4, holder: "b".into(), attempts, previous };

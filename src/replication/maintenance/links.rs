@@ -23,7 +23,7 @@ use tertulia_protocol::crdt::dot::{Dot, KeyedId};
 use tertulia_protocol::failure::LastError;
 use tertulia_protocol::lease::DeadLetterRecord;
 use tertulia_protocol::message::envelope::{
-    Content, DeadLetterInfo, Envelope, GroupHash, Header, Original, StoredMessage,
+    Content, Envelope, GroupHash, Header, Original, StoredMessage,
 };
 use tertulia_protocol::op::{
     Purpose, ReplicaError, Request, SettleAction, SettleItem, StoreOp, StoreVote,
@@ -399,12 +399,9 @@ impl Maintenance {
         let content = match &link.provenance {
             Provenance::Topic(topic) => Content { topic: Some(topic.clone()), ..content },
             Provenance::DeadLetter(source_name) => {
-                let info = dead_letter.map(|dead_letter| DeadLetterInfo {
-                    source: source_name.clone(),
-                    reason: dead_letter.reason,
-                    dead_lettered_ms: dead_letter.dead_lettered_ms,
-                    last_error,
-                });
+                let earlier = content.dead_letter.as_ref();
+                let info =
+                    dead_letter.map(|it| it.to_info(source_name.clone(), last_error, earlier));
                 Content { dead_letter: info, ..content }
             }
         };

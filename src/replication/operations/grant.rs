@@ -51,6 +51,7 @@ impl Operations {
             counter: op.counter,
             receive_count: 0,
             failure_count: 0,
+            first_received_ms: 0,
             started_ms,
             duration_ms,
         };
@@ -90,7 +91,6 @@ impl Operations {
         let view = stream_ref.view.clone();
         let mut tallies: Vec<Tally> =
             batch.deliveries.iter().map(|_| Tally::new(view.clone())).collect();
-        let mut counts = vec![(0, 0); tallies.len()];
         let mut voters = Tally::new(view.clone());
         let mut hints = VoteHints::default();
         self.coordinator
@@ -99,10 +99,7 @@ impl Operations {
                     Ok(Response::Leased(votes)) => {
                         voters.record_yes(node);
                         for (i, vote) in votes.iter().enumerate().take(tallies.len()) {
-                            if let LeaseVote::Granted { receive_count, failure_count } = vote {
-                                // Take the maximum over the replicas that granted the lease [F9].
-                                counts[i].0 = counts[i].0.max(*receive_count);
-                                counts[i].1 = counts[i].1.max(*failure_count);
+                            if batch.deliveries[i].lease.merge_vote(*vote) {
                                 tallies[i].record_yes(node);
                             } else {
                                 tallies[i].record_no(node);
@@ -122,8 +119,7 @@ impl Operations {
             .await;
         let (mut won, mut lost) = (Vec::new(), Vec::new());
         let now_ms = self.coordinator.clock().boottime_ms();
-        for (i, mut delivery) in std::mem::take(&mut batch.deliveries).into_iter().enumerate() {
-            (delivery.lease.receive_count, delivery.lease.failure_count) = counts[i];
+        for (i, delivery) in std::mem::take(&mut batch.deliveries).into_iter().enumerate() {
             // Do not deliver a lease that expired while waiting for the replicas [R20].
             if tallies[i].has_quorum() && delivery.lease.is_active_at(now_ms) {
                 won.push(delivery)

@@ -244,7 +244,7 @@ fn count_votes(leases: &mut [(SettleItem, Tally)], node: NodeId, votes: &[LeaseV
     let mut highest = 0;
     for (i, (ack, tally)) in leases.iter_mut().enumerate() {
         match votes.get(i) {
-            Some(LeaseVote::Granted { receive_count, failure_count }) => {
+            Some(LeaseVote::Granted { receive_count, failure_count, .. }) => {
                 ack.receive_count = ack.receive_count.max(*receive_count);
                 ack.failure_count = ack.failure_count.max(*failure_count);
                 tally.record_yes(node);

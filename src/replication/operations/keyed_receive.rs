@@ -10,7 +10,7 @@
 
 use super::Operations;
 use super::payloads::Payload;
-use super::receive::{Delivery, Lease, LeasedBatch, ReceiveError, ReceiveOptions};
+use super::receive::{Delivery, Lease, LeasedBatch, ReceiveError, ReceiveOptions, earliest};
 use super::settle::SettleOutcome;
 use crate::quorum::coordinator::StreamRef;
 use crate::replica::Replica;
@@ -109,6 +109,7 @@ impl Operations {
             counter: attempt.counter,
             receive_count: attempt.receive_count,
             failure_count: attempt.failure_count,
+            first_received_ms: attempt.first_received_ms,
             started_ms,
             duration_ms,
         };
@@ -160,11 +161,14 @@ impl Operations {
             let Response::Leases(attempts) = response else { return false };
             for attempt in attempts {
                 let known = leased.entry(attempt.position.1).or_insert(attempt);
+                let first_received_ms =
+                    earliest(known.first_received_ms, attempt.first_received_ms);
                 if attempt.counter > known.counter {
                     *known = attempt;
                 }
                 known.receive_count = known.receive_count.max(attempt.receive_count);
                 known.failure_count = known.failure_count.max(attempt.failure_count);
+                known.first_received_ms = first_received_ms;
             }
             true
         };

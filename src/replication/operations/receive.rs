@@ -18,7 +18,7 @@ use tertulia_base::rules::{Rule, rule_on};
 use tertulia_protocol::failure::LastError;
 use tertulia_protocol::lease::DeadLetterRecord;
 use tertulia_protocol::message::envelope::{Content, Header};
-use tertulia_protocol::op::{ReplicaError, SettleAction, SettleItem};
+use tertulia_protocol::op::{LeaseVote, ReplicaError, SettleAction, SettleItem};
 use tertulia_protocol::stream::{PickedMessage, Position};
 
 /// Maximum number of attempts for a receive that keeps losing its candidates to other requests.
@@ -84,6 +84,8 @@ pub struct Lease {
     pub counter: u64,
     pub receive_count: u32,
     pub failure_count: u32,
+    /// When the message was first leased to a consumer, in ms on the cluster clock.
+    pub first_received_ms: u64,
     /// Start of the lease on `CLOCK_BOOTTIME`, read before the first request was sent [R20].
     pub started_ms: u64,
     pub duration_ms: u64,
@@ -96,12 +98,29 @@ impl Lease {
         boottime_ms.saturating_sub(self.started_ms) < self.duration_ms
     }
 
+    /// Takes the message's history from a vote, and returns whether the vote is a grant. The
+    /// highest counts and the earliest time win, because a replica may have missed leases [F9].
+    pub(super) fn merge_vote(&mut self, vote: LeaseVote) -> bool {
+        let LeaseVote::Granted { receive_count, failure_count, first_received_ms } = vote else {
+            return false;
+        };
+        self.receive_count = self.receive_count.max(receive_count);
+        self.failure_count = self.failure_count.max(failure_count);
+        self.first_received_ms = earliest(self.first_received_ms, first_received_ms);
+        true
+    }
+
     /// Builds a settlement for this lease.
     #[must_use]
     pub fn to_settle_item(&self, action: SettleAction) -> SettleItem {
         let Self { position, requester, counter, receive_count, failure_count, .. } = *self;
         SettleItem { position, requester, counter, receive_count, failure_count, action }
     }
+}
+
+/// Returns the earlier of two first receive times, of which 0 means unknown.
+pub(super) fn earliest(a_ms: u64, b_ms: u64) -> u64 {
+    if a_ms == 0 || b_ms == 0 { a_ms.max(b_ms) } else { a_ms.min(b_ms) }
 }
 
 /// The reason a receive failed.

@@ -155,6 +155,7 @@ fn remotely_leased_message_is_deferred_then_picked() {
         failure: None,
         is_detached: false,
         is_suspect: false,
+        first_received_ms: 0,
     };
     let remote_leases =
         LeaseSnapshot { max_counter: 7, max_move_counter: 0, now_ms: 500, attempts: vec![attempt] };

@@ -265,7 +265,7 @@ impl TestReplica {
         let (votes, changes) = self.stream.lease(&op, now_ms, now_ms).unwrap();
         self.commit(changes);
         let item = |(dot, vote): (&LeaseDot, &LeaseVote)| match *vote {
-            LeaseVote::Granted { receive_count, failure_count } => Some(SettleItem {
+            LeaseVote::Granted { receive_count, failure_count, .. } => Some(SettleItem {
                 position: dot.position,
                 requester,
                 counter,

@@ -70,6 +70,7 @@ fn backoff_ms(failure_count: u32, lease: &SettleItem) -> u64 {
         failure: None,
         is_detached: false,
         is_suspect: false,
+        first_received_ms: 0,
     };
     RULES.backoff_ms(failure_count, &attempt)
 }

@@ -330,7 +330,10 @@ fn missed_failure_is_propagated_and_leads_to_dead_lettering() {
     assert_eq!(votes, [LeaseVote::Ineligible { due_in_ms: 0 }]);
     let (votes, _) =
         c.stream.lease(&lease_op(Purpose::DeadLetter, 6, vec![(0, 1)]), 2_000, 0).unwrap();
-    assert_eq!(votes, [LeaseVote::Granted { receive_count: 0, failure_count: 1 }]);
+    assert_eq!(
+        votes,
+        [LeaseVote::Granted { receive_count: 0, failure_count: 1, first_received_ms: 0 }]
+    );
 }
 
 /// A third replica is catching up. While a message is in flight to it, the other replicas settle

@@ -207,7 +207,7 @@ impl Cluster {
                 vote = self.lease_at(n, &lease_op(payload.clone()));
             }
             match vote {
-                LeaseVote::Granted { receive_count, failure_count } => {
+                LeaseVote::Granted { receive_count, failure_count, .. } => {
                     votes += 1;
                     counts = (receive_count.max(counts.0), failure_count.max(counts.1));
                 }

@@ -298,6 +298,7 @@ fn attempt(client: u8) -> Attempt {
         failure: None,
         is_detached: false,
         is_suspect: false,
+        first_received_ms: 0,
     }
 }
 

@@ -151,6 +151,7 @@ fn attempt((client, counter, expires_at): LastLease) -> Attempt {
         failure: None,
         is_detached: false,
         is_suspect: false,
+        first_received_ms: 0,
     }
 }
 
