@@ -32,7 +32,7 @@ macro_rules! rules {
 rules! {
     /// Rules that replicas enforce. Tests run a schedule of replica decisions with one of them
     /// disabled.
-    REPLICA: 34 = {
+    REPLICA: 37 = {
         /// Sequence numbers are allocated under the incarnation of the running process.
         DotsIncludeIncarnation = "R10",
         /// A vote covers the content of a message as well as its id.
@@ -99,6 +99,12 @@ rules! {
         OldestInGroupFirst = "F25",
         /// A keyed message with two timestamps is ordered within its group by the earlier one.
         EarliestTimestampOrdersGroup = "F41",
+        /// A replica grants a message of a group only together with the one before it.
+        BatchesSkipNoMessage = "F49",
+        /// A receive returns no message whose predecessor in the group it failed to lease.
+        DeliveredBatchesAreGapless = "F50",
+        /// A group is blocked until the last of its leases has ended.
+        EveryLeaseLocksItsGroup = "F51",
         /// A replica that takes over leases does not revive one that was released.
         HandoffPreservesReleases = "R60",
         /// A node that replaces a corrupt store never votes to bootstrap a new cluster.

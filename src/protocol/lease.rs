@@ -146,7 +146,7 @@ pub struct DeliveryRules {
     pub backoff_max_ms: u64,
     /// How long a message is retained, in ms.
     pub retention_ms: u64,
-    /// Whether only one message per group is delivered at a time.
+    /// Whether the messages of a group are delivered in order, to one receive at a time.
     pub is_grouped: bool,
 }
 

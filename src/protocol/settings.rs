@@ -47,8 +47,8 @@ settings! {
         10 max_in_flight: i32 = 120_000, count(1, 1_000_000);
         /// Stops delivery: receives return no messages, and a subscription moves none to its queue.
         14 paused: bool = false, Boolean;
-        /// The delivery order: oldest first as long as nothing fails (best effort), or one message of each group
-        /// at a time (group).
+        /// The delivery order: oldest first as long as nothing fails (best effort), or each group in order, to
+        /// one consumer at a time (group).
         12 ordering: Ordering = Ordering::BestEffort, Ordering::KIND, immutable; // [F20]
     }
     // Queues and topics.
@@ -79,7 +79,7 @@ choice! {
     Ordering {
         /// In dispatch order, as long as no message is released and no lease expires.
         BestEffort = "best_effort",
-        /// One message of a group at a time. A failed message blocks its group.
+        /// Each group in order, to one consumer at a time. A failed message blocks its group.
         Group = "group",
     }
 }

@@ -318,6 +318,7 @@ fn receive_options(
         requester,
         from_dead: false,
         max,
+        max_per_group: 1,
         bytes_max: 8 << 20,
         duration_ms,
         in_flight_max: 120_000,

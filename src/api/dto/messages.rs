@@ -261,6 +261,11 @@ pub struct ReceiveRequest {
     /// The maximum number of messages to return. The response may contain fewer. Default: 1.
     #[serde(default, deserialize_with = "non_null")]
     pub max_messages: Option<i32>,
+    /// With `ordering: group`, the maximum number of consecutive messages of one group. Process
+    /// them in the order returned. The group is blocked until all their leases have ended. It
+    /// cannot exceed 1 with `auto_ack`. Default: 1.
+    #[serde(default, deserialize_with = "non_null")]
+    pub max_per_group: Option<i32>,
     /// How long to wait for the first message (long polling), in seconds. Default: 0.
     #[serde(default, deserialize_with = "non_null")]
     pub wait_seconds: Option<i32>,
@@ -292,12 +297,14 @@ impl Validate for ReceiveRequest {
     const IS_BODY_OPTIONAL: bool = true;
     const BOUNDS: &'static [Bound] = &[
         bound("max_messages", Constraint::Number(1, limits::RECEIVE_BATCH_MAX as i64)),
+        bound("max_per_group", Constraint::Number(1, limits::RECEIVE_BATCH_MAX as i64)),
         bound("wait_seconds", Constraint::Number(0, limits::WAIT_SECONDS_MAX as i64)),
         bound("lease_seconds", Constraint::Number(1, limits::LEASE_SECONDS_MAX as i64)),
     ];
 
     fn validate(&self, violations: &mut Violations) {
         violations.check_number::<Self>("max_messages", self.max_messages);
+        violations.check_number::<Self>("max_per_group", self.max_per_group);
         violations.check_number::<Self>("wait_seconds", self.wait_seconds);
         violations.check_number::<Self>("lease_seconds", self.lease_seconds);
     }
@@ -307,6 +314,7 @@ impl From<ReceiveRequest> for broker::ReceiveRequest {
     fn from(request: ReceiveRequest) -> Self {
         Self {
             max_messages: request.max_messages.unwrap_or(1),
+            max_per_group: request.max_per_group.unwrap_or(1),
             wait_seconds: request.wait_seconds.unwrap_or(0),
             lease_seconds: request.lease_seconds,
             auto_ack: request.auto_ack.unwrap_or(false),

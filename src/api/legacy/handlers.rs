@@ -342,6 +342,7 @@ impl UserCall<'_> {
             lease_seconds: None,
             auto_ack: true,
             from_dead: false,
+            max_per_group: 1,
             key: None,
         };
         let source = Source::Queue(self.queue());

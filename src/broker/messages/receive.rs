@@ -12,6 +12,7 @@ use tertulia_base::limits;
 use tertulia_base::memory::Reservation;
 use tertulia_protocol::message::envelope::Content;
 use tertulia_protocol::op::SettleAction;
+use tertulia_protocol::settings::Ordering;
 use tertulia_protocol::stream::MessageId;
 use tertulia_replication::operations::receive::{
     Delivery, LeasedBatch, ReceiveError, ReceiveOptions,
@@ -40,6 +41,9 @@ pub(super) const DELAYED_RECEIVES_MAX: usize = 64;
 pub struct ReceiveRequest {
     /// The maximum number of messages to return, 1–100.
     pub max_messages: i32,
+    /// The maximum number of consecutive messages of one group, of which 0 means 1. It has no
+    /// effect on dead letters, or without `ordering: group`.
+    pub max_per_group: i32,
     /// How long to wait for a message, 0–30 seconds.
     pub wait_seconds: i32,
     /// The lease duration. `None` uses the source's setting.
@@ -51,6 +55,22 @@ pub struct ReceiveRequest {
     pub from_dead: bool,
     /// The idempotency key. A retry returns the messages that are still leased under it.
     pub key: Option<String>,
+}
+
+impl ReceiveRequest {
+    fn check_auto_ack(&self) -> BrokerResult<()> {
+        if self.auto_ack && self.key.is_some() {
+            // Settled messages cannot be redelivered on a retry.
+            let message = "an Idempotency-Key cannot be combined with auto_ack; remove one of them";
+            return Err(BrokerError::invalid("header.Idempotency-Key", "conflict", message));
+        }
+        if self.auto_ack && self.max_per_group > 1 {
+            // If only some acks succeeded, the remaining messages would arrive out of order.
+            let message = "max_per_group cannot exceed 1 with auto_ack; remove one of them";
+            return Err(BrokerError::invalid("max_per_group", "conflict", message));
+        }
+        Ok(())
+    }
 }
 
 /// A message delivered to a consumer.
@@ -118,11 +138,7 @@ impl Messaging {
         let deadline = tokio::time::sleep_until(until);
         tokio::pin!(deadline);
         let info = self.authorize_consumer(caller, source).await?;
-        if request.auto_ack && request.key.is_some() {
-            // Settled messages cannot be redelivered on a retry.
-            let message = "an Idempotency-Key cannot be combined with auto_ack; remove one of them";
-            return Err(BrokerError::invalid("header.Idempotency-Key", "conflict", message));
-        }
+        request.check_auto_ack()?;
         let side = if request.from_dead { Side::Dead } else { Side::Ready };
         let mut target = (info.stream.generation, info.reader);
         let listen = self.operations.listen(&info.stream, info.reader, side).await;
@@ -208,6 +224,9 @@ impl Messaging {
         let key = request.key.as_deref().filter(|_| !is_forbidden);
         let is_blocked = is_forbidden || (info.is_paused && !request.from_dead);
         let max = if is_blocked { 0 } else { usize::try_from(request.max_messages).unwrap_or(1) };
+        let is_ordered = info.delivery.ordering == Ordering::Group && !request.from_dead;
+        let max_per_group =
+            if is_ordered { request.max_per_group.min(request.max_messages) } else { 1 };
         let target = (info.stream.generation, info.reader);
         let options = ReceiveOptions {
             reader: info.reader,
@@ -215,6 +234,7 @@ impl Messaging {
             requester: key.map(|key| idempotent_requester_id(target, caller, key)),
             from_dead: request.from_dead,
             max,
+            max_per_group: usize::try_from(max_per_group).unwrap_or(1).max(1),
             bytes_max,
             duration_ms: u64::try_from(seconds).unwrap_or(0) * 1_000,
             in_flight_max: usize::try_from(info.delivery.max_in_flight).unwrap_or(1),

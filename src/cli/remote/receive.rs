@@ -66,6 +66,9 @@ pub(super) struct ReceiveFlags {
     /// Maximum number of messages [default: 1, or 10 per request with --follow]
     #[arg(long, value_name = "N")]
     max: Option<i32>,
+    /// Maximum number of consecutive messages of one group, if the queue is ordered [default: 1]
+    #[arg(long, value_name = "N")]
+    max_per_group: Option<i32>,
     /// How long to wait for the first message, up to 30s [default: 0s]
     #[arg(long, value_name = "DURATION", value_parser = seconds, conflicts_with = "follow")]
     wait: Option<i32>,
@@ -133,6 +136,9 @@ async fn request_leases(
     flags: &ReceiveFlags,
     mut body: Value,
 ) -> Result<Value, RequestError> {
+    if let Some(max_per_group) = flags.max_per_group {
+        body["max_per_group"] = json!(max_per_group);
+    }
     if flags.dead {
         body["from"] = json!("dead");
     }

@@ -60,7 +60,7 @@ impl Stream {
                 reader.join_group(position, &meta);
             }
             if let Some(lease) = attempt.filter(|it| it.is_leased(now_ms)) {
-                reader.lock_group(&lease, Some(&meta), now_ms);
+                reader.lock_group(&lease, Some(&meta));
             }
         }
     }

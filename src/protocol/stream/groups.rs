@@ -1,16 +1,23 @@
 //! Group ordering for subscriptions and links [F25].
 //!
+//! A receive may lease a *batch*: several consecutive messages of a group, starting at its head,
+//! under one ballot [F49].
+//!
 //! Two coordinators may timestamp the same keyed message, and each replica stores it under the
 //! timestamp that it saw first. The replicas must still agree on the head of a group, so they order
 //! the message by the earliest timestamp that they know of [F41]. Its rows keep their position,
 //! because picks, scans and leases refer to it.
 
+use super::reader::Reader;
 use super::{DeliveryMeta, KeyedSummary, MessageState, Position, Stream};
 use crate::crdt::dot::Dot;
+use crate::lease::{Attempt, LeaseState};
+use crate::message::envelope::GroupHash;
 use crate::op::Change;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound::{Excluded, Unbounded};
 use tertulia_base::hlc::Hlc;
-use tertulia_base::ids::SubscriptionId;
+use tertulia_base::ids::{RequesterId, SubscriptionId};
 use tertulia_base::rules::{Rule, rule_on};
 
 /// The sort key of a message within its group: its [`DeliveryMeta::order_hlc`], then its dot.
@@ -44,7 +51,131 @@ impl Group {
     }
 }
 
+impl Reader {
+    /// Returns whether the message's group has an older message, or another message under lease.
+    pub(super) fn is_blocked(
+        &self,
+        position: Position,
+        meta: Option<&DeliveryMeta>,
+        now_ms: u64,
+    ) -> bool {
+        let is_grouped = self.rules.is_grouped && rule_on(Rule::OldestInGroupFirst);
+        let Some(group) = meta.and_then(|meta| meta.group).filter(|_| is_grouped) else {
+            return false;
+        };
+        let head = self.groups.get(&group).and_then(Group::first_key);
+        let key = (meta.map_or(position.0, |meta| meta.order_hlc), position.1);
+        head.is_some_and(|head| head < key)
+            || self.group_leases(group, now_ms).any(|it| it.position.1 != position.1)
+    }
+
+    /// Returns the active leases that lock a group.
+    fn group_leases(&self, group: GroupHash, now_ms: u64) -> impl Iterator<Item = &Attempt> {
+        let holders = self.group_locks.get(&group).into_iter().flatten();
+        let attempts = holders.filter_map(move |dot| self.attempts.get(dot));
+        attempts.map(|entry| &entry.attempt).filter(move |it| it.is_leased(now_ms))
+    }
+
+    /// Records that a leased message blocks its group. Dead messages do not belong to a group.
+    pub(super) fn lock_group(&mut self, attempt: &Attempt, meta: Option<&DeliveryMeta>) {
+        let group = meta.and_then(|meta| meta.group).filter(|_| self.rules.is_grouped);
+        if let (Some(group), LeaseState::Leased { .. }, None) =
+            (group, attempt.state, attempt.dead_letter)
+        {
+            let holders = self.group_locks.entry(group).or_default();
+            if holders.is_empty() || rule_on(Rule::EveryLeaseLocksItsGroup) {
+                holders.insert(attempt.position.1);
+            }
+        }
+    }
+
+    /// Releases this message's lock on its group, if it has one. Returns the group's oldest message
+    /// if it may have been waiting for that, in which case the caller must index it.
+    pub(super) fn unlock_group(
+        &mut self,
+        position: Position,
+        meta: Option<&DeliveryMeta>,
+    ) -> Option<Position> {
+        let group = meta?.group?;
+        let holders = self.group_locks.get_mut(&group)?;
+        if !holders.remove(&position.1) {
+            return None;
+        }
+        if holders.is_empty() {
+            self.group_locks.remove(&group);
+        }
+        let head = self.groups.get(&group)?.head();
+        head.filter(|head| *head != position)
+    }
+}
+
 impl Stream {
+    /// Returns whether a blocked message may join the batch of a ballot [F49]. No other ballot may
+    /// lock the group, and the preceding message must be leased under this one. `is_accepted`
+    /// selects the messages that the current request is about to lease.
+    pub(super) fn continues_batch(
+        &self,
+        id: SubscriptionId,
+        dot: Dot,
+        ballot: (RequesterId, u64),
+        is_accepted: impl Fn(Dot) -> bool,
+        now_ms: u64,
+    ) -> bool {
+        let (Some(reader), Some(meta)) = (self.readers.get(&id), self.delivery_meta.get(&dot))
+        else {
+            return false;
+        };
+        let Some(group) = meta.group else { return false };
+        let is_own = |it: &Attempt| (it.requester, it.counter) == ballot && it.is_leased(now_ms);
+        let is_in_batch = |(_, previous): OrderKey| {
+            let previous = match rule_on(Rule::BatchesSkipNoMessage) {
+                true => Some(previous),
+                false => reader.groups.get(&group).and_then(Group::head).map(|head| head.1),
+            };
+            previous.is_some_and(|it| is_accepted(it) || self.attempt(id, it).is_some_and(is_own))
+        };
+        self.predecessor(id, (meta.order_hlc, dot)).is_none_or(is_in_batch)
+            && reader.group_leases(group, now_ms).all(is_own)
+    }
+
+    /// Returns up to `max` messages that directly follow the head of a group and wait only for it.
+    pub(super) fn followers(
+        &self,
+        id: SubscriptionId,
+        head: Dot,
+        max: usize,
+        now_ms: u64,
+    ) -> Vec<Position> {
+        let Some(Group(members)) = self.group_of(id, head) else { return Vec::new() };
+        let Some(meta) = self.delivery_meta.get(&head) else { return Vec::new() };
+        let later = members.range((Excluded((meta.order_hlc, head)), Unbounded));
+        let is_waiting = |position: &Position| {
+            self.message_state(id, *position, now_ms) == MessageState::Blocked
+                && !self.is_corrupt(*position)
+        };
+        later.map(|((_, dot), hlc)| (*hlc, *dot)).take(max).take_while(is_waiting).collect()
+    }
+
+    /// Returns, in order, the messages in `positions` that may be delivered together: those whose
+    /// groups have no older message that is left out [F50].
+    #[must_use]
+    pub fn select_gapless(&self, id: SubscriptionId, positions: &[Position]) -> Vec<Position> {
+        let mut selected = BTreeMap::new();
+        for (key, position) in self.in_group_order(positions) {
+            if self.predecessor(id, key).is_none_or(|it| selected.contains_key(&it))
+                || !rule_on(Rule::DeliveredBatchesAreGapless)
+            {
+                selected.insert(key, position);
+            }
+        }
+        selected.into_values().collect()
+    }
+
+    fn in_group_order(&self, positions: &[Position]) -> BTreeSet<(OrderKey, Position)> {
+        let order_key = |(hlc, dot): Position| (self.order_hlc(dot).unwrap_or(hlc), dot);
+        positions.iter().map(|it| (order_key(*it), *it)).collect()
+    }
+
     /// Returns the timestamp that orders a message within its group, or `None` if the message has
     /// no group or is not pending for any reader.
     #[must_use]
@@ -123,7 +254,7 @@ impl Stream {
             if attempt.is_none_or(|it| it.dead_letter.is_none()) {
                 reader.join_group(*position, meta);
             }
-            attempt.into_iter().for_each(|it| reader.lock_group(&it, Some(meta), now_ms));
+            attempt.into_iter().for_each(|it| reader.lock_group(&it, Some(meta)));
         }
         for (position, meta) in grouped {
             reader.index(position, None, Some(meta), now_ms);
@@ -150,10 +281,8 @@ impl Stream {
         positions: &[Position],
         now_ms: u64,
     ) -> Vec<Position> {
-        let order_key = |(hlc, dot): Position| (self.order_hlc(dot).unwrap_or(hlc), dot);
-        let ordered: BTreeSet<_> = positions.iter().map(|it| (order_key(*it), *it)).collect();
         let mut selected = BTreeMap::new();
-        for (key, position) in ordered {
+        for (key, position) in self.in_group_order(positions) {
             let is_selected = match self.message_state(id, position, now_ms) {
                 MessageState::Ready => true,
                 MessageState::Blocked => {
@@ -168,8 +297,12 @@ impl Stream {
 
     /// Returns the pending message that directly precedes this one in its group.
     fn predecessor(&self, id: SubscriptionId, key: OrderKey) -> Option<OrderKey> {
-        let group = self.delivery_meta.get(&key.1)?.group?;
-        let Group(members) = self.readers.get(&id)?.groups.get(&group)?;
+        let Group(members) = self.group_of(id, key.1)?;
         members.range(..key).next_back().map(|(key, _)| *key)
+    }
+
+    /// Returns a message's group, if it has one and the reader enforces group order.
+    fn group_of(&self, id: SubscriptionId, dot: Dot) -> Option<&Group> {
+        self.readers.get(&id)?.groups.get(&self.delivery_meta.get(&dot)?.group?)
     }
 }

@@ -176,7 +176,7 @@ impl Stream {
         let Some(next) = merge(local, remote) else { return };
         self.put_attempt(id, next, now_ms, changes);
         let Some(reader) = self.readers.get_mut(&id) else { return };
-        reader.lock_group(&next, self.delivery_meta.get(&dot), now_ms);
+        reader.lock_group(&next, self.delivery_meta.get(&dot));
         if let Some(replaced) = local.filter(|local| local.counter > next.counter) {
             reader.raise_floor(replaced.counter, changes);
         }

@@ -73,7 +73,7 @@ impl Stream {
         }
         let mut changes = Vec::new();
         let mut votes = Vec::with_capacity(op.dots.len());
-        let mut granted = Vec::with_capacity(op.dots.len());
+        let mut granted: Vec<Attempt> = Vec::with_capacity(op.dots.len());
         let is_superfluous = self.is_leased_to_other_attempt(op, now_ms);
         for (i, item) in op.dots.iter().enumerate() {
             if let Some(envelope) = &item.envelope {
@@ -92,7 +92,7 @@ impl Stream {
             let mut vote = match item.envelope.as_ref().is_some_and(has_conflict) {
                 true => LeaseVote::ContentConflict,
                 false if is_superfluous => LeaseVote::LowBallot { max_rejected: op.counter },
-                false => self.vote_on_lease(position, op, reported, now_ms),
+                false => self.vote_on_lease(position, op, reported, &granted, now_ms),
             };
             if let LeaseVote::Granted { receive_count, failure_count, first_received_ms } =
                 &mut vote
@@ -166,11 +166,13 @@ impl Stream {
         self.readers.get(&op.reader).map_or(next, |reader| reader.with_change_time(next, now_ms))
     }
 
+    /// Votes on one message. `granted` holds the request's earlier grants.
     fn vote_on_lease(
         &self,
         position: Position,
         op: &LeaseOp,
         reported: Failures,
+        granted: &[Attempt],
         now_ms: u64,
     ) -> LeaseVote {
         let dot = position.1;
@@ -190,8 +192,14 @@ impl Stream {
             a.requester == op.requester
                 && (a.counter == op.counter || !rule_on(Rule::NoDuplicateGrants))
         });
+        let is_granted = |dot: Dot| granted.iter().rev().any(|it| it.position.1 == dot);
+        let is_in_batch =
+            || self.continues_batch(op.reader, dot, (op.requester, op.counter), is_granted, now_ms);
         let state = match self.message_state(op.reader, position, now_ms) {
             _ if is_missing => MessageState::Ready,
+            MessageState::Blocked if op.purpose == Purpose::Deliver && is_in_batch() => {
+                MessageState::Ready
+            }
             state => state,
         };
         let may_preempt =
@@ -329,7 +337,7 @@ impl Stream {
         if grant.is_none() {
             changes.push(Change::PutAttempt(id, dot, attempt));
         }
-        reader.lock_group(&attempt, self.delivery_meta.get(&dot), now_ms);
+        reader.lock_group(&attempt, self.delivery_meta.get(&dot));
         self.reindex(id, position, now_ms);
     }
 

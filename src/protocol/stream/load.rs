@@ -157,7 +157,7 @@ impl Stream {
         let with_meta = with_meta.into_iter().map(|(dot, delivery)| (delivery.hlc, dot));
         let restored: Vec<Attempt> = reader.attempts.values().map(|entry| entry.attempt).collect();
         for attempt in restored.iter().filter(|attempt| attempt.is_leased(now_ms)) {
-            reader.lock_group(attempt, self.delivery_meta.get(&attempt.position.1), now_ms);
+            reader.lock_group(attempt, self.delivery_meta.get(&attempt.position.1));
         }
         for dot in reasons {
             if let Some(entry) = reader.attempts.get_mut(&dot) {

@@ -93,6 +93,30 @@ impl Stream {
         picked
     }
 
+    /// Like [`Self::pick`], but the head of a group is followed by the next messages of that group,
+    /// up to `max_per_group` in total. They need no reservation, because they wait for the head.
+    pub fn pick_batches(
+        &mut self,
+        id: SubscriptionId,
+        max: usize,
+        max_per_group: usize,
+        now_ms: u64,
+    ) -> Vec<PickedMessage> {
+        if max_per_group <= 1 {
+            return self.pick(id, max, now_ms);
+        }
+        let mut picked = Vec::new();
+        while picked.len() < max
+            && let Some(head) = self.pick(id, 1, now_ms).pop()
+        {
+            let room = max_per_group.min(max - picked.len()) - 1;
+            let followers = self.followers(id, head.0.1, room, now_ms);
+            picked.push(head);
+            picked.extend(followers.into_iter().map(|position| (position, None)));
+        }
+        picked
+    }
+
     /// Picks up to `max` dead messages that no other request has picked, oldest first. They remain
     /// dead, but other requests cannot get them until they are granted or unpicked.
     pub fn pick_dead_letters(&mut self, id: SubscriptionId, max: usize) -> Vec<PickedMessage> {

@@ -244,7 +244,10 @@ impl Reader {
             group.retain(|dot| pending.contains(dot));
         }
         self.groups.retain(|_, group| group.head().is_some());
-        self.group_locks.retain(|_, dot| pending.contains(*dot));
+        self.group_locks.retain(|_, holders| {
+            holders.retain(|dot| pending.contains(*dot));
+            !holders.is_empty()
+        });
         let settled: Vec<Dot> =
             self.attempts.keys().copied().filter(|dot| !pending.contains(*dot)).collect();
         for dot in settled {

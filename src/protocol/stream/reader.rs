@@ -17,7 +17,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tertulia_base::hlc::Hlc;
 use tertulia_base::ids::{RequesterId, SubscriptionId};
-use tertulia_base::rules::{Rule, rule_on};
 
 /// The delay, TTL and group of a message. Stored only for messages that have at least one of them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -151,10 +150,9 @@ pub(super) struct Reader {
     pub(super) expired: BTreeSet<Position>,
     /// Each group's messages, excluding dead ones. Used only if the reader enforces group order.
     pub(super) groups: BTreeMap<GroupHash, Group>,
-    /// The most recently leased message of each group, unless it is dead. While its lease is
-    /// active, no other message of the group is delivered, not even an older one that was
-    /// redriven [F25].
-    pub(super) group_locks: BTreeMap<GroupHash, Dot>,
+    /// The leased messages of each group, except dead ones. While any of the leases is active, no
+    /// other receive gets a message of the group, not even an older one [F25, F51].
+    pub(super) group_locks: BTreeMap<GroupHash, BTreeSet<Dot>>,
     pub(super) window: Window,
     /// Ready messages whose delivery is deferred until the given time, in ms on the service clock.
     /// Lease requests for them would fail while the replicas disagree on their content or other
@@ -281,65 +279,6 @@ impl Reader {
         let delayed_until_ms =
             delay.map_or(0, |(start, delay_ms)| start.deadline_ms(delay_ms, self.offset));
         delayed_until_ms.max(attempt.map_or(0, |it| it.due_ms(&self.rules)))
-    }
-
-    /// Returns whether the message's group has an older message, or another message under lease.
-    pub(super) fn is_blocked(
-        &self,
-        position: Position,
-        meta: Option<&DeliveryMeta>,
-        now_ms: u64,
-    ) -> bool {
-        let is_grouped = self.rules.is_grouped && rule_on(Rule::OldestInGroupFirst);
-        let Some(group) = meta.and_then(|meta| meta.group).filter(|_| is_grouped) else {
-            return false;
-        };
-        let head = self.groups.get(&group).and_then(Group::first_key);
-        let key = (meta.map_or(position.0, |meta| meta.order_hlc), position.1);
-        let lock_holder =
-            self.group_locks.get(&group).filter(|lock_holder| **lock_holder != position.1);
-        let is_leased = |lock_holder: &Dot| {
-            self.attempts.get(lock_holder).is_some_and(|it| it.attempt.is_leased(now_ms))
-        };
-        head.is_some_and(|head| head < key) || lock_holder.is_some_and(is_leased)
-    }
-
-    /// Records that a leased message blocks its group. Dead messages do not belong to a group. A
-    /// lease that the broker takes to drop a message does not replace another active lease as the
-    /// lock holder.
-    pub(super) fn lock_group(
-        &mut self,
-        attempt: &Attempt,
-        meta: Option<&DeliveryMeta>,
-        now_ms: u64,
-    ) {
-        let group = meta.and_then(|meta| meta.group).filter(|_| self.rules.is_grouped);
-        if let (Some(group), LeaseState::Leased { .. }, None) =
-            (group, attempt.state, attempt.dead_letter)
-        {
-            let lock_holder =
-                self.group_locks.get(&group).and_then(|lock_holder| self.attempts.get(lock_holder));
-            if lock_holder.is_some_and(|it| it.attempt.is_leased(now_ms)) {
-                return;
-            }
-            self.group_locks.insert(group, attempt.position.1);
-        }
-    }
-
-    /// Releases the group lock if this message holds it. Returns the group's oldest message if it
-    /// was waiting for the lock, in which case the caller must index it.
-    pub(super) fn unlock_group(
-        &mut self,
-        position: Position,
-        meta: Option<&DeliveryMeta>,
-    ) -> Option<Position> {
-        let group = meta?.group?;
-        if self.group_locks.get(&group) != Some(&position.1) {
-            return None;
-        }
-        self.group_locks.remove(&group);
-        let head = self.groups.get(&group)?.head();
-        head.filter(|head| *head != position)
     }
 
     /// Inserts a message into the collection for its current state. Returns `true` if the message

@@ -1,6 +1,7 @@
 //! Settlement: a lease holder acks or releases a message, or extends its lease.
 
 use super::depth::first_due_ms;
+use super::reader::Reader;
 use super::{Position, Stream, push_unique};
 use crate::crdt::dot::Dot;
 use crate::failure::{Failure, FailureKind};
@@ -55,20 +56,49 @@ impl Stream {
             return Err(ReplicaError::NoReader);
         }
         let mut changes = Vec::new();
-        let mut votes = Vec::with_capacity(op.items.len());
+        let mut votes: Vec<SettleVote> = Vec::with_capacity(op.items.len());
         let (id, reasons) = (op.reader, &op.reasons);
         let is_repair = false;
         let mut ctx =
             SettleContext { id, now_ms, wall_ms, reasons, is_repair, changes: &mut changes };
         for item in &op.items {
             let item = SettleItem { position: self.local_position(item.position), ..*item };
-            let vote = self.vote_on_item(op.reader, &item, now_ms);
+            // A check writes nothing, so its earlier extensions do not show in the lease states.
+            let is_extended = |dot: Dot| {
+                let mut earlier = op.items.iter().zip(&votes);
+                earlier.any(|(it, vote)| {
+                    (it.position.1, it.counter, *vote) == (dot, item.counter, SettleVote::Accepted)
+                        && is_extension(it.action)
+                })
+            };
+            let vote = match self.is_extension_blocked(id, &item, is_extended, now_ms) {
+                true => SettleVote::LeaseLost,
+                false => self.vote_on_item(id, &item, now_ms),
+            };
             if vote == SettleVote::Accepted && !op.check_only {
                 self.apply_settlement(&item, &mut ctx);
             }
             votes.push(vote);
         }
         Ok((votes, changes))
+    }
+
+    /// Returns whether an item would revive an expired lease while the message's group blocks it.
+    /// The messages of a batch do not block each other [F49].
+    fn is_extension_blocked(
+        &self,
+        id: SubscriptionId,
+        item: &SettleItem,
+        is_extended: impl Fn(Dot) -> bool,
+        now_ms: u64,
+    ) -> bool {
+        let (dot, ballot) = (item.position.1, (item.requester, item.counter));
+        let is_blocked =
+            |it: &Reader| it.is_blocked(item.position, self.delivery_meta.get(&dot), now_ms);
+        is_extension(item.action)
+            && !self.attempt(id, dot).is_some_and(|it| it.is_leased(now_ms))
+            && self.readers.get(&id).is_some_and(is_blocked)
+            && !self.continues_batch(id, dot, ballot, is_extended, now_ms)
     }
 
     fn vote_on_item(&self, id: SubscriptionId, item: &SettleItem, now_ms: u64) -> SettleVote {
@@ -86,17 +116,6 @@ impl Stream {
         }
         let is_pending = self.is_pending(id, dot);
         let is_settled = self.is_known(dot) && !is_pending;
-        // An expired lease cannot be extended while another message of its group blocks this one.
-        if matches!(
-            item.action,
-            SettleAction::Extend { .. } | SettleAction::Renew { .. } | SettleAction::Detach { .. }
-        ) && self.readers.get(&id).is_some_and(|reader| {
-            let is_leased =
-                reader.attempts.get(&dot).is_some_and(|it| it.attempt.is_leased(now_ms));
-            !is_leased && reader.is_blocked(item.position, self.delivery_meta.get(&dot), now_ms)
-        }) {
-            return SettleVote::LeaseLost;
-        }
         let reader = self.readers.get(&id);
         let has_moved = || reader.is_some_and(|reader| reader.may_have_moved_after(item));
         if is_settled && item.action == SettleAction::Ack && has_moved() {
@@ -388,7 +407,7 @@ impl Stream {
         }
         let Some(reader) = self.readers.get_mut(&id) else { return };
         reader.unindex(position);
-        reader.lock_group(&attempt, self.delivery_meta.get(&dot), ctx.now_ms);
+        reader.lock_group(&attempt, self.delivery_meta.get(&dot));
         let Some(entry) = reader.attempts.get_mut(&dot) else { return };
         entry.attempt = attempt;
         (entry.has_row, entry.is_extended) = (true, true);
@@ -400,6 +419,16 @@ impl Stream {
         }
         self.reindex(id, position, ctx.now_ms);
     }
+}
+
+/// Returns whether an action leaves its lease active.
+fn is_extension(action: SettleAction) -> bool {
+    matches!(
+        action,
+        SettleAction::Extend { duration_ms: 1.. }
+            | SettleAction::Renew { .. }
+            | SettleAction::Detach { .. }
+    )
 }
 
 /// Returns the failure to record for a settlement that leaves the message with `failure_count`.

@@ -277,8 +277,10 @@ impl Operations {
             stream: stream.clone(),
             options: options.clone(),
         };
-        // A keyed receive needs its own id to find its leases again [F26].
+        // A keyed receive needs its own id to find its leases again [F26], and the messages of a
+        // group must not be distributed among several clients.
         if options.requester.is_none()
+            && options.max_per_group <= 1
             && is_small(&receive)
             && let Some(received) =
                 self.receives.submit(receive).await.ok_or(ReceiveError::NoQuorum)?

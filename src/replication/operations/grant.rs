@@ -75,12 +75,15 @@ impl Operations {
         let local = async move { replica.reply_leased(ticket, votes).await };
         let [request, fallback] = [op, full_op].map(|op| Arc::new(Request::Lease(op)));
         let request = QuorumRequest { fallback: Some(fallback), ..QuorumRequest::new(request) };
-        self.count_grants(batch, request, local).await
+        self.count_grants(batch, (options.max_per_group > 1).then_some(&*cell), request, local)
+            .await
     }
 
+    /// `batched_in` is the local replica if the request may hold several messages of one group.
     async fn count_grants(
         self: &Arc<Self>,
         mut batch: LeasedBatch,
+        batched_in: Option<&StreamCell>,
         request: QuorumRequest,
         local: impl Future<
             Output = Result<tertulia_protocol::op::VoterResponse, crate::replica::StoreFailed>,
@@ -117,17 +120,15 @@ impl Operations {
                 voters.outcome().is_some() && tallies.iter().all(|tally| tally.outcome().is_some())
             })
             .await;
-        let (mut won, mut lost) = (Vec::new(), Vec::new());
+        // Do not deliver a lease that expired while waiting for the replicas [R20].
         let now_ms = self.coordinator.clock().boottime_ms();
-        for (i, delivery) in std::mem::take(&mut batch.deliveries).into_iter().enumerate() {
-            // Do not deliver a lease that expired while waiting for the replicas [R20].
-            if tallies[i].has_quorum() && delivery.lease.is_active_at(now_ms) {
-                won.push(delivery)
-            } else {
-                lost.push(delivery)
-            }
+        let mut has_quorum = tallies.iter().map(Tally::has_quorum);
+        let is_lost =
+            |it: &mut Delivery| has_quorum.next() != Some(true) || !it.lease.is_active_at(now_ms);
+        let mut lost: Vec<Delivery> = batch.deliveries.extract_if(.., is_lost).collect();
+        if let Some(cell) = batched_in {
+            lost.extend(batch.take_out_of_order(cell));
         }
-        batch.deliveries = won;
         // Dropping this withdraws the lost leases, even if the client disconnects during
         // `apply_hints` [R25].
         let (operations, reader) = (self.clone(), batch.reader);

@@ -79,13 +79,41 @@ impl Operations {
         // Concurrent attempts of one request may hold more than `max` leases in total. The rest are
         // returned after these are settled.
         leased.sort_by_key(|attempt| attempt.position);
+        let is_batched = options.max_per_group > 1;
+        if is_batched {
+            leased = self.gapless_leases(cell, stream, reader, leased).await?;
+            if leased.is_empty() {
+                return Ok(None);
+            }
+        }
         if options.max > 0 {
             leased.truncate(options.max);
         }
         let deliveries = self.extend_and_read(stream, options, leased, started_ms).await?;
         let (operations, stream) = (self.clone(), stream.clone());
-        let batch = LeasedBatch { operations, stream, reader, deliveries, is_repeat: true };
+        let mut batch = LeasedBatch { operations, stream, reader, deliveries, is_repeat: true };
+        if is_batched {
+            batch.take_out_of_order(cell);
+        }
         Ok((!batch.deliveries.is_empty()).then_some(batch))
+    }
+
+    /// Sorts leases in group order, and omits those that follow a message which the request does
+    /// not hold. The first attempt may have failed before it could withdraw them [F50].
+    async fn gapless_leases(
+        &self,
+        cell: &StreamCell,
+        stream: &StreamRef,
+        reader: SubscriptionId,
+        leased: Vec<Attempt>,
+    ) -> Result<Vec<Attempt>, ReceiveError> {
+        if !self.repairer.sync_with_quorum(stream, tokio::time::Instant::now()).await {
+            return Err(ReceiveError::NoQuorum);
+        }
+        let positions: Vec<_> = leased.iter().map(|attempt| attempt.position).collect();
+        let gapless = cell.decide(|state| state.select_gapless(reader, &positions));
+        let lease_at = |position| leased.iter().find(|it| it.position == position).copied();
+        Ok(gapless.into_iter().filter_map(lease_at).collect())
     }
 
     /// Extends leases and returns their messages, except for the leases that have ended.

@@ -55,6 +55,8 @@ pub struct ReceiveOptions {
     pub from_dead: bool,
     /// Maximum number of messages.
     pub max: usize,
+    /// Maximum number of consecutive messages of one group, if the reader enforces group order.
+    pub max_per_group: usize,
     /// Maximum total size. The first message is returned even if it is larger.
     pub bytes_max: usize,
     /// Duration of the leases.
@@ -180,6 +182,17 @@ impl LeasedBatch {
     #[must_use]
     pub fn into_deliveries(mut self) -> Vec<Delivery> {
         std::mem::take(&mut self.deliveries)
+    }
+
+    /// Removes and returns the messages that would overtake an older one of their group [F50].
+    /// Groups with a redelivery move behind the others, like redeliveries in an unordered queue.
+    pub(super) fn take_out_of_order(&mut self, cell: &StreamCell) -> Vec<Delivery> {
+        let positions: Vec<Position> = self.deliveries.iter().map(|it| it.lease.position).collect();
+        let gapless = cell.decide(|state| state.select_gapless(self.reader, &positions));
+        let redelivered = self.deliveries.iter().filter(|it| it.lease.receive_count > 1);
+        let groups: Vec<_> = redelivered.filter_map(|it| it.header.group).collect();
+        self.deliveries.sort_by_key(|it| it.header.group.is_some_and(|it| groups.contains(&it)));
+        self.deliveries.extract_if(.., |it| !gapless.contains(&it.lease.position)).collect()
     }
 
     /// Splits off the first `count` messages, or all if there are fewer, for another client.
@@ -366,7 +379,7 @@ impl Operations {
                 if side == Side::Dead {
                     return (state.pick_dead_letters(reader, max), false);
                 }
-                let messages = state.pick(reader, max, now_ms);
+                let messages = state.pick_batches(reader, max, options.max_per_group, now_ms);
                 let needs_refill =
                     max > 0 && messages.is_empty() && state.unread_after(reader).is_some();
                 (messages, needs_refill)

@@ -880,6 +880,7 @@ async fn g19_every_node_reports_majority_stats_and_offline_members() {
         lease_seconds: Some(600),
         auto_ack: false,
         from_dead: false,
+        max_per_group: 1,
         key: None,
     };
     let source = Source::Queue("jobs");

@@ -86,6 +86,7 @@ impl Cluster {
             requester: None,
             from_dead: false,
             max,
+            max_per_group: 1,
             bytes_max: 8 << 20,
             duration_ms: 60_000,
             in_flight_max: 120_000,
