@@ -170,7 +170,7 @@ fn settlements_keep_order_and_allow_duplicate_receipts() {
         |n| serde_json::json!({ "ack": (0..n).map(|i| format!("r{i}")).collect::<Vec<_>>() });
     assert_eq!(decode_error::<SettlementRequest>(ack_batch(1_000).to_string().as_bytes()), None);
     assert_rejected::<SettlementRequest>(&ack_batch(1_001).to_string(), "validation-failed", "ack");
-    let item = r#"{"extend": [{"receipt": "b", "lease_seconds": 0}]}"#;
+    let item = r#"{"extend": [{"receipt": "b", "lease_seconds": -1}]}"#;
     let problem = items(item).remove(0).1.unwrap_err();
     assert_eq!(problem.errors.unwrap()[0].field, "extend[0].lease_seconds");
 }

@@ -1,6 +1,7 @@
 //! Why a delivery failed.
 
-use crate::message::envelope::Reason;
+use crate::lease::DeadLetterRecord;
+use crate::message::envelope::{DeadLetterInfo, Reason};
 use serde::{Deserialize, Serialize};
 
 /// How a failed delivery ended.
@@ -31,6 +32,29 @@ pub struct LastError {
     pub kind: FailureKind,
     /// The reason that the consumer gave for this failure.
     pub reason: Option<Reason>,
+}
+
+impl DeadLetterRecord {
+    /// Describes this dead-lettering for consumers. `earlier` is the one that moved the message
+    /// into `source`, if any. Its receives are included.
+    #[must_use]
+    pub fn to_info(
+        self,
+        source: String,
+        last_error: Option<LastError>,
+        earlier: Option<&DeadLetterInfo>,
+    ) -> DeadLetterInfo {
+        let Self { reason, dead_lettered_ms, receive_count, first_received_ms } = self;
+        let first_received_ms = Some(first_received_ms).filter(|ms| *ms > 0);
+        DeadLetterInfo {
+            source,
+            reason,
+            dead_lettered_ms,
+            last_error,
+            receive_count: receive_count.saturating_add(earlier.map_or(0, |it| it.receive_count)),
+            first_received_ms: earlier.and_then(|it| it.first_received_ms).or(first_received_ms),
+        }
+    }
 }
 
 impl Reason {

@@ -3,8 +3,8 @@
 
 use super::op::{LeaseVote, SettleAction, SettleItem, SettleVote};
 use super::stream::Position;
-use crate::failure::{Failure, FailureKind, LastError};
-use crate::message::envelope::{DeadLetterInfo, DeadLetterReason};
+use crate::failure::{Failure, FailureKind};
+use crate::message::envelope::DeadLetterReason;
 use crate::time::Moment;
 use serde::{Deserialize, Serialize};
 use tertulia_base::ids::RequesterId;
@@ -96,29 +96,6 @@ pub struct DeadLetterRecord {
     pub receive_count: u32,
     /// The message's [`Attempt::first_received_ms`] at that time.
     pub first_received_ms: u64,
-}
-
-impl DeadLetterRecord {
-    /// Describes this dead-lettering for consumers. `earlier` is the one that moved the message
-    /// into `source`, if any. Its receives are included.
-    #[must_use]
-    pub fn to_info(
-        self,
-        source: String,
-        last_error: Option<LastError>,
-        earlier: Option<&DeadLetterInfo>,
-    ) -> DeadLetterInfo {
-        let Self { reason, dead_lettered_ms, receive_count, first_received_ms } = self;
-        let first_received_ms = Some(first_received_ms).filter(|ms| *ms > 0);
-        DeadLetterInfo {
-            source,
-            reason,
-            dead_lettered_ms,
-            last_error,
-            receive_count: receive_count.saturating_add(earlier.map_or(0, |it| it.receive_count)),
-            first_received_ms: earlier.and_then(|it| it.first_received_ms).or(first_received_ms),
-        }
-    }
 }
 
 /// The leases that a replica granted to one receive request, as stored on disk.

@@ -27,8 +27,9 @@ const TEN_YEARS_SECONDS: i64 = 3_650 * DAY_SECONDS;
 settings! {
     // Queues and subscriptions.
     delivery {
-        /// How long a received message stays leased, unless the receive request specifies its own lease.
-        1 lease_seconds: i32 = 30, seconds(1, LEASE_SECONDS_MAX as i64);
+        /// How long a received message stays leased, unless the receive request specifies its own lease. With 0,
+        /// the lease expires on delivery, except that push consumers and receives with an idempotency key get 10 s.
+        1 lease_seconds: i32 = 30, seconds(0, LEASE_SECONDS_MAX as i64);
         /// How long the broker keeps renewing the lease of a message pushed to a connected event stream or
         /// WebSocket. 0 disables renewal.
         15 max_renewal_seconds: i32 = 1_800, seconds(0, LEASE_SECONDS_MAX as i64);

@@ -713,7 +713,7 @@ def check_receipts(client, alice):
         ({}, "ack"), ({"ack": []}, "ack"), ({"ack": ["a"] * 1001}, "ack"),
         ({"ack": [5]}, "ack[0]"),
         ({"extend": [{"receipt": "a"}]}, "extend[0].lease_seconds"),
-        ({"extend": [{"receipt": "a", "lease_seconds": 0}]}, "extend[0].lease_seconds"),
+        ({"extend": [{"receipt": "a", "lease_seconds": -1}]}, "extend[0].lease_seconds"),
         ({"release": [{"receipt": "a", "outcome": "poisoned"}]}, "release[0].outcome"),
         ({"release": [{"receipt": "a", "nonsense": 1}]}, "release[0].nonsense"),
         ({"release": [{"receipt": "a", "outcome": 5}]}, "release[0].outcome"),

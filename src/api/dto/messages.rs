@@ -269,7 +269,8 @@ pub struct ReceiveRequest {
     /// How long to wait for the first message (long polling), in seconds. Default: 0.
     #[serde(default, deserialize_with = "non_null")]
     pub wait_seconds: Option<i32>,
-    /// The lease duration, in seconds. Default: the queue's `lease_seconds`.
+    /// The lease duration, in seconds. With 0, the lease expires on delivery, and its receipt works
+    /// until the message is leased again. Default: the queue's `lease_seconds`.
     #[serde(default, deserialize_with = "non_null")]
     pub lease_seconds: Option<i32>,
     /// Whether to acknowledge the messages before returning them. They are then delivered at most
@@ -299,7 +300,7 @@ impl Validate for ReceiveRequest {
         bound("max_messages", Constraint::Number(1, limits::RECEIVE_BATCH_MAX as i64)),
         bound("max_per_group", Constraint::Number(1, limits::RECEIVE_BATCH_MAX as i64)),
         bound("wait_seconds", Constraint::Number(0, limits::WAIT_SECONDS_MAX as i64)),
-        bound("lease_seconds", Constraint::Number(1, limits::LEASE_SECONDS_MAX as i64)),
+        bound("lease_seconds", Constraint::Number(0, limits::LEASE_SECONDS_MAX as i64)),
     ];
 
     fn validate(&self, violations: &mut Violations) {

@@ -14,7 +14,7 @@ use tertulia_broker::error::{BrokerError, Outcome};
 use tertulia_broker::{Action, ExtendedLease, Reason, SettleStatus, Settlement};
 
 /// The valid range of a lease duration, in seconds.
-const LEASE_SECONDS: Constraint = Constraint::Number(1, limits::LEASE_SECONDS_MAX as i64);
+const LEASE_SECONDS: Constraint = Constraint::Number(0, limits::LEASE_SECONDS_MAX as i64);
 /// The valid length of a receipt, in characters.
 const RECEIPT: Constraint = Constraint::Text(1, limits::RECEIPT_CHARS_MAX);
 
@@ -22,7 +22,7 @@ const RECEIPT: Constraint = Constraint::Text(1, limits::RECEIPT_CHARS_MAX);
 #[derive(Debug, Object, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct LeaseExtension {
-    /// The new lease duration, in seconds from now.
+    /// The new lease duration, in seconds from now. With 0, the lease expires at once.
     pub lease_seconds: i32,
 }
 
@@ -147,7 +147,7 @@ pub struct SettlementRequest {
 pub struct ExtendItem {
     /// The receipt of the lease.
     pub receipt: String,
-    /// The new lease duration, in seconds from now.
+    /// The new lease duration, in seconds from now. With 0, the lease expires at once.
     pub lease_seconds: i32,
 }
 

@@ -149,6 +149,8 @@ const RECEIPT: Bound = bound("receipt", Constraint::Text(1, limits::RECEIPT_CHAR
 const CREDIT: Bound = bound("credit", Constraint::Number(1, limits::CREDIT_MAX as i64));
 const LEASE_SECONDS: Bound =
     bound("lease_seconds", Constraint::Number(1, limits::LEASE_SECONDS_MAX as i64));
+const EXTENSION_SECONDS: Bound =
+    bound("lease_seconds", Constraint::Number(0, limits::LEASE_SECONDS_MAX as i64));
 
 fn validate_queue(violations: &mut Violations, name: &str) {
     if let Err(error) = QueueName::parse(name) {
@@ -270,7 +272,7 @@ frame! {
     }
 }
 frame! {
-    Extend { receipt: String, lease_seconds: i32 } [RECEIPT, LEASE_SECONDS] |it, violations| {
+    Extend { receipt: String, lease_seconds: i32 } [RECEIPT, EXTENSION_SECONDS] |it, violations| {
         violations.check_text::<Self>("receipt", Some(&it.receipt));
         violations.check_number::<Self>("lease_seconds", Some(it.lease_seconds));
     }

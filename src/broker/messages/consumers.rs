@@ -15,7 +15,7 @@
 
 use super::Messaging;
 use super::receipts::Receipt;
-use super::receive::{ReceiveRequest, ReceivedMessage, saturating_i32};
+use super::receive::{ReceiveMode, ReceiveRequest, ReceivedMessage, saturating_i32};
 use crate::{Action, BrokerError, BrokerResult, Caller};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -206,7 +206,7 @@ impl Messaging {
         let consumer = self.consumers.lock().get(&key).and_then(Weak::upgrade);
         let Some(consumer) = consumer else { return };
         match (outcome, action) {
-            (SettleOutcome::Done, Action::Extend { lease_seconds }) => {
+            (SettleOutcome::Done, Action::Extend { lease_seconds: lease_seconds @ 1.. }) => {
                 let ms = u64::try_from(lease_seconds).unwrap_or(0) * 1_000;
                 consumer.record_extension(&key, ms);
             }
@@ -287,9 +287,10 @@ impl ConsumerState {
             ..ReceiveRequest::default()
         };
         let (caller, source) = (&self.caller, self.source.as_source());
-        let bytes_max = limits::PREFETCH_BYTES_MAX;
-        let messages =
-            self.messaging.receive_with_limit(caller, source, request, bytes_max, || {}).await?;
+        let messages = self
+            .messaging
+            .receive_in_mode(caller, source, request, ReceiveMode::Push, || {})
+            .await?;
         let now_ms = self.now_ms();
         let prefetched = messages.into_iter().filter_map(|message| {
             let receipt = self.messaging.decrypt_receipt(message.receipt.as_deref()?)?;
@@ -371,7 +372,7 @@ impl Consumer {
                     backoff = (backoff * 2).min(BACKOFF_MAX);
                     return Ok(());
                 };
-                let lease_seconds = shared.lease_seconds.unwrap_or(info.delivery.lease_seconds);
+                let lease_seconds = info.lease_seconds(shared.lease_seconds);
                 if capacity == 0 {
                     shared.wait_for_capacity(lease_seconds).await;
                     return Ok(());

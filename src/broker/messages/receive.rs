@@ -46,7 +46,8 @@ pub struct ReceiveRequest {
     pub max_per_group: i32,
     /// How long to wait for a message, 0–30 seconds.
     pub wait_seconds: i32,
-    /// The lease duration. `None` uses the source's setting.
+    /// The lease duration. `None` uses the source's setting. A lease of 0 seconds has expired when
+    /// the messages are returned, and its receipts work until the next lease.
     pub lease_seconds: Option<i32>,
     /// Whether to ack the messages before responding, which gives at-most-once delivery without
     /// receipts.
@@ -57,7 +58,35 @@ pub struct ReceiveRequest {
     pub key: Option<String>,
 }
 
+/// What happens to the leases before their messages are returned.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Handover {
+    Lease,
+    /// The messages are acked [F12].
+    Ack,
+    /// The leases are shortened to 0 seconds [F52].
+    Expire,
+}
+
+/// How messages get to a consumer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ReceiveMode {
+    Pull,
+    Push,
+}
+
 impl ReceiveRequest {
+    fn handover(&self, info: &SourceInfo, mode: ReceiveMode) -> Handover {
+        // Renewals and idempotent retries need an active lease, so they ignore a setting of 0.
+        let needs_lease = mode == ReceiveMode::Push || self.key.is_some();
+        match self.lease_seconds {
+            _ if self.auto_ack => Handover::Ack,
+            Some(0) => Handover::Expire,
+            None if info.delivery.lease_seconds == 0 && !needs_lease => Handover::Expire,
+            _ => Handover::Lease,
+        }
+    }
+
     fn check_auto_ack(&self) -> BrokerResult<()> {
         if self.auto_ack && self.key.is_some() {
             // Settled messages cannot be redelivered on a retry.
@@ -118,18 +147,16 @@ impl Messaging {
         request: ReceiveRequest,
         on_idle: impl FnMut() + Send,
     ) -> BrokerResult<Vec<ReceivedMessage>> {
-        self.receive_with_limit(caller, source, request, self.memory.page_bytes_max(), on_idle)
-            .await
+        self.receive_in_mode(caller, source, request, ReceiveMode::Pull, on_idle).await
     }
 
-    /// Like [`Self::receive`], with a custom limit on the total body size. The first message is
-    /// returned even if it exceeds the limit.
-    pub(crate) async fn receive_with_limit(
+    /// Like [`Self::receive`], for either kind of consumer.
+    pub(super) async fn receive_in_mode(
         &self,
         caller: &Caller,
         source: Source<'_>,
         request: ReceiveRequest,
-        bytes_max: usize,
+        mode: ReceiveMode,
         mut on_idle: impl FnMut() + Send,
     ) -> BrokerResult<Vec<ReceivedMessage>> {
         metrics::counter!("tertulia_receives_total").increment(1);
@@ -167,14 +194,15 @@ impl Messaging {
                 listener = self.translate_result(&info.address, listen).await?;
                 continue;
             }
-            let batch = match self.try_lease(caller, &info, &request, bytes_max).await {
+            let batch = match self.try_lease(caller, &info, &request, mode).await {
                 // Retry without waiting, because messages that are already stored trigger no
                 // notification. The failed attempt took long enough to serve as a backoff.
                 Err(error) if error == CONTENDED && Instant::now() < until => continue,
                 result => result?,
             };
             if !batch.deliveries.is_empty() {
-                return self.deliver(caller, source, &info, batch, request.auto_ack).await;
+                let handover = request.handover(&info, mode);
+                return self.deliver(caller, source, &info, batch, handover).await;
             }
             if request.wait_seconds == 0 || self.stopping.is_cancelled() {
                 return Ok(Vec::new());
@@ -215,9 +243,13 @@ impl Messaging {
         caller: &Caller,
         info: &SourceInfo,
         request: &ReceiveRequest,
-        bytes_max: usize,
+        mode: ReceiveMode,
     ) -> BrokerResult<LeasedBatch> {
-        let seconds = request.lease_seconds.unwrap_or(info.delivery.lease_seconds);
+        let seconds = info.lease_seconds(request.lease_seconds);
+        let bytes_max = match mode {
+            ReceiveMode::Pull => self.memory.page_bytes_max(),
+            ReceiveMode::Push => limits::PREFETCH_BYTES_MAX,
+        };
         // A caller that lost its permission gets no messages, not even those it has leased. A
         // paused source still serves idempotent retries and dead letters.
         let is_forbidden = self.require_not_suspended(caller, info).is_err();
@@ -258,7 +290,7 @@ impl Messaging {
         source: Source<'_>,
         info: &SourceInfo,
         mut batch: LeasedBatch,
-        auto_ack: bool,
+        handover: Handover,
     ) -> BrokerResult<Vec<ReceivedMessage>> {
         // Authorize again, because the replicas may have been slow to respond [R45].
         self.require_not_suspended(caller, &self.authorize_consumer(caller, source).await?)?;
@@ -271,6 +303,15 @@ impl Messaging {
         }
         // Reserve memory before settling, so that an error still releases the leases.
         let memory = self.reserve_memory(caller, batch.deliveries.iter().map(|it| &it.content))?;
+        let recheck = || {
+            let info = self.recheck_consumer(caller, source);
+            info.and_then(|it| self.require_not_suspended(caller, &it))
+        };
+        if handover == Handover::Expire {
+            batch.expire().await;
+            recheck()?;
+        }
+        let auto_ack = handover == Handover::Ack;
         if auto_ack {
             let ack = |delivery: &Delivery| delivery.lease.to_settle_item(SettleAction::Ack);
             let items = batch.deliveries.iter().map(ack).collect();
@@ -282,9 +323,7 @@ impl Messaging {
             if batch.deliveries.is_empty() {
                 return Err(BrokerError::NotEnoughReplicas { outcome: Outcome::Unknown });
             }
-            let access = self
-                .recheck_consumer(caller, source)
-                .and_then(|it| self.require_not_suspended(caller, &it));
+            let access = recheck();
             self.objects.notify_if_drained(info.stream.generation);
             // A caller that lost its permission meanwhile gets no messages. They are already
             // settled, so report an unknown outcome: a rejection would imply that nothing changed.
@@ -384,7 +423,6 @@ mod tests {
     use std::collections::BTreeSet;
     use tertulia_protocol::message::envelope::Body;
     use tertulia_protocol::record::Permission;
-    use tertulia_protocol::settings::Ordering;
 
     fn long_poll() -> ReceiveRequest {
         ReceiveRequest { max_messages: 1, wait_seconds: 30, ..ReceiveRequest::default() }
@@ -501,14 +539,17 @@ mod tests {
             .await
             .unwrap();
         let q = Source::Queue("q");
-        for auto_ack in [false, true] {
+        for handover in [Handover::Lease, Handover::Ack, Handover::Expire] {
             send(&broker, &ana, "secret").await;
             let info = broker.messages.resolve_source(&eva, q, Permission::Receive).await.unwrap();
-            let batch =
-                broker.messages.try_lease(&eva, &info, &long_poll(), 1 << 20).await.unwrap();
+            let batch = broker
+                .messages
+                .try_lease(&eva, &info, &long_poll(), ReceiveMode::Pull)
+                .await
+                .unwrap();
             assert_eq!(batch.deliveries.len(), 1);
             broker.objects.delete_grant(&ana, "q", "eva").await.unwrap();
-            let result = broker.messages.deliver(&eva, q, &info, batch, auto_ack).await;
+            let result = broker.messages.deliver(&eva, q, &info, batch, handover).await;
             assert_eq!(result.unwrap_err(), BrokerError::Forbidden { required: "receive" });
             let next = broker.messages.receive(&ana, q, long_poll(), || {}).await.unwrap();
             assert_eq!(
@@ -543,9 +584,10 @@ mod tests {
         broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
         send(&broker, &ana, "late").await;
         let info = broker.messages.resolve_source(&ana, q, Permission::Receive).await.unwrap();
-        let batch = broker.messages.try_lease(&ana, &info, &long_poll(), 1 << 20).await.unwrap();
+        let batch =
+            broker.messages.try_lease(&ana, &info, &long_poll(), ReceiveMode::Pull).await.unwrap();
         clock.advance_ms(batch.deliveries[0].lease.duration_ms + 1);
-        let result = broker.messages.deliver(&ana, q, &info, batch, false).await;
+        let result = broker.messages.deliver(&ana, q, &info, batch, Handover::Lease).await;
         assert!(matches!(result, Err(BrokerError::Overloaded { .. })), "{result:?}");
     }
 

@@ -15,6 +15,9 @@ use tertulia_protocol::settings::SubscriptionConfig;
 use tertulia_replication::quorum::coordinator::StreamRef;
 use tertulia_replication::replica::settings;
 
+/// The lease that the broker takes in place of one of 0 seconds [F52].
+const PROVISIONAL_LEASE_SECONDS: i32 = 10;
+
 /// The queue or subscription to receive from, as named by the client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Source<'a> {
@@ -103,6 +106,14 @@ pub struct SourceInfo {
 }
 
 impl SourceInfo {
+    /// Returns the duration of the lease to request from the replicas, which is never 0 [F52].
+    pub(super) fn lease_seconds(&self, requested: Option<i32>) -> i32 {
+        match requested.unwrap_or(self.delivery.lease_seconds) {
+            0 => PROVISIONAL_LEASE_SECONDS,
+            seconds => seconds,
+        }
+    }
+
     pub(super) fn is_queue(&self) -> bool {
         self.reader == SubscriptionId::QUEUE
     }

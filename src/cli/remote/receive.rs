@@ -259,7 +259,8 @@ struct ActiveLeases {
 
 impl ActiveLeases {
     fn new(flags: &ReceiveFlags) -> Self {
-        let lease_seconds = flags.lease.unwrap_or(FOLLOW_LEASE_SECONDS);
+        // Without a lease, the same messages would be printed over and over.
+        let lease_seconds = flags.lease.filter(|it| *it != 0).unwrap_or(FOLLOW_LEASE_SECONDS);
         let mut leases = Self {
             receipts: Vec::new(),
             printed_count: 0,

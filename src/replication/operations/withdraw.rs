@@ -69,6 +69,15 @@ impl LeasedBatch {
         self.operations.withdraw(&self.stream, self.reader, expired.collect());
     }
 
+    /// Shortens the leases to 0 seconds [F52]. The outcome does not matter: the consumer does not
+    /// rely on a lease, and one that stays active only delays the next delivery.
+    pub async fn expire(&mut self) {
+        let expire = SettleAction::Extend { duration_ms: 0 };
+        let items = self.deliveries.iter().map(|it| it.lease.to_settle_item(expire)).collect();
+        self.operations.settle(&self.stream, self.reader, items, false).await;
+        self.deliveries.iter_mut().for_each(|it| it.lease.duration_ms = 0);
+    }
+
     /// Keeps the settled messages, and withdraws those that were definitely not settled. They would
     /// otherwise stay hidden until the lease expires, and count as failures. A message with an
     /// unknown outcome is neither kept nor withdrawn [F12].
