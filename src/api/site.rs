@@ -1,4 +1,5 @@
-//! Checks whether a request comes from this machine, and whether it comes from another web origin.
+//! Checks whether a request comes from this machine or from another web origin, and whether its
+//! client uses HTTPS.
 
 use super::client_address::is_proxy;
 use ipnet::IpNet;
@@ -44,6 +45,18 @@ pub(super) fn is_local_only(request: &Request, proxies: &[IpNet]) -> bool {
     is_loopback(request.local_addr()) && is_local(request, proxies)
 }
 
+/// Returns whether the client uses HTTPS. A peer in `proxies` reports this in `X-Forwarded-Proto`.
+pub(super) fn uses_https(request: &Request, proxies: &[IpNet]) -> bool {
+    let peer = request.remote_addr().as_socket_addr();
+    let is_forwarded = peer.is_some_and(|it| is_proxy(it.ip(), proxies));
+    match request.header("x-forwarded-proto").filter(|_| is_forwarded) {
+        Some(list) => {
+            list.split(',').next().is_some_and(|it| it.trim().eq_ignore_ascii_case("https"))
+        }
+        None => *request.scheme() == Scheme::HTTPS,
+    }
+}
+
 /// Returns whether a browser reports that the request comes from another origin. A different port
 /// on the same host is a different origin. Non-browser clients send neither `Sec-Fetch-Site` nor
 /// `Origin`, so their requests are never cross-origin.
@@ -55,7 +68,7 @@ pub(super) fn is_cross_origin(request: &Request) -> bool {
     // Fall back to `Origin` for older browsers and WebSocket handshakes.
     headers.get(ORIGIN).is_some_and(|origin| {
         let origin_authority = origin.to_str().ok().and_then(|origin| origin.split_once("://"));
-        // A plain HTTP listener may be behind a proxy that terminates TLS.
+        // A plain HTTP connection may come from a proxy that terminates TLS.
         let is_plain_http = *request.scheme() != Scheme::HTTPS;
         origin_authority.is_none_or(|(scheme, origin_authority)| {
             Some(origin_authority) != authority(request) || (scheme != "https" && !is_plain_http)

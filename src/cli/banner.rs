@@ -19,16 +19,15 @@ pub(super) fn parse_api_url(line: &str) -> Option<String> {
 
 /// Returns the startup banner, with the URLs and the first commands, which can be pasted as is.
 pub(super) fn banner(settings: &Settings, node: &Node) -> String {
-    let scheme = if settings.http.tls { "https" } else { "http" };
     let local = node.local_addr();
     let host = match &settings.http.advertise {
         Some(advertise) => advertise.to_string(),
         None if local.ip().is_loopback() => format!("localhost:{}", local.port()),
         None => local.to_string(),
     };
-    let url = format!("{scheme}://{host}");
+    let url = format!("https://{host}");
     let ca = settings.data_dir.join(data_dir::CA_FILE);
-    let uses_builtin_ca = settings.http.tls && settings.http.certificate.is_none();
+    let uses_builtin_ca = settings.http.certificate.is_none();
     let ca_flag = if uses_builtin_ca {
         format!("--cacert {} ", suggest::quote_path(&ca))
     } else {

@@ -33,8 +33,8 @@ pub struct NodeDeps {
     pub memory: MemoryPlan,
     /// Renders the metrics.
     pub metrics: Arc<dyn Fn() -> String + Send + Sync>,
-    /// Whether peer connections use TLS. Only simulations disable it.
-    pub peer_tls: bool,
+    /// Whether client and peer connections use TLS. Only simulations disable it.
+    pub uses_tls: bool,
     /// The member that ran in this data directory until its store became corrupt. If set, the node
     /// joins the cluster as that member's replacement and never bootstraps a new cluster.
     pub replaces: Option<NodeId>,
@@ -71,7 +71,7 @@ impl NodeDeps {
             password_cost_log2: PASSWORD_COST_LOG2,
             memory: MemoryPlan::for_limit(container::memory_limit()),
             metrics,
-            peer_tls: true,
+            uses_tls: true,
             replaces: None,
             joined_through: None,
             before_serving: None,

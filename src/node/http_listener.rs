@@ -56,6 +56,9 @@ impl HttpListener {
         keys: &Keys,
     ) -> Result<Self, StartError> {
         let reloader = load_certificate(deps, settings, keys).await?;
+        if let Some(warning) = settings.http.plain_http_warning() {
+            tracing::warn!("{warning}");
+        }
         let addr = settings.http.listen;
         let listener =
             deps.net.bind(addr).await.map_err(|error| StartError::Listen { addr, error })?;
@@ -125,7 +128,7 @@ async fn load_certificate(
     settings: &Settings,
     keys: &Keys,
 ) -> Result<Option<CertReloader>, StartError> {
-    if !settings.http.tls {
+    if !deps.uses_tls {
         return Ok(None);
     }
     if let Some(warning) = wiring::certificate_warning(settings) {
@@ -138,6 +141,7 @@ async fn load_certificate(
 fn httpd_options(deps: &NodeDeps, settings: &Settings) -> Options {
     Options {
         proxies: settings.http.trusted_proxies.clone(),
+        plain_from: settings.http.plain_from.clone(),
         idle_timeout: settings.http.idle_timeout,
         memory: Memory::with_plan(deps.memory),
         ..Options::default()

@@ -83,7 +83,7 @@ impl PeerNetwork {
         let is_single_node = stored.as_ref().is_some_and(|(_, layouts)| layouts.is_single_node());
         let env = (deps.net.clone(), deps.rng.clone());
         let endpoint = PeerEndpoint::open(env, settings, !is_single_node).await?;
-        let tls = match deps.peer_tls {
+        let tls = match deps.uses_tls {
             true => Some(PeerTls::new(keys, &settings.cluster.name, node, &*deps.rng)?),
             false => None,
         };

@@ -65,8 +65,7 @@ pub fn certificate_warning(settings: &Settings) -> Option<String> {
     let http = &settings.http;
     let host =
         http.advertise.as_ref().map_or_else(|| http.listen.ip().to_string(), |it| it.host.clone());
-    let is_missing =
-        http.tls && http.certificate.is_none() && !http.ca_permitted_names.contains(&host);
+    let is_missing = http.certificate.is_none() && !http.ca_permitted_names.contains(&host);
     is_missing.then(|| {
         format!(
             "this node's certificate is not valid for {host}; add the host, its domain or its network \

@@ -128,7 +128,8 @@ impl Cluster {
             .address(index.unwrap_or_else(|| self.ports_used.fetch_add(1, Ordering::SeqCst)));
         let mut settings = Settings::default();
         settings.store.segment_bytes = SMALL_STORE.segment_bytes;
-        (settings.http.listen, settings.http.tls) = (ANY_PORT, false);
+        settings.http.listen = ANY_PORT;
+        settings.http.plain_from = vec!["127.0.0.0/8".parse().unwrap()];
         settings.cluster.listen = Some(addr);
         settings.cluster.seeds =
             self.peers.iter().chain([&addr]).map(ToString::to_string).collect();

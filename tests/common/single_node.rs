@@ -77,7 +77,7 @@ pub async fn start(disk: &FaultDisk, clock: &Arc<ManualClock>) -> Node {
         memory: tertulia_base::memory::MemoryPlan::for_limit(None),
         replaces: None,
         joined_through: None,
-        peer_tls: true,
+        uses_tls: true,
         before_serving: None,
         readiness: Default::default(),
     };

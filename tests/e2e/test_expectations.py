@@ -500,9 +500,9 @@ def test_ack_defaults_to_the_last_message_printed_on_this_terminal(node, queue):
 
 
 def test_the_cli_uses_plain_http_only_on_loopback(sandbox, node):
-    plain = sandbox.node(HTTP__TLS="false")
+    plain = sandbox.node(HTTP__PLAIN_FROM="127.0.0.0/8,::1")
     flags = ["--data-dir", plain.settings.pop("DATA_DIR"), "--http-listen", plain.settings.pop("HTTP__LISTEN")]
-    url = plain.spawn(args=flags).announced_url("/v1").removesuffix("/v1")
+    url = plain.spawn(args=flags).announced_url("/v1").removesuffix("/v1").replace("https://", "http://")
     result = run_shell(node, f"""set -e; unset ${{!TERTULIA_@}}; export XDG_CONFIG_HOME={sandbox.directory}
         tertulia user create alice --endpoint {url} --password-file - <<<'{PASSWORD}'
         tertulia login alice --endpoint {url} --password-file - <<<'{PASSWORD}'

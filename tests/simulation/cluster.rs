@@ -211,7 +211,9 @@ impl Cluster {
             password_cost_log2: 1,
             metrics: Arc::new(String::new),
             memory: tertulia_base::memory::MemoryPlan::for_limit(None),
-            peer_tls: false,
+            // `aws-lc` takes its entropy from the kernel, and a handshake costs more than the rest
+            // of a request. Everything above TLS is production code.
+            uses_tls: false,
             replaces: machine.replaces.get(),
             joined_through: None,
             before_serving: None,
@@ -220,13 +222,10 @@ impl Cluster {
     }
 
     /// Returns a node's settings. As in a real cluster, the node knows its peers only by address.
-    /// TLS is disabled for HTTP and RPC, because `aws-lc` takes its entropy from the kernel and a
-    /// handshake costs more than the rest of a request. Everything above TLS is production code.
     fn settings(&self, index: usize) -> Settings {
         let address = |name: &str| turmoil::lookup(name).to_string();
         let mut settings = Settings::default();
         settings.http.listen = (Ipv4Addr::UNSPECIFIED, HTTP_PORT).into();
-        settings.http.tls = false;
         settings.auth.registration = RegistrationPolicy::Open;
         // A tiny cache forces rows to be reread from disk, which exposes corruption.
         settings.store.cache_bytes = 1 << 16;

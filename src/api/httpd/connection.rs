@@ -3,8 +3,9 @@
 use super::http2::Http2Connection;
 use super::io::{GuardedStream, HeadErrorHandler, RequestTracker};
 use super::response::ResponseBody;
+use super::tls::{self, Transport};
 use super::upgrade::ConnectionTasks;
-use super::{App, Options, head_error, tls};
+use super::{App, Options, head_error};
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use http_body_util::BodyExt as _;
@@ -98,8 +99,12 @@ impl ListenerState {
             () = self.stop.cancelled() => return,
         };
         let result = match negotiated {
-            Ok((Protocol::Http1, stream)) => self.serve_http1(stream, peer, guard).await,
-            Ok((Protocol::Http2, stream)) => self.serve_http2(stream, peer, guard).await,
+            Ok((Protocol::Http1, stream, is_tls)) => {
+                self.serve_http1(stream, peer, is_tls, guard).await
+            }
+            Ok((Protocol::Http2, stream, is_tls)) => {
+                self.serve_http2(stream, peer, is_tls, guard).await
+            }
             Err(error) => {
                 let reason = if self.tls.is_some() { "handshake" } else { "silent" };
                 metrics::counter!("tertulia_http_rejected_total", "reason" => reason).increment(1);
@@ -111,28 +116,34 @@ impl ListenerState {
         }
     }
 
+    /// Returns the connection's protocol and stream, and whether it uses TLS.
     async fn negotiate(
         &self,
         stream: Box<dyn ByteStream>,
         peer: SocketAddr,
-    ) -> io::Result<(Protocol, ClientStream)> {
-        let stream = match &self.tls {
+    ) -> io::Result<(Protocol, ClientStream, bool)> {
+        let Transport { stream, is_tls, prefix } = match &self.tls {
             Some(acceptor) => {
-                tls::handshake(acceptor, stream, self.options.handshake_timeout).await?
+                let allows_plain = self.options.allows_plain(peer);
+                tls::handshake(acceptor, stream, allows_plain, self.options.handshake_timeout)
+                    .await?
             }
-            None => stream,
+            None => Transport { stream, is_tls: false, prefix: Vec::new() },
         };
         // hyper's own protocol detection has no timeout, and neither does its wait for the preface
         // after the TLS handshake has negotiated HTTP/2.
         let account = self.options.memory.anonymous_account(peer.ip());
-        let detection = detect_protocol(stream, self.options.stall_timeout, account);
-        tokio::time::timeout(self.options.header_timeout, detection).await?
+        let detection = detect_protocol(stream, prefix, self.options.stall_timeout, account);
+        let (protocol, stream) =
+            tokio::time::timeout(self.options.header_timeout, detection).await??;
+        Ok((protocol, stream, is_tls))
     }
 
     async fn serve_http1(
         self: &Arc<Self>,
         mut stream: ClientStream,
         peer: SocketAddr,
+        is_tls: bool,
         guard: &Arc<ConnectionGuard>,
     ) -> ConnectionResult {
         let tracker = RequestTracker::default();
@@ -154,7 +165,8 @@ impl ListenerState {
             let (connection_tasks, request_guard) =
                 (ConnectionTasks { state: state.clone(), guards }, guard.0.start_request());
             let request = request.map(|body| body.map_err(io::Error::other).boxed().into());
-            let response = state.clone().handle_request(request, peer, Some(connection_tasks));
+            let response =
+                state.clone().handle_request(request, peer, is_tls, Some(connection_tasks));
             let exemptions = exemptions.clone();
             response.map(move |response| {
                 exemptions.add_from(&response);
@@ -172,14 +184,17 @@ impl ListenerState {
         self: &Arc<Self>,
         mut stream: ClientStream,
         peer: SocketAddr,
+        is_tls: bool,
         guard: &Arc<ConnectionGuard>,
     ) -> ConnectionResult {
         let is_proxy = self.options.is_proxy(peer);
         stream.enable_http2_checks(&self.options.memory.connection_account(peer.ip(), is_proxy));
         let state = self.clone();
         let handler = move |request| {
-            let (response, request_guard) =
-                (state.clone().handle_request(request, peer, None), guard.0.start_request());
+            let (response, request_guard) = (
+                state.clone().handle_request(request, peer, is_tls, None),
+                guard.0.start_request(),
+            );
             response
                 .map(|response| response.map(|body| ResponseBody::new(body, (request_guard, None))))
         };
@@ -230,12 +245,13 @@ impl ListenerState {
         self: Arc<Self>,
         request: hyper::Request<Body>,
         peer: SocketAddr,
+        is_tls: bool,
         connection_tasks: Option<ConnectionTasks>,
     ) -> impl Future<Output = hyper::Response<BoxBody<Bytes, io::Error>>> {
         let is_http2 = request.version() == Version::HTTP_2;
         let local_addr = LocalAddr(Addr::SocketAddr(self.local_addr));
         let remote = RemoteAddr(Addr::SocketAddr(peer));
-        let scheme = if self.tls.is_some() { Scheme::HTTPS } else { Scheme::HTTP };
+        let scheme = if is_tls { Scheme::HTTPS } else { Scheme::HTTP };
         let (head, body) = request.into_parts();
         let mut request = Request::from_parts((head, local_addr, remote, scheme).into(), body);
         if let Some(connection_tasks) = connection_tasks {
@@ -279,12 +295,13 @@ enum Protocol {
 const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 /// Reads enough bytes to distinguish HTTP/1.1 from HTTP/2, and returns a stream that replays them.
+/// `prefix` holds the first byte if it has already been read.
 async fn detect_protocol(
     mut stream: Box<dyn ByteStream>,
+    mut prefix: Vec<u8>,
     stall_timeout: Duration,
     account: Account,
 ) -> io::Result<(Protocol, ClientStream)> {
-    let mut prefix = Vec::with_capacity(HTTP2_PREFACE.len());
     let protocol = loop {
         let mut buffer = [0; HTTP2_PREFACE.len()];
         let n = stream.read(&mut buffer[prefix.len()..]).await?;

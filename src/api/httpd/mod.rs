@@ -54,6 +54,8 @@ pub struct Options {
     /// The addresses of proxies. A proxy represents many clients, so it may exceed the per-address
     /// share of connections.
     pub proxies: Vec<IpNet>,
+    /// The TCP peers that may use plain HTTP on a TLS listener.
+    pub plain_from: Vec<IpNet>,
     /// The maximum size of a request head. A larger request is marked with a head error.
     pub header_bytes_max: usize,
     /// The time allowed for a request head, measured from its first byte or, for the first request,
@@ -74,6 +76,10 @@ impl Options {
     fn is_proxy(&self, peer: SocketAddr) -> bool {
         self.proxies.iter().any(|net| net.contains(&peer.ip().to_canonical()))
     }
+
+    fn allows_plain(&self, peer: SocketAddr) -> bool {
+        self.plain_from.iter().any(|net| net.contains(&peer.ip().to_canonical()))
+    }
 }
 
 impl Default for Options {
@@ -82,6 +88,7 @@ impl Default for Options {
             memory: Memory::default(),
             connections_max: limits::CONNECTIONS_MAX,
             proxies: Vec::new(),
+            plain_from: Vec::new(),
             header_bytes_max: limits::HEADER_BYTES_MAX,
             header_timeout: limits::HEADER_TIMEOUT,
             idle_timeout: limits::IDLE_TIMEOUT,

@@ -154,6 +154,24 @@ async fn serves_plain_http2() {
 }
 
 #[tokio::test]
+async fn listed_peers_choose_between_plain_http_and_tls() {
+    let plain_from = vec!["127.0.0.0/8".parse().unwrap()];
+    let options = Options { plain_from, ..Options::default() };
+    assert!(options.allows_plain("[::ffff:127.0.0.2]:1".parse().unwrap()));
+    assert!(!options.allows_plain("10.0.0.1:1".parse().unwrap()));
+    let (server, client) = serve_tls(options).await;
+    let response = send_raw(server.addr, GET).await;
+    assert!(response.contains("HTTP/1.1 http socket://127.0.0.1:"), "{response}");
+    let http2 = reqwest::Client::builder().no_proxy().http2_prior_knowledge().build().unwrap();
+    let response = http2.get(format!("http://{}/", server.addr)).send().await.unwrap();
+    assert!(response.text().await.unwrap().starts_with("HTTP/2.0 http "));
+    let url = format!("https://localhost:{}/", server.addr.port());
+    let response = client.build().unwrap().get(url).send().await.unwrap();
+    assert!(response.text().await.unwrap().starts_with("HTTP/2.0 https "));
+    server.shut_down().await;
+}
+
+#[tokio::test]
 async fn tls_handshake_negotiates_protocol() {
     let (server, client) = serve_tls(Options::default()).await;
     let url = format!("https://localhost:{}/", server.addr.port());

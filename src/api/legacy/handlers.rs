@@ -38,7 +38,7 @@ pub async fn handle(
         return match op.route {
             MomRoute::RegisterUser => register(request, &params, context).await,
             MomRoute::LoginUser => {
-                Ok(log_in(&params, context).await?.to_response("Bienvenido de nuevo"))
+                Ok(log_in(&params, context).await?.to_response(request, "Bienvenido de nuevo"))
             }
             _ => log_out(request, context).await,
         };
@@ -57,11 +57,11 @@ struct Login {
 }
 
 impl Login {
-    fn to_response(&self, welcome: &str) -> MomResponse {
+    fn to_response(&self, request: &Request, welcome: &str) -> MomResponse {
         let token = self.session.token.as_str();
         MomResponse::new(format!("{welcome}, {}.", self.user))
             .with("token", token)
-            .with_cookie(session::set_cookie_header(token))
+            .with_cookie(session::set_cookie_header(request, token))
     }
 }
 
@@ -82,7 +82,10 @@ async fn register(request: &Request, params: &Parameters, context: &RequestConte
         }
         Err(other) => return Err(other.into()),
     }
-    Ok(log_in(params, context).await?.to_response("Usuario registrado. Bienvenido").created())
+    Ok(log_in(params, context)
+        .await?
+        .to_response(request, "Usuario registrado. Bienvenido")
+        .created())
 }
 
 async fn log_in(params: &Parameters, context: &RequestContext) -> Result<Login, MomError> {
@@ -113,7 +116,7 @@ async fn log_out(request: &Request, context: &RequestContext) -> RouteResult {
         }
         None => MomResponse::new("No había una sesión abierta."),
     };
-    Ok(response.with_cookie(session::set_cookie_header("")))
+    Ok(response.with_cookie(session::set_cookie_header(request, "")))
 }
 
 /// A request from an authenticated user.

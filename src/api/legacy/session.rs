@@ -13,15 +13,27 @@ use zeroize::Zeroizing;
 
 /// The name of the session cookie. The `__Host-` prefix stops other hosts from setting it.
 const COOKIE_NAME: &str = "__Host-tertulia_session";
+/// The cookie's name over plain HTTP, where clients reject a `Secure` cookie and the prefix.
+const PLAIN_COOKIE_NAME: &str = "tertulia_session";
+
+/// Returns the name of the cookie for a request's client, and the attribute that goes with it.
+fn cookie_form(request: &Request) -> (&'static str, &'static str) {
+    let context = RequestContext::from_extensions(request);
+    match site::uses_https(request, &context.app.trusted_proxies) {
+        true => (COOKIE_NAME, " Secure;"),
+        false => (PLAIN_COOKIE_NAME, ""),
+    }
+}
 
 /// Returns the `Set-Cookie` value for a token. An empty token deletes the cookie.
 ///
 /// # Panics
 /// Never panics, because tokens consist of visible ASCII characters.
-pub fn set_cookie_header(token: &str) -> HeaderValue {
+pub fn set_cookie_header(request: &Request, token: &str) -> HeaderValue {
+    let (name, secure) = cookie_form(request);
     let max_age = if token.is_empty() { 0 } else { limits::SESSION_SECONDS_DEFAULT };
     let text = Zeroizing::new(format!(
-        "{COOKIE_NAME}={token}; Path=/; Max-Age={max_age}; Secure; HttpOnly; SameSite=Strict"
+        "{name}={token}; Path=/; Max-Age={max_age};{secure} HttpOnly; SameSite=Strict"
     ));
     let mut value = HeaderValue::try_from(text.as_str()).expect("a token is visible ASCII");
     value.set_sensitive(true);
@@ -34,10 +46,10 @@ fn cookie_token(request: &Request) -> Option<Zeroizing<String>> {
     if site::is_cross_origin(request) {
         return None;
     }
+    let (name, _) = cookie_form(request);
     let headers = request.headers().get_all(COOKIE).iter();
     let pairs = headers.filter_map(|value| value.to_str().ok()).flat_map(|text| text.split(';'));
-    let mut values =
-        pairs.filter_map(|pair| pair.trim().strip_prefix(COOKIE_NAME)?.strip_prefix('='));
+    let mut values = pairs.filter_map(|pair| pair.trim().strip_prefix(name)?.strip_prefix('='));
     // A value with a dot could be an OIDC token, which must not act as a browser session.
     let is_session = |value: &&str| !value.is_empty() && !value.contains('.');
     values.next().filter(is_session).map(|value| Zeroizing::new(value.to_owned()))

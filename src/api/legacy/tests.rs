@@ -214,7 +214,8 @@ async fn all_parameter_and_credential_formats_are_accepted() {
     let (status, response) = node.send(json).await;
     assert_eq!(status, 200);
     let cookie = response.header("set-cookie").unwrap().to_owned();
-    for part in ["Secure", "HttpOnly", "SameSite=Strict", "Max-Age=43200", "Path=/"] {
+    // The test client does not use TLS. `test_plain_http.py` checks the cookie that HTTPS clients get.
+    for part in ["tertulia_session=", "HttpOnly", "SameSite=Strict", "Max-Age=43200", "Path=/"] {
         assert!(cookie.contains(part), "{cookie}");
     }
     for (content_type, body, expected) in [

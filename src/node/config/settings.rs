@@ -48,8 +48,8 @@ pub struct HttpSettings {
     pub idle_timeout: Duration,
     /// `http.certificate_file` and `http.key_file`: the operator's own certificate.
     pub certificate: Option<CertificateFiles>,
-    /// `http.tls`: whether to serve HTTPS. Can be false only on a loopback address.
-    pub tls: bool,
+    /// `http.plain_from`: the TCP peers that may use plain HTTP instead of HTTPS.
+    pub plain_from: Vec<IpNet>,
     /// `http.cors_origins`: web origins that may call this node.
     pub cors_origins: Vec<String>,
     /// `http.trusted_proxies`: proxies that are trusted to report the client's address.
@@ -65,6 +65,16 @@ impl HttpSettings {
     #[must_use]
     pub fn is_loopback(&self) -> bool {
         self.listen.ip().is_loopback()
+    }
+
+    /// Returns a warning that names the networks in `http.plain_from`, if there are any.
+    #[must_use]
+    pub fn plain_http_warning(&self) -> Option<String> {
+        let networks: Vec<String> = self.plain_from.iter().map(ToString::to_string).collect();
+        let networks = networks.join(", ");
+        (!networks.is_empty()).then(|| {
+            format!("http.plain_from lets {networks} send credentials and messages unencrypted")
+        })
     }
 }
 
@@ -172,7 +182,7 @@ impl Default for Settings {
                 max_body_bytes: limits::BODY_BYTES_MAX,
                 idle_timeout: limits::IDLE_TIMEOUT,
                 certificate: None,
-                tls: true,
+                plain_from: Vec::new(),
                 cors_origins: Vec::new(),
                 trusted_proxies: Vec::new(),
                 ca_permitted_names: CertificateNames::default(),
@@ -280,20 +290,8 @@ fn check_http(raw: &RawHttp) -> Result<HttpSettings, InvalidSetting> {
     };
     let text = raw.advertise.as_deref();
     let advertise = check_advertise("http.advertise", text, listen.ip(), "clients")?;
-    if !raw.tls && !listen.ip().is_loopback() {
-        let problem = "plain HTTP is allowed only on loopback addresses";
-        return invalid(
-            "http.tls",
-            problem,
-            "set it to true, or set http.listen to 127.0.0.1:7420",
-        );
-    }
     let certificate = match (&raw.certificate_file, &raw.key_file) {
         (None, None) => None,
-        (Some(_), _) if !raw.tls => {
-            let problem = "a certificate cannot be used with plain HTTP (http.tls = false)";
-            return invalid("http.certificate_file", problem, "remove one of the two settings");
-        }
         (Some(certificate), Some(key)) => {
             Some(CertificateFiles { certificate_file: certificate.clone(), key_file: key.clone() })
         }
@@ -315,8 +313,6 @@ fn check_http(raw: &RawHttp) -> Result<HttpSettings, InvalidSetting> {
     for origin in &raw.cors_origins {
         check_origin(origin)?;
     }
-    let trusted_proxies = raw.trusted_proxies.iter().map(|text| parse_proxy(text));
-    let trusted_proxies = trusted_proxies.collect::<Result<_, _>>()?;
     let max = limits::BODY_BYTES_HARD_MAX;
     Ok(HttpSettings {
         listen,
@@ -329,9 +325,9 @@ fn check_http(raw: &RawHttp) -> Result<HttpSettings, InvalidSetting> {
             3_600,
         )?),
         certificate,
-        tls: raw.tls,
+        plain_from: parse_networks("http.plain_from", &raw.plain_from)?,
         cors_origins: raw.cors_origins.clone(),
-        trusted_proxies,
+        trusted_proxies: parse_networks("http.trusted_proxies", &raw.trusted_proxies)?,
         ca_permitted_names: check_permitted_names(&raw.ca_permitted_names)?,
         metrics_access: check_metrics_access(&raw.metrics_access)?,
     })
@@ -407,12 +403,15 @@ fn check_origin(origin: &str) -> Result<(), InvalidSetting> {
 }
 
 /// Parses an IP address or a CIDR network.
-fn parse_proxy(text: &str) -> Result<IpNet, InvalidSetting> {
-    let net = text.parse().or_else(|_| text.parse::<IpAddr>().map(IpNet::from));
-    net.or_else(|_| {
-        let problem = format!("`{text}` is neither an IP address nor a network");
-        invalid("http.trusted_proxies", problem, "use entries such as 10.0.0.5 or 10.0.0.0/24")
-    })
+fn parse_networks(key: &'static str, texts: &[String]) -> Result<Vec<IpNet>, InvalidSetting> {
+    let parse = |text: &String| {
+        let net = text.parse::<IpNet>().or_else(|_| text.parse::<IpAddr>().map(IpNet::from));
+        net.or_else(|_| {
+            let problem = format!("`{text}` is neither an IP address nor a network");
+            invalid(key, problem, "use entries such as 10.0.0.5 or 10.0.0.0/24")
+        })
+    };
+    texts.iter().map(parse).collect()
 }
 
 fn check_auth(raw: &RawAuth) -> Result<AuthSettings, InvalidSetting> {

@@ -23,7 +23,6 @@ const VARIABLE_PREFIX: &str = "TERTULIA_";
 enum ValueType {
     String,
     Number,
-    Bool,
     List,
     /// A list of tables, which an environment variable gives in TOML syntax.
     Tables,
@@ -46,7 +45,7 @@ const KEYS: &[(&str, ValueType)] = &[
     ("http.idle_timeout_seconds", ValueType::Number),
     ("http.certificate_file", ValueType::String),
     ("http.key_file", ValueType::String),
-    ("http.tls", ValueType::Bool),
+    ("http.plain_from", ValueType::List),
     ("http.cors_origins", ValueType::List),
     ("http.trusted_proxies", ValueType::List),
     ("http.ca_permitted_names", ValueType::List),
@@ -128,7 +127,7 @@ raw! {
         idle_timeout_seconds: u64,
         certificate_file: Option<PathBuf>,
         key_file: Option<PathBuf>,
-        tls: bool,
+        plain_from: Vec<String>,
         cors_origins: Vec<String>,
         trusted_proxies: Vec<String>,
         ca_permitted_names: Vec<String>,
@@ -182,8 +181,6 @@ pub struct Overrides {
     pub http_listen: Option<String>,
     /// `http.advertise`
     pub http_advertise: Option<String>,
-    /// `http.tls`
-    pub http_tls: Option<bool>,
     /// `auth.registration`
     pub registration: Option<String>,
     /// `auth.admin_username`
@@ -207,7 +204,6 @@ impl Overrides {
             ("cluster.join", text(&self.join)),
             ("http.listen", text(&self.http_listen)),
             ("http.advertise", text(&self.http_advertise)),
-            ("http.tls", self.http_tls.map(Value::from)),
             ("auth.registration", text(&self.registration)),
             ("auth.admin_username", text(&self.admin_username)),
             ("auth.admin_password_file", path(&self.admin_password_file)),
@@ -366,7 +362,6 @@ fn parse(value_type: ValueType, text: &str) -> Value {
     match value_type {
         ValueType::String => Value::from(text),
         ValueType::Number => text.parse::<u64>().map_or_else(|_| Value::from(text), Value::from),
-        ValueType::Bool => text.parse::<bool>().map_or_else(|_| Value::from(text), Value::from),
         ValueType::Tables => Layer::from_toml(String::new(), &format!("value = {text}"))
             .ok()
             .and_then(|mut layer| layer.dict.remove("value"))
@@ -386,7 +381,6 @@ pub(super) fn extract(figment: &Figment) -> Result<RawSettings, SettingsError> {
             known_keys().into_iter().find(|it| is_in_table(&key, it)).unwrap_or(key.as_str());
         let fix = match type_of(setting) {
             Some(ValueType::Number) => "use a non-negative integer",
-            Some(ValueType::Bool) => "use true or false",
             Some(ValueType::List) => "use a list of strings",
             Some(ValueType::Tables) => MAPPINGS_FIX,
             Some(ValueType::String) | None => "use a quoted string",

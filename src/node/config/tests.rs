@@ -201,7 +201,7 @@ fn env_vars_are_parsed_by_setting_type() {
         "",
         &[
             ("TERTULIA_CLUSTER__NAME", "7"),
-            ("TERTULIA_HTTP__TLS", "false"),
+            ("TERTULIA_HTTP__PLAIN_FROM", "127.0.0.0/8,::1"),
             ("TERTULIA_HTTP__MAX_BODY_BYTES", "4096"),
             ("TERTULIA_HTTP__CORS_ORIGINS", "https://a.example, http://b.example:81"),
             ("TERTULIA_HTTP__TRUSTED_PROXIES", "10.0.0.5, fd00::/8"),
@@ -213,7 +213,7 @@ fn env_vars_are_parsed_by_setting_type() {
     )
     .unwrap();
     assert_eq!(settings.cluster.name, "7");
-    assert!(!settings.http.tls);
+    assert!(settings.http.plain_http_warning().unwrap().contains("127.0.0.0/8, ::1/128"));
     assert_eq!(settings.http.max_body_bytes, 4_096);
     assert_eq!(settings.http.cors_origins, ["https://a.example", "http://b.example:81"]);
     let proxies: Vec<String> =
@@ -265,15 +265,10 @@ fn invalid_values_report_key_and_fix() {
         ("http.advertise = \"0.0.0.0:1\"", "http.advertise", "broker1.example.com:7420"),
         ("http.advertise = \"https://a:1\"", "http.advertise", "broker1.example.com:7420"),
         ("http.advertise = \"a\"", "http.advertise", "broker1.example.com:7420"),
-        ("http.listen = \"10.0.0.1:1\"\nhttp.tls = false", "http.tls", "true"),
-        ("http.tls = \"no\"", "http.tls", "true or false"),
+        ("http.plain_from = [\"localhost\"]", "http.plain_from", "such as 10.0.0.5"),
+        ("http.plain_from = true", "http.plain_from", "a list of strings"),
         ("http.certificate_file = \"a\"", "http.key_file", "set both"),
         ("http.key_file = \"a\"", "http.certificate_file", "set both"),
-        (
-            "http.tls = false\nhttp.certificate_file = \"a\"\nhttp.key_file = \"b\"",
-            "http.certificate_file",
-            "remove one",
-        ),
         ("http.max_body_bytes = 1000", "http.max_body_bytes", "1024 to 29360128"),
         ("http.max_body_bytes = -1", "http.max_body_bytes", "a non-negative integer"),
         ("http.cors_origins = [\"*\"]", "http.cors_origins", "https://app.example.com"),

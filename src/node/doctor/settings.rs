@@ -17,7 +17,10 @@ pub(super) async fn check(settings: &Settings) -> Vec<Check> {
         check_certificate(settings),
         check_oidc(settings)
     );
-    [bootstrap, Some(addresses), certificate, oidc].into_iter().flatten().collect()
+    let plain_http = settings.http.plain_http_warning().map(|warning| {
+        Check::warning("plain http", warning, "list only networks that no one can eavesdrop on")
+    });
+    [bootstrap, Some(addresses), certificate, plain_http, oidc].into_iter().flatten().collect()
 }
 
 /// Checks that the identity provider's keys can be fetched, if one is configured.

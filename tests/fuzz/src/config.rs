@@ -30,10 +30,7 @@ pub fn check(input: &[u8]) {
     match result {
         Ok(settings) => {
             let http = settings.http;
-            assert!(
-                http.tls || http.listen.ip().is_loopback(),
-                "plain HTTP on a non-loopback address"
-            );
+            assert_eq!(http.plain_from.is_empty(), http.plain_http_warning().is_none());
             assert!(http.advertise.is_some() || !http.listen.ip().is_unspecified());
             assert!((1 << 10..=256 << 20).contains(&http.max_body_bytes));
         }

@@ -44,7 +44,7 @@ impl Hosts {
         let mut settings = Settings::default();
         settings.store.segment_bytes = SMALL_STORE.segment_bytes;
         settings.http.listen = self.http[index];
-        settings.http.tls = false;
+        settings.http.plain_from = vec!["127.0.0.0/8".parse().unwrap()];
         settings.cluster.listen = Some(self.peers[index]);
         settings.cluster.seeds = self.peers.iter().map(ToString::to_string).collect();
         settings.cluster.bootstrap_expect = Some(3);

@@ -16,7 +16,8 @@ async fn probes_and_cancellation_work_while_disk_is_stalled() {
     let secret = ClusterSecret::parse(&"A".repeat(44)).unwrap();
     let deps = NodeDeps::system(Arc::new(disk.clone()), secret, Arc::new(String::new));
     let mut settings = Settings::default();
-    (settings.http.listen, settings.http.tls) = (ports.address(0), false);
+    settings.http.listen = ports.address(0);
+    settings.http.plain_from = vec!["127.0.0.0/8".parse().unwrap()];
     let start = Node::start_with_cancel(cancel.clone().cancelled_owned(), deps, settings);
     let probes = async {
         let stalled_disk = disk.clone();
