@@ -57,8 +57,9 @@ fn build_script() -> String {
         row["immutable"] = setting.immutable.into();
         row
     };
-    let tables =
-        SCHEMAS.map(|(name, settings)| (name, settings.iter().map(describe).collect::<Value>()));
+    let tables = SCHEMAS.map(|(name, settings)| {
+        (name, settings.iter().filter(|it| !it.hidden).map(describe).collect::<Value>())
+    });
     let literal = Value::from(Value::from_iter(tables).to_string()).to_string();
     bundle(MODULES).replace(SETTINGS_PLACEHOLDER, &literal)
 }
@@ -103,7 +104,7 @@ mod tests {
     #[test]
     fn every_setting_is_in_the_console_with_labels() {
         let script = build_script();
-        for setting in SCHEMAS.iter().flat_map(|(_, settings)| *settings) {
+        for setting in SCHEMAS.iter().flat_map(|(_, settings)| *settings).filter(|it| !it.hidden) {
             let name = setting.name;
             assert!(script.contains(&format!(r#"\"name\":\"{name}\""#)), "{name}");
             let mut keys = vec![format!("setting.{name}"), format!("hint.{name}")];

@@ -1,8 +1,8 @@
 //! The settings of queues, topics and subscriptions. Each is declared once, in the table below.
 //!
 //! A row is `tag name: type = default, kind;`, with `, immutable` at the end if the setting cannot change after
-//! creation. Its doc comment is the description that users see. The struct field, range check, OpenAPI schema,
-//! command-line flag, console field and stored form all follow from the row.
+//! creation, or `, hidden` if only the SQS API shows it. Its doc comment is the description that users see.
+//! The struct field, range check, OpenAPI schema, command-line flag, console field and stored form all follow from the row.
 //!
 //! The tag identifies the setting on disk and between nodes. Never change or reuse one. A stored record that lacks
 //! a tag gets the default, so the default of a new setting must keep the previous behavior. A new value of
@@ -19,7 +19,9 @@ pub use spec::{Difference, Kind, Setting, Unit, Value, Violation};
 use Kind::{Boolean, QueueName};
 use group::settings;
 use spec::{Field, bytes, choice, count, seconds};
-use tertulia_base::limits::{LEASE_SECONDS_MAX, MESSAGE_BYTES_MAX, REPLICAS_MAX, STREAM_BYTES_MAX};
+use tertulia_base::limits::{
+    LEASE_SECONDS_MAX, MESSAGE_BYTES_MAX, REPLICAS_MAX, STREAM_BYTES_MAX, WAIT_SECONDS_MAX,
+};
 
 const DAY_SECONDS: i64 = 86_400;
 const TEN_YEARS_SECONDS: i64 = 3_650 * DAY_SECONDS;
@@ -70,6 +72,10 @@ settings! {
         /// How long a new message waits before it can be received, unless its sender specifies a delay. It must
         /// not exceed the retention.
         5 delay_seconds: i32 = 0, seconds(0, TEN_YEARS_SECONDS);
+        /// How long a receive request waits for a message, unless it specifies its own wait time.
+        32 wait_seconds: i32 = 0, seconds(0, WAIT_SECONDS_MAX as i64);
+        /// The SQS attribute `FifoThroughputLimit`. Neither value limits the throughput.
+        33 fifo_throughput_limit: ThroughputLimit = ThroughputLimit::PerQueue, ThroughputLimit::KIND, hidden;
         /// Turns a message whose TTL or retention has expired into a dead letter instead of dropping it.
         16 dead_letter_expired: bool = false, Boolean;
     }
@@ -82,6 +88,16 @@ choice! {
         BestEffort = "best_effort",
         /// Each group in order, to one consumer at a time. A failed message blocks its group.
         Group = "group",
+    }
+}
+
+choice! {
+    /// What SQS would apply its throughput quota to.
+    ThroughputLimit {
+        /// The whole queue.
+        PerQueue = "per_queue",
+        /// Each group of messages.
+        PerGroup = "per_group",
     }
 }
 

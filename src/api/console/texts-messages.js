@@ -189,6 +189,11 @@ export const MESSAGES_TEXTS = {
     "Delivery order guarantee. Cannot be changed later.",
     "Garantía del orden de entrega. No se puede cambiar después.",
   ],
+  "setting.wait_seconds": ["Receive wait time", "Espera al recibir"],
+  "hint.wait_seconds": [
+    "How long a receive waits for a message, unless it specifies its own wait time.",
+    "Cuánto espera una recepción a que llegue un mensaje, si no indica su propia espera.",
+  ],
   "setting.dead_letter_expired": ["Dead-letter expired messages", "Tratar los mensajes vencidos como fallidos"],
   "hint.dead_letter_expired": [
     "Keep expired messages as dead letters instead of discarding them.",

@@ -266,7 +266,8 @@ pub struct ReceiveRequest {
     /// cannot exceed 1 with `auto_ack`. Default: 1.
     #[serde(default, deserialize_with = "non_null")]
     pub max_per_group: Option<i32>,
-    /// How long to wait for the first message (long polling), in seconds. Default: 0.
+    /// How long to wait for the first message (long polling), in seconds. Default: the queue's
+    /// `wait_seconds`, or 0 for a subscription.
     #[serde(default, deserialize_with = "non_null")]
     pub wait_seconds: Option<i32>,
     /// The lease duration, in seconds. With 0, the lease expires on delivery, and its receipt works

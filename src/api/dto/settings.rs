@@ -44,7 +44,7 @@ impl<C: Change> Settings<C> {
         name: &str,
         map: &mut A,
     ) -> Result<(), A::Error> {
-        let setting = C::SETTINGS.iter().find(|setting| setting.name == name);
+        let setting = C::SETTINGS.iter().find(|setting| setting.name == name && !setting.hidden);
         let setting = setting.ok_or_else(|| Error::unknown_field(name, &[]))?;
         if self.0.get(setting.tag).is_some() {
             return Err(Error::duplicate_field(setting.name));
@@ -100,9 +100,8 @@ impl<'de, C: Change> Deserialize<'de> for Settings<C> {
 
 impl<C: Change> Serialize for Settings<C> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_map(
-            self.0.values().into_iter().map(|(setting, value)| (setting.name, to_json(value))),
-        )
+        let values = self.0.values().into_iter().filter(|(setting, _)| !setting.hidden);
+        serializer.collect_map(values.map(|(setting, value)| (setting.name, to_json(value))))
     }
 }
 

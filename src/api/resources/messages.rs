@@ -110,7 +110,9 @@ pub(super) async fn receive_from(
     body: ReceiveRequest,
     key: Option<String>,
 ) -> Result<JsonResponse<ReceiveResponse>, Problem> {
-    let request = broker::ReceiveRequest { key, ..body.into() };
+    let wait_seconds =
+        body.wait_seconds.unwrap_or_else(|| auth.app.broker.messages.default_wait_seconds(source));
+    let request = broker::ReceiveRequest { key, wait_seconds, ..body.into() };
     let wait = u64::try_from(request.wait_seconds).unwrap_or(0);
     // The long-poll wait does not count toward the operation timeout.
     auth.deadline.set(limits::OPERATION_TIMEOUT + Duration::from_secs(wait));

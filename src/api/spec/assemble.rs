@@ -361,7 +361,7 @@ fn components(mut schemas: Value) -> Value {
 fn add_settings(schemas: &mut Value) {
     for (object, settings) in dto::settings::SCHEMAS {
         // Sort in the order that responses use.
-        let mut settings: Vec<_> = settings.iter().collect();
+        let mut settings: Vec<_> = settings.iter().filter(|it| !it.hidden).collect();
         settings.sort_by_key(|setting| setting.tag);
         for setting in settings {
             for (keyword, value) in dto::settings::keywords(setting) {

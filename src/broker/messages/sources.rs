@@ -130,6 +130,15 @@ impl SourceInfo {
 }
 
 impl Messaging {
+    /// Returns how long a receive waits if its request does not say: the queue's `wait_seconds`
+    /// according to this node's records, or 0 for a subscription or an unknown queue.
+    #[must_use]
+    pub fn default_wait_seconds(&self, source: Source<'_>) -> i32 {
+        let Source::Queue(name) = source else { return 0 };
+        let record = self.catalog.live(&RecordKey::new(Kind::Queue, name));
+        record.and_then(|record| Some(record.queue()?.config.wait_seconds)).unwrap_or(0)
+    }
+
     /// Resolves a source and checks that the caller has `permission` on it. A creator who lost the
     /// subscribe permission cannot browse the subscription.
     ///

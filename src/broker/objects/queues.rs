@@ -249,6 +249,8 @@ fn affects_dead_letters(before: &QueueConfig, after: &QueueConfig) -> bool {
     harmless.dedup_window_seconds = after.dedup_window_seconds;
     harmless.max_message_bytes = after.max_message_bytes;
     harmless.max_bytes = after.max_bytes;
+    harmless.wait_seconds = after.wait_seconds;
+    harmless.fifo_throughput_limit = after.fifo_throughput_limit;
     // These hold messages back, possibly until they expire.
     if !after.dead_letter_expired {
         harmless.paused = after.paused;

@@ -101,9 +101,8 @@ pub(super) async fn receive(
         return follow(broker, &flags).await;
     }
     let mut body = json!({ "max_messages": flags.max.unwrap_or(1) });
-    if let Some(wait) = flags.wait {
-        body["wait_seconds"] = json!(wait);
-    }
+    // The request's timeout depends on the wait time, so it is never left to the queue's setting.
+    body["wait_seconds"] = json!(flags.wait.unwrap_or(0));
     if let Some(lease) = flags.lease {
         body["lease_seconds"] = json!(lease);
     }

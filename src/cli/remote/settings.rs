@@ -41,7 +41,7 @@ pub(super) struct SettingFlags<C, const CREATE: bool> {
 
 impl<C: Change, const CREATE: bool> SettingFlags<C, CREATE> {
     fn settings() -> impl Iterator<Item = &'static Setting> {
-        C::SETTINGS.iter().filter(|setting| CREATE || !setting.immutable)
+        C::SETTINGS.iter().filter(|setting| !setting.hidden && (CREATE || !setting.immutable))
     }
 
     /// Returns a request body with the settings that were given.

@@ -222,8 +222,10 @@ macro_rules! settings {
         }
     };
 
-    (@immutable) => { false };
     (@immutable immutable) => { true };
+    (@immutable $(hidden)?) => { false };
+    (@hidden hidden) => { true };
+    (@hidden $(immutable)?) => { false };
 
     (@object $object:literal $config:ident $change:ident {
         $($(#[doc = $doc:literal])+ $tag:literal $name:ident: $type:ty = $default:expr, $kind:expr $(, $flag:ident)?;)+
@@ -300,6 +302,7 @@ macro_rules! settings {
                 kind: $kind,
                 bits: 8 * size_of::<$type>(),
                 immutable: settings!(@immutable $($flag)?),
+                hidden: settings!(@hidden $($flag)?),
                 doc: concat!($($doc),+),
                 default: || <$type>::to_value(&$default),
             },)+];

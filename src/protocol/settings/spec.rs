@@ -17,6 +17,8 @@ pub struct Setting {
     pub bits: usize,
     /// Whether the setting is fixed once its object exists.
     pub immutable: bool,
+    /// Whether `/v1`, the command line and the console omit the setting.
+    pub hidden: bool,
     pub(super) doc: &'static str,
     pub(super) default: fn() -> Value,
 }
