@@ -4,10 +4,12 @@
 
 mod pacing;
 mod peers;
+mod tags;
 
 pub use pacing::*;
 pub use peers::*;
 use std::time::Duration;
+pub use tags::*;
 
 /// Maximum number of open client connections, divided fairly among addresses. Metric
 /// `tertulia_http_connections`.

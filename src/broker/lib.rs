@@ -49,7 +49,9 @@ pub use messages::usage::Usage;
 pub use objects::deletions::{DeletionOutcome, MessagePolicy};
 pub use objects::grants::ListedGrant;
 pub use objects::ownership::OwnershipPolicy;
+pub use objects::queues::QueueDeclaration;
 pub use objects::subscriptions::SubscriptionChange;
+pub use objects::tags::{TagChange, Tags};
 pub use tertulia_protocol::failure::{FailureKind, LastError};
 pub use tertulia_protocol::message::envelope::{
     Body, Content, DeadLetterInfo, DeadLetterReason, Reason,

@@ -6,6 +6,7 @@ pub(super) mod ownership;
 mod pattern_grants;
 pub mod queues;
 pub mod subscriptions;
+pub mod tags;
 pub mod topics;
 
 use super::access::Access;

@@ -184,8 +184,17 @@ pub fn queue(name: &str) -> (RecordKey, Draft) {
     let (owner, deletion, grants) = (UserId([1; 16]), DeletionState::NotRequested, BTreeMap::new());
     // The data key has the length of a wrapped key.
     let (config, data_key) = (Default::default(), vec![1; 64]);
-    let queue =
-        Queue { owner, config, deletion, data_key, grants, created_ms, updated_ms, purges: 0 };
+    let queue = Queue {
+        owner,
+        config,
+        deletion,
+        data_key,
+        grants,
+        created_ms,
+        updated_ms,
+        purges: 0,
+        tags: BTreeMap::new(),
+    };
     let (generation, value) = (Generation([1; 16]), Value::Queue(queue));
     (RecordKey::new(Kind::Queue, name), Draft { generation, state: RecordState::Live, value })
 }

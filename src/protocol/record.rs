@@ -332,6 +332,8 @@ pub struct Queue {
     /// The number of purges started. It is part of the ids of keyed messages, so each purge frees
     /// all keys.
     pub purges: u64,
+    /// Key-value metadata that users define. The broker does not interpret it.
+    pub tags: BTreeMap<String, String>,
 }
 
 impl std::fmt::Debug for Queue {

@@ -288,6 +288,7 @@ pub async fn put_queue(
         created_ms: 0,
         updated_ms: 0,
         purges: 0,
+        tags: BTreeMap::new(),
     };
     let draft = Draft { generation, state: RecordState::Live, value: Value::Queue(queue) };
     registers.change(RecordKey::new(Kind::Queue, "q"), 0, draft).await.unwrap();

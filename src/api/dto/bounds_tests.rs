@@ -130,6 +130,7 @@ fn openapi_bounds_match_validation() {
         &json!({ "name": "laptop", "scopes": ["send"], "queues": ["a*"], "topics": ["b"] }),
     );
     check::<queues::QueueConfig>(&json!({}));
+    check::<queues::TagChange>(&json!({ "remove": ["a"] }));
     check::<topics::TopicConfig>(&json!({}));
     check::<subscriptions::SubscriptionConfig>(&json!({}));
     check::<subscriptions::SubscriptionFilter>(&json!({}));
@@ -157,5 +158,5 @@ fn openapi_bounds_match_validation() {
 #[test]
 fn all_bounded_types_are_listed() {
     // `SettlementRequest` has constraints that span several lists, so it is tested separately.
-    assert_eq!(bounds().len(), 21);
+    assert_eq!(bounds().len(), 22);
 }

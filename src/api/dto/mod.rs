@@ -53,6 +53,7 @@ pub fn bounds() -> Vec<(String, &'static [Bound])> {
         entry::<sessions::SessionRequest>(),
         entry::<api_keys::ApiKeyRequest>(),
         entry::<grants::GrantRequest>(),
+        entry::<queues::TagChange>(),
         entry::<subscriptions::SubscriptionConfig>(),
         entry::<subscriptions::SubscriptionFilter>(),
         entry::<messages::SendRequest>(),

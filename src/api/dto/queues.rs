@@ -2,12 +2,15 @@
 
 use super::browse::QueueStats;
 use super::grants::{Permission, sorted_permissions};
+use super::objects::{non_null_list, non_null_string_map};
 use super::page;
 use super::scalars::Time;
 use super::settings::Settings;
-use super::validate::{Validate, Violations};
+use super::validate::{Bound, Constraint, Validate, Violations, bound};
 use poem_openapi::{Enum, Object};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use tertulia_base::limits::TAGS_MAX;
 use tertulia_broker::{self as broker, Broker, Caller, Entry, QueueChange};
 use tertulia_protocol::record::{self, Kind, Queue};
 
@@ -29,6 +32,28 @@ impl Validate for QueueConfig {
     }
 }
 
+/// A change to some tags of a queue. The others stay as they are.
+#[derive(Debug, Object, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct TagChange {
+    /// The tags to add or overwrite. A key has 1 to 128 characters and a value up to 256, without
+    /// control characters. A queue can have 50 tags with a total size of 20 KiB.
+    #[serde(default, deserialize_with = "non_null_string_map::<_, TAGS_MAX>")]
+    pub set: Option<BTreeMap<String, String>>,
+    /// The keys of the tags to remove. Keys that do not exist or are also in `set` are ignored.
+    #[serde(default, deserialize_with = "non_null_list::<_, _, TAGS_MAX>")]
+    pub remove: Option<Vec<String>>,
+}
+
+impl Validate for TagChange {
+    // The broker validates `set`, because the limits also depend on the existing tags.
+    const BOUNDS: &'static [Bound] = &[bound("remove", Constraint::Items(0, TAGS_MAX))];
+
+    fn validate(&self, violations: &mut Violations) {
+        violations.check_count::<Self>("remove", self.remove.as_ref().map_or(0, Vec::len));
+    }
+}
+
 /// A queue.
 #[derive(Debug, Object, Serialize)]
 pub struct QueueView {
@@ -41,7 +66,7 @@ pub struct QueueView {
     pub state: String,
     /// The time at which the queue was created.
     pub created_at: Time,
-    /// The time at which the queue's settings or grants last changed.
+    /// The time at which the queue's settings, tags or grants last changed.
     pub updated_at: Time,
     /// The current version of the queue. Pass it in `If-Match` to make a request conditional.
     pub etag: String,
@@ -49,6 +74,9 @@ pub struct QueueView {
     pub my_permissions: Vec<Permission>,
     /// The complete settings of the queue. You can send this object back unchanged in a request.
     pub config: QueueConfig,
+    /// Key-value metadata that you define. Omitted if there is none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tags: Option<BTreeMap<String, String>>,
     /// Message counts and replica status. Lists include this field only with `include=stats`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub stats: Option<QueueStats>,
@@ -92,6 +120,7 @@ impl QueueView {
                 queue,
             )),
             config: QueueConfig { settings: Settings::from_config(&config) },
+            tags: (!queue.tags.is_empty()).then(|| queue.tags.clone()),
             name: entry.name,
             stats: None,
         }

@@ -2,7 +2,9 @@
 
 use crate::auth::Auth;
 use crate::body::{EmptyResponse, JsonBody, JsonResponse};
-use crate::dto::queues::{DeletionMode, QueueConfig, QueueInclude, QueuePage, QueueView};
+use crate::dto::queues::{
+    DeletionMode, QueueConfig, QueueInclude, QueuePage, QueueView, TagChange,
+};
 use crate::params::{Cursor, IfMatch, Limit, Owner, Path, Prefix, Query, QueueSegment};
 use crate::problem::Problem;
 use poem_openapi::OpenApi;
@@ -104,6 +106,27 @@ impl QueueRoutes {
         let change = body.0.settings.0;
         let entry =
             broker.objects.update_queue(&auth.caller, name, change, if_match.etag()).await?;
+        Ok(queue_response(JsonResponse::ok, &auth, entry))
+    }
+
+    /// Set and remove a queue's tags
+    #[oai(path = "/queues/:queue/tags", method = "patch", operation_id = "update_queue_tags")]
+    async fn update_tags(
+        &self,
+        auth: Auth,
+        /// The queue name.
+        queue: Path<QueueSegment>,
+        /// Perform the operation only if the current etag matches this value.
+        #[oai(name = "If-Match")]
+        if_match: IfMatch,
+        body: JsonBody<TagChange>,
+    ) -> Result<JsonResponse<QueueView>, Problem> {
+        let (objects, name) = (&auth.app.broker.objects, &queue.0.0);
+        let change = tertulia_broker::TagChange {
+            set: body.0.set.unwrap_or_default(),
+            remove: body.0.remove.unwrap_or_default(),
+        };
+        let entry = objects.update_queue_tags(&auth.caller, name, change, if_match.etag()).await?;
         Ok(queue_response(JsonResponse::ok, &auth, entry))
     }
 

@@ -184,6 +184,7 @@ fn request_examples_are_accepted() {
     assert_accepted::<api_keys::ApiKeyRequest>("create_api_key");
     assert_accepted::<queues::QueueConfig>("put_queue");
     assert_accepted::<queues::QueueConfig>("update_queue");
+    assert_accepted::<queues::TagChange>("update_queue_tags");
     assert_accepted::<grants::GrantRequest>("put_queue_grant");
     assert_accepted::<topics::TopicConfig>("put_topic");
     assert_accepted::<topics::TopicConfig>("update_topic");

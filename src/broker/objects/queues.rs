@@ -1,11 +1,13 @@
 //! Creates, reads and updates queues.
 
 use super::Objects;
+use super::tags::{self, Tags};
 use super::{covered_key, optional_queue_key, require_live, to_entry};
 use crate::access::permissions::{parse_queue_name, require_scope};
 use crate::audit::{format_settings, format_update};
+use crate::cursors::{Paginator, page_limit};
 use crate::records::Step;
-use crate::{BrokerError, BrokerResult, Caller, Entry, Page, check_if_match};
+use crate::{BrokerError, BrokerResult, Caller, Difference, Entry, Page, check_if_match};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tertulia_base::ids::{Generation, SubscriptionId, UserId};
@@ -20,6 +22,39 @@ use tertulia_protocol::settings::{Change as _, QueueChange, QueueConfig};
 use tertulia_replication::replica::stream_cell::Side;
 use tertulia_security::DataKey;
 
+/// A queue that should exist.
+#[derive(Clone, Debug, Default)]
+pub struct QueueDeclaration {
+    /// The settings that a new queue gets and that an existing queue must have.
+    pub change: QueueChange,
+    /// The settings that a new queue gets unless `change` specifies them.
+    pub defaults: QueueChange,
+    /// The tags that a new queue gets and that an existing queue must have, among others.
+    pub tags: Tags,
+}
+
+impl QueueDeclaration {
+    fn differences(&self, queue: &Queue) -> Vec<Difference> {
+        let mut differences = self.change.differences(&queue.config);
+        let other_tag = self.tags.iter().find(|(key, value)| queue.tags.get(*key) != Some(*value));
+        differences.extend(other_tag.map(|(key, value)| Difference {
+            field: "tags",
+            requested: value.clone(),
+            actual: queue.tags.get(key).cloned().unwrap_or_default(),
+        }));
+        differences
+    }
+
+    /// Returns the settings of a new queue.
+    fn config(&self) -> BrokerResult<QueueConfig> {
+        let mut change = self.defaults.clone();
+        for (setting, value) in self.change.values() {
+            change.set(setting.tag, value);
+        }
+        Ok(change.create()?)
+    }
+}
+
 impl Objects {
     /// Creates a queue owned by the caller. If the queue exists and the caller may manage it,
     /// checks that the given settings match instead. Returns whether the queue was created.
@@ -33,15 +68,32 @@ impl Objects {
         name: &str,
         change: QueueChange,
     ) -> BrokerResult<(bool, Entry<Queue>)> {
-        let settings = format_settings(&change);
+        let declaration = QueueDeclaration { change, ..QueueDeclaration::default() };
+        self.declare_queue(caller, name, declaration).await
+    }
+
+    /// Like [`Self::put_queue`], with tags and other defaults.
+    ///
+    /// # Errors
+    /// The same as [`Self::put_queue`].
+    pub async fn declare_queue(
+        &self,
+        caller: &Caller,
+        name: &str,
+        declaration: QueueDeclaration,
+    ) -> BrokerResult<(bool, Entry<Queue>)> {
+        let change = &declaration.change;
+        let details = [format_settings(change), tags::format_keys("tags", declaration.tags.keys())];
+        let settings = details.join(" ").trim().to_owned();
         caller.audit_attempt(&settings);
         let name = parse_queue_name(name)?;
         require_scope(caller, Permission::Manage)?;
         change.validate()?;
+        tags::validate(&declaration.tags)?;
         let dead_letter_queue = change.dead_letter_queue.as_deref();
         caller.require_target_name(dead_letter_queue)?;
         let compare = |queue: &Queue| match queue.deletion {
-            DeletionState::NotRequested => Ok(change.differences(&queue.config)),
+            DeletionState::NotRequested => Ok(declaration.differences(queue)),
             _ => Err(BrokerError::Draining),
         };
         let draft = |previous: Option<&Arc<Record>>| {
@@ -51,7 +103,7 @@ impl Objects {
                 // Otherwise a key could read a queue by recreating it with a dead-letter queue.
                 require_scope(caller, Permission::Receive)?;
             }
-            self.new_queue_draft(caller, &change, previous)
+            self.new_queue_draft(caller, &declaration, previous)
         };
         let (key, related) = (queue_key(&name), optional_queue_key(dead_letter_queue));
         self.put_object(caller, &key, related.as_slice(), &settings, compare, draft).await
@@ -79,6 +131,36 @@ impl Objects {
         limit: i32,
     ) -> BrokerResult<Page<Entry<Queue>>> {
         self.list_objects(caller, owner, prefix, cursor, limit)
+    }
+
+    /// Lists the names of the queues whose dead-letter queue is `name`, in order. The caller needs
+    /// any permission on that queue, and sees only the sources on which they have one too.
+    ///
+    /// # Errors
+    /// `Invalid`, `QueueNotFound`, `Forbidden`.
+    pub async fn list_dead_letter_sources(
+        &self,
+        caller: &Caller,
+        name: &str,
+        cursor: Option<&str>,
+        limit: i32,
+    ) -> BrokerResult<Page<String>> {
+        let limit = page_limit(limit)?;
+        let owner = self.get_queue(caller, name).await?.value.owner;
+        let parts: [&[u8]; 2] = [b"dead_letter_sources", name.as_bytes()];
+        let paginator = Paginator::new(&parts);
+        let after = paginator.decode_cursor(&self.keys, cursor)?.unwrap_or_default();
+        let has_permission = self.access.access_filter::<Queue>(caller);
+        let is_listed = |source: &str, queue: &Queue| {
+            queue.config.dead_letter_queue.as_deref() == Some(name)
+                && source.as_bytes() > after.as_slice()
+                && has_permission(source, queue)
+        };
+        let sources = self.catalog.queues_of(owner).into_iter().filter_map(|(source, record)| {
+            is_listed(source.as_str(), record.queue()?).then(|| source.to_string())
+        });
+        let sources: Vec<String> = sources.take(limit + 1).collect();
+        Ok(paginator.page(&self.keys, sources, limit, |it: &String| it.clone().into_bytes()))
     }
 
     /// Updates a queue's mutable settings. A change that can move messages to a dead-letter queue
@@ -210,7 +292,7 @@ impl Objects {
     fn new_queue_draft(
         &self,
         caller: &Caller,
-        change: &QueueChange,
+        declaration: &QueueDeclaration,
         previous: Option<&Arc<Record>>,
     ) -> BrokerResult<Draft> {
         if self.catalog.count_queues_of(caller.user) >= QUEUES_PER_USER_MAX {
@@ -220,7 +302,7 @@ impl Objects {
             });
         }
         self.access.check_queue_quota(caller.user, 1)?;
-        let config = change.create()?;
+        let config = declaration.config()?;
         let rng = &*self.rng;
         let generation = match previous {
             Some(previous) if !rule_on(Rule::DataIsKeyedByGeneration) => previous.generation,
@@ -236,6 +318,7 @@ impl Objects {
             created_ms: now_ms,
             updated_ms: now_ms,
             purges: 0,
+            tags: declaration.tags.clone(),
         };
         Ok(Draft { generation, state: RecordState::Live, value: Value::Queue(queue) })
     }

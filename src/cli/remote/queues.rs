@@ -2,13 +2,15 @@
 
 use super::broker::RemoteBroker;
 use super::grants::GrantCommand;
-use super::parsers::name;
+use super::parsers::{name, pair};
 use super::request::{CliRequest, ConfirmFlags};
 use super::settings::{ListFlags, SettingFlags};
 use super::table::Column;
 use crate::cli::exit::CliError;
 use clap::{Subcommand, ValueEnum};
 use hyper::Method;
+use serde_json::json;
+use std::collections::BTreeMap;
 use tertulia_protocol::settings::QueueChange;
 
 const COLUMNS: &[Column] = &[
@@ -27,6 +29,7 @@ const FIELDS: &[&str] = &[
     "state",
     "created_at",
     "my_permissions",
+    "tags",
     "source_subscriptions",
     "stats/ready",
     "stats/blocked",
@@ -76,6 +79,17 @@ pub(super) enum QueueCommand {
         #[command(flatten)]
         settings: SettingFlags<QueueChange, false>,
     },
+    /// Set or remove a queue's tags; other tags are unchanged
+    Tag {
+        #[arg(value_parser = name)]
+        name: String,
+        /// Tags to add or overwrite
+        #[arg(value_name = "KEY=VALUE", value_parser = pair, required_unless_present = "remove")]
+        tags: Vec<(String, String)>,
+        /// Remove the tag with this key; can be repeated
+        #[arg(long, value_name = "KEY")]
+        remove: Vec<String>,
+    },
     /// Delete a queue and its messages
     Delete {
         #[arg(value_parser = name)]
@@ -103,6 +117,12 @@ impl QueueCommand {
                 let message = format!("queue {name} updated");
                 CliRequest::with_message(Method::PATCH, queue_path(&name), message)
                     .with_body(settings.body())
+            }
+            Self::Tag { name, tags, remove } => {
+                let set: BTreeMap<_, _> = tags.into_iter().collect();
+                let path = format!("{}/tags", queue_path(&name));
+                CliRequest::with_message(Method::PATCH, path, format!("queue {name} updated"))
+                    .with_body(json!({ "set": set, "remove": remove }))
             }
             Self::Delete { name, messages, confirm_flags } => {
                 let (mode, message) = match messages {

@@ -67,6 +67,7 @@ fn queue(owner: u8, created_ms: u64) -> Value {
         created_ms,
         updated_ms: created_ms,
         purges: 0,
+        tags: BTreeMap::new(),
     })
 }
 

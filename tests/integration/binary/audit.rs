@@ -100,6 +100,8 @@ async fn run_bob_requests(scenario: &Scenario) -> Vec<String> {
     scenario
         .expect_status("no-change", ("PATCH", queue), &bob, json!({ "lease_seconds": 60 }), 200)
         .await;
+    let body = json!({ "set": { "team": "billing" }, "remove": ["draft"] });
+    scenario.expect_status("tags", ("PATCH", &format!("{queue}/tags")), &bob, body, 200).await;
     let grants = format!("{queue}/grants/root");
     let body = json!({ "permissions": ["receive", "send"] });
     scenario.expect_status("grant", ("PUT", &grants), &bob, body, 200).await;

@@ -10,6 +10,7 @@ mod management;
 mod moves;
 mod order;
 mod retries;
+mod tags;
 mod timers;
 
 use crate::common::reply::{Reply, is_empty};
@@ -180,6 +181,7 @@ pub fn start(shared: &Rc<Shared>, seed: u64, nodes: usize) -> Vec<JoinHandle<()>
             spawn_local(moves::run([2, 3, 4].map(session))),
             spawn_local(management::manage_subscription(session(12))),
             spawn_local(retries::on_queue(session(15))),
+            spawn_local(tags::run([40, 41].map(session))),
         ]);
     }
     if !is_first_half || shared.runs_all_scenarios {

@@ -123,6 +123,9 @@ operations! {
         "Omitted fields are left unchanged. `ordering` and `replicas` cannot be changed. If the queue \
         has a `dead_letter_queue` after the change, changing it or any setting that affects when \
         messages become dead letters also requires `receive`.";
+    update_queue_tags PATCH "/v1/queues/{queue}/tags" queues QueuePermission("manage");
+        body etag [200 "The updated queue."] [FORBIDDEN, QUEUE_NOT_FOUND, PRECONDITION_FAILED]
+        "Other tags are left unchanged, even if they are being changed concurrently.";
     delete_queue DELETE "/v1/queues/{queue}" queues QueueOwner;
         [202 "The queue is draining and will be deleted when its last message is settled.",
         204 "The queue and its messages were deleted."]

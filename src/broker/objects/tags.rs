@@ -1,0 +1,138 @@
+//! The tags of a queue: key-value metadata that users define.
+
+use super::{Objects, covered_key, require_live, to_entry};
+use crate::audit::safe_name;
+use crate::records::Step;
+use crate::{BrokerError, BrokerResult, Caller, Entry, check_if_match};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use tertulia_base::limits::{TAG_KEY_CHARS_MAX, TAG_VALUE_CHARS_MAX, TAGS_BYTES_MAX, TAGS_MAX};
+use tertulia_protocol::record::{Permission, Queue, Record};
+
+/// The values of tags, by key.
+pub type Tags = BTreeMap<String, String>;
+
+/// A change to some tags of a queue. The others stay as they are.
+#[derive(Clone, Debug, Default)]
+pub struct TagChange {
+    /// The tags to add or overwrite.
+    pub set: Tags,
+    /// The keys of the tags to remove. A key that does not exist is ignored, and `set` takes
+    /// precedence.
+    pub remove: Vec<String>,
+}
+
+impl Objects {
+    /// Sets and removes tags. The change applies to the latest version of the queue, so concurrent
+    /// changes to different keys all take effect.
+    ///
+    /// # Errors
+    /// `Invalid`, `QueueNotFound`, `Forbidden`, `PreconditionFailed`, `Overloaded`,
+    /// `NotEnoughReplicas`.
+    pub async fn update_queue_tags(
+        &self,
+        caller: &Caller,
+        name: &str,
+        change: TagChange,
+        if_match: Option<&str>,
+    ) -> BrokerResult<Entry<Queue>> {
+        let details =
+            [format_keys("set", change.set.keys()), format_keys("remove", &change.remove)];
+        let detail = details.join(" ");
+        caller.audit_attempt(detail.trim());
+        let key = covered_key::<Queue>(caller, name)?;
+        validate(&change.set)?;
+        let rule = |latest: Option<&Arc<Record>>| {
+            let (latest, queue) = require_live::<Queue>(latest)?;
+            self.access.require(caller, name, queue, Permission::Manage)?;
+            check_if_match(if_match, latest)?;
+            let mut tags = queue.tags.clone();
+            for removed in &change.remove {
+                tags.remove(removed);
+            }
+            tags.extend(change.set.clone());
+            if tags == queue.tags {
+                return Ok(Step::Keep(Arc::clone(latest)));
+            }
+            validate(&tags)?;
+            caller.audit("update_tags", ("queue", name), detail.trim());
+            Ok(Step::Write(self.next_version_draft(latest, Queue { tags, ..queue.clone() })))
+        };
+        to_entry(&key, self.records.update(&key, rule).await?)
+    }
+}
+
+/// Checks tags against the limits of one queue.
+pub(super) fn validate(tags: &Tags) -> BrokerResult<()> {
+    let reject = |code, message: String| Err(BrokerError::invalid("set", code, message));
+    let bytes: usize = tags.iter().map(|(key, value)| key.len() + value.len()).sum();
+    if tags.len() > TAGS_MAX || bytes > TAGS_BYTES_MAX {
+        let message = format!(
+            "a queue can have at most {TAGS_MAX} tags with a total of {TAGS_BYTES_MAX} bytes; \
+             remove some tags"
+        );
+        return reject("length", message);
+    }
+    // SQS responses may be XML, which cannot represent the last two characters either.
+    let is_forbidden = |it: char| it.is_control() || matches!(it, '\u{fffe}' | '\u{ffff}');
+    for (key, value) in tags {
+        if !(1..=TAG_KEY_CHARS_MAX).contains(&key.chars().count())
+            || value.chars().count() > TAG_VALUE_CHARS_MAX
+        {
+            let message = format!(
+                "a tag must have a key of 1 to {TAG_KEY_CHARS_MAX} characters and a value of at \
+                 most {TAG_VALUE_CHARS_MAX}"
+            );
+            return reject("length", message);
+        }
+        if key.contains(is_forbidden) || value.contains(is_forbidden) {
+            return reject("pattern", "a tag must not contain control characters".to_owned());
+        }
+    }
+    Ok(())
+}
+
+/// Formats keys for the audit log, as `label=a,b`. Values are never logged, because they are
+/// arbitrary text.
+pub(super) fn format_keys<'a>(label: &str, keys: impl IntoIterator<Item = &'a String>) -> String {
+    let keys: Vec<_> = keys.into_iter().take(TAGS_MAX).map(|key| safe_name(key)).collect();
+    if keys.is_empty() { String::new() } else { format!("{label}={}", keys.join(",")) }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use crate::QueueChange;
+    use crate::testing::{broker, user};
+    use futures_util::future::join_all;
+
+    fn set(key: &str, value: &str) -> TagChange {
+        TagChange { set: Tags::from([(key.to_owned(), value.to_owned())]), remove: Vec::new() }
+    }
+
+    #[tokio::test]
+    async fn concurrent_changes_all_take_effect_up_to_the_limit() {
+        let broker = broker();
+        let (objects, ana) = (&broker.objects, user(&broker, "ana").await);
+        objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
+        let update = |change: TagChange| objects.update_queue_tags(&ana, "q", change, None);
+        let results = join_all((0..=TAGS_MAX).map(|n| update(set(&n.to_string(), "")))).await;
+        assert_eq!(results.iter().filter(|it| it.is_ok()).count(), TAGS_MAX);
+        let tags = objects.get_queue(&ana, "q").await.unwrap().value.tags;
+        assert_eq!(tags.len(), TAGS_MAX);
+        let change = TagChange { remove: tags.into_keys().collect(), ..set("team", "a") };
+        assert_eq!(update(change).await.unwrap().value.tags, set("team", "a").set);
+    }
+
+    #[test]
+    fn keys_and_values_are_bounded() {
+        assert!(validate(&set(&"ñ".repeat(128), &"ñ".repeat(256)).set).is_ok());
+        let (long_key, long_value) = ("k".repeat(129), "v".repeat(257));
+        for (key, value) in [("", ""), (&*long_key, ""), ("k", &*long_value), ("k", "\n")] {
+            assert!(validate(&set(key, value).set).is_err(), "{key} {value}");
+        }
+        let wide: Tags = (0..TAGS_MAX).map(|n| (n.to_string(), "語".repeat(256))).collect();
+        assert!(validate(&wide).is_err());
+    }
+}
