@@ -7,3 +7,5 @@ pub mod dispatch;
 pub mod error;
 mod json;
 mod query;
+mod queue_attributes;
+mod queues;

@@ -1,0 +1,227 @@
+//! Translates between the attributes of an SQS queue and a queue's settings.
+
+use super::call::Call;
+use super::error::SqsError;
+use serde::Deserialize;
+use serde_json::Value;
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+use tertulia_broker::messages::stats::QueueStats;
+use tertulia_broker::{Entry, QueueChange};
+use tertulia_protocol::record::{Kind, Queue};
+use tertulia_protocol::settings::{DedupScope, Ordering, QueueConfig, ThroughputLimit};
+
+pub(super) type Attributes = BTreeMap<String, String>;
+
+/// The attributes that come from the queue's replicas instead of its record.
+pub(super) const COUNTS: [&str; 3] = [
+    "ApproximateNumberOfMessages",
+    "ApproximateNumberOfMessagesNotVisible",
+    "ApproximateNumberOfMessagesDelayed",
+];
+const FIFO_ONLY: [&str; 4] =
+    ["FifoQueue", "ContentBasedDeduplication", "DeduplicationScope", "FifoThroughputLimit"];
+/// The attributes that are never set, because nothing would enforce them.
+const UNSUPPORTED: [&str; 4] =
+    ["Policy", "RedriveAllowPolicy", "KmsMasterKeyId", "KmsDataKeyReusePeriodSeconds"];
+/// Each attribute that corresponds to a setting, and the name of that setting.
+const SETTINGS: [(&str, &str); 11] = [
+    ("VisibilityTimeout", "lease_seconds"),
+    ("MessageRetentionPeriod", "retention_seconds"),
+    ("DelaySeconds", "delay_seconds"),
+    ("MaximumMessageSize", "max_message_bytes"),
+    ("ReceiveMessageWaitTimeSeconds", "wait_seconds"),
+    ("RedrivePolicy", "dead_letter_queue"),
+    ("RedrivePolicy", "max_failures"),
+    ("FifoQueue", "ordering"),
+    ("ContentBasedDeduplication", "content_dedup"),
+    ("DeduplicationScope", "dedup_scope"),
+    ("FifoThroughputLimit", "fifo_throughput_limit"),
+];
+const BOOLEANS: [(&str, bool); 2] = [("true", true), ("false", false)];
+const SCOPES: [(&str, DedupScope); 2] =
+    [("queue", DedupScope::Queue), ("messageGroup", DedupScope::Group)];
+const THROUGHPUT_LIMITS: [(&str, ThroughputLimit); 2] =
+    [("perQueue", ThroughputLimit::PerQueue), ("perMessageGroupId", ThroughputLimit::PerGroup)];
+
+pub(super) fn is_fifo(config: &QueueConfig) -> bool {
+    config.ordering == Ordering::Group
+}
+
+/// Returns the settings in which a new SQS queue differs from a new `/v1` queue.
+pub(super) fn defaults(is_fifo: bool) -> QueueChange {
+    QueueChange {
+        retention_seconds: Some(345_600),
+        max_failures: Some(0),
+        backoff_min_seconds: Some(0),
+        backoff_max_seconds: Some(0),
+        dedup_window_seconds: is_fifo.then_some(300),
+        dedup_scope: is_fifo.then_some(DedupScope::Queue),
+        ..QueueChange::default()
+    }
+}
+
+/// Returns the attribute that corresponds to a setting.
+pub(super) fn for_setting(setting: &str) -> Option<&'static str> {
+    SETTINGS.iter().find(|(_, name)| *name == setting).map(|(attribute, _)| *attribute)
+}
+
+/// Checks that a client may ask for an attribute, even if no queue has it.
+pub(super) fn check_readable(name: &str) -> Result<(), SqsError> {
+    let others =
+        ["All", "QueueArn", "CreatedTimestamp", "LastModifiedTimestamp", "SqsManagedSseEnabled"];
+    let settings = SETTINGS.map(|(attribute, _)| attribute);
+    if others.iter().chain(&settings).chain(&COUNTS).chain(&UNSUPPORTED).any(|it| *it == name) {
+        return Ok(());
+    }
+    Err(SqsError::invalid_attribute_name(format!(
+        "`{name}` is not a queue attribute; check the spelling, or use All"
+    )))
+}
+
+/// Converts attributes to settings. `scope` is the queue's deduplication scope before the change,
+/// or `None` for a standard queue.
+pub(super) fn parse(
+    call: &Call<'_>,
+    attributes: &Attributes,
+    scope: Option<DedupScope>,
+) -> Result<QueueChange, SqsError> {
+    let mut change = QueueChange::default();
+    for (name, text) in attributes {
+        let (name, text) = (name.as_str(), text.as_str());
+        let number = |range: RangeInclusive<i32>| parse_number(name, text, range).map(Some);
+        let reject = |reason: &str| SqsError::invalid_attribute_name(format!("`{name}` {reason}"));
+        match name {
+            _ if scope.is_none() && FIFO_ONLY.contains(&name) => {
+                return Err(reject("applies only to FIFO queues; remove it"));
+            }
+            // An empty value removes the attribute.
+            _ if UNSUPPORTED.contains(&name) && text.is_empty() => {}
+            _ if UNSUPPORTED.contains(&name) => {
+                return Err(reject(
+                    "is not supported; remove it. Grants control access, and messages are always \
+                     encrypted with the broker's own keys",
+                ));
+            }
+            "VisibilityTimeout" => change.lease_seconds = number(0..=43_200)?,
+            "MessageRetentionPeriod" => change.retention_seconds = number(60..=1_209_600)?,
+            "DelaySeconds" => change.delay_seconds = number(0..=900)?,
+            "MaximumMessageSize" => change.max_message_bytes = number(1_024..=1_048_576)?,
+            "ReceiveMessageWaitTimeSeconds" => change.wait_seconds = number(0..=20)?,
+            "RedrivePolicy" => {
+                let (target, max_failures) = parse_redrive_policy(call, text)?;
+                (change.dead_letter_queue, change.max_failures) =
+                    (Some(target), Some(max_failures));
+            }
+            // Encryption cannot be disabled, and a queue's type cannot be changed.
+            "SqsManagedSseEnabled" => parse_choice(name, text, &[("true", ())])?,
+            "FifoQueue" => {
+                change.ordering = Some(parse_choice(name, text, &[("true", Ordering::Group)])?);
+            }
+            "ContentBasedDeduplication" => {
+                change.content_dedup = Some(parse_choice(name, text, &BOOLEANS)?);
+            }
+            "DeduplicationScope" => change.dedup_scope = Some(parse_choice(name, text, &SCOPES)?),
+            "FifoThroughputLimit" => {
+                change.fifo_throughput_limit = Some(parse_choice(name, text, &THROUGHPUT_LIMITS)?);
+            }
+            _ => return Err(reject("is not an attribute that can be set; check the spelling")),
+        }
+    }
+    if change.fifo_throughput_limit == Some(ThroughputLimit::PerGroup)
+        && change.dedup_scope.or(scope) != Some(DedupScope::Group)
+    {
+        return Err(SqsError::invalid_attribute_value(
+            "FifoThroughputLimit perMessageGroupId requires DeduplicationScope messageGroup; set both",
+        ));
+    }
+    Ok(change)
+}
+
+fn parse_number(name: &str, text: &str, range: RangeInclusive<i32>) -> Result<i32, SqsError> {
+    text.parse::<i32>().ok().filter(|number| range.contains(number)).ok_or_else(|| {
+        let (min, max) = (range.start(), range.end());
+        SqsError::invalid_attribute_value(format!("{name} must be a number from {min} to {max}"))
+    })
+}
+
+fn parse_choice<T: Copy>(name: &str, text: &str, choices: &[(&str, T)]) -> Result<T, SqsError> {
+    let choice = choices.iter().find(|(label, _)| label.eq_ignore_ascii_case(text));
+    choice.map(|(_, value)| *value).ok_or_else(|| {
+        let labels: Vec<_> = choices.iter().map(|(label, _)| *label).collect();
+        SqsError::invalid_attribute_value(format!("{name} must be {}", labels.join(" or ")))
+    })
+}
+
+/// Returns the dead-letter queue and the maximum number of failures. An empty policy removes both.
+fn parse_redrive_policy(call: &Call<'_>, text: &str) -> Result<(String, i32), SqsError> {
+    #[derive(Deserialize)]
+    #[serde(rename_all = "camelCase", deny_unknown_fields)]
+    struct Policy {
+        dead_letter_target_arn: String,
+        /// A number, or a string that contains one.
+        max_receive_count: Value,
+    }
+    /// Far longer than a valid policy. Parsed JSON takes much more memory than its text.
+    const POLICY_BYTES_MAX: usize = 1_024;
+
+    if text.is_empty() {
+        return Ok((String::new(), 0));
+    }
+    let parse = |text: &str| {
+        let policy: Policy = serde_json::from_str(text).ok()?;
+        let target = call.arn_name(&policy.dead_letter_target_arn)?.to_owned();
+        let count: i32 = policy.max_receive_count.to_string().trim_matches('"').parse().ok()?;
+        (1..=1_000).contains(&count).then_some((target, count))
+    };
+    Some(text).filter(|text| text.len() <= POLICY_BYTES_MAX).and_then(parse).ok_or_else(|| {
+        SqsError::invalid_parameter_value(
+            "RedrivePolicy must be a JSON object with a queue's ARN as deadLetterTargetArn and a \
+             number from 1 to 1000 as maxReceiveCount",
+        )
+    })
+}
+
+/// Returns all attributes of a queue, including the message counts if `stats` is given.
+pub(super) fn describe(
+    call: &Call<'_>,
+    entry: &Entry<Queue>,
+    stats: Option<&QueueStats>,
+) -> Attributes {
+    let (queue, config) = (&entry.value, &entry.value.config);
+    let mut attributes = vec![
+        ("QueueArn", call.queue_arn(&entry.name)),
+        ("CreatedTimestamp", (queue.created_ms / 1_000).to_string()),
+        ("LastModifiedTimestamp", (queue.updated_ms / 1_000).to_string()),
+        ("VisibilityTimeout", config.lease_seconds.to_string()),
+        ("MessageRetentionPeriod", config.retention_seconds.to_string()),
+        ("DelaySeconds", config.delay_seconds.to_string()),
+        ("MaximumMessageSize", config.max_message_bytes.to_string()),
+        ("ReceiveMessageWaitTimeSeconds", config.wait_seconds.to_string()),
+        ("SqsManagedSseEnabled", true.to_string()),
+    ];
+    if let Some(stats) = stats {
+        let counts = [stats.ready, stats.leased, stats.delayed + stats.retrying];
+        attributes.extend(COUNTS.into_iter().zip(counts.map(|count| count.to_string())));
+    }
+    if let Some(target) = &config.dead_letter_queue
+        && config.max_failures > 0
+        && call.caller.covers(Kind::Queue, target)
+    {
+        let policy = serde_json::json!({
+            "deadLetterTargetArn": call.queue_arn(target),
+            "maxReceiveCount": config.max_failures,
+        });
+        attributes.push(("RedrivePolicy", policy.to_string()));
+    }
+    if is_fifo(config) {
+        // SQS has no name for the scope `sender`.
+        let scope = SCOPES.iter().find(|it| it.1 == config.dedup_scope);
+        let limit = THROUGHPUT_LIMITS.iter().find(|it| it.1 == config.fifo_throughput_limit);
+        attributes.push(("FifoQueue", true.to_string()));
+        attributes.push(("ContentBasedDeduplication", config.content_dedup.to_string()));
+        attributes.extend(scope.map(|it| ("DeduplicationScope", it.0.to_owned())));
+        attributes.extend(limit.map(|it| ("FifoThroughputLimit", it.0.to_owned())));
+    }
+    attributes.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
+}

@@ -1,0 +1,346 @@
+//! The actions that create, list, configure, tag, purge and delete queues.
+
+use super::call::{Call, in_range};
+use super::error::SqsError;
+use super::queue_attributes::{self, Attributes, COUNTS};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use tertulia_base::limits::PAGE_SIZE_MAX;
+use tertulia_base::names::QueueName;
+use tertulia_broker::{
+    BrokerError, BrokerResult, MessagePolicy, Page, QueueChange, QueueDeclaration, Source,
+    TagChange, Tags,
+};
+use tertulia_protocol::settings::DedupScope;
+
+const NAME_CHARS_MAX: usize = 80;
+const LIST_RESULTS_MAX: i32 = 1_000;
+
+/// The request of an action whose only parameter is the queue.
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase", deny_unknown_fields)]
+pub(super) struct QueueRequest {
+    queue_url: String,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct QueueUrlResponse {
+    queue_url: String,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase", deny_unknown_fields)]
+pub(super) struct CreateQueueRequest {
+    queue_name: String,
+    #[serde(default)]
+    attributes: Attributes,
+    #[serde(default, rename = "tags")]
+    tags: Tags,
+}
+
+pub(super) async fn create_queue(
+    call: &Call<'_>,
+    request: CreateQueueRequest,
+) -> Result<QueueUrlResponse, SqsError> {
+    let name = request.queue_name.as_str();
+    call.caller.audit_trail().set_object(("queue", name));
+    let is_fifo =
+        request.attributes.get("FifoQueue").is_some_and(|it| it.eq_ignore_ascii_case("true"));
+    check_name(name, is_fifo)?;
+    let scope = is_fifo.then_some(DedupScope::Queue);
+    let change = queue_attributes::parse(call, &request.attributes, scope)?;
+    check_dead_letter_type(call, &change, is_fifo).await?;
+    let defaults = queue_attributes::defaults(is_fifo);
+    let declaration = QueueDeclaration { change, defaults, tags: request.tags };
+    call.broker.objects.declare_queue(call.caller, name, declaration).await.map_err(translate)?;
+    Ok(QueueUrlResponse { queue_url: call.queue_url(name) })
+}
+
+/// Checks the name of a new queue against the rules of both SQS and the broker.
+fn check_name(name: &str, is_fifo: bool) -> Result<(), SqsError> {
+    let stem = name.strip_suffix(".fifo");
+    if stem.is_some() != is_fifo {
+        return Err(SqsError::invalid_parameter_value(
+            "QueueName must end with .fifo if and only if the attribute FifoQueue is true",
+        ));
+    }
+    if name.len() > NAME_CHARS_MAX
+        || stem.unwrap_or(name).contains('.')
+        || QueueName::parse(name).is_err()
+    {
+        return Err(SqsError::invalid_parameter_value(format!(
+            "QueueName must have 1 to {NAME_CHARS_MAX} letters, digits, hyphens and underscores, \
+             and start with a letter or a digit"
+        )));
+    }
+    Ok(())
+}
+
+/// Checks that a new dead-letter queue has the same type as its source. If the caller cannot see
+/// that queue, the broker rejects the change.
+async fn check_dead_letter_type(
+    call: &Call<'_>,
+    change: &QueueChange,
+    is_fifo: bool,
+) -> Result<(), SqsError> {
+    let Some(name) = &change.dead_letter_queue else { return Ok(()) };
+    match call.broker.objects.get_queue(call.caller, name).await {
+        Ok(target) if queue_attributes::is_fifo(&target.value.config) != is_fifo => {
+            Err(SqsError::invalid_parameter_value(
+                "RedrivePolicy: a queue and its dead-letter queue must both be FIFO queues or both \
+                 be standard queues; choose another queue",
+            ))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Converts a broker error, and replaces the names of `/v1` fields with those of SQS.
+fn translate(error: BrokerError) -> SqsError {
+    let renamed = match &error {
+        BrokerError::ConfigConflict(differences) => differences.first().map(|it| {
+            let name = queue_attributes::for_setting(it.field).unwrap_or(it.field);
+            SqsError::queue_name_exists(format!(
+                "the queue already exists and differs in {name}; request its current value, or \
+                 change it with SetQueueAttributes or TagQueue"
+            ))
+        }),
+        BrokerError::Invalid(violations) => violations.first().and_then(|it| {
+            let named =
+                |name: &str| SqsError::invalid_parameter_value(format!("{name}: {}", it.message));
+            match it.field.as_str() {
+                "set" => Some(named("Tags")),
+                "query.cursor" => Some(named("NextToken")),
+                "dead_letter_queue" => Some(named("RedrivePolicy")),
+                "delay_seconds" | "retention_seconds" => Some(SqsError::invalid_attribute_value(
+                    "DelaySeconds must not exceed MessageRetentionPeriod; change one of them",
+                )),
+                _ => None,
+            }
+        }),
+        _ => None,
+    };
+    let original = SqsError::from(error);
+    match renamed {
+        Some(renamed) => SqsError { problem: original.problem, ..renamed },
+        None => original,
+    }
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase", deny_unknown_fields)]
+pub(super) struct GetQueueUrlRequest {
+    queue_name: String,
+    /// Any account is accepted, as in a queue URL.
+    #[serde(rename = "QueueOwnerAWSAccountId")]
+    _account: Option<String>,
+}
+
+pub(super) async fn get_queue_url(
+    call: &Call<'_>,
+    request: GetQueueUrlRequest,
+) -> Result<QueueUrlResponse, SqsError> {
+    let name = QueueName::parse(&request.queue_name).map_err(|_| BrokerError::QueueNotFound)?;
+    call.caller.audit_trail().set_object(("queue", name.as_str()));
+    call.broker.objects.get_queue(call.caller, name.as_str()).await?;
+    Ok(QueueUrlResponse { queue_url: call.queue_url(name.as_str()) })
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase", deny_unknown_fields)]
+pub(super) struct ListQueuesRequest {
+    #[serde(default)]
+    queue_name_prefix: String,
+    max_results: Option<i32>,
+    next_token: Option<String>,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct ListQueuesResponse {
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    queue_urls: Vec<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    next_token: Option<String>,
+}
+
+pub(super) async fn list_queues(
+    call: &Call<'_>,
+    request: ListQueuesRequest,
+) -> Result<ListQueuesResponse, SqsError> {
+    let (objects, caller) = (&call.broker.objects, call.caller);
+    let prefix = request.queue_name_prefix.as_str();
+    let fetch = move |cursor: Option<String>, limit: i32| async move {
+        let page = objects.list_queues(caller, None, prefix, cursor.as_deref(), limit).await;
+        page.map(|it| Page {
+            items: it.items.into_iter().map(|it| it.name).collect(),
+            next: it.next,
+        })
+    };
+    let page = list_urls(call, request.max_results, request.next_token, fetch).await?;
+    Ok(ListQueuesResponse { queue_urls: page.items, next_token: page.next })
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase", deny_unknown_fields)]
+pub(super) struct ListSourcesRequest {
+    queue_url: String,
+    max_results: Option<i32>,
+    next_token: Option<String>,
+}
+
+#[derive(Serialize)]
+pub(super) struct ListSourcesResponse {
+    #[serde(rename = "queueUrls")]
+    queue_urls: Vec<String>,
+    #[serde(rename = "NextToken", skip_serializing_if = "Option::is_none")]
+    next_token: Option<String>,
+}
+
+pub(super) async fn list_dead_letter_source_queues(
+    call: &Call<'_>,
+    request: ListSourcesRequest,
+) -> Result<ListSourcesResponse, SqsError> {
+    let (objects, caller) = (&call.broker.objects, call.caller);
+    let name = call.queue_name(&request.queue_url)?;
+    let fetch = move |cursor: Option<String>, limit: i32| async move {
+        objects.list_dead_letter_sources(caller, name, cursor.as_deref(), limit).await
+    };
+    let page = list_urls(call, request.max_results, request.next_token, fetch).await?;
+    Ok(ListSourcesResponse { queue_urls: page.items, next_token: page.next })
+}
+
+/// Builds a page of URLs from the broker's smaller pages of names. As in SQS, only a request with
+/// `MaxResults` gets a token for the next page.
+async fn list_urls<F: Future<Output = BrokerResult<Page<String>>>>(
+    call: &Call<'_>,
+    max_results: Option<i32>,
+    token: Option<String>,
+    fetch: impl Fn(Option<String>, i32) -> F,
+) -> Result<Page<String>, SqsError> {
+    let mut remaining =
+        in_range("MaxResults", max_results.unwrap_or(LIST_RESULTS_MAX), 1..=LIST_RESULTS_MAX)?;
+    let (mut items, mut cursor) = (Vec::new(), token.filter(|it| !it.is_empty()));
+    loop {
+        let limit = remaining.min(PAGE_SIZE_MAX);
+        let page = fetch(cursor, limit).await.map_err(translate)?;
+        items.extend(page.items.iter().map(|name| call.queue_url(name)));
+        (cursor, remaining) = (page.next, remaining - limit);
+        if cursor.is_none() || remaining == 0 {
+            return Ok(Page { items, next: max_results.and(cursor) });
+        }
+    }
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase", deny_unknown_fields)]
+pub(super) struct GetAttributesRequest {
+    queue_url: String,
+    #[serde(default)]
+    attribute_names: Vec<String>,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct GetAttributesResponse {
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    attributes: Attributes,
+}
+
+pub(super) async fn get_queue_attributes(
+    call: &Call<'_>,
+    request: GetAttributesRequest,
+) -> Result<GetAttributesResponse, SqsError> {
+    let entry = call.queue(&request.queue_url).await?;
+    let names = &request.attribute_names;
+    for name in names {
+        queue_attributes::check_readable(name)?;
+    }
+    let is_requested = |name: &str| names.iter().any(|it| it == "All" || it == name);
+    let needs_counts = COUNTS.into_iter().any(is_requested);
+    let stats =
+        if needs_counts { Some(call.broker.messages.queue_stats(&entry).await?) } else { None };
+    let mut attributes = queue_attributes::describe(call, &entry, stats.as_ref());
+    attributes.retain(|name, _| is_requested(name));
+    Ok(GetAttributesResponse { attributes })
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase", deny_unknown_fields)]
+pub(super) struct SetAttributesRequest {
+    queue_url: String,
+    attributes: Attributes,
+}
+
+pub(super) async fn set_queue_attributes(
+    call: &Call<'_>,
+    request: SetAttributesRequest,
+) -> Result<(), SqsError> {
+    let entry = call.queue(&request.queue_url).await?;
+    let is_fifo = queue_attributes::is_fifo(&entry.value.config);
+    let scope = is_fifo.then_some(entry.value.config.dedup_scope);
+    let change = queue_attributes::parse(call, &request.attributes, scope)?;
+    check_dead_letter_type(call, &change, is_fifo).await?;
+    let update = call.broker.objects.update_queue(call.caller, &entry.name, change, None);
+    update.await.map(drop).map_err(translate)
+}
+
+pub(super) async fn delete_queue(call: &Call<'_>, request: QueueRequest) -> Result<(), SqsError> {
+    let name = call.queue_name(&request.queue_url)?;
+    call.broker.objects.delete_queue(call.caller, name, MessagePolicy::Discard, None).await?;
+    Ok(())
+}
+
+pub(super) async fn purge_queue(call: &Call<'_>, request: QueueRequest) -> Result<(), SqsError> {
+    let source = Source::Queue(call.queue_name(&request.queue_url)?);
+    call.broker.messages.purge(call.caller, source).await?;
+    Ok(())
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase", deny_unknown_fields)]
+pub(super) struct TagQueueRequest {
+    queue_url: String,
+    tags: Tags,
+}
+
+pub(super) async fn tag_queue(call: &Call<'_>, request: TagQueueRequest) -> Result<(), SqsError> {
+    let change = TagChange { set: request.tags, remove: Vec::new() };
+    update_tags(call, &request.queue_url, change).await
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase", deny_unknown_fields)]
+pub(super) struct UntagQueueRequest {
+    queue_url: String,
+    tag_keys: Vec<String>,
+}
+
+pub(super) async fn untag_queue(
+    call: &Call<'_>,
+    request: UntagQueueRequest,
+) -> Result<(), SqsError> {
+    let change = TagChange { set: Tags::new(), remove: request.tag_keys };
+    update_tags(call, &request.queue_url, change).await
+}
+
+async fn update_tags(call: &Call<'_>, url: &str, change: TagChange) -> Result<(), SqsError> {
+    let name = call.queue_name(url)?;
+    let update = call.broker.objects.update_queue_tags(call.caller, name, change, None);
+    update.await.map(drop).map_err(translate)
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct ListTagsResponse {
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    tags: Tags,
+}
+
+pub(super) async fn list_queue_tags(
+    call: &Call<'_>,
+    request: QueueRequest,
+) -> Result<ListTagsResponse, SqsError> {
+    Ok(ListTagsResponse { tags: call.queue(&request.queue_url).await?.value.tags })
+}
