@@ -9,3 +9,5 @@ mod json;
 mod query;
 mod queue_attributes;
 mod queues;
+mod receive;
+mod settle;
