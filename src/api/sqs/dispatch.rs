@@ -12,7 +12,7 @@ use bytes::Bytes;
 use poem::Response;
 use poem::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri, header};
 use serde::Serialize;
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, IgnoredAny};
 use tertulia_base::env::run_cpu_bound;
 
 const TARGET: HeaderName = HeaderName::from_static("x-amz-target");
@@ -106,6 +106,30 @@ impl Input {
             Parameters::Json(body) => run_cpu_bound(body.len(), || json::decode(&body)),
             Parameters::Query(value) => json::decode_value(value),
         }
+    }
+}
+
+/// Decodes a request body without running its action, for the fuzz targets. `target` is the
+/// `X-Amz-Target` header. The actions whose parameters have no nested structure are only parsed.
+///
+/// # Errors
+/// Fails like [`Input::parse`] and [`Input::decode`].
+pub fn decode_only(target: Option<&[u8]>, body: Bytes) -> Result<(), SqsError> {
+    use super::settle::{BatchRequest, ChangeVisibilityEntry};
+    let target = target.and_then(|target| HeaderValue::from_bytes(target).ok());
+    let headers: HeaderMap = target.into_iter().map(|target| (TARGET, target)).collect();
+    let input = Input::parse(&headers, &Uri::default(), body)?;
+    match input.action {
+        Action::SendMessage => input.decode::<super::send::SendMessageRequest>().map(drop),
+        Action::SendMessageBatch => {
+            input.decode::<super::send::SendMessageBatchRequest>().map(drop)
+        }
+        Action::ReceiveMessage => input.decode::<super::receive::ReceiveMessageRequest>().map(drop),
+        Action::ChangeMessageVisibilityBatch => {
+            input.decode::<BatchRequest<ChangeVisibilityEntry>>().map(drop)
+        }
+        Action::CreateQueue => input.decode::<super::queues::CreateQueueRequest>().map(drop),
+        _ => input.decode::<IgnoredAny>().map(drop),
     }
 }
 

@@ -87,7 +87,7 @@ errors! {
 
 impl SqsError {
     fn new(status: StatusCode, code: &'static str, kind: &'static str, message: &str) -> Self {
-        let message = truncate(&redact_tokens(message), MESSAGE_CHARS_MAX);
+        let message = redact_tokens(&truncate(message, MESSAGE_CHARS_MAX));
         Self { status, code, kind, message, problem: None }
     }
 

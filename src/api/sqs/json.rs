@@ -97,3 +97,17 @@ pub(super) fn encode_error(error: &SqsError) -> Vec<u8> {
     let kind = format!("com.amazonaws.sqs#{}", error.kind);
     encode(&serde_json::json!({ "__type": kind, "message": error.message }), 0)
 }
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn only_commas_outside_strings_count_as_values() {
+        let commas = ",".repeat(VALUES_MAX);
+        assert!(decode::<Vec<String>>(format!(r#"["\"{commas}"]"#).as_bytes()).is_ok());
+        let list = format!(r#"["\\"{}]"#, r#","""#.repeat(VALUES_MAX));
+        assert_eq!(decode::<Vec<String>>(list.as_bytes()).unwrap_err(), too_many_values());
+    }
+}

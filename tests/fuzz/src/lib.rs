@@ -14,6 +14,7 @@ mod gossip;
 mod intervals;
 mod names;
 mod receipts;
+mod sqs;
 
 use std::sync::LazyLock;
 use tertulia_base::rng::Rng;
@@ -23,7 +24,7 @@ use tertulia_security::{ClusterSecret, Keys};
 type CheckFn = fn(&[u8]);
 
 /// The name and the check function of each fuzz target.
-pub const TARGETS: [(&str, CheckFn); 9] = [
+pub const TARGETS: [(&str, CheckFn); 11] = [
     ("bodies", bodies::check),
     ("config", config::check),
     ("cursors", cursors::check),
@@ -33,6 +34,8 @@ pub const TARGETS: [(&str, CheckFn); 9] = [
     ("intervals", intervals::check),
     ("names", names::check),
     ("receipts", receipts::check),
+    ("sqs_json", sqs::check_json),
+    ("sqs_query", sqs::check_query),
 ];
 
 /// Checks the invariants of the named target on `input`.

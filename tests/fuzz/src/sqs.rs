@@ -1,0 +1,35 @@
+//! Request bodies of the SQS API, in both protocols. Decoding a body allocates a bounded amount of
+//! memory, and a rejection is a short error that blames the sender.
+
+use super::with_alloc_limit;
+use bytes::Bytes;
+use tertulia_api::sqs::dispatch::decode_only;
+
+/// Allowance in bytes for a form with the maximum number of parameters at the maximum depth.
+const TREE_ALLOWANCE_BYTES: usize = 6 << 20;
+/// An error may quote a string in escaped form before its message is truncated.
+const QUOTE_FACTOR: usize = 64;
+
+/// Interprets the input's first line as the `X-Amz-Target` header, and the rest as the body.
+pub fn check_json(input: &[u8]) {
+    let mut lines = input.splitn(2, |byte| *byte == b'\n');
+    let (target, body) = (lines.next(), lines.next().unwrap_or_default());
+    is_accepted(target, body);
+}
+
+/// Interprets the input as a form, and then as the body of a message in a form.
+pub fn check_query(input: &[u8]) {
+    is_accepted(None, input);
+    let mut form = String::from("Action=SendMessage&QueueUrl=q&MessageBody=");
+    form.extend(url::form_urlencoded::byte_serialize(input));
+    assert_eq!(is_accepted(None, form.as_bytes()), std::str::from_utf8(input).is_ok());
+}
+
+fn is_accepted(target: Option<&[u8]>, body: &[u8]) -> bool {
+    let bytes_max = QUOTE_FACTOR * body.len() + TREE_ALLOWANCE_BYTES;
+    let result = with_alloc_limit(bytes_max, || decode_only(target, Bytes::copy_from_slice(body)));
+    if let Err(error) = &result {
+        assert!(error.is_sender_fault() && error.message.chars().count() < 1_000, "{error}");
+    }
+    result.is_ok()
+}
