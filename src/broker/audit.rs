@@ -28,9 +28,6 @@ const NAME_BYTES_MAX: usize = 257;
 /// What is known about a request so far.
 #[derive(Debug)]
 pub struct AuditTrail {
-    operation: &'static str,
-    /// Whether the request is recorded even if nothing is denied or changed.
-    is_always_recorded: bool,
     address: IpAddr,
     request_id: String,
     state: Mutex<State>,
@@ -38,6 +35,9 @@ pub struct AuditTrail {
 
 #[derive(Debug, Default)]
 struct State {
+    operation: &'static str,
+    /// Whether the request is recorded even if nothing is denied or changed.
+    is_always_recorded: bool,
     /// The number of live guards. Without one, the request is over, though its stream may be open.
     guards: usize,
     /// The user and the credential id.
@@ -93,8 +93,14 @@ impl AuditTrail {
         address: IpAddr,
         request_id: String,
     ) -> Arc<Self> {
-        let state = Mutex::default();
-        Arc::new(Self { operation, is_always_recorded, address, request_id, state })
+        let state = Mutex::new(State { operation, is_always_recorded, ..State::default() });
+        Arc::new(Self { address, request_id, state })
+    }
+
+    /// Replaces the arguments of [`Self::new`], for a request whose body names its operation.
+    pub fn set_operation(&self, operation: &'static str, is_always_recorded: bool) {
+        let mut state = self.state();
+        (state.operation, state.is_always_recorded) = (operation, is_always_recorded);
     }
 
     /// Returns a guard. The record is written when the last guard is dropped.
@@ -208,7 +214,7 @@ impl AuditTrail {
     }
 
     fn is_relevant(&self, state: &State) -> bool {
-        self.is_always_recorded
+        state.is_always_recorded
             || state.outcome == AuditOutcome::Denied
             || state.denial.is_some()
             || state.is_admin_read
@@ -221,7 +227,7 @@ impl AuditTrail {
         let (user, credential) =
             state.identity.clone().unwrap_or_else(|| (NONE.to_owned(), NONE.to_owned()));
         AuditRecord {
-            operation: self.operation.to_owned(),
+            operation: state.operation.to_owned(),
             outcome: outcome.as_str().to_owned(),
             user,
             credential,
@@ -256,7 +262,7 @@ impl AuditTrail {
         };
         let may_have_run = matches!(state.outcome, AuditOutcome::Ok | AuditOutcome::Unknown);
         let is_change = !state.changes.is_empty()
-            || (self.is_always_recorded && state.is_authenticated && may_have_run);
+            || (state.is_always_recorded && state.is_authenticated && may_have_run);
         let is_denied = matches!(outcome, AuditOutcome::Denied | AuditOutcome::Partial);
         let class = match is_change {
             true => AuditClass::Change,
