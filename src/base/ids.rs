@@ -92,6 +92,24 @@ random_id!(
     /// The public id of an API key, as shown in lists. It is not a credential.
     ApiKeyId
 );
+
+impl ApiKeyId {
+    /// Formats the id as an access key id of the SQS API: `TK` and 32 upper-case hex digits.
+    #[must_use]
+    pub fn to_access_key_id(self) -> String {
+        format!("TK{:032X}", u128::from_be_bytes(self.0))
+    }
+
+    /// Reverses [`Self::to_access_key_id`].
+    #[must_use]
+    pub fn from_access_key_id(text: &str) -> Option<Self> {
+        let is_digit = |byte: u8| matches!(byte, b'0'..=b'9' | b'A'..=b'F');
+        let hex =
+            text.strip_prefix("TK").filter(|it| it.len() == 32 && it.bytes().all(is_digit))?;
+        Some(Self(u128::from_str_radix(hex, 16).ok()?.to_be_bytes()))
+    }
+}
+
 random_id!(
     /// Identifies a receive request. Only that request's extensions, confirmations and retries
     /// reuse the id [F9].

@@ -37,6 +37,7 @@ pub mod testing;
 
 pub use access::quotas::{Quota, QuotaChange};
 pub use access::sessions::{NewSession, SessionOptions};
+pub use access::signatures::Signature;
 pub use access::users::UserPatch;
 pub use error::{BrokerError, FieldViolation, Outcome};
 pub use messages::consumers::{CloseMode, Consumer, FlowControl, SourceName, StopReason};
@@ -58,7 +59,7 @@ pub use tertulia_protocol::message::envelope::{
 };
 pub use tertulia_protocol::op::ReleaseOutcome;
 pub use tertulia_protocol::settings::{DeliveryChange, Difference, QueueChange, TopicChange};
-pub use tertulia_security::redact_tokens;
+pub use tertulia_security::{redact_tokens, sha256};
 
 use access::Access;
 use access::oidc::{TokenClaims, TokenVerifier};

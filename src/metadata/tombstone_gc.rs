@@ -337,6 +337,7 @@ mod tests {
             expires_ms: None,
             scopes: None,
             names: None,
+            signing_secret: Vec::new(),
             epoch: 0,
         };
         let (generation, value) = (Generation([user; 16]), Value::ApiKey(api_key));

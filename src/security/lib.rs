@@ -21,6 +21,7 @@ pub mod keys;
 pub mod passwords;
 pub mod receipts;
 mod secret;
+pub mod signing;
 pub mod tls;
 pub mod tokens;
 
@@ -31,6 +32,7 @@ pub use keys::{DataKey, Keys, required_secret};
 pub use passwords::{HashQueueFull, Passwords};
 pub use receipts::ReceiptCipher;
 pub use secret::{ClusterSecret, SECRET_BYTES_MIN, SECRETS_MAX, SecretError, SecretId};
+pub use signing::{SecretAccessKey, SigningKey, sha256};
 pub use tls::peers::{PeerTls, node_id_of};
 pub use tls::{Certificate, ClientCa, IssuedCert, ServingCert, TlsError, server_config};
 pub use tokens::{Token, TokenKind, generate_token, redact_tokens, token_hash};

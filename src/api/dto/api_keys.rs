@@ -73,7 +73,7 @@ impl Validate for ApiKeyRequest {
     }
 }
 
-/// A newly created API key, including its secret.
+/// A newly created API key, including its secrets.
 #[derive(Debug, Object, Serialize)]
 pub struct ApiKeyCreated {
     /// The unique id of the key.
@@ -83,6 +83,10 @@ pub struct ApiKeyCreated {
     /// The secret to send in the `Authorization: Bearer` header. It starts with `ttk_` and is
     /// returned only once.
     pub secret: Secret,
+    /// The access key id for the SQS API: `TK` and 32 hexadecimal digits. It is not a secret.
+    pub access_key_id: String,
+    /// The secret access key for the SQS API: 40 letters and digits. It is returned only once.
+    pub secret_access_key: Secret,
     /// The permissions that the key is restricted to. Omitted if the key has the same access as its
     /// owner.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -102,14 +106,16 @@ pub struct ApiKeyCreated {
 }
 
 impl ApiKeyCreated {
-    /// Builds the response for a new key and its secret.
+    /// Builds the response for a new key and its secrets.
     #[must_use]
-    pub fn new(secret: Secret, key: ApiKey) -> Self {
+    pub fn new(secret: Secret, secret_access_key: Secret, key: ApiKey) -> Self {
         let view = ApiKeyView::from(key);
         Self {
             api_key_id: view.api_key_id,
             name: view.name,
             secret,
+            access_key_id: view.access_key_id,
+            secret_access_key,
             scopes: view.scopes,
             queues: view.queues,
             topics: view.topics,
@@ -124,6 +130,8 @@ impl ApiKeyCreated {
 pub struct ApiKeyView {
     /// The unique id of the key.
     pub api_key_id: String,
+    /// The access key id for the SQS API: `TK` and 32 hexadecimal digits. It is not a secret.
+    pub access_key_id: String,
     /// The label that the owner gave the key.
     pub name: String,
     /// The permissions that the key is restricted to. Omitted if the key has the same access as its
@@ -152,6 +160,7 @@ impl From<ApiKey> for ApiKeyView {
         };
         Self {
             api_key_id: key.id.to_string(),
+            access_key_id: key.id.to_access_key_id(),
             name: key.name,
             scopes: key.scopes.map(sorted_permissions),
             queues: to_list(names.queues),

@@ -30,7 +30,9 @@ impl ApiKeyRoutes {
             .access
             .create_limited_api_key(&auth.caller, &name, expires_at_ms, scopes, names)
             .await?;
-        Ok(JsonResponse::created(ApiKeyCreated::new(Secret::new(secret.as_str()), key)))
+        let secret_access_key = Secret::new(broker.access.secret_access_key(&key)?.as_str());
+        let created = ApiKeyCreated::new(Secret::new(secret.as_str()), secret_access_key, key);
+        Ok(JsonResponse::created(created))
     }
 
     /// List your API keys

@@ -5,10 +5,10 @@ use super::permissions::format_permissions;
 use crate::{BrokerError, BrokerResult, Caller, Credential};
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use tertulia_base::ids::ApiKeyId;
+use tertulia_base::ids::{ApiKeyId, Generation};
 use tertulia_base::limits::API_KEYS_PER_USER_MAX;
 use tertulia_protocol::record::{ApiKey, Kind, NameLimits, Permission, Record, RecordKey, Value};
-use tertulia_security::{Token, TokenKind};
+use tertulia_security::{DataKey, Token, TokenKind};
 
 /// The maximum length of an API key's name, in characters.
 const NAME_CHARS_MAX: usize = 128;
@@ -82,6 +82,7 @@ impl Access {
             });
         }
         let (token, hash) = tertulia_security::generate_token(TokenKind::ApiKey, &*self.rng);
+        let secret = DataKey::generate(&*self.rng);
         let api_key = ApiKey {
             id: ApiKeyId(hash),
             user: caller.user,
@@ -92,6 +93,7 @@ impl Access {
             scopes,
             epoch,
             names,
+            signing_secret: self.keys.wrap(Generation(hash), &secret, &*self.rng),
         };
         let key = RecordKey::new(Kind::ApiKey, hash);
         let (id, detail) = (api_key.id.to_string(), format_limits(&api_key));

@@ -17,6 +17,13 @@ impl Access {
         origin.audit.set_claim(user.as_ref().map(UserName::as_str), "password".to_owned());
     }
 
+    /// Notes an access key whose signature was not verified.
+    pub fn audit_access_key_attempt(&self, id: ApiKeyId, origin: &RequestOrigin) {
+        let record = self.catalog.live(&RecordKey::new(Kind::ApiKey, id.0));
+        let user = record.as_ref().and_then(|record| record.api_key());
+        origin.audit.set_claim(user.map(|key| key.user_name.as_str()), format!("api_key/{id}"));
+    }
+
     /// Notes a bearer token that was not accepted. The public id is derived from the token, so it
     /// is known even after the session or API key has been deleted.
     pub fn audit_rejected_token(&self, token: &str, error: &BrokerError, origin: &RequestOrigin) {

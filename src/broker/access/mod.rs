@@ -15,6 +15,7 @@ pub mod permissions;
 pub mod quotas;
 pub(super) mod rate_limits;
 pub mod sessions;
+pub mod signatures;
 pub mod users;
 
 use super::records::Records;
@@ -55,6 +56,9 @@ pub struct Access {
     login_rate: RateLimiter<IpAddr>,
     /// Counts the OIDC tokens per address that failed verification.
     invalid_token_rate: RateLimiter<IpAddr>,
+    /// Counts wrong request signatures per address.
+    invalid_signature_rate: RateLimiter<IpAddr>,
+    signing_keys: signatures::SigningKeys,
     /// Counts registrations per address.
     registration_rate: RateLimiter<IpAddr>,
     /// Held during changes that may remove the last administrator or promote the first, so that two
@@ -88,6 +92,8 @@ impl Access {
             creation_locks: KeyLocks::default(),
             login_rate: RateLimiter::per_minute(limits::LOGINS_PER_MINUTE),
             invalid_token_rate: RateLimiter::new(10_000, limits::OIDC_FAILURES_PER_10_SECONDS),
+            invalid_signature_rate: RateLimiter::new(10_000, signatures::FAILURES_PER_10_SECONDS),
+            signing_keys: signatures::SigningKeys::default(),
             registration_rate: RateLimiter::per_minute(limits::REGISTRATIONS_PER_MINUTE),
             admin_lock: tokio::sync::Mutex::new(()),
             missing_users: deleted_users::MissingUsers::default(),

@@ -81,6 +81,15 @@ impl Access {
             (TokenKind::Session, hash) => RecordKey::new(Kind::Session, hash),
             (TokenKind::ApiKey, hash) => RecordKey::new(Kind::ApiKey, hash),
         };
+        self.authenticate_record(key, origin).await
+    }
+
+    /// Returns the caller that the session or API key under `key` stands for, if it is valid.
+    pub(super) async fn authenticate_record(
+        &self,
+        key: RecordKey,
+        origin: RequestOrigin,
+    ) -> BrokerResult<Caller> {
         let record = self.records.find(&key, BrokerError::Unauthenticated).await?;
         let now_ms = self.clock.wall_ms();
         let (user, user_name, credential) = match &record.value {
@@ -259,11 +268,15 @@ impl Access {
 
     /// Creates a credential's record. The key is random, so the record cannot exist yet.
     pub(crate) async fn add_credential(&self, key: &RecordKey, value: Value) -> BrokerResult<()> {
-        let rng = &*self.rng;
+        let generation = match &value {
+            // A rotation rewraps the signing secret under the record's generation.
+            Value::ApiKey(api_key) => Generation(api_key.id.0),
+            _ => Generation::random(&*self.rng),
+        };
         let rule = |latest: Option<&Arc<Record>>| match latest {
             Some(_) => Err(BrokerError::Internal),
             None => Ok(Step::Write(Draft {
-                generation: Generation::random(rng),
+                generation,
                 state: RecordState::Live,
                 value: value.clone(),
             })),

@@ -89,7 +89,10 @@ impl ClusterControl {
     /// finds it again.
     async fn rewrap(&self, key: &RecordKey, record: &Record) -> Result<(), String> {
         let Record { generation, version, state, .. } = *record;
-        let name = String::from_utf8_lossy(&key.name);
+        let name = match record.api_key() {
+            Some(api_key) => format!("API key {}", api_key.id),
+            None => String::from_utf8_lossy(&key.name).into_owned(),
+        };
         let result = if state == RecordState::Live {
             let wrapped = record.wrapped_key().unwrap_or_default();
             let Some(data_key) = self.keys.unwrap(generation, wrapped) else {

@@ -125,6 +125,7 @@ fn api_key(owner: u8, expires_ms: Option<u64>) -> Value {
         expires_ms,
         scopes: None,
         names: None,
+        signing_secret: Vec::new(),
         epoch: 0,
     })
 }

@@ -110,10 +110,10 @@ pub struct Session {
     pub expires_boottime_ms: u64,
 }
 
-/// An API key. Only the client knows its secret.
+/// An API key. Only the client knows its bearer token.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ApiKey {
-    /// The hash of the secret, which serves as both the public id and the record name.
+    /// The hash of the token, which serves as both the public id and the record name.
     pub id: ApiKeyId,
     /// The user who owns the key.
     pub user: UserId,
@@ -132,6 +132,9 @@ pub struct ApiKey {
     pub epoch: u64,
     /// If set, the key is limited to these queues and topics and cannot manage identities.
     pub names: Option<NameLimits>,
+    /// The key from which the secret access key is derived, wrapped with the cluster secret. It is
+    /// bound to the record's generation, which equals `id`.
+    pub signing_secret: Vec<u8>,
 }
 
 /// The queues and topics that an API key is limited to. Everything else is denied.

@@ -6,7 +6,7 @@ use super::{Kind, Record, RecordState, Value};
 
 impl Kind {
     /// The kinds of records that can have a wrapped key.
-    pub const WITH_WRAPPED_KEY: [Self; 2] = [Self::Queue, Self::Topic];
+    pub const WITH_WRAPPED_KEY: [Self; 3] = [Self::Queue, Self::Topic, Self::ApiKey];
 }
 
 impl Record {
@@ -18,6 +18,7 @@ impl Record {
             _ if self.state == RecordState::Free => None,
             Value::Queue(queue) => Some(queue.data_key.as_slice()),
             Value::Topic(topic) => Some(topic.data_key.as_slice()),
+            Value::ApiKey(key) => Some(key.signing_secret.as_slice()),
             _ => None,
         }
     }
@@ -30,6 +31,7 @@ impl Value {
         match &mut self {
             Self::Queue(queue) => queue.data_key = wrapped,
             Self::Topic(topic) => topic.data_key = wrapped,
+            Self::ApiKey(key) => key.signing_secret = wrapped,
             _ => {}
         }
         self
