@@ -42,7 +42,8 @@ pub(super) fn quote_path(path: &Path) -> String {
     quote(&std::path::absolute(path).unwrap_or_else(|_| path.to_owned()).to_string_lossy())
 }
 
-fn quote(word: &str) -> String {
+/// Quotes a word for the shell, if necessary.
+pub(super) fn quote(word: &str) -> String {
     let is_safe = |c: char| c.is_alphanumeric() || "-_./:,=@+".contains(c);
     if !word.is_empty() && word.chars().all(is_safe) {
         return word.to_owned();

@@ -7,18 +7,37 @@ import { h, html, useState } from "./lib.js";
 import { permissionBadges, permissionFields, PERMISSIONS } from "./settings.js";
 import { isMe, useLoad } from "./state.js";
 import { t } from "./text.js";
-/** @import { ApiKeyView, SessionView } from "tertulia-api" */
+/** @import { ApiKeyCreated, ApiKeyView, SessionView } from "tertulia-api" */
 
-/** @param {{secret: string, close: () => void}} props */
-function SecretDialog({ secret, close }) {
+/**
+ * Returns the shell commands that point the AWS SDKs at this node, with a new key's credentials.
+ * @param {ApiKeyCreated} key
+ */
+const sqsSnippet = (key) => [
+  `AWS_ENDPOINT_URL_SQS=${location.origin}`,
+  "AWS_REGION=us-east-1",
+  "AWS_DEFAULT_REGION=us-east-1",
+  `AWS_ACCESS_KEY_ID=${key.access_key_id}`,
+  `AWS_SECRET_ACCESS_KEY=${key.secret_access_key}`,
+  ...(location.protocol === "https:" ? ['AWS_CA_BUNDLE="$PWD/ca.pem"', 'NODE_EXTRA_CA_CERTS="$PWD/ca.pem"'] : []),
+].map((variable) => `export ${variable}`).join("\n");
+
+/** @param {{created: ApiKeyCreated, close: () => void}} props */
+function SecretDialog({ created, close }) {
   const [copyStatus, setCopyStatus] = useState("");
-  const copy = async () => navigator.clipboard.writeText(secret);
+  const snippet = sqsSnippet(created);
+  const write = async (/** @type {string} */ text) => navigator.clipboard.writeText(text);
+  const copy = (/** @type {string} */ text) =>
+    write(text).then(() => t("copy.done"), () => t("copy.failed")).then(setCopyStatus);
   return h(Dialog, { title: t("key.created"), close }, html`<div class="stack">
     ${note("warn", t("key.once"))}
-    <code class="secret">${secret}</code>
+    <code class="secret">${created.secret}</code>
+    <p class="hint">${t("key.sqs")}</p>
+    <code class="snippet">${snippet}</code>
     <p class="banner" role="status">${copyStatus || null}</p>
     <div class="bottom"><div class="actions">
-      ${button(t("copy"), () => copy().then(() => t("copy.done"), () => t("copy.failed")).then(setCopyStatus))}
+      ${button(t("key.copySqs"), () => copy(snippet))}
+      ${button(t("copy"), () => copy(created.secret))}
       ${button(t("done"), close, "primary")}
     </div></div>
   </div>`);
@@ -40,7 +59,7 @@ const openCreateKey = () => showForm({
     if (values.has("all") === values.has("permissions")) throw new Error(t("key.choose"));
     const [days, queues, topics] = [values.number("days"), values.list("queues"), values.list("topics")];
     if (values.has("all") && (queues || topics)) throw new Error(t("key.allLimited"));
-    const { secret } = await call("post", "/v1/api-keys", {
+    const created = await call("post", "/v1/api-keys", {
       body: {
         name: values.text("name"),
         scopes: values.has("all") ? undefined : values.selected("permissions", PERMISSIONS),
@@ -49,7 +68,7 @@ const openCreateKey = () => showForm({
         expires_at: days ? new Date(Date.now() + days * 86_400_000).toISOString() : undefined,
       },
     });
-    openDialog((close) => h(SecretDialog, { secret, close }));
+    openDialog((close) => h(SecretDialog, { created, close }));
   },
 });
 

@@ -11,6 +11,7 @@ use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use tertulia_client::Endpoint;
+use tertulia_node::data_dir;
 use zeroize::Zeroizing;
 
 const DEFAULT_ENDPOINT: &str = "https://localhost:7420";
@@ -93,6 +94,23 @@ struct AccessOptions {
 impl AccessFlags {
     pub(super) fn profile_path(&self) -> anyhow::Result<PathBuf> {
         profile::resolve_path(self.profile.as_deref())
+    }
+
+    /// Returns a file that contains the CA certificate `pem`, for other programs. If only the
+    /// profile has the certificate, it is saved next to the profile.
+    pub(super) fn ca_path(&self, pem: &str) -> PathBuf {
+        let explicit = self.ca.clone().or_else(|| env_var(CA_VARIABLE).map(PathBuf::from));
+        let mut candidates = explicit.into_iter().chain(LOCAL_CA_PATHS.map(PathBuf::from));
+        let save = || {
+            // The name depends on the content, so that no other cluster's file is overwritten.
+            let [a, b, c, d, ..] = tertulia_security::sha256(pem.as_bytes());
+            let name = format!("ca-{:08x}.pem", u32::from_be_bytes([a, b, c, d]));
+            let path = self.profile_path().ok()?.with_file_name(name);
+            data_dir::replace_file(&path, pem.as_bytes(), 0o644).is_ok().then_some(path)
+        };
+        let found =
+            candidates.find(|path| path.is_file() && read_pem(path).is_ok_and(|it| it == pem));
+        found.or_else(save).unwrap_or_else(|| PathBuf::from("/path/to/ca.pem"))
     }
 
     fn explicit_options(&self) -> anyhow::Result<AccessOptions> {

@@ -1,12 +1,18 @@
 //! `tertulia api-key`: manages API keys.
 
+use super::access::{AccessFlags, Output};
+use super::broker::RemoteBroker;
 use super::grants::Permission;
 use super::parsers::{pattern, seconds};
 use super::request::CliRequest;
 use super::sessions::{HolderFlag, RevokeFlags};
 use super::table::Column;
+use crate::cli::exit::CliError;
+use crate::cli::process::print;
+use crate::cli::suggest::{quote, quote_path};
 use clap::Subcommand;
-use serde_json::json;
+use serde_json::{Value, json};
+use std::path::Path;
 use tertulia_base::clock::{Clock as _, SystemClock};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
@@ -25,10 +31,11 @@ const FIELDS: &[&str] =
 
 #[derive(Debug, Subcommand)]
 pub(super) enum ApiKeyCommand {
-    /// Create an API key and print its secret, which is shown only once
+    /// Create an API key and print its secret and its SQS credentials, which are shown only once
     #[command(after_help = "Examples:\n  tertulia api-key create checkout --scope send\n  \
                             tertulia api-key create worker --scope receive --queue 'orders.*'\n  \
-                            tertulia api-key create checkout -o json | jq -r .secret >checkout.key")]
+                            tertulia api-key create checkout -o json | jq -r .secret >checkout.key\n  \
+                            tertulia api-key create celery | grep ^export >sqs.env")]
     Create {
         /// Name of the key
         name: String,
@@ -55,7 +62,22 @@ pub(super) enum ApiKeyCommand {
 }
 
 impl ApiKeyCommand {
-    pub(super) fn into_request(self) -> anyhow::Result<CliRequest> {
+    pub(super) async fn run(
+        self,
+        broker: &mut RemoteBroker,
+        flags: &AccessFlags,
+    ) -> Result<(), CliError> {
+        let prints_snippet = matches!(self, Self::Create { .. }) && broker.output == Output::Table;
+        let response = self.into_request()?.execute(broker).await?;
+        if prints_snippet {
+            let ca = broker.access().ca.as_deref().filter(|_| !broker.endpoint().is_plain_http());
+            let ca_path = ca.map(|pem| flags.ca_path(pem));
+            print(sqs_snippet(&broker.endpoint().to_string(), &response, ca_path.as_deref()))?;
+        }
+        Ok(())
+    }
+
+    fn into_request(self) -> anyhow::Result<CliRequest> {
         Ok(match self {
             Self::Create { name, scopes, queues, topics, expires_in } => {
                 let mut body = json!({ "name": name });
@@ -76,6 +98,24 @@ impl ApiKeyCommand {
             Self::Delete(flags) => flags.into_request("api-keys", "API key", "deleted"),
         })
     }
+}
+
+/// Returns the shell commands that point the AWS SDKs at the broker, with a new key's credentials.
+fn sqs_snippet(endpoint: &str, key: &Value, ca_path: Option<&Path>) -> String {
+    let field = |name: &str| quote(key[name].as_str().unwrap_or_default());
+    let mut variables = vec![
+        ("AWS_ENDPOINT_URL_SQS", quote(endpoint)),
+        ("AWS_REGION", "us-east-1".to_owned()),
+        ("AWS_DEFAULT_REGION", "us-east-1".to_owned()),
+        ("AWS_ACCESS_KEY_ID", field("access_key_id")),
+        ("AWS_SECRET_ACCESS_KEY", field("secret_access_key")),
+    ];
+    if let Some(path) = ca_path {
+        variables.extend(["AWS_CA_BUNDLE", "NODE_EXTRA_CA_CERTS"].map(|it| (it, quote_path(path))));
+    }
+    let lines: Vec<_> =
+        variables.iter().map(|(name, value)| format!("export {name}={value}\n")).collect();
+    format!("\n# For programs that use the Amazon SQS API:\n{}", lines.concat())
 }
 
 /// Returns the RFC 3339 timestamp that is `seconds` from now.
