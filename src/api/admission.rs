@@ -75,7 +75,7 @@ fn head_bytes(request: &Request) -> usize {
 
 /// Charges a request's head to `account`, and also the part of its body that arrives before it is
 /// read. Only HTTP/2 receives such data: HTTP/1.1 leaves it in the socket.
-fn charge_request(request: &Request, account: &Account) -> Result<Reservation, Problem> {
+pub(super) fn charge_request(request: &Request, account: &Account) -> Result<Reservation, Problem> {
     let bytes = REQUEST_OVERHEAD_BYTES + 2 * head_bytes(request);
     let reservation = account.reserve(bytes).map_err(memory_full_problem)?;
     if let Some(inbox) = request.data::<Inbox>() {
@@ -110,7 +110,8 @@ pub(super) async fn charge_response(
         return Ok(());
     }
     // Static files share one buffer across all responses.
-    let is_static_file = ctx.operation.is_none() && ctx.mom.is_none() && response.is_success();
+    let is_static_file =
+        ctx.operation.is_none() && ctx.mom.is_none() && ctx.sqs.is_none() && response.is_success();
     let required_bytes = RESPONSE_OVERHEAD_BYTES + if is_static_file { 0 } else { bytes.len() };
     let reservation = match reservation {
         Some(mut reservation) => {

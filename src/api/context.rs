@@ -3,6 +3,8 @@
 use super::ApiState;
 use super::legacy::{MomCall, MomOperation};
 use super::spec::operations::Operation;
+use super::sqs::SqsRequest;
+use super::sqs::action::Action;
 use poem::{FromRequest, Request, RequestBody};
 use std::net::IpAddr;
 use std::ops::Deref;
@@ -22,7 +24,9 @@ pub struct RequestInfo {
     pub operation: Option<&'static Operation>,
     /// Set if the request targets a legacy MOM route.
     pub mom: Option<MomCall>,
-    /// The decoded query parameters, in request order.
+    /// Set if the request is for the SQS API.
+    pub sqs: Option<SqsRequest>,
+    /// The decoded query parameters, in request order. Empty for the SQS API.
     pub query: Vec<(String, String)>,
     /// The `traceparent` header, if it is present and valid.
     pub traceparent: Option<String>,
@@ -67,7 +71,9 @@ impl RequestInfo {
     /// Returns whether the request is a write operation.
     #[must_use]
     pub fn is_write(&self) -> bool {
-        self.operation.is_some_and(|op| !op.is_read()) || self.mom.is_some_and(MomCall::is_write)
+        self.operation.is_some_and(|op| !op.is_read())
+            || self.mom.is_some_and(MomCall::is_write)
+            || self.sqs_action().is_some_and(|action| !action.is_read())
     }
 
     /// Returns whether the request is a write, or a legacy `GET` that consumes a message.
@@ -88,6 +94,7 @@ impl RequestInfo {
     pub fn requires_auth(&self) -> bool {
         self.operation.is_some_and(Operation::requires_auth)
             || self.mom_operation().is_some_and(MomOperation::requires_auth)
+            || self.sqs.is_some()
     }
 
     /// Returns the route's body size limit in bytes, or `None` if only the node-wide limit applies.
@@ -107,6 +114,11 @@ impl RequestInfo {
     pub fn is_message_operation(&self) -> bool {
         self.operation.is_some_and(|op| op.tag == "messages")
             || self.mom_operation().is_some_and(MomOperation::is_message_operation)
+            || self.sqs_action().is_some_and(Action::is_message_operation)
+    }
+
+    pub(super) fn sqs_action(&self) -> Option<Action> {
+        self.sqs.as_ref()?.action()
     }
 
     fn mom_operation(&self) -> Option<&'static MomOperation> {

@@ -7,7 +7,8 @@
 //! [`httpd`] accepts a connection and calls [`endpoint`]. A request passes through `middleware`
 //! (deadline, headers, `audit`), `admission` (authentication, memory quota) and `dispatch`. It then
 //! reaches a handler in [`resources`], which parses its [`params`] and [`body`]. Every error
-//! becomes a [`problem`]. [`spec`] builds the OpenAPI document from the handlers.
+//! becomes a [`problem`]. [`spec`] builds the OpenAPI document from the handlers. Requests for the
+//! SQS API pass through the same middleware, and then through [`sqs`].
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 // A problem is built only once per failed request, so boxing it would gain nothing.

@@ -17,6 +17,7 @@ use super::problem::{self, Problem};
 use super::running_handler::RunningHandler;
 use super::spec::operations::Operation;
 use super::spec::routes::{self, MatchedPath};
+use super::sqs::{self, SqsRequest};
 use super::{ApiState, Readiness, site, spec};
 use crate::httpd::body::{BodyReader, discard};
 use crate::httpd::head_error::HeadError;
@@ -66,9 +67,13 @@ impl Endpoint for ApiEndpoint {
     async fn call(&self, mut request: Request) -> poem::Result<Response> {
         let started = Instant::now();
         let method = request.method().clone();
-        let route = routes::route(method.as_str(), request.uri().path());
+        let sqs = SqsRequest::recognize(&request);
+        let route = match sqs {
+            Some(_) => None,
+            None => routes::route(method.as_str(), request.uri().path()),
+        };
         let origin = cors::allowed_origin(&self.app.cors_origins, &request);
-        let ctx = RequestContext(Arc::new(self.request_info(&request, route)));
+        let ctx = RequestContext(Arc::new(self.request_info(&request, route, sqs)));
         request.set_data(ctx.clone());
         let _audit = RequestAudit::start(&ctx, route, request.uri());
         // HSTS on localhost would make browsers require HTTPS on all of its ports.
@@ -104,8 +109,14 @@ impl Endpoint for ApiEndpoint {
 }
 
 impl ApiEndpoint {
-    fn request_info(&self, request: &Request, route: Option<MatchedPath>) -> RequestInfo {
-        let should_parse = request.uri().query().is_some() && !has_too_many_parameters(request);
+    fn request_info(
+        &self,
+        request: &Request,
+        route: Option<MatchedPath>,
+        sqs: Option<SqsRequest>,
+    ) -> RequestInfo {
+        let should_parse =
+            sqs.is_none() && request.uri().query().is_some() && !has_too_many_parameters(request);
         let query = should_parse.then(|| request.params().unwrap_or_default());
         let peer = match request.remote_addr().0 {
             Addr::SocketAddr(address) => address.ip(),
@@ -123,6 +134,7 @@ impl ApiEndpoint {
             request_id,
             operation: route.and_then(|route| route.operation),
             mom,
+            sqs,
             query: query.unwrap_or_default(),
             traceparent: super::trace::parse_traceparent(request),
             address,
@@ -148,8 +160,13 @@ impl ApiEndpoint {
         if let Some(problem) = ctx.operation.and_then(|op| check_query(op, ctx)) {
             return close_if_body_unread(respond_checked(problem, ctx, route), request);
         }
-        let mut account = None;
-        if !ctx.is_probe() || has_body(request) {
+        let (mut account, mut claim) = (None, None);
+        if ctx.sqs.is_some() {
+            match Box::pin(sqs::admit(request, ctx)).await {
+                Ok(admitted) => (claim, *reserved) = (Some(admitted.0), Some(admitted.1)),
+                Err(error) => return discard_body(sqs::reject(&error, ctx), request),
+            }
+        } else if !ctx.is_probe() || has_body(request) {
             // Boxed so that a long poll does not hold this future's memory while it waits.
             match Box::pin(admission::admit(request, ctx)).await {
                 Ok((admitted_account, reservation)) => {
@@ -160,7 +177,16 @@ impl ApiEndpoint {
         }
         let uri = request.uri().clone();
         let work = async {
-            let running = self.start_handler(request, (ctx, route), account).await?;
+            let running = match claim {
+                Some(claim) => {
+                    match Box::pin(sqs::start_handler(self, request, (ctx, claim), reserved)).await
+                    {
+                        Ok(running) => running,
+                        Err(error) => return Ok(sqs::reject(&error, ctx)),
+                    }
+                }
+                None => self.start_handler(request, (ctx, route), account).await?,
+            };
             tokio::select! {
                 biased;
                 result = running => result,
@@ -211,6 +237,10 @@ fn check_request(
 ) -> Option<Problem> {
     if let Some(error) = request.data::<HeadError>() {
         return Some(problem::from_head_error(*error));
+    }
+    // SQS has its own limits. Browsers do not sign requests by themselves, so the origin is moot.
+    if ctx.sqs.is_some() {
+        return None;
     }
     if has_too_many_parameters(request) {
         let message = format!("too many query parameters; the limit is {PARAMETERS_MAX}");
@@ -339,6 +369,9 @@ fn respond_checked(problem: Problem, ctx: &RequestContext, route: Option<Matched
 
 /// Converts a problem to the response for this request.
 fn respond(mut problem: Problem, ctx: &RequestContext, route: Option<MatchedPath>) -> Response {
+    if ctx.sqs.is_some() {
+        return sqs::reject(&problem.into(), ctx);
+    }
     audit::set_problem(&ctx.audit, &problem);
     problem.request_id.clone_from(&ctx.request_id);
     problem.node.clone_from(&ctx.app.node);
@@ -363,7 +396,7 @@ fn check_response_status(
     route: Option<MatchedPath>,
 ) -> Response {
     let status = response.status();
-    if ctx.mom.is_some() {
+    if ctx.mom.is_some() || ctx.sqs.is_some() {
         return response;
     }
     if status.is_client_error() || status.is_server_error() {
@@ -414,6 +447,7 @@ fn record_request(
     started: Instant,
 ) {
     let route = route.map_or(UNMATCHED_ROUTE, |route| route.template);
+    let route = ctx.sqs.as_ref().map_or(route, SqsRequest::label);
     let elapsed = started.elapsed();
     let method = method_label(method);
     let status = status.as_u16();

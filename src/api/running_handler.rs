@@ -5,6 +5,7 @@
 use super::audit;
 use super::context::RequestContext;
 use super::dispatch::HandlerFuture;
+use super::sqs::action::Action;
 use crate::httpd::in_flight::SlotGuard;
 use poem::Response;
 use std::pin::Pin;
@@ -35,7 +36,8 @@ impl<'a> RunningHandler<'a> {
         ctx: &RequestContext,
         spawn: &'a dyn Spawn,
     ) -> Self {
-        let is_cancelable = ctx.operation.is_some_and(|op| CANCEL_ON_DISCONNECT.contains(&op.id));
+        let is_cancelable = ctx.operation.is_some_and(|op| CANCEL_ON_DISCONNECT.contains(&op.id))
+            || ctx.sqs_action() == Some(Action::ReceiveMessage);
         Self {
             work: Some(work),
             spawn_on_drop: (ctx.is_write() && !is_cancelable).then_some(spawn),

@@ -9,7 +9,7 @@ use poem::{Addr, Request};
 use std::net::IpAddr;
 
 /// Returns the host and port that the client addressed.
-fn authority(request: &Request) -> Option<&str> {
+pub(super) fn authority(request: &Request) -> Option<&str> {
     request.uri().authority().map(Authority::as_str).or_else(|| request.header(HOST))
 }
 

@@ -4,6 +4,7 @@
 use super::exposition::allows_anonymous;
 use super::middleware::{X_REQUEST_ID, request_id};
 use super::problem::Problem;
+use super::sqs::SqsRequest;
 use super::{Readiness, codes};
 use crate::MetricsAccess;
 use crate::httpd::App;
@@ -61,7 +62,10 @@ impl StartupEndpoint {
                     .content_type("text/plain; version=0.0.4; charset=utf-8")
                     .body((self.metrics)())
             }
-            _ => self.problem(&id).to_response(),
+            _ => match SqsRequest::recognize(request) {
+                Some(sqs) => sqs.protocol.error_response(&self.problem(&id).into(), &id),
+                None => self.problem(&id).to_response(),
+            },
         };
         let headers = response.headers_mut();
         headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
@@ -130,6 +134,9 @@ mod tests {
             assert!(body.contains("b:1 is unreachable"), "{body}");
             assert!(!body.contains(r#""request_id":"""#), "{body}");
         }
+        let (status, body) = get(&app, "/000000000000/orders").await;
+        assert_eq!(status, StatusCode::SERVICE_UNAVAILABLE);
+        assert!(body.contains("<Code>ServiceUnavailable</Code>"), "{body}");
         assert_eq!(get(&app, "/livez").await.0, StatusCode::OK);
         assert_eq!(get(&app, "/metrics").await.1, "up 1\n");
         endpoint.serve(App::from(poem::endpoint::make_sync(|_| Response::from("open")).boxed()));

@@ -126,16 +126,37 @@ impl BodyReader {
         };
         let limit = self.options.body_bytes_max.min(route_limit.unwrap_or(usize::MAX));
         let result = self.read(request, body, limit, &mut reservation).await;
-        result.map(|()| Some(reservation)).map_err(BodyError::into_error)
+        let bytes = result.map_err(BodyError::into_error)?;
+        let charged = reservation.grow_to(limits::BODY_COST_FACTOR * bytes.len());
+        charged.map_err(|MemoryFull| BodyError::MemoryFull.into_error())?;
+        request.set_body(bytes);
+        Ok(Some(reservation))
+    }
+
+    /// Takes the body of a request that cannot be authenticated without it. Only the bytes
+    /// themselves are charged to `account`, so the caller must reserve more before it parses them.
+    ///
+    /// # Errors
+    /// Same as [`Self::buffer_body`].
+    pub async fn read_unverified(
+        &self,
+        request: &mut Request,
+        account: &Account,
+        route_limit: usize,
+    ) -> poem::Result<(Bytes, Reservation)> {
+        let (body, mut reservation) = (request.take_body(), account.empty_reservation());
+        let limit = self.options.body_bytes_max.min(route_limit);
+        let result = self.read(request, body, limit, &mut reservation).await;
+        Ok((result.map_err(BodyError::into_error)?, reservation))
     }
 
     async fn read(
         &self,
-        request: &mut Request,
+        request: &Request,
         body: Body,
         limit: usize,
         reservation: &mut Reservation,
-    ) -> Result<(), BodyError> {
+    ) -> Result<Bytes, BodyError> {
         let mut frames: BodyFrames = Box::pin(body.into_bytes_stream());
         let declared = declared_bytes(request);
         if declared.is_some_and(|bytes| bytes > limit) {
@@ -153,17 +174,16 @@ impl BodyReader {
         };
         match result {
             Ok(bytes) if !bytes.is_empty() && is_encoded(request) => {
-                return Err(BodyError::UnsupportedEncoding);
+                Err(BodyError::UnsupportedEncoding)
             }
-            Ok(bytes) => request.set_body(bytes),
+            Ok(bytes) => Ok(bytes),
             Err(error) => {
                 if matches!(error, BodyError::TooLarge(_) | BodyError::MemoryFull) {
                     self.discard(request, frames);
                 }
-                return Err(error);
+                Err(error)
             }
         }
-        Ok(())
     }
 
     /// Discards the rest of the body in the background, within limits, so that the client can read
@@ -238,9 +258,6 @@ async fn collect(
         }
         body.extend_from_slice(&frame);
     }
-    reservation
-        .grow_to(limits::BODY_COST_FACTOR * body.len())
-        .map_err(|MemoryFull| BodyError::MemoryFull)?;
     Ok(Bytes::from(body))
 }
 

@@ -19,6 +19,13 @@ macro_rules! actions {
                     $(Self::$name => stringify!($name)),*
                 }
             }
+
+            /// Returns the action's name in logs, metrics and audit records: `sqs:SendMessage`.
+            pub(super) const fn label(self) -> &'static str {
+                match self {
+                    $(Self::$name => concat!("sqs:", stringify!($name))),*
+                }
+            }
         }
     };
 }
@@ -54,6 +61,25 @@ impl Action {
     #[must_use]
     pub fn parse(name: &str) -> Option<Self> {
         Self::ALL.iter().copied().find(|action| action.name() == name)
+    }
+
+    /// Returns whether the action is read-only.
+    pub(crate) fn is_read(self) -> bool {
+        self.name().starts_with("Get") || self.name().starts_with("List")
+    }
+
+    /// Returns whether clients call the action for every message.
+    pub(crate) fn is_message_operation(self) -> bool {
+        matches!(
+            self,
+            Self::SendMessage
+                | Self::SendMessageBatch
+                | Self::ReceiveMessage
+                | Self::DeleteMessage
+                | Self::DeleteMessageBatch
+                | Self::ChangeMessageVisibility
+                | Self::ChangeMessageVisibilityBatch
+        )
     }
 
     /// Returns whether the action has a `QueueUrl` parameter.

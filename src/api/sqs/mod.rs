@@ -1,4 +1,10 @@
-//! The SQS API.
+//! The Amazon SQS API, served at the root of the client port. It keeps no state, and calls the
+//! broker like `/v1` does.
+//!
+//! The middleware recognizes a request before routing. Its signature covers its body, so it is
+//! admitted in two steps. `admit` checks the time and the access key id, which anyone may know.
+//! `start_handler` then reads the body at the expense of the anonymous pool, verifies the
+//! `signature`, and only then charges the user and parses anything. [`dispatch`] runs the action.
 
 pub mod action;
 mod batch;
@@ -11,3 +17,215 @@ mod queue_attributes;
 mod queues;
 mod receive;
 mod settle;
+mod signature;
+
+use super::admission::{charge_request, memory_full_problem};
+use super::client_address::is_proxy;
+use super::context::RequestContext;
+use super::dispatch::HandlerFuture;
+use super::middleware::ApiEndpoint;
+use super::running_handler::RunningHandler;
+use super::{audit, codes, problem, site};
+use crate::httpd::in_flight::SlotHandle;
+use action::Action;
+use bytes::Bytes;
+use call::Call;
+use dispatch::{Input, Protocol};
+use error::SqsError;
+use poem::http::{Method, StatusCode};
+use poem::{Request, Response};
+use signature::Claim;
+use std::sync::OnceLock;
+use tertulia_base::ids::ApiKeyId;
+use tertulia_base::limits::{BODY_COST_FACTOR, OPERATION_TIMEOUT};
+use tertulia_base::memory::Reservation;
+use tertulia_broker::audit::AuditOutcome;
+use tertulia_broker::{BrokerError, Caller, Signature, sha256};
+use tokio::time::Instant;
+
+/// The maximum size of a body. Escaping can quadruple a message of 1 MiB.
+const BODY_BYTES_MAX: usize = 5 << 20;
+/// Stands for the action in logs, metrics and audit records while it is not known.
+const UNKNOWN_ACTION: &str = "sqs";
+
+/// What the middleware knows about an SQS request.
+pub struct SqsRequest {
+    pub(crate) protocol: Protocol,
+    /// Set from the headers in the JSON protocol, and after verification in the Query protocol.
+    action: OnceLock<Action>,
+}
+
+impl SqsRequest {
+    /// Returns `None` unless the request is signed, names an SQS action or has a queue URL's path.
+    pub(crate) fn recognize(request: &Request) -> Option<Self> {
+        let target = request.header("x-amz-target").and_then(|it| it.strip_prefix("AmazonSQS."));
+        let is_queue_url = request.uri().path().split('/').nth(1) == Some(call::ACCOUNT_ID);
+        (target.is_some() || is_queue_url || signature::is_signed(request)).then(|| Self {
+            protocol: Protocol::of(request.headers()),
+            action: target.and_then(Action::parse).map_or_else(OnceLock::new, OnceLock::from),
+        })
+    }
+
+    pub(crate) fn action(&self) -> Option<Action> {
+        self.action.get().copied()
+    }
+
+    /// Returns the request's name in logs, metrics and audit records.
+    pub(crate) fn label(&self) -> &'static str {
+        self.action().map_or(UNKNOWN_ACTION, Action::label)
+    }
+}
+
+/// Names the request's action in its audit record. As in `/v1`, a write is always recorded unless
+/// clients call it for every message.
+fn audit_action(ctx: &RequestContext) {
+    if let Some(sqs) = &ctx.sqs {
+        ctx.audit.set_operation(sqs.label(), ctx.is_write() && !ctx.is_message_operation());
+    }
+}
+
+/// Checks what can be checked without the body, and charges the request to the anonymous pool.
+pub(crate) async fn admit(
+    request: &Request,
+    ctx: &RequestContext,
+) -> Result<(Claim, Reservation), SqsError> {
+    audit_action(ctx);
+    let broker = &ctx.app.broker;
+    let claim = Claim::parse(request).inspect_err(|error| {
+        // A request without any credentials has a problem, and is not recorded.
+        if error.problem.is_none() {
+            ctx.audit.set_claim(None, "malformed".to_owned());
+            ctx.audit.deny(codes::UNAUTHENTICATED.id);
+        }
+    })?;
+    claim.check_time(ctx.app.clock.wall_ms()).inspect_err(|_| {
+        broker.access.audit_access_key_attempt(claim.key, &ctx.origin());
+        ctx.audit.deny("request-expired");
+    })?;
+    let reservation = charge_request(request, &broker.memory.anonymous_account(ctx.address))?;
+    let checked = broker.access.check_access_key(claim.key, ctx.origin()).await;
+    checked.map_err(|error| authentication_error(error, claim.key, ctx))?;
+    Ok((claim, reservation))
+}
+
+/// Reads the body, verifies the signature, moves the request's memory from the anonymous pool to
+/// the user, and starts the action. `reserved` holds the reservation that [`admit`] returned.
+pub(crate) async fn start_handler<'a>(
+    endpoint: &'a ApiEndpoint,
+    request: &mut Request,
+    (ctx, claim): (&RequestContext, Claim),
+    reserved: &mut Option<Reservation>,
+) -> Result<RunningHandler<'a>, SqsError> {
+    let broker = &ctx.app.broker;
+    let anonymous = broker.memory.anonymous_account(ctx.address);
+    let read = endpoint.bodies.read_unverified(request, &anonymous, BODY_BYTES_MAX).await;
+    let (body, unverified) = read.map_err(|error| problem::from_error(&error))?;
+    let caller = verify(request, ctx, &claim, body.clone()).await?;
+    ctx.set_caller(&caller);
+    let _ = ctx.admitted.set((caller.clone(), Instant::now()));
+    broker.access.count_request(&caller)?;
+
+    let account = broker.memory.user_account(caller.user, ctx.address);
+    *reserved = Some(charge_request(request, &account)?);
+    let body_memory =
+        account.reserve(BODY_COST_FACTOR * body.len()).map_err(memory_full_problem)?;
+    drop(unverified);
+    let slot = endpoint.slots.acquire(request, Some(&account));
+    let slot = slot.map_err(|error| problem::from_error(&error.into()))?;
+
+    // Other methods are not expected to have an effect, so a proxy may repeat them.
+    if ![Method::GET, Method::POST].contains(request.method()) {
+        return Err(SqsError::unknown_operation("the SQS API accepts only GET and POST"));
+    }
+    let input = Input::parse(request.headers(), request.uri(), body)?;
+    if ctx.sqs.as_ref().is_some_and(|sqs| sqs.action.set(input.action).is_ok()) {
+        audit_action(ctx);
+    }
+    ctx.deadline.set(OPERATION_TIMEOUT);
+    let (base_url, slot_handle) = (base_url(request, ctx), request.data::<SlotHandle>().cloned());
+    let context = ctx.clone();
+    let handler: HandlerFuture = Box::pin(async move {
+        let call = Call {
+            broker: &context.app.broker,
+            caller: &caller,
+            region: claim.region(),
+            base_url: &base_url,
+            ctx: &context,
+            slot: slot_handle.as_ref(),
+        };
+        let result = dispatch::dispatch(&call, input).await;
+        Ok(result.unwrap_or_else(|error| reject(&error, &context)))
+    });
+    Ok(RunningHandler::new((handler, slot, Some(body_memory)), ctx, &*endpoint.spawn))
+}
+
+/// Returns the caller who signed the request and its `body`. The key is looked up again, because it
+/// may have expired or been revoked while the body was read [R45].
+async fn verify(
+    request: &Request,
+    ctx: &RequestContext,
+    claim: &Claim,
+    body: Bytes,
+) -> Result<Caller, SqsError> {
+    let body_hash = ctx.app.parsers.run(body.len(), move || sha256(&body)).await;
+    let string_to_sign = claim.string_to_sign(request, &body_hash);
+    let signature = Signature {
+        key: claim.key,
+        scope: &claim.scope,
+        string_to_sign: &string_to_sign,
+        bytes: &claim.signature,
+    };
+    let result = ctx.app.broker.access.authenticate_signature(&signature, ctx.origin()).await;
+    result.map_err(|error| authentication_error(error, claim.key, ctx))
+}
+
+/// Adds a key that was not accepted to the audit record, and returns the error for the client.
+fn authentication_error(error: BrokerError, key: ApiKeyId, ctx: &RequestContext) -> SqsError {
+    ctx.app.broker.access.audit_access_key_attempt(key, &ctx.origin());
+    ctx.audit.deny_for(&error);
+    match error {
+        BrokerError::Unauthenticated => signature::unknown_key(),
+        BrokerError::BadCredentials => SqsError::signature_does_not_match(
+            "the signature does not match the request; check the secret access key, and that no \
+             proxy changes the Host header, the path or the body",
+        ),
+        BrokerError::RateLimited { .. } => SqsError {
+            message: "too many wrong signatures from your address; check the secret access key"
+                .to_owned(),
+            ..SqsError::from(error)
+        },
+        other => other.into(),
+    }
+}
+
+/// Returns the scheme and host that the client used.
+fn base_url(request: &Request, ctx: &RequestContext) -> String {
+    let peer = request.remote_addr().as_socket_addr();
+    let is_proxied = peer.is_some_and(|peer| is_proxy(peer.ip(), &ctx.app.trusted_proxies));
+    // The first proxy is the one that the client connected to.
+    let forwarded = request.header("x-forwarded-proto").and_then(|list| list.split(',').next());
+    let forwarded =
+        forwarded.map(str::trim).filter(|it| is_proxied && matches!(*it, "http" | "https"));
+    let scheme = forwarded.unwrap_or(request.scheme().as_str());
+    format!("{scheme}://{}", site::authority(request).unwrap_or_default())
+}
+
+/// Sets the outcome in the request's audit record, and returns the response for an error.
+pub(crate) fn reject(error: &SqsError, ctx: &RequestContext) -> Response {
+    match &error.problem {
+        Some(problem) => audit::set_problem(&ctx.audit, problem),
+        None if error.code == "ReceiptHandleIsInvalid" => {
+            ctx.audit.set_outcome(AuditOutcome::Denied, codes::INVALID_RECEIPT.id);
+        }
+        None => {
+            let outcome = match error.status {
+                StatusCode::FORBIDDEN => AuditOutcome::Denied,
+                _ if error.is_sender_fault() => AuditOutcome::Invalid,
+                _ => AuditOutcome::Unknown,
+            };
+            ctx.audit.set_outcome(outcome, error.code);
+        }
+    }
+    let protocol = ctx.sqs.as_ref().map_or(Protocol::Query, |sqs| sqs.protocol);
+    protocol.error_response(error, &ctx.request_id)
+}

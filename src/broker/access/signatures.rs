@@ -69,7 +69,7 @@ impl Access {
     }
 
     /// Authenticates a signature [R74]. A valid one is accepted however many others have failed, so
-    /// nobody can lock out the key's owner, even from the same address.
+    /// an attacker cannot lock out the key's owner, even from the same address.
     ///
     /// # Errors
     /// `BadCredentials` for a wrong signature, or `RateLimited` if the address has sent too many.
