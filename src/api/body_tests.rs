@@ -100,13 +100,16 @@ fn messages_have_one_body_and_bounded_attributes() {
     assert_rejected::<SendRequest>(&conflicting, "validation-failed", "messages[1].body_base64");
     let invalid_key = batch(r#"{"body": "a", "attributes": {"a b": ""}}"#);
     assert_rejected::<SendRequest>(&invalid_key, "validation-failed", "messages[1].attributes");
-    let oversized = format!(r#"{{"body": "a", "attributes": {{"k": "{}"}}}}"#, "é".repeat(513));
-    assert_rejected::<SendRequest>(
-        &batch(&oversized),
-        "validation-failed",
-        "messages[1].attributes.k",
-    );
-    let valid = format!(r#"{{"body_base64": "", "attributes": {{"k": "{}"}}}}"#, "é".repeat(512));
+    for types in [r#"{"k": "Number"}"#, r#"{"k": "Text"}"#, r#"{"other": "String"}"#] {
+        let mistyped =
+            format!(r#"{{"body": "a", "attributes": {{"k": "v"}}, "attribute_types": {types}}}"#);
+        assert_rejected::<SendRequest>(
+            &batch(&mistyped),
+            "validation-failed",
+            "messages[1].attribute_types",
+        );
+    }
+    let valid = format!(r#"{{"body_base64": "", "attributes": {{"k": "{}"}}}}"#, "é".repeat(4_096));
     assert_eq!(decode_error::<SendRequest>(batch(&valid).as_bytes()), None);
 }
 
@@ -223,16 +226,9 @@ async fn responses_omit_absent_fields() {
     let message = |body, receipt: Option<&str>| broker::ReceivedMessage {
         id: "m".into(),
         receipt: receipt.map(str::to_owned),
-        content: broker::Content {
-            body,
-            content_type: "text/plain".into(),
-            attributes: std::collections::BTreeMap::new(),
-            routing_key: None,
-            group: None,
-            topic: None,
-            dead_letter: None,
-            traceparent: None,
-        },
+        uuid: [0; 16],
+        sequence_number: 1,
+        content: broker::Content::new(body),
         sender: "alice".into(),
         sent_ms: 1_767_323_045_678,
         first_received_ms: 1_767_323_045_678,

@@ -20,6 +20,14 @@ pub struct Hlc {
     pub node: NodeId,
 }
 
+impl Hlc {
+    /// Returns the timestamp, without its node, as one number that sorts in the same order.
+    #[must_use]
+    pub fn sequence_number(self) -> u128 {
+        (u128::from(self.wall_ms) << 32) | u128::from(self.logical)
+    }
+}
+
 /// A timestamp is too far ahead of the local clock to be merged [R44, F24].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("timestamp is {ahead_ms} ms ahead of this node's clock")]

@@ -2,10 +2,12 @@
 //! that tracks it, if any. When a limit is "divided fairly", no user or address gets more than half
 //! of it; see [`crate::shares`].
 
+mod attributes;
 mod pacing;
 mod peers;
 mod tags;
 
+pub use attributes::*;
 pub use pacing::*;
 pub use peers::*;
 use std::time::Duration;
@@ -180,12 +182,6 @@ pub const LEASE_SECONDS_MAX: i32 = 43_200;
 pub const MESSAGE_BYTES_MAX: i32 = 16 << 20;
 /// Maximum number of replicas of a stream.
 pub const REPLICAS_MAX: i32 = 7;
-/// Maximum number of attributes per message.
-pub const ATTRIBUTES_MAX: usize = 32;
-/// Maximum size of an attribute value.
-pub const ATTRIBUTE_VALUE_BYTES_MAX: usize = 1_024;
-/// Maximum length of an attribute key.
-pub const ATTRIBUTE_KEY_CHARS_MAX: usize = 128;
 /// Maximum length of a `group_id`, a `dedup_id` or an `Idempotency-Key`.
 pub const KEY_CHARS_MAX: usize = 128;
 /// Maximum delay or TTL, regardless of the queue's retention.

@@ -116,7 +116,7 @@ rules! {
     }
     /// Rules that coordinators enforce. Tests disable one of them in a process that runs complete
     /// replicas.
-    COORDINATION: 24 = {
+    COORDINATION: 25 = {
         /// A vote counts only if it comes from the node that the request was sent to.
         OnlyReplicasVote = "R1",
         /// A corrupt replica does not vote until it has copied the stream again.
@@ -135,6 +135,9 @@ rules! {
         ReadsRequireCurrentLayout = "F27",
         /// A restarted node timestamps no message before it has read another member's clock.
         SendsRequireClusterTime = "F33",
+        /// A send is a duplicate of the message that holds its key only if a majority stores that
+        /// message.
+        DuplicatesRequireMajority = "F53",
         /// A dispatcher keeps delivering a message that the other replicas refuse to expire.
         RejectedExpiryIsPostponed = "F35",
         /// A forwarded receive that reaches no majority is retried on the next replica.

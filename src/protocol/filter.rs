@@ -5,10 +5,10 @@
 //! matches itself.
 
 use super::record::Filter;
-use crate::message::envelope::is_attribute_key;
+use crate::message::attributes::is_attribute_key;
 use std::collections::BTreeMap;
 use tertulia_base::limits::{
-    ATTRIBUTE_KEY_CHARS_MAX, ATTRIBUTE_VALUE_BYTES_MAX, ATTRIBUTES_MAX, PATTERN_SEGMENTS_MAX,
+    ATTRIBUTE_KEY_BYTES_MAX, ATTRIBUTES_MAX, FILTER_VALUE_BYTES_MAX, PATTERN_SEGMENTS_MAX,
     ROUTING_KEY_CHARS_MAX,
 };
 
@@ -33,14 +33,14 @@ pub enum FilterError {
     TooManyAttributes,
     /// An attribute key is invalid, so no message can have it.
     #[error(
-        "{0:?} is not a valid attribute key; use 1 to {ATTRIBUTE_KEY_CHARS_MAX} characters from A-Z a-z 0-9 . _ -"
+        "{0:?} is not a valid attribute key; use 1 to {ATTRIBUTE_KEY_BYTES_MAX} bytes of letters, digits, '.', '_' and '-'"
     )]
     AttributeKey(
         /// The key.
         String,
     ),
-    /// An attribute value is too long, so no message can have it.
-    #[error("the value of attribute {0:?} exceeds {ATTRIBUTE_VALUE_BYTES_MAX} bytes")]
+    /// An attribute value is too long.
+    #[error("the value of attribute {0:?} exceeds {FILTER_VALUE_BYTES_MAX} bytes")]
     AttributeValue(
         /// The key.
         String,
@@ -79,7 +79,7 @@ impl Filter {
             if !is_attribute_key(key) {
                 return Err(FilterError::AttributeKey(key.clone()));
             }
-            if value.len() > ATTRIBUTE_VALUE_BYTES_MAX {
+            if value.len() > FILTER_VALUE_BYTES_MAX {
                 return Err(FilterError::AttributeValue(key.clone()));
             }
         }
@@ -363,7 +363,7 @@ mod tests {
             check_attributes(attribute_map(&[("a b", "")])),
             Err(FilterError::AttributeKey("a b".into()))
         );
-        let long = "k".repeat(129);
+        let long = "k".repeat(257);
         assert_eq!(
             check_attributes(attribute_map(&[(&long, "")])),
             Err(FilterError::AttributeKey(long.clone()))

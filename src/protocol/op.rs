@@ -11,6 +11,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use tertulia_base::hlc::Hlc;
 use tertulia_base::ids::{Generation, Incarnation, NodeId, RequesterId, SubscriptionId};
 
 mod actions;
@@ -355,12 +356,14 @@ pub enum ReplicaError {
 pub enum StoreVote {
     /// The message was stored durably.
     Stored,
-    /// The message was already stored or settled.
-    Known,
+    /// The message was already stored or settled, under this timestamp.
+    Known(Hlc),
     /// Another message occupies the deduplication key [F2]. Nothing was written.
     KeyInUse {
         /// The other message.
         by: KeyedId,
+        /// The other message's timestamp.
+        hlc: Hlc,
         /// Whether the other message has the same content.
         is_same_content: bool,
     },

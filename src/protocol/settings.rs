@@ -78,6 +78,11 @@ settings! {
         33 fifo_throughput_limit: ThroughputLimit = ThroughputLimit::PerQueue, ThroughputLimit::KIND, hidden;
         /// Turns a message whose TTL or retention has expired into a dead letter instead of dropping it.
         16 dead_letter_expired: bool = false, Boolean;
+        /// Deduplicates a message that has no deduplication id by the SHA-256 hash of its body.
+        30 content_dedup: bool = false, Boolean;
+        /// Which messages with the same deduplication id are duplicates: those of one sender (sender), those of
+        /// all senders (queue), or those of all senders in one group (group).
+        31 dedup_scope: DedupScope = DedupScope::Sender, DedupScope::KIND;
     }
 }
 
@@ -98,6 +103,18 @@ choice! {
         PerQueue = "per_queue",
         /// Each group of messages.
         PerGroup = "per_group",
+    }
+}
+
+choice! {
+    /// Which messages are compared by their deduplication id.
+    DedupScope {
+        /// The messages of one sender. Other content under a known id is rejected.
+        Sender = "sender",
+        /// All messages. Any content under a known id is a duplicate.
+        Queue = "queue",
+        /// The messages of one group. Any content under a known id is a duplicate.
+        Group = "group",
     }
 }
 

@@ -7,7 +7,7 @@ use aes_gcm::Aes256Gcm;
 use std::sync::Arc;
 use tertulia_base::ids::{Generation, Incarnation, NodeId, UserId};
 use tertulia_base::rng::Rng;
-use tertulia_protocol::crdt::dot::Dot;
+use tertulia_protocol::crdt::dot::{DedupKey, Dot};
 use tertulia_protocol::message::envelope::{Content, Envelope, GroupHash, Header, Original};
 use tertulia_protocol::message::format::Format;
 
@@ -139,6 +139,14 @@ pub fn group_hash(key: &DataKey, content: &Content) -> Option<GroupHash> {
     Some(GroupHash(hash[..16].try_into().expect("the slice is 16 bytes long")))
 }
 
+/// Returns the form in which a deduplication key is stored. The header is not encrypted, so the
+/// plain hash would confirm a guess of the `dedup_id`, or of the body that it was derived from.
+#[must_use]
+pub fn conceal_dedup_key(key: &DataKey, dedup_key: DedupKey) -> DedupKey {
+    let hash = content_mac(key, &[b"dedup", &dedup_key.0]);
+    DedupKey(hash[..16].try_into().expect("the slice is 16 bytes long"))
+}
+
 /// Computes a keyed hash of a message's content. Encrypting the same content twice yields different
 /// ciphertexts, so contents are compared by this hash [F2]. The hash covers the boundaries between
 /// the parts.
@@ -203,7 +211,7 @@ mod tests {
     use tertulia_base::hlc::Hlc;
     use tertulia_base::ids::{LinkId, SubscriptionId};
     use tertulia_base::rng::{Rng, SystemRng};
-    use tertulia_protocol::crdt::dot::{DedupKey, DedupWindow, KeyedId};
+    use tertulia_protocol::crdt::dot::{DedupWindow, KeyedId};
     use tertulia_protocol::failure::{FailureKind, LastError};
     use tertulia_protocol::message::envelope::{
         Body, DeadLetterInfo, DeadLetterReason, Reason, StoredMessage,
@@ -358,8 +366,11 @@ mod tests {
             body: Body::Binary(vec![0, 255].into()),
             content_type: "a/b".into(),
             attributes: [("k".to_owned(), "v".to_owned())].into(),
+            attribute_types: [("k".to_owned(), "String.x".to_owned())].into(),
             routing_key: Some("r".into()),
             group: Some("g".into()),
+            dedup_id: Some("d".into()),
+            first_id: Some([5; 16]),
             topic: Some("t".into()),
             dead_letter: Some(DeadLetterInfo {
                 source: "q".into(),
@@ -370,6 +381,7 @@ mod tests {
                 first_received_ms: Some(5),
             }),
             traceparent: Some("p".into()),
+            aws_trace_header: Some("x".into()),
         }
     }
 
@@ -400,11 +412,15 @@ mod tests {
         let plaintext = content.to_bytes();
         assert_eq!(
             hex(&send_mac(&key, content.dedup_bytes(&plaintext), header.sender, &[1, 2, 3])),
-            "050a46c5c80a88058f7d88da2a789b7e3bcb253255de47637c436d8d97fc70c7"
+            "6033473e40df08e256c52c7e01508c00a71a2eabaad67caa93ea56dbcca51b52"
         );
         assert_eq!(
             hex(&copy_mac(&key, &content, &header)),
-            "9cf88c374a3d9e131aad1c9d9235093ae567b33af5284809fb7b3f699334249b"
+            "cc567282e81b77a2d3d7c4d70091e99c7d59a26f7bf024fc21cb9081c5b0d20d"
+        );
+        assert_eq!(
+            hex(&conceal_dedup_key(&key, DedupKey([4; 16])).0),
+            "3e230658b0b3783f83ab58fadf4f1e7b"
         );
         assert_eq!(hex(&group_hash(&key, &content).unwrap().0), "1aab3d012c793c3036569f2725008300");
         assert_eq!(
@@ -417,10 +433,11 @@ mod tests {
         010d01060606060606060606060606060606060707070707070707070707070707070705616c696365ac0205\
         01ad020201040404040404040404040404040404040a14080808080808080808080808080808080808080808\
         08080808080808080808080b0c0101010101010101010101010101010101c80d010303030303030303030303\
-        030303030307070707070707070707070735d081aa16e82913460849f1cbdecc0d2ba3c24bd1b5793a94202b\
-        19476d0daa37669573e45977dfe10eb358e31987163a790a51e506010a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a\
-        0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b020c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c01020304010d0d0d0d0d0d\
-        0d0d0d0d0d0d0d0d0d0d";
+        03030303030707070707070707070707075bd081aa16e82913460849f1cbdecc0d32aa9058a2dd635cbb2928\
+        1b346e0dce410f8873e02c15a750fd510d4b86a3652ccd3509e521fc7167d46cf70842d694a7f7152726fc5f\
+        54c6df2d26e80275482c3311b6518f0dd6e1e39c50010a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0b0b0b0b0b0b\
+        0b0b0b0b0b0b0b0b0b0b020c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c01020304010d0d0d0d0d0d0d0d0d0d0d0d\
+        0d0d0d0d";
     const GOLDEN_MAC: &str = "c4682155e4563962368019e10035b1b302219ae45c7165f25b30faee776c1b25";
     const GOLDEN_CIPHERTEXT: &str = "e78061f5e155d459473b11a58da95ef02058e368de";
 }

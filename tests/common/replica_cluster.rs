@@ -236,17 +236,7 @@ struct Inner {
 const STREAM: Generation = Generation([3; 16]);
 
 pub fn content(text: &str) -> Content {
-    let content_type = "text/plain".to_owned();
-    Content {
-        body: Body::Text(text.to_owned()),
-        content_type,
-        attributes: BTreeMap::new(),
-        routing_key: None,
-        group: None,
-        topic: None,
-        dead_letter: None,
-        traceparent: None,
-    }
+    Content { content_type: "text/plain".to_owned(), ..Content::new(Body::Text(text.to_owned())) }
 }
 
 /// Opens single-node registers, because these tests replicate only messages, not metadata.

@@ -75,8 +75,9 @@ fn samples(constraint: Constraint, template: &Value) -> (Vec<Value>, Vec<Value>)
                         .collect::<std::collections::BTreeMap<_, _>>()
                 )
             };
-            let long = json!({ "k": "a".repeat(bytes + 1) });
-            (vec![map(0), map(entries)], vec![map(entries + 1), long])
+            let mut invalid = vec![map(entries + 1)];
+            invalid.extend(bytes.checked_add(1).map(|n| json!({ "k": text(n) })));
+            (vec![map(0), map(entries)], invalid)
         }
     }
 }

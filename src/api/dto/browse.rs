@@ -4,7 +4,7 @@
 use super::failures::LastError;
 use super::messages::{DeadLetterInfo, split_body};
 use super::objects::non_null_list;
-use super::scalars::{Base64, Time};
+use super::scalars::{Base64, Time, format_uuid};
 use super::validate::{Bound, Constraint, Validate, Violations, bound};
 use super::{non_null, page};
 use poem_openapi::{Enum, Object};
@@ -59,6 +59,8 @@ pub enum MessageInclude {
 pub struct BrowsedMessage {
     /// The unique id of the message.
     pub id: String,
+    /// The id that the message keeps when it is dead-lettered, moved or redriven.
+    pub uuid: String,
     /// The message body. Present if it was sent as text and bodies were requested.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub body: Option<String>,
@@ -70,12 +72,18 @@ pub struct BrowsedMessage {
     pub content_type: String,
     /// Key-value metadata set by the sender.
     pub attributes: BTreeMap<String, String>,
+    /// The types of the attributes that are not plain strings. A `Binary` value is in base64.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub attribute_types: Option<BTreeMap<String, String>>,
     /// The routing key that subscription filters match against.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub routing_key: Option<String>,
     /// The id of the message group.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub group_id: Option<String>,
+    /// The deduplication id that the sender specified, or that `content_dedup` derived.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub dedup_id: Option<String>,
     /// The username of the authenticated sender.
     pub sender: String,
     /// The time at which the message was sent.
@@ -114,6 +122,9 @@ pub struct BrowsedMessage {
     /// The W3C Trace Context `traceparent` that the message was sent with, if any.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub traceparent: Option<String>,
+    /// The AWS X-Ray trace header that the message was sent with, if any.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub aws_trace_header: Option<String>,
     /// A human-readable explanation of why the message can or cannot be delivered.
     pub explanation: String,
 }
@@ -129,12 +140,15 @@ impl BrowsedMessage {
         let error_group = reason.map(tertulia_broker::Reason::error_group);
         Self {
             id: message.id,
+            uuid: format_uuid(message.uuid),
             body,
             body_base64,
             content_type: content.content_type,
             attributes: content.attributes,
+            attribute_types: Some(content.attribute_types).filter(|types| !types.is_empty()),
             routing_key: content.routing_key,
             group_id: content.group,
+            dedup_id: content.dedup_id,
             sender: message.sender,
             sent_at: Time(message.sent_ms),
             receive_count: message.receive_count,
@@ -147,6 +161,7 @@ impl BrowsedMessage {
             lease_expires_at: message.lease_expires_ms.map(Time),
             topic: content.topic,
             traceparent: content.traceparent,
+            aws_trace_header: content.aws_trace_header,
             dead_letter: content.dead_letter.map(DeadLetterInfo::from),
             explanation: message.explanation,
         }

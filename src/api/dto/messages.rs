@@ -1,258 +1,17 @@
 //! Request and response types for sending and receiving messages.
 
+mod send;
+
+pub use send::{Durability, OutgoingMessage, SendRequest, SendResponse, SendResult};
+
 use super::non_null;
-use super::objects::objects;
-use super::scalars::{Base64, Time};
+use super::scalars::{Base64, Time, format_uuid};
 use super::validate::{Bound, Constraint, Validate, Violations, bound};
-use crate::problem::Problem;
-use crate::trace::is_traceparent;
 use poem_openapi::{Enum, Object};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use tertulia_base::limits;
-use tertulia_broker::messages::send::Due;
-use tertulia_broker::{self as broker, Body, DeadLetterReason, SendStatus};
-use tertulia_protocol::message::envelope::is_attribute_key;
-
-/// A batch of 1 to 100 messages to send.
-#[derive(Debug, Object, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct SendRequest {
-    /// The messages to send. Each message is stored or rejected independently.
-    #[serde(deserialize_with = "objects::<_, _, { limits::SEND_BATCH_MAX }>")]
-    pub messages: Vec<OutgoingMessage>,
-}
-
-impl Validate for SendRequest {
-    const BOUNDS: &'static [Bound] =
-        &[bound("messages", Constraint::Items(1, limits::SEND_BATCH_MAX))];
-
-    fn validate(&self, violations: &mut Violations) {
-        violations.check_count::<Self>("messages", self.messages.len());
-        if self.messages.len() <= limits::SEND_BATCH_MAX {
-            violations.check_each("messages", &self.messages);
-        }
-    }
-}
-
-/// A message to send. Specify exactly one of `body` and `body_base64`.
-#[derive(Debug, Object, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct OutgoingMessage {
-    /// The message body as text. It can be an empty string.
-    #[serde(default, deserialize_with = "non_null")]
-    pub body: Option<String>,
-    /// The message body as binary data, in standard, padded base64.
-    #[serde(default, deserialize_with = "non_null")]
-    pub body_base64: Option<Base64>,
-    /// The media type of the body. Default: `text/plain;charset=utf-8` for `body` and
-    /// `application/octet-stream` for `body_base64`.
-    #[serde(default, deserialize_with = "non_null")]
-    pub content_type: Option<String>,
-    /// Key-value metadata that you define. Keys must match `[A-Za-z0-9._-]{1,128}`, and values can
-    /// be up to 1024 bytes long.
-    #[serde(
-        default,
-        deserialize_with = "super::objects::non_null_string_map::<_, { limits::ATTRIBUTES_MAX }>"
-    )]
-    pub attributes: Option<BTreeMap<String, String>>,
-    /// The routing key that subscription filters match against: one or more segments separated by
-    /// `.`.
-    #[serde(default, deserialize_with = "non_null")]
-    pub routing_key: Option<String>,
-    /// The id of the message group. If `ordering` is `group`, messages in the same group are
-    /// delivered in order, one at a time.
-    #[serde(default, deserialize_with = "non_null")]
-    pub group_id: Option<String>,
-    /// A deduplication id. Messages sent with the same id within the queue's `dedup_window_seconds`
-    /// are stored only once. It overrides the request's `Idempotency-Key` for this message.
-    #[serde(default, deserialize_with = "non_null")]
-    pub dedup_id: Option<String>,
-    /// The delay before the message becomes ready, in seconds. It cannot exceed the queue's
-    /// retention period. Default: the queue's `delay_seconds`.
-    #[serde(default, deserialize_with = "non_null")]
-    pub delay_seconds: Option<i32>,
-    /// The time at which the message becomes ready. It cannot be combined with `delay_seconds`. A
-    /// retry with the same `dedup_id` or `Idempotency-Key` must specify the same time.
-    #[serde(default, deserialize_with = "non_null")]
-    pub deliver_at: Option<Time>,
-    /// The time to live, in seconds from now. It must be longer than the delay and cannot exceed
-    /// the queue's retention period. Default: the retention period, counted from the time the
-    /// message becomes ready.
-    #[serde(default, deserialize_with = "non_null")]
-    pub ttl_seconds: Option<i32>,
-    /// The W3C Trace Context of this message. It overrides the request's `traceparent` header, and
-    /// is ignored if it is malformed. Deduplication does not compare it, so a retry may have a
-    /// different one.
-    #[serde(default, deserialize_with = "non_null")]
-    pub traceparent: Option<String>,
-}
-
-impl Validate for OutgoingMessage {
-    const BOUNDS: &'static [Bound] = &[
-        bound("body_base64", Constraint::Base64),
-        bound("content_type", Constraint::Printable(1, limits::CONTENT_TYPE_CHARS_MAX)),
-        bound(
-            "attributes",
-            Constraint::Map(limits::ATTRIBUTES_MAX, limits::ATTRIBUTE_VALUE_BYTES_MAX),
-        ),
-        bound("routing_key", Constraint::RoutingKey(limits::ROUTING_KEY_CHARS_MAX)),
-        bound("group_id", Constraint::Text(1, limits::KEY_CHARS_MAX)),
-        bound("dedup_id", Constraint::Text(1, limits::KEY_CHARS_MAX)),
-        bound("delay_seconds", Constraint::Number(0, limits::DELAY_SECONDS_MAX as i64)),
-        bound("ttl_seconds", Constraint::Number(1, limits::DELAY_SECONDS_MAX as i64)),
-    ];
-
-    fn validate(&self, violations: &mut Violations) {
-        match (&self.body, &self.body_base64) {
-            (Some(_), None) | (None, Some(_)) => {}
-            (None, None) => {
-                violations.add("body", "either body or body_base64 is required", "required")
-            }
-            (Some(_), Some(_)) => {
-                violations.add(
-                    "body_base64",
-                    "specify either body or body_base64, not both",
-                    "conflict",
-                );
-            }
-        }
-        violations.check_text::<Self>("content_type", self.content_type.as_deref());
-        violations.check_map::<Self>("attributes", self.attributes.as_ref(), is_attribute_key);
-        violations.check_text::<Self>("routing_key", self.routing_key.as_deref());
-        violations.check_text::<Self>("group_id", self.group_id.as_deref());
-        violations.check_text::<Self>("dedup_id", self.dedup_id.as_deref());
-        violations.check_number::<Self>("delay_seconds", self.delay_seconds);
-        violations.check_number::<Self>("ttl_seconds", self.ttl_seconds);
-        if self.delay_seconds.is_some() && self.deliver_at.is_some() {
-            violations.add(
-                "deliver_at",
-                "specify either delay_seconds or deliver_at, not both",
-                "conflict",
-            );
-        }
-    }
-}
-
-impl From<OutgoingMessage> for broker::OutgoingMessage {
-    fn from(message: OutgoingMessage) -> Self {
-        let body = match (message.body_base64, message.body) {
-            (Some(bytes), _) => Body::Binary(bytes.0),
-            (None, text) => Body::Text(text.unwrap_or_default()),
-        };
-        let due = match (message.deliver_at, message.delay_seconds) {
-            (Some(at), _) => Due::At(at.0),
-            (None, Some(seconds)) => Due::After(seconds),
-            (None, None) => Due::Default,
-        };
-        let defaults = broker::Content::new(body);
-        let content = broker::Content {
-            content_type: message.content_type.unwrap_or(defaults.content_type),
-            attributes: message.attributes.unwrap_or_default(),
-            routing_key: message.routing_key,
-            group: message.group_id,
-            traceparent: message.traceparent.filter(|text| is_traceparent(text)),
-            ..defaults
-        };
-        Self { content, dedup_id: message.dedup_id, due, ttl_seconds: message.ttl_seconds }
-    }
-}
-
-/// How many replicas must persist a message before the send returns.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Enum, Serialize, Deserialize)]
-#[oai(rename_all = "snake_case")]
-#[serde(rename_all = "snake_case")]
-pub enum Durability {
-    /// A majority of the replicas.
-    Quorum,
-    /// A majority of the replicas. The send then waits up to 5 seconds for the remaining ones.
-    All,
-}
-
-impl From<Durability> for broker::Durability {
-    fn from(durability: Durability) -> Self {
-        match durability {
-            Durability::Quorum => Self::Quorum,
-            Durability::All => Self::All,
-        }
-    }
-}
-
-/// The result of a send in which at least one message was stored.
-#[derive(Debug, Object, Serialize)]
-pub struct SendResponse {
-    /// One result per message, in request order.
-    pub results: Vec<SendResult>,
-    /// The number of messages whose status is `failed` or `unknown`.
-    pub failed_count: i32,
-}
-
-/// The result of sending one message.
-#[derive(Debug, Object, Serialize)]
-pub struct SendResult {
-    /// The zero-based index of the message in the request.
-    pub index: i32,
-    /// The outcome. `stored`: the message is durably stored. `duplicate`: an earlier send with the
-    /// same `dedup_id` or `Idempotency-Key` already stored it. `failed`: it will never be
-    /// delivered. `unknown`: it may or may not be delivered. New values may be added.
-    pub status: String,
-    /// The id of the message. Present if the status is `stored` or `duplicate`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub id: Option<String>,
-    /// The number of replicas that had persisted the message when the response was sent.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub replicas: Option<i32>,
-    /// The error code. Present if the status is `failed` or `unknown`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub code: Option<String>,
-    /// A human-readable description of the error.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub detail: Option<String>,
-    /// Whether sending the message again may succeed.
-    pub retryable: bool,
-}
-
-impl SendResult {
-    /// Returns the result for the message at `index`, and the error if the message is not known to
-    /// be stored.
-    #[must_use]
-    pub fn new(index: usize, status: SendStatus) -> (Self, Option<Problem>) {
-        let (status_name, problem) = match status {
-            SendStatus::Stored { id, replicas, is_duplicate } => {
-                let status_name = if is_duplicate { "duplicate" } else { "stored" };
-                let stored = Self {
-                    id: Some(id),
-                    replicas: Some(replicas),
-                    ..Self::with_status(index, status_name, false)
-                };
-                return (stored, None);
-            }
-            SendStatus::Failed(error) => ("failed", Problem::from(error)),
-            SendStatus::Unknown(detail) => {
-                let outcome = Some(broker::error::Outcome::Unknown);
-                ("unknown", Problem { detail, ..Problem::not_enough_replicas(outcome) })
-            }
-        };
-        let result = Self {
-            code: Some(problem.code.clone()),
-            detail: Some(problem.detail.clone()),
-            ..Self::with_status(index, status_name, problem.retryable)
-        };
-        (result, Some(problem))
-    }
-
-    fn with_status(index: usize, status: &str, retryable: bool) -> Self {
-        Self {
-            index: i32::try_from(index).unwrap_or(i32::MAX),
-            status: status.to_owned(),
-            id: None,
-            replicas: None,
-            code: None,
-            detail: None,
-            retryable,
-        }
-    }
-}
+use tertulia_broker::{self as broker, Body, DeadLetterReason};
 
 /// Options for receiving messages.
 #[derive(Debug, Default, Object, Deserialize)]
@@ -338,6 +97,11 @@ pub struct ReceiveResponse {
 pub struct ReceivedMessage {
     /// The unique id of the message.
     pub id: String,
+    /// The id that the message keeps when it is dead-lettered, moved or redriven.
+    pub uuid: String,
+    /// A decimal number that increases with the order of the messages in a group. It can exceed 64
+    /// bits.
+    pub sequence_number: String,
     /// The receipt that you need to acknowledge the message, release it or extend its lease.
     /// Omitted only with `auto_ack`.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -352,12 +116,18 @@ pub struct ReceivedMessage {
     pub content_type: String,
     /// Key-value metadata set by the sender.
     pub attributes: BTreeMap<String, String>,
+    /// The types of the attributes that are not plain strings. A `Binary` value is in base64.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub attribute_types: Option<BTreeMap<String, String>>,
     /// The routing key that subscription filters match against.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub routing_key: Option<String>,
     /// The id of the message group.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub group_id: Option<String>,
+    /// The deduplication id that the sender specified, or that `content_dedup` derived.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub dedup_id: Option<String>,
     /// The username of the authenticated sender.
     pub sender: String,
     /// The time at which the message was sent.
@@ -388,6 +158,9 @@ pub struct ReceivedMessage {
     /// The W3C Trace Context `traceparent` that the message was sent with, if any.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub traceparent: Option<String>,
+    /// The AWS X-Ray trace header that the message was sent with, if any.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub aws_trace_header: Option<String>,
 }
 
 /// Where and why a message was dead-lettered.
@@ -445,11 +218,14 @@ impl From<broker::ReceivedMessage> for ReceivedMessage {
         let (body, body_base64) = split_body(content.body);
         Self {
             id: message.id,
+            uuid: format_uuid(message.uuid),
+            sequence_number: message.sequence_number.to_string(),
             receipt: message.receipt,
             body,
             body_base64,
             content_type: content.content_type,
             attributes: content.attributes,
+            attribute_types: Some(content.attribute_types).filter(|types| !types.is_empty()),
             sender: message.sender,
             sent_at: Time(message.sent_ms),
             first_received_at: Time(message.first_received_ms),
@@ -460,8 +236,10 @@ impl From<broker::ReceivedMessage> for ReceivedMessage {
             lease_remaining_ms: message.lease_remaining_ms,
             routing_key: content.routing_key,
             group_id: content.group,
+            dedup_id: content.dedup_id,
             topic: content.topic,
             traceparent: content.traceparent,
+            aws_trace_header: content.aws_trace_header,
             dead_letter: content.dead_letter.map(DeadLetterInfo::from),
         }
     }

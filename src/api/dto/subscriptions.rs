@@ -14,7 +14,7 @@ use std::fmt;
 use tertulia_base::limits;
 use tertulia_broker::objects::subscriptions::filter_test::FilterTest;
 use tertulia_broker::{self as broker, Broker, Caller, Entry, SubscriptionChange};
-use tertulia_protocol::message::envelope::is_attribute_key;
+use tertulia_protocol::message::attributes::is_attribute_key;
 use tertulia_protocol::record::{self, Subscription};
 use tertulia_protocol::settings::DeliveryChange;
 
@@ -106,7 +106,7 @@ impl Validate for SubscriptionFilter {
         bound("routing_key", Constraint::Text(1, limits::ROUTING_KEY_CHARS_MAX)),
         bound(
             "attributes",
-            Constraint::Map(limits::ATTRIBUTES_MAX, limits::ATTRIBUTE_VALUE_BYTES_MAX),
+            Constraint::Map(limits::ATTRIBUTES_MAX, limits::FILTER_VALUE_BYTES_MAX),
         ),
     ];
 
@@ -139,10 +139,7 @@ impl Validate for FilterTestRequest {
     const IS_BODY_OPTIONAL: bool = true;
     const BOUNDS: &'static [Bound] = &[
         bound("routing_key", Constraint::RoutingKey(limits::ROUTING_KEY_CHARS_MAX)),
-        bound(
-            "attributes",
-            Constraint::Map(limits::ATTRIBUTES_MAX, limits::ATTRIBUTE_VALUE_BYTES_MAX),
-        ),
+        bound("attributes", Constraint::Map(limits::ATTRIBUTES_MAX, usize::MAX)),
     ];
 
     fn validate(&self, violations: &mut Violations) {

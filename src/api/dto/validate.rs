@@ -52,7 +52,8 @@ pub enum Constraint {
     /// A list of non-empty strings: the maximum number of items, then the maximum number of
     /// characters per item.
     TextList(usize, usize),
-    /// A map of strings: the maximum number of entries, then the maximum number of bytes per value.
+    /// A map of strings: the maximum number of entries, then the maximum number of bytes per value,
+    /// which is `usize::MAX` if there is no such limit.
     Map(usize, usize),
 }
 
@@ -239,7 +240,7 @@ impl Violations {
             if !is_valid_key(key) {
                 let key_prefix: String = key.chars().take(40).collect();
                 let message = format!(
-                    "{key_prefix:?} is not a valid key; use 1 to 128 characters from A-Z a-z 0-9 . _ -"
+                    "{key_prefix:?} is not a valid key; use 1 to 256 bytes of letters, digits, '.', '_' and '-'"
                 );
                 self.add(field, message, "key");
             } else if value.len() > max_bytes {

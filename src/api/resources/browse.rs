@@ -166,7 +166,8 @@ pub(super) fn page_response(
     include: Option<MessageInclude>,
 ) -> JsonResponse<MessagePage> {
     let with_body = include == Some(MessageInclude::Body);
-    let bytes = page.items.iter().filter(|_| with_body).map(|it| it.content.size()).sum();
+    let omitted = |it: &browse::BrowsedMessage| if with_body { 0 } else { it.content.body.len() };
+    let bytes = page.items.iter().map(|it| it.content.size() - omitted(it)).sum();
     let memory = page.items.first().and_then(|message| message.memory.clone());
     let page = MessagePage::from_page(page, |message| BrowsedMessage::new(message, with_body));
     JsonResponse::with_messages(page, bytes, memory)

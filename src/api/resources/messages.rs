@@ -183,8 +183,13 @@ mod tests {
 
     #[test]
     fn batch_with_one_stored_message_succeeds() {
-        let stored =
-            result(SendStatus::Stored { id: "a".into(), replicas: 1, is_duplicate: false });
+        let stored = result(SendStatus::Stored {
+            id: "a".into(),
+            uuid: [0; 16],
+            sequence_number: 0,
+            replicas: 1,
+            is_duplicate: false,
+        });
         let response = send_response(vec![failed(), stored], QUEUE).unwrap();
         assert_eq!(response.failed_count, 1);
         assert_eq!(response.results[0].code.as_deref(), Some("draining"));

@@ -18,6 +18,8 @@ use tertulia_replication::operations::settle::SettleOutcome;
 #[derive(Clone, Debug)]
 pub struct BrowsedMessage {
     pub id: String,
+    /// The id that the message keeps when it is dead-lettered, moved or redriven.
+    pub uuid: [u8; 16],
     /// The content as sent, plus dead-letter details if the message was dead-lettered.
     pub content: Content,
     /// The sender's user name.
@@ -205,6 +207,7 @@ impl Messaging {
             snapshot.last_error.or_else(|| content.dead_letter.as_ref()?.last_error.clone());
         Some(BrowsedMessage {
             id: MessageId::from_position(snapshot.position).to_text(info.stream.generation),
+            uuid: content.uuid(info.stream.generation, snapshot.position.1),
             content,
             sender: snapshot.header.sender_name,
             sent_ms: snapshot.header.sent_ms,

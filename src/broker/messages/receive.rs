@@ -106,6 +106,10 @@ impl ReceiveRequest {
 #[derive(Clone, Debug)]
 pub struct ReceivedMessage {
     pub id: String,
+    /// The id that the message keeps when it is dead-lettered, moved or redriven.
+    pub uuid: [u8; 16],
+    /// A number that increases with the order of the messages in a group.
+    pub sequence_number: u128,
     /// The proof of the lease. `None` with `auto_ack`.
     pub receipt: Option<String>,
     /// The content as sent, plus dead-letter details if the message was dead-lettered.
@@ -350,7 +354,7 @@ impl Messaging {
         caller: &Caller,
         contents: impl Iterator<Item = &'a Content>,
     ) -> BrokerResult<Option<Arc<Reservation>>> {
-        let bytes: usize = contents.map(Content::size).sum();
+        let bytes: usize = contents.map(Content::memory_size).sum();
         if bytes <= limits::RESPONSE_OVERHEAD_BYTES {
             return Ok(None);
         }
@@ -364,8 +368,15 @@ impl Messaging {
         delivery: Delivery,
         auto_ack: bool,
     ) -> ReceivedMessage {
-        let Delivery { header, content, lease, dead_letter: record, last_error, is_suspect } =
-            delivery;
+        let Delivery {
+            header,
+            content,
+            lease,
+            order_hlc,
+            dead_letter: record,
+            last_error,
+            is_suspect,
+        } = delivery;
         let elapsed_ms = self.clock.boottime_ms().saturating_sub(lease.started_ms);
         let remaining_ms = lease.duration_ms.saturating_sub(elapsed_ms);
         let expires_ms = self.clock.wall_ms() + remaining_ms;
@@ -375,6 +386,8 @@ impl Messaging {
         let content = Content { dead_letter: local_dead_letter.or(content.dead_letter), ..content };
         ReceivedMessage {
             id: MessageId::from_position(lease.position).to_text(info.stream.generation),
+            uuid: content.uuid(info.stream.generation, header.dot),
+            sequence_number: order_hlc.sequence_number(),
             lease_expires_ms: receipt.is_some().then_some(expires_ms),
             lease_remaining_ms: receipt.is_some().then_some(saturating_i32(remaining_ms)),
             receipt,

@@ -201,6 +201,7 @@ pub(super) fn copy_for_move(
     let original = Arc::new(Original { stream, reader: from.reader, dot, dead_letter_link: None });
     let dedup = Some(Dedup::Copy(dot.moved_id(stream, to.purges), original));
     let mut copy = NewMessage { dedup, ..NewMessage::new(snapshot.content.clone()) };
+    copy.content.first_id = Some(snapshot.content.uuid(stream, dot));
     // Clear the dead-letter details, or a redrive of the target queue would treat the moved message
     // as a dead letter and move it again.
     copy.content.dead_letter = None;

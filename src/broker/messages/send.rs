@@ -4,14 +4,19 @@
 use super::Messaging;
 use crate::access::permissions::parse_queue_name;
 use crate::{Address, BrokerError, BrokerResult, Caller, FieldViolation};
+use sha2::{Digest as _, Sha256};
+use tertulia_base::env::run_cpu_bound;
 use tertulia_base::ids::Generation;
 use tertulia_base::limits;
 use tertulia_protocol::crdt::dot::{DedupKey, SendKey};
 use tertulia_protocol::message::envelope::{Body, Content};
 use tertulia_protocol::op;
 use tertulia_protocol::record::{DeletionState, Permission, Queue, Record};
-use tertulia_protocol::settings::TopicConfig;
+use tertulia_protocol::settings::{DedupScope, TopicConfig};
 use tertulia_replication::operations::send::{Dedup, NewMessage, Sender, StoreOutcome};
+use tertulia_replication::quorum::coordinator::StreamRef;
+use tertulia_security::DataKey;
+use tertulia_security::encryption::conceal_dedup_key;
 
 const UNKNOWN_OUTCOME_MESSAGE: &str = "a majority of replicas did not confirm the message in time, \
     so it may or may not be delivered; send it again, which may create a duplicate unless both \
@@ -24,6 +29,9 @@ pub struct OutgoingMessage {
     /// The sender's deduplication id. A message that is resent with the same id is stored only
     /// once.
     pub dedup_id: Option<String>,
+    /// Whether other content under a known `dedup_id` is a duplicate instead of an error, as it
+    /// always is if the id is shared by all senders or derived from the body.
+    pub ignores_mismatch: bool,
     pub due: Due,
     /// The time to live. With `None`, only the queue's retention applies.
     pub ttl_seconds: Option<i32>,
@@ -45,7 +53,13 @@ impl OutgoingMessage {
     /// Creates a message with only a body.
     #[must_use]
     pub fn from_body(body: Body) -> Self {
-        Self { content: Content::new(body), dedup_id: None, due: Due::Default, ttl_seconds: None }
+        Self {
+            content: Content::new(body),
+            dedup_id: None,
+            ignores_mismatch: false,
+            due: Due::Default,
+            ttl_seconds: None,
+        }
     }
 }
 
@@ -70,6 +84,10 @@ pub enum SendStatus {
     /// The message is durable.
     Stored {
         id: String,
+        /// The id that the message keeps when it is dead-lettered, moved or redriven.
+        uuid: [u8; 16],
+        /// A number that increases with the order of the messages in a group.
+        sequence_number: u128,
         /// The number of replicas that had the message on disk at response time.
         replicas: i32,
         /// Whether an earlier send with the same key had already stored the message.
@@ -88,20 +106,32 @@ pub(crate) struct SendTarget {
     pub(crate) config: TopicConfig,
     pub(crate) delay_seconds: i32,
     pub(crate) purges: u64,
+    pub(crate) content_dedup: bool,
+    pub(crate) dedup_scope: DedupScope,
+    pub(crate) key: DataKey,
 }
 
 impl SendTarget {
-    fn for_queue(
-        name: tertulia_base::names::QueueName,
-        generation: Generation,
-        queue: &Queue,
-    ) -> Self {
+    fn for_queue(name: tertulia_base::names::QueueName, stream: &StreamRef, queue: &Queue) -> Self {
         Self {
             address: Address::Queue(name),
-            generation,
+            generation: stream.generation,
             config: queue.config.retention(),
             delay_seconds: queue.config.delay_seconds,
             purges: queue.purges,
+            content_dedup: queue.config.content_dedup && queue.config.dedup_window_seconds > 0,
+            dedup_scope: queue.config.dedup_scope,
+            key: stream.key.clone(),
+        }
+    }
+
+    /// Completes a message according to the deduplication settings.
+    fn apply_dedup_settings(&self, message: &mut OutgoingMessage) {
+        if message.dedup_id.is_some() {
+            message.ignores_mismatch |= self.dedup_scope != DedupScope::Sender;
+        } else if self.content_dedup {
+            message.dedup_id = Some(body_hash(&message.content.body));
+            message.ignores_mismatch = true;
         }
     }
 }
@@ -133,8 +163,8 @@ impl Messaging {
         };
         let (_, record) = self.objects.find_object(caller, queue, authorize).await?;
         let value = record.queue().ok_or(BrokerError::QueueNotFound)?;
-        let target = SendTarget::for_queue(parse_queue_name(queue)?, record.generation, value);
         let stream = self.objects.stream_ref(&record, value)?;
+        let target = SendTarget::for_queue(parse_queue_name(queue)?, &stream, value);
         let (accepted, validations) = self.prepare_batch(caller, &target, messages, key)?;
         self.charge_owner(value.owner, &accepted).await?;
         let outcomes = if accepted.is_empty() {
@@ -156,7 +186,7 @@ impl Messaging {
         &self,
         caller: &Caller,
         target: &SendTarget,
-        messages: Vec<OutgoingMessage>,
+        mut messages: Vec<OutgoingMessage>,
         key: Option<&str>,
     ) -> BrokerResult<(Vec<NewMessage>, Vec<Validation>)> {
         check_batch(messages.len())?;
@@ -164,6 +194,7 @@ impl Messaging {
             reject_dedup_keys(&messages, key)?;
         }
         check_delays_and_ttls(&messages, target, self.clock.wall_ms())?;
+        messages.iter_mut().for_each(|message| target.apply_dedup_settings(message));
         check_unique_dedup_ids(&messages)?;
         let limit = target.config.max_message_bytes;
         let max = usize::try_from(limit).unwrap_or(0);
@@ -199,19 +230,24 @@ impl Messaging {
         let ttl_ms = message.ttl_seconds.map_or(0, ms);
         let send_key = match (&message.dedup_id, key) {
             // A message's own `dedup_id` takes precedence over the request's key.
-            (Some(id), _) => Some(SendKey::Dedup(id)),
+            (Some(id), _) => Some(match target.dedup_scope {
+                DedupScope::Sender => SendKey::Dedup(id),
+                DedupScope::Queue => SendKey::Shared(id, None),
+                DedupScope::Group => SendKey::Shared(id, message.content.group.as_deref()),
+            }),
             (None, Some(key)) => Some(SendKey::Item(key, index)),
             (None, None) => None,
         };
+        let dedup_key =
+            send_key.map(|key| DedupKey::new(target.generation, target.purges, caller.user, key));
         NewMessage {
-            dedup: send_key.map(|key| {
-                Dedup::Key(DedupKey::new(target.generation, target.purges, caller.user, key))
-            }),
+            dedup: dedup_key.map(|key| Dedup::Key(conceal_dedup_key(&target.key, key))),
+            ignores_mismatch: message.ignores_mismatch && message.dedup_id.is_some(),
             only_subscription: None,
             delay_ms,
             ttl_ms,
             requested_times: encode_requested_times(message.due, ttl_ms),
-            content: message.content,
+            content: Content { dedup_id: message.dedup_id, ..message.content },
         }
     }
 
@@ -230,11 +266,15 @@ impl Messaging {
         let to_status = |validation: Validation| match validation {
             Validation::Rejected(error) => SendStatus::Failed(error),
             Validation::Accepted { dedup_id } => match outcomes.next() {
-                Some(StoreOutcome::Done { id, copies, is_duplicate, .. }) => SendStatus::Stored {
-                    id: id.to_text(target.generation),
-                    replicas: i32::try_from(copies).unwrap_or(i32::MAX),
-                    is_duplicate,
-                },
+                Some(StoreOutcome::Done { id, hlc, copies, is_duplicate, .. }) => {
+                    SendStatus::Stored {
+                        id: id.to_text(target.generation),
+                        uuid: id.dot().uuid(target.generation),
+                        sequence_number: hlc.sequence_number(),
+                        replicas: i32::try_from(copies).unwrap_or(i32::MAX),
+                        is_duplicate,
+                    }
+                }
                 Some(StoreOutcome::NotStored(op::ReplicaError::ContentConflict)) => {
                     let key = dedup_id.or_else(|| key.map(str::to_owned));
                     SendStatus::Failed(BrokerError::IdempotencyMismatch { key })
@@ -341,12 +381,24 @@ fn check_delays_and_ttls(
     if violations.is_empty() { Ok(()) } else { Err(BrokerError::Invalid(violations)) }
 }
 
-/// Rejects a request in which two messages have the same `dedup_id`.
+/// Returns the SHA-256 hash of a body in lowercase hexadecimal.
+fn body_hash(body: &Body) -> String {
+    let bytes: &[u8] = match body {
+        Body::Text(text) => text.as_bytes(),
+        Body::Binary(bytes) => bytes,
+    };
+    let hash = run_cpu_bound(bytes.len(), || Sha256::digest(bytes));
+    hash.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// Rejects a request in which two messages have the same `dedup_id`, unless the second is then a
+/// duplicate regardless of its content.
 fn check_unique_dedup_ids(messages: &[OutgoingMessage]) -> BrokerResult<()> {
     let mut dedup_ids = std::collections::BTreeSet::new();
     for (index, message) in messages.iter().enumerate() {
         if let Some(id) = &message.dedup_id
             && !dedup_ids.insert(id)
+            && !message.ignores_mismatch
         {
             let field = format!("messages[{index}].dedup_id");
             let message = "an earlier message in this request has the same dedup_id; \

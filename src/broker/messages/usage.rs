@@ -107,8 +107,10 @@ impl Messaging {
         messages: &[NewMessage],
     ) -> BrokerResult<()> {
         let Some(owner) = self.storage_quotas(owner) else { return Ok(()) };
-        let amount =
-            (messages.len() as u64, messages.iter().map(|it| it.content.size() as u64).sum());
+        let amount = (
+            messages.len() as u64,
+            messages.iter().map(|it| it.content.memory_size() as u64).sum(),
+        );
         let mut result = Ok(());
         // Boxed because few sends reach this point, but all would pay for the size of this future.
         update_silently(&*Box::pin(self.meter_for_amount(&owner, amount)).await, |meter| {

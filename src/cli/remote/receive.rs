@@ -43,6 +43,7 @@ const FIELDS: &[&str] = &[
     "routing_key",
     "group_id",
     "attributes",
+    "attribute_types",
     "failure_count",
     "last_error",
     "dead_letter",

@@ -37,6 +37,9 @@ pub(super) struct MessageFlags {
     /// Message attribute; can be repeated
     #[arg(long = "attribute", value_name = "KEY=VALUE", value_parser = pair)]
     attributes: Vec<(String, String)>,
+    /// Type of an attribute: String, Number or Binary (the value is then base64); can be repeated
+    #[arg(long = "attribute-type", value_name = "KEY=TYPE", value_parser = pair)]
+    attribute_types: Vec<(String, String)>,
     /// Dot-separated routing key that subscriptions filter on
     #[arg(long, value_name = "KEY")]
     routing_key: Option<String>,
@@ -169,8 +172,12 @@ impl MessageFlags {
     /// Returns the message fields other than the body.
     fn fields(&self) -> Value {
         let mut message = json!({});
-        if !self.attributes.is_empty() {
-            message["attributes"] = json!(BTreeMap::from_iter(self.attributes.clone()));
+        for (field, pairs) in
+            [("attributes", &self.attributes), ("attribute_types", &self.attribute_types)]
+        {
+            if !pairs.is_empty() {
+                message[field] = json!(BTreeMap::from_iter(pairs.clone()));
+            }
         }
         let text_fields = [
             ("routing_key", &self.routing_key),

@@ -24,6 +24,8 @@ pub enum SendKey<'a> {
     Item(&'a str, u32),
     /// The message's own `dedup_id`.
     Dedup(&'a str),
+    /// A `dedup_id` that all senders share, within the given group or else the whole queue.
+    Shared(&'a str, Option<&'a str>),
 }
 
 /// A hash of a sender's deduplication key.
@@ -36,12 +38,17 @@ impl DedupKey {
     #[must_use]
     pub fn new(stream: Generation, purges: u64, sender: UserId, key: SendKey<'_>) -> Self {
         let hash = Sha256::new().chain_update(b"tertulia/1 key").chain_update(stream.0);
-        let hash = hash.chain_update(purges.to_be_bytes()).chain_update(sender.0);
+        let sender = if matches!(key, SendKey::Shared(..)) { [0; 16] } else { sender.0 };
+        let hash = hash.chain_update(purges.to_be_bytes()).chain_update(sender);
         Self(truncate_hash(match key {
             SendKey::Item(key, index) => {
                 hash.chain_update([0]).chain_update(index.to_be_bytes()).chain_update(key)
             }
             SendKey::Dedup(id) => hash.chain_update([1]).chain_update(id),
+            SendKey::Shared(id, None) => hash.chain_update([2]).chain_update(id),
+            SendKey::Shared(id, Some(group)) => {
+                hash.chain_update([3]).chain_update(Sha256::digest(group)).chain_update(id)
+            }
         }))
     }
 }
@@ -181,6 +188,16 @@ impl Dot {
         ))
     }
 
+    /// Returns a hash of the stream and the dot, in the layout of a random UUID (RFC 9562).
+    #[must_use]
+    pub fn uuid(self, stream: Generation) -> [u8; 16] {
+        let hash = Sha256::new().chain_update(b"tertulia/1 uuid").chain_update(stream.0);
+        let mut id = truncate_hash(hash.chain_update(self.to_bytes()));
+        id[6] = (id[6] & 0x0f) | 0x40;
+        id[8] = (id[8] & 0x3f) | 0x80;
+        id
+    }
+
     /// Returns the id of a keyed dot, or `None` for a sequenced or derived dot.
     #[must_use]
     pub fn key(self) -> Option<KeyedId> {
@@ -256,6 +273,19 @@ mod tests {
         assert_ne!(dedup_key(SendKey::Dedup("a")), dedup_key(SendKey::Item("a", 0)));
         let other = DedupKey::new(Generation([1; 16]), 0, UserId([3; 16]), SendKey::Dedup("a"));
         assert_ne!(dedup_key(SendKey::Dedup("a")), other, "keys are scoped to their sender");
+    }
+
+    #[test]
+    fn shared_keys_depend_on_the_group_but_not_on_the_sender() {
+        let key = |user, id, group| {
+            DedupKey::new(Generation([1; 16]), 0, UserId([user; 16]), SendKey::Shared(id, group))
+        };
+        assert_eq!(key(1, "a", None), key(2, "a", None));
+        assert_eq!(key(1, "a", Some("g")), key(2, "a", Some("g")));
+        assert_ne!(key(1, "a", Some("g")), key(1, "a", Some("h")));
+        assert_ne!(key(1, "ab", Some("c")), key(1, "b", Some("ca")));
+        let private = DedupKey::new(Generation([1; 16]), 0, UserId([0; 16]), SendKey::Dedup("a"));
+        assert_ne!(key(0, "a", None), private);
     }
 
     #[test]

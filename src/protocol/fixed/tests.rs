@@ -28,6 +28,9 @@ fn derived_ids_match_golden_values() {
     let key = |key| hex(&DedupKey::new(stream, 2, UserId([3; 16]), key).0);
     assert_eq!(key(SendKey::Item("k", 4)), "b447299be2eb23410426199737776211");
     assert_eq!(key(SendKey::Dedup("k")), "1362555955c8aa348f618b2f4bc60c81");
+    assert_eq!(key(SendKey::Shared("k", None)), "e7a452bd2f610bd3556240dbf332353d");
+    assert_eq!(key(SendKey::Shared("k", Some("g"))), "c1100514583d42e464ebe3d8be25b677");
+    assert_eq!(hex(&SEQUENCED.uuid(stream)), "7f7d5d4256bc4609b987d4a8d731a229");
     let window = DedupWindow::new(DedupKey([4; 16]), 25, 10);
     assert_eq!(hex(&window.message_id(&[8; 32]).0), "047c8a36e295f7d846833b88d1a7cb78");
     let copy = KEYED.derive_copy(LinkId([9; 16]), 2).key().unwrap();

@@ -1,6 +1,7 @@
 //! The message envelope: a plaintext header and encrypted content, which are authenticated
 //! together.
 
+use super::attributes::{DEFAULT_TYPE, value_size};
 use super::format::Format;
 use crate::crdt::dot::DedupWindow;
 use crate::crdt::dot::Dot;
@@ -12,7 +13,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use tertulia_base::hlc::Hlc;
 use tertulia_base::ids::{Generation, LinkId, SubscriptionId, UserId};
-use tertulia_base::limits::ATTRIBUTE_KEY_CHARS_MAX;
 
 /// The maximum encoded size of an envelope's fixed fields, in bytes.
 const HEADER_BYTES: usize = 304;
@@ -44,6 +44,13 @@ impl Body {
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
+
+    fn default_content_type(&self) -> &'static str {
+        match self {
+            Self::Text(_) => "text/plain;charset=utf-8",
+            Self::Binary(_) => "application/octet-stream",
+        }
+    }
 }
 
 impl std::fmt::Debug for Body {
@@ -59,26 +66,27 @@ pub struct Content {
     pub body: Body,
     /// The media type of the body.
     pub content_type: String,
-    /// Key-value metadata defined by the sender.
+    /// Key-value metadata defined by the sender. A binary value is held as base64.
     pub attributes: BTreeMap<String, String>,
+    /// The types of the attributes that are not plain strings. See [`super::attributes`].
+    pub attribute_types: BTreeMap<String, String>,
     /// The key that subscriptions filter on, made of segments separated by `.`.
     pub routing_key: Option<String>,
     /// The message's group id. A queue with `ordering: group` delivers one message per group at a
     /// time.
     pub group: Option<String>,
+    /// The deduplication id that the sender specified, or that was derived from the body.
+    pub dedup_id: Option<String>,
+    /// The UUID that the message had before it was first moved or dead-lettered to another queue.
+    pub first_id: Option<[u8; 16]>,
     /// The topic that the message was published to, if it arrived through a link.
     pub topic: Option<String>,
     /// Where and why the message was dead-lettered, if it was moved to this queue as a dead letter.
     pub dead_letter: Option<DeadLetterInfo>,
     /// The W3C trace context of the send request.
     pub traceparent: Option<String>,
-}
-
-/// Returns whether `key` is a valid attribute key: 1 to 128 characters from `A–Z a–z 0–9 . _ -`.
-#[must_use]
-pub fn is_attribute_key(key: &str) -> bool {
-    let allowed = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'_' | b'-');
-    (1..=ATTRIBUTE_KEY_CHARS_MAX).contains(&key.len()) && key.bytes().all(allowed)
+    /// The AWS X-Ray trace header of the send request.
+    pub aws_trace_header: Option<String>,
 }
 
 /// Where and why a message was dead-lettered.
@@ -128,27 +136,58 @@ impl Content {
     /// Creates content with only a body and the default media type for text or binary data.
     #[must_use]
     pub fn new(body: Body) -> Self {
-        let content_type = match body {
-            Body::Text(_) => "text/plain;charset=utf-8",
-            Body::Binary(_) => "application/octet-stream",
-        };
         Self {
+            content_type: body.default_content_type().to_owned(),
             body,
-            content_type: content_type.to_owned(),
             attributes: BTreeMap::new(),
+            attribute_types: BTreeMap::new(),
             routing_key: None,
             group: None,
+            dedup_id: None,
+            first_id: None,
             topic: None,
             dead_letter: None,
             traceparent: None,
+            aws_trace_header: None,
         }
     }
 
-    /// Returns the size in bytes that counts against a queue's `max_message_bytes`.
+    /// Returns the type of the attribute `key`.
+    #[must_use]
+    pub fn attribute_type(&self, key: &str) -> &str {
+        self.attribute_types.get(key).map_or(DEFAULT_TYPE, String::as_str)
+    }
+
+    /// Returns the id that the message keeps when it is dead-lettered, moved or redriven, given its
+    /// current stream and dot.
+    #[must_use]
+    pub fn uuid(&self, stream: Generation, dot: Dot) -> [u8; 16] {
+        self.first_id.unwrap_or_else(|| dot.uuid(stream))
+    }
+
+    /// Returns the size in bytes that counts against a queue's `max_message_bytes`: the body, the
+    /// key, type and value of each attribute, and the content type unless it is the default.
     #[must_use]
     pub fn size(&self) -> usize {
-        let attributes: usize = self.attributes.iter().map(|(k, v)| k.len() + v.len()).sum();
-        self.body.len() + self.content_type.len() + attributes
+        let attributes = self.attributes.iter().map(|(key, value)| {
+            let type_name = self.attribute_type(key);
+            key.len() + type_name.len() + value_size(type_name, value)
+        });
+        let is_default = self.content_type == self.body.default_content_type();
+        let content_type = if is_default { 0 } else { self.content_type.len() };
+        self.body.len() + content_type + attributes.sum::<usize>()
+    }
+
+    /// Returns the size in bytes of the sender's data as it is held in memory, where binary
+    /// attributes are a third larger than [`Self::size`] counts them.
+    #[must_use]
+    pub fn memory_size(&self) -> usize {
+        let pairs = self.attributes.iter().chain(&self.attribute_types);
+        let texts = [&self.routing_key, &self.group, &self.dedup_id, &self.aws_trace_header];
+        self.body.len()
+            + self.content_type.len()
+            + pairs.map(|(key, value)| key.len() + value.len()).sum::<usize>()
+            + texts.into_iter().flatten().map(String::len).sum::<usize>()
     }
 }
 
@@ -373,14 +412,14 @@ mod tests {
             dead_letter,
             ..Content::new(Body::Text("a".into()))
         };
-        // The fields are body, content type, attributes, routing key, group, topic and dead letter
-        // info.
+        // The fields are body, content type, attributes, their types, routing key, group,
+        // deduplication id, first id, topic and dead letter info.
         let bytes = [
             &[0, 1][..],
             b"a",
             &[1],
             b"b",
-            &[0, 0, 0, 0],
+            &[0; 7],
             &[1, 1],
             b"q",
             &[1, 3, 1, 0, 1, 3],
@@ -388,11 +427,15 @@ mod tests {
             &[4, 1, 5],
         ]
         .concat();
-        let traced = Content { traceparent: Some("t".into()), ..untraced.clone() };
-        for (content, suffix) in [(untraced, &[0][..]), (traced, &[1, 1, b't'])] {
+        let traced = Content {
+            traceparent: Some("t".into()),
+            aws_trace_header: Some("x".into()),
+            ..untraced.clone()
+        };
+        for (content, suffix) in [(untraced, &[0, 0][..]), (traced, &[1, 1, b't', 1, 1, b'x'])] {
             assert_eq!(content.to_bytes(), [&bytes[..], suffix].concat());
             assert_eq!(content.dedup_bytes(&content.to_bytes()), bytes);
-            assert_eq!(content.copy_bytes(), bytes[..9]);
+            assert_eq!(content.copy_bytes(), bytes[..12]);
             assert!(!format!("{content:?}").contains("why"));
             assert_eq!(Content::from_bytes(Format::V1, &content.to_bytes()), Some(content));
         }
@@ -401,16 +444,13 @@ mod tests {
     #[test]
     fn size_counts_body_attributes_and_content_type() {
         let content = Content {
-            body: Body::Text("añ".into()),
             content_type: "a/b".into(),
-            attributes: BTreeMap::from([("k".into(), "vv".into())]),
-            routing_key: None,
-            group: None,
-            topic: None,
-            dead_letter: None,
-            traceparent: None,
+            attributes: BTreeMap::from([("k".into(), "vv".into()), ("b".into(), "AP8=".into())]),
+            attribute_types: BTreeMap::from([("b".into(), "Binary.x".into())]),
+            ..Content::new(Body::Text("añ".into()))
         };
-        assert_eq!(content.size(), 3 + 3 + 3);
+        assert_eq!(content.size(), 3 + 3 + (1 + 6 + 2) + (1 + 8 + 2));
+        assert_eq!(Content::new(content.body.clone()).size(), 3);
         assert_eq!(Content::from_bytes(Format::V1, &content.to_bytes()), Some(content.clone()));
         assert!(!format!("{content:?}").contains("añ"));
     }

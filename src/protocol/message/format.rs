@@ -14,9 +14,8 @@ use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use tertulia_base::ids::Generation;
 
-/// The typical encoded size of a [`Content`] in bytes, excluding its body, media type and
-/// attributes.
-const CONTENT_BYTES: usize = 64;
+/// The typical encoded size of a [`Content`] in bytes, excluding [`Content::memory_size`].
+const CONTENT_BYTES: usize = 96;
 
 /// Determines how an envelope's stored form, associated data and plaintext are encoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -49,9 +48,10 @@ fixed_struct!(Encode + Decode for Header {
     hop, set_version, matched
 });
 fixed_struct!(Encode + Decode for Original { stream, reader, dot, dead_letter_link });
-// `dedup_bytes` relies on `traceparent` being last.
+// `dedup_bytes` relies on the trace contexts being last.
 fixed_struct!(Encode + Decode for Content {
-    body, content_type, attributes, routing_key, group, topic, dead_letter, traceparent
+    body, content_type, attributes, attribute_types, routing_key, group, dedup_id, first_id, topic,
+    dead_letter, traceparent, aws_trace_header
 });
 fixed_enum!(Encode + Decode for Body { 0 => Text(text), 1 => Binary(bytes) });
 fixed_struct!(Encode + Decode for DeadLetterInfo {
@@ -70,7 +70,7 @@ impl Content {
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
         match Format::CURRENT {
-            Format::V1 => encode(&[self], self.size() + CONTENT_BYTES),
+            Format::V1 => encode(&[self], self.memory_size() + CONTENT_BYTES),
         }
     }
 
@@ -87,8 +87,9 @@ impl Content {
     /// same bytes for content that format 1 can hold, or a retry would conflict with its original.
     #[must_use]
     pub fn dedup_bytes<'a>(&self, bytes: &'a [u8]) -> &'a [u8] {
+        let traces = encode(&[&self.traceparent, &self.aws_trace_header], CONTENT_BYTES);
         match Format::CURRENT {
-            Format::V1 => &bytes[..bytes.len() - encode(&[&self.traceparent], CONTENT_BYTES).len()],
+            Format::V1 => &bytes[..bytes.len() - traces.len()],
         }
     }
 
@@ -101,14 +102,31 @@ impl Content {
             body,
             content_type,
             attributes,
+            attribute_types,
             routing_key,
             group,
+            dedup_id,
+            first_id,
             topic,
             dead_letter: _,
             traceparent: _,
+            aws_trace_header: _,
         } = self;
-        let capacity = self.size() + CONTENT_BYTES;
-        encode(&[body, content_type, attributes, routing_key, group, topic], capacity)
+        let capacity = self.memory_size() + CONTENT_BYTES;
+        encode(
+            &[
+                body,
+                content_type,
+                attributes,
+                attribute_types,
+                routing_key,
+                group,
+                dedup_id,
+                first_id,
+                topic,
+            ],
+            capacity,
+        )
     }
 }
 

@@ -4,5 +4,6 @@
 //! authenticated. It must not know about keys (`security`), streams (`protocol`) or API types. It
 //! depends only on `base`, `crdt` and `fixed`, and is used by `protocol` and the crates above it.
 
+pub mod attributes;
 pub mod envelope;
 pub mod format;

@@ -8,6 +8,7 @@ use crate::message::envelope::{Envelope, Header, StoredMessage};
 use crate::op::{Change, ReplicaError, SealScope, StoreOp, StoreVote};
 use crate::time::Moment;
 use std::sync::Arc;
+use tertulia_base::hlc::Hlc;
 use tertulia_base::ids::{Incarnation, NodeId, SubscriptionId};
 use tertulia_base::rules::{Rule, rule_on};
 
@@ -151,7 +152,13 @@ impl Stream {
     pub(super) fn key_conflict_vote(&self, header: &Header) -> Option<StoreVote> {
         let occupant = self.conflicting_message(header.dot.key()?, header.dedup?)?;
         let is_same_content = self.dedup_keys.get(occupant)?.content_mac == header.content_mac;
-        Some(StoreVote::KeyInUse { by: occupant, is_same_content })
+        let hlc = self.first_hlc(Dot::Keyed(occupant))?;
+        Some(StoreVote::KeyInUse { by: occupant, hlc, is_same_content })
+    }
+
+    /// Returns the earliest timestamp of a keyed message that this replica knows of [F41].
+    fn first_hlc(&self, dot: Dot) -> Option<Hlc> {
+        self.order_hlc(dot).or_else(|| Some(self.dedup_keys.get(dot.key()?)?.hlc))
     }
 
     fn store_one(
@@ -172,7 +179,9 @@ impl Stream {
             return StoreVote::Stored;
         }
         if self.is_known(dot) {
-            let Dot::Sequenced { node, incarnation, .. } = dot else { return StoreVote::Known };
+            let Dot::Sequenced { node, incarnation, .. } = dot else {
+                return StoreVote::Known(self.first_hlc(dot).unwrap_or(header.hlc));
+            };
             return StoreVote::KnownUpTo(self.context.max_seq(node, incarnation));
         }
         self.key_conflict_vote(header).unwrap_or_else(|| {

@@ -402,7 +402,8 @@ impl Maintenance {
                 let earlier = content.dead_letter.as_ref();
                 let info =
                     dead_letter.map(|it| it.to_info(source_name.clone(), last_error, earlier));
-                Content { dead_letter: info, ..content }
+                let first_id = Some(content.uuid(link.source.generation, source.dot));
+                Content { dead_letter: info, first_id, ..content }
             }
         };
         let plaintext = content.to_bytes();

@@ -106,7 +106,10 @@ impl Coalesce for CoalescedSend {
     }
 
     fn size(&self) -> (usize, usize) {
-        (self.messages.len(), self.messages.iter().map(|message| message.content.size()).sum())
+        (
+            self.messages.len(),
+            self.messages.iter().map(|message| message.content.memory_size()).sum(),
+        )
     }
 
     fn timeout_outcome(&self) -> Vec<StoreOutcome> {

@@ -2,7 +2,7 @@
 
 use super::Operations;
 use super::payloads::{DecryptedBatch, DecryptedMessage};
-use super::receive::{Delivery, Lease, LeasedBatch, ReceiveError, ReceiveOptions};
+use super::receive::{Delivery, Lease, LeasedBatch, ReceiveError, ReceiveOptions, order_hlc};
 use super::rejected_grants::VoteHints;
 use crate::quorum::coordinator::{QuorumRequest, StreamRef};
 use crate::replica::stream_cell::{Side, StreamCell};
@@ -60,6 +60,7 @@ impl Operations {
             Delivery {
                 lease: lease(&m),
                 header: m.stored.envelope.header.clone(),
+                order_hlc: order_hlc(&cell, &m.stored.envelope.header),
                 content: m.content,
                 dead_letter,
                 last_error: None,

@@ -10,7 +10,9 @@
 
 use super::Operations;
 use super::payloads::Payload;
-use super::receive::{Delivery, Lease, LeasedBatch, ReceiveError, ReceiveOptions, earliest};
+use super::receive::{
+    Delivery, Lease, LeasedBatch, ReceiveError, ReceiveOptions, earliest, order_hlc,
+};
 use super::settle::SettleOutcome;
 use crate::quorum::coordinator::StreamRef;
 use crate::replica::Replica;
@@ -166,6 +168,7 @@ impl Operations {
             let (header, dead_letter) = (stored.envelope.header.clone(), attempt.dead_letter);
             let (lease, last_error, is_suspect) = (*lease, None, attempt.is_suspect);
             deliveries.push(Delivery {
+                order_hlc: order_hlc(cell, &header),
                 header,
                 content,
                 lease,

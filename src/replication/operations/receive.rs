@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Duration;
 use tertulia_base::clock::Clock;
+use tertulia_base::hlc::Hlc;
 use tertulia_base::ids::{RequesterId, SubscriptionId};
 use tertulia_base::limits::COMPARE_INTERVAL;
 use tertulia_base::rules::{Rule, rule_on};
@@ -34,12 +35,20 @@ pub struct Delivery {
     pub header: Header,
     pub content: Content,
     pub lease: Lease,
+    /// The timestamp that orders the message within its group [F41].
+    pub order_hlc: Hlc,
     /// When and why the message was dead-lettered, if it is dead.
     pub dead_letter: Option<DeadLetterRecord>,
     /// The most recent failure, if the message is dead.
     pub last_error: Option<LastError>,
     /// Whether the dispatcher knows that the message may have crashed a consumer [R61].
     pub is_suspect: bool,
+}
+
+/// Returns [`Delivery::order_hlc`]. Only a keyed message can have more than one timestamp.
+pub(super) fn order_hlc(cell: &StreamCell, header: &Header) -> Hlc {
+    let keyed = header.dot.key().and(header.group);
+    keyed.and_then(|_| cell.decide(|state| state.order_hlc(header.dot))).unwrap_or(header.hlc)
 }
 
 /// The parameters of a receive.

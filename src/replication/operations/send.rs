@@ -16,11 +16,12 @@ use std::sync::Arc;
 use std::time::Duration;
 use tertulia_base::clock::Clock;
 use tertulia_base::env::run_cpu_bound;
+use tertulia_base::hlc::Hlc;
 use tertulia_base::ids::{SubscriptionId, UserId};
 use tertulia_base::rules::{Rule, rule_on};
 use tertulia_protocol::crdt::dot::{DedupKey, DedupWindow, KeyedId};
 use tertulia_protocol::message::envelope::{Content, Envelope, Header, Original};
-use tertulia_protocol::op::ReplicaError;
+use tertulia_protocol::op::{ReplicaError, StoreVote};
 use tertulia_protocol::quorum::is_quorum;
 use tertulia_protocol::stream::{MessageId, StreamKind};
 use tertulia_security::encryption::{encrypt_envelope, group_hash, send_mac};
@@ -60,6 +61,9 @@ pub struct NewMessage {
     pub content: Content,
     /// If `None`, each attempt stores a new message.
     pub dedup: Option<Dedup>,
+    /// Whether the message is a duplicate of the one that holds its key even if their content or
+    /// sender differs [F53].
+    pub ignores_mismatch: bool,
     /// Time from the send until the message is due.
     pub delay_ms: u64,
     /// Time from the send until the message expires. If 0, only retention applies.
@@ -79,6 +83,7 @@ impl NewMessage {
         Self {
             content,
             dedup: None,
+            ignores_mismatch: false,
             delay_ms: 0,
             ttl_ms: 0,
             requested_times: Vec::new(),
@@ -101,6 +106,8 @@ pub enum StoreOutcome {
     /// The message is durable on a majority.
     Done {
         id: MessageId,
+        /// The message's timestamp. For a duplicate, that of the first send.
+        hlc: Hlc,
         /// Number of replicas that had durably stored the message at the time of the response.
         copies: usize,
         /// Whether the message already existed, so that this send added nothing.
@@ -228,7 +235,12 @@ impl Operations {
                 // The subscriptions have changed, so evaluate the filters again.
                 Err(ReplicaError::StaleSubscriptions) => {}
                 Err(error) => return Err(error),
-                Ok(local_vote) => {
+                Ok(mut local_vote) => {
+                    for (vote, (_, message)) in local_vote.1.iter_mut().zip(messages) {
+                        if let StoreVote::KeyInUse { is_same_content, .. } = vote {
+                            *is_same_content |= message.ignores_mismatch;
+                        }
+                    }
                     let mut outcomes =
                         self.replicate(stream, local_vote, all_replicas, on_early).await;
                     self.set_matched_counts_of_duplicates(stream, &mut outcomes);
@@ -399,8 +411,15 @@ mod tests {
     #[test]
     fn r30_later_round_does_not_undo_an_earlier_outcome() {
         let id = MessageId::Keyed(Dot::Keyed(KeyedId([7; 16])));
-        let done =
-            StoreOutcome::Done { id, copies: 2, is_duplicate: false, matched: 0, is_local: true };
+        let hlc = Hlc { wall_ms: 1, logical: 0, node: tertulia_base::ids::NodeId(1) };
+        let done = StoreOutcome::Done {
+            id,
+            hlc,
+            copies: 2,
+            is_duplicate: false,
+            matched: 0,
+            is_local: true,
+        };
         let ascending =
             [StoreOutcome::NotStored(ReplicaError::ViewChanged), StoreOutcome::Unknown, done];
         for (i, first) in ascending.iter().enumerate() {

@@ -95,9 +95,15 @@ impl Operations {
         });
         let (winners, mut stored) =
             (self.await_conflicts(stream, &votes).await, stored.into_iter());
+        // A message that only a minority stores may still be lost, so it vouches for no other [F53].
+        let has_won = |id| winners.contains(&id) || !rule_on(Rule::DuplicatesRequireMajority);
         let outcome = |vote: &StoreVote| match *vote {
-            StoreVote::KeyInUse { by, is_same_content } if winners.contains(&by) => {
-                StoreOutcome::lost_to(by, is_same_content, stream.view.replicas().len() / 2 + 1)
+            StoreVote::KeyInUse { by, hlc, is_same_content } if has_won(by) => {
+                StoreOutcome::lost_to(
+                    (by, hlc),
+                    is_same_content,
+                    stream.view.replicas().len() / 2 + 1,
+                )
             }
             StoreVote::KeyInUse { .. } => StoreOutcome::NotStored(ReplicaError::Behind),
             _ => stored.next().unwrap_or(StoreOutcome::Unknown),
@@ -296,8 +302,9 @@ fn new_tallies<'a>(
 ) -> Vec<StoreTally<'a>> {
     let new = |(envelope, vote): (&Arc<Envelope>, StoreVote)| StoreTally {
         id: MessageId::from_position((envelope.header.hlc, envelope.header.dot)),
+        hlc: envelope.header.hlc,
         matched: envelope.header.matched.len(),
-        is_duplicate: vote == StoreVote::Known,
+        is_duplicate: matches!(vote, StoreVote::Known(_)),
         is_first_round,
         tally: Tally::new(stream.view.clone()),
         conflicts: BTreeMap::new(),

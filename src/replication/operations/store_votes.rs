@@ -2,6 +2,7 @@
 
 use super::send::StoreOutcome;
 use std::collections::{BTreeMap, BTreeSet};
+use tertulia_base::hlc::Hlc;
 use tertulia_base::ids::NodeId;
 use tertulia_protocol::crdt::dot::{Dot, KeyedId};
 use tertulia_protocol::layout::view::View;
@@ -13,18 +14,28 @@ use tertulia_protocol::stream::MessageId;
 /// already stored.
 pub(crate) type EarlyOutcomes<'a> = dyn FnMut(&dyn Fn(usize) -> Option<StoreOutcome>) + Send + 'a;
 
+/// A message that holds the deduplication key of another one [F2].
+pub(super) struct Occupant {
+    is_same_content: bool,
+    /// The earliest timestamp that a replica reported for it.
+    hlc: Hlc,
+    /// The replicas that reported it.
+    nodes: BTreeSet<NodeId>,
+}
+
 /// The votes on one message during a round.
 pub(super) struct StoreTally<'a> {
     pub(super) id: MessageId,
+    /// The earliest timestamp under which a replica stores the message.
+    pub(super) hlc: Hlc,
     pub(super) matched: usize,
     pub(super) is_duplicate: bool,
     /// Whether this is the first round. If so, a replica that already has the message must have it
     /// from an earlier send.
     pub(super) is_first_round: bool,
     pub(super) tally: Tally,
-    /// The conflicting messages that hold this message's key. Each entry records whether the
-    /// content is the same, and which replicas reported it [F2].
-    pub(super) conflicts: BTreeMap<KeyedId, (bool, BTreeSet<NodeId>)>,
+    /// The conflicting messages that hold this message's key.
+    pub(super) conflicts: BTreeMap<KeyedId, Occupant>,
     pub(super) view: &'a View,
     pub(super) last_error: ReplicaError,
 }
@@ -36,20 +47,21 @@ impl StoreTally<'_> {
     }
 
     pub(super) fn record_vote(&mut self, node: NodeId, vote: Option<&StoreVote>) {
-        match vote {
-            Some(vote @ (StoreVote::Stored | StoreVote::Known | StoreVote::KnownUpTo(_))) => {
+        match vote.copied() {
+            Some(StoreVote::Stored | StoreVote::KnownUpTo(_)) => self.tally.record_yes(node),
+            Some(StoreVote::Known(hlc)) => {
                 // Another replica has an earlier send of the message, which this node may have
                 // missed [G8].
-                self.is_duplicate |= self.is_first_round && *vote == StoreVote::Known;
+                self.is_duplicate |= self.is_first_round;
+                self.hlc = self.hlc.min(hlc);
                 self.tally.record_yes(node);
             }
-            Some(StoreVote::KeyInUse { by, is_same_content }) => {
+            Some(StoreVote::KeyInUse { by, hlc, is_same_content }) => {
                 self.tally.record_no(node);
-                self.conflicts
-                    .entry(*by)
-                    .or_insert((*is_same_content, BTreeSet::new()))
-                    .1
-                    .insert(node);
+                let new = || Occupant { is_same_content, hlc, nodes: BTreeSet::new() };
+                let occupant = self.conflicts.entry(by).or_insert_with(new);
+                occupant.hlc = occupant.hlc.min(hlc);
+                occupant.nodes.insert(node);
             }
             None => self.record_no_response(node),
         }
@@ -59,13 +71,9 @@ impl StoreTally<'_> {
         self.tally.record_lost(node);
     }
 
-    /// Returns the conflicting message that a majority stores, whether its content is the same, and
-    /// how many replicas have it.
-    fn winner(&self) -> Option<(KeyedId, bool, usize)> {
-        let mut conflicts = self.conflicts.iter();
-        let (id, (is_same, nodes)) =
-            conflicts.find(|(_, (_, nodes))| is_quorum(self.view, nodes))?;
-        Some((*id, *is_same, nodes.len()))
+    /// Returns the conflicting message that a majority stores.
+    fn winner(&self) -> Option<(&KeyedId, &Occupant)> {
+        self.conflicts.iter().find(|(_, occupant)| is_quorum(self.view, &occupant.nodes))
     }
 
     /// Returns whether no further response can change the outcome.
@@ -86,12 +94,13 @@ impl StoreTally<'_> {
     }
 
     pub(super) fn outcome(&self) -> StoreOutcome {
-        if let Some((id, is_same_content, copies)) = self.winner() {
-            return StoreOutcome::lost_to(id, is_same_content, copies);
+        if let Some((id, Occupant { is_same_content, hlc, nodes })) = self.winner() {
+            return StoreOutcome::lost_to((*id, *hlc), *is_same_content, nodes.len());
         }
         match self.tally.outcome() {
             Some(QuorumOutcome::Done) => StoreOutcome::Done {
                 id: self.id,
+                hlc: self.hlc,
                 copies: self.tally.yes_count(),
                 is_duplicate: self.is_duplicate,
                 matched: self.matched,
@@ -105,11 +114,15 @@ impl StoreTally<'_> {
 
 impl StoreOutcome {
     /// Returns the outcome of a send whose key a majority has assigned to the message `winner`.
-    pub(super) fn lost_to(winner: KeyedId, is_same_content: bool, copies: usize) -> Self {
+    pub(super) fn lost_to(
+        (winner, hlc): (KeyedId, Hlc),
+        is_same_content: bool,
+        copies: usize,
+    ) -> Self {
         if !is_same_content {
             return Self::NotStored(ReplicaError::ContentConflict);
         }
         let id = MessageId::Keyed(Dot::Keyed(winner));
-        Self::Done { id, copies, is_duplicate: true, matched: 0, is_local: false }
+        Self::Done { id, hlc, copies, is_duplicate: true, matched: 0, is_local: false }
     }
 }

@@ -353,7 +353,7 @@ mod tests {
     }
 
     fn expected_vote(seq: u64) -> StoreVote {
-        if seq % 2 == 1 { StoreVote::Known } else { StoreVote::Stored }
+        if seq % 2 == 1 { StoreVote::KnownUpTo(seq) } else { StoreVote::Stored }
     }
 
     impl Peer for FakePeer {

@@ -14,6 +14,7 @@ const DEAD_LETTER_QUEUE: &str = "queues/cron-dead";
 const TOPIC: &str = "topics/cron";
 const LINK: &str = "topics/cron/subscriptions/link";
 const RACE_QUEUE: &str = "queues/race";
+const SHARED_QUEUE: &str = "queues/shared";
 /// The longest deduplication window, in seconds.
 const DEDUP_WINDOW_MAX_S: u64 = 3;
 const JOBS: u64 = 4;
@@ -126,6 +127,49 @@ pub(super) async fn race(mut sessions: [Session; 3]) {
         if (winners > 1 && session.has_accurate_clocks()) || race.iter().any(is_violation) {
             let delivered: Vec<_> = race.iter().map(|(body, _)| is_delivered(body)).collect();
             session.record_violation(format!("key_race: {race:?}, delivered: {delivered:?}"));
+        }
+    }
+}
+
+/// Has three clients send different bodies under one shared key concurrently, in two groups. At most
+/// one send per key and scope is stored. Its body is delivered, and so is some body of that key and
+/// scope if a send was acknowledged as a duplicate [F53].
+pub(super) async fn share(mut sessions: [Session; 3]) {
+    let scope = ["queue", "group"][sessions[0].random_below(2) as usize];
+    let config = json!({ "ordering": "group", "max_failures": 0, "dedup_scope": scope });
+    sessions[0].0.put(SHARED_QUEUE, &config).await;
+    let (mut sends, mut deliveries) = (Vec::new(), Vec::new());
+    while sessions[0].is_running() {
+        let key = sends.len().to_string();
+        let race = sessions.iter_mut().enumerate().map(|(racer, session)| {
+            let group = (racer % 2).to_string();
+            let prefix =
+                if scope == "group" { format!("{key}/{group}/") } else { format!("{key}/") };
+            let body = format!("{key}/{group}/{racer}");
+            let message = json!({ "body": body, "dedup_id": key, "group_id": group });
+            async move { (prefix, body, session.send(SHARED_QUEUE, message).await) }
+        });
+        sends.extend(join_all(race).await);
+        for delivery in sessions[0].receive(SHARED_QUEUE, 5, 3).await {
+            sessions[0].ack(&delivery).await;
+            deliveries.push(delivery);
+        }
+        sessions[0].0.pause(5_000).await;
+    }
+    let session = &mut sessions[0];
+    deliveries.extend(session.drain(&[], &[SHARED_QUEUE]).await);
+    let is_delivered = |prefix: &str| deliveries.iter().any(|it| it.body.starts_with(prefix));
+    let mut stored = BTreeSet::new();
+    for (prefix, body, reply) in &sends {
+        let is_violation = match send_result(reply) {
+            Some(result) if result["status"] == "stored" => {
+                !is_delivered(body) || (!stored.insert(prefix) && session.has_accurate_clocks())
+            }
+            Some(_) => !is_delivered(prefix),
+            None => matches!(reply, Reply::Response(422, _)),
+        };
+        if is_violation {
+            session.record_violation(format!("shared_key: {body} in scope {scope}: {reply:?}"));
         }
     }
 }

@@ -178,6 +178,7 @@ pub fn start(shared: &Rc<Shared>, seed: u64, nodes: usize) -> Vec<JoinHandle<()>
     if is_first_half || shared.runs_all_scenarios {
         tasks.extend([
             spawn_local(keys::reuse([0, 1].map(session))),
+            spawn_local(keys::share([30, 31, 32].map(session))),
             spawn_local(moves::run([2, 3, 4].map(session))),
             spawn_local(management::manage_subscription(session(12))),
             spawn_local(retries::on_queue(session(15))),

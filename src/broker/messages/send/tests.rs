@@ -129,3 +129,39 @@ fn requested_times_match_golden_bytes() {
     assert_eq!(encode_requested_times(Due::After(1), 5), [1, 232, 7, 5]);
     assert_eq!(encode_requested_times(Due::At(3), 5), [2, 3, 5]);
 }
+
+fn grouped(text: &str, group: &str, dedup_id: Option<&str>) -> OutgoingMessage {
+    let mut message = OutgoingMessage { dedup_id: dedup_id.map(str::to_owned), ..message(text) };
+    message.content.group = Some(group.to_owned());
+    message
+}
+
+#[tokio::test]
+async fn dedup_scope_determines_which_messages_of_a_batch_are_duplicates() {
+    for (scope, expected) in
+        [(DedupScope::Queue, [false, true, true]), (DedupScope::Group, [false, true, false])]
+    {
+        let broker = broker();
+        let ana = user(&broker, "ana").await;
+        let change = QueueChange { dedup_scope: Some(scope), ..QueueChange::default() };
+        broker.objects.put_queue(&ana, "q", change).await.unwrap();
+        let batch = [("a", "g"), ("b", "g"), ("c", "h")].map(|(a, b)| grouped(a, b, Some("k")));
+        let statuses = send(&broker, &ana, batch.to_vec(), None).await.unwrap();
+        let results: Vec<_> = statuses.iter().map(expect_stored).collect();
+        assert_eq!(results.iter().map(|it| it.1).collect::<Vec<_>>(), expected);
+        assert_eq!(results[0].0, results[1].0);
+    }
+}
+
+#[tokio::test]
+async fn content_dedup_compares_only_bodies_and_yields_to_a_dedup_id() {
+    let broker = broker();
+    let ana = user(&broker, "ana").await;
+    let change = QueueChange { content_dedup: Some(true), ..QueueChange::default() };
+    broker.objects.put_queue(&ana, "q", change).await.unwrap();
+    let batch =
+        vec![message("a"), message("a"), grouped("a", "g", None), grouped("a", "g", Some("k"))];
+    let statuses = send(&broker, &ana, batch, Some("request")).await.unwrap();
+    let duplicates: Vec<_> = statuses.iter().map(|it| expect_stored(it).1).collect();
+    assert_eq!(duplicates, [false, true, true, false]);
+}

@@ -29,9 +29,15 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 const TAIL_BYTES: usize = 8 * REASON_CHARS_MAX;
 /// The variable from which OpenTelemetry reads the trace context of a process.
 const TRACEPARENT_VARIABLE: &str = "TRACEPARENT";
+/// Longer attribute values are not passed. They could exceed the kernel's limit on the environment,
+/// which would let one message stop the worker.
+const ATTRIBUTE_BYTES_MAX: usize = 8 << 10;
 /// The message fields that are passed as environment variables.
-const FIELDS: [&str; 10] = [
+const FIELDS: [&str; 13] = [
     "id",
+    "uuid",
+    "sequence_number",
+    "dedup_id",
     "content_type",
     "sender",
     "sent_at",
@@ -167,7 +173,11 @@ fn variables(source: &Source, message: &Value) -> Vec<(String, String)> {
         let name = field.replace(|c: char| !c.is_ascii_alphanumeric(), "_").to_ascii_uppercase();
         format!("{MESSAGE_PREFIX}{name}")
     };
-    let attributes = message["attributes"].as_object().into_iter().flatten();
+    let attributes = message["attributes"]
+        .as_object()
+        .into_iter()
+        .flatten()
+        .filter(|(_, value)| value.as_str().is_some_and(|it| it.len() <= ATTRIBUTE_BYTES_MAX));
     let values = (FIELDS.iter().map(|field| (variable(field), &message[*field])))
         .chain(attributes.map(|(key, value)| (variable(&format!("attribute_{key}")), value)))
         .chain([(TRACEPARENT_VARIABLE.to_owned(), &message["traceparent"])]);

@@ -219,30 +219,31 @@ fn g8_same_key_deduplicates_retry_and_rejects_other_content() {
     let mut replica = TestReplica::new();
     let first = keyed_envelope(7, 0, 1);
     let (dot, occupant) = (first.header.dot, first.header.dot.key().unwrap());
+    let hlc = first.header.hlc;
     assert_eq!(replica.store(first, 0), StoreVote::Stored);
     assert_eq!(
         replica.store(keyed_envelope(7, 0, 2), 10),
-        StoreVote::Known,
+        StoreVote::Known(hlc),
         "a retry with the same content should be a duplicate"
     );
     assert_eq!(
         replica.store(keyed_envelope(7, 1, 3), 10),
-        StoreVote::KeyInUse { by: occupant, is_same_content: false }
+        StoreVote::KeyInUse { by: occupant, hlc, is_same_content: false }
     );
     replica.restart(Incarnation(2), 10);
-    assert_eq!(replica.store(keyed_envelope(7, 0, 4), 20), StoreVote::Known);
+    assert_eq!(replica.store(keyed_envelope(7, 0, 4), 20), StoreVote::Known(hlc));
     let item = replica.receive(1, 1_000, 20)[0];
     assert_eq!(item.position.1, dot);
     replica.settle(item, SettleAction::Ack, 30);
     assert_eq!(
         replica.store(keyed_envelope(7, 0, 5), 40),
-        StoreVote::Known,
+        StoreVote::Known(hlc),
         "the key should be remembered after settlement"
     );
     let last = replica.store(keyed_envelope(7, 0, 1_000), 1_000);
     assert_eq!(
         last,
-        StoreVote::KeyInUse { by: occupant, is_same_content: true },
+        StoreVote::KeyInUse { by: occupant, hlc, is_same_content: true },
         "a retry in the next period gets a new id, so the key is still in use"
     );
     assert_eq!(

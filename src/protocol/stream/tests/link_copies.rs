@@ -30,11 +30,12 @@ fn f17_copy_is_deduplicated_at_any_later_time() {
     assert_eq!(replica.store(forwarded_message(1), 0), StoreVote::Stored);
     replica.ack(30);
     replica.restart(Incarnation(2), 40);
+    let known = StoreVote::Known(forwarded_message(1).header.hlc);
     for now_ms in [50, 9 * LIMITS.dedup_window_ms, 900_000] {
-        assert_eq!(replica.store(forwarded_message(1), now_ms), StoreVote::Known);
+        assert_eq!(replica.store(forwarded_message(1), now_ms), known);
         assert_eq!(
             replica.store(forwarded_message(now_ms), now_ms),
-            StoreVote::Known,
+            known,
             "a different timestamp should not prevent deduplication"
         );
     }

@@ -3,7 +3,7 @@
 use crate::common::gate::{Mutant, assert_caught, assert_documented};
 use tertulia_base::rules::Rule;
 
-const MUTANTS: [Mutant; 26] = [
+const MUTANTS: [Mutant; 27] = [
     (Rule::OnlyReplicasVote, "r1_node_responding_in_place_of_member_has_no_vote"),
     (
         Rule::CorruptReplicasDoNotVote,
@@ -22,6 +22,7 @@ const MUTANTS: [Mutant; 26] = [
     (Rule::EmptyRequiresMajority, "r26_empty_result_requires_majority"),
     (Rule::ReadsRequireCurrentLayout, "membership::h58_f27_browse_in_outdated_layout_fails"),
     (Rule::SendsRequireClusterTime, "key_conflicts::h63_f33_restarted_node_waits_for_cluster_time"),
+    (Rule::DuplicatesRequireMajority, "key_conflicts::h85_f53_minority_message_has_no_duplicates"),
     (
         Rule::RejectedExpiryIsPostponed,
         "timing::h64_f35_message_expired_only_on_dispatcher_is_delivered",

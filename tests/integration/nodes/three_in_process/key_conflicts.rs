@@ -6,7 +6,7 @@ use std::time::Duration;
 use tertulia_base::clock::Clock;
 use tertulia_base::ids::NodeId;
 use tertulia_protocol::op::{ReplicaError, SettleAction};
-use tertulia_replication::operations::send::StoreOutcome;
+use tertulia_replication::operations::send::{NewMessage, StoreOutcome};
 use tertulia_replication::operations::settle::SettleOutcome;
 
 /// Returns a cluster with conflicting messages under one key: "yes" is acknowledged by nodes 0 and
@@ -64,6 +64,39 @@ async fn f2_conflict_with_minority_message_is_retryable() {
     assert_eq!(cluster.send_at(2, keyed("k", "one"), false).await, StoreOutcome::Unknown);
     let retryable = StoreOutcome::NotStored(ReplicaError::Behind);
     assert_eq!(cluster.send_at(2, keyed("k", "two"), false).await, retryable);
+}
+
+/// Returns a message that is a duplicate of any other one with the key `k`.
+fn shared(text: &str) -> NewMessage {
+    NewMessage { ignores_mismatch: true, ..keyed("k", text) }
+}
+
+/// If "two" were acknowledged as a duplicate of "one", the loss of one node would lose both.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn h85_f53_minority_message_has_no_duplicates() {
+    let cluster = ReplicaCluster::start().await;
+    cluster.disconnect(2);
+    assert_eq!(cluster.send_at(2, shared("one"), false).await, StoreOutcome::Unknown);
+    let retryable = StoreOutcome::NotStored(ReplicaError::Behind);
+    assert_eq!(cluster.send_at(2, shared("two"), false).await, retryable);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn f53_duplicate_has_the_id_and_timestamp_of_the_first_send() {
+    let identity = |outcome: StoreOutcome| match outcome {
+        StoreOutcome::Done { id, hlc, is_duplicate, .. } => (id, hlc, is_duplicate),
+        other => panic!("not stored: {other:?}"),
+    };
+    let cluster = ReplicaCluster::start().await;
+    let dispatcher = cluster.replicas_and_others().0[0];
+    let other = (dispatcher + 1) % 3;
+    cluster.disconnect(dispatcher);
+    let (id, hlc, _) = identity(cluster.send_at(other, shared("one"), false).await);
+    assert_eq!(identity(cluster.send_at(other, shared("two"), false).await), (id, hlc, true));
+    // The dispatcher missed the first send, and learns its timestamp from the votes.
+    cluster.reconnect(dispatcher).await;
+    assert_eq!(identity(cluster.send_at(dispatcher, shared("one"), false).await), (id, hlc, true));
+    assert_eq!(cluster.count(other).await, 1);
 }
 
 /// Repair may copy a message while the coordinator stores it, so only a send that no replica
