@@ -19,6 +19,8 @@ pub(super) struct Call<'a> {
     pub(super) region: &'a str,
     /// The scheme and host that the client used, such as `https://localhost:8443`.
     pub(super) base_url: &'a str,
+    /// The `X-Amzn-Trace-Id` header.
+    pub(super) trace_header: Option<&'a str>,
     pub(super) ctx: &'a RequestInfo,
     /// The request's concurrency slot, which a long poll releases while it waits.
     pub(super) slot: Option<&'a SlotHandle>,

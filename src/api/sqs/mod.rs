@@ -7,6 +7,7 @@
 //! `signature`, and only then charges the user and parses anything. [`dispatch`] runs the action.
 
 pub mod action;
+mod attributes;
 mod batch;
 mod call;
 pub mod dispatch;
@@ -16,6 +17,7 @@ mod query;
 mod queue_attributes;
 mod queues;
 mod receive;
+mod send;
 mod settle;
 mod signature;
 
@@ -143,6 +145,7 @@ pub(crate) async fn start_handler<'a>(
     }
     ctx.deadline.set(OPERATION_TIMEOUT);
     let (base_url, slot_handle) = (base_url(request, ctx), request.data::<SlotHandle>().cloned());
+    let trace_header = request.header("x-amzn-trace-id").map(str::to_owned);
     let context = ctx.clone();
     let handler: HandlerFuture = Box::pin(async move {
         let call = Call {
@@ -150,6 +153,7 @@ pub(crate) async fn start_handler<'a>(
             caller: &caller,
             region: claim.region(),
             base_url: &base_url,
+            trace_header: trace_header.as_deref(),
             ctx: &context,
             slot: slot_handle.as_ref(),
         };
