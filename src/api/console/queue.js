@@ -10,7 +10,7 @@ import { h, html } from "./lib.js";
 import { Consumers, Messages, retryAllButton } from "./messages.js";
 import { openSendMessage } from "./send.js";
 import { dangerCard, Grants, permissionBadges, QUEUE_SETTINGS, settingsCard } from "./settings.js";
-import { SUBSCRIPTION_SETTINGS } from "./settings.js";
+import { SUBSCRIPTION_SETTINGS, tagsCard } from "./settings.js";
 import { loadSource, sourceHref, targetQueue } from "./source.js";
 import { isOwner, state, useLoad } from "./state.js";
 import { movedDeadLettersLink } from "./stats.js";
@@ -152,6 +152,7 @@ function queueSettingsTab(source) {
   // A subscription is visible only to its creator and the topic's owner, and both can delete it.
   const canDelete = !queue || isOwner(view);
   return html`${settingsCard(queue ? QUEUE_SETTINGS : SUBSCRIPTION_SETTINGS, view, save)}
+    ${!("topic" in view) && tagsCard(view)}
     ${dangerCard([
       can("manage") && !targetQueue(view) && [t("purge.lead"), button(t("purge"), () => openPurge(source), "danger")],
       canDelete && [

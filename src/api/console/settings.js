@@ -5,7 +5,7 @@ import { checkField, field, fieldset, NAME_PATTERN, showForm } from "./forms.js"
 import { html } from "./lib.js";
 import { useLoad } from "./state.js";
 import { enumLabel, formatBytes, formatDuration, formatNumber, t } from "./text.js";
-/** @import { GrantView, Permission, QueueConfig, SubscriptionConfig, TopicConfig } from "tertulia-api" */
+/** @import { GrantView, Permission, QueueConfig, QueueView, SubscriptionConfig, TopicConfig } from "tertulia-api" */
 /** @import { FormValues } from "./forms.js" */
 /** @import { View } from "./lib.js" */
 /** @import { Loaded } from "./state.js" */
@@ -118,6 +118,38 @@ export function settingsCard(rows, { name, config, etag }, save) {
     ${rows.map((row) => html`<div>
       <dt>${t(`setting.${row.name}`)} <span class="hint">${t(`hint.${row.name}`)}</span></dt>
       <dd>${settingValue(row, config)}</dd></div>`)}</dl>`);
+}
+
+/** @param {QueueView} view */
+export function tagsCard({ name: queue, tags = {}, my_permissions: permissions }) {
+  /** @param {{set?: Record<string, string>, remove?: string[]}} body */
+  const save = (body) => call("patch", "/v1/queues/{queue}/tags", { path: { queue }, body }).then(() => t("saved"));
+  /** @param {string} [key] */
+  const edit = (key) => showForm({
+    title: key ? t("tag.of", { key }) : t("tag.new"),
+    fields: html`${!key && field("key", t("tag.key"), { input: { required: true } })}
+      ${field("value", t("tag.value"), { value: key && tags[key] })}`,
+    confirm: t("save"),
+    run: (values) => save({ set: { [key ?? values.text("key")]: values.text("value") } }),
+  });
+  /** @param {string} key */
+  const remove = (key) => showForm({
+    title: t("tag.of", { key }),
+    text: t("tag.removeText", { name: queue }),
+    confirm: t("tag.remove"),
+    danger: true,
+    run: () => save({ remove: [key] }),
+  });
+  const [keys, canEdit] = [Object.keys(tags), permissions.includes("manage")];
+  const head = { title: t("tags"), lead: t("tags.lead"), actions: canEdit && button(t("tag.new"), edit) };
+  return card(head, keys.length > 0 && table(head.title, keys, (key) => key, [
+    { head: t("tag.key"), cell: (key) => chip(key) },
+    { head: t("tag.value"), style: "wide", cell: (key) => tags[key] },
+    actionColumn((key) => canEdit && [
+      button(t("edit"), () => edit(key), "small", key),
+      button(t("tag.remove"), () => remove(key), "small danger", key),
+    ]),
+  ]));
 }
 
 /**

@@ -40,7 +40,14 @@ def test_create_a_queue(admin_tab, api):
     admin_tab.submit("Save", "Saved.")
     config = api("GET", "queues/orders")["config"]
     assert (config["max_failures"], config["lease_seconds"], config["max_in_flight"]) == (3, 45, 500), f"{config}"
+    admin_tab.open_dialog("Add tag", {"Key": "team", "Value": XSS_PAYLOAD})
+    admin_tab.submit("Save", "Saved.")
+    admin_tab.expect_text(XSS_PAYLOAD)
+    assert api("GET", "queues/orders")["tags"] == {"team": XSS_PAYLOAD}
     admin_tab.audit("queue-settings")
+    admin_tab.open_dialog("Remove: team")
+    admin_tab.submit("Remove", "Saved.")
+    assert "tags" not in api("GET", "queues/orders")
 
     admin_tab.go("queues", "Queues")
     admin_tab.open_dialog("New queue", {"Name": "orders"})
