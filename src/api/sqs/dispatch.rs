@@ -120,7 +120,7 @@ pub fn decode_only(target: Option<&[u8]>, body: Bytes) -> Result<(), SqsError> {
     let headers: HeaderMap = target.into_iter().map(|target| (TARGET, target)).collect();
     let input = Input::parse(&headers, &Uri::default(), body)?;
     match input.action {
-        Action::SendMessage => input.decode::<super::send::SendMessageRequest>().map(drop),
+        Action::SendMessage => input.decode::<super::send::Message>().map(drop),
         Action::SendMessageBatch => {
             input.decode::<super::send::SendMessageBatchRequest>().map(drop)
         }
