@@ -82,6 +82,23 @@ impl<'a> Paginator<'a> {
         let next = last.map(|last| self.encode_cursor(keys, &sort_key(last)));
         Page { items, next }
     }
+
+    /// Returns the page after `cursor` of a list that is short enough to sort on every request.
+    pub(crate) fn sort_and_page<T>(
+        &self,
+        keys: &Keys,
+        mut items: Vec<T>,
+        cursor: Option<&str>,
+        limit: i32,
+        sort_key: impl Fn(&T) -> Vec<u8>,
+    ) -> BrokerResult<Page<T>> {
+        let limit = page_limit(limit)?;
+        if let Some(after) = self.decode_cursor(keys, cursor)? {
+            items.retain(|item| sort_key(item) > after);
+        }
+        items.sort_by_cached_key(&sort_key);
+        Ok(self.page(keys, items, limit, sort_key))
+    }
 }
 
 /// Validates the requested page size.

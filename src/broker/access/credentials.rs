@@ -5,11 +5,11 @@
 
 use super::Access;
 use super::users::{live_user, user_draft, user_key};
-use crate::cursors::{Paginator, page_limit};
+use crate::cursors::Paginator;
 use crate::records::Step;
 use crate::{BrokerError, BrokerResult, Caller, Page};
 use std::sync::Arc;
-use tertulia_base::ids::{ApiKeyId, SessionId, UserId};
+use tertulia_base::ids::{ApiKeyId, SessionId};
 use tertulia_base::names::UserName;
 use tertulia_protocol::record::{ApiKey, Kind, Record, RecordKey, Session, User};
 
@@ -32,7 +32,9 @@ impl Access {
         let active =
             sessions.filter(|it| !self.has_expired(it, now_ms) && user.is_session_valid(it));
         let sort_key = |session: &Session| sort_key(session.created_ms, &session.id.0);
-        self.paginate(b"sessions", user.id, cursor, limit, active.cloned().collect(), sort_key)
+        let parts: [&[u8]; 2] = [b"sessions", &user.id.0];
+        let items = active.cloned().collect();
+        Paginator::new(&parts).sort_and_page(&self.keys, items, cursor, limit, sort_key)
     }
 
     /// Lists a user's API keys, oldest first. Expired and revoked keys are omitted. The keys of a
@@ -55,7 +57,9 @@ impl Access {
             key.expires_ms.is_none_or(|expiry_ms| expiry_ms > now_ms) && user.is_api_key_valid(key)
         });
         let sort_key = |key: &ApiKey| sort_key(key.created_ms, &key.id.0);
-        self.paginate(b"api-keys", user.id, cursor, limit, active.cloned().collect(), sort_key)
+        let parts: [&[u8]; 2] = [b"api-keys", &user.id.0];
+        let items = active.cloned().collect();
+        Paginator::new(&parts).sort_and_page(&self.keys, items, cursor, limit, sort_key)
     }
 
     /// Revokes one of a user's sessions. Once this returns, no node accepts it.
@@ -170,27 +174,6 @@ impl Access {
             self.require_admin(caller)?;
         }
         Ok((name, user.clone()))
-    }
-
-    /// Returns one page of a short list that belongs to `user`, ordered by `sort_key`.
-    fn paginate<T>(
-        &self,
-        kind: &[u8],
-        user: UserId,
-        cursor: Option<&str>,
-        limit: i32,
-        mut items: Vec<T>,
-        sort_key: impl Fn(&T) -> Vec<u8>,
-    ) -> BrokerResult<Page<T>> {
-        let limit = page_limit(limit)?;
-        let parts: [&[u8]; 2] = [kind, &user.0];
-        let paginator = Paginator::new(&parts);
-        if let Some(after) = paginator.decode_cursor(&self.keys, cursor)? {
-            items.retain(|item| sort_key(item) > after);
-        }
-        items.sort_by_key(&sort_key);
-        items.truncate(limit + 1);
-        Ok(paginator.page(&self.keys, items, limit, sort_key))
     }
 }
 

@@ -6,7 +6,7 @@ use super::Objects;
 use super::{Object, covered_key, record_name, require_live};
 use crate::access::permissions::{format_permissions, permission_name, require_scope};
 use crate::access::users::parse_user_name;
-use crate::cursors::{Paginator, page_limit};
+use crate::cursors::Paginator;
 use crate::records::Step;
 use crate::{BrokerError, BrokerResult, Caller, Page};
 use std::collections::BTreeSet;
@@ -154,18 +154,18 @@ impl Objects {
     pub(super) fn paginate_grants(
         &self,
         generation: Generation,
-        mut grants: Vec<ListedGrant>,
+        grants: Vec<ListedGrant>,
         cursor: Option<&str>,
         limit: i32,
     ) -> BrokerResult<Page<ListedGrant>> {
-        let limit = page_limit(limit)?;
         let parts: [&[u8]; 2] = [b"grants", &generation.0];
-        let paginator = Paginator::new(&parts);
-        let after = paginator.decode_cursor(&self.keys, cursor)?;
-        grants.retain(|grant| after.as_ref().is_none_or(|after| grant.sort_key() > *after));
-        grants.sort_by_cached_key(ListedGrant::sort_key);
-        grants.truncate(limit + 1);
-        Ok(paginator.page(&self.keys, grants, limit, ListedGrant::sort_key))
+        Paginator::new(&parts).sort_and_page(
+            &self.keys,
+            grants,
+            cursor,
+            limit,
+            ListedGrant::sort_key,
+        )
     }
 
     async fn put_grant_on<T: Object>(
