@@ -16,7 +16,7 @@ use tertulia_base::ids::{Generation, UserId};
 use tertulia_base::limits;
 use tertulia_base::names::UserName;
 use tertulia_base::shares::network_of;
-use tertulia_protocol::record::{PatternGrant, Quotas, Record, RecordState, User};
+use tertulia_protocol::record::{PatternGrant, Record, RecordState, User};
 
 /// The prefix of the name of every OIDC user.
 const USERNAME_PREFIX: &str = "oidc.";
@@ -229,21 +229,7 @@ impl Access {
         let (name, rng, now_ms) = (claims.new_user_name()?, &*self.rng, self.clock.wall_ms());
         let mut id = UserId::random(rng);
         id.0[..hash.len()].copy_from_slice(hash);
-        let user = User {
-            id,
-            password: String::new(),
-            password_version: 0,
-            admin: false,
-            disabled: false,
-            created_ms: now_ms,
-            updated_ms: now_ms,
-            sessions_epoch: 0,
-            exempt_session: None,
-            keys_epoch: 0,
-            is_trusted: false,
-            quotas: Quotas::default(),
-            pattern_grants: Default::default(),
-        };
+        let user = User::new(id, now_ms);
         let rule = |latest: Option<&Arc<Record>>| match latest {
             Some(record) if record.state != RecordState::Free => Ok(Step::Keep(Arc::clone(record))),
             _ => Ok(Step::Write(user_draft(Generation::random(rng), user.clone()))),

@@ -18,7 +18,7 @@ use tertulia_base::ids::{Generation, SessionId, UserId};
 use tertulia_base::names::UserName;
 use tertulia_base::shares::network_of;
 use tertulia_metadata::Draft;
-use tertulia_protocol::record::{Kind, Quotas, Record, RecordKey, RecordState, User, Value};
+use tertulia_protocol::record::{Kind, Record, RecordKey, RecordState, User, Value};
 use tokio::time::timeout;
 
 /// The minimum and maximum length of a password, in characters.
@@ -310,19 +310,11 @@ impl Access {
         let rule = |latest: Option<&Arc<Record>>| {
             require_free(latest)?;
             let user = User {
-                id,
                 password: password.clone(),
                 password_version: 1,
                 admin: role == InitialRole::Admin,
-                disabled: false,
-                created_ms: now_ms,
-                updated_ms: now_ms,
-                sessions_epoch: 0,
-                exempt_session: None,
-                keys_epoch: 0,
                 is_trusted: role != InitialRole::Regular,
-                quotas: Quotas::default(),
-                pattern_grants: Default::default(),
+                ..User::new(id, now_ms)
             };
             Ok(Step::Write(user_draft(Generation::random(rng), user)))
         };

@@ -53,6 +53,26 @@ pub struct Quotas {
 }
 
 impl User {
+    /// Creates an enabled user with no password, role, quotas or grants.
+    #[must_use]
+    pub fn new(id: UserId, now_ms: u64) -> Self {
+        Self {
+            id,
+            password: String::new(),
+            password_version: 0,
+            admin: false,
+            disabled: false,
+            created_ms: now_ms,
+            updated_ms: now_ms,
+            sessions_epoch: 0,
+            exempt_session: None,
+            keys_epoch: 0,
+            is_trusted: false,
+            quotas: Quotas::default(),
+            pattern_grants: BTreeMap::new(),
+        }
+    }
+
     /// Returns whether the user authenticates with OIDC tokens, and therefore has no password.
     #[must_use]
     pub fn is_oidc(&self) -> bool {
