@@ -144,11 +144,7 @@ pub(super) async fn authenticate_header(
     let result = match credentials {
         Some(Credentials::Bearer(token)) => authenticate_token(&token, ctx).await,
         Some(Credentials::Basic { name, password }) => {
-            let mut attempt = PasswordAttempt { name: &name, ctx, is_accepted: false };
-            let access = &ctx.app.broker.access;
-            let result = access.authenticate_basic(&name, &password, ctx.origin()).await;
-            attempt.finish(&result);
-            result
+            ctx.app.broker.access.authenticate_basic(&name, &password, ctx.origin()).await
         }
         None => {
             ctx.audit.set_claim(None, "malformed".to_owned());
@@ -173,31 +169,6 @@ pub(super) async fn authenticate_token(
     let access = &ctx.app.broker.access;
     let result = access.authenticate_bearer(token, ctx.origin()).await;
     result.inspect_err(|error| access.audit_rejected_token(token, error, &ctx.origin()))
-}
-
-/// Adds a password that was not accepted to the audit record, even if the client disconnects before
-/// it has been checked.
-struct PasswordAttempt<'a> {
-    name: &'a str,
-    ctx: &'a RequestContext,
-    is_accepted: bool,
-}
-
-impl PasswordAttempt<'_> {
-    fn finish(&mut self, result: &Result<Caller, BrokerError>) {
-        match result {
-            Ok(_) => self.is_accepted = true,
-            Err(error) => self.ctx.audit.deny_for(error),
-        }
-    }
-}
-
-impl Drop for PasswordAttempt<'_> {
-    fn drop(&mut self) {
-        if !self.is_accepted {
-            self.ctx.app.broker.access.audit_password_attempt(self.name, &self.ctx.origin());
-        }
-    }
 }
 
 #[cfg(test)]

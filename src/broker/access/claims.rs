@@ -10,9 +10,10 @@ use tertulia_protocol::record::{Kind, RecordKey};
 use tertulia_security::TokenKind;
 
 impl Access {
-    /// Notes an attempt to use a password. The name is logged only if such a user exists, because
+    /// Notes an attempt to use a password. Call it before the check, so that the attempt is recorded
+    /// even if the client disconnects. The name is logged only if such a user exists, because
     /// otherwise it may be a password that was typed into the wrong field.
-    pub fn audit_password_attempt(&self, name: &str, origin: &RequestOrigin) {
+    pub(super) fn audit_password_attempt(&self, name: &str, origin: &RequestOrigin) {
         let user = UserName::parse(name).ok().filter(|name| self.catalog.user(name).is_some());
         origin.audit.set_claim(user.as_ref().map(UserName::as_str), "password".to_owned());
     }

@@ -25,8 +25,12 @@ impl Access {
         origin: impl Into<RequestOrigin>,
     ) -> BrokerResult<Caller> {
         let origin = origin.into();
+        self.audit_password_attempt(name, &origin);
         let result = self.try_basic(name, password, &origin).await;
-        result.inspect_err(|error| self.log_failed_login(name, error, &origin))
+        let caller = result.inspect_err(|error| log_failed_login(error, &origin))?;
+        // Replaces the attempt, which would otherwise be recorded.
+        caller.audit_trail();
+        Ok(caller)
     }
 
     async fn try_basic(
@@ -96,26 +100,16 @@ impl Access {
         password: &str,
         origin: &RequestOrigin,
     ) -> BrokerResult<(UserName, User)> {
+        self.audit_password_attempt(name, origin);
         let result = self.try_password(name, password, origin.address).await;
         match &result {
             Ok((name, _)) => {
                 count_login("ok");
                 origin.audit.set_identity(name.as_str(), "password".to_owned());
             }
-            Err(error) => self.log_failed_login(name, error, origin),
+            Err(error) => log_failed_login(error, origin),
         }
         result
-    }
-
-    fn log_failed_login(&self, name: &str, error: &BrokerError, origin: &RequestOrigin) {
-        count_login(match error {
-            BrokerError::BadCredentials => "bad_credentials",
-            BrokerError::RateLimited { .. } => "rate_limited",
-            BrokerError::NotEnoughReplicas { .. } => "unknown",
-            _ => "overloaded",
-        });
-        self.audit_password_attempt(name, origin);
-        origin.audit.deny_for(error);
     }
 
     async fn try_password(
@@ -210,6 +204,16 @@ impl Access {
 pub(super) fn password_caller(name: UserName, user: &User, origin: &RequestOrigin) -> Caller {
     let credential = Credential::Password { version: user.password_version };
     Caller { user: user.id, name, is_admin: user.admin, credential, origin: origin.clone() }
+}
+
+fn log_failed_login(error: &BrokerError, origin: &RequestOrigin) {
+    count_login(match error {
+        BrokerError::BadCredentials => "bad_credentials",
+        BrokerError::RateLimited { .. } => "rate_limited",
+        BrokerError::NotEnoughReplicas { .. } => "unknown",
+        _ => "overloaded",
+    });
+    origin.audit.deny_for(error);
 }
 
 fn count_login(outcome: &'static str) {
