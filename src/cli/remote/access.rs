@@ -73,6 +73,16 @@ pub(super) struct RemoteAccess {
 }
 
 impl RemoteAccess {
+    /// Returns the options of a profile, without regard to flags and environment variables.
+    pub(super) fn from_profile(profile: Profile) -> anyhow::Result<Self> {
+        merge(AccessOptions { endpoints: Vec::new(), ca: None, token: None }, Some(profile))
+    }
+
+    /// Returns whether the token is a JWT. Session tokens and API keys have no dots.
+    pub(super) fn has_oidc_token(&self) -> bool {
+        self.token.as_ref().is_some_and(|token| token.contains('.'))
+    }
+
     /// Returns the options to try if the broker's certificate is not trusted. With an unrelated CA
     /// they have no token, because it was meant for another broker.
     pub(super) fn fallback(&self) -> Option<Self> {

@@ -366,7 +366,7 @@ impl RemoteBroker {
         let Cause::Rejected(response) = &error.cause else { return error.into() };
         let problem = Problem::parse(response);
         // The broker's message for an OIDC token gives the exact cause.
-        if problem.code == "unauthenticated" && !problem.detail.starts_with("the token ") {
+        if problem.code == "unauthenticated" && !self.access.has_oidc_token() {
             return anyhow!(remedies::unauthenticated(&self.access)).into();
         }
         let remedy = if problem.code.is_empty() && self.endpoint().is_plain_http() {

@@ -154,7 +154,8 @@ pub(super) async fn logout(access: &AccessFlags) -> Result<(), CliError> {
     let Some(profile) = Profile::read(&path)? else {
         return print_status(access.output, "not logged in");
     };
-    let result = revoke_session(access, &profile).await;
+    let username = profile.username.clone();
+    let result = revoke_session(access, profile).await;
     // Delete the token even if the broker could not revoke it.
     remove_profile(&path)?;
     result.map_err(|failure| {
@@ -163,19 +164,12 @@ pub(super) async fn logout(access: &AccessFlags) -> Result<(), CliError> {
         let cause = message.lines().next().unwrap_or_default();
         anyhow!("logged out locally, but the session stays valid until it expires: {cause}")
     })?;
-    print_status(access.output, &format!("{} logged out", profile.username))
+    print_status(access.output, &format!("{username} logged out"))
 }
 
-async fn revoke_session(access: &AccessFlags, profile: &Profile) -> Result<(), CliError> {
-    let saved = RemoteAccess {
-        endpoints: profile.endpoints.clone(),
-        ca: profile.ca.clone(),
-        username: None,
-        token: Some(profile.token.clone()),
-        is_token_explicit: false,
-        rotated_ca: None,
-        fallback_ca: None,
-    };
+async fn revoke_session(access: &AccessFlags, profile: Profile) -> Result<(), CliError> {
+    // The fallback CA is tried without the token, so the request would only appear to succeed.
+    let saved = RemoteAccess { fallback_ca: None, ..RemoteAccess::from_profile(profile)? };
     let mut broker = RemoteBroker::new(saved, access.output)?;
     let call = Call::new(Method::DELETE, "/v1/sessions/current", Bytes::new());
     match broker.call(&call, true, Duration::ZERO).await {
