@@ -8,13 +8,15 @@ use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
-use tertulia_base::limits::OIDC_CACHED_TOKENS_MAX;
+use tertulia_base::limits::{OIDC_CACHED_TOKENS_MAX, OIDC_KEYS_PER_TOKEN_MAX};
 use tertulia_broker::access::oidc::TokenClaims;
 use tertulia_broker::{BrokerError, BrokerResult};
 
 const MALFORMED: BrokerError = invalid("is malformed or unsigned; send a signed JWT");
-const WRONG_ALGORITHM: BrokerError =
+pub(super) const WRONG_ALGORITHM: BrokerError =
     invalid("uses an algorithm that its key does not allow; get a token from the provider");
+pub(super) const INVALID_SIGNATURE: BrokerError =
+    invalid("has an invalid signature; get a token from the provider");
 
 pub(super) const fn invalid(reason: &'static str) -> BrokerError {
     BrokerError::InvalidToken { reason }
@@ -115,23 +117,29 @@ impl KeySet {
         self.verified.lock().unwrap_or_else(PoisonError::into_inner).get(&hash).cloned()
     }
 
-    /// Verifies a token and caches the result. Checks at most one signature.
+    /// Verifies a token and caches the result.
     pub(super) fn verify(
         &self,
         token: &str,
         header: &Header,
         settings: &OidcSettings,
     ) -> BrokerResult<Arc<TokenClaims>> {
-        let key = self.candidates(header).find(|key| key.algorithms.contains(&header.alg));
-        let key = key.ok_or(WRONG_ALGORITHM)?;
         let mut validation = Validation::new(header.alg);
         validation.set_required_spec_claims(&["iss", "aud", "exp", "sub"]);
         validation.set_issuer(&[&settings.issuer]);
         validation.set_audience(&[&settings.audience]);
         // The broker checks the lifetime on every request, against the cluster's clock.
         validation.validate_exp = false;
-        let decoded = jsonwebtoken::decode::<Value>(token, &key.material, &validation);
-        let payload = decoded.map_err(|error| rejection(error.kind()))?.claims;
+        let mut result = Err(WRONG_ALGORITHM);
+        let keys = self.candidates(header).filter(|key| key.algorithms.contains(&header.alg));
+        for key in keys.take(OIDC_KEYS_PER_TOKEN_MAX) {
+            let decoded = jsonwebtoken::decode::<Value>(token, &key.material, &validation);
+            result = decoded.map(|it| (key, it.claims)).map_err(|error| rejection(error.kind()));
+            if result.as_ref().err() != Some(&INVALID_SIGNATURE) {
+                break;
+            }
+        }
+        let (key, payload) = result?;
         let hash: [u8; 32] = Sha256::digest(token.as_bytes()).into();
         let claims = Arc::new(TokenClaims {
             id: hash[..8].iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat(),
@@ -150,9 +158,7 @@ impl KeySet {
 
 fn rejection(kind: &ErrorKind) -> BrokerError {
     match kind {
-        ErrorKind::InvalidSignature => {
-            invalid("has an invalid signature; get a token from the provider")
-        }
+        ErrorKind::InvalidSignature => INVALID_SIGNATURE,
         ErrorKind::InvalidIssuer => invalid("is from another issuer; check auth.oidc.issuer"),
         ErrorKind::InvalidAudience => invalid("is for another audience; check auth.oidc.audience"),
         // A claim that cannot be parsed is also reported as missing.

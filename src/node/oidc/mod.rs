@@ -13,7 +13,7 @@ use crate::data_dir;
 use crate::deps::NodeDeps;
 use fetch::{Fetcher, read_json};
 use futures_util::future::BoxFuture;
-use keys::{KeySet, invalid, parse_header};
+use keys::{INVALID_SIGNATURE, KeySet, WRONG_ALGORITHM, invalid, parse_header};
 use serde_json::json;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -175,9 +175,12 @@ impl Provider {
                 (false, false) => return Err(KEYS_UNAVAILABLE),
             }
         }
-        // The provider may have replaced a key without changing its id.
-        keys.verify(token, &header, &self.settings)
-            .inspect_err(|_| self.fetch_requested.notify_one())
+        keys.verify(token, &header, &self.settings).inspect_err(|error| {
+            // The provider may have replaced a key without changing its id.
+            if *error == INVALID_SIGNATURE || *error == WRONG_ALGORITHM {
+                self.fetch_requested.notify_one();
+            }
+        })
     }
 }
 
