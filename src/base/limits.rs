@@ -243,6 +243,9 @@ pub const OIDC_TOKEN_BYTES_MAX: usize = 12 << 10;
 /// Maximum number of OIDC tokens per address that fail verification within 10 seconds. Further
 /// tokens that have not been verified before get 429 `rate-limited`.
 pub const OIDC_FAILURES_PER_10_SECONDS: u32 = 100;
+/// Maximum number of requests per OIDC subject that find their username taken within 10 seconds.
+/// Further requests get 429 `rate-limited`.
+pub const OIDC_NAME_CONFLICTS_PER_10_SECONDS: u32 = 10;
 /// Maximum number of keys that an OIDC token is checked against, if its header does not select one.
 pub const OIDC_KEYS_PER_TOKEN_MAX: usize = 4;
 /// Maximum number of verified OIDC tokens that a node caches.

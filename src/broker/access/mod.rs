@@ -59,6 +59,8 @@ pub struct Access {
     /// Counts wrong request signatures per address.
     invalid_signature_rate: RateLimiter<IpAddr>,
     signing_keys: signatures::SigningKeys,
+    /// Counts the requests per OIDC subject whose username belongs to another subject.
+    name_conflict_rate: RateLimiter<Vec<u8>>,
     /// Counts registrations per address.
     registration_rate: RateLimiter<IpAddr>,
     /// Held during changes that may remove the last administrator or promote the first, so that two
@@ -94,6 +96,10 @@ impl Access {
             invalid_token_rate: RateLimiter::new(10_000, limits::OIDC_FAILURES_PER_10_SECONDS),
             invalid_signature_rate: RateLimiter::new(10_000, signatures::FAILURES_PER_10_SECONDS),
             signing_keys: signatures::SigningKeys::default(),
+            name_conflict_rate: RateLimiter::new(
+                10_000,
+                limits::OIDC_NAME_CONFLICTS_PER_10_SECONDS,
+            ),
             registration_rate: RateLimiter::per_minute(limits::REGISTRATIONS_PER_MINUTE),
             admin_lock: tokio::sync::Mutex::new(()),
             missing_users: deleted_users::MissingUsers::default(),

@@ -160,10 +160,8 @@ impl Access {
         }
         let hash = claims.subject_hash();
         let hash = &hash[..SUBJECT_HASH_BYTES];
-        let known = self.find_subject(hash);
-        let is_first_use = known.is_none();
-        let (name, user) = match known {
-            Some(found) => found,
+        let ((name, user), is_created) = match self.find_subject(hash) {
+            Some(found) => (found, false),
             // Boxed so that this rare path does not enlarge every request's future.
             None => Box::pin(self.create_subject(hash, &claims)).await?,
         };
@@ -173,7 +171,7 @@ impl Access {
         let disabled = || invalid_token("belongs to a disabled user; ask an administrator");
         let check = || self.with_caller(&caller, |_| ()).ok_or_else(disabled);
         self.records.look_up(&[user_key(&caller.name)], check).await?;
-        if is_first_use {
+        if is_created {
             caller.audit("first_use", ("user", caller.name.as_str()), "");
         }
         Ok(caller)
@@ -214,19 +212,22 @@ impl Access {
         self.find_subject(&claims.subject_hash()[..SUBJECT_HASH_BYTES]).map(|(name, _)| name)
     }
 
+    /// Returns the user with this subject hash, and whether this call created it.
     async fn create_subject(
         &self,
         hash: &[u8],
         claims: &TokenClaims,
-    ) -> BrokerResult<(UserName, UserId)> {
+    ) -> BrokerResult<((UserName, UserId), bool)> {
+        let (name, subject) = (claims.new_user_name()?, hash.to_vec());
+        self.name_conflict_rate.check(&subject, self.clock.boottime_ms())?;
         // Another node may know the user already, under an earlier name.
         if !self.registers.wait_for_sync(limits::PROPOSAL_TIMEOUT).await {
             return Err(BrokerError::NotEnoughReplicas { outcome: Outcome::NotStored });
         }
         if let Some(found) = self.find_subject(hash) {
-            return Ok(found);
+            return Ok((found, false));
         }
-        let (name, rng, now_ms) = (claims.new_user_name()?, &*self.rng, self.clock.wall_ms());
+        let (rng, now_ms) = (&*self.rng, self.clock.wall_ms());
         let mut id = UserId::random(rng);
         id.0[..hash.len()].copy_from_slice(hash);
         let user = User::new(id, now_ms);
@@ -235,7 +236,11 @@ impl Access {
             _ => Ok(Step::Write(user_draft(Generation::random(rng), user.clone()))),
         };
         self.records.update(&user_key(&name), rule).await?;
-        self.find_subject(hash).ok_or(invalid_token(
+        if let Some((name, user)) = self.find_subject(hash) {
+            return Ok(((name, user), user == id));
+        }
+        self.name_conflict_rate.acquire(&subject, self.clock.boottime_ms())?;
+        Err(invalid_token(
             "has a username that belongs to another subject; ask an administrator to delete that user",
         ))
     }
