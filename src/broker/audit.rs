@@ -209,6 +209,16 @@ impl AuditTrail {
         AuditRecord { object: entry.object, detail, ..record }.log(AuditClass::Change);
     }
 
+    /// Returns the number of changes noted so far.
+    pub(crate) fn change_count(&self) -> usize {
+        self.state().changes.len()
+    }
+
+    /// Withdraws all but the first `count` changes.
+    pub(crate) fn truncate_changes(&self, count: usize) {
+        self.state().changes.truncate(count);
+    }
+
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -286,3 +286,20 @@ async fn r41_owner_is_confirmed_before_a_pattern_grantee_is_denied() {
     grant("d*").await;
     node.objects.put_queue(&eva, "declare", QueueChange::default()).await.unwrap();
 }
+
+/// The node has missed the creation of the queue, so its own attempt loses the compare-and-swap.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn change_that_loses_to_another_is_not_audited() {
+    let nodes = TestCluster::default();
+    let (node, peer) = (broker_in_cluster(&nodes), broker_at(&nodes, MEMBERS[1]));
+    let root = user(&node, "root").await;
+    assert!(peer.records.registers.wait_for_sync(10 * PROPOSAL_TIMEOUT).await);
+    nodes.block_sync(MEMBERS[0]);
+    peer.objects.put_queue(&root, "taken", QueueChange::default()).await.unwrap();
+    for (name, changes) in [("taken", 0), ("free", 1)] {
+        let caller = crate::Caller { origin: CLIENT_IP.into(), ..root.clone() };
+        let _guard = caller.origin.audit.guard();
+        node.objects.put_queue(&caller, name, QueueChange::default()).await.unwrap();
+        assert_eq!(caller.origin.audit.change_count(), changes, "{name}");
+    }
+}

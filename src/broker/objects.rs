@@ -167,7 +167,7 @@ impl Objects {
             true => Some(self.access.lock_creations(caller).await),
             false => None,
         };
-        let record = self.records.update_with_related(key, related, rule).await?;
+        let record = self.records.update_audited(caller, key, related, rule).await?;
         drop(guard);
         if is_created && self.catalog.user_by_id(caller.user).is_none() {
             // The owner was deleted concurrently, and that deletion missed the new object.

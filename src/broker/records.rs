@@ -11,7 +11,8 @@
 //! An update applies a rule to the latest version, writes the result by compare-and-swap, and
 //! retries after a conflict. Without `If-Match`, the last write to each field therefore wins.
 
-use super::{BrokerDeps, BrokerError, BrokerResult, Outcome, map_change_error};
+use super::audit::AuditTrail;
+use super::{BrokerDeps, BrokerError, BrokerResult, Caller, Outcome, map_change_error};
 use futures_util::future::{FutureExt as _, join_all};
 use std::slice::from_ref;
 use std::sync::Arc;
@@ -180,6 +181,29 @@ impl Records {
         &self,
         key: &RecordKey,
         related: &[RecordKey],
+        rule: impl ChangeRule,
+    ) -> BrokerResult<Arc<Record>> {
+        self.start_update(None, key, related, rule).await
+    }
+
+    /// Like [`Self::update_with_related`], but for a rule that calls [`Caller::audit`]. What it
+    /// notes is withdrawn if the write loses to another update, unless an earlier attempt may have
+    /// succeeded.
+    pub(crate) async fn update_audited(
+        &self,
+        caller: &Caller,
+        key: &RecordKey,
+        related: &[RecordKey],
+        rule: impl ChangeRule,
+    ) -> BrokerResult<Arc<Record>> {
+        self.start_update(Some(&*caller.origin.audit), key, related, rule).await
+    }
+
+    async fn start_update(
+        &self,
+        audit: Option<&AuditTrail>,
+        key: &RecordKey,
+        related: &[RecordKey],
         mut rule: impl ChangeRule,
     ) -> BrokerResult<Arc<Record>> {
         self.refresh(related).await?;
@@ -187,17 +211,18 @@ impl Records {
             self.refresh(from_ref(key)).await?;
         }
         // With `dyn`, the retry loop is compiled once instead of once per rule.
-        self.run_update(key, related, &mut rule).boxed().await
+        self.run_update(audit, key, related, &mut rule).boxed().await
     }
 
     async fn run_update(
         &self,
+        audit: Option<&AuditTrail>,
         key: &RecordKey,
         related: &[RecordKey],
         rule: &mut dyn ChangeRule,
     ) -> BrokerResult<Arc<Record>> {
         let mut superseded: Option<(ChangeError, Generation)> = None;
-        let initial = self.catalog.get(key);
+        let (initial, noted) = (self.catalog.get(key), audit.map_or(0, AuditTrail::change_count));
         let (mut is_confirmed, mut guard) = (false, None);
         let (mut unconfirmed_keys, mut are_owners_confirmed) = (related, false);
         for _ in 0..ATTEMPTS_MAX {
@@ -242,10 +267,12 @@ impl Records {
                 (latest.map_or(0, |record| record.version), next.generation);
             match self.registers.change(key.clone(), version, next).await {
                 Ok(record) => return Ok(record),
-                Err(ChangeError::Conflict(_)) if guard.is_none() => {
-                    (is_confirmed, guard) = (true, Some(self.conflict_locks.lock(key).await));
+                Err(ChangeError::Conflict(_)) => {
+                    audit.filter(|_| superseded.is_none()).inspect(|it| it.truncate_changes(noted));
+                    if guard.is_none() {
+                        (is_confirmed, guard) = (true, Some(self.conflict_locks.lock(key).await));
+                    }
                 }
-                Err(ChangeError::Conflict(_)) => {}
                 // This attempt may have succeeded. Retry anyway: if it did, the rule will find
                 // nothing to change.
                 Err(error @ ChangeError::Superseded) => superseded = Some((error, generation)),

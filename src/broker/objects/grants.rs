@@ -211,7 +211,7 @@ impl Objects {
             Ok(Step::Write(self.next_version_draft(latest, next)))
         };
         self.records
-            .update_with_related(&key, grantee_key(&grant.grantee_name).as_slice(), rule)
+            .update_audited(caller, &key, grantee_key(&grant.grantee_name).as_slice(), rule)
             .await?;
         Ok(grant)
     }

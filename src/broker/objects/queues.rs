@@ -205,7 +205,7 @@ impl Objects {
             let next = Queue { config, ..queue.clone() };
             Ok(Step::Write(self.next_version_draft(latest, next)))
         };
-        let record = self.records.update_with_related(&key, related.as_slice(), rule).await?;
+        let record = self.records.update_audited(caller, &key, related.as_slice(), rule).await?;
         if is_changed {
             self.wake_consumers(record.generation, SubscriptionId::QUEUE).await;
         }

@@ -101,7 +101,7 @@ impl Objects {
             }
         };
         let guard = self.lock_subscription_limits(caller, &topic_key).await;
-        let record = self.records.update_with_related(&key, &related, rule).await?;
+        let record = self.records.update_audited(caller, &key, &related, rule).await?;
         drop(guard);
         if is_created {
             self.require_dependencies(&key, &record).await?;
@@ -229,22 +229,19 @@ impl Objects {
                     config.dead_letter_queue.as_deref(),
                 )?;
             }
-            let detail = format_update(&change.delivery, &subscription.config);
-            caller.audit(
-                "update_subscription",
-                ("subscription", &record_name(&resolved.key)),
-                &detail,
-            );
             let updated_ms = self.clock.wall_ms();
             let next = Subscription { config, updated_ms, ..subscription.clone() };
             if next.config.dead_letter_queue != subscription.config.dead_letter_queue {
                 self.require_stored_grants(topic, &next)?;
             }
+            let detail = format_update(&change.delivery, &subscription.config);
+            let name = record_name(&resolved.key);
+            caller.audit("update_subscription", ("subscription", &name), &detail);
             Ok(Step::Write(subscription_draft(latest.generation, RecordState::Live, next)))
         };
         let related = optional_queue_key(change.delivery.dead_letter_queue.as_deref());
         let record =
-            self.records.update_with_related(&resolved.key, related.as_slice(), rule).await?;
+            self.records.update_audited(caller, &resolved.key, related.as_slice(), rule).await?;
         if is_changed {
             let reader = SubscriptionId::from_generation(record.generation);
             self.wake_consumers(resolved.topic.generation, reader).await;

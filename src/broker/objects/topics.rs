@@ -112,7 +112,7 @@ impl Objects {
             caller.audit("update_topic", ("topic", name), &format_update(&change, &topic.config));
             Ok(Step::Write(self.next_version_draft(latest, Topic { config, ..topic.clone() })))
         };
-        let record = self.records.update(&key, rule).await?;
+        let record = self.records.update_audited(caller, &key, &[], rule).await?;
         to_entry(&key, record)
     }
 
