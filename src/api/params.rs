@@ -374,6 +374,7 @@ macro_rules! enum_values {
     )*};
 }
 enum_values!(
+    super::dto::grants::GrantKind,
     ResourceKind,
     StatsSort,
     Durability,

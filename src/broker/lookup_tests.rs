@@ -277,7 +277,7 @@ async fn r41_owner_is_confirmed_before_a_pattern_grantee_is_denied() {
     nodes.block_sync(MEMBERS[0]);
     let grant = async |pattern: &str| {
         let (pattern, manage) = (NamePattern::parse(pattern).unwrap(), [Permission::Manage]);
-        peer.objects.put_pattern_grant(&root, "me", &pattern, "eva", manage).await.unwrap();
+        peer.objects.put_pattern_grant(&root, "me", &pattern, "eva", None, manage).await.unwrap();
     };
     grant("g*").await;
     node.objects.get_queue(&eva, "get").await.unwrap();

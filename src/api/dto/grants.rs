@@ -66,6 +66,25 @@ pub fn sorted_permissions(permissions: BTreeSet<record::Permission>) -> Vec<Perm
     sorted.into_iter().collect()
 }
 
+/// The part of a pattern grant that a request changes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Enum)]
+#[oai(rename_all = "snake_case")]
+pub enum GrantKind {
+    /// The permissions that apply to queues.
+    Queue,
+    /// The permissions that apply to topics.
+    Topic,
+}
+
+impl From<GrantKind> for record::Kind {
+    fn from(kind: GrantKind) -> Self {
+        match kind {
+            GrantKind::Queue => Self::Queue,
+            GrantKind::Topic => Self::Topic,
+        }
+    }
+}
+
 /// The owner in the path of a pattern grant: a username, or `me` for the caller.
 pub struct Grantor(pub String);
 

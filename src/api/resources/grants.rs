@@ -3,12 +3,12 @@
 
 use crate::auth::Auth;
 use crate::body::{EmptyResponse, JsonBody, JsonResponse};
-use crate::dto::grants::{GrantPage, GrantRequest, GrantView, Grantee, Grantor};
+use crate::dto::grants::{GrantKind, GrantPage, GrantRequest, GrantView, Grantee, Grantor};
 use crate::dto::scalars::Pattern;
 use crate::params::{Cursor, GranteeSegment, Limit, Path, Query, QueueSegment};
 use crate::problem::Problem;
 use poem_openapi::OpenApi;
-use tertulia_protocol::record::Permission;
+use tertulia_protocol::record::{Kind, Permission};
 
 /// Handlers for `/queues/{queue}/grants` and `/users/{username}/grants`.
 pub struct GrantRoutes;
@@ -105,12 +105,17 @@ impl GrantRoutes {
         pattern: Path<Pattern>,
         /// The username of the grantee, or `*` for all users.
         grantee: Path<Grantee>,
+        /// Keeps the existing permissions that apply only to the other kind. `manage` applies to
+        /// both, and is kept only if the grant has permissions for the other kind and none for this
+        /// one. Default: the whole grant is replaced.
+        kind: Query<GrantKind>,
         body: JsonBody<GrantRequest>,
     ) -> Result<JsonResponse<GrantView>, Problem> {
         let permissions = body.0.permissions.into_iter().map(Permission::from);
         let (objects, owner) = (&auth.app.broker.objects, &username.0.0);
+        let kind = kind.0.map(Kind::from);
         let grant = objects
-            .put_pattern_grant(&auth.caller, owner, &pattern.0.0, &grantee.0.0, permissions)
+            .put_pattern_grant(&auth.caller, owner, &pattern.0.0, &grantee.0.0, kind, permissions)
             .await?;
         Ok(JsonResponse::ok(grant.into()))
     }
@@ -130,9 +135,13 @@ impl GrantRoutes {
         pattern: Path<Pattern>,
         /// The username of the grantee, or `*` for all users.
         grantee: Path<Grantee>,
+        /// Revokes only the permissions that apply to this kind, including `manage`. Default: the
+        /// whole grant is deleted.
+        kind: Query<GrantKind>,
     ) -> Result<EmptyResponse, Problem> {
         let (objects, owner) = (&auth.app.broker.objects, &username.0.0);
-        objects.delete_pattern_grant(&auth.caller, owner, &pattern.0.0, &grantee.0.0).await?;
+        let kind = kind.0.map(Kind::from);
+        objects.delete_pattern_grant(&auth.caller, owner, &pattern.0.0, &grantee.0.0, kind).await?;
         Ok(EmptyResponse::no_content())
     }
 }

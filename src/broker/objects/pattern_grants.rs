@@ -9,13 +9,14 @@ use super::Objects;
 use super::grants::{ListedGrant, grantee_key, parse_grantee_name, validate_permissions};
 use crate::access::permissions::format_permissions;
 use crate::access::users::{live_user, user_draft, user_key};
+use crate::object::Object as _;
 use crate::records::Step;
 use crate::{BrokerError, BrokerResult, Caller, Page};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tertulia_base::limits::PATTERN_GRANTS_PER_USER_MAX;
 use tertulia_base::names::{NamePattern, UserName};
-use tertulia_protocol::record::{Grant, Permission, Record, User};
+use tertulia_protocol::record::{Grant, Kind, Permission, Queue, Record, Topic, User};
 
 impl Objects {
     /// Lists the pattern grants on a user's queues and topics, sorted by grantee and pattern. The
@@ -37,7 +38,8 @@ impl Objects {
     }
 
     /// Grants permissions on the owner's queues and topics that match `pattern` to a user, or to
-    /// everyone (`*`). Replaces that grantee's previous grant with the same pattern.
+    /// everyone (`*`). Replaces that grantee's previous grant with the same pattern or, with `kind`,
+    /// only its permissions for that kind.
     ///
     /// # Errors
     /// `Invalid`, `OutOfScope`, `Forbidden`, `UserNotFound`, `QuotaExceeded`, `Overloaded`,
@@ -48,23 +50,29 @@ impl Objects {
         owner: &str,
         pattern: &NamePattern,
         grantee: &str,
+        kind: Option<Kind>,
         permissions: impl IntoIterator<Item = Permission>,
     ) -> BrokerResult<ListedGrant> {
-        let grant = Grant {
+        let mut grant = Grant {
             permissions: validate_permissions(permissions, &Permission::ALL, "pattern")?,
             granted_by: caller.name.to_string(),
             granted_ms: self.clock.wall_ms(),
             grantee_name: parse_grantee_name(caller, grantee)?,
         };
-        let name = &grant.grantee_name;
+        let (name, requested) = (grant.grantee_name.clone(), grant.permissions.clone());
+        caller.audit_attempt(&format!("permissions={}", format_permissions(&requested)));
+        let change = |old: Option<&Grant>| {
+            grant.permissions = merge_permissions(old, requested.clone(), kind);
+            Some(grant.clone())
+        };
+        let owner = self.set_pattern_grant(caller, owner, pattern, &name, change).await?;
         let detail = format!("permissions={}", format_permissions(&grant.permissions));
-        caller.audit_attempt(&detail);
-        let owner = self.set_pattern_grant(caller, owner, pattern, name, Some(&grant)).await?;
         caller.audit("grant", ("user", owner.as_str()), &detail);
         Ok(ListedGrant { pattern: Some(pattern.clone()), grant })
     }
 
-    /// Deletes the grant with exactly this pattern. Succeeds even if there is no such grant.
+    /// Deletes the grant with exactly this pattern or, with `kind`, only its permissions that apply
+    /// to that kind. Succeeds even if there is no such grant.
     ///
     /// # Errors
     /// `Invalid`, `OutOfScope`, `Forbidden`, `UserNotFound`, `Overloaded`, `NotEnoughReplicas`.
@@ -74,10 +82,18 @@ impl Objects {
         owner: &str,
         pattern: &NamePattern,
         grantee: &str,
+        kind: Option<Kind>,
     ) -> BrokerResult<()> {
         let grantee = parse_grantee_name(caller, grantee)?;
-        let owner = self.set_pattern_grant(caller, owner, pattern, &grantee, None).await?;
-        caller.audit("revoke", ("user", owner.as_str()), "");
+        let mut kept = BTreeSet::new();
+        let change = |old: Option<&Grant>| {
+            kept = merge_permissions(old, BTreeSet::new(), kind);
+            old.filter(|_| !kept.is_empty())
+                .map(|old| Grant { permissions: kept.clone(), ..old.clone() })
+        };
+        let owner = self.set_pattern_grant(caller, owner, pattern, &grantee, change).await?;
+        let detail = (!kept.is_empty()).then(|| format!("kept={}", format_permissions(&kept)));
+        caller.audit("revoke", ("user", owner.as_str()), &detail.unwrap_or_default());
         Ok(())
     }
 
@@ -103,14 +119,15 @@ impl Objects {
         self.access.resolve_user(caller, owner, None).await
     }
 
-    /// Stores a pattern grant, or deletes it if `grant` is `None`. Returns the owner's name.
+    /// Atomically replaces a pattern grant with the result of `change`, or deletes it if that is
+    /// `None`. Returns the owner's name.
     async fn set_pattern_grant(
         &self,
         caller: &Caller,
         owner: &str,
         pattern: &NamePattern,
         grantee_name: &str,
-        grant: Option<&Grant>,
+        mut change: impl FnMut(Option<&Grant>) -> Option<Grant> + Send,
     ) -> BrokerResult<UserName> {
         let (owner, _) = self.resolve_grantor(caller, owner).await?;
         let mut is_changed = false;
@@ -123,12 +140,10 @@ impl Objects {
             let grantee = self.resolve_grantee(grantee_name)?;
             let mut pattern_grants = user.pattern_grants.clone();
             let grants = pattern_grants.entry(grantee).or_default();
-            is_changed = match grant {
-                Some(grant) => {
-                    grants.insert(pattern.clone(), grant.clone()).as_ref() != Some(grant)
-                }
-                None => grants.remove(pattern).is_some(),
-            };
+            let old = grants.remove(pattern);
+            let new = change(old.as_ref());
+            is_changed = new != old;
+            grants.extend(new.map(|grant| (pattern.clone(), grant)));
             if !is_changed {
                 return Ok(Step::Keep(Arc::clone(latest)));
             }
@@ -152,6 +167,23 @@ impl Objects {
     }
 }
 
+/// Returns the permissions of a pattern grant after those for `kind` are replaced with `new`.
+/// `manage` applies to both kinds, so it is kept only when `kind` is added to a grant for the other
+/// kind. Without `kind`, nothing is kept.
+fn merge_permissions(
+    old: Option<&Grant>,
+    mut new: BTreeSet<Permission>,
+    kind: Option<Kind>,
+) -> BTreeSet<Permission> {
+    let (Some(Grant { permissions: old, .. }), Some(kind)) = (old, kind) else { return new };
+    let replaced = if kind == Kind::Topic { Topic::PERMISSIONS } else { Queue::PERMISSIONS };
+    let has_kind = old.iter().any(|it| *it != Permission::Manage && replaced.contains(it));
+    let has_other_kind = old.iter().any(|it| !replaced.contains(it));
+    let keeps_all = !new.is_empty() && has_other_kind && !has_kind;
+    new.extend(old.iter().copied().filter(|it| keeps_all || !replaced.contains(it)));
+    new
+}
+
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
@@ -169,7 +201,7 @@ mod tests {
         let ana = user(&broker, "ana").await;
         let put = async |n: usize, permission: Permission| {
             let pattern = pattern(&format!("q{n}*"));
-            broker.objects.put_pattern_grant(&ana, "me", &pattern, "*", [permission]).await
+            broker.objects.put_pattern_grant(&ana, "me", &pattern, "*", None, [permission]).await
         };
         let limit = PATTERN_GRANTS_PER_USER_MAX;
         for n in 0..limit {
@@ -178,8 +210,31 @@ mod tests {
         let exceeded = BrokerError::QuotaExceeded { resource: "pattern grants per owner", limit };
         assert_eq!(put(limit, Permission::Send).await, Err(exceeded));
         put(0, Permission::Receive).await.unwrap();
-        broker.objects.delete_pattern_grant(&ana, "me", &pattern("q0*"), "*").await.unwrap();
+        broker.objects.delete_pattern_grant(&ana, "me", &pattern("q0*"), "*", None).await.unwrap();
         put(limit, Permission::Send).await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn concurrent_changes_for_queues_and_topics_both_apply() {
+        use Permission::{Manage, Publish, Send, Subscribe};
+        let broker = broker();
+        let (ana, all, objects) = (user(&broker, "ana").await, pattern("*"), &broker.objects);
+        let put = async |kind: Kind, permissions: Vec<Permission>| {
+            objects.put_pattern_grant(&ana, "me", &all, "*", Some(kind), permissions).await.unwrap()
+        };
+        let delete = async |kind: Kind| {
+            objects.delete_pattern_grant(&ana, "me", &all, "*", Some(kind)).await.unwrap();
+        };
+        let granted = async || {
+            let page = objects.list_pattern_grants(&ana, "me", None, 10).await.unwrap();
+            page.items.into_iter().map(|it| it.grant.permissions).collect::<Vec<_>>()
+        };
+        tokio::join!(put(Kind::Queue, vec![Send, Manage]), put(Kind::Topic, vec![Publish]));
+        assert_eq!(granted().await, [BTreeSet::from([Send, Manage, Publish])]);
+        tokio::join!(delete(Kind::Queue), put(Kind::Topic, vec![Subscribe]));
+        assert_eq!(granted().await, [BTreeSet::from([Subscribe])]);
+        delete(Kind::Topic).await;
+        assert!(granted().await.is_empty());
     }
 
     #[tokio::test]
@@ -192,7 +247,8 @@ mod tests {
         let key = broker.access.authenticate_bearer(token.as_str(), CLIENT_IP).await.unwrap();
         assert!(!key.is_admin && !broker.access.is_admin(&key));
         let everything = pattern("*");
-        let put = broker.objects.put_pattern_grant(&key, "me", &everything, "*", Permission::ALL);
+        let put =
+            broker.objects.put_pattern_grant(&key, "me", &everything, "*", None, Permission::ALL);
         assert_eq!(put.await, Err(BrokerError::OutOfScope { required: "pattern grants" }));
     }
 }

@@ -64,7 +64,7 @@ impl GrantTarget {
         self,
         kind: &str,
         user: &str,
-        mut permissions: BTreeSet<Permission>,
+        permissions: BTreeSet<Permission>,
         broker: &mut RemoteBroker,
     ) -> Result<CliRequest, CliError> {
         let Self { name, owner } = self;
@@ -79,16 +79,16 @@ impl GrantTarget {
             let list = format!("/v1/users/{}/grants", owner.as_deref().unwrap_or("me"));
             let grants = fetch_items(broker, &list).await?;
             let grant = grants.iter().find(|it| it["pattern"] == name && it["username"] == user);
-            let old = grant.and_then(|it| serde_json::from_value(it["permissions"].clone()).ok());
-            let old: BTreeSet<Permission> = old.unwrap_or_default();
-            permissions = merge_permissions(&old, permissions, kind);
-            let loses_manage =
-                old.contains(&Permission::Manage) && !permissions.contains(&Permission::Manage);
-            if loses_manage && !permissions.is_empty() {
+            let old: Option<BTreeSet<Permission>> =
+                grant.and_then(|it| serde_json::from_value(it["permissions"].clone()).ok());
+            if loses_manage(&old.unwrap_or_default(), &permissions, kind) {
                 warnings.push(format!("{user} loses `manage` on both queues and topics"));
             }
             let whose = owner.map_or_else(|| "your".to_owned(), |owner| format!("{owner}'s"));
-            (format!("{list}/{name}/{user}"), format!("{whose} {kind}s that match {name}"))
+            (
+                format!("{list}/{name}/{user}?kind={kind}"),
+                format!("{whose} {kind}s that match {name}"),
+            )
         };
         let message = format!("permissions on {objects} {action} {user}");
         let request = if permissions.is_empty() {
@@ -101,18 +101,13 @@ impl GrantTarget {
     }
 }
 
-/// Replaces the permissions for `kind` in a pattern grant, which covers both queues and topics.
-/// `manage` applies to both, so it is kept only when `kind` is added to a grant for the other kind.
-fn merge_permissions(
-    old: &BTreeSet<Permission>,
-    mut new: BTreeSet<Permission>,
-    kind: &str,
-) -> BTreeSet<Permission> {
+/// Returns whether setting the permissions for `kind` to `new` takes `manage` out of a pattern
+/// grant that continues to exist.
+fn loses_manage(old: &BTreeSet<Permission>, new: &BTreeSet<Permission>, kind: &str) -> bool {
     let has_kind = old.iter().any(|it| *it != Permission::Manage && it.applies_to(kind));
     let has_other_kind = old.iter().any(|it| !it.applies_to(kind));
-    let keeps_all = !new.is_empty() && has_other_kind && !has_kind;
-    new.extend(old.iter().copied().filter(|it| keeps_all || !it.applies_to(kind)));
-    new
+    let is_replaced = if new.is_empty() { has_other_kind } else { has_kind || !has_other_kind };
+    is_replaced && old.contains(&Permission::Manage) && !new.contains(&Permission::Manage)
 }
 
 /// Returns a warning for each pattern grant that gives `user` access to a queue or topic. A failed

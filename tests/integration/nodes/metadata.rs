@@ -417,10 +417,15 @@ async fn r42_returning_node_does_not_honor_a_revoked_pattern_grant() {
     let pattern = tertulia_base::names::NamePattern::parse("q*").unwrap();
     let objects = &cluster.broker(0).objects;
     objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
-    objects.put_pattern_grant(&ana, "me", &pattern, "eva", [Permission::Send]).await.unwrap();
+    objects.put_pattern_grant(&ana, "me", &pattern, "eva", None, [Permission::Send]).await.unwrap();
     cluster.broker(2).objects.get_queue(&eva, "q").await.unwrap();
     cluster.stop_node(2).await;
-    cluster.broker(0).objects.delete_pattern_grant(&ana, "me", &pattern, "eva").await.unwrap();
+    cluster
+        .broker(0)
+        .objects
+        .delete_pattern_grant(&ana, "me", &pattern, "eva", None)
+        .await
+        .unwrap();
     cluster.start_node(2).await;
     let error = cluster.broker(2).objects.get_queue(&eva, "q").await.err();
     assert!(matches!(error, Some(BrokerError::Forbidden { .. })), "{error:?}");
