@@ -11,7 +11,6 @@ use crate::{BrokerError, BrokerResult, Caller, Credential, Outcome, RequestOrigi
 use futures_util::future::BoxFuture;
 use sha2::{Digest as _, Sha256};
 use std::sync::Arc;
-use std::time::Duration;
 use tertulia_base::ids::{Generation, UserId};
 use tertulia_base::limits;
 use tertulia_base::names::UserName;
@@ -249,12 +248,6 @@ impl Access {
     pub(super) fn is_token_valid(&self, claims: &TokenClaims, now_ms: u64) -> bool {
         claims.expires_ms > now_ms
             && self.token_verifier.as_ref().is_some_and(|it| it.has_key(&claims.key_fingerprint))
-    }
-
-    /// Shortens a wait so that it ends when the caller's token expires.
-    pub(crate) fn limit_wait(&self, caller: &Caller, wait: Duration) -> Duration {
-        let Some(claims) = caller.token() else { return wait };
-        wait.min(Duration::from_millis(claims.expires_ms.saturating_sub(self.clock.wall_ms())))
     }
 
     /// Returns whether `user` is an enabled OIDC user.

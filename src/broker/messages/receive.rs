@@ -165,9 +165,7 @@ impl Messaging {
     ) -> BrokerResult<Vec<ReceivedMessage>> {
         metrics::counter!("tertulia_receives_total").increment(1);
         let wait = Duration::from_secs(u64::try_from(request.wait_seconds).unwrap_or(0));
-        let until = Instant::now() + self.access.limit_wait(caller, wait);
-        let deadline = tokio::time::sleep_until(until);
-        tokio::pin!(deadline);
+        let until = Instant::now() + wait;
         let info = self.authorize_consumer(caller, source).await?;
         request.check_auto_ack()?;
         let side = if request.from_dead { Side::Dead } else { Side::Ready };
@@ -217,10 +215,16 @@ impl Messaging {
             on_idle();
             tokio::select! {
                 () = wakeup => {}
-                () = &mut deadline => return Ok(Vec::new()),
+                () = tokio::time::sleep_until(until) => return self.finish_wait(caller),
                 () = self.stopping.cancelled() => return Ok(Vec::new()),
             }
         }
+    }
+
+    /// Returns the result of a long poll that found no message. The credential is checked, so that
+    /// the result does not depend on whether a notification arrived after its expiry.
+    fn finish_wait(&self, caller: &Caller) -> BrokerResult<Vec<ReceivedMessage>> {
+        self.access.is_credential_valid(caller).then(Vec::new).ok_or(BrokerError::Unauthenticated)
     }
 
     /// Waits briefly for a message if this node has none, and returns whether it waited. An
@@ -588,6 +592,26 @@ mod tests {
         broker.access.update_user(&root, "eva", patch, None).await.unwrap();
         send(&broker, &root, "secret").await;
         assert_eq!(join_with_timeout(task).await.unwrap_err(), BrokerError::Unauthenticated);
+    }
+
+    #[tokio::test]
+    async fn long_poll_that_outlasts_its_credential_fails_without_a_message() {
+        let broker = broker();
+        let ana = user(&broker, "ana").await;
+        broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
+        let session = crate::testing::log_in(&broker, "ana").await;
+        let request = ReceiveRequest { wait_seconds: 3, ..long_poll() };
+        let is_idle = tokio::sync::Notify::new();
+        let poll =
+            broker.messages.receive(&session, Source::Queue("q"), request, || is_idle.notify_one());
+        tokio::pin!(poll);
+        tokio::select! {
+            biased;
+            result = &mut poll => panic!("the poll should wait, but returned {result:?}"),
+            () = is_idle.notified() => {}
+        }
+        broker.access.delete_all_sessions(&ana, "me").await.unwrap();
+        assert_eq!(poll.await.unwrap_err(), BrokerError::Unauthenticated);
     }
 
     #[tokio::test]
