@@ -214,9 +214,11 @@ rules! {
         CoordinatorsRunLinks = "F45",
     }
     /// Rules for rotating the cluster secret. A simulated cluster runs with and without the rule.
-    ROTATION: 1 = {
+    ROTATION: 2 = {
         /// Keys are rewrapped only while all members report the same first secret.
         RewrapRequiresAllMembers = "F48",
+        /// A secret is safe to remove only once no undecided vote needs it.
+        UndecidedVotesNeedTheirSecret = "R65",
     }
     /// Rules that the store enforces. Tests open a store with one of them disabled.
     STORAGE: 1 = {

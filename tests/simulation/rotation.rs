@@ -17,6 +17,7 @@ const QUEUE: &str = "/queues/orders";
 
 slow_tests! {
     h80_rotation_can_be_abandoned_while_a_member_is_offline: check_offline_member();
+    r65_interrupted_creation_survives_rotation: check_interrupted_creation();
     rotation_can_be_reversed_after_rewrapping: directed::run(3, MONITOR_INTERVAL, go_back);
 }
 
@@ -26,6 +27,15 @@ fn check_offline_member() -> TestResult {
     match without(Rule::RewrapRequiresAllMembers, run) {
         Err(error) if error.contains("the message is unavailable") => Ok(()),
         other => Err(format!("expected an unavailable message without F48, got {other:?}")),
+    }
+}
+
+fn check_interrupted_creation() -> TestResult {
+    let run = || directed::run(3, MONITOR_INTERVAL, rotate_after_interrupted_creation);
+    run()?;
+    match without(Rule::UndecidedVotesNeedTheirSecret, run) {
+        Err(error) if error.contains("the queue is unusable") => Ok(()),
+        other => Err(format!("expected an unusable queue without R65, got {other:?}")),
     }
 }
 
@@ -89,5 +99,30 @@ async fn go_back(script: Rc<Script>) -> TestResult {
         wait_for_phase(&script, phase).await?;
     }
     restart(&script, &[0, 1, 2], "old").await;
+    expect_message(&script).await
+}
+
+/// Only one member accepts a new queue before the secret is rotated. The next request for that name
+/// gets the queue decided, so its key must have been rewrapped [R65].
+async fn rotate_after_interrupted_creation(script: Rc<Script>) -> TestResult {
+    // The peers receive the prepare request at once, but are cut off before they respond to it.
+    let slow = |node| Fault::SlowCommits { node, commit_ms: 400, ms: 2_000 };
+    let cut = |to| Fault::Partition { from: 0, to, is_one_way: true, ms: 2_100 };
+    script.inject(vec![slow(1), slow(2)]).await;
+    let interrupt = async {
+        sleep(Duration::from_millis(200)).await;
+        script.inject(vec![cut(1), cut(2)]).await;
+        sleep(Duration::from_secs(2)).await;
+        restart(&script, &[0, 1, 2], "new,old").await;
+    };
+    if let (Ok(queue), ()) = tokio::join!(script.put(0, QUEUE, json!({})), interrupt) {
+        return Err(format!("the creation should have been interrupted: {queue}"));
+    }
+    wait_for_phase(&script, "removing").await?;
+    restart(&script, &[0, 1, 2], "new").await;
+    // Every majority now includes the member with the vote.
+    script.inject(vec![Fault::Kill { node: 2, down_ms: UNTIL_HEALED_MS }]).await;
+    let result = eventually(TIMEOUT / 2, async || send_message(&script).await).await;
+    result.map_err(|error| format!("the queue is unusable: {error}"))?;
     expect_message(&script).await
 }

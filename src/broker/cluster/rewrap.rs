@@ -126,7 +126,8 @@ impl ClusterControl {
         let mut records = self.registers.undecided(&Kind::WITH_WRAPPED_KEY).await?;
         // Read the catalog again, because a record may have been decided in the meantime.
         let decided = self.catalog.with_wrapped_key(|record| self.needs_old_secret(record)).len();
-        records.retain(|(_, record)| self.needs_old_secret(record));
+        let counts_votes = rule_on(Rule::UndecidedVotesNeedTheirSecret);
+        records.retain(|(_, record)| counts_votes && self.needs_old_secret(record));
         let count = decided + records.len();
         self.report_old_records(count, count == 0);
         for (key, _) in records.into_iter().take(BATCH_MAX) {
