@@ -38,7 +38,9 @@ impl Fetcher {
         spawn: Arc<dyn Spawn>,
     ) -> Result<Self, String> {
         let mut roots = rustls::RootCertStore::empty();
-        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+        if !matches!(settings.key_source, KeySource::File(_)) {
+            roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+        }
         if let Some(file) = &settings.ca_file {
             let certificates = CertificateDer::pem_file_iter(file).into_iter().flatten();
             if roots.add_parsable_certificates(certificates.map_while(Result::ok)).0 == 0 {
