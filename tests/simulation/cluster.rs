@@ -227,6 +227,9 @@ impl Cluster {
         let mut settings = Settings::default();
         settings.http.listen = (Ipv4Addr::UNSPECIFIED, HTTP_PORT).into();
         settings.auth.registration = RegistrationPolicy::Open;
+        // Directed scenarios use no tokens.
+        settings.auth.oidc =
+            self.shared.monitor_interval.is_none().then(crate::scenarios::oidc_settings);
         // A tiny cache forces rows to be reread from disk, which exposes corruption.
         settings.store.cache_bytes = 1 << 16;
         // Small segments cause many checkpoints per run.

@@ -1,4 +1,4 @@
-//! Checks that every API operation that changes or lists messages has a simulated client.
+//! Checks that every API operation that makes a change or lists messages has a simulated client.
 
 use crate::cluster::{CLIENTS, Cluster};
 use crate::workload::{self, Shared};
@@ -8,18 +8,21 @@ use std::time::Duration;
 use tertulia_api::spec::operations::{OPERATIONS, Operation};
 
 const SEED: u64 = 1;
-/// The simulated time after which the test gives up. A passing run needs only a few seconds.
+/// The simulated time after which the test gives up. A passing run needs a fraction of it.
 const TIME_LIMIT: Duration = Duration::from_secs(60);
 
 /// The tags of operations that need no client. Listing exemptions rather than requirements means
 /// that a new operation needs a client by default.
-const EXEMPT_TAGS: [&str; 5] = ["users", "sessions", "api_keys", "stats", "operations"];
+const EXEMPT_TAGS: [&str; 2] = ["stats", "operations"];
+/// The tags of operations that need a client only if they make a change. The same applies to grants.
+const ACCESS_TAGS: [&str; 3] = ["users", "sessions", "api_keys"];
 const EXEMPT_IDS: [&str; 5] =
     ["list_queues", "list_topics", "get_topic", "list_subscriptions", "test_filters"];
 
 fn needs_client(operation: &Operation) -> bool {
     let is_exempt = EXEMPT_TAGS.contains(&operation.tag) || EXEMPT_IDS.contains(&operation.id);
-    !is_exempt && !operation.path.contains("/grants")
+    let is_access = ACCESS_TAGS.contains(&operation.tag) || operation.path.contains("/grants");
+    !is_exempt && (!is_access || operation.method != "GET")
 }
 
 /// Runs the simulation's clients against one healthy node until every operation has succeeded at

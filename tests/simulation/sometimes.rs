@@ -63,6 +63,9 @@ pub const REDRIVEN_TO_SOURCE_BY_ID: &str =
 pub const REDRIVEN_BY_ID: &str = "a dead letter was redriven in place by its id";
 pub const FOUND_BY_ID: &str = "a message was fetched by its id";
 pub const LISTED: &str = "a listing was checked for a message that must be in it";
+pub const GRANT_REVOKED: &str = "a grant was tried before and after its revocation";
+pub const CREDENTIAL_REVOKED: &str = "a session or limited key was tried after its revocation";
+pub const TOKEN_USER_DISABLED: &str = "an OIDC token was tried after its user was disabled";
 pub const FORCE_RELEASED: &str = "a lease was force-released";
 pub const SUBSCRIPTION_PURGED: &str = "a message was purged from a subscription";
 pub const TOPIC_RECREATED: &str = "a topic was deleted with messages and created again";
@@ -102,6 +105,9 @@ const POINTS: &[&str] = &[
     REDRIVEN_BY_ID,
     FOUND_BY_ID,
     LISTED,
+    GRANT_REVOKED,
+    CREDENTIAL_REVOKED,
+    TOKEN_USER_DISABLED,
     FORCE_RELEASED,
     SUBSCRIPTION_PURGED,
     TOPIC_RECREATED,

@@ -1,10 +1,11 @@
 //! Scenarios that check their own invariants: key reuse, key races, moves, timers, listings, group
-//! order, retries and management.
+//! order, retries, management and credentials.
 //!
 //! The checker in `common::check` identifies a message by its queue and body. These scenarios send
 //! the same body several times or move it between queues, so each keeps its own records and checks
 //! them after draining its queues.
 
+mod credentials;
 mod keys;
 mod management;
 mod moves;
@@ -13,7 +14,10 @@ mod retries;
 mod tags;
 mod timers;
 
+pub use credentials::oidc_settings;
+
 use crate::common::reply::{Reply, is_empty};
+use crate::connection::Connection;
 use crate::workload::{Client, DRAIN_TIMEOUT, Shared};
 use hyper::Method;
 use serde_json::{Value, json};
@@ -183,6 +187,7 @@ pub fn start(shared: &Rc<Shared>, seed: u64, nodes: usize) -> Vec<JoinHandle<()>
             spawn_local(management::manage_subscription(session(12))),
             spawn_local(retries::on_queue(session(15))),
             spawn_local(tags::run([40, 41].map(session))),
+            spawn_local(credentials::run(session(30), Connection::new(shared, seed, 431, nodes))),
         ]);
     }
     if !is_first_half || shared.runs_all_scenarios {
