@@ -58,7 +58,7 @@ impl Objects {
             caller.audit("update_tags", ("queue", name), detail.trim());
             Ok(Step::Write(self.next_version_draft(latest, Queue { tags, ..queue.clone() })))
         };
-        to_entry(&key, self.records.update(&key, rule).await?)
+        to_entry(&key, self.records.update_audited(caller, &key, &[], rule).await?)
     }
 }
 
