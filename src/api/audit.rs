@@ -76,6 +76,7 @@ fn parameter_key(placeholder: &str) -> Option<&'static str> {
         "{session_id}" => "session",
         "{api_key_id}" => "api_key",
         "{message_id}" => "message",
+        "{task_id}" => "task",
         "{consumer_id}" => "consumer",
         "{node}" => "node",
         _ => return None,

@@ -52,6 +52,7 @@ codes! {
     SUBSCRIPTION_NOT_FOUND = "subscription-not-found", 404, "Subscription not found";
     MESSAGE_NOT_FOUND = "message-not-found", 404, "Message not found";
     CONSUMER_NOT_FOUND = "consumer-not-found", 404, "Consumer not found";
+    MOVE_TASK_NOT_FOUND = "move-task-not-found", 404, "Move task not found";
     METHOD_NOT_ALLOWED = "method-not-allowed", 405, "Method not allowed";
     BODY_TIMEOUT = "body-timeout", 408, "Timed out reading the request body", retry;
     ALREADY_EXISTS = "already-exists", 409, "The name is already in use";
@@ -62,6 +63,7 @@ codes! {
     DRAINING = "draining", 409, "The queue is draining";
     NOT_DELAYED = "not-delayed", 409, "The message is not delayed";
     NOT_LEASED = "not-leased", 409, "The message is not leased";
+    MOVE_TASK_RUNNING = "move-task-running", 409, "A move task is already running";
     DELIVERS_TO_QUEUE = "delivers-to-queue", 409, "The subscription delivers to a queue";
     LAYOUT_CHANGE_IN_PROGRESS = "layout-change-in-progress", 409, "Another layout change is in progress";
     WOULD_LOSE_DATA = "would-lose-data", 409, "The operation could permanently lose messages";

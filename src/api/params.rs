@@ -144,6 +144,8 @@ segments! {
     SessionSegment, |text| check_id("path.session_id", text), string_schema(OPAQUE_PATTERN, 1, ID_CHARS_MAX);
     /// An API key id.
     ApiKeySegment, |text| check_id("path.api_key_id", text), string_schema(OPAQUE_PATTERN, 1, ID_CHARS_MAX);
+    /// A move task id.
+    TaskSegment, |text| check_id("path.task_id", text), string_schema(OPAQUE_PATTERN, 1, ID_CHARS_MAX);
     /// A consumer id.
     ConsumerSegment, |text| check_id("path.consumer_id", text), string_schema(OPAQUE_PATTERN, 1, ID_CHARS_MAX);
     /// A message id. A malformed id is reported as `message-not-found`.

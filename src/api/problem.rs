@@ -278,6 +278,8 @@ fn error_code(error: &BrokerError) -> Code {
         BrokerError::Draining => codes::DRAINING,
         BrokerError::NotDelayed => codes::NOT_DELAYED,
         BrokerError::NotLeased => codes::NOT_LEASED,
+        BrokerError::MoveTaskNotFound => codes::MOVE_TASK_NOT_FOUND,
+        BrokerError::MoveTaskRunning => codes::MOVE_TASK_RUNNING,
         BrokerError::LayoutChangeInProgress => codes::LAYOUT_CHANGE_IN_PROGRESS,
         BrokerError::WouldLoseData(_) => codes::WOULD_LOSE_DATA,
         BrokerError::PreconditionFailed => codes::PRECONDITION_FAILED,

@@ -80,6 +80,7 @@ fn object_kind(parameter: &str) -> Option<&'static str> {
         "{subscription}" => Some("subscription"),
         "{username}" => Some("user"),
         "{message_id}" => Some("message"),
+        "{task_id}" => Some("move task"),
         "{consumer_id}" => Some("consumer"),
         "{session_id}" => Some("session"),
         "{api_key_id}" => Some("API key"),

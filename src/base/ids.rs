@@ -111,6 +111,10 @@ impl ApiKeyId {
 }
 
 random_id!(
+    /// Identifies a move task.
+    MoveTaskId
+);
+random_id!(
     /// Identifies a receive request. Only that request's extensions, confirmations and retries
     /// reuse the id [F9].
     RequesterId

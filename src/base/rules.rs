@@ -205,7 +205,9 @@ rules! {
         SuspectsAreDeliveredAlone = "R61",
     }
     /// Rules for links and moves. A simulated cluster runs with and without the rule.
-    TRANSFERS: 3 = {
+    TRANSFERS: 4 = {
+        /// A move task waits for leased messages, which a failed dispatcher may have left behind.
+        MoveTasksWaitForLeases = "F55",
         /// A link pins a keyed message on a majority before it copies the message.
         LinksPinKeyedMessages = "F47",
         /// A move stops between two messages when it runs out of time, never during a copy.

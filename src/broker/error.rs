@@ -134,6 +134,10 @@ pub enum BrokerError {
     NotDelayed,
     #[error("the message is not leased by any consumer; get the message to check its state")]
     NotLeased,
+    #[error("move task not found; list the queue's move tasks to see their ids")]
+    MoveTaskNotFound,
+    #[error("a move task is already running for this queue; wait for it to end, or cancel it")]
+    MoveTaskRunning,
     /// Another layout change is in progress, or the layout kept changing concurrently.
     #[error(
         "another layout change is in progress or has just completed; check GET /v1/cluster/layout and retry"

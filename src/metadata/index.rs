@@ -28,6 +28,8 @@ pub(super) struct Index {
     /// Live and sealed queues and topics. A sealed one still has data until its name is free.
     pub(super) streams: BTreeMap<Generation, RecordKey>,
     pub(super) owned_queues: BTreeMap<UserId, BTreeSet<QueueName>>,
+    /// Live queues with a running move task.
+    pub(super) moving_queues: BTreeSet<RecordKey>,
     pub(super) owned_topics: BTreeMap<UserId, BTreeSet<TopicName>>,
     /// Live and sealed subscriptions, by their own generation.
     pub(super) subscriptions_by_generation: BTreeMap<Generation, RecordKey>,
@@ -181,6 +183,9 @@ impl Index {
                 if let Some(name) = queue_name(key) {
                     self.owned_queues.entry(queue.owner).or_default().insert(name);
                 }
+                if queue.move_tasks.running().is_some() {
+                    self.moving_queues.insert(key.clone());
+                }
             }
             Value::Topic(topic) => {
                 self.streams.insert(record.generation, key.clone());
@@ -231,6 +236,7 @@ impl Index {
                 if let Some(name) = queue_name(key) {
                     remove_from_set(&mut self.owned_queues, &queue.owner, &name);
                 }
+                self.moving_queues.remove(key);
             }
             Value::Topic(topic) => {
                 if let Some(name) = topic_name(key) {

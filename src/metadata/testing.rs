@@ -194,6 +194,7 @@ pub fn queue(name: &str) -> (RecordKey, Draft) {
         updated_ms,
         purges: 0,
         tags: BTreeMap::new(),
+        move_tasks: Default::default(),
     };
     let (generation, value) = (Generation([1; 16]), Value::Queue(queue));
     (RecordKey::new(Kind::Queue, name), Draft { generation, state: RecordState::Live, value })

@@ -3,9 +3,11 @@
 //! wins [F8].
 
 mod identity;
+mod move_tasks;
 mod wrapped;
 
 pub use identity::{ApiKey, NameLimits, Quotas, Session, User};
+pub use move_tasks::{CredentialId, MoveTask, MoveTaskState, MoveTasks, TaskCreator};
 
 use crate::layout::versions::Layout;
 use crate::settings::{QueueConfig, SubscriptionConfig, TopicConfig};
@@ -260,7 +262,7 @@ pub enum Start {
     Earliest,
 }
 
-/// The queue to which the broker moves a subscription's messages.
+/// The queue to which the broker moves the messages of a subscription or a move task.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Target {
     pub name: String,
@@ -334,6 +336,7 @@ pub struct Queue {
     pub purges: u64,
     /// Key-value metadata that users define. The broker does not interpret it.
     pub tags: BTreeMap<String, String>,
+    pub move_tasks: MoveTasks,
 }
 
 impl std::fmt::Debug for Queue {

@@ -279,6 +279,7 @@ pub async fn put_queue(
         updated_ms: 0,
         purges: 0,
         tags: BTreeMap::new(),
+        move_tasks: Default::default(),
     };
     let draft = Draft { generation, state: RecordState::Live, value: Value::Queue(queue) };
     registers.change(RecordKey::new(Kind::Queue, "q"), 0, draft).await.unwrap();

@@ -57,6 +57,7 @@ pub const SERVED_DURING_REJOIN: &str =
 pub const BATCH_SETTLED: &str = "several leases were settled in one request";
 pub const PUSHED: &str = "a message was pushed over an event stream";
 // Points that `scenarios` records.
+pub const MOVED_BY_TASK: &str = "a move task completed after moving a message";
 pub const MOVED_BY_ID: &str = "a message was moved by its id";
 pub const REDRIVEN_TO_SOURCE_BY_ID: &str =
     "a message was redriven out of a dead-letter queue by its id";
@@ -100,6 +101,7 @@ const KEY_RACE: &str = "two sends with the same key overlapped";
 const POINTS: &[&str] = &[
     BATCH_SETTLED,
     PUSHED,
+    MOVED_BY_TASK,
     MOVED_BY_ID,
     REDRIVEN_TO_SOURCE_BY_ID,
     REDRIVEN_BY_ID,

@@ -141,6 +141,7 @@ fn openapi_bounds_match_validation() {
     check::<browse::RedriveRequest>(&json!({ "message_ids": ["a"] }));
     check::<super::failures::RetryRequest>(&json!({ "message_ids": ["a"] }));
     check::<browse::MoveRequest>(&json!({ "to": "a", "message_ids": ["a"] }));
+    check::<move_tasks::MoveTaskRequest>(&json!({}));
     check::<subscriptions::FilterTestRequest>(&json!({}));
     check::<browse::RescheduleRequest>(&json!({ "delay_seconds": 1 }));
     check::<settlements::LeaseExtension>(&json!({ "lease_seconds": 1 }));

@@ -10,6 +10,7 @@ pub mod failures;
 pub mod grants;
 pub mod layout;
 pub mod messages;
+pub mod move_tasks;
 pub mod objects;
 pub mod ok_to_stop;
 pub mod operations;
@@ -62,6 +63,7 @@ pub fn bounds() -> Vec<(String, &'static [Bound])> {
         entry::<browse::RedriveRequest>(),
         entry::<failures::RetryRequest>(),
         entry::<browse::MoveRequest>(),
+        entry::<move_tasks::MoveTaskRequest>(),
         entry::<subscriptions::FilterTestRequest>(),
         entry::<browse::RescheduleRequest>(),
         entry::<settlements::LeaseExtension>(),

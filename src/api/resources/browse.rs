@@ -144,13 +144,19 @@ impl BrowseRoutes {
         let selection = RedriveRequest { max_messages, message_ids }.into();
         let future =
             auth.app.broker.messages.move_messages(&auth.caller, (&queue.0.0, &to), selection);
-        let report = Box::pin(future).await.map_err(|error| match error {
-            BrokerError::Draining | BrokerError::Forbidden { required: "send" } => {
-                Problem::from(error).with_name("target queue", &to)
-            }
-            _ => Problem::from(error),
-        })?;
+        let report =
+            Box::pin(future).await.map_err(|error| move_problem(error, Some(to.as_str())))?;
         Ok(JsonResponse::ok(report.into()))
+    }
+}
+
+/// Converts the error of a move, and names the destination if the error concerns it.
+pub(super) fn move_problem(error: BrokerError, to: Option<&str>) -> Problem {
+    let is_about_target =
+        matches!(error, BrokerError::Draining | BrokerError::Forbidden { required: "send" });
+    match to.filter(|_| is_about_target) {
+        Some(to) => Problem::from(error).with_name("target queue", to),
+        None => Problem::from(error),
     }
 }
 

@@ -5,6 +5,7 @@ pub mod api_keys;
 pub mod browse;
 pub mod grants;
 pub mod messages;
+pub mod move_tasks;
 pub mod operations;
 pub mod queues;
 pub mod sessions;
@@ -27,7 +28,7 @@ pub type Resources = (
     queues::QueueRoutes,
     grants::GrantRoutes,
     messages::MessageRoutes,
-    browse::BrowseRoutes,
+    (browse::BrowseRoutes, move_tasks::MoveTaskRoutes),
     MessageStreamRoutes,
     settlements::SettlementRoutes,
     topics::TopicRoutes,
@@ -45,7 +46,7 @@ pub const RESOURCES: Resources = (
     queues::QueueRoutes,
     grants::GrantRoutes,
     messages::MessageRoutes,
-    browse::BrowseRoutes,
+    (browse::BrowseRoutes, move_tasks::MoveTaskRoutes),
     MessageStreamRoutes,
     settlements::SettlementRoutes,
     topics::TopicRoutes,

@@ -39,6 +39,7 @@ pub fn request(operation: &str) -> Option<&'static str> {
             r#"{"max_messages": 100}"#
         }
         "move_messages" => r#"{"to": "parked", "max_messages": 100}"#,
+        "start_move_task" => r#"{"max_messages_per_second": 50}"#,
         "test_filters" => {
             r#"{"routing_key": "sports.football", "filter": {"routing_key": "*.football"}}"#
         }
@@ -108,6 +109,7 @@ pub fn path_parameter(operation: &str, name: &str) -> Option<&'static str> {
         (_, "receipt") => "AQ9fX3JlY2VpcHRfX2Zyb21fX3JlY2VpdmU",
         (_, "message_id") => "Xk2abcdefgh",
         (_, "consumer_id") => "5f0c1d2e3a4b5c6d7e8f9a0b1c2d3e4f",
+        (_, "task_id") => "bW92ZV90YXNrX29yZGVycw",
         (_, "session_id") => "c2Vzc2lvbl9vZl9hbGljZQ",
         (_, "api_key_id") => "YXBpX2tleV9vZl9hbGljZQ",
         _ => return None,
@@ -147,6 +149,9 @@ const SUBSCRIPTION: &str = r#"{"topic": "news", "name": "sports", "owner": "alic
     "stats": {"ready": 1, "blocked": 0, "leased": 0, "delayed": 0, "retrying": 0, "dead": 0,
     "bytes": 312, "oldest_age_seconds": 7, "failures_per_second": 0, "consumers_waiting": 0,
     "replicas": [{"node": "5f0c1d2e3a4b5c6d", "state": "in_sync"}], "approximate": false}}"#;
+const MOVE_TASK: &str = r#"{"task_id": "bW92ZV90YXNrX29yZGVycw", "state": "running",
+    "max_messages_per_second": 50, "started_by": "alice", "started_at": "2026-01-02T03:04:05.678Z",
+    "total_count": 1200, "moved_count": 350, "skipped_count": 0}"#;
 const GRANT: &str = r#"{"username": "*", "permissions": ["send", "receive"], "granted_by": "alice",
     "granted_at": "2026-01-02T03:04:05.678Z"}"#;
 
@@ -215,6 +220,8 @@ pub fn response(schema: &str) -> Option<String> {
         "SubscriptionPage" => page(&with_defaults::<DeliveryChange>(SUBSCRIPTION)),
         "BrowsedMessage" => MESSAGE.to_owned(),
         "MessagePage" => page(MESSAGE),
+        "MoveTaskView" => MOVE_TASK.to_owned(),
+        "MoveTaskList" => page(MOVE_TASK),
         "GrantView" => GRANT.to_owned(),
         "GrantPage" => page(GRANT),
         other => return message_or_status_response(other),

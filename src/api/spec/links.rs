@@ -48,6 +48,11 @@ static LINKS: &[OperationLinks] = &[
         to: &["force_release_message"],
         parameters: &[QUEUE, ("message_id", "$response.body#/messages/0/id")],
     },
+    OperationLinks {
+        from: "start_move_task",
+        to: &["cancel_move_task"],
+        parameters: &[QUEUE, ("task_id", "$response.body#/task_id")],
+    },
     OperationLinks { from: "put_topic", to: &["publish_messages"], parameters: &[TOPIC] },
     OperationLinks {
         from: "put_subscription",

@@ -16,6 +16,7 @@ pub mod quotas;
 pub(super) mod rate_limits;
 pub mod sessions;
 pub mod signatures;
+mod task_creators;
 pub mod users;
 
 use super::records::Records;

@@ -8,7 +8,8 @@ mod force_release;
 pub(super) mod links;
 #[cfg(test)]
 mod maintenance_tests;
-mod moves;
+pub mod move_tasks;
+pub mod moves;
 pub mod publish;
 pub mod receipts;
 pub mod receive;

@@ -6,24 +6,30 @@
 use super::Messaging;
 use super::browse::saturating_i64;
 use super::redrive::{PAGE_SIZE, RedriveReport, Selection};
-use super::reschedule::copy_for_move;
+use super::reschedule::{Skips, copy_for_move};
 use super::sources::{Source, SourceInfo};
-use crate::{BrokerError, BrokerResult, Caller};
-use std::collections::BTreeSet;
+use crate::{BrokerError, BrokerResult, Caller, FieldViolation};
 use tertulia_base::limits::{OPERATION_TIMEOUT, REDRIVE_BATCH_MAX};
 use tertulia_protocol::record::{DeletionState, Permission};
 use tertulia_replication::operations::browse::{BrowseOptions, MessageSnapshot};
 use tertulia_replication::operations::send::NewMessage;
 use tokio::time::Instant;
 
+/// How an error describes a missing target. No queue name can contain it.
+const MISSING: &str = "does not exist";
+
+/// Returns whether a violation reports that the target queue of a move does not exist.
+#[must_use]
+pub fn is_missing_target(violation: &FieldViolation) -> bool {
+    violation.field == "to" && violation.message.contains(MISSING)
+}
+
 /// The source and target queue of a move.
-struct Route {
+pub(super) struct Route {
     from: SourceInfo,
-    to: SourceInfo,
+    pub(super) to: SourceInfo,
     /// The maximum message size of `to`.
     message_bytes_max: usize,
-    /// Groups with a skipped message. Their later messages are skipped too, to preserve the order.
-    blocked_groups: BTreeSet<String>,
 }
 
 impl Route {
@@ -53,7 +59,7 @@ impl Messaging {
         selection: Selection,
     ) -> BrokerResult<RedriveReport> {
         caller.audit_attempt(&format!("to={}", crate::audit::safe_name(to)));
-        let route = &mut self.resolve_route(caller, from, to).await?;
+        let route = &self.resolve_route(caller, from, to).await?;
         let mut report = RedriveReport::default();
         let result = match selection {
             Selection::Oldest(max) => {
@@ -67,17 +73,31 @@ impl Messaging {
         Ok(report)
     }
 
-    async fn resolve_route(&self, caller: &Caller, from: &str, to: &str) -> BrokerResult<Route> {
+    /// Resolves the queue that messages are moved out of.
+    pub(super) async fn resolve_move_source(
+        &self,
+        caller: &Caller,
+        queue: &str,
+    ) -> BrokerResult<SourceInfo> {
+        self.resolve_source(caller, Source::Queue(queue), Permission::Manage).await?;
+        // Also require the receive permission. Otherwise the caller could read the messages by
+        // moving them to a queue that it can receive from.
+        self.resolve_source(caller, Source::Queue(queue), Permission::Receive).await
+    }
+
+    pub(super) async fn resolve_route(
+        &self,
+        caller: &Caller,
+        from: &str,
+        to: &str,
+    ) -> BrokerResult<Route> {
         let invalid_target = |reason: &str| {
             let message =
                 format!("target queue `{to}` {reason}; choose another queue of the same owner");
             BrokerError::invalid("to", "invalid", message)
         };
-        let missing_target = || invalid_target("does not exist");
-        self.resolve_source(caller, Source::Queue(from), Permission::Manage).await?;
-        // Also require the receive permission. Otherwise the caller could read the messages by
-        // moving them to a queue that it can receive from.
-        let from = self.resolve_source(caller, Source::Queue(from), Permission::Receive).await?;
+        let missing_target = || invalid_target(MISSING);
+        let from = self.resolve_move_source(caller, from).await?;
         let to = match self.resolve_source(caller, Source::Queue(to), Permission::Send).await {
             Err(BrokerError::QueueNotFound) => return Err(missing_target()),
             other => other?,
@@ -95,19 +115,19 @@ impl Messaging {
             return Err(BrokerError::Draining);
         }
         let message_bytes_max = usize::try_from(queue.config.max_message_bytes).unwrap_or(0);
-        Ok(Route { from, to, message_bytes_max, blocked_groups: BTreeSet::new() })
+        Ok(Route { from, to, message_bytes_max })
     }
 
     async fn move_oldest(
         &self,
         caller: &Caller,
-        route: &mut Route,
+        route: &Route,
         max: usize,
         report: &mut RedriveReport,
     ) -> BrokerResult<()> {
         // Reserve half of the time for the last page and the response.
         let (from, deadline) = (route.from.clone(), Instant::now() + OPERATION_TIMEOUT / 2);
-        let mut after = None;
+        let (mut after, mut skips) = (None, Skips::default());
         while (report.moved as usize) < max && Instant::now() < deadline {
             let limit = PAGE_SIZE.min(max - report.moved as usize);
             let options = BrowseOptions {
@@ -120,7 +140,7 @@ impl Messaging {
             let query =
                 self.operations.browse(&from.stream, from.reader, options, from.retention_ms);
             let page = self.translate_result(&from.address, query.await).await?;
-            self.move_snapshots(caller, route, &page.items, report).await?;
+            self.move_snapshots(caller, route, &page.items, &mut skips, report).await?;
             after = page.next;
             if after.is_none() {
                 return Ok(());
@@ -147,10 +167,11 @@ impl Messaging {
         &self,
         caller: &Caller,
         queue: &str,
-        route: &mut Route,
+        route: &Route,
         ids: &[String],
         report: &mut RedriveReport,
     ) -> BrokerResult<()> {
+        let mut skips = Skips::default();
         for id in self.sort_oldest_first(caller, Source::Queue(queue), ids).await? {
             let (from, id) =
                 self.resolve_message(caller, Source::Queue(queue), Permission::Manage, id).await?;
@@ -159,18 +180,21 @@ impl Messaging {
             }
             let lookup = self.operations.find(&from.stream, from.reader, id, from.retention_ms);
             match self.translate_result(&from.address, lookup.await).await? {
-                Some(snapshot) => self.move_snapshots(caller, route, &[snapshot], report).await?,
+                Some(snapshot) => {
+                    self.move_snapshots(caller, route, &[snapshot], &mut skips, report).await?
+                }
                 None => report.skipped += 1,
             }
         }
         Ok(())
     }
 
-    async fn move_snapshots(
+    pub(super) async fn move_snapshots(
         &self,
         caller: &Caller,
-        route: &mut Route,
+        route: &Route,
         snapshots: &[MessageSnapshot],
+        skips: &mut Skips,
         report: &mut RedriveReport,
     ) -> BrokerResult<()> {
         let _memory =
@@ -178,6 +202,6 @@ impl Messaging {
         let to = &route.to;
         let items =
             snapshots.iter().map(|snapshot| (snapshot, to, route.prepare_copy(snapshot))).collect();
-        self.move_batch(&route.from, items, &mut route.blocked_groups, report).await
+        self.move_batch(&route.from, items, skips, report).await
     }
 }

@@ -3,10 +3,10 @@
 
 use super::Messaging;
 use super::browse::saturating_i64;
-use super::reschedule::copy_for_move;
+use super::reschedule::{Skips, copy_for_move};
 use super::sources::{Source, SourceInfo};
 use crate::{BrokerError, BrokerResult, Caller, Outcome};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use tertulia_base::limits::{OPERATION_TIMEOUT, REDRIVE_BATCH_MAX};
 use tertulia_protocol::record::{DeletionState, Permission};
 use tertulia_protocol::stream::{MessageId, MessageState};
@@ -133,7 +133,7 @@ impl Messaging {
             limit: PAGE_SIZE,
             bytes_max: self.memory.page_bytes_max(),
         };
-        let mut blocked_groups = BTreeSet::new();
+        let mut skips = Skips::default();
         while from.is_queue() {
             let query =
                 self.operations.browse(&from.stream, from.reader, options, from.retention_ms);
@@ -142,9 +142,8 @@ impl Messaging {
             page.items.retain(|snapshot| snapshot.content.dead_letter.is_some());
             let _memory =
                 self.reserve_memory(caller, page.items.iter().map(|snapshot| &snapshot.content))?;
-            let is_complete = self
-                .move_to_origin(caller, from, &page.items, (max, &mut blocked_groups), report)
-                .await?;
+            let is_complete =
+                self.move_to_origin(caller, from, &page.items, (max, &mut skips), report).await?;
             if !is_complete || (page.next.is_some() && Instant::now() >= deadline) {
                 return Ok(false);
             }
@@ -190,7 +189,7 @@ impl Messaging {
         ids: &[String],
         report: &mut RedriveReport,
     ) -> BrokerResult<()> {
-        let mut blocked_groups = BTreeSet::new();
+        let mut skips = Skips::default();
         for id in self.sort_oldest_first(caller, source, ids).await? {
             let (from, id) = self.resolve_message(caller, source, Permission::Manage, id).await?;
             let lookup = self.operations.find(&from.stream, from.reader, id, from.retention_ms);
@@ -200,14 +199,14 @@ impl Messaging {
                         caller,
                         &from,
                         &[snapshot],
-                        (usize::MAX, &mut blocked_groups),
+                        (usize::MAX, &mut skips),
                         report,
                     )
                     .await?;
                 }
                 Some(snapshot) if snapshot.dead_letter.is_some() => {
                     let group = snapshot.content.group;
-                    let is_blocked = group.as_ref().is_some_and(|it| blocked_groups.contains(it));
+                    let is_blocked = group.as_ref().is_some_and(|it| skips.groups.contains(it));
                     let outcome = match snapshot.state == MessageState::Dead && !is_blocked {
                         true => {
                             self.operations
@@ -223,7 +222,7 @@ impl Messaging {
                             report.remaining += 1
                         }
                     }
-                    blocked_groups.extend(group.filter(|_| outcome != SettleOutcome::Done));
+                    skips.groups.extend(group.filter(|_| outcome != SettleOutcome::Done));
                 }
                 _ => report.skipped += 1,
             }
@@ -233,12 +232,12 @@ impl Messaging {
 
     /// Moves messages from a dead-letter queue back to their origins until `report.moved` reaches
     /// `max`. Returns whether all messages were examined.
-    async fn move_to_origin(
+    pub(super) async fn move_to_origin(
         &self,
         caller: &Caller,
         from: &SourceInfo,
         mut messages: &[MessageSnapshot],
-        (max, blocked_groups): (usize, &mut BTreeSet<String>),
+        (max, skips): (usize, &mut Skips),
         report: &mut RedriveReport,
     ) -> BrokerResult<bool> {
         // As with a move, the caller could read the messages in their destination.
@@ -289,7 +288,7 @@ impl Messaging {
                     Some(NewMessage { only_subscription, ..copy_for_move(from, snapshot, to) }),
                 ));
             }
-            self.move_batch(from, moves, blocked_groups, report).await?;
+            self.move_batch(from, moves, skips, report).await?;
             messages = rest;
         }
     }

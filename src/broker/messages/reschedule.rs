@@ -29,6 +29,15 @@ pub struct RescheduledMessage {
     pub ready_ms: u64,
 }
 
+/// What the messages that a move has skipped so far mean for the rest of it.
+#[derive(Default)]
+pub(super) struct Skips {
+    /// Groups with a skipped message. Their later messages are skipped too, to preserve the order.
+    pub(super) groups: BTreeSet<String>,
+    /// Whether a message was skipped because of a lease, so that a later attempt may move it.
+    pub(super) has_leased: bool,
+}
+
 impl Messaging {
     /// Changes the delivery time of a message that is not due yet. The message keeps its id, its
     /// failure count and its position in its group.
@@ -103,24 +112,24 @@ impl Messaging {
     }
 
     /// Moves messages from `from` to their targets and counts them in `report`. A message is
-    /// skipped if its `NewMessage` is `None`, if it is leased, or if its group is in
-    /// `blocked_groups`. The groups of skipped messages are added to `blocked_groups`, so that
-    /// later messages do not overtake them.
+    /// skipped if its `NewMessage` is `None`, if it is leased, or if its group is in `skips`.
+    /// Skipped messages are added to `skips`, so that later messages do not overtake them.
     pub(super) async fn move_batch(
         &self,
         from: &SourceInfo,
         items: Vec<(&MessageSnapshot, &SourceInfo, Option<NewMessage>)>,
-        blocked_groups: &mut BTreeSet<String>,
+        skips: &mut Skips,
         report: &mut RedriveReport,
     ) -> BrokerResult<()> {
         let (mut moves, mut targets) = (Vec::new(), Vec::new());
         for (snapshot, to, copy) in items {
             let is_blocked =
-                snapshot.content.group.as_ref().is_some_and(|it| blocked_groups.contains(it));
+                snapshot.content.group.as_ref().is_some_and(|it| skips.groups.contains(it));
             let Some(copy) = copy.filter(|_| !is_blocked && snapshot.state != MessageState::Leased)
             else {
                 report.skipped += 1;
-                blocked_groups.extend(snapshot.content.group.clone());
+                skips.has_leased |= snapshot.state == MessageState::Leased;
+                skips.groups.extend(snapshot.content.group.clone());
                 continue;
             };
             let sender =
@@ -142,7 +151,8 @@ impl Messaging {
                 MoveOutcome::Done => report.moved += 1,
                 MoveOutcome::Skipped if result.is_ok() => {
                     report.skipped += 1;
-                    blocked_groups.extend(snapshot.content.group.clone());
+                    skips.has_leased = true;
+                    skips.groups.extend(snapshot.content.group.clone());
                 }
                 MoveOutcome::Rejected(error) if result.is_ok() => {
                     result = Err(self.translate_error(&to.address, error).await)

@@ -85,9 +85,9 @@ impl Objects {
             let detail = self.describe_deletion(&record, policy);
             caller.audit_attempt(&detail);
             match self.try_delete_object(&key, &record, object, policy).await {
-                // Another request changed the record concurrently. Retry unless the caller
-                // specified a version.
-                Err(BrokerError::PreconditionFailed) if if_match.is_none() => {}
+                // Another request changed the record concurrently. Retry, which checks `If-Match`
+                // again: the progress of a move task does not change the etag.
+                Err(BrokerError::PreconditionFailed) => {}
                 Err(error) => return Err(error),
                 Ok(outcome) => {
                     let event =

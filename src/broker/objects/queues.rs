@@ -319,6 +319,7 @@ impl Objects {
             updated_ms: now_ms,
             purges: 0,
             tags: declaration.tags.clone(),
+            move_tasks: Default::default(),
         };
         Ok(Draft { generation, state: RecordState::Live, value: Value::Queue(queue) })
     }

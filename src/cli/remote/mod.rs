@@ -17,6 +17,7 @@ mod grants;
 mod last_received;
 mod lines;
 mod login;
+mod move_tasks;
 pub(super) mod names;
 mod output;
 mod parsers;
@@ -103,6 +104,11 @@ pub(super) enum RemoteCommand {
     DeadLetters(RemoteArgs<dead_letters::DeadLettersFlags>),
     /// Return dead letters to their source queue or subscription
     Redrive(RemoteArgs<redrive::RedriveFlags>),
+    /// Move or redrive the messages of a queue in the background
+    #[command(after_help = "Examples:\n  tertulia move-task start orders-dead --rate 50\n  \
+                            tertulia move-task start orders --to parked\n  \
+                            tertulia move-task list orders")]
+    MoveTask(RemoteSubcommand<move_tasks::MoveTaskCommand>),
     /// Change the delivery time of a delayed or retrying message
     Reschedule(RemoteArgs<browse::RescheduleFlags>),
     /// Print queue or topic names for shell completion
@@ -193,6 +199,7 @@ async fn dispatch(command: RemoteCommand) -> Result<(), CliError> {
             return args.command.run(&mut broker(&args.access)?, &args.access).await;
         }
         RemoteCommand::Session(args) => (args.command.into_request(), args.access),
+        RemoteCommand::MoveTask(args) => (args.command.into_request(), args.access),
         RemoteCommand::Browse(args) => (args.flags.into_request(), args.access),
         RemoteCommand::Retry(args) => {
             return retry::retry(&mut broker(&args.access)?, args.flags).await;

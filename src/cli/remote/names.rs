@@ -56,7 +56,7 @@ pub(super) async fn complete(broker: &mut RemoteBroker, flags: NamesFlags) -> Re
             "send" | "receive" | "consume" | "ack" | "release" | "extend" | "browse" | "redrive"
             | "reschedule" | "purge" | "retry" | "dead-letters",
         ]
-        | ["queue", _] => "queues",
+        | ["queue" | "move-task", _] => "queues",
         ["publish"] | ["topic" | "subscription", _] => "topics",
         _ => return Ok(()),
     };

@@ -10,6 +10,13 @@ use tertulia_protocol::record::{Kind, Record, RecordKey, RecordState};
 const BATCH_SIZE: usize = 256;
 
 impl Catalog {
+    /// Returns the live queues that have a running move task.
+    #[must_use]
+    pub fn moving_queues(&self) -> Vec<(RecordKey, Arc<Record>)> {
+        let index = self.read();
+        super::records_of(&index, Some(&index.moving_queues))
+    }
+
     /// Returns the live and sealed records that have a wrapped key and match `filter`.
     #[must_use]
     pub fn with_wrapped_key(

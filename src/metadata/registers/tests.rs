@@ -68,6 +68,7 @@ fn queue(owner: u8, created_ms: u64) -> Value {
         updated_ms: created_ms,
         purges: 0,
         tags: BTreeMap::new(),
+        move_tasks: Default::default(),
     })
 }
 

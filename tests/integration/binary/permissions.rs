@@ -327,6 +327,11 @@ impl Fixture {
                 let sent = self.call_ok("POST", &messages, &self.callers["owner"], delayed).await;
                 path = path.replace("{message_id}", sent["results"][0]["id"].as_str().unwrap());
             }
+            if path.contains("{task_id}") {
+                let (tasks, owner) = (path.replace("/{task_id}", ""), &self.callers["owner"]);
+                let task = self.call_ok("POST", &tasks, owner, json!({})).await;
+                path = path.replace("{task_id}", task["task_id"].as_str().unwrap());
+            }
             if operation.id == "move_messages" {
                 body = json!({ "to": self.create_queue().await });
             }

@@ -22,6 +22,10 @@ slow_tests! {
         check(3, move_large_groups, Rule::MovesStopBetweenMessages, "in both queues");
     h79_link_copies_one_attempt_of_a_keyed_publish:
         check(3, retry_across_two_failovers, Rule::LinksPinKeyedMessages, "arrived 2 times");
+    h87_move_task_survives_its_dispatcher:
+        check(3, kill_dispatcher_during_task, Rule::MoveTasksWaitForLeases, "left behind");
+    move_task_fails_if_the_destination_stays_full:
+        directed::run(1, MONITOR_INTERVAL, move_into_full_queue);
 }
 
 fn check<F: Future<Output = TestResult> + 'static>(
@@ -104,6 +108,61 @@ async fn move_large_groups(script: Rc<Script>) -> TestResult {
         assert_eq!(moved, bodies[..moved.len()]);
         assert_eq!(moved.len() + left_count, bodies.len());
     }
+    Ok(())
+}
+
+/// Creates the queues `from` and `to`, and sends 60 messages of one group to `from`. Returns their
+/// bodies.
+async fn prepare_task(script: &Script, destination: Value) -> TestResult<Vec<String>> {
+    let bodies: Vec<String> = (0..60).map(|number| format!("{number:0100}")).collect();
+    let messages: Vec<_> = bodies.iter().map(|it| json!({ "body": it, "group_id": "g" })).collect();
+    script.put(0, "/queues/from", json!({ "backoff_max_seconds": 0 })).await?;
+    script.put(0, "/queues/to", destination).await?;
+    script.post(0, "/queues/from/messages", json!({ "messages": messages })).await?;
+    Ok(bodies)
+}
+
+/// Waits until the newest task of the queue `from` has ended, and returns it.
+async fn wait_for_task(script: &Script, node: usize) -> TestResult<Value> {
+    let has_ended = async || {
+        let task = script.get(node, "/queues/from/move-tasks").await?["items"][0].clone();
+        if task["state"] == "running" { Err(format!("still running: {task}")) } else { Ok(task) }
+    };
+    eventually(Duration::from_secs(150), has_ended).await
+}
+
+/// Kills the node that started a task and dispatches its queue, while it holds the leases of a
+/// batch. The next dispatcher must move the rest, in order and without duplicates.
+async fn kill_dispatcher_during_task(script: Rc<Script>) -> TestResult {
+    let bodies = prepare_task(&script, json!({})).await?;
+    let first = script.get(0, "/queues/from").await?["stats"]["replicas"][0]["node"].clone();
+    let dispatcher = (0..script.nodes).find(|node| first == script.node_id(*node)).unwrap();
+    let survivor = (dispatcher + 1) % script.nodes;
+    set_latency(&script, Duration::from_millis(20)).await;
+    sleep(2 * WARM_UP).await;
+    script.post(dispatcher, "/queues/from/move-tasks", json!({ "to": "to" })).await?;
+    sleep(2 * WARM_UP).await;
+    script.inject(vec![Fault::Kill { node: dispatcher, down_ms: UNTIL_HEALED_MS }]).await;
+    let task = wait_for_task(&script, survivor).await?;
+    let moved = script.receive(survivor, "/queues/to").await?;
+    if moved.len() < bodies.len() {
+        return Err(format!("{} messages were left behind: {task}", bodies.len() - moved.len()));
+    }
+    assert_eq!(moved, bodies);
+    assert!(task["state"] == "completed" && task["skipped_count"] == 0, "{task}");
+    assert!(script.receive(survivor, "/queues/from").await?.is_empty());
+    Ok(())
+}
+
+/// The task moves what fits and then gives up. The rest stays in the source.
+async fn move_into_full_queue(script: Rc<Script>) -> TestResult {
+    let bodies = prepare_task(&script, json!({ "max_bytes": 2_048 })).await?;
+    script.post(0, "/queues/from/move-tasks", json!({ "to": "to" })).await?;
+    let task = wait_for_task(&script, 0).await?;
+    assert!(task["failure_reason"].as_str().is_some_and(|it| it.contains("max_bytes")), "{task}");
+    let moved = script.receive(0, "/queues/to").await?;
+    assert_eq!(task["moved_count"], moved.len());
+    assert_eq!([moved, script.receive(0, "/queues/from").await?].concat(), bodies);
     Ok(())
 }
 

@@ -8,6 +8,7 @@
 mod credentials;
 mod keys;
 mod management;
+mod move_tasks;
 mod moves;
 mod order;
 mod retries;
@@ -198,6 +199,7 @@ pub fn start(shared: &Rc<Shared>, seed: u64, nodes: usize) -> Vec<JoinHandle<()>
             spawn_local(management::manage_queue(session(13))),
             spawn_local(management::delete_topics(session(14))),
             spawn_local(retries::on_subscription(session(16))),
+            spawn_local(move_tasks::run(session(30))),
         ]);
     }
     tasks

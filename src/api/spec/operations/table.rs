@@ -165,6 +165,18 @@ operations! {
         group was skipped. Each message is leased, copied and acknowledged, so a consumer cannot \
         receive it during the move. It ends up in both queues only if a failure interrupts the \
         move after the copy. Repeat the request until `remaining_count` is 0.";
+    start_move_task POST "/v1/queues/{queue}/move-tasks" queues QueuePermission("manage");
+        body [201 "The new task."] [FORBIDDEN, QUEUE_NOT_FOUND, DRAINING, MOVE_TASK_RUNNING]
+        "Moves the messages that are now in the queue in the background, like repeated requests to \
+        `/moves`. Without `to`, it returns the messages of a dead-letter queue to their sources. \
+        Also requires `receive` on this queue and `send` on the destination. The task fails if \
+        your credential or permissions end, and cannot be started with an OIDC token.";
+    list_move_tasks GET "/v1/queues/{queue}/move-tasks" queues QueuePermission("manage");
+        [200 "The ten most recent tasks, newest first."] [FORBIDDEN, QUEUE_NOT_FOUND] "";
+    cancel_move_task DELETE "/v1/queues/{queue}/move-tasks/{task_id}" queues QueuePermission("manage");
+        [200 "The task, which is no longer running."] [FORBIDDEN, QUEUE_NOT_FOUND, MOVE_TASK_NOT_FOUND]
+        "Moved messages stay in their destination, and a batch that is in progress finishes. A \
+        task that has already ended is not changed.";
     list_queue_grants GET "/v1/queues/{queue}/grants" queues QueueOwner;
         [200 "A page of grants, including matching pattern grants."] [NOT_OWNER, QUEUE_NOT_FOUND] "";
     put_queue_grant PUT "/v1/queues/{queue}/grants/{username}" queues QueueOwner;

@@ -1,0 +1,58 @@
+//! Lets a background task act with the credential that started it, for as long as that is valid.
+
+use super::Access;
+use crate::{BrokerError, BrokerResult, Caller, Credential, RequestOrigin};
+use tertulia_protocol::record::{CredentialId, Kind, RecordKey, TaskCreator};
+
+impl Caller {
+    /// Identifies this caller in the record of a move task. Fails for an OIDC token, whose
+    /// permissions are not stored and so cannot be checked later.
+    pub(crate) fn to_task_creator(&self) -> BrokerResult<TaskCreator> {
+        let credential = match &self.credential {
+            Credential::Session { id, .. } => CredentialId::Session(*id),
+            Credential::ApiKey { id, .. } => CredentialId::ApiKey(*id),
+            Credential::Password { version } => CredentialId::Password(*version),
+            Credential::Token { .. } => {
+                return Err(BrokerError::TokenNotAllowed { action: "start a move task" });
+            }
+        };
+        Ok(TaskCreator { user: self.user, user_name: self.name.as_str().to_owned(), credential })
+    }
+}
+
+impl Access {
+    /// Returns the caller that a task acts as. Fails with `Unauthenticated` if the credential has
+    /// expired or been revoked, or if its user is disabled or deleted.
+    pub(crate) async fn authenticate_task(
+        &self,
+        creator: &TaskCreator,
+        origin: &RequestOrigin,
+    ) -> BrokerResult<Caller> {
+        let mut keys = vec![RecordKey::new(Kind::User, creator.user_name.as_str())];
+        match creator.credential {
+            CredentialId::Session(id) => keys.push(RecordKey::new(Kind::Session, id.0)),
+            CredentialId::ApiKey(id) => keys.push(RecordKey::new(Kind::ApiKey, id.0)),
+            CredentialId::Password(_) => {}
+        }
+        let check = || self.task_caller(creator, origin).ok_or(BrokerError::Unauthenticated);
+        self.records.look_up(&keys, check).await
+    }
+
+    fn task_caller(&self, creator: &TaskCreator, origin: &RequestOrigin) -> Option<Caller> {
+        let credential = match creator.credential {
+            CredentialId::Session(id) => {
+                Credential::Session { id, key: RecordKey::new(Kind::Session, id.0) }
+            }
+            CredentialId::ApiKey(id) => {
+                let record = self.catalog.live(&RecordKey::new(Kind::ApiKey, id.0))?;
+                super::api_keys::credential(record.api_key()?)
+            }
+            CredentialId::Password(version) => Credential::Password { version },
+        };
+        let (user, origin) = (creator.user, origin.clone());
+        let (name, _) = self.catalog.user_by_id(user)?;
+        let mut caller = Caller { user, name, is_admin: false, credential, origin };
+        caller.is_admin = self.is_admin(&caller);
+        self.is_credential_valid(&caller).then_some(caller)
+    }
+}

@@ -1,0 +1,181 @@
+//! Starts, lists and cancels move tasks, which move or redrive all messages of a queue in the
+//! background. The queue's dispatcher runs them (`runner`).
+
+mod runner;
+#[cfg(test)]
+mod tests;
+
+use super::Messaging;
+use super::links::DeadLetterRoute;
+use super::sources::Source;
+use crate::object::Object as _;
+use crate::records::Step;
+use crate::{BrokerError, BrokerResult, Caller};
+use std::sync::Arc;
+use tertulia_base::ids::MoveTaskId;
+use tertulia_metadata::Draft;
+use tertulia_protocol::record::{
+    Kind, MoveTask, MoveTaskState, Permission, Queue, Record, RecordKey, RecordState, Target, Value,
+};
+
+/// The number of tasks that a queue retains, including a running one.
+pub const HISTORY_MAX: usize = 10;
+/// The highest rate limit, in messages per second.
+pub const RATE_MAX: u32 = 100_000;
+
+impl Messaging {
+    /// Starts a task that moves the messages of the queue `from` to the queue `to`, or returns each
+    /// dead letter to its source if `to` is `None`. The task needs the permissions of a move or
+    /// redrive for as long as it runs.
+    ///
+    /// # Errors
+    /// `Invalid`, `QueueNotFound`, `Forbidden`, `TokenNotAllowed`, `Draining`, `MoveTaskRunning`,
+    /// `Overloaded`, `NotEnoughReplicas`.
+    pub async fn start_move_task(
+        &self,
+        caller: &Caller,
+        (from, to): (&str, Option<&str>),
+        messages_per_second: Option<u32>,
+    ) -> BrokerResult<MoveTask> {
+        if let Some(to) = to {
+            caller.audit_attempt(&format!("to={}", crate::audit::safe_name(to)));
+        }
+        let source = self.resolve_move_source(caller, from).await?;
+        let mut target = None;
+        if let Some(name) = to {
+            let generation = self.resolve_route(caller, from, name).await?.to.stream.generation;
+            target = Some(Target { name: name.to_owned(), generation });
+        }
+        let creator = caller.to_task_creator()?;
+        let query = self.operations.stats(&source.stream, source.reader);
+        let stats = self.translate_result(&source.address, query.await).await?.stats;
+        let task = MoveTask {
+            id: MoveTaskId::random(&*self.rng),
+            to: target,
+            messages_per_second: messages_per_second.map(|rate| rate.clamp(1, RATE_MAX)),
+            creator,
+            started_ms: self.clock.wall_ms(),
+            state: MoveTaskState::Running,
+            total: stats.depth.total(),
+            moved: 0,
+            skipped: 0,
+        };
+        let add = |queue: &mut Queue| {
+            self.access.require(caller, from, &*queue, Permission::Manage)?;
+            let tasks = &mut queue.move_tasks;
+            // An earlier attempt of this update may have succeeded.
+            if tasks.recent.iter().any(|it| it.id == task.id) {
+                return Ok(());
+            }
+            if tasks.running().is_some() {
+                return Err(BrokerError::MoveTaskRunning);
+            }
+            tasks.recent.insert(0, task.clone());
+            tasks.recent.truncate(HISTORY_MAX);
+            Ok(())
+        };
+        self.update_move_tasks(&Queue::key(from)?, add).await?;
+        let to = to.map_or_else(String::new, |to| format!(" to={to}"));
+        caller.audit("start_move_task", ("queue", from), &format!("task={}{to}", task.id));
+        Ok(task)
+    }
+
+    /// Returns a queue's most recent tasks, newest first.
+    ///
+    /// # Errors
+    /// `Invalid`, `QueueNotFound`, `Forbidden`, `NotEnoughReplicas`.
+    pub async fn list_move_tasks(
+        &self,
+        caller: &Caller,
+        queue: &str,
+    ) -> BrokerResult<Vec<MoveTask>> {
+        self.resolve_source(caller, Source::Queue(queue), Permission::Manage).await?;
+        // The task may have been started through another node.
+        self.records.confirm(&Queue::key(queue)?).await?;
+        let entry = self.objects.get_queue(caller, queue).await?;
+        self.access.require(caller, queue, &entry.value, Permission::Manage)?;
+        Ok(entry.value.move_tasks.recent.into_iter().map(|task| redact(caller, task)).collect())
+    }
+
+    /// Cancels a task unless it has ended, and returns it. Once this returns, no node starts
+    /// another batch.
+    ///
+    /// # Errors
+    /// `Invalid`, `QueueNotFound`, `Forbidden`, `MoveTaskNotFound`, `Overloaded`,
+    /// `NotEnoughReplicas`.
+    pub async fn cancel_move_task(
+        &self,
+        caller: &Caller,
+        queue: &str,
+        id: &str,
+    ) -> BrokerResult<MoveTask> {
+        self.resolve_source(caller, Source::Queue(queue), Permission::Manage).await?;
+        let id = MoveTaskId::parse(id).ok_or(BrokerError::MoveTaskNotFound)?;
+        let cancel = |value: &mut Queue| {
+            self.access.require(caller, queue, &*value, Permission::Manage)?;
+            let task = find_task(value, id)?;
+            if task.state == MoveTaskState::Running {
+                task.state = MoveTaskState::Canceled;
+            }
+            Ok(())
+        };
+        let key = Queue::key(queue)?;
+        let mut value = self.update_move_tasks(&key, cancel).await?;
+        caller.audit("cancel_move_task", ("queue", queue), "");
+        self.records.wait_until_propagated(&key).await?;
+        Ok(redact(caller, find_task(&mut value, id)?.clone()))
+    }
+
+    /// Returns whether a queue is the dead-letter queue of any queue or subscription.
+    ///
+    /// # Errors
+    /// `Invalid`, `QueueNotFound`, `Forbidden`, `NotEnoughReplicas`.
+    pub async fn is_dead_letter_queue(&self, caller: &Caller, queue: &str) -> BrokerResult<bool> {
+        let owner = self.resolve_move_source(caller, queue).await?.owner;
+        let is_target = || {
+            let queues = self.catalog.queues_of(owner).into_iter().map(|it| it.1);
+            let subscriptions = self.catalog.subscriptions_owned_by(owner);
+            let mut sources = queues.chain(subscriptions.into_iter().map(|it| it.1));
+            sources.any(|record| DeadLetterRoute::target_name(&record) == Some(queue))
+        };
+        // The setting may have been changed through another node.
+        let timeout = tertulia_base::limits::PROPOSAL_TIMEOUT;
+        Ok(is_target() || (self.registers.wait_for_sync(timeout).await && is_target()))
+    }
+
+    /// Applies `change` to the tasks of a queue, and returns the queue. Neither its etag nor its
+    /// modification time changes. `change` may be called several times.
+    async fn update_move_tasks(
+        &self,
+        key: &RecordKey,
+        change: impl Fn(&mut Queue) -> BrokerResult<()> + Send + Sync,
+    ) -> BrokerResult<Queue> {
+        let rule = |latest: Option<&Arc<Record>>| {
+            let latest = latest.ok_or(BrokerError::QueueNotFound)?;
+            let queue = latest.queue().ok_or(BrokerError::QueueNotFound)?;
+            let mut next = queue.clone();
+            change(&mut next)?;
+            if next.move_tasks == queue.move_tasks {
+                return Ok(Step::Keep(Arc::clone(latest)));
+            }
+            next.move_tasks.writes += 1;
+            let (generation, value) = (latest.generation, Value::Queue(next));
+            Ok(Step::Write(Draft { generation, state: RecordState::Live, value }))
+        };
+        let record = self.records.update(key, rule).await?;
+        record.queue().cloned().ok_or(BrokerError::QueueNotFound)
+    }
+}
+
+fn find_task(queue: &mut Queue, id: MoveTaskId) -> BrokerResult<&mut MoveTask> {
+    let task = queue.move_tasks.recent.iter_mut().find(|task| task.id == id);
+    task.ok_or(BrokerError::MoveTaskNotFound)
+}
+
+/// Clears the name of the destination if the caller may not see it.
+fn redact(caller: &Caller, mut task: MoveTask) -> MoveTask {
+    if let Some(to) = task.to.as_mut().filter(|to| !caller.covers(Kind::Queue, &to.name)) {
+        to.name.clear();
+    }
+    task
+}

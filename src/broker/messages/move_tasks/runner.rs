@@ -1,0 +1,331 @@
+//! Runs the move tasks of the queues that this node dispatches.
+//!
+//! A task makes passes over its queue, oldest message first, and moves each batch as a move or
+//! redrive request would. Leases make that safe if two nodes run the task at once [R33]. A node
+//! that takes over starts a new pass, so only counts are stored.
+
+use super::find_task;
+use crate::audit::{AuditOutcome, AuditTrail};
+use crate::messages::Messaging;
+use crate::messages::redrive::{PAGE_SIZE, RedriveReport};
+use crate::messages::reschedule::Skips;
+use crate::objects::record_name;
+use crate::{BrokerError, BrokerResult, RequestOrigin};
+use futures_util::FutureExt as _;
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr};
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::time::Duration;
+use tertulia_base::ids::MoveTaskId;
+use tertulia_base::rules::{Rule, rule_on};
+use tertulia_base::tasks::Task;
+use tertulia_protocol::record::{MoveTask, MoveTaskState, Queue, Record, RecordKey, RecordState};
+use tertulia_protocol::stream::Position;
+use tertulia_replication::operations::browse::{BrowseOptions, BrowsePage};
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, sleep, sleep_until};
+
+/// How often a node checks whether it has become the dispatcher of a running task.
+const TAKEOVER_INTERVAL: Duration = Duration::from_secs(1);
+/// The maximum number of batches that a node moves concurrently, across all tasks.
+const BATCHES_MAX: usize = 4;
+/// The minimum time between two updates of a task's count.
+const SAVE_INTERVAL: Duration = Duration::from_secs(1);
+/// The number of attempts to store a task's result. After that, the task runs again.
+const SAVE_ATTEMPTS: usize = 5;
+/// The pause before a pass is repeated. Random jitter of up to the same length is added.
+const RETRY_DELAY_MS: u64 = 1_000;
+/// How long a task waits for leased messages. This must exceed the lease of a move [F55].
+const LEASE_WAIT: Duration = Duration::from_secs(60);
+/// How long a task retries after errors without moving a message, before it fails.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(120);
+/// The maximum number of groups with a skipped message, which bounds a task's memory.
+const SKIPPED_GROUPS_MAX: usize = 10_000;
+
+/// One pass over the queue.
+#[derive(Default)]
+struct Pass {
+    /// The last message examined.
+    after: Option<Position>,
+    skipped: u64,
+    skips: Skips,
+}
+
+/// A task that is running on this node.
+struct Run {
+    /// The key of the source queue.
+    key: RecordKey,
+    /// The task, with the messages that this node has moved added to its count.
+    task: MoveTask,
+    origin: RequestOrigin,
+    pass: Pass,
+    /// When a pass first ended with leased messages, since the last move or error.
+    waiting_since: Option<Instant>,
+    /// When the first error since the last move occurred.
+    failing_since: Option<Instant>,
+}
+
+impl Run {
+    fn new(key: RecordKey, task: MoveTask) -> Self {
+        let address = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
+        let audit = AuditTrail::new("run_move_task", false, address, task.id.to_string());
+        audit.set_claim(Some(&task.creator.user_name), "-".to_owned());
+        let origin = RequestOrigin { address, audit, is_local: false };
+        Self { key, task, origin, pass: Pass::default(), waiting_since: None, failing_since: None }
+    }
+
+    fn batch_size(&self) -> usize {
+        let rate = self.task.messages_per_second;
+        rate.map_or(PAGE_SIZE, |rate| (rate.div_ceil(10) as usize).clamp(1, PAGE_SIZE))
+    }
+
+    /// Returns the time that moving `count` messages must take under the rate limit.
+    fn pace(&self, count: u64) -> Duration {
+        let rate = self.task.messages_per_second.map(|rate| u64::from(rate.max(1)));
+        rate.map_or(Duration::ZERO, |rate| Duration::from_micros(count * 1_000_000 / rate))
+    }
+
+    /// Cuts off a page at the first message that arrived after the task started, so that the task
+    /// ends although messages keep arriving. Neither timestamps nor the initial count are exact, so
+    /// both must agree.
+    fn cut_off(&self, page: &mut BrowsePage) {
+        let MoveTask { total, moved, started_ms, .. } = self.task;
+        let mut numbered = page.items.iter().zip(moved + self.pass.skipped..);
+        let end = numbered.position(|(it, n)| n >= total && it.position.0.wall_ms >= started_ms);
+        if let Some(end) = end {
+            page.items.truncate(end);
+            page.next = None;
+        }
+    }
+
+    /// Returns whether a finished pass must be repeated, because its leased messages may have been
+    /// left behind by a failed dispatcher [F55].
+    fn must_wait_for_leases(&mut self) -> bool {
+        self.pass.skips.has_leased
+            && self.waiting_since.get_or_insert_with(Instant::now).elapsed() < LEASE_WAIT
+            && rule_on(Rule::MoveTasksWaitForLeases)
+    }
+}
+
+fn running_task(record: &Record) -> Option<&MoveTask> {
+    record.queue()?.move_tasks.running()
+}
+
+impl Messaging {
+    /// Runs move tasks until the node stops. Without a task, this wakes up only when a record
+    /// changes.
+    pub async fn run_move_tasks(self: Arc<Self>, status: Task) {
+        let (mut changes, permits) = (self.catalog.watch_changes(), Semaphore::new(BATCHES_MAX));
+        let (mut runs, mut active) = (FuturesUnordered::new(), BTreeSet::new());
+        loop {
+            let queues = self.catalog.moving_queues();
+            for (key, record) in &queues {
+                let Some(task) = running_task(record) else { continue };
+                if !active.contains(&task.id) && self.dispatches(record) {
+                    active.insert(task.id);
+                    let run = Run::new(key.clone(), task.clone());
+                    runs.push(self.run_move_task(run, &permits).boxed());
+                }
+            }
+            status.finish_run(active.len(), None);
+            tokio::select! {
+                Some(id) = runs.next() => {
+                    active.remove(&id);
+                }
+                Ok(()) = changes.changed() => {}
+                () = sleep(TAKEOVER_INTERVAL), if !queues.is_empty() => {}
+                () = self.stopping.cancelled() => return,
+            }
+        }
+    }
+
+    fn dispatches(&self, record: &Record) -> bool {
+        self.objects.live_stream(record).is_some_and(|stream| {
+            self.coordinator.is_replica(&stream) && self.coordinator.is_dispatcher(&stream)
+        })
+    }
+
+    /// Returns whether the task is still running, and this node is still responsible for it.
+    fn should_continue(&self, run: &Run) -> bool {
+        self.catalog.live(&run.key).is_some_and(|record| {
+            running_task(&record).is_some_and(|it| it.id == run.task.id) && self.dispatches(&record)
+        })
+    }
+
+    fn retry_delay(&self) -> Duration {
+        Duration::from_millis(RETRY_DELAY_MS + self.rng.below(RETRY_DELAY_MS))
+    }
+
+    /// Runs a task until it ends or another node takes over.
+    async fn run_move_task(&self, mut run: Run, permits: &Semaphore) -> MoveTaskId {
+        let _audit = run.origin.audit.guard();
+        let (initial_count, mut saved) = (run.task.moved, (run.task.moved, Instant::now()));
+        // Also wait before the first batch, or a takeover would exceed the rate limit.
+        let mut due = Instant::now() + run.pace(run.batch_size() as u64);
+        loop {
+            sleep_until(due).await;
+            let _permit = permits.acquire().await;
+            if !self.should_continue(&run) {
+                break;
+            }
+            match self.advance(&mut run).await {
+                ControlFlow::Continue(next) => due = next,
+                ControlFlow::Break(state) => {
+                    run.task.state = state;
+                    break;
+                }
+            }
+            if run.task.moved > saved.0 && saved.1.elapsed() >= SAVE_INTERVAL {
+                let count = self.save(&run).await.map_or(saved.0, |()| run.task.moved);
+                saved = (count, Instant::now());
+            }
+        }
+        let has_ended = run.task.state != MoveTaskState::Running;
+        for _ in 0..SAVE_ATTEMPTS {
+            if (!has_ended && run.task.moved == saved.0) || self.save(&run).await.is_ok() {
+                break;
+            }
+            sleep(self.retry_delay()).await;
+        }
+        let (queue, count) = (record_name(&run.key), run.task.moved - initial_count);
+        if let MoveTaskState::Failed(reason) = &run.task.state {
+            tracing::warn!(%queue, task = %run.task.id, %reason, "move task failed");
+            metrics::counter!("tertulia_move_tasks_failed_total").increment(1);
+            run.origin.audit.set_outcome(AuditOutcome::Failed, "task-failed");
+        }
+        run.origin.audit.add_change("move", ("queue", &queue), &format!("messages={count}"));
+        run.origin.audit.set_outcome(AuditOutcome::Ok, "");
+        run.task.id
+    }
+
+    /// Stores a task's count and state. The count only rises, so repeating this is harmless.
+    async fn save(&self, run: &Run) -> BrokerResult<()> {
+        let change = |queue: &mut Queue| {
+            let task = find_task(queue, run.task.id)?;
+            task.moved = task.moved.max(run.task.moved);
+            if task.state == MoveTaskState::Running {
+                (task.state, task.skipped) = (run.task.state.clone(), run.task.skipped);
+            }
+            Ok(())
+        };
+        match self.update_move_tasks(&run.key, change).await {
+            Ok(_) | Err(BrokerError::QueueNotFound | BrokerError::MoveTaskNotFound) => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Moves one batch. Returns when the next one is due, or the state in which the task ends.
+    async fn advance(&self, run: &mut Run) -> ControlFlow<MoveTaskState, Instant> {
+        let (started_at, mut report) = (Instant::now(), RedriveReport::default());
+        let result = self.move_next_batch(run, &mut report).boxed().await;
+        let moved = report.moved.unsigned_abs();
+        run.task.moved += moved;
+        run.pass.skipped += report.skipped.unsigned_abs();
+        if moved > 0 {
+            (run.waiting_since, run.failing_since) = (None, None);
+            metrics::counter!("tertulia_move_task_messages_total").increment(moved);
+        }
+        let due = started_at + run.pace(moved);
+        match result {
+            Ok(false) if run.pass.skips.groups.len() > SKIPPED_GROUPS_MAX => {
+                return ControlFlow::Break(MoveTaskState::Failed(format!(
+                    "more than {SKIPPED_GROUPS_MAX} groups have a message that cannot be moved; \
+                     stop the consumers of the queue, or raise the limits of the destination"
+                )));
+            }
+            Ok(false) => return ControlFlow::Continue(due),
+            Ok(true) if run.must_wait_for_leases() => {}
+            Ok(true) => {
+                run.task.skipped = run.pass.skipped;
+                return ControlFlow::Break(MoveTaskState::Completed);
+            }
+            Err(error) => {
+                // The failed batch may have left leases behind.
+                run.waiting_since = None;
+                if let Some(reason) = self.failure_reason(run, &error) {
+                    run.origin.audit.deny_for(&error);
+                    return ControlFlow::Break(MoveTaskState::Failed(reason));
+                }
+            }
+        }
+        run.pass = Pass::default();
+        ControlFlow::Continue(due.max(Instant::now() + self.retry_delay()))
+    }
+
+    /// Authorizes and moves the next batch of the pass. Returns whether it was the last.
+    async fn move_next_batch(
+        &self,
+        run: &mut Run,
+        report: &mut RedriveReport,
+    ) -> BrokerResult<bool> {
+        let caller = self.access.authenticate_task(&run.task.creator, &run.origin).await?;
+        caller.audit_trail();
+        let queue = record_name(&run.key);
+        let from = self.resolve_move_source(&caller, &queue).await?;
+        let options = BrowseOptions {
+            state: None,
+            only_dead_letters: false,
+            after: run.pass.after,
+            limit: run.batch_size(),
+            bytes_max: self.memory.page_bytes_max(),
+        };
+        let query = self.operations.browse(&from.stream, from.reader, options, from.retention_ms);
+        let mut page = self.translate_result(&from.address, query.await).await?;
+        run.cut_off(&mut page);
+        let mut route = None;
+        if let Some(to) = &run.task.to {
+            let resolved = self.resolve_route(&caller, &queue, &to.name).await?;
+            if resolved.to.stream.generation != to.generation {
+                return Err(BrokerError::QueueNotFound);
+            }
+            route = Some(resolved);
+        }
+        // Authorization has refreshed the queue's record, which may now contain a cancellation.
+        if !self.should_continue(run) {
+            return Ok(false);
+        }
+        let (items, skips) = (page.items.as_slice(), &mut run.pass.skips);
+        if let Some(route) = &route {
+            self.move_snapshots(&caller, route, items, skips, report).await?;
+        } else {
+            let _memory = self.reserve_memory(&caller, items.iter().map(|it| &it.content))?;
+            self.move_to_origin(&caller, &from, items, (usize::MAX, skips), report).await?;
+        }
+        run.pass.after = page.next;
+        Ok(page.next.is_none())
+    }
+
+    /// Returns why an error ends the task, or `None` if the task retries.
+    fn failure_reason(&self, run: &mut Run, error: &BrokerError) -> Option<String> {
+        let to = run.task.to.as_ref();
+        let to_state = to.map(|to| Some(self.catalog.stream_by_generation(to.generation)?.1.state));
+        let reason = match (error, to_state) {
+            (BrokerError::Unauthenticated, _) => {
+                "the credential that started the task has expired or been revoked, or its user is \
+                 disabled"
+            }
+            // A queue that is only sealed may become live again.
+            (BrokerError::Invalid(_) | BrokerError::QueueNotFound, Some(None)) => {
+                "the destination queue was deleted"
+            }
+            (BrokerError::Invalid(_), Some(Some(RecordState::Live))) => {
+                "the destination queue has a different owner"
+            }
+            (BrokerError::Draining, Some(_)) => "the destination queue is draining",
+            (BrokerError::Forbidden { required } | BrokerError::OutOfScope { required }, _) => {
+                return Some(format!(
+                    "the user who started the task no longer has the `{required}` permission"
+                ));
+            }
+            _ => {
+                let failing_for = run.failing_since.get_or_insert_with(Instant::now).elapsed();
+                let seconds = RETRY_TIMEOUT.as_secs();
+                return (failing_for >= RETRY_TIMEOUT)
+                    .then(|| format!("no message could be moved for {seconds} s: {error}"));
+            }
+        };
+        Some(reason.to_owned())
+    }
+}

@@ -1,0 +1,47 @@
+#![allow(clippy::unwrap_used)]
+use super::*;
+use crate::testing::{broker, queue_record, user};
+use crate::{Broker, QueueChange, etag};
+
+/// Creates a broker with the queues `from` and `to`. It does not run tasks.
+async fn setup() -> (Arc<Broker>, Caller) {
+    let broker = broker();
+    let ana = user(&broker, "ana").await;
+    for queue in ["from", "to"] {
+        broker.objects.put_queue(&ana, queue, QueueChange::default()).await.unwrap();
+    }
+    (broker, ana)
+}
+
+#[tokio::test]
+async fn one_task_runs_at_a_time_and_the_history_is_bounded() {
+    let (broker, ana) = setup().await;
+    let (messages, mut ids) = (&broker.messages, Vec::new());
+    for _ in 0..=HISTORY_MAX {
+        let task = messages.start_move_task(&ana, ("from", Some("to")), None).await.unwrap();
+        let second = messages.start_move_task(&ana, ("from", None), None).await;
+        assert_eq!(second, Err(BrokerError::MoveTaskRunning));
+        assert_eq!(messages.catalog.moving_queues().len(), 1);
+        let canceled = messages.cancel_move_task(&ana, "from", &task.id.to_string()).await.unwrap();
+        assert_eq!(canceled.state, MoveTaskState::Canceled);
+        assert!(messages.catalog.moving_queues().is_empty());
+        ids.insert(0, task.id);
+    }
+    let oldest = ids.pop().unwrap().to_string();
+    let tasks = messages.list_move_tasks(&ana, "from").await.unwrap();
+    assert_eq!(tasks.iter().map(|task| task.id).collect::<Vec<_>>(), ids);
+    let result = messages.cancel_move_task(&ana, "from", &oldest).await;
+    assert_eq!(result, Err(BrokerError::MoveTaskNotFound));
+}
+
+#[tokio::test]
+async fn tasks_do_not_change_the_etag() {
+    let (broker, ana) = setup().await;
+    let before = etag(&queue_record(&broker, "from"));
+    broker.messages.start_move_task(&ana, ("from", Some("to")), None).await.unwrap();
+    assert_eq!(etag(&queue_record(&broker, "from")), before);
+    let change = QueueChange { paused: Some(true), ..QueueChange::default() };
+    let updated = broker.objects.update_queue(&ana, "from", change, Some(&before)).await.unwrap();
+    assert_ne!(etag(&updated.record), before);
+    assert!(updated.value.move_tasks.running().is_some());
+}
