@@ -233,3 +233,4 @@ pub(crate) fn reject(error: &SqsError, ctx: &RequestContext) -> Response {
     let protocol = ctx.sqs.as_ref().map_or(Protocol::Query, |sqs| sqs.protocol);
     protocol.error_response(error, &ctx.request_id)
 }
+mod tasks;
