@@ -171,7 +171,7 @@ def path_of(operation, names=None, **overrides):
     """Returns the operation's path with its parameters filled in. `names` and `overrides` replace the defaults."""
     path = operation.path
     values = {"queue": "orders", "username": "bob", "session_id": "AAAA", "api_key_id": "AAAA", "consumer_id": "AAAA",
-              "receipt": "AAAA", "message_id": "AAAA", "node": "0123456789abcdef",
+              "receipt": "AAAA", "message_id": "AAAA", "task_id": "AAAA", "node": "0123456789abcdef",
               "topic": "news", "subscription": "sports", "pattern": "unused.*", "grantee": "bob",
               **(names or {}), **overrides}
     for name, value in values.items():
@@ -734,6 +734,7 @@ def check_successful_responses(client, alice):
         if "{message_id}" not in operation.path and not operation.id.startswith("stream_"):
             client.ok(200, "GET", path_of(operation, node=node), auth=alice)
     check_message_management(client, alice)
+    check_move_tasks(client, alice)
     for request_id in ("visible-~!", "a" * 64):
         client.ok(200, "GET", "/livez", headers={"x-request-id": request_id})
         response = client.http.request("GET", "/livez", headers={"x-request-id": request_id})
@@ -774,6 +775,19 @@ def check_message_management(client, alice):
     client.ok(200, "POST", f"{path}/redrives", None, alice)
     purged = client.ok(200, "DELETE", f"{path}/messages", auth=alice)
     assert purged.json["purged_count"] == 1, purged
+
+
+def check_move_tasks(client, alice):
+    """Starts and cancels a task, which keeps running because it waits for a leased message."""
+    path = "/v1/queues/second"
+    client.ok(201, "POST", f"{path}/messages", {"messages": [{"body": "a"}]}, alice)
+    assert client.ok(200, "POST", f"{path}/leases", {"lease_seconds": 600, "wait_seconds": 10}, alice).json["messages"]
+    task = client.ok(201, "POST", f"{path}/move-tasks", {"to": "orders"}, alice).json
+    client.problem("move-task-running", "POST", f"{path}/move-tasks", None, alice)
+    client.problem("move-task-not-found", "DELETE", f"{path}/move-tasks/AAAA", auth=alice)
+    client.ok(200, "DELETE", f"{path}/move-tasks/{task['task_id']}", auth=alice)
+    client.ok(200, "GET", f"{path}/move-tasks", auth=alice)
+    client.ok(200, "DELETE", f"{path}/messages", auth=alice)
 
 
 def check_rate_limits(client, alice, bob):

@@ -8,6 +8,7 @@ import { describeDiagnosis, diagnose } from "./diagnosis.js";
 import { checkField, fieldset, runAction, showForm } from "./forms.js";
 import { h, html } from "./lib.js";
 import { Consumers, Messages, retryAllButton } from "./messages.js";
+import { MoveTasks } from "./move-tasks.js";
 import { openSendMessage } from "./send.js";
 import { dangerCard, Grants, permissionBadges, QUEUE_SETTINGS, settingsCard } from "./settings.js";
 import { SUBSCRIPTION_SETTINGS, tagsCard } from "./settings.js";
@@ -179,6 +180,7 @@ function sourceTabs(source, tab) {
       count: dead + moved,
       view: () => h(DeadLetters, { source }),
     },
+    queue !== undefined && can("manage") && { id: "tasks", text: t("moveTasks"), view: () => h(MoveTasks, { source }) },
     { id: "settings", text: t("settings"), view: () => queueSettingsTab(source) },
     queue !== undefined && isOwner(view) &&
       { id: "access", text: t("access"), view: () => h(Grants, { kind: "queue", name, owner: view.owner }) },

@@ -1,4 +1,4 @@
-// UI strings for permissions, users, API keys and the cluster, as [English, Spanish].
+// UI strings for permissions, users, API keys, the cluster and tasks, as [English, Spanish].
 // The value `n` selects between `singular|plural` forms.
 export const ADMIN_TEXTS = {
   access: ["Access", "Acceso"],
@@ -340,4 +340,35 @@ export const ADMIN_TEXTS = {
   "task.idle": ["Idle", "Inactiva"],
   "task.busy": ["Running", "En ejecución"],
   "task.failing": ["Failing", "Con errores"],
+  moveTasks: ["Move tasks", "Tareas de traslado"],
+  "moveTasks.lead": [
+    "A task moves or redrives messages in the background, even after you close this page.",
+    "Una tarea mueve o reenvía mensajes en segundo plano, aunque cierres esta página.",
+  ],
+  "moveTask.none": ["No move tasks", "No hay tareas de traslado"],
+  "moveTask.noneText": ["The ten most recent tasks appear here.", "Aquí aparecen las diez tareas más recientes."],
+  "moveTask.start": ["Start task", "Iniciar tarea"],
+  "moveTask.startText": [
+    "The task moves the messages that are now in this queue. It stops if you sign out or your session expires.",
+    "La tarea mueve los mensajes que hay ahora en esta cola. Se detiene si cierras la sesión o si esta caduca.",
+  ],
+  "moveTask.toHint": [
+    "Leave empty to return each dead letter to its source.",
+    "Déjalo vacío para devolver cada mensaje fallido a su origen.",
+  ],
+  "moveTask.rateHint": ["Leave empty for no limit.", "Déjalo vacío para no aplicar ningún límite."],
+  "moveTask.started": ["The task has started.", "La tarea se ha iniciado."],
+  "moveTask.cancel": ["Cancel task", "Cancelar tarea"],
+  "moveTask.cancelText": [
+    "Messages that were already moved stay in their destination.",
+    "Los mensajes que ya se movieron permanecen en su destino.",
+  ],
+  "moveTask.ended": ["The task has ended.", "La tarea ha terminado."],
+  "moveTask.toSources": ["Source of each message", "Origen de cada mensaje"],
+  "moveTask.moved": ["Moved", "Movidos"],
+  "moveTask.skipped": ["Skipped: {n}", "Omitidos: {n}"],
+  "moveTask.running": ["Running", "En ejecución"],
+  "moveTask.completed": ["Completed", "Completada"],
+  "moveTask.canceled": ["Canceled", "Cancelada"],
+  "moveTask.failed": ["Failed", "Fallida"],
 };

@@ -406,6 +406,8 @@ export const COMMON_TEXTS = {
     "La cola se está eliminando y no acepta mensajes nuevos.",
   ],
   "problem.not-delayed": ["The message is no longer delayed.", "El mensaje ya no está diferido."],
+  "problem.move-task-not-found": ["This task no longer exists.", "Esta tarea ya no existe."],
+  "problem.move-task-running": ["This queue already has a running task.", "Esta cola ya tiene una tarea en ejecución."],
   "problem.not-leased": ["The message is no longer leased.", "El mensaje ya no está reservado."],
   "problem.delivers-to-queue": [
     "This subscription delivers to a queue. Open that queue to manage its messages.",

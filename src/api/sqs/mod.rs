@@ -20,6 +20,7 @@ mod receive;
 mod send;
 mod settle;
 mod signature;
+mod tasks;
 
 use super::admission::{charge_request, memory_full_problem};
 use super::client_address::is_proxy;
@@ -233,4 +234,3 @@ pub(crate) fn reject(error: &SqsError, ctx: &RequestContext) -> Response {
     let protocol = ctx.sqs.as_ref().map_or(Protocol::Query, |sqs| sqs.protocol);
     protocol.error_response(error, &ctx.request_id)
 }
-mod tasks;

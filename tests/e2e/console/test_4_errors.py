@@ -49,6 +49,34 @@ def test_stale_subscription(admin_tab, api):
     api("DELETE", feed)
 
 
+def test_move_tasks(admin_tab, api):
+    """Starts and cancels a task. Meanwhile another task starts, and then the queue is recreated."""
+    for queue in ("moving", "moved"):
+        api("PUT", f"queues/{queue}", {})
+    api.send("queues/moving", ["a"] * 300)
+    fields = {"Destination queue": "moved", "Rate limit (messages per second)": 1}
+    admin_tab.go("queues/moving/tasks", "moving")
+    admin_tab.expect_text("No move tasks")
+    admin_tab.open_dialog("Start task", fields)
+    admin_tab.submit("Start task", "The task has started.")
+    admin_tab.open_dialog("Cancel task")
+    admin_tab.submit("Cancel task", "The task has ended.")
+    admin_tab.expect_text("Canceled", "of 300")
+    admin_tab.open_dialog("Start task", fields)
+    api("POST", "queues/moving/move-tasks", {"to": "moved", "max_messages_per_second": 1})
+    admin_tab.submit_expecting_error("Start task", "This queue already has a running task.")
+    admin_tab.close_dialog("Cancel")
+    admin_tab.expect_text("Running")
+    admin_tab.audit("move-tasks")
+    admin_tab.open_dialog("Cancel task")
+    api("DELETE", "queues/moving?messages=discard")
+    api("PUT", "queues/moving", {})
+    admin_tab.submit_expecting_error("Cancel task", "This task no longer exists.")
+    admin_tab.close_dialog("Cancel")
+    for queue in ("moving", "moved"):
+        api("DELETE", f"queues/{queue}?messages=discard")
+
+
 def test_stale_credentials(admin_tab, api):
     key = api("POST", "api-keys", {"name": "stale"})
     session = api("POST", "sessions", {"username": "alice", "password": PASSWORD})["session_id"]
