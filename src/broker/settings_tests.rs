@@ -12,7 +12,7 @@ fn empty_change() -> QueueChange {
 /// maximum.
 fn extremes() -> [QueueChange; 2] {
     let min = QueueChange {
-        lease_seconds: Some(1),
+        lease_seconds: Some(0),
         max_message_bytes: Some(1),
         replicas: Some(1),
         retention_seconds: Some(60),

@@ -271,7 +271,7 @@ def test_an_invalid_item_does_not_fail_the_rest_of_a_settlement(node, queue):
     done, kept = (message["receipt"] for message in queue.receive(max_messages=2))
     invalid = {
         "ack": ["", "a" * 5000, "\ud83d", None, 5, 10**400, {}, [kept], other.receive()[0]["receipt"]],
-        "extend": [kept, {"receipt": kept}, *({"receipt": kept, "lease_seconds": it} for it in (0, 43201, 2**70, 10**400, 1.5, "1"))],
+        "extend": [kept, {"receipt": kept}, *({"receipt": kept, "lease_seconds": it} for it in (-1, 43201, 2**70, 10**400, 1.5, "1"))],
         "release": [{}, None, *({"receipt": kept} | it for it in ({"outcome": "x"}, {"reason": {"a": [1]}}, {"lease_seconds": 1}))],
     }
     results = queue.expect(200, "POST", "/settlements", invalid | {"ack": [done, *invalid["ack"]]})["results"]

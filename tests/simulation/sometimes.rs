@@ -76,6 +76,7 @@ pub const MOVED_MANUALLY: &str = "a message was moved to another queue";
 pub const REDRIVEN_TO_SOURCE: &str = "a message was redriven out of a dead-letter queue";
 pub const RESCHEDULED: &str = "a delayed message was rescheduled";
 pub const RETRIED: &str = "a failed message was redelivered after a retry";
+pub const GROUP_BATCH_RECEIVED: &str = "one receive returned several messages of a group";
 pub const GROUP_ORDER_CHECKED: &str = "the order of a published group was checked";
 
 // Points that are derived from the operations on names and permissions.
@@ -119,6 +120,7 @@ const POINTS: &[&str] = &[
     REDRIVEN_TO_SOURCE,
     RESCHEDULED,
     RETRIED,
+    GROUP_BATCH_RECEIVED,
     GROUP_ORDER_CHECKED,
     FULL_DISK_WRITE,
     STALE_PAGE_CACHE,

@@ -124,8 +124,8 @@ export const MESSAGES_TEXTS = {
   "settings.of": ["Settings for “{name}”", "Configuración de «{name}»"],
   "setting.lease_seconds": ["Lease duration", "Duración de la reserva"],
   "hint.lease_seconds": [
-    "How long a consumer has to process a message.",
-    "Tiempo que tiene un consumidor para procesar un mensaje.",
+    "How long a consumer has to process a message. With 0, the lease expires on delivery.",
+    "Tiempo que tiene un consumidor para procesar un mensaje. Con 0, la reserva caduca al entregarlo.",
   ],
   "setting.max_renewal_seconds": ["Max lease renewal", "Renovación máxima de la reserva"],
   "hint.max_renewal_seconds": [

@@ -73,7 +73,7 @@ pub(super) struct ReceiveFlags {
     /// How long to wait for the first message, up to 30s [default: 0s]
     #[arg(long, value_name = "DURATION", value_parser = seconds, conflicts_with = "follow")]
     wait: Option<i32>,
-    /// Lease duration [default: the queue's setting]
+    /// Lease duration; with 0s, the lease expires on delivery [default: the queue's setting]
     #[arg(long, value_name = "DURATION", value_parser = seconds)]
     lease: Option<i32>,
     /// Keep receiving until Ctrl-C. Printed messages stay leased while the command runs; on exit,

@@ -1,7 +1,8 @@
 //! Checks that a message group stays in order from publisher to consumer, both on a subscription
-//! and through a link that is occasionally paused.
+//! and through a link that is occasionally paused. The consumer receives single messages and
+//! batches, under ordinary leases and leases of 0 seconds, and leaves some unacknowledged.
 
-use super::{Delivery, Session, send_result};
+use super::{Delivery, Session, TOLERANCE_MS, send_result};
 use crate::common::check::Outcome;
 use crate::sometimes;
 use hyper::Method;
@@ -12,6 +13,7 @@ const LINK: &str = "topics/feed/subscriptions/link";
 const SUBSCRIPTION: &str = "topics/feed/subscriptions/direct";
 const QUEUE: &str = "queues/ordered";
 const GROUP_COUNT: u64 = 3;
+const LEASE_SECONDS: u64 = 4;
 
 pub(super) async fn run([mut publisher, mut consumer]: [Session; 2]) {
     let ordered = json!({ "ordering": "group", "max_failures": 0, "backoff_max_seconds": 0 });
@@ -19,7 +21,11 @@ pub(super) async fn run([mut publisher, mut consumer]: [Session; 2]) {
     publisher.0.put(TOPIC, &json!({})).await;
     publisher.0.put(LINK, &json!({ "deliver_to": "ordered" })).await;
     publisher.0.put(SUBSCRIPTION, &ordered).await;
-    let (published, mut deliveries) = tokio::join!(publish(&mut publisher), consume(&mut consumer));
+    let (published, (mut deliveries, held)) =
+        tokio::join!(publish(&mut publisher), consume(&mut consumer));
+    for group in &published {
+        check_batches(&consumer, group, &deliveries, &held);
+    }
     deliveries.extend(consumer.drain(&[LINK], &[QUEUE, SUBSCRIPTION]).await);
     for source in [QUEUE, SUBSCRIPTION] {
         for group in &published {
@@ -68,15 +74,48 @@ async fn publish(session: &mut Session) -> Vec<Vec<String>> {
     published
 }
 
-async fn consume(session: &mut Session) -> Vec<Delivery> {
-    let mut deliveries = Vec::new();
+/// Returns all deliveries, and those among them that the consumer held until their leases expired.
+async fn consume(session: &mut Session) -> (Vec<Delivery>, Vec<Delivery>) {
+    let (mut deliveries, mut held) = (Vec::new(), Vec::new());
+    // An earlier ack with an unknown outcome may settle a message while it is leased again.
+    let mut acked = Vec::new();
     while session.is_running() {
         let source = [QUEUE, SUBSCRIPTION][session.random_below(2) as usize];
-        for delivery in session.receive(source, 5, 3).await {
-            session.ack(&delivery).await;
+        let lease_seconds = if session.random_below(5) == 0 { 0 } else { LEASE_SECONDS };
+        let request = json!({
+            "max_messages": 5,
+            "max_per_group": 1 + session.random_below(4),
+            "lease_seconds": lease_seconds,
+        });
+        for delivery in session.lease(source, request).await {
+            let message = (source, delivery.body.clone());
+            if session.random_below(6) > 0 {
+                session.ack(&delivery).await;
+                acked.push(message);
+            } else if lease_seconds > 0 && !acked.contains(&message) {
+                held.push(delivery.clone());
+            }
             deliveries.push(delivery);
         }
         session.0.pause(500).await;
     }
-    deliveries
+    (deliveries, held)
+}
+
+/// Checks that no other receive got a message of `group` while one of its messages was leased.
+fn check_batches(session: &Session, group: &[String], deliveries: &[Delivery], held: &[Delivery]) {
+    let deliveries: Vec<_> = deliveries.iter().filter(|it| group.contains(&it.body)).collect();
+    let batched = deliveries.windows(2).filter(|pair| pair[0].started_ms == pair[1].started_ms);
+    session.0.shared.hit(sometimes::GROUP_BATCH_RECEIVED, batched.count() as u64);
+    for lease in held.iter().filter(|it| group.contains(&it.body)) {
+        let until_ms = lease.started_ms + LEASE_SECONDS * 1_000 - TOLERANCE_MS;
+        let overlap = deliveries.iter().find(|it| {
+            it.source == lease.source
+                && it.started_ms > lease.started_ms
+                && it.returned_ms < until_ms
+        });
+        if let Some(overlap) = overlap.filter(|_| session.has_accurate_clocks()) {
+            session.record_violation(format!("group_not_blocked: {overlap:?} during {lease:?}"));
+        }
+    }
 }

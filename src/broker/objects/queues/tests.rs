@@ -83,7 +83,7 @@ async fn settings_have_bounds() {
     let (broker, _, ana, _) = setup().await;
     broker.objects.put_queue(&ana, "there", QueueChange::default()).await.unwrap();
     for (change, field) in [
-        (with_lease(0), "lease_seconds"),
+        (with_lease(-1), "lease_seconds"),
         (with_lease(43_201), "lease_seconds"),
         (with_max_size(0), "max_message_bytes"),
         (with_max_size(16_777_217), "max_message_bytes"),

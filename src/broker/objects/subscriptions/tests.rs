@@ -151,7 +151,7 @@ async fn settings_and_names_are_validated() {
     };
     broker.objects.put_queue(&ana, "anas", QueueChange::default()).await.unwrap();
     for (change, field) in [
-        (with_lease(0), "lease_seconds"),
+        (with_lease(-1), "lease_seconds"),
         (
             SubscriptionChange {
                 delivery: DeliveryChange { max_in_flight: Some(0), ..Default::default() },

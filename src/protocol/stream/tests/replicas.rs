@@ -13,6 +13,7 @@ use proptest::test_runner::RngSeed;
 use std::collections::BTreeSet;
 use tertulia_base::ids::RequesterId;
 
+mod batches;
 mod convergence;
 mod gate;
 mod group_order;

@@ -1,5 +1,9 @@
 //! Mutation tests for the protocol's safety rules. Each rule has a schedule, which is a fixed
 //! sequence of steps that violates an invariant when the rule is disabled.
+use super::batches::{
+    h81_dispatcher_lacks_middle_of_batch, h82_only_end_of_batch_reaches_majority,
+    h83_head_of_batch_is_released,
+};
 use super::group_order::h70_keyed_message_has_two_timestamps;
 use super::key_conflicts::h39_key_reused_while_replica_offline;
 use super::moves::h56_expired_lease_acked_after_move;
@@ -27,7 +31,7 @@ macro_rules! schedules {
     ($($rule:ident: $run:ident,)*) => { [$((Rule::$rule, stringify!($run), $run)),*] };
 }
 
-const SCHEDULES: [Schedule; 34] = schedules! {
+const SCHEDULES: [Schedule; 37] = schedules! {
     FencingTokensAreUnique: h25_late_withdrawal,
     ContextRequiresPayload: h13_context_without_payload,
     CorruptReplicasGiveNoEvidence: h14_repair_from_corrupt_replica,
@@ -53,6 +57,9 @@ const SCHEDULES: [Schedule; 34] = schedules! {
     MaintenanceRequiresLease: h33_expiry_of_leased_message,
     OldestInGroupFirst: h29_dispatcher_lacks_oldest_message,
     EarliestTimestampOrdersGroup: h70_keyed_message_has_two_timestamps,
+    BatchesSkipNoMessage: h81_dispatcher_lacks_middle_of_batch,
+    DeliveredBatchesAreGapless: h82_only_end_of_batch_reaches_majority,
+    EveryLeaseLocksItsGroup: h83_head_of_batch_is_released,
     HandoffPreservesReleases: h71_handoff_from_replica_that_missed_release,
     OnlyHoldersRelease: h28_repair_copies_active_lease,
     KeyedIdsAreUniquePerSend: h39_key_reused_while_replica_offline,
