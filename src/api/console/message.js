@@ -280,6 +280,7 @@ function MessageDialog({ source, id, close }) {
         [t("topic"), message.topic],
         [t("dead.origin"), deadLetter?.source_queue],
         [t("dead.time"), deadLetter && formatDateTime(deadLetter.dead_lettered_at)],
+        [t("dead.receiveCount"), deadLetter && String(deadLetter.receive_count)],
         [t("reason"), deadLetter && enumLabel("deadReason", deadLetter.reason)],
         [t("attributes"), pairs.length > 0 && html`<div class="inline-list">${pairs}</div>`],
         ["traceparent", message.traceparent],

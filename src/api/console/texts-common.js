@@ -285,9 +285,9 @@ export const COMMON_TEXTS = {
       "bloqueados por otro de su grupo que está reservado",
   ],
   "remedy.blockedByLease": [
-    "A group is processed one message at a time. If the consumer is stuck, force release the message. Otherwise, " +
+    "A group is processed by one consumer at a time. If the consumer is stuck, force release the message. Otherwise, " +
       "use more groups.",
-    "Un grupo se procesa de mensaje en mensaje. Si el consumidor está bloqueado, fuerza la liberación del " +
+    "Un grupo solo tiene un consumidor a la vez. Si el consumidor está bloqueado, fuerza la liberación del " +
       "mensaje. Si no, usa más grupos.",
   ],
   "issue.undelivered": [

@@ -285,10 +285,10 @@ export const MESSAGES_TEXTS = {
     "El mensaje falló en «{name}» y se movió a esta cola. Reenvíalo para devolverlo a su origen.",
   ],
   "delivery.group": [
-    "Messages in a group are delivered one at a time. This one is waiting for a consumer or for earlier " +
+    "Messages in a group are delivered in order. This one is waiting for a consumer or for other " +
       "messages to be settled.",
-    "Los mensajes de un grupo se entregan de uno en uno. Este espera a un consumidor o a que se procesen " +
-      "los anteriores.",
+    "Los mensajes de un grupo se entregan en orden. Este espera a un consumidor o a que se procesen " +
+      "otros mensajes.",
   ],
   "delivery.ready": [
     "The message is ready and waiting to be delivered.",
@@ -369,6 +369,7 @@ export const MESSAGES_TEXTS = {
   "dead.review": ["Review", "Revisar"],
   "dead.origin": ["Dead-lettered from", "Falló en"],
   "dead.time": ["Dead-lettered", "Fecha del fallo"],
+  "dead.receiveCount": ["Receives before dead-lettering", "Recepciones antes del fallo"],
   "dead.count": ["{n} dead letter|{n} dead letters", "{n} mensaje fallido|{n} mensajes fallidos"],
   "dead.reasons": ["{n} reason|{n} reasons", "{n} motivo|{n} motivos"],
   "dead.more": [

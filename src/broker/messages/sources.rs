@@ -15,7 +15,7 @@ use tertulia_protocol::settings::SubscriptionConfig;
 use tertulia_replication::quorum::coordinator::StreamRef;
 use tertulia_replication::replica::settings;
 
-/// The lease that the broker takes in place of one of 0 seconds [F52].
+/// The lease that the broker takes in place of one of 0 seconds [F52, H84].
 const PROVISIONAL_LEASE_SECONDS: i32 = 10;
 
 /// The queue or subscription to receive from, as named by the client.

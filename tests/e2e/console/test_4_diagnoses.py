@@ -38,7 +38,7 @@ CAUSES = {
     "failing": ("has failing messages", "then retry the messages"),
     "expiring": ("has leases that expire", "raise “Lease duration”"),
     "blocked": ("blocked by a failing message", "to unblock the group"),
-    "blocked by a lease": ("blocked by a leased message", "one message at a time"),
+    "blocked by a lease": ("blocked by a leased message", "one consumer at a time"),
     "paused": ("is paused", "Resume it"),
 }
 # The cause and the evidence that the console must report. It must report nothing for the other queues.
