@@ -331,6 +331,8 @@ impl Objects {
 fn affects_dead_letters(before: &QueueConfig, after: &QueueConfig) -> bool {
     let mut harmless = before.clone();
     harmless.dedup_window_seconds = after.dedup_window_seconds;
+    harmless.content_dedup = after.content_dedup;
+    harmless.dedup_scope = after.dedup_scope;
     harmless.max_message_bytes = after.max_message_bytes;
     harmless.max_bytes = after.max_bytes;
     harmless.wait_seconds = after.wait_seconds;
