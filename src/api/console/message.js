@@ -254,6 +254,9 @@ const STATE_TONES = { dead: "bad", retrying: "warn", leased: "info" };
 /** @param {string} state */
 export const stateBadge = (state) => badge(enumLabel("state", state), STATE_TONES[state]);
 
+/** Longer attribute values are truncated. */
+const ATTRIBUTE_CHARS_MAX = 1024;
+
 /** @param {{source: Source, id: string, close: () => void}} props */
 function MessageDialog({ source, id, close }) {
   const loaded = useLoad(() => source.calls.message(id), [], Infinity);
@@ -261,7 +264,12 @@ function MessageDialog({ source, id, close }) {
   return h(Dialog, { title, close, wide: true }, html`<div class="stack">${whenLoaded(loaded, (message) => {
     const { dead_letter: deadLetter, attributes } = message;
     const pairs = Object.entries(attributes)
-      .map((pair) => html`<code class="chip">${escapeBidi(pair.join("="))}</code>`);
+      .map(([key, value]) => {
+        const types = message.attribute_types ?? {};
+        const type = Object.hasOwn(types, key) ? ` (${types[key]})` : "";
+        const start = value.length > ATTRIBUTE_CHARS_MAX ? `${value.slice(0, ATTRIBUTE_CHARS_MAX)}…` : value;
+        return html`<code class="chip">${escapeBidi(`${key}${type}=${start}`)}</code>`;
+      });
     return html`
       ${note("info", html`<strong>${t("delivery")}</strong><p>${deliveryStatus(message, source)}</p>
         <p class="hint">${t("delivery.details")} <span lang="en">${message.explanation}</span></p>`)}
@@ -276,6 +284,7 @@ function MessageDialog({ source, id, close }) {
         [t("receiveCount"), message.receive_count],
         [t("failures"), message.failure_count],
         [t("groupId"), escapeBidi(message.group_id ?? "")],
+        [t("dedupId"), escapeBidi(message.dedup_id ?? "")],
         [t("routingKey"), message.routing_key],
         [t("topic"), message.topic],
         [t("dead.origin"), deadLetter?.source_queue],
@@ -285,6 +294,7 @@ function MessageDialog({ source, id, close }) {
         [t("attributes"), pairs.length > 0 && html`<div class="inline-list">${pairs}</div>`],
         ["traceparent", message.traceparent],
         [t("id"), html`<code>${message.id}</code>`],
+        ["UUID", html`<code>${message.uuid}</code>`],
       ])}
       ${source.can("manage") && messageActions(message, source, close)}`;
   })}</div>`);

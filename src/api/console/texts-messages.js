@@ -248,6 +248,7 @@ export const MESSAGES_TEXTS = {
   "format.json": ["JSON", "JSON"],
   "format.bytes": ["Bytes", "Bytes"],
   "format.base64": ["Binary (Base64)", "Binario (Base64)"],
+  dedupId: ["Deduplication ID", "ID de deduplicación"],
   attributes: ["Attributes", "Atributos"],
   "attributes.hint": ["One name=value pair per line.", "Un par nombre=valor por línea."],
   contentType: ["Content type", "Tipo de contenido"],

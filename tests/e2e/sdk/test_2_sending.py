@@ -30,7 +30,7 @@ def test_01_bodies_are_identical_in_every_pair_of_clients(drivers):
     def scenario(driver):
         client = driver.connect_directly().consume([topic, driver.language], concurrency=10)
         messages = [message(body, attributes={"index": str(index), "note": "ñ"}, group=str(index), routing_key="orders.new",
-                            idempotent=True) for index, (body, _) in enumerate(BODIES)]
+                            attribute_types={"index": "Number"}, idempotent=True) for index, (body, _) in enumerate(BODIES)]
         published = ids(client.start_calls("publish", topic, messages)())
         received = client.wait_for("handling", len(BODIES) * len(drivers))
         client.stop()
@@ -42,6 +42,7 @@ def test_01_bodies_are_identical_in_every_pair_of_clients(drivers):
         for event in events:
             body, content_type = BODIES[int(event["group"])]
             assert (event["content_type"], event["attributes"]) == (content_type, {"index": event["group"], "note": "ñ"})
+            assert event["attribute_types"] == {"index": "Number"}
             if content_type == "application/json":
                 assert event["json"] == body
             else:

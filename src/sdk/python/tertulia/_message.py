@@ -19,6 +19,7 @@ class BaseMessage(Generic[EventT]):
         )
         self.content_type: str = fields["content_type"]
         self.attributes: dict[str, str] = fields["attributes"]
+        self.attribute_types: dict[str, str] = fields.get("attribute_types", {})
         self.group: str | None = fields.get("group_id")
         self.routing_key: str | None = fields.get("routing_key")
         self.receive_count: int = fields["receive_count"]

@@ -20,6 +20,7 @@ class SendOptions(TypedDict, total=False):
     """The keyword arguments of `send` and `publish`."""
 
     attributes: Mapping[str, str] | None
+    attribute_types: Mapping[str, str] | None
     group: str | None
     delay: float | None
     ttl: float | None
@@ -33,6 +34,7 @@ def prepare(
     routing_key: str | None,
     *,
     attributes: Mapping[str, str] | None = None,
+    attribute_types: Mapping[str, str] | None = None,
     group: str | None = None,
     delay: float | None = None,
     ttl: float | None = None,
@@ -47,6 +49,7 @@ def prepare(
     fields: dict[str, object] = {
         "routing_key": routing_key,
         "attributes": dict(attributes) if attributes else None,
+        "attribute_types": dict(attribute_types) if attribute_types else None,
         "group_id": group,
         "delay_seconds": None if delay is None else math.ceil(delay),
         "ttl_seconds": None if ttl is None else math.ceil(ttl),

@@ -10,6 +10,7 @@ export interface Delivery {
   body_base64?: string;
   content_type: string;
   attributes: Record<string, string>;
+  attribute_types?: Record<string, string>;
   routing_key?: string;
   group_id?: string;
   receive_count: number;
@@ -25,6 +26,8 @@ export class Message {
   readonly body: Uint8Array;
   readonly contentType: string;
   readonly attributes: Readonly<Record<string, string>>;
+  /** The types of the attributes that are not plain strings. A `Binary` value is in base64. */
+  readonly attributeTypes: Readonly<Record<string, string>>;
   readonly routingKey: string | undefined;
   readonly group: string | undefined;
   /** How often the message has been leased. Above 1, it may already have been processed. */
@@ -45,6 +48,7 @@ export class Message {
         : Buffer.from(delivery.body_base64 ?? "", "base64");
     this.contentType = delivery.content_type;
     this.attributes = delivery.attributes;
+    this.attributeTypes = delivery.attribute_types ?? {};
     this.routingKey = delivery.routing_key;
     this.group = delivery.group_id;
     this.receiveCount = delivery.receive_count;

@@ -8,6 +8,8 @@ import { toWholeSeconds } from "./time.js";
 export interface SendOptions {
   /** Key-value metadata that you define. */
   attributes?: Record<string, string> | undefined;
+  /** The types of the attributes: `String` (the default), `Number` or `Binary` (in base64). */
+  attributeTypes?: Record<string, string> | undefined;
   /** The message group. The messages of a group are stored in the order of the calls. */
   group?: string | undefined;
   /** Seconds until the message becomes ready, rounded up. */
@@ -34,6 +36,7 @@ export function sendOperation(
     options.dedupId ?? (options.idempotent ? randomBytes(16).toString("hex") : undefined);
   const fields = {
     attributes: options.attributes && { ...options.attributes },
+    attribute_types: options.attributeTypes && { ...options.attributeTypes },
     routing_key: options.routingKey,
     group_id: options.group,
     dedup_id: dedupId,

@@ -67,6 +67,7 @@ async function handle(message, defaultAction) {
   try {
     emit("handling", {
       id, content_type: contentType, attributes, group, failure_count: failureCount, ...carrier,
+      attribute_types: message.attributeTypes,
       base64: Buffer.from(message.body).toString("base64"),
       json: contentType === "application/json" ? message.json() : null,
       running: running.size,
