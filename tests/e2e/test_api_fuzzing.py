@@ -38,11 +38,12 @@ EXPECTED_REJECTIONS = {
         r"El parámetro \w+ viene dos veces",
         r"Falta el parámetro \w+",
     ],
-    "constraints on the keys of a map": [r"is not a valid (attribute )?key; use 1 to 128"],
+    "constraints on the keys of a map": [r"is not a valid (attribute )?key; use 1 to 256"],
     "a pattern that has no syntax common to all code generators": [r"must (not contain|contain no) control characters"],
     "a limit on the total length of several lists": [r"ack: the request must contain 1 to 1000 receipts in total, but it has \d+"],
     "queues and topics have different permissions": [r"permission `\w+` does not apply to (a )?(queue|topic)"],
     "validity depends on another field, another object or the current time": [
+        r"attribute_types: attribute .* (is not in attributes|must have the type|has the type)",
         r"expires_at: API key expiry is in the past",
         r"to: target queue .* (does not exist|has a different owner|is the source queue)",
         r"exceeds the queue's (or topic's )?retention of",

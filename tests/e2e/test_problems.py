@@ -610,7 +610,8 @@ def check_messages(client, alice):
         ({"body": "a", "attributes": {"a b": "c"}}, "messages[0].attributes"),
         ({"body": "a", "attributes": {"": "c"}}, "messages[0].attributes"),
         ({"body": "a", "attributes": {"a": 1}}, "messages[0].attributes.a"),
-        ({"body": "a", "attributes": {"a": "b" * 1025}}, "messages[0].attributes.a"),
+        ({"body": "a", "attributes": {"k" * 257: "b"}}, "messages[0].attributes"),
+        ({"body": "a", "attributes": {"a": "b"}, "attribute_types": {"a": "Number"}}, "messages[0].attribute_types"),
         ({"body": "a", "attributes": {f"k{n}": "" for n in range(33)}}, "messages[0].attributes"),
         ({"body": "a", "routing_key": "a..b"}, "messages[0].routing_key"),
         ({"body": "a", "routing_key": "a" * 256}, "messages[0].routing_key"),
@@ -633,7 +634,7 @@ def check_messages(client, alice):
     too_many = {"messages": [{"body": "a"}] * 101}
     client.problem("validation-failed", "POST", f"{path}/messages", too_many, alice, field="messages")
     client.ok(201, "POST", f"{path}/messages?durability=all", {"messages": [
-        {"body": "", "attributes": {"k" * 128: "v" * 1024}, "content_type": "a" * 255}]}, alice)
+        {"body": "", "attributes": {"k" * 256: "v" * 4096}, "content_type": "a" * 255}]}, alice)
     client.ok(200, "POST", f"{path}/leases", {"auto_ack": True}, alice)
 
     check_idempotency(client, alice, path)
