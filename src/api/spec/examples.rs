@@ -132,6 +132,7 @@ const QUEUE: &str = r#"{"name": "orders", "owner": "alice", "state": "live",
     "bytes": 312, "oldest_age_seconds": 7, "failures_per_second": 0, "consumers_waiting": 0,
     "replicas": [{"node": "5f0c1d2e3a4b5c6d", "state": "in_sync"}], "approximate": false}}"#;
 const MESSAGE: &str = r#"{"id": "Xk2abcdefgh", "body": "hello",
+    "uuid": "0b5e7c1a-3f2d-4c8e-9a61-7d4f2e8b1c30",
     "content_type": "text/plain;charset=utf-8", "attributes": {"source": "web"},
     "sender": "alice", "sent_at": "2026-01-02T03:04:05.678Z", "receive_count": 1,
     "failure_count": 0, "state": "leased", "leased_by": "alice",
@@ -233,14 +234,16 @@ fn message_or_status_response(schema: &str) -> Option<String> {
     let text = match schema {
         "SendResponse" => {
             r#"{"results": [{"index": 0, "status": "stored", "id": "Xk2abcdefgh", "replicas": 1,
-            "retryable": false}], "failed_count": 0}"#
+            "uuid": "0b5e7c1a-3f2d-4c8e-9a61-7d4f2e8b1c30",
+            "sequence_number": "7590584682854124146688", "retryable": false}], "failed_count": 0}"#
         }
         "PublishResponse" => {
             r#"{"results": [{"index": 0, "status": "stored", "id": "Xk2abcdefgh", "replicas": 1,
             "retryable": false, "matched_subscriptions": 1}], "failed_count": 0}"#
         }
         "ReceiveResponse" => {
-            r#"{"messages": [{"id": "Xk2abcdefgh",
+            r#"{"messages": [{"id": "Xk2abcdefgh", "uuid": "0b5e7c1a-3f2d-4c8e-9a61-7d4f2e8b1c30",
+            "sequence_number": "7590584682854124146688",
             "receipt": "AQ9fX3JlY2VpcHRfX2Zyb21fX3JlY2VpdmU", "body": "hello",
             "content_type": "text/plain;charset=utf-8", "attributes": {"source": "web"},
             "sender": "alice", "sent_at": "2026-01-02T03:04:05.678Z", "receive_count": 1,
