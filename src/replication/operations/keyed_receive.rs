@@ -91,7 +91,7 @@ impl Operations {
         if options.max > 0 {
             leased.truncate(options.max);
         }
-        let deliveries = self.extend_and_read(stream, options, leased, started_ms).await?;
+        let deliveries = self.extend_and_read(cell, stream, options, leased, started_ms).await?;
         let (operations, stream) = (self.clone(), stream.clone());
         let mut batch = LeasedBatch { operations, stream, reader, deliveries, is_repeat: true };
         if is_batched {
@@ -121,6 +121,7 @@ impl Operations {
     /// Extends leases and returns their messages, except for the leases that have ended.
     async fn extend_and_read(
         self: &Arc<Self>,
+        cell: &StreamCell,
         stream: &StreamRef,
         options: &ReceiveOptions,
         mut leased: Vec<Attempt>,

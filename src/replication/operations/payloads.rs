@@ -49,7 +49,7 @@ impl Operations {
                 }
                 Payload::Found(stored) => match stream.decrypt(&stored.envelope) {
                     Some(content) => {
-                        bytes += content.body.len();
+                        bytes += content.memory_size();
                         messages.push(DecryptedMessage { position, content, stored });
                     }
                     None => self.replica.mark_message_corrupt(&picked.cell, position),
