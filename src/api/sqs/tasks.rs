@@ -2,6 +2,7 @@
 
 use super::call::{Call, in_range};
 use super::error::SqsError;
+use super::queue_attributes::is_fifo;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
@@ -13,6 +14,8 @@ use tertulia_protocol::record::{MoveTask, MoveTaskState};
 
 /// The highest rate limit that SQS accepts, in messages per second.
 const RATE_MAX: i32 = 500;
+/// Far longer than a valid handle. Parsed JSON takes much more memory than its text.
+const HANDLE_BYTES_MAX: usize = 1_024;
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase", deny_unknown_fields)]
@@ -84,6 +87,9 @@ fn encode_handle(id: MoveTaskId, source_arn: &str) -> String {
 
 /// Returns the task id and the source ARN in a `TaskHandle`.
 fn decode_handle(handle: &str) -> Option<(MoveTaskId, String)> {
+    if handle.len() > HANDLE_BYTES_MAX {
+        return None;
+    }
     let handle: serde_json::Value = serde_json::from_slice(&STANDARD.decode(handle).ok()?).ok()?;
     let id = u128::from_str_radix(&handle["taskId"].as_str()?.replace('-', ""), 16).ok()?;
     Some((MoveTaskId(id.to_be_bytes()), handle["sourceArn"].as_str()?.to_owned()))
@@ -95,9 +101,11 @@ fn missing_queue(parameter: &str) -> SqsError {
     ))
 }
 
-/// Returns the name of the queue in an ARN parameter.
+/// Returns the name of the queue in an ARN parameter. The first one is the request's object in the
+/// audit log.
 fn queue_name<'a>(call: &Call<'_>, parameter: &str, arn: &'a str) -> Result<&'a str, SqsError> {
-    call.arn_name(arn).ok_or_else(|| {
+    let name = call.arn_name(arn);
+    name.inspect(|name| call.caller.audit_trail().set_object(("queue", *name))).ok_or_else(|| {
         SqsError::invalid_parameter_value(format!(
             "{parameter} is not the ARN of a queue; use the queue's QueueArn attribute"
         ))
@@ -112,6 +120,21 @@ fn translate(error: BrokerError) -> SqsError {
             missing_queue("DestinationArn")
         }
         error => error.into(),
+    }
+}
+
+/// Rejects a move between a FIFO queue and a standard queue. If the caller cannot see either queue,
+/// the broker rejects the task.
+async fn check_same_type(call: &Call<'_>, from: &str, to: &str) -> Result<(), SqsError> {
+    let objects = &call.broker.objects;
+    match (objects.get_queue(call.caller, from).await, objects.get_queue(call.caller, to).await) {
+        (Ok(from), Ok(to)) if is_fifo(&from.value.config) != is_fifo(&to.value.config) => {
+            Err(SqsError::invalid_parameter_value(
+                "SourceArn and DestinationArn must both be FIFO queues or both be standard queues; \
+                 choose another destination",
+            ))
+        }
+        _ => Ok(()),
     }
 }
 
@@ -131,6 +154,9 @@ pub(super) async fn start_message_move_task(
              another queue",
         ));
     }
+    if let Some(to) = to {
+        check_same_type(call, from, to).await?;
+    }
     let task = messages.start_move_task(call.caller, (from, to), rate).await.map_err(translate)?;
     Ok(StartResponse { task_handle: encode_handle(task.id, &call.queue_arn(from)) })
 }
@@ -145,6 +171,7 @@ pub(super) async fn cancel_message_move_task(
         )
     })?;
     let (queue, id) = (queue_name(call, "the source in TaskHandle", &arn)?, id.to_string());
+    call.caller.audit_trail().add_parameter("task", &id);
     let cancellation = call.broker.messages.cancel_move_task(call.caller, queue, &id);
     let task = cancellation.await.map_err(translate)?;
     // An SDK may repeat a request that succeeded, so a canceled task is not an error.

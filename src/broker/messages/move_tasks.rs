@@ -74,9 +74,11 @@ impl Messaging {
             tasks.recent.truncate(HISTORY_MAX);
             Ok(())
         };
-        self.update_move_tasks(&Queue::key(from)?, add).await?;
         let to = to.map_or_else(String::new, |to| format!(" to={to}"));
-        caller.audit("start_move_task", ("queue", from), &format!("task={}{to}", task.id));
+        let detail = format!("task={}{to}", task.id);
+        caller.audit_attempt(&detail);
+        self.update_move_tasks(&Queue::key(from)?, add).await?;
+        caller.audit("start_move_task", ("queue", from), &detail);
         Ok(task)
     }
 

@@ -82,7 +82,8 @@ def test_start_and_cancel_through_sqs(sqs, client):
     for field in ("SourceArn", "DestinationArn"):
         with raises("ResourceNotFoundException", 404):
             sqs.start_message_move_task(**request | {field: queue_arn("missing")})
-    for invalid in ({"SourceArn": dead.name}, {"DestinationArn": request["SourceArn"]}, {"MaxNumberOfMessagesPerSecond": 501}):
+    for invalid in ({"SourceArn": dead.name}, {"DestinationArn": request["SourceArn"]}, {"MaxNumberOfMessagesPerSecond": 501},
+                    {"DestinationArn": queue_arn(Queue(client, ordering="group").name)}):
         with raises("InvalidParameterValue"):
             sqs.start_message_move_task(**request | invalid)
     handle = sqs.start_message_move_task(**request)["TaskHandle"]
@@ -126,6 +127,14 @@ def test_task_leaves_later_messages_and_counts_skipped_ones(client):
     task = source.wait_for_end()
     assert [task[it] for it in ("state", "total_count", "moved_count", "skipped_count")] == ["completed", 3, 1, 2]
     assert target.bodies() == ["leased"] and source.bodies()[1:] == ["blocked", "later"]
+
+
+def test_tasks_in_opposite_directions_end(client):
+    left, right = Queue(client, 30), Queue(client, 30)
+    left.start(to=right.name, max_messages_per_second=50)
+    right.start(to=left.name, max_messages_per_second=50)
+    assert left.wait_for_end()["state"] == right.wait_for_end()["state"] == "completed"
+    assert sorted(map(int, left.bodies() + right.bodies())) == sorted([*range(30)] * 2)
 
 
 @pytest.mark.parametrize("change, reason", [
