@@ -1,0 +1,123 @@
+"""Runs unmodified SQS clients over TLS against three nodes, and kills the node that they all depend on.
+
+Each program in programs/ uses a standard queue and a FIFO queue. With the argument `produce`, it sends message 0 to both,
+waits for the file `start`, and then sends the following numbers until the file `stop` exists. With `consume`, it
+handles messages. It appends each number to `QUEUE.sent` once the send has succeeded, and to `QUEUE.handled` before it
+deletes the message. The programs leave all retries to their libraries.
+"""
+
+import os
+import re
+import shutil
+import sys
+from pathlib import Path
+
+import certifi
+import pytest
+
+from harness import ROOT, wait_until
+
+from .helpers import REGION, boto_client, create_key, queue_name, unique_name
+
+PROGRAMS = {
+    "boto3": [sys.executable, "with_boto3.py"],
+    "celery": [sys.executable, "with_celery.py"],
+    "sqs-consumer": ["node", "with_sqs_consumer.mjs"],
+    "symfony": ["php", "with_symfony.php"],
+}
+GROUP_COUNT = 3
+# The number of messages that pass through each queue before the kill, and again after it.
+MESSAGES_PER_PHASE = 15
+TIMEOUT_SECONDS = 120
+
+
+def start_haproxy(sandbox, active, backups):
+    """Starts HAProxy with docker/haproxy.cfg, except that it uses only `active` while that is up. Returns its URL."""
+    port = sandbox.allocate_ports()
+    config = (ROOT / "docker/haproxy.cfg").read_text().replace("/trust/ca.pem", str(active.ca_file))
+    config = re.sub(r"(?m)^ +server .*\n", "", config).replace(":7400", f"127.0.0.1:{port}") + "    option allbackups\n"
+    for node in active, *backups:
+        config += f"    server {node.name} 127.0.0.1:{node.port}{'' if node is active else ' backup'}\n"
+    (sandbox.directory / "haproxy.cfg").write_text(config)
+    sandbox.spawn("haproxy", ["haproxy", "-f", "haproxy.cfg"])
+    return f"https://localhost:{port}"
+
+
+def create_dispatched_queue(node, sqs, prefix, fifo):
+    """Creates queues until one has `node` as its dispatcher, which is its first replica. Returns that queue's name."""
+    client = node.client("alice", retry_interval=0.2)
+    node_id = client.expect(200, "GET", "/v1/cluster")["node"]
+    # Because of the delay, the queue holds messages when the node is killed.
+    attributes = {"VisibilityTimeout": "5", "DelaySeconds": "1"} | ({"FifoQueue": "true"} if fifo else {})
+
+    def attempt():
+        name = queue_name(sqs.create_queue(QueueName=unique_name(prefix) + ".fifo" * fifo, Attributes=attributes)["QueueUrl"])
+        return client.expect(200, "GET", f"/v1/queues/{name}")["stats"]["replicas"][0]["node"] == node_id and name
+    return wait_until(f"{node.name} dispatches a new queue", attempt, TIMEOUT_SECONDS, interval=0)
+
+
+def prepare_application(sandbox, node_modules, node, key, endpoint):
+    """Returns a directory from which programs can use all the libraries, and their environment variables."""
+    directory = shutil.copytree(Path(__file__).with_name("programs"), sandbox.directory / "application")
+    (directory / "node_modules").symlink_to(node_modules)
+    # A Celery worker trusts only certifi's bundle. Python finds this copy before the installed one.
+    with open(shutil.copytree(Path(certifi.__file__).parent, directory / "certifi") / "cacert.pem", "a") as bundle:
+        bundle.write(node.ca_file.read_text())
+    return directory, {
+        "PATH": os.environ["PATH"], "HOME": str(directory), "AWS_ENDPOINT_URL_SQS": endpoint, "AWS_REGION": REGION,
+        "AWS_DEFAULT_REGION": REGION, "AWS_ACCESS_KEY_ID": key["access_key_id"], "AWS_SECRET_ACCESS_KEY": key["secret_access_key"],
+        "AWS_CA_BUNDLE": str(node.ca_file), "NODE_EXTRA_CA_CERTS": str(node.ca_file), "AWS_MAX_ATTEMPTS": "10",
+    }
+
+
+@pytest.mark.timeout(600)
+def test_clients_lose_nothing_and_keep_order_when_a_node_is_killed(sandbox, node_modules):
+    victim, *survivors = sandbox.cluster(LOG__LEVEL="warn").start().nodes
+    victim.register("alice", retry_interval=0.2)
+    endpoint, key = start_haproxy(sandbox, victim, survivors), create_key(victim)
+    sqs = boto_client(victim, key, endpoint, attempts=10)
+    directory, env = prepare_application(sandbox, node_modules, victim, key, endpoint)
+    queues, producers, consumers = [], {}, {}
+
+    def spawn(name, command, queue_names):
+        return sandbox.spawn(name, command, env | {"QUEUES": queue_names, "GROUP_COUNT": str(GROUP_COUNT)}, cwd=directory)
+    for name, command in PROGRAMS.items():
+        queues += [create_dispatched_queue(victim, sqs, name, fifo) for fifo in (False, True)]
+        both = ",".join(queues[-2:])
+        producers[name] = spawn(f"{name}-producer", [*command, "produce"], both)
+        # Without PHP's curl extension, a long poll blocks the worker's other queues.
+        for consumed in queues[-2:] if name == "symfony" else [both]:
+            consumers[consumed] = spawn(f"{name}-consumer", [*command, "consume"], consumed)
+
+    def numbers(queue, suffix):
+        file = directory / f"{queue}.{suffix}"
+        return [int(line) for line in file.read_text().split("\n")[:-1]] if file.exists() else []
+
+    def wait_for_each_queue(description, condition):
+        def pending():
+            assert {name: it.returncode for name, it in (producers | consumers).items() if it.poll()} == {}
+            return [queue for queue in queues if not condition(queue)]
+        wait_until(lambda: f"{description}: {pending()}", lambda: not pending(), TIMEOUT_SECONDS, interval=0.2)
+
+    wait_for_each_queue("the first message is handled", lambda queue: numbers(queue, "handled"))
+    (directory / "start").touch()
+    wait_for_each_queue("messages are handled", lambda queue: len(numbers(queue, "handled")) >= MESSAGES_PER_PHASE)
+    victim.kill()
+    targets = {queue: len(numbers(queue, "sent")) + MESSAGES_PER_PHASE for queue in queues}
+    wait_for_each_queue("sends continue", lambda queue: len(numbers(queue, "sent")) >= targets[queue])
+    (directory / "stop").touch()
+    assert {name: it.returncode for name, it in producers.items() if it.wait(TIMEOUT_SECONDS)} == {}
+    wait_for_each_queue("every message is handled", lambda queue: set(numbers(queue, "handled")) == set(numbers(queue, "sent")))
+
+    def is_empty(queue):
+        counts = sqs.get_queue_attributes(QueueUrl=queue, AttributeNames=["All"])["Attributes"]
+        return all(count == "0" for name, count in counts.items() if name.startswith("ApproximateNumberOfMessages"))
+    wait_for_each_queue("every message is deleted", is_empty)
+    for queue in queues:
+        sent, handled = numbers(queue, "sent"), numbers(queue, "handled")
+        print(f"{queue}: {len(sent)} messages, {len(handled) - len(sent)} redelivered")
+        if queue.endswith(".fifo"):
+            # A message may be redelivered, but it is never handled before the earlier messages of its group.
+            for group in range(GROUP_COUNT):
+                assert [n for n in dict.fromkeys(handled) if n % GROUP_COUNT == group] == sent[group::GROUP_COUNT], queue
+    assert sandbox.panics() == []
