@@ -3,11 +3,14 @@
 import contextlib
 import functools
 import json
+import shutil
 import urllib.parse
 import uuid
+from pathlib import Path
 from xml.etree import ElementTree
 
 import boto3
+import certifi
 import pytest
 from botocore.auth import SigV4Auth, SigV4QueryAuth
 from botocore.awsrequest import AWSRequest
@@ -50,6 +53,14 @@ def boto_client(node, key, endpoint=None, attempts=1, **config):
     return _session().client(
         "sqs", REGION, endpoint_url=endpoint or node.url, verify=str(node.ca_file), config=Config(**defaults | config),
         aws_access_key_id=key["access_key_id"], aws_secret_access_key=key["secret_access_key"])
+
+
+def prepare_libraries(directory, node, node_modules):
+    """Lets the programs in `directory` import the npm packages, and makes their Celery workers trust the node."""
+    (directory / "node_modules").symlink_to(node_modules)
+    # A Celery worker trusts only certifi's bundle. Python finds this copy before the installed one.
+    with open(shutil.copytree(Path(certifi.__file__).parent, directory / "certifi") / "cacert.pem", "a") as bundle:
+        bundle.write(node.ca_file.read_text())
 
 
 @contextlib.contextmanager

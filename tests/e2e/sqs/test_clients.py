@@ -12,12 +12,11 @@ import shutil
 import sys
 from pathlib import Path
 
-import certifi
 import pytest
 
 from harness import ROOT, wait_until
 
-from .helpers import REGION, boto_client, create_key, queue_name, unique_name
+from .helpers import REGION, boto_client, create_key, prepare_libraries, queue_name, unique_name
 
 PROGRAMS = {
     "boto3": [sys.executable, "with_boto3.py"],
@@ -59,10 +58,7 @@ def create_dispatched_queue(node, sqs, prefix, fifo):
 def prepare_application(sandbox, node_modules, node, key, endpoint):
     """Returns a directory from which programs can use all the libraries, and their environment variables."""
     directory = shutil.copytree(Path(__file__).with_name("programs"), sandbox.directory / "application")
-    (directory / "node_modules").symlink_to(node_modules)
-    # A Celery worker trusts only certifi's bundle. Python finds this copy before the installed one.
-    with open(shutil.copytree(Path(certifi.__file__).parent, directory / "certifi") / "cacert.pem", "a") as bundle:
-        bundle.write(node.ca_file.read_text())
+    prepare_libraries(directory, node, node_modules)
     return directory, {
         "PATH": os.environ["PATH"], "HOME": str(directory), "AWS_ENDPOINT_URL_SQS": endpoint, "AWS_REGION": REGION,
         "AWS_DEFAULT_REGION": REGION, "AWS_ACCESS_KEY_ID": key["access_key_id"], "AWS_SECRET_ACCESS_KEY": key["secret_access_key"],

@@ -26,7 +26,7 @@ def consume(queue):
 if sys.argv[1] == "produce":
     produce(lambda queue, number, fifo: sqs.send_message(QueueUrl=urls[queue], MessageBody=str(number), **fifo))
 else:
-    # An exception in any consumer ends the process.
+    # An exception in any consumer makes the process exit.
     failed = threading.Event()
     threading.excepthook = lambda error: (threading.__excepthook__(error), failed.set())
     for queue in QUEUES * CONSUMERS_PER_QUEUE:
