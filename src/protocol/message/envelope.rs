@@ -72,8 +72,7 @@ pub struct Content {
     pub attribute_types: BTreeMap<String, String>,
     /// The key that subscriptions filter on, made of segments separated by `.`.
     pub routing_key: Option<String>,
-    /// The message's group id. A queue with `ordering: group` delivers one message per group at a
-    /// time.
+    /// The message's group id. A queue with `ordering: group` delivers each group in order.
     pub group: Option<String>,
     /// The deduplication id that the sender specified, or that was derived from the body.
     pub dedup_id: Option<String>,
