@@ -23,7 +23,6 @@ mod signature;
 mod tasks;
 
 use super::admission::{charge_request, memory_full_problem};
-use super::client_address::is_proxy;
 use super::context::RequestContext;
 use super::dispatch::HandlerFuture;
 use super::middleware::ApiEndpoint;
@@ -205,13 +204,7 @@ fn authentication_error(error: BrokerError, key: ApiKeyId, ctx: &RequestContext)
 
 /// Returns the scheme and host that the client used.
 fn base_url(request: &Request, ctx: &RequestContext) -> String {
-    let peer = request.remote_addr().as_socket_addr();
-    let is_proxied = peer.is_some_and(|peer| is_proxy(peer.ip(), &ctx.app.trusted_proxies));
-    // The first proxy is the one that the client connected to.
-    let forwarded = request.header("x-forwarded-proto").and_then(|list| list.split(',').next());
-    let forwarded =
-        forwarded.map(str::trim).filter(|it| is_proxied && matches!(*it, "http" | "https"));
-    let scheme = forwarded.unwrap_or(request.scheme().as_str());
+    let scheme = if site::uses_https(request, &ctx.app.trusted_proxies) { "https" } else { "http" };
     format!("{scheme}://{}", site::authority(request).unwrap_or_default())
 }
 

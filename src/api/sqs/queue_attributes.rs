@@ -201,7 +201,9 @@ pub(super) fn describe(
         ("SqsManagedSseEnabled", true.to_string()),
     ];
     if let Some(stats) = stats {
-        let counts = [stats.ready, stats.leased, stats.delayed + stats.retrying];
+        // In SQS, the messages of a dead-letter queue are ordinary messages.
+        let receivable = stats.ready + stats.dead - stats.dead_in_place;
+        let counts = [receivable, stats.leased, stats.delayed + stats.retrying];
         attributes.extend(COUNTS.into_iter().zip(counts.map(|count| count.to_string())));
     }
     if let Some(target) = &config.dead_letter_queue

@@ -49,6 +49,8 @@ pub struct QueueStats {
     pub retrying: i64,
     /// Dead letters, including those that were moved here from other queues and subscriptions.
     pub dead: i64,
+    /// The dead letters that were not moved here. An ordinary receive returns all the others.
+    pub dead_in_place: i64,
     /// The dead letters that were moved from here and are in the dead-letter queue, if there is one.
     pub in_dead_letter_queue: Option<i64>,
     /// The stored size of all messages.
@@ -170,6 +172,7 @@ impl Messaging {
             delayed,
             retrying,
             dead,
+            dead_in_place: saturating_i64(stats.depth.dead_in_place),
             in_dead_letter_queue,
             bytes: saturating_i64(stats.depth.bytes),
             oldest_age_seconds: saturating_i64(age),

@@ -6,6 +6,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from harness import wait_until
+
 from .helpers import boto_client, create_key, queue_arn, queue_name, raises, unique_name, xml
 
 NOT_FOUND = "AWS.SimpleQueueService.NonExistentQueue"
@@ -106,6 +108,14 @@ def test_redrive_policy(sqs, create_queue):
     sqs.set_queue_attributes(QueueUrl=sources[0], Attributes={"RedrivePolicy": ""})
     assert "RedrivePolicy" not in attributes(sqs, sources[0])
     assert sqs.list_dead_letter_source_queues(QueueUrl=target)["queueUrls"] == sources[1:]
+
+
+def test_a_dead_letter_queue_counts_its_messages_as_available(sqs, create_queue):
+    target = create_queue()
+    url = create_queue(RedrivePolicy=redrive_policy(target, 1))
+    sqs.send_message(QueueUrl=url, MessageBody="a")
+    sqs.receive_message(QueueUrl=url, VisibilityTimeout=1, WaitTimeSeconds=20)
+    wait_until("the dead letter is counted", lambda: attributes(sqs, target, *COUNTS) == dict(zip(COUNTS, "100")), 60, 0.2)
 
 
 def test_list_queues_in_pages(sqs):
