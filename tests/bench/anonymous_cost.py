@@ -3,9 +3,9 @@
 
     tests/bench/anonymous_cost.py BINARY [--seconds N] [--only REGEX] [--all]
 
-Covers every route with every kind of invalid credentials, every HTTP/2 and WebSocket frame type, TLS handshakes and the
-cluster port. CPU time is that of the node's process, so other load on the machine matters little. The overhead of
-TLS records and TCP segments is not counted, so an attacker has to send more bytes than are shown.
+Covers every route with every kind of invalid credentials, the SQS API, every HTTP/2 and WebSocket frame type, TLS
+handshakes and the cluster port. CPU time is that of the node's process, so other load on the machine matters little.
+The overhead of TLS records and TCP segments is not counted, so an attacker has to send more bytes than are shown.
 
 A case is an outlier if it costs over four times as much as a request for an unknown path, both per request or frame and
 per byte, or if resident memory grows by more than one address may use. Password hashes and OIDC signature checks are
@@ -31,7 +31,7 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from harness import MIB, Sandbox, basic_auth, exit_on_sigterm, http2, wait_until
+from harness import MIB, Sandbox, basic_auth, exit_on_sigterm, forged_signature, http2, wait_until
 from harness.http2 import CONTINUATION, DATA, END_HEADERS, END_STREAM, HEADERS, PING, RESET, SETTINGS, UNKNOWN, frame
 
 PRIORITY, PUSH_PROMISE, GOAWAY, WINDOW_UPDATE, PADDED = 2, 5, 7, 8, 8
@@ -180,6 +180,23 @@ def route_cases(node):
         headers, body = [("authorization", value)] * bool(value), b"{}" * method.startswith("P")
         request = (method, re.sub("{.*?}", "a", path), headers + [JSON] * bool(body), body)
         yield f"{method} {path}, {label}", lambda it, request=request: it.requests(*request)
+
+
+def sqs_cases(node):
+    """Access key ids are public, so most cases use a valid one."""
+    known = node.admin.expect(201, "POST", "/v1/api-keys", {"name": "public"})["access_key_id"]
+
+    def post(path="/", body=b"{}", key=known, count=4, **options):
+        return lambda it: it.requests("POST", path, forged_signature(key, **options), body, count)
+    many_names = ";".join([*(f"a{n:05}" for n in range(8_000)), "host", "x-amz-target"])
+    yield "SQS: no signature", lambda it: it.requests("GET", "/000000000000/a")
+    yield "SQS: unknown access key id", post(key="TK" + os.urandom(16).hex().upper(), count=32)
+    yield "SQS: wrong signature", post(count=32)
+    yield "SQS: 60 KB body", post(body=bytes(60_000))
+    yield "SQS: escaped query", post("/?a=" + "%ff" * 20_000)
+    yield "SQS: many parameters", post("/?" + "&".join(f"{n * 7919 % 509}" for n in range(509)))
+    yield "SQS: many path segments", post("/%41" * 15_000)
+    yield "SQS: many signed headers", post(signed_headers=many_names)
 
 
 def decoding_cases():
@@ -382,7 +399,8 @@ def main():
                         cost = measure(node, name, attack, next(sources), 0, count_min=2 * PACED_BURST)
                     yield cost
         routes = sorted(run(route_cases(node)), key=lambda it: -it.per_byte)
-        others = list(run(signature_cases(), decoding_cases(), http1_cases(), http2_cases(), websocket_cases(), transport_cases(node)))
+        others = list(run(signature_cases(), sqs_cases(node), decoding_cases(), http1_cases(),
+                          http2_cases(), websocket_cases(), transport_cases(node)))
         assert not sandbox.panics(), sandbox.panics()
     ordinary = [it for it in routes if not it.verdict(reference)]
     hidden = [] if args.all else ordinary[10:]

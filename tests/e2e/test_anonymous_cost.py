@@ -1,13 +1,15 @@
 """Checks that input which a node has received but not processed cannot escape its memory budget. Nothing is timed."""
 
 import contextlib
+import ssl
 import sys
 from pathlib import Path
 
 import pytest
 
-from harness import MIB, PASSWORD, ROOT, basic_auth, http2
+from harness import MIB, PASSWORD, ROOT, basic_auth, forged_signature, http2, wait_until
 from harness.http2 import DATA, END_HEADERS, END_STREAM, HEADERS, UNKNOWN, frame
+from sqs.helpers import SignedClient
 
 # What one address may use without credentials, two password hashes, and an allowance for the allocator.
 ANONYMOUS_LIMIT, PASSWORD_HASH_BYTES, SLACK_BYTES = (32 + 16) // 2 * MIB, 2 * 32 * MIB, 24 * MIB
@@ -72,6 +74,26 @@ def test_bodies_that_wait_for_a_password_check(node, variant):
     assert growth <= ANONYMOUS_LIMIT + PASSWORD_HASH_BYTES + count * CONNECTION_BYTES + SLACK_BYTES
 
 
+def test_sqs_bodies_are_anonymous_until_their_signature_is_verified(node):
+    """Access key ids are public. These bodies would fit in the budget of the key's owner."""
+    key = node.register("alice").expect(201, "POST", "/v1/api-keys", {"name": "public"})
+    headers, count = dict(forged_signature(key["access_key_id"])) | {"content-length": str(4 * MIB + 1)}, 20
+    before, attacker = reset_peak_memory(node), node.client(source=ATTACKER)
+    pending = [attacker.send("POST", "/", bytes(4 * MIB), headers) for _ in range(count)]
+
+    def is_answered(connection):
+        connection.sock.setblocking(False)
+        with contextlib.suppress(ssl.SSLWantReadError):
+            return b"ServiceUnavailable;Receiver" in connection.sock.recv(4_096)
+
+    def count_pending():
+        pending[:] = [it for it in pending if not is_answered(it)]
+        return len(pending)
+    wait_until("the bodies beyond the address's share are rejected", lambda: count_pending() <= 4)
+    assert node.memory("VmHWM") - before <= ANONYMOUS_LIMIT + count * CONNECTION_BYTES + SLACK_BYTES
+    assert SignedClient(node, key).json("ListQueues", {}).status == 200
+
+
 def test_a_large_body_survives_the_wait_for_a_password_check(node):
     node.register("alice").expect(201, "PUT", "/v1/queues/orders", {})
     stream, frames = connect(node)
@@ -109,6 +131,6 @@ def test_pages_and_metrics_are_paced_by_address(node):
 def test_the_benchmark_runs(sandbox):
     """Its verdicts depend on CPU time, so they are not checked."""
     command = [sys.executable, ROOT / "tests/bench/anonymous_cost.py", sandbox.binary, "--seconds", "0.001",
-               "--only", "^GET /readyz, [^B]|gzip|pipelining|PING|ping|cluster port"]
+               "--only", "^GET /readyz, [^B]|gzip|pipelining|PING|ping|cluster port|SQS"]
     sandbox.run("benchmark", command, timeout=120)
     assert " cases (" in sandbox.log("benchmark").splitlines()[-1], sandbox.log("benchmark")

@@ -8,6 +8,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 from harness import NETWORK_ERRORS, Client, wait_for_value, wait_until
+from sqs.helpers import SignedClient, create_key
 
 TIMEOUT_SECONDS = 90
 CONFIGURATION, DATA_DIR = 3, 4
@@ -25,6 +26,14 @@ def status(node):
 def wait_for_phase(node, phase):
     wait_for_value(f"the phase on {node.name}", lambda: status(node).get("secret_rotation", {}).get("phase"), phase,
                    timeout=TIMEOUT_SECONDS, interval=0.25)
+
+
+def check_sqs_credentials(node, key):
+    def attempt():
+        response = SignedClient(node, key).json("ListQueues", {})
+        return response.status != 503 and response
+    response = wait_until(f"{node.name} serves SQS requests", attempt, TIMEOUT_SECONDS)
+    assert response.status == 200, response
 
 
 def failed_start(node, code):
@@ -126,7 +135,7 @@ def test_full_rotation_under_load(sandbox):
         while not stopped.wait(0.1):
             consume_batch()
 
-    ids, created = [status(node)["node"] for node in nodes], []
+    ids, created, sqs_keys = [status(node)["node"] for node in nodes], [], [create_key(first)]
 
     def restart_all(*secrets):
         for node, node_id in zip(nodes, ids):
@@ -141,6 +150,9 @@ def test_full_rotation_under_load(sandbox):
             node.client("alice", retry_interval=0.1).expect(range(200, 202), "PUT", path, {})
             worker.send(path, path, dedup_id="once")
             worker.send(grouped, path, group_id="g", dedup_id=path.rpartition("/")[2])
+            # The same goes for an access key.
+            sqs_keys.append(create_key(node))
+            check_sqs_credentials(nodes[nodes.index(node) - 1], sqs_keys[-1])
 
     with ThreadPoolExecutor() as pool:
         workers = [pool.submit(produce), pool.submit(consume)]
@@ -170,6 +182,8 @@ def test_full_rotation_under_load(sandbox):
 
     wait_until(lambda: f"{sent - received} are delivered", lambda: consume_batch() or sent <= received, TIMEOUT_SECONDS)
     assert len(sent) > len(created)
+    for node, key in itertools.product(nodes, sqs_keys):
+        check_sqs_credentials(node, key)
     # The keys of the sends from before the rotation still match, so these two add nothing.
     worker.send(grouped, "old", group_id="g", dedup_id="once")
     worker.expect(*keyed)
@@ -197,6 +211,7 @@ def test_skipped_step_loses_nothing(sandbox):
     alice, secret_file = node.register("alice"), node.data_dir / "secret"
     alice.expect(201, "PUT", "/v1/queues/orders", {})
     alice.expect(201, "POST", "/v1/queues/orders/messages", {"messages": [{"body": "kept"}]})
+    key = create_key(node)
     old, new = secret_file.read_text(), new_secret() + "\n"
     node.stop()
 
@@ -211,7 +226,8 @@ def test_skipped_step_loses_nothing(sandbox):
     old_id, new_id = status(node)["members"][0]["secret_ids"]
     node.stop()
     secret_file.write_text(new)
-    assert f"secret with id {old_id} is not listed" in failed_start(node, DATA_DIR)
+    # The queue and the API key need the old secret.
+    assert re.search(f"secret with id {old_id} is not listed.*2 in total", failed_start(node, DATA_DIR))
 
     secret_file.write_text(new + old)
     wait_for_phase(node.start(), "removing")
@@ -223,6 +239,7 @@ def test_skipped_step_loses_nothing(sandbox):
     secret_file.write_text(new)
     leased = node.start().admin.expect(200, "POST", "/v1/queues/orders/leases", {"wait_seconds": 10})["messages"]
     assert [it["body"] for it in leased] == ["kept"] and "secret_rotation" not in status(node)
+    check_sqs_credentials(node, key)
 
 
 def test_recovery_and_replacement_need_both_secrets(sandbox):

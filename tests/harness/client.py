@@ -22,6 +22,13 @@ def basic_auth(username, password):
     return "Basic " + base64.b64encode(f"{username}:{password}".encode()).decode()
 
 
+def forged_signature(access_key_id, signed_headers="host;x-amz-date;x-amz-target"):
+    """Returns the headers of an SQS request whose signature is well formed and current, but wrong."""
+    now = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
+    fields = f"Credential={access_key_id}/{now[:8]}/a/sqs/aws4_request,SignedHeaders={signed_headers},Signature={'0' * 64}"
+    return [("authorization", f"AWS4-HMAC-SHA256 {fields}"), ("x-amz-date", now), ("x-amz-target", "AmazonSQS.SendMessage")]
+
+
 def tls_context(ca_file, alpn=None):
     """Returns a TLS context that trusts only `ca_file`."""
     return _cached_tls_context(Path(ca_file).read_text(), alpn)
