@@ -17,7 +17,7 @@ use health_issues::{confirmed_issues, describe_issues, describe_links};
 use rotation::Rotation;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use tertulia_base::env::Rng;
+use tertulia_base::env::{Clock, Rng};
 use tertulia_base::ids::NodeId;
 use tertulia_base::names::Zone;
 use tertulia_base::tasks::{TaskRegistry, TaskState};
@@ -130,6 +130,7 @@ pub struct ClusterControl {
     operations: Arc<Operations>,
     repairer: Arc<Repairer>,
     keys: Arc<Keys>,
+    clock: Arc<dyn Clock>,
     rng: Arc<dyn Rng>,
     tasks: Arc<TaskRegistry>,
     cluster: ClusterDeps,
@@ -145,6 +146,7 @@ impl ClusterControl {
             operations: deps.replication.operations.clone(),
             repairer: deps.replication.repairer.clone(),
             keys: deps.keys.clone(),
+            clock: deps.clock.clone(),
             rng: deps.rng.clone(),
             tasks: deps.tasks.clone(),
             cluster: deps.cluster.clone(),

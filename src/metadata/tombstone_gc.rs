@@ -77,7 +77,12 @@ impl Registers {
         }
     }
 
-    pub(super) async fn remove_record(&self, key: &RecordKey) -> Result<(), ChangeError> {
+    /// Removes this node's copy of a session or API key, without consulting other members. Unless
+    /// the credential expired long ago, it is learned again.
+    ///
+    /// # Errors
+    /// Fails if the store does not accept or complete the write.
+    pub async fn remove_record(&self, key: &RecordKey) -> Result<(), ChangeError> {
         let ops = vec![delete(Table::Records, key), delete(Table::Acceptors, key)];
         let bytes = ops.iter().map(RowOp::bytes).sum();
         let overloaded = |_| ChangeError::NotStored("too many writes are waiting for the disk");

@@ -7,6 +7,7 @@ use crate::audit::{AuditOutcome, log_node_action};
 use futures_util::future::join_all;
 use std::sync::Arc;
 use std::time::Duration;
+use tertulia_base::limits::CREDENTIAL_GC_DELAY_MS;
 use tertulia_base::rules::{Rule, rule_on};
 use tertulia_base::tasks::Task;
 use tertulia_metadata::{ChangeError, Draft};
@@ -59,11 +60,14 @@ impl ClusterControl {
             return Ok(false);
         }
         // Each record is left to one node, unless that node may lack the old secret. A non-member
-        // is not told about changes, so it must update its own copies.
+        // is not told about changes, so it must update its own copies. Not every node has a copy of an
+        // expired API key [F28], so that cannot be left to another node either.
         let ids = self.keys.ids();
         let is_member = self.coordinator.layouts().current().layout.is_member(self.cluster.node);
         if is_member && reports.iter().flat_map(|(_, report)| report).all(|it| it.ids == ids) {
-            records.retain(|(key, _)| self.registers.is_cleanup_owner(key));
+            records.retain(|(key, record)| {
+                self.registers.is_cleanup_owner(key) || self.is_expired_key(record, 0)
+            });
         }
         if records.is_empty() {
             return Ok(false);
@@ -85,6 +89,12 @@ impl ClusterControl {
         required_secret(record).is_some_and(|id| id != self.keys.id())
     }
 
+    /// Returns whether a record is an API key that expired at least `age_ms` ago.
+    fn is_expired_key(&self, record: &Record, age_ms: u64) -> bool {
+        let expiry_ms = record.api_key().and_then(|key| key.expires_ms);
+        expiry_ms.is_some_and(|ms| ms.saturating_add(age_ms) <= self.clock.wall_ms())
+    }
+
     /// Replaces a record's wrapped key by compare-and-swap. If the record has changed, the next run
     /// finds it again.
     async fn rewrap(&self, key: &RecordKey, record: &Record) -> Result<(), String> {
@@ -93,7 +103,10 @@ impl ClusterControl {
             Some(api_key) => format!("API key {}", api_key.id),
             None => String::from_utf8_lossy(&key.name).into_owned(),
         };
-        let result = if state == RecordState::Live {
+        let result = if self.is_expired_key(record, CREDENTIAL_GC_DELAY_MS) {
+            // The key is due for deletion. If this node missed that, its acceptors have forgotten it.
+            self.registers.remove_record(key).await
+        } else if state == RecordState::Live {
             let wrapped = record.wrapped_key().unwrap_or_default();
             let Some(data_key) = self.keys.unwrap(generation, wrapped) else {
                 return Err(format!("cannot rewrap {name}: this node does not list its secret"));
@@ -141,5 +154,32 @@ impl ClusterControl {
         self.cluster.secrets.send_modify(|report| {
             (report.old_records, report.is_complete) = (count as u64, is_complete);
         });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use crate::testing::{broker_and_clock, user};
+    use tertulia_base::clock::Clock as _;
+
+    #[tokio::test]
+    async fn api_key_is_rewrapped_until_it_is_due_for_deletion() {
+        let (broker, clock) = broker_and_clock();
+        let (ana, expiry_ms) = (user(&broker, "ana").await, clock.wall_ms() + 600_000);
+        let created = broker.access.create_api_key(&ana, "ci", Some(expiry_ms), None).await;
+        let before = created.unwrap().1;
+        let (cluster, key) = (&broker.cluster, RecordKey::new(Kind::ApiKey, before.id.0));
+        cluster.rewrap(&key, &cluster.catalog.live(&key).unwrap()).await.unwrap();
+        let record = cluster.catalog.live(&key).unwrap();
+        let after = record.api_key().unwrap();
+        assert_ne!(after.signing_secret, before.signing_secret);
+        let secrets = [&before, after].map(|it| broker.access.secret_access_key(it).unwrap());
+        assert_eq!(secrets[0].as_str(), secrets[1].as_str());
+
+        clock.advance_ms(600_000 + CREDENTIAL_GC_DELAY_MS);
+        cluster.rewrap(&key, &record).await.unwrap();
+        assert!(cluster.catalog.get(&key).is_none());
     }
 }
