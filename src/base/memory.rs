@@ -162,6 +162,12 @@ impl Memory {
         RECEIVE_BYTES_MAX.min(self.lock().plan.users / 16)
     }
 
+    /// Returns the largest body that fits in an address's anonymous share, next to its headers.
+    #[must_use]
+    pub fn anonymous_body_bytes_max(&self) -> usize {
+        (self.lock().plan.anonymous / 2).saturating_sub(256 << 10)
+    }
+
     /// Returns the total bytes charged to all accounts.
     #[must_use]
     pub fn used_bytes(&self) -> usize {

@@ -81,13 +81,13 @@ def test_sqs_bodies_are_anonymous_until_their_signature_is_verified(node):
     before, attacker = reset_peak_memory(node), node.client(source=ATTACKER)
     pending = [attacker.send("POST", "/", bytes(4 * MIB), headers) for _ in range(count)]
 
-    def is_answered(connection):
+    def is_rejected(connection):
         connection.sock.setblocking(False)
         with contextlib.suppress(ssl.SSLWantReadError):
             return b"ServiceUnavailable;Receiver" in connection.sock.recv(4_096)
 
     def count_pending():
-        pending[:] = [it for it in pending if not is_answered(it)]
+        pending[:] = [it for it in pending if not is_rejected(it)]
         return len(pending)
     wait_until("the bodies beyond the address's share are rejected", lambda: count_pending() <= 4)
     assert node.memory("VmHWM") - before <= ANONYMOUS_LIMIT + count * CONNECTION_BYTES + SLACK_BYTES

@@ -120,7 +120,9 @@ pub(crate) async fn start_handler<'a>(
 ) -> Result<RunningHandler<'a>, SqsError> {
     let broker = &ctx.app.broker;
     let anonymous = broker.memory.anonymous_account(ctx.address);
-    let read = endpoint.bodies.read_unverified(request, &anonymous, BODY_BYTES_MAX).await;
+    // A body that can never fit must not get an error that invites a retry.
+    let limit = BODY_BYTES_MAX.min(broker.memory.anonymous_body_bytes_max());
+    let read = endpoint.bodies.read_unverified(request, &anonymous, limit).await;
     let (body, unverified) = read.map_err(|error| problem::from_error(&error))?;
     let caller = verify(request, ctx, &claim, body.clone()).await?;
     ctx.set_caller(&caller);
@@ -212,9 +214,6 @@ fn base_url(request: &Request, ctx: &RequestContext) -> String {
 pub(crate) fn reject(error: &SqsError, ctx: &RequestContext) -> Response {
     match &error.problem {
         Some(problem) => audit::set_problem(&ctx.audit, problem),
-        None if error.code == "ReceiptHandleIsInvalid" => {
-            ctx.audit.set_outcome(AuditOutcome::Denied, codes::INVALID_RECEIPT.id);
-        }
         None => {
             let outcome = match error.status {
                 StatusCode::FORBIDDEN => AuditOutcome::Denied,
