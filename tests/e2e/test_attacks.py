@@ -19,6 +19,7 @@ import pytest
 from harness import MIB, NETWORK_ERRORS, PASSWORD, http2, run_concurrently, wait_until
 from harness.http2 import CONTINUATION, DATA, END_HEADERS, HEADERS, PING, RESET, SETTINGS, frame, open_streams
 from harness.load import add_victim_and_attacker, let_memory_settle, raise_open_file_limit
+from harness.streams import WEBSOCKET, open_stream
 
 pytestmark = pytest.mark.exclusive
 
@@ -109,11 +110,7 @@ def test_websocket_frames(node):
     text = b'{"op":"hello","ref":[' + b'{"":0},' * (8 * MIB // 7) + b"0]}"
     with expect_bounded_impact(node, max_growth=ANONYMOUS_LIMIT):
         def send_frame(_):
-            with node.connect() as stream, contextlib.suppress(OSError):
-                stream.sendall(b"GET /v1/connect HTTP/1.1\r\nhost: localhost\r\nconnection: upgrade\r\n"
-                               b"upgrade: websocket\r\nsec-websocket-version: 13\r\nsec-websocket-key: a2V5\r\n"
-                               b"sec-websocket-protocol: tertulia.v1\r\n\r\n")
-                assert stream.recv(4096).startswith(b"HTTP/1.1 101")
+            with open_stream(node, WEBSOCKET) as stream, contextlib.suppress(OSError):
                 stream.sendall(b"\x81\xff" + struct.pack(">QI", len(text), 0) + text)
                 stream.recv(4096)
         run_concurrently(4, send_frame)

@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from harness import PASSWORD, basic_auth, wait_until
+from harness.streams import open_stream, send_frame
 
 # The audit log must not depend on the log level.
 SETTINGS = {"LOG__LEVEL": "error", "LOG__FORMAT": "json"}
@@ -160,24 +161,6 @@ def test_every_operation_records_its_denials_and_every_change_is_recorded(node):
         found.get(record["request_id"], []).append(record["operation"])
     # A login ignores the Authorization header, so its two invalid requests are folded.
     assert found == expected | {"write-create_session": []}
-
-
-def open_stream(node, path, authorization=None):
-    """Opens an event stream or a WebSocket, and returns its socket."""
-    stream, headers = node.connect(), ["host: localhost"]
-    if path == "/v1/connect":
-        headers += ["connection: upgrade", "upgrade: websocket", "sec-websocket-version: 13", "sec-websocket-key: a2V5",
-                    "sec-websocket-protocol: tertulia.v1"]
-    if authorization:
-        headers.append(f"authorization: {authorization}")
-    stream.sendall("\r\n".join([f"GET {path} HTTP/1.1", *headers, "", ""]).encode())
-    assert re.match(rb"HTTP/1.1 (101|200)", stream.recv(1 << 16))
-    return stream
-
-
-def send_frame(stream, **fields):
-    frame = json.dumps({"ref": 1} | fields).encode()
-    stream.sendall(bytes([0x81, 0x80 | len(frame), 0, 0, 0, 0]) + frame)
 
 
 def test_frames_and_open_streams_record_their_denials(node):

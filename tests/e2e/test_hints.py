@@ -5,7 +5,6 @@ printed, except that they fill in placeholders such as NAME. A flag that a messa
 The first test fails if a hint has no test.
 """
 
-import base64
 import functools
 import json
 import os
@@ -17,7 +16,7 @@ from typing import NamedTuple
 
 import pytest
 
-from harness import NETWORK_ERRORS, PASSWORD, ROOT, wait_until
+from harness import NETWORK_ERRORS, PASSWORD, ROOT, new_secret, wait_until
 from sdk.proxy import DropResponses, Proxy
 
 REMEDIES, BROKER = "cli/remote/remedies.rs", "cli/remote/broker.rs"
@@ -407,7 +406,7 @@ def start_over(node):
 def test_saved_session_during_a_secret_rotation(sandbox, shell):
     node = sandbox.node(DATA_DIR=shell.cwd / "tertulia-data").start()
     shell.ok(f"tertulia user create alice --endpoint {node.url}; tertulia login alice --endpoint {node.url}")
-    old, new = (node.data_dir / "secret").read_text().strip(), base64.b64encode(os.urandom(32)).decode()
+    old, new = (node.data_dir / "secret").read_text().strip(), new_secret()
 
     def restart(*secrets):
         node.stop()
@@ -593,7 +592,7 @@ def test_flags_for_starting_a_node(sandbox, shell):
     secret, address = sandbox.directory / "secret", f"127.0.0.1:{member.peer_port}"
     other_secret = sandbox.directory / "other-secret"
     other_secret.touch(0o600)
-    other_secret.write_text(base64.b64encode(os.urandom(32)).decode())
+    other_secret.write_text(new_secret())
 
     member.data_dir.mkdir(mode=0o700)
     (member.data_dir / "tertulia.toml").write_text('data_dir = "elsewhere"')

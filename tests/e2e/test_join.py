@@ -1,8 +1,6 @@
 """Joining a cluster with `tertulia --join`."""
 
-import base64
 import contextlib
-import os
 import re
 import select
 import shutil
@@ -10,13 +8,9 @@ import socket
 import socketserver
 import threading
 
-from harness import NETWORK_ERRORS, wait_for_value, wait_until
+from harness import NETWORK_ERRORS, new_secret, wait_for_value, wait_until
 
 CONFIGURATION, DATA_DIR = 3, 4
-
-
-def new_secret():
-    return base64.b64encode(os.urandom(32)).decode()
 
 
 def address(node):

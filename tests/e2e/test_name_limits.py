@@ -5,7 +5,7 @@ import json
 import pytest
 
 from harness import PASSWORD, wait_until
-from harness.client import Client
+from harness.streams import WEBSOCKET, open_stream, send_frame
 
 SUCCESS = range(200, 300)
 
@@ -28,7 +28,7 @@ def add_user(node, name):
 def add_key(node, owner, **limits):
     created = owner.expect(201, "POST", "/v1/api-keys", {"name": "limited"} | limits)
     assert all(created[field] == value for field, value in limits.items()), created
-    return Client(node.port, node.ca_file, "Bearer " + created["secret"])
+    return node.bearer(created["secret"])
 
 
 def create(client, *paths, **settings):
@@ -144,18 +144,11 @@ def test_key_cannot_target_or_learn_unlisted_names(node):
 def test_websocket_applies_the_limits_to_every_frame(node):
     owner = add_user(node, "c")
     create(owner, "queues/c.in", "queues/c-hidden", "topics/c-hidden", "topics/c-hidden/subscriptions/s")
-    socket = node.connect()
+    socket = open_stream(node, WEBSOCKET, add_key(node, owner, queues=["c.*"]).authorization)
     reader = socket.makefile("rb")
-    socket.sendall("GET /v1/connect HTTP/1.1\r\nhost: localhost\r\nconnection: upgrade\r\nupgrade: websocket\r\n"
-                   "sec-websocket-version: 13\r\nsec-websocket-key: a2V5\r\nsec-websocket-protocol: tertulia.v1\r\n"
-                   f"authorization: {add_key(node, owner, queues=['c.*']).authorization}\r\n\r\n".encode())
-    assert b" 101 " in reader.readline()
-    while reader.readline().strip():
-        pass
 
     def status(**fields):
-        frame = json.dumps({"ref": 1} | fields).encode()
-        socket.sendall(bytes([0x81, 0x80 | len(frame), 0, 0, 0, 0]) + frame)
+        send_frame(socket, **fields)
         while True:
             opcode, length = reader.read(2)
             payload = reader.read(int.from_bytes(reader.read(2), "big") if length == 126 else length)

@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from harness import NETWORK_ERRORS, PASSWORD, ROOT, Client, basic_auth, run_concurrently, wait_for_value, wait_until
+from harness.streams import WEBSOCKET, open_stream, read_until
 
 MAPPINGS = """[
     { group = "operators", role = "admin" },
@@ -83,12 +84,8 @@ class Provider:
         return message + "." + encode(self.openssl("dgst", "-sha256", "-sign", f"{key}.pem", data=message.encode()))
 
 
-def bearer(node, token, **options):
-    return Client(node.port, node.ca_file, f"Bearer {token}", **options)
-
-
 def status(node, token, **options):
-    return bearer(node, token, **options).request("GET", ME).status
+    return node.bearer(token, **options).request("GET", ME).status
 
 
 def fetches(node):
@@ -112,19 +109,19 @@ def node(provider):
 
 
 def test_groups_map_to_the_admin_role_and_to_grants(provider, node):
-    operator, billing = bearer(node, provider.issue("operators")), bearer(node, provider.issue("billing"))
+    operator, billing = node.bearer(provider.issue("operators")), node.bearer(provider.issue("billing"))
     me = operator.expect(200, "GET", ME)
     assert (me["username"], me["roles"], me["credential"]) == ("oidc.operators", ["admin"], "token")
     assert operator.expect(200, "GET", "/v1/users/oidc.operators")["roles"] == [], "the role is not stored"
-    bearer(node, provider.sign("operators", "staff")).expect(403, "GET", "/v1/users")
+    node.bearer(provider.sign("operators", "staff")).expect(403, "GET", "/v1/users")
     node.admin.expect(403, "PATCH", "/v1/users/alice", {"roles": []})
     billing.expect(201, "POST", "/v1/queues/orders.eu/messages", MESSAGE)
     assert billing.expect(200, "POST", "/v1/queues/orders.eu/leases", {"auto_ack": True})["messages"][0]["sender"] == "oidc.billing"
     for queue in "payroll", "orders.bob":
         billing.expect(403, "POST", f"/v1/queues/{queue}/messages", MESSAGE)
     assert [it["name"] for it in billing.expect(200, "GET", "/v1/queues")["items"]] == ["orders.eu"]
-    assert bearer(node, provider.sign("billing", "staff")).expect(200, "GET", "/v1/queues")["items"] == []
-    assert "auth.oidc.mappings" in bearer(node, provider.issue("guests")).expect(401, "GET", ME)["detail"]
+    assert node.bearer(provider.sign("billing", "staff")).expect(200, "GET", "/v1/queues")["items"] == []
+    assert "auth.oidc.mappings" in node.bearer(provider.issue("guests")).expect(401, "GET", ME)["detail"]
     node.admin.expect(404, "GET", "/v1/users/oidc.guests")
 
 
@@ -163,7 +160,7 @@ def test_forged_tokens_are_rejected(provider, node):
         "no sub": (provider.sign(None, "operators"), "lacks"),
     } | {f"no {claim}": (sign(**{claim: None}), "lacks") for claim in ("iss", "aud", "exp")}
     for name, (token, reason) in forged.items():
-        response = bearer(node, token).request("GET", ME)
+        response = node.bearer(token).request("GET", ME)
         assert (response.status, response.code) == (401, "unauthenticated") and reason in response.json["detail"], (name, response)
     node.admin.expect(404, "GET", "/v1/users/oidc.forger")
     assert status(node, genuine) == status(node, sign(aud=["console", "tertulia"], nbf=now + 5)) == 200
@@ -174,12 +171,12 @@ def test_forged_tokens_are_rejected(provider, node):
 
 
 def test_names_cannot_be_taken_over(provider, node):
-    impostor = bearer(node, provider.sign("1", "staff", preferred_username="alice"))
+    impostor = node.bearer(provider.sign("1", "staff", preferred_username="alice"))
     assert impostor.expect(200, "GET", ME)["username"] == "oidc.alice"
     impostor.expect(403, "GET", "/v1/queues/payroll")
     assert status(node, provider.sign("2", "staff", preferred_username="alice")) == 401
     for subject, name in ("zhang", "\u5f20\u4f1f"), ("li", "\u674e\u660e"):
-        user = bearer(node, provider.sign(subject, "staff", preferred_username=name))
+        user = node.bearer(provider.sign(subject, "staff", preferred_username=name))
         assert user.expect(200, "GET", ME)["username"] == f"oidc.{subject}"
     node.admin.expect(422, "POST", "/v1/users", {"username": "OIDC.carol", "password": PASSWORD})
     Client(node.port, node.ca_file, basic_auth("oidc.alice", "")).expect(401, "GET", ME)
@@ -189,9 +186,9 @@ def test_names_cannot_be_taken_over(provider, node):
 
 
 def test_a_user_cannot_escape_an_administrator(provider, node):
-    carol = bearer(node, provider.sign("3", "staff", preferred_username="carol@example.com"))
+    carol = node.bearer(provider.sign("3", "staff", preferred_username="carol@example.com"))
     path = "/v1/users/" + carol.expect(200, "GET", ME)["username"]
-    renamed = bearer(node, provider.sign("3", "staff", preferred_username="caroline"))
+    renamed = node.bearer(provider.sign("3", "staff", preferred_username="caroline"))
     node.admin.expect(200, "PATCH", path, {"quotas": {"queues": 1}})
     assert renamed.expect(200, "GET", ME)["quotas"] == {"queues": 1}
     carol.expect(403, "DELETE", path)
@@ -208,7 +205,7 @@ def test_a_user_cannot_escape_an_administrator(provider, node):
 
 def test_a_token_cannot_become_a_lasting_credential(provider, node):
     token = provider.issue("operators")
-    operator, login = bearer(node, token), {"username": "backdoor", "password": PASSWORD}
+    operator, login = node.bearer(token), {"username": "backdoor", "password": PASSWORD}
     operator.expect(403, "POST", "/v1/api-keys", {"name": "backdoor"})
     operator.expect(403, "POST", "/v1/users", login)
     for name in "bob", "oidc.operators":
@@ -217,14 +214,14 @@ def test_a_token_cannot_become_a_lasting_credential(provider, node):
     for change in {"password": PASSWORD}, {"roles": ["admin"]}:
         node.admin.expect(422, "PATCH", "/v1/users/oidc.operators", change)
     operator.expect(403, "POST", "/registerUser", login)
-    bearer(node, provider.sign("9", "operators", exp=1)).expect(401, "POST", "/registerUser", login)
+    node.bearer(provider.sign("9", "operators", exp=1)).expect(401, "POST", "/registerUser", login)
     operator.expect(200, "GET", "/getQueues")
     node.client().expect(401, "GET", "/getQueues", headers={"cookie": f"__Host-tertulia_session={token}"})
     node.admin.expect(404, "GET", "/v1/users/backdoor")
 
 
 def test_subscriptions_follow_the_token_unless_the_broker_moves_their_messages(provider, node):
-    billing, demoted = (bearer(node, provider.sign("4", role)) for role in ("billing", "staff"))
+    billing, demoted = (node.bearer(provider.sign("4", role)) for role in ("billing", "staff"))
     topic = "/v1/topics/orders.news"
     billing.expect(201, "PUT", f"{topic}/subscriptions/pull", {})
     node.admin.expect(201, "POST", f"{topic}/messages", MESSAGE)
@@ -241,34 +238,25 @@ def test_subscriptions_follow_the_token_unless_the_broker_moves_their_messages(p
 
 
 def test_polls_and_streams_end_when_the_token_expires(provider, node):
+    queue = "/v1/queues/orders.idle"
+    node.admin.expect(201, "PUT", queue, {})
     assert status(node, provider.sign("5", "billing")) == 200
     token = provider.sign("5", "billing", exp=int(time.time()) + 8)
-    client = bearer(node, token, timeout=27)
-    node.admin.expect(201, "PUT", "/v1/queues/orders.idle", {})
-    poll = client.send("POST", "/v1/queues/orders.idle/leases", {"wait_seconds": 30})
-    streams = [client.send("GET", path) for path in ("/v1/queues/orders.idle/stream", "/v1/events")]
-    socket = node.connect(timeout=40)
-    socket.sendall(f"GET /v1/connect HTTP/1.1\r\nhost: localhost\r\nauthorization: Bearer {token}\r\nconnection: upgrade\r\n"
-                   "upgrade: websocket\r\nsec-websocket-version: 13\r\nsec-websocket-key: a2V5\r\n"
-                   "sec-websocket-protocol: tertulia.v1\r\n\r\n".encode())
-    with contextlib.closing(poll):
-        # The poll's own deadline races with the recheck of its token.
-        body = json.load(poll.getresponse())
-        assert body.get("messages") == [] or body["code"] == "unauthenticated", body
+    streams = [open_stream(node, path, f"Bearer {token}") for path in (queue + "/stream", "/v1/events")]
+    socket = open_stream(node, WEBSOCKET, f"Bearer {token}")
+    node.bearer(token, timeout=60).expect(401, "POST", queue + "/leases", {"wait_seconds": 9})
+    node.admin.expect(201, "POST", queue + "/messages", MESSAGE)
     for stream in streams:
-        with contextlib.closing(stream):
-            response = stream.getresponse()
-            assert response.status == 200 and b"unauthenticated" in response.read()
-    received = b""
-    while (4401).to_bytes(2) + b"missing" not in received:
-        received += (chunk := socket.recv(4096))
-        assert chunk, received
+        events = read_until(stream, b"\r\n0\r\n\r\n")
+        assert b"unauthenticated" in events and b"hello" not in events, events
+    close_reason = (4401).to_bytes(2) + b"missing"
+    assert read_until(socket, close_reason).endswith(close_reason)
 
 
 def test_forged_tokens_cannot_flood_the_node_or_the_provider(provider, node):
     known, before, started = provider.sign("6", "staff"), fetches(node), time.monotonic()
     assert status(node, known) == 200
-    attacker = bearer(node, provider.sign("6", "staff", key="other", header={"kid": "rsa"}), source="127.0.0.9", keep_alive=True)
+    attacker = node.bearer(provider.sign("6", "staff", key="other", header={"kid": "rsa"}), source="127.0.0.9", keep_alive=True)
     wait_until("the attacker is limited", lambda: attacker.request("GET", ME).status == 429, timeout=60, interval=0)
     attacker.close()
     assert status(node, known, source="127.0.0.9") == 200
@@ -296,7 +284,7 @@ def test_the_cli_and_the_library_accept_a_token(provider, node, tmp_path):
 def test_first_requests_on_several_nodes_create_one_user(provider, sandbox):
     nodes = sandbox.cluster(**provider.settings(GROUPS_CLAIM="scope")).start().nodes
     token = provider.sign("7", scope="openid operators")
-    users = run_concurrently(6, lambda index: bearer(nodes[index % 3], token, retry_interval=0.2).expect(200, "GET", ME))
+    users = run_concurrently(6, lambda index: nodes[index % 3].bearer(token, retry_interval=0.2).expect(200, "GET", ME))
     assert len({user["etag"] for user in users}) == 1
     assert nodes[0].register("alice").expect(200, "GET", ME)["roles"] == ["admin"], "the first local user is the administrator"
 
@@ -318,7 +306,7 @@ def test_key_rotation_and_outage(sandbox, node_modules):
     # The periodic refresh notices a withdrawn key.
     node.stop()
     node.settings["AUTH__OIDC__REFRESH_SECONDS"] = 1
-    stream = bearer(node.start(), old, timeout=60).send("GET", "/v1/events")
+    stream = node.start().bearer(old, timeout=60).send("GET", "/v1/events")
     with contextlib.closing(stream):
         events = stream.getresponse()
         spare = provider.start("ec").issue("operators")

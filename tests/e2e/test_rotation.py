@@ -1,22 +1,16 @@
 """Rotates the cluster secret, as docs/rotation.md describes."""
 
-import base64
 import itertools
-import os
 import re
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
-from harness import NETWORK_ERRORS, Client, wait_for_value, wait_until
+from harness import NETWORK_ERRORS, Client, new_secret, wait_for_value, wait_until
 from sqs.helpers import SignedClient, create_key
 
 TIMEOUT_SECONDS = 90
 CONFIGURATION, DATA_DIR = 3, 4
 MISMATCH = "the peer has a different secret"
-
-
-def new_secret():
-    return base64.b64encode(os.urandom(32)).decode()
 
 
 def status(node):

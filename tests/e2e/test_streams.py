@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from harness import http2, wait_until
+from harness import http2, streams, wait_until
 
 
 class Queue:
@@ -42,17 +42,13 @@ class Worker:
             self.socket.sendall(http2.frame(http2.HEADERS, http2.END_HEADERS | http2.END_STREAM, 1, block))
             return
         self.socket = node.connect()
-        head = f"GET {queue.path}/stream HTTP/1.1\r\n" if transport == "http1" else (
-            "GET /v1/connect HTTP/1.1\r\nconnection: upgrade\r\nupgrade: websocket\r\nsec-websocket-version: 13\r\n"
-            "sec-websocket-key: a2V5\r\nsec-websocket-protocol: tertulia.v1\r\n")
-        self.socket.sendall(f"{head}host: localhost\r\nauthorization: {credentials}\r\n\r\n".encode())
+        self.socket.sendall(streams.request_head(queue.path + "/stream" if transport == "http1" else streams.WEBSOCKET, credentials))
         self.head = self.read_until(rb"(?s).*?\r\n\r\n")[0].decode()
         if transport == "websocket":
             self.send_frame(op="subscribe", ref=1, queue=queue.name, credit=10)
 
     def send_frame(self, **fields):
-        frame = json.dumps(fields).encode()
-        self.socket.sendall(bytes([0x81, 0x80 | len(frame), 0, 0, 0, 0]) + frame)
+        streams.send_frame(self.socket, **fields)
 
     def read_until(self, pattern):
         while not (match := re.search(pattern, self.received)):

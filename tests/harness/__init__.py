@@ -7,7 +7,7 @@ A `Sandbox` owns a temporary directory, a range of ports and every process start
 from pathlib import Path
 
 from .client import NETWORK_ERRORS, Client, Response, basic_auth, forged_signature
-from .cluster import Cluster
+from .cluster import Cluster, new_secret
 from .node import PASSWORD, Node
 from .sandbox import Sandbox, exit_on_sigterm
 from .waiting import run_concurrently, wait_for_value, wait_until
@@ -17,5 +17,5 @@ MIB = 1 << 20
 
 __all__ = [
     "MIB", "NETWORK_ERRORS", "PASSWORD", "ROOT", "Client", "Cluster", "Node", "Response", "Sandbox", "basic_auth",
-    "exit_on_sigterm", "forged_signature", "run_concurrently", "wait_for_value", "wait_until",
+    "exit_on_sigterm", "forged_signature", "new_secret", "run_concurrently", "wait_for_value", "wait_until",
 ]

@@ -8,12 +8,17 @@ from .waiting import wait_until
 LAYOUT_TIMEOUT_SECONDS = 90
 
 
+def new_secret():
+    """Returns a random cluster secret."""
+    return base64.b64encode(os.urandom(32)).decode()
+
+
 class Cluster:
     """Nodes that share a secret, a seed list and their users' tokens. Create it with `Sandbox.cluster`."""
 
     def __init__(self, sandbox, size, settings):
         self.sandbox, self.nodes, self.tokens = sandbox, [], {}
-        self.settings = {"SECRET": base64.b64encode(os.urandom(32)).decode(), "CLUSTER__BOOTSTRAP_EXPECT": size} | settings
+        self.settings = {"SECRET": new_secret(), "CLUSTER__BOOTSTRAP_EXPECT": size} | settings
         for _ in range(size):
             self._create_node()
         for node in self.nodes:

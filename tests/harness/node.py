@@ -96,6 +96,10 @@ class Node:
         """Returns a `Client` that is logged in as `user`, or anonymous."""
         return Client(self.port, self.ca_file, user and self.authorization(user), **options)
 
+    def bearer(self, token, **options):
+        """Returns a `Client` that sends a bearer token."""
+        return Client(self.port, self.ca_file, f"Bearer {token}", **options)
+
     @property
     def admin(self):
         """A `Client` for the first registered user, who is the administrator."""
