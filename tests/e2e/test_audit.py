@@ -178,6 +178,8 @@ def test_frames_and_open_streams_record_their_denials(node):
     for path, (key, key_id) in keys.items():
         open_stream(node, path, key)
         delete_key(alice, key_id)
+    # An idle message stream would otherwise be authorized again only after 30 seconds.
+    alice.expect(201, "POST", "/v1/queues/elsewhere/messages", {"messages": [{"body": "x"}]})
     for key, key_id in keys.values():
         wait_for_record(node, operation="reauthorize", outcome="denied", user="alice", credential=key_id)
     send_frame(open_stream(node, "/v1/connect"), op="hello", token=key[7:])

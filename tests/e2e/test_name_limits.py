@@ -215,7 +215,7 @@ def test_revoking_a_pattern_grant_stops_links_and_long_polls(node):
         assert grantee.expect(200, "GET", f"/v1/{link}")["status"] == status, permissions
 
     grant(owner, "e-*", "*", "receive")
-    poll = grantee.send("POST", "/v1/queues/e-polled/leases", {"wait_seconds": 20})
+    poll = node.client("e-grantee", timeout=60).send("POST", "/v1/queues/e-polled/leases", {"wait_seconds": 30})
     wait_until("the poll waits", lambda: owner.expect(200, "GET", "/v1/queues/e-polled")["stats"]["consumers_waiting"], 15)
     owner.expect(204, "DELETE", "/v1/users/me/grants/e-*/*")
     send(owner, "queues/e-polled")

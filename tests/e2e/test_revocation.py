@@ -53,7 +53,7 @@ def test_revocation_ends_open_connections_on_every_node(nodes, collection, is_al
         node.bearer(other_token, **PATIENT).expect(401 if is_all else 200, "GET", "/v1/users/me")
     assert credential_id not in json.dumps(admin.expect(200, "GET", f"/v1/users/bob/{collection}"))
 
-    admin.expect(201, "POST", QUEUE + "/messages", {"messages": [{"body": "confidential"}]})
+    admin.expect(201, "POST", QUEUE + "/messages", {"messages": [{"body": "confidential", "dedup_id": credential_id}]})
     for poll in polls:
         assert Response("a long poll", poll.getresponse()).status == 401
         poll.close()

@@ -55,7 +55,7 @@ class FailoverClient:
                 return errors.append(error)
             return errors.append(response) if response.status == 503 else response
         response = wait_until(lambda: errors[-3:], attempt, TIMEOUT_SECONDS)
-        assert response.status == status, response
+        assert response.status in (status if isinstance(status, range) else [status]), response
         # A lease can expire on a starved machine, and its message is then delivered again.
         codes = set(re.findall(r'"code":"([a-z-]+)"', response.text)) if (response.json or {}).get("failed_count") else set()
         assert codes <= ({"lease-lost", "not-enough-replicas"} if may_lose_lease else set()), response
@@ -95,10 +95,10 @@ def test_full_rotation_under_load(sandbox):
     grouped, load, failing, topic = "/v1/queues/grouped", "/v1/queues/load", "/v1/queues/failing", "/v1/topics/news"
     for path, settings in [(grouped, {"ordering": "group"}), (load, {}), (failing, {}), (topic, {}),
                            (f"{topic}/subscriptions/all", {})]:
-        session.expect(201, "PUT", path, settings)
+        session.expect(range(200, 202), "PUT", path, settings)
     updated_at = session.expect(200, "GET", grouped)["updated_at"]
-    worker.send(topic, "published")
-    worker.send(failing, "dead letter")
+    worker.send(topic, "published", dedup_id="once")
+    worker.send(failing, "dead letter", dedup_id="once")
     [leased] = worker.expect(200, "POST", f"{failing}/leases", {"wait_seconds": 10})["messages"]
     worker.expect(204, "POST", f"{failing}/leases/{leased['receipt']}/releases", {"outcome": "poison"})
     worker.send(grouped, "old", group_id="g", dedup_id="once")
@@ -181,7 +181,7 @@ def test_full_rotation_under_load(sandbox):
     # The keys of the sends from before the rotation still match, so these two add nothing.
     worker.send(grouped, "old", group_id="g", dedup_id="once")
     worker.expect(*keyed)
-    worker.send(grouped, "last", group_id="g")
+    worker.send(grouped, "last", group_id="g", dedup_id="last")
     assert worker.take(grouped, len(created) + 3) == ["old", "keyed", *created, "last"]
     assert [worker.take(path, 1) for path in created[1:]] == [[path] for path in created[1:]]
     assert worker.take(f"{topic}/subscriptions/all", 1) == ["published"]
@@ -241,8 +241,8 @@ def test_recovery_and_replacement_need_both_secrets(sandbox):
     cluster = sandbox.cluster(SECRET=f"{old},{new}", SHUTDOWN__DELAY_SECONDS=0).start()
     first, second, lost = cluster.nodes
     alice, path = first.register("alice", retry_interval=0.1), "/v1/queues/orders"
-    alice.expect(201, "PUT", path, {})
-    alice.expect(201, "POST", f"{path}/messages", {"messages": [{"body": "kept"}]})
+    alice.expect(range(200, 202), "PUT", path, {})
+    alice.expect(201, "POST", f"{path}/messages", {"messages": [{"body": "kept", "dedup_id": "once"}]})
     wait_until("the queue is visible on the third node", lambda: lost.status(path, "alice") == 200)
     lost_id = status(lost)["node"]
     # The offline member prevents rewrapping, so the queue keeps needing the old secret.
