@@ -1,7 +1,6 @@
 """Checks that input which a node has received but not processed cannot escape its memory budget. Nothing is timed."""
 
 import contextlib
-import ssl
 import sys
 from pathlib import Path
 
@@ -44,9 +43,18 @@ def node(sandbox):
 
 def connect(node):
     stream = http2.connect(node, source=ATTACKER)
+    stream.settimeout(120)
     frames = http2.read_frames(stream)
     http2.synchronize(stream, frames)
     return stream, frames
+
+
+def send_all(connections, make_frames):
+    """Sends frames on each connection. The node may close a connection, but must not stop reading from it."""
+    for index, (stream, frames) in enumerate(connections):
+        with contextlib.suppress(*http2.CLOSED):
+            stream.sendall(make_frames(index))
+        http2.synchronize(stream, frames)
 
 
 def reset_peak_memory(node):
@@ -64,11 +72,8 @@ def test_bodies_that_wait_for_a_password_check(node, variant):
     (busy, _), *connections = (connect(node) for _ in range(count + 1))
     # These keep the address's hashing slots busy. All requests together stay below its limit of 300 logins a minute.
     busy.sendall(b"".join(http2.request(n, guess(f"busy{n}")) for n in range(1, 90, 2)))
-    for index, (stream, frames) in enumerate(connections):
-        with contextlib.suppress(OSError):
-            for n in range(1, 2 * streams, 2):
-                stream.sendall(frame(HEADERS, END_HEADERS, n, guess(f"unknown{index}-{n}", *fields)) + make_body(n))
-        http2.synchronize(stream, frames)
+    send_all(connections, lambda index: b"".join(
+        frame(HEADERS, END_HEADERS, n, guess(f"unknown{index}-{n}", *fields)) + make_body(n) for n in range(1, 2 * streams, 2)))
     growth = node.memory("VmHWM") - before
     print(f"{variant}: RSS +{growth // MIB} MiB, {node.metric_sum('tertulia_http_memory_bytes') // MIB:.0f} MiB charged")
     assert growth <= ANONYMOUS_LIMIT + PASSWORD_HASH_BYTES + count * CONNECTION_BYTES + SLACK_BYTES
@@ -110,10 +115,7 @@ def test_memory_that_finished_requests_leave_behind_is_charged(node, variant):
     count, requests = IDLE_CONNECTIONS[variant]
     before = node.memory()
     connections = [connect(node) for _ in range(count)]
-    for stream, frames in connections:
-        with contextlib.suppress(OSError):
-            stream.sendall(requests)
-        http2.synchronize(stream, frames)
+    send_all(connections, lambda _: requests)
     growth, charged = node.memory() - before, node.metric_sum("tertulia_http_memory_bytes")
     print(f"RSS +{growth // MIB} MiB, {charged // MIB:.0f} MiB charged")
     assert growth <= charged + SLACK_BYTES

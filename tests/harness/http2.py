@@ -1,12 +1,15 @@
 """A minimal HTTP/2 client for simulating abusive clients. It writes and reads raw frames."""
 
 import contextlib
+import ssl
 import struct
 
 DATA, HEADERS, RESET, SETTINGS, PING, CONTINUATION, UNKNOWN = 0, 1, 3, 4, 6, 9, 0xF0
 FRAME_BYTES_MAX = 16_384
 END_STREAM, END_HEADERS = 1, 4
 MAX_CONCURRENT_STREAMS, INITIAL_WINDOW_SIZE = 3, 4
+# The errors on a connection that the node has closed. A timeout is not among them.
+CLOSED = (ConnectionError, ssl.SSLError)
 
 
 def frame(kind, flags, stream, payload=b""):
@@ -54,7 +57,7 @@ def synchronize(stream, frames):
 
     The second round trip lets the node send what it has queued, such as its first window update.
     """
-    with contextlib.suppress(OSError):
+    with contextlib.suppress(*CLOSED):
         for _ in range(2):
             stream.sendall(frame(PING, 0, 0, b"in order"))
             any(payload == b"in order" for *_, payload in frames)
