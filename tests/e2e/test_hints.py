@@ -415,8 +415,11 @@ def test_saved_session_during_a_secret_rotation(sandbox, shell):
     commands = "tertulia queue list; tertulia queue list --ca tertulia-data/ca.pem"
     restart(old, new)
     shell.ok(f"{commands}; tertulia login alice --profile updated --endpoint {node.url}")
+    shutil.copy(shell.profile, shell.cwd / "leaving")
+    token = json.loads(shell.ok("tertulia login alice --profile leaving >/dev/null; cat leaving"))["token"]
     restart(new, old)
-    shell.ok(commands)
+    shell.ok(f"{commands}; tertulia logout --profile leaving")
+    node.bearer(token).expect(401, "GET", "/v1/users/me")
     shell.wait_for("tertulia cluster status", "safe to remove")
     restart(new)
     shell.ok(commands, TERTULIA_PROFILE="updated")

@@ -174,7 +174,11 @@ def test_names_cannot_be_taken_over(provider, node):
     impostor = node.bearer(provider.sign("1", "staff", preferred_username="alice"))
     assert impostor.expect(200, "GET", ME)["username"] == "oidc.alice"
     impostor.expect(403, "GET", "/v1/queues/payroll")
-    assert status(node, provider.sign("2", "staff", preferred_username="alice")) == 401
+    second = node.bearer(provider.sign("2", "staff", preferred_username="alice"), keep_alive=True)
+    second.expect(401, "GET", ME)
+    wait_until("the second subject is limited", lambda: second.request("GET", ME).status == 429, timeout=60, interval=0)
+    second.close()
+    assert "123 characters" in node.bearer(provider.sign("long", "staff", preferred_username="a" * 124)).expect(401, "GET", ME)["detail"]
     for subject, name in ("zhang", "\u5f20\u4f1f"), ("li", "\u674e\u660e"):
         user = node.bearer(provider.sign(subject, "staff", preferred_username=name))
         assert user.expect(200, "GET", ME)["username"] == f"oidc.{subject}"
@@ -319,6 +323,22 @@ def test_key_rotation_and_outage(sandbox, node_modules):
     assert [status(node, token) for token in (new, spare, old)] == [200, 200, 503]
     tasks = node.admin.expect(200, "GET", "/v1/cluster/tasks")["items"]
     assert provider.issuer in next(task for task in tasks if task["name"] == "oidc_keys")["last_error"]
+
+
+def test_a_token_without_a_key_id_is_checked_against_each_key(provider, sandbox):
+    def public_key(name):
+        modulus = provider.openssl("rsa", "-in", f"{name}.pem", "-noout", "-modulus").decode().strip().split("=")[1]
+        return {"kty": "RSA", "n": encode(bytes.fromhex(modulus)), "e": "AQAB"}
+
+    (jwks := sandbox.directory / "jwks.json").write_text(json.dumps({"keys": [public_key("rsa"), public_key("other")]}))
+    node = sandbox.node(**provider.settings(JWKS_FILE=jwks)).start()
+    for key in "rsa", "other":
+        assert status(node, provider.sign("8", "staff", key=key, header={"kid": None})) == 200
+        misdirected = node.bearer(provider.sign("8", "staff", key=key, header={"kid": None}, aud="console"))
+        assert "another audience" in misdirected.expect(401, "GET", ME)["detail"]
+    # A fetch that these tokens had requested would follow the first one after five seconds.
+    time.sleep(6)
+    assert fetches(node) == 1
 
 
 def test_the_provider_must_be_trusted(provider, sandbox):
