@@ -61,7 +61,7 @@ def test_concurrent_receives_do_not_share_a_group(nodes):
 def test_a_batch_cannot_be_acknowledged_automatically(nodes):
     create(nodes[0], "auto", ORDERED)
     problem = call(nodes[0], 422, "POST", "auto/leases", {"max_messages": 2, "max_per_group": 2, "auto_ack": True})
-    assert problem["errors"][0]["field"] == "max_per_group"
+    assert [(it["field"], it["code"]) for it in problem["errors"]] == [("max_per_group", "conflict")]
 
 
 def test_a_lease_of_0_seconds_expires_on_delivery_and_its_receipt_works_until_the_next(nodes):
