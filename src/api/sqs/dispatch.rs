@@ -25,23 +25,35 @@ pub enum Protocol {
     Json,
     /// Form parameters in the request, and XML in the response.
     Query,
+    /// The Query protocol with `Accept: application/json`, which selects JSON instead of XML.
+    QueryJson,
 }
 
 impl Protocol {
     /// Returns the protocol of a request with these headers.
     #[must_use]
     pub fn of(headers: &HeaderMap) -> Self {
-        if headers.contains_key(TARGET) { Self::Json } else { Self::Query }
+        match headers.get(header::ACCEPT) {
+            _ if headers.contains_key(TARGET) => Self::Json,
+            Some(accept) if accept.as_bytes() == b"application/json" => Self::QueryJson,
+            _ => Self::Query,
+        }
     }
 
     /// Builds the response for an error.
     #[must_use]
     pub fn error_response(self, error: &SqsError, request_id: &str) -> Response {
-        let body = match self {
+        // SQS ignores `Accept` if there is no action.
+        let protocol = match self {
+            Self::QueryJson if error.code == "UnknownOperationException" => Self::Query,
+            other => other,
+        };
+        let body = match protocol {
             Self::Json => json::encode_error(error),
             Self::Query => query::encode_error(error, request_id),
+            Self::QueryJson => query::encode_error_as_json(error, request_id),
         };
-        let mut response = self.response(error.status, body, request_id);
+        let mut response = protocol.response(error.status, body, request_id);
         let headers = response.headers_mut();
         if let Ok(code) = HeaderValue::try_from(format!("{};{}", error.code, error.fault())) {
             headers.insert(QUERY_ERROR, code);
@@ -56,6 +68,7 @@ impl Protocol {
         let content_type = match self {
             Self::Json => "application/x-amz-json-1.0",
             Self::Query => "text/xml",
+            Self::QueryJson => "application/json",
         };
         // Only the body's length is charged to the memory budget, not its capacity.
         if body.capacity() > tertulia_base::limits::RESPONSE_OVERHEAD_BYTES {
@@ -69,6 +82,7 @@ impl Protocol {
 /// A request's action, and its parameters before they are decoded.
 pub struct Input {
     pub action: Action,
+    protocol: Protocol,
     parameters: Parameters,
 }
 
@@ -83,18 +97,13 @@ impl Input {
     /// # Errors
     /// Fails if the action is missing or unknown, or if the form is malformed.
     pub fn parse(headers: &HeaderMap, uri: &Uri, body: Bytes) -> Result<Self, SqsError> {
+        let protocol = Protocol::of(headers);
         if let Some(target) = headers.get(TARGET) {
-            return Ok(Self { action: json::action(target)?, parameters: Parameters::Json(body) });
+            let action = json::action(target)?;
+            return Ok(Self { action, protocol, parameters: Parameters::Json(body) });
         }
         let (action, value) = run_cpu_bound(body.len(), || query::parse(uri, &body))?;
-        Ok(Self { action, parameters: Parameters::Query(value) })
-    }
-
-    fn protocol(&self) -> Protocol {
-        match self.parameters {
-            Parameters::Json(_) => Protocol::Json,
-            Parameters::Query(_) => Protocol::Query,
-        }
+        Ok(Self { action, protocol, parameters: Parameters::Query(value) })
     }
 
     /// Decodes the parameters into the action's request type.
@@ -135,7 +144,7 @@ pub fn decode_only(target: Option<&[u8]>, body: Bytes) -> Result<(), SqsError> {
 
 /// Runs a request's action and returns its response.
 pub(super) async fn dispatch(call: &Call<'_>, input: Input) -> Result<Response, SqsError> {
-    let (action, protocol, request_id) = (input.action, input.protocol(), &call.ctx.request_id);
+    let (action, protocol, request_id) = (input.action, input.protocol, &call.ctx.request_id);
     // Boxed so that a long poll does not hold the memory of the largest action while it waits.
     macro_rules! run {
         ($function:path) => {{
@@ -193,6 +202,7 @@ fn encode(
     let body = run_cpu_bound(payload_bytes, || match protocol {
         Protocol::Json => json::encode(result, payload_bytes),
         Protocol::Query => query::encode(action, result, payload_bytes, request_id),
+        Protocol::QueryJson => query::encode_as_json(action, result, payload_bytes, request_id),
     });
     protocol.response(StatusCode::OK, body, request_id)
 }

@@ -6,7 +6,7 @@
 
 use super::action::Action;
 use super::error::SqsError;
-use super::json::{RESPONSE_METADATA_BYTES, VALUES_MAX, too_many_values};
+use super::json::{self, RESPONSE_METADATA_BYTES, VALUES_MAX, too_many_values};
 use crate::spec::routes::percent_decode;
 use poem::http::Uri;
 use serde::Serialize;
@@ -216,6 +216,56 @@ pub(super) fn encode_error(error: &SqsError, request_id: &str) -> Vec<u8> {
     write_text(&mut xml, "RequestId", request_id);
     xml.push_str("</ErrorResponse>");
     xml.into_bytes()
+}
+
+/// Like [`encode`], for a client that asks for JSON.
+pub(super) fn encode_as_json(
+    action: Action,
+    result: &impl Serialize,
+    payload_bytes: usize,
+    request_id: &str,
+) -> Vec<u8> {
+    let result = serde_json::to_value(result).expect("response types always serialize");
+    let name = action.name();
+    let mut fields = Object::new();
+    if !result.is_null() {
+        fields.insert(format!("{name}Result"), to_response(result));
+    }
+    fields.insert("ResponseMetadata".to_owned(), serde_json::json!({ "RequestId": request_id }));
+    let response: Object = [(format!("{name}Response"), fields.into())].into_iter().collect();
+    json::encode(&response, payload_bytes)
+}
+
+pub(super) fn encode_error_as_json(error: &SqsError, request_id: &str) -> Vec<u8> {
+    let error =
+        serde_json::json!({ "Type": error.fault(), "Code": error.code, "Message": error.message });
+    json::encode(&serde_json::json!({ "Error": error, "RequestId": request_id }), 0)
+}
+
+/// Converts a result to the JSON form of the Query protocol, in which maps are lists of pairs and
+/// two lists have other names.
+fn to_response(value: Value) -> Value {
+    let to_field = |(name, value): (String, Value)| {
+        let map = MAPS.iter().find(|(_, plural, _)| name == *plural);
+        let value = match (value, map) {
+            (Value::Object(entries), Some(&(_, _, key_name))) => entries
+                .into_iter()
+                .map(|(key, value)| serde_json::json!({ key_name: key, "Value": value }))
+                .collect(),
+            (value, _) => to_response(value),
+        };
+        let name = match name.as_str() {
+            "Messages" => "messages".to_owned(),
+            "QueueUrls" => "queueUrls".to_owned(),
+            _ => name,
+        };
+        (name, value)
+    };
+    match value {
+        Value::Object(fields) => Value::Object(fields.into_iter().map(to_field).collect()),
+        Value::Array(items) => Value::Array(items.into_iter().map(to_response).collect()),
+        scalar => scalar,
+    }
 }
 
 /// Writes the field `name` of a response to `action`, with one element per item of a list or map.

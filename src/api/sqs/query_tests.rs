@@ -67,3 +67,15 @@ fn response_repeats_elements_and_escapes_text() {
         </ReceiveMessageResult><ResponseMetadata><RequestId>id</RequestId></ResponseMetadata>";
     assert!(xml.contains(expected), "{xml}");
 }
+
+#[test]
+fn json_response_has_the_structure_of_the_xml() {
+    let result = json!({"Messages": [{"Attributes": {"Messages": "1"}}]});
+    let body = encode_as_json(Action::ReceiveMessage, &result, 0, "id");
+    let messages = json!([{"Attributes": [{"Name": "Messages", "Value": "1"}]}]);
+    let expected = json!({"ReceiveMessageResponse": {
+        "ReceiveMessageResult": {"messages": messages},
+        "ResponseMetadata": {"RequestId": "id"},
+    }});
+    assert_eq!(serde_json::from_slice::<Value>(&body).unwrap(), expected);
+}

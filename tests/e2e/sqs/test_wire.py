@@ -42,6 +42,14 @@ def test_query_protocol_carries_a_message_unchanged(signed, create_queue):
     assert deleted.findtext(".//BatchResultErrorEntry/Code") == "ReceiptHandleIsInvalid"
 
 
+def test_query_protocol_responds_in_json_on_request(signed, create_queue):
+    url, accept = create_queue(), {"accept": "application/json"}
+    response = signed.request("GET", f"/?Action=ListQueues&QueueNamePrefix={queue_name(url)}", headers=accept)
+    assert response.json["ListQueuesResponse"]["ListQueuesResult"] == {"queueUrls": [url]}
+    assert signed.request("GET", "/?Action=List", headers=accept).json["Error"]["Code"] == "InvalidAction"
+    assert xml(signed.request("GET", "/", headers=accept)).tag == "UnknownOperationException"
+
+
 @pytest.mark.parametrize("action, parameters, code, named", [
     ("Receive", {}, "InvalidAction", "ction"),
     ("AddPermission", {}, "AWS.SimpleQueueService.UnsupportedOperation", "grant"),
