@@ -52,6 +52,16 @@ def test_a_batch_blocks_its_group_until_its_last_lease_ends(nodes):
     assert bodies(receive(nodes[1], "batch", max_messages=10, max_per_group=10, wait_seconds=20)) == ["a1", "a4"]
 
 
+def test_an_expired_head_does_not_wait_for_the_rest_of_its_batch(nodes):
+    create(nodes[0], "head", ORDERED, "a1", "a2", "a3")
+    batch = receive(nodes[0], "head", max_messages=2, max_per_group=2)
+    call(nodes[1], 200, "PATCH", lease_path("head", batch[0]), {"lease_seconds": 0})
+    [again] = receive(nodes[2], "head", max_messages=10, max_per_group=10, wait_seconds=20)
+    assert again["body"] == "a1"
+    call(nodes[2], 204, "DELETE", lease_path("head", again))
+    assert receive(nodes[0], "head", max_messages=10, max_per_group=10) == []
+
+
 def test_concurrent_receives_do_not_share_a_group(nodes):
     create(nodes[0], "shared", ORDERED, *(f"a{number}" for number in range(9)))
     batches = run_concurrently(6, lambda _: receive(nodes[0], "shared", max_messages=3, max_per_group=3))

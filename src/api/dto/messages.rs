@@ -21,7 +21,7 @@ pub struct ReceiveRequest {
     #[serde(default, deserialize_with = "non_null")]
     pub max_messages: Option<i32>,
     /// With `ordering: group`, the maximum number of consecutive messages of one group. Process
-    /// them in the order returned. The group is blocked until all their leases have ended. It
+    /// them in the order returned. Later messages wait until all their leases have ended. It
     /// cannot exceed 1 with `auto_ack`. Default: 1.
     #[serde(default, deserialize_with = "non_null")]
     pub max_per_group: Option<i32>,

@@ -66,14 +66,25 @@ impl Reader {
         let head = self.groups.get(&group).and_then(Group::first_key);
         let key = (meta.map_or(position.0, |meta| meta.order_hlc), position.1);
         head.is_some_and(|head| head < key)
-            || self.group_leases(group, now_ms).any(|it| it.position.1 != position.1)
+            || self.blocking_leases(group, position.1, now_ms).next().is_some()
     }
 
-    /// Returns the active leases that lock a group.
-    fn group_leases(&self, group: GroupHash, now_ms: u64) -> impl Iterator<Item = &Attempt> {
+    /// Returns the active leases on the other messages of a group that block `dot` [F51]. A message
+    /// whose lease has expired does not wait for the rest of its own batch.
+    fn blocking_leases(
+        &self,
+        group: GroupHash,
+        dot: Dot,
+        now_ms: u64,
+    ) -> impl Iterator<Item = &Attempt> {
+        let last = self.attempts.get(&dot).map(|entry| &entry.attempt);
+        let unreleased = last.filter(|it| matches!(it.state, LeaseState::Leased { .. }));
+        let batch = unreleased.map(|it| (it.requester, it.counter));
         let holders = self.group_locks.get(&group).into_iter().flatten();
-        let attempts = holders.filter_map(move |dot| self.attempts.get(dot));
-        attempts.map(|entry| &entry.attempt).filter(move |it| it.is_leased(now_ms))
+        let entries = holders.filter_map(move |holder| self.attempts.get(holder));
+        entries
+            .map(|entry| &entry.attempt)
+            .filter(move |it| it.is_leased(now_ms) && Some((it.requester, it.counter)) != batch)
     }
 
     /// Records that a leased message blocks its group. Dead messages do not belong to a group.
@@ -111,7 +122,7 @@ impl Reader {
 
 impl Stream {
     /// Returns whether a blocked message may join the batch of a ballot [F49]. No other ballot may
-    /// lock the group, and the preceding message must be leased under this one. `is_accepted`
+    /// block it, and the preceding message must be leased under this one. `is_accepted`
     /// selects the messages that the current request is about to lease.
     pub(super) fn continues_batch(
         &self,
@@ -135,7 +146,7 @@ impl Stream {
             previous.is_some_and(|it| is_accepted(it) || self.attempt(id, it).is_some_and(is_own))
         };
         self.predecessor(id, (meta.order_hlc, dot)).is_none_or(is_in_batch)
-            && reader.group_leases(group, now_ms).all(is_own)
+            && reader.blocking_leases(group, dot, now_ms).all(is_own)
     }
 
     /// Returns up to `max` messages that directly follow the head of a group and wait only for it.

@@ -150,8 +150,8 @@ pub(super) struct Reader {
     pub(super) expired: BTreeSet<Position>,
     /// Each group's messages, excluding dead ones. Used only if the reader enforces group order.
     pub(super) groups: BTreeMap<GroupHash, Group>,
-    /// The leased messages of each group, except dead ones. While any of the leases is active, no
-    /// other receive gets a message of the group, not even an older one [F25, F51].
+    /// The leased messages of each group, except dead ones. Their active leases block the group,
+    /// including an older message that was released or redriven [F25, F51].
     pub(super) group_locks: BTreeMap<GroupHash, BTreeSet<Dot>>,
     pub(super) window: Window,
     /// Ready messages whose delivery is deferred until the given time, in ms on the service clock.

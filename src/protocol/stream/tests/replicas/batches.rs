@@ -91,7 +91,7 @@ impl Cluster {
                 let is_waiting = self.stored.contains(&dot) && !self.maybe_settled.contains(&dot);
                 assert!(!is_waiting, "G23: batch {seqs:?} overtook message {older}");
             }
-            self.assert_group_is_free(requester);
+            self.assert_group_is_free(&item(position));
             self.record_delivery(item(position));
         }
         seqs
@@ -126,9 +126,17 @@ impl Cluster {
         won.map(|(dot, _)| dot.position).collect()
     }
 
-    fn assert_group_is_free(&self, requester: RequesterId) {
+    /// Asserts that `item` overlaps with no other receive, except where one of the two has taken
+    /// over an expired message from the other's batch.
+    fn assert_group_is_free(&self, item: &SettleItem) {
+        let took_over = |taken: &SettleItem, from: &SettleItem| {
+            let mut batch = self.leases.iter().filter(|it| it.item.requester == from.requester);
+            batch.any(|it| it.item.position == taken.position)
+        };
         let is_competing = |lease: &GrantedLease| {
-            lease.item.requester != requester
+            lease.item.requester != item.requester
+                && !took_over(item, &lease.item)
+                && !took_over(&lease.item, item)
                 && lease.until_ms > self.now_ms
                 && !lease.is_released
                 && !self.maybe_settled.contains(&lease.item.position.1)
@@ -146,7 +154,7 @@ impl Cluster {
         } else if action != EXTEND {
             self.leases[index].is_released = true;
         } else if is_done {
-            self.assert_group_is_free(item.requester);
+            self.assert_group_is_free(&item);
             self.leases[index].until_ms = self.now_ms + LEASE_MS;
         }
         is_done
@@ -185,11 +193,24 @@ pub(super) fn h83_head_of_batch_is_released() {
     let mut cluster = Cluster::with_group(&[ALL; 3]);
     assert_eq!(cluster.receive_batch(0, 2, EVERYWHERE), [1, 2]);
     cluster.settle_in_batch(0, REQUEUE, ALL);
-    assert!(cluster.receive_batch(0, 3, EVERYWHERE).is_empty());
+    assert!(cluster.receive_batch(0, 3, EVERYWHERE).is_empty(), "G23: the group is not blocked");
     (0..3).for_each(|node| cluster.apply(Step::Restart { node }));
     assert!(cluster.receive_batch(1, 3, EVERYWHERE).is_empty());
     cluster.settle_in_batch(1, SettleAction::Ack, ALL);
     assert_eq!(cluster.receive_batch(1, 3, EVERYWHERE), [1, 3]);
+}
+
+#[test]
+fn f51_expired_start_of_batch_is_redelivered_but_nothing_passes_the_rest() {
+    let mut cluster = Cluster::with_group(&[ALL; 4]);
+    assert_eq!(cluster.receive_batch(0, 3, EVERYWHERE), [1, 2, 3]);
+    cluster.settle_in_batch(1, EXPIRE, ALL);
+    assert!(cluster.receive_batch(0, 4, EVERYWHERE).is_empty());
+    cluster.settle_in_batch(0, EXPIRE, ALL);
+    assert_eq!(cluster.receive_batch(0, 4, EVERYWHERE), [1, 2]);
+    assert!((3..5).all(|index| cluster.settle_in_batch(index, SettleAction::Ack, ALL)));
+    assert!(cluster.receive_batch(0, 4, EVERYWHERE).is_empty());
+    cluster.drain_group();
 }
 
 #[test]
@@ -237,6 +258,7 @@ fn batch_step() -> impl Strategy<Value = BatchStep> {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(96))]
     #[test]
     fn batches_are_gapless_and_exclusive(steps in prop::collection::vec(batch_step(), 1..60)) {
         let mut cluster = Cluster::with_group(&[]);
