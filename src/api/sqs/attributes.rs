@@ -24,7 +24,7 @@ pub(super) type Attributes = BTreeMap<String, Attribute>;
 
 /// A typed attribute value. A valid one has either a string or a binary value.
 #[derive(Debug, Default, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", deny_unknown_fields, default)]
+#[serde(rename_all = "PascalCase", default)]
 pub(super) struct Attribute {
     data_type: String,
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -3,6 +3,9 @@
 //!
 //! An action is a function from a request type to a response type, or to `()` if it returns
 //! nothing. Both types have the shape of the JSON protocol, and `query` translates to and from it.
+//!
+//! A request type lists every parameter that SQS defines. Other names are ignored, as in SQS,
+//! because clients depend on that: kombu 5.3 sends `AttributeName.1` in the JSON protocol.
 
 use super::action::Action;
 use super::call::Call;
@@ -109,7 +112,7 @@ impl Input {
     /// Decodes the parameters into the action's request type.
     ///
     /// # Errors
-    /// Fails if a parameter is missing, unknown or of the wrong type.
+    /// Fails if a parameter is missing or of the wrong type.
     pub fn decode<T: DeserializeOwned>(self) -> Result<T, SqsError> {
         match self.parameters {
             Parameters::Json(body) => run_cpu_bound(body.len(), || json::decode(&body)),

@@ -24,6 +24,10 @@ pub(super) fn action(target: &HeaderValue) -> Result<Action, SqsError> {
 /// Decodes a request body.
 pub(super) fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, SqsError> {
     let body: &[u8] = if body.is_empty() { b"{}" } else { body };
+    // Serde would also fill a struct from an array.
+    if !body.trim_ascii_start().starts_with(b"{") {
+        return Err(SqsError::serialization("the request body must be a JSON object"));
+    }
     if has_too_many_values(body) {
         return Err(too_many_values());
     }
@@ -73,16 +77,14 @@ fn to_sqs_error(error: serde_path_to_error::Error<serde_json::Error>) -> SqsErro
         return malformed(error.inner());
     }
     let (path, message) = (error.path().to_string(), error.inner().to_string());
-    let name_after = |prefix: &str| message.strip_prefix(prefix)?.split('`').next();
-    match (name_after("missing field `"), name_after("unknown field `")) {
+    let missing = message.strip_prefix("missing field `").and_then(|rest| rest.split('`').next());
+    match (missing, path.as_str()) {
         // The Query protocol cannot tell an empty list from a missing one.
         (Some("Entries"), _) => super::batch::empty(),
-        (Some(name), _) if path == "." => SqsError::required(name),
+        (Some(name), ".") => SqsError::required(name),
         (Some(name), _) => SqsError::required(&format!("{path}.{name}")),
-        (_, Some(name)) => SqsError::invalid_parameter_value(format!(
-            "the parameter {name} is not supported; check the spelling or remove it"
-        )),
-        _ => SqsError::invalid_parameter_value(format!("{path}: {message}")),
+        (None, ".") => SqsError::invalid_parameter_value(message.as_str()),
+        (None, _) => SqsError::invalid_parameter_value(format!("{path}: {message}")),
     }
 }
 
@@ -106,8 +108,8 @@ mod tests {
     #[test]
     fn only_commas_outside_strings_count_as_values() {
         let commas = ",".repeat(VALUES_MAX);
-        assert!(decode::<Vec<String>>(format!(r#"["\"{commas}"]"#).as_bytes()).is_ok());
-        let list = format!(r#"["\\"{}]"#, r#","""#.repeat(VALUES_MAX));
-        assert_eq!(decode::<Vec<String>>(list.as_bytes()).unwrap_err(), too_many_values());
+        assert!(decode::<Value>(format!(r#"{{"a":"\"{commas}"}}"#).as_bytes()).is_ok());
+        let list = format!(r#"{{"a":["\\"{}]}}"#, r#","""#.repeat(VALUES_MAX));
+        assert_eq!(decode::<Value>(list.as_bytes()).unwrap_err(), too_many_values());
     }
 }

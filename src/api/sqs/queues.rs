@@ -18,7 +18,7 @@ const LIST_RESULTS_MAX: i32 = 1_000;
 
 /// The request of an action whose only parameter is the queue.
 #[derive(Deserialize)]
-#[serde(rename_all = "PascalCase", deny_unknown_fields)]
+#[serde(rename_all = "PascalCase")]
 pub(super) struct QueueRequest {
     queue_url: String,
 }
@@ -30,7 +30,7 @@ pub(super) struct QueueUrlResponse {
 }
 
 #[derive(Deserialize)]
-#[serde(rename_all = "PascalCase", deny_unknown_fields)]
+#[serde(rename_all = "PascalCase")]
 pub(super) struct CreateQueueRequest {
     queue_name: String,
     #[serde(default)]
@@ -129,7 +129,7 @@ fn translate(error: BrokerError) -> SqsError {
 }
 
 #[derive(Deserialize)]
-#[serde(rename_all = "PascalCase", deny_unknown_fields)]
+#[serde(rename_all = "PascalCase")]
 pub(super) struct GetQueueUrlRequest {
     queue_name: String,
     /// Any account is accepted, as in a queue URL.
@@ -148,7 +148,7 @@ pub(super) async fn get_queue_url(
 }
 
 #[derive(Deserialize)]
-#[serde(rename_all = "PascalCase", deny_unknown_fields)]
+#[serde(rename_all = "PascalCase")]
 pub(super) struct ListQueuesRequest {
     #[serde(default)]
     queue_name_prefix: String,
@@ -183,7 +183,7 @@ pub(super) async fn list_queues(
 }
 
 #[derive(Deserialize)]
-#[serde(rename_all = "PascalCase", deny_unknown_fields)]
+#[serde(rename_all = "PascalCase")]
 pub(super) struct ListSourcesRequest {
     queue_url: String,
     max_results: Option<i32>,
@@ -234,7 +234,7 @@ async fn list_urls<F: Future<Output = BrokerResult<Page<String>>>>(
 }
 
 #[derive(Deserialize)]
-#[serde(rename_all = "PascalCase", deny_unknown_fields)]
+#[serde(rename_all = "PascalCase")]
 pub(super) struct GetAttributesRequest {
     queue_url: String,
     #[serde(default)]
@@ -267,7 +267,7 @@ pub(super) async fn get_queue_attributes(
 }
 
 #[derive(Deserialize)]
-#[serde(rename_all = "PascalCase", deny_unknown_fields)]
+#[serde(rename_all = "PascalCase")]
 pub(super) struct SetAttributesRequest {
     queue_url: String,
     attributes: Attributes,
@@ -299,7 +299,7 @@ pub(super) async fn purge_queue(call: &Call<'_>, request: QueueRequest) -> Resul
 }
 
 #[derive(Deserialize)]
-#[serde(rename_all = "PascalCase", deny_unknown_fields)]
+#[serde(rename_all = "PascalCase")]
 pub(super) struct TagQueueRequest {
     queue_url: String,
     tags: Tags,
@@ -311,7 +311,7 @@ pub(super) async fn tag_queue(call: &Call<'_>, request: TagQueueRequest) -> Resu
 }
 
 #[derive(Deserialize)]
-#[serde(rename_all = "PascalCase", deny_unknown_fields)]
+#[serde(rename_all = "PascalCase")]
 pub(super) struct UntagQueueRequest {
     queue_url: String,
     tag_keys: Vec<String>,

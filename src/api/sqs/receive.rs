@@ -21,7 +21,7 @@ const MESSAGES_MAX: i32 = 10;
 const WAIT_SECONDS_MAX: i32 = 20;
 
 #[derive(Deserialize)]
-#[serde(rename_all = "PascalCase", deny_unknown_fields)]
+#[serde(rename_all = "PascalCase")]
 pub(super) struct ReceiveMessageRequest {
     queue_url: String,
     /// The older name of `message_system_attribute_names`.

@@ -20,7 +20,7 @@ const TRACE_ATTRIBUTE: &str = "AWSTraceHeader";
 
 /// A message: the request of `SendMessage`, or an entry of `SendMessageBatch`.
 #[derive(Default, Deserialize)]
-#[serde(rename_all = "PascalCase", deny_unknown_fields, default)]
+#[serde(rename_all = "PascalCase", default)]
 pub(super) struct Message {
     /// Only in a request.
     queue_url: String,
@@ -35,7 +35,7 @@ pub(super) struct Message {
 }
 
 #[derive(Deserialize)]
-#[serde(rename_all = "PascalCase", deny_unknown_fields)]
+#[serde(rename_all = "PascalCase")]
 pub(super) struct SendMessageBatchRequest {
     queue_url: String,
     #[serde(default)]

@@ -12,14 +12,14 @@ use tertulia_base::limits::LEASE_SECONDS_MAX;
 use tertulia_broker::{Action, BrokerError, Outcome, SettleStatus, Settlement, Source};
 
 #[derive(Deserialize)]
-#[serde(rename_all = "PascalCase", deny_unknown_fields)]
+#[serde(rename_all = "PascalCase")]
 pub(super) struct DeleteRequest {
     queue_url: String,
     receipt_handle: String,
 }
 
 #[derive(Deserialize)]
-#[serde(rename_all = "PascalCase", deny_unknown_fields)]
+#[serde(rename_all = "PascalCase")]
 pub(super) struct ChangeVisibilityRequest {
     queue_url: String,
     receipt_handle: String,
@@ -27,21 +27,21 @@ pub(super) struct ChangeVisibilityRequest {
 }
 
 #[derive(Deserialize)]
-#[serde(rename_all = "PascalCase", deny_unknown_fields)]
+#[serde(rename_all = "PascalCase")]
 pub(super) struct BatchRequest<T> {
     queue_url: String,
     entries: Vec<T>,
 }
 
 #[derive(Deserialize)]
-#[serde(rename_all = "PascalCase", deny_unknown_fields)]
+#[serde(rename_all = "PascalCase")]
 pub(super) struct DeleteEntry {
     id: String,
     receipt_handle: String,
 }
 
 #[derive(Deserialize)]
-#[serde(rename_all = "PascalCase", deny_unknown_fields)]
+#[serde(rename_all = "PascalCase")]
 pub(super) struct ChangeVisibilityEntry {
     id: String,
     receipt_handle: String,

@@ -18,7 +18,7 @@ const RATE_MAX: i32 = 500;
 const HANDLE_BYTES_MAX: usize = 1_024;
 
 #[derive(Deserialize)]
-#[serde(rename_all = "PascalCase", deny_unknown_fields)]
+#[serde(rename_all = "PascalCase")]
 pub(super) struct StartRequest {
     source_arn: String,
     destination_arn: Option<String>,
@@ -32,7 +32,7 @@ pub(super) struct StartResponse {
 }
 
 #[derive(Deserialize)]
-#[serde(rename_all = "PascalCase", deny_unknown_fields)]
+#[serde(rename_all = "PascalCase")]
 pub(super) struct CancelRequest {
     task_handle: String,
 }
@@ -44,7 +44,7 @@ pub(super) struct CancelResponse {
 }
 
 #[derive(Deserialize)]
-#[serde(rename_all = "PascalCase", deny_unknown_fields)]
+#[serde(rename_all = "PascalCase")]
 pub(super) struct ListRequest {
     source_arn: String,
     max_results: Option<i32>,

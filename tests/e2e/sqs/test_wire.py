@@ -50,12 +50,18 @@ def test_query_protocol_responds_in_json_on_request(signed, create_queue):
     assert xml(signed.request("GET", "/", headers=accept)).tag == "UnknownOperationException"
 
 
+def test_names_that_sqs_does_not_define_are_ignored(signed, create_queue):
+    """Celery workers on kombu 5.3 and 5.4 mix the protocols in every poll."""
+    url = create_queue()
+    assert signed.json("ReceiveMessage", {"QueueUrl": url, "AttributeName.1": "ApproximateReceiveCount"}).status == 200
+    assert signed.query("ReceiveMessage", {"QueueUrl": url, "Expires": "2030-01-01T00:00:00Z"}).status == 200
+
+
 @pytest.mark.parametrize("action, parameters, code, named", [
     ("Receive", {}, "InvalidAction", "ction"),
     ("AddPermission", {}, "AWS.SimpleQueueService.UnsupportedOperation", "grant"),
     ("DeleteMessage", {}, "MissingParameter", "ReceiptHandle"),
     ("DeleteMessageBatch", {}, "AWS.SimpleQueueService.EmptyBatchRequest", "entry"),
-    ("ReceiveMessage", {"Priority": "1"}, "InvalidParameterValue", "Priority"),
     ("ReceiveMessage", {"WaitTimeSeconds": "soon"}, "InvalidParameterValue", "WaitTimeSeconds"),
     ("ReceiveMessage", {"WaitTimeSeconds": 21}, "InvalidParameterValue", "WaitTimeSeconds"),
     ("ReceiveMessage", {"MaxNumberOfMessages": 0}, "InvalidParameterValue", "MaxNumberOfMessages"),
