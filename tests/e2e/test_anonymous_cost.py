@@ -1,6 +1,7 @@
 """Checks that input which a node has received but not processed cannot escape its memory budget. Nothing is timed."""
 
 import contextlib
+import ssl
 import sys
 from pathlib import Path
 
