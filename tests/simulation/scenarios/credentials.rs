@@ -98,7 +98,9 @@ pub(super) async fn run(mut session: Session, mut connection: Connection) {
         };
         session.0.shared.hit(point, u64::from(result.is_some()));
         number += 1;
-        session.0.pause(1_500).await;
+        // The coverage test has to wait for all ten kinds of round.
+        let pause_ms = if session.0.shared.runs_all_scenarios { 100 } else { 1_500 };
+        session.0.pause(pause_ms).await;
     }
 }
 
