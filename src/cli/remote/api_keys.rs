@@ -62,13 +62,10 @@ pub(super) enum ApiKeyCommand {
 }
 
 impl ApiKeyCommand {
-    pub(super) async fn run(
-        self,
-        broker: &mut RemoteBroker,
-        flags: &AccessFlags,
-    ) -> Result<(), CliError> {
+    pub(super) async fn run(self, flags: &AccessFlags) -> Result<(), CliError> {
+        let mut broker = RemoteBroker::new(flags.resolve()?, flags.output)?;
         let prints_snippet = matches!(self, Self::Create { .. }) && broker.output == Output::Table;
-        let response = self.into_request()?.execute(broker).await?;
+        let response = self.into_request()?.execute(&mut broker).await?;
         if prints_snippet {
             let ca = broker.access().ca.as_deref().filter(|_| !broker.endpoint().is_plain_http());
             let ca_path = ca.map(|pem| flags.ca_path(pem));

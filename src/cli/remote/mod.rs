@@ -195,9 +195,7 @@ async fn dispatch(command: RemoteCommand) -> Result<(), CliError> {
         RemoteCommand::Queue(args) => return args.command.run(&mut broker(&args.access)?).await,
         RemoteCommand::Topic(args) => return args.command.run(&mut broker(&args.access)?).await,
         RemoteCommand::Subscription(args) => (args.command.into_request(), args.access),
-        RemoteCommand::ApiKey(args) => {
-            return args.command.run(&mut broker(&args.access)?, &args.access).await;
-        }
+        RemoteCommand::ApiKey(args) => return args.command.run(&args.access).await,
         RemoteCommand::Session(args) => (args.command.into_request(), args.access),
         RemoteCommand::MoveTask(args) => (args.command.into_request(), args.access),
         RemoteCommand::Browse(args) => (args.flags.into_request(), args.access),
