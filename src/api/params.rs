@@ -124,10 +124,7 @@ segments! {
         string_schema(NAME_PATTERN, 1, 128);
     /// A subscription name.
     SubscriptionSegment,
-        |text| {
-            let name = SubscriptionName::parse(text);
-            name.map(drop).map_err(|e| name_error("path.subscription", e))
-        },
+        |text| SubscriptionName::parse(text).map(drop).map_err(|e| name_error("path.subscription", e)),
         string_schema(NAME_PATTERN, 1, 128);
     /// A username, or `me`. Apart from that reserved name, usernames and queue names are alike.
     UserSegment,
