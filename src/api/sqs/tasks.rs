@@ -119,6 +119,10 @@ fn translate(error: BrokerError) -> SqsError {
         BrokerError::Invalid(violations) if violations.iter().any(is_missing_target) => {
             missing_queue("DestinationArn")
         }
+        // The only field that the broker validates is the destination.
+        BrokerError::Invalid(violations) if !violations.is_empty() => {
+            SqsError::invalid_parameter_value(format!("DestinationArn: {}", violations[0].message))
+        }
         error => error.into(),
     }
 }
