@@ -60,7 +60,7 @@ class Worker:
 
     def next(self):
         """Returns the next message's id and receipt, which precede its body."""
-        message_id, receipt = self.read_until(rb'"id":"([^"]+)","receipt":"([^"]+)"').groups()
+        message_id, receipt = self.read_until(rb'"id":"([^"]+)",[^{}]*?"receipt":"([^"]+)"').groups()
         return {"id": message_id.decode(), "receipt": receipt.decode()}
 
     def cancel(self, client, status=204):
