@@ -251,7 +251,7 @@ fn message_or_status_response(schema: &str) -> Option<String> {
             "content_type": "text/plain;charset=utf-8", "attributes": {"source": "web"},
             "sender": "alice", "sent_at": "2026-01-02T03:04:05.678Z", "receive_count": 1,
             "failure_count": 0, "fencing_token": 1, "lease_expires_at": "2026-01-02T03:14:05.678Z",
-            "lease_remaining_ms": 599940}]}"#
+            "lease_remaining_ms": 599940, "first_received_at": "2026-01-02T03:04:05.678Z"}]}"#
         }
         "LeaseView" => {
             r#"{"receipt": "AQ9fX3JlY2VpcHRfX2Zyb21fX3JlY2VpdmU",
