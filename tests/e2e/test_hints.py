@@ -18,6 +18,7 @@ import pytest
 
 from harness import NETWORK_ERRORS, PASSWORD, ROOT, new_secret, wait_until
 from sdk.proxy import DropResponses, Proxy
+from sqs.helpers import SignedClient
 
 REMEDIES, BROKER = "cli/remote/remedies.rs", "cli/remote/broker.rs"
 ADMISSION, START_ERROR = "broker/cluster/admission.rs", "node/start_error.rs"
@@ -247,6 +248,30 @@ def test_revoking_a_pattern_grant_keeps_the_other_kind(shared):
     assert permissions() == [["publish"]]
     assert "warning" not in shell.ok("t queue revoke cli.a erin; t topic revoke 'cli.*' erin")
     assert permissions() == []
+
+
+SQS_KEY = Hint("api/sqs/signature.rs", "tertulia api-key create NAME")
+SQS_GRANT = Hint("api/sqs/dispatch.rs", "tertulia queue grant QUEUE USER PERMISSIONS")
+
+
+@follows(SQS_KEY, SQS_GRANT)
+def test_errors_of_the_sqs_api(shared):
+    node, shell = shared
+
+    def follow(hint, response, options="", **values):
+        return shell.ok(f"{hint.find(response.body.decode(), **values)} --profile main {options}")
+    headers = {"content-type": "application/x-amz-json-1.0", "x-amz-target": "AmazonSQS.ListQueues"}
+    unsigned = node.client().request("POST", "/", b"{}", headers)
+    unknown = SignedClient(node, {"access_key_id": "TK" + "0" * 32, "secret_access_key": "x" * 40}).json("ListQueues", {})
+    for name, response in (("unsigned", unsigned), ("unknown", unknown)):
+        client = SignedClient(node, json.loads(follow(SQS_KEY, response, "-o json", NAME=name)))
+        assert client.json("ListQueues", {}).status == 200
+
+    shell.ok("t user create frank; t queue create granted; tertulia login frank --profile frank $NODE")
+    send = "tertulia send granted x --profile frank"
+    shell.fails(send)
+    follow(SQS_GRANT, client.json("AddPermission", {"QueueUrl": "granted"}), QUEUE="granted", USER="frank", PERMISSIONS="send")
+    shell.ok(send)
 
 
 @follows(ENDPOINT)

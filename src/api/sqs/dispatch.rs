@@ -188,7 +188,8 @@ pub(super) async fn dispatch(call: &Call<'_>, input: Input) -> Result<Response, 
 
         Action::AddPermission | Action::RemovePermission => {
             return Err(SqsError::unsupported_operation(
-                "queue policies are not supported; use `tertulia queue grant` instead",
+                "queue policies are not supported; use \
+                 `tertulia queue grant QUEUE USER PERMISSIONS` instead",
             ));
         }
     })

@@ -90,7 +90,8 @@ impl Fields {
             (None, _, false) => Err(SqsError {
                 problem: Some(Box::new(no_credentials())),
                 ..SqsError::missing_authentication_token(
-                    "the request is not signed; get an access key with `tertulia api-key create`",
+                    "the request is not signed; get an access key with \
+                     `tertulia api-key create NAME`",
                 )
             }),
             _ => Err(SqsError::incomplete_signature(
@@ -201,7 +202,8 @@ impl Claim {
 /// Returns the error for any access key that cannot be used. It does not reveal the cause.
 pub(super) fn unknown_key() -> SqsError {
     SqsError::invalid_client_token_id(
-        "the access key id is unknown, expired or revoked; get one with `tertulia api-key create`",
+        "the access key id is unknown, expired or revoked; get one with \
+         `tertulia api-key create NAME`",
     )
 }
 
