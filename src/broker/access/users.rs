@@ -226,6 +226,12 @@ impl Access {
         let record = self.records.update(&user_key(&name), rule).await?;
         if let Some(before) = &before {
             self.ensure_admin_remains(&user_key(&name), before, &record).await?;
+            // An earlier attempt may have made this revocation without reaching every node [R42].
+            if (patch.disabled == Some(true) && before.disabled)
+                || (patch.admin == Some(false) && !before.admin)
+            {
+                self.records.wait_until_propagated(&user_key(&name)).await?;
+            }
         }
         if revokes_sessions && let Some(user) = record.user() {
             self.free_revoked_credentials(user).await;
