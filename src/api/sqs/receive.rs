@@ -3,6 +3,7 @@
 use super::attributes::{Attributes, attributes_md5, body_md5, take_payload};
 use super::call::{Call, in_range};
 use super::error::SqsError;
+use super::queue_attributes::is_fifo;
 use crate::dto::scalars::format_uuid;
 use crate::httpd::in_flight::SlotHandle;
 use crate::params::IdempotencyKey;
@@ -14,7 +15,7 @@ use tertulia_base::env::run_cpu_bound;
 use tertulia_base::limits::{LEASE_SECONDS_MAX, OPERATION_TIMEOUT};
 use tertulia_base::memory::Reservation;
 use tertulia_broker::{ReceiveRequest, ReceivedMessage, Source};
-use tertulia_protocol::settings::{Ordering, QueueConfig};
+use tertulia_protocol::settings::QueueConfig;
 
 const MESSAGES_MAX: i32 = 10;
 /// Clients choose their read timeouts for this limit, which is lower than that of `/v1`.
@@ -69,7 +70,7 @@ pub(super) async fn receive_message(
 ) -> Result<ReceiveMessageResponse, SqsError> {
     let source = Source::Queue(call.queue_name(&request.queue_url)?);
     let config = call.queue(&request.queue_url).await?.value.config;
-    let (options, is_fifo) = (request.options(&config)?, config.ordering == Ordering::Group);
+    let (options, is_fifo) = (request.options(&config)?, is_fifo(&config));
     // The long-poll wait does not count toward the operation timeout.
     let wait = Duration::from_secs(options.wait_seconds.unsigned_abs().into());
     call.ctx.deadline.set(OPERATION_TIMEOUT + wait);
@@ -91,8 +92,7 @@ impl ReceiveMessageRequest {
         let wait = self.wait_time_seconds.unwrap_or(config.wait_seconds.min(WAIT_SECONDS_MAX));
         let check_lease = |seconds| in_range("VisibilityTimeout", seconds, 0..=LEASE_SECONDS_MAX);
         // SQS ignores the id on a standard queue, so programs may reuse one there.
-        let is_fifo = config.ordering == Ordering::Group;
-        let key = self.receive_request_attempt_id.clone().filter(|_| is_fifo);
+        let key = self.receive_request_attempt_id.clone().filter(|_| is_fifo(config));
         if key.as_ref().is_some_and(|key| !IdempotencyKey::is_valid(key.as_bytes())) {
             let message = format!("ReceiveRequestAttemptId {}", IdempotencyKey::error_message());
             return Err(SqsError::invalid_parameter_value(message));

@@ -4,13 +4,14 @@ use super::attributes::{Attributes, attributes_md5, body_md5, to_content};
 use super::batch::{self, BatchResponse};
 use super::call::{Call, in_range};
 use super::error::SqsError;
+use super::queue_attributes::is_fifo;
 use crate::dto::scalars::format_uuid;
 use serde::{Deserialize, Serialize};
 use tertulia_base::env::run_cpu_bound;
 use tertulia_base::limits::{AWS_TRACE_HEADER_CHARS_MAX, KEY_CHARS_MAX};
 use tertulia_broker::messages::send::Due;
 use tertulia_broker::{BrokerError, Durability, Outcome, OutgoingMessage, SendStatus};
-use tertulia_protocol::settings::{Ordering, QueueConfig};
+use tertulia_protocol::settings::QueueConfig;
 
 const DELAY_SECONDS_MAX: i32 = 900;
 /// The maximum total size of the messages in a batch.
@@ -119,10 +120,6 @@ async fn store(
     Ok(results.into_iter().map(|result| result.status))
 }
 
-fn is_fifo(config: &QueueConfig) -> bool {
-    config.ordering == Ordering::Group
-}
-
 impl Message {
     /// Checks that the message has the ids that a FIFO queue requires. A failure rejects the whole
     /// batch.
@@ -154,7 +151,10 @@ impl Message {
                     "a FIFO queue does not accept DelaySeconds on a message; set it on the queue",
                 ));
             }
-            Some(seconds) => Due::After(in_range("DelaySeconds", seconds, 0..=DELAY_SECONDS_MAX)?),
+            Some(seconds) => {
+                let max = DELAY_SECONDS_MAX.min(config.retention_seconds);
+                Due::After(in_range("DelaySeconds", seconds, 0..=max)?)
+            }
         };
         let group = check_id("MessageGroupId", self.message_group_id)?;
         let dedup_id = check_id("MessageDeduplicationId", self.message_deduplication_id)?;

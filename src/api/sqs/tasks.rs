@@ -3,6 +3,7 @@
 use super::call::{Call, in_range};
 use super::error::SqsError;
 use super::queue_attributes::is_fifo;
+use crate::dto::scalars::format_uuid;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
@@ -78,10 +79,7 @@ struct TaskEntry {
 
 /// Returns a `TaskHandle`, which is base64 of a JSON object with the id as a UUID.
 fn encode_handle(id: MoveTaskId, source_arn: &str) -> String {
-    let mut task_id = format!("{:032x}", u128::from_be_bytes(id.0));
-    for index in [20, 16, 12, 8] {
-        task_id.insert(index, '-');
-    }
+    let task_id = format_uuid(id.0);
     STANDARD.encode(serde_json::json!({ "taskId": task_id, "sourceArn": source_arn }).to_string())
 }
 
