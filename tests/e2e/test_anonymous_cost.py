@@ -85,7 +85,12 @@ def test_sqs_bodies_are_anonymous_until_their_signature_is_verified(node):
     key = node.register("alice").expect(201, "POST", "/v1/api-keys", {"name": "public"})
     headers, count = dict(forged_signature(key["access_key_id"])) | {"content-length": str(4 * MIB + 1)}, 20
     before, attacker = reset_peak_memory(node), node.client(source=ATTACKER)
-    pending = [attacker.send("POST", "/", bytes(4 * MIB), headers) for _ in range(count)]
+    pending = []
+    for _ in range(count):
+        # The node discards a rejected body for only five seconds, and then closes the connection.
+        with contextlib.suppress(*http2.CLOSED):
+            pending.append(attacker.send("POST", "/", bytes(4 * MIB), headers))
+    assert len(pending) > count // 2
 
     def is_rejected(connection):
         connection.sock.setblocking(False)

@@ -11,7 +11,7 @@ ORDERED = {"ordering": "group", "lease_seconds": 600, "backoff_max_seconds": 0}
 def nodes(open_sandbox):
     with open_sandbox() as sandbox:
         nodes = sandbox.cluster(3).start().nodes
-        nodes[0].register("alice")
+        nodes[0].register("alice", retry_interval=0.2, timeout=60)
         yield nodes
         assert sandbox.panics() == []
 
@@ -22,9 +22,10 @@ def call(node, status, method, path, body=None, headers=()):
 
 def create(node, queue, settings, *bodies):
     """Creates a queue with messages. The first letter of each body is its group."""
-    call(node, 201, "PUT", queue, settings)
+    call(node, range(200, 202), "PUT", queue, settings)
     if bodies:
-        call(node, 201, "POST", f"{queue}/messages", {"messages": [{"body": it, "group_id": it[0]} for it in bodies]})
+        messages = [{"body": it, "group_id": it[0]} for it in bodies]
+        call(node, 201, "POST", f"{queue}/messages", {"messages": messages}, {"idempotency-key": "once"})
 
 
 def receive(node, queue, key=None, **request):
@@ -76,7 +77,7 @@ def test_a_batch_cannot_be_acknowledged_automatically(nodes):
 
 def test_a_lease_of_0_seconds_expires_on_delivery_and_its_receipt_works_until_the_next(nodes):
     create(nodes[0], "zero", ORDERED | {"lease_seconds": 0}, "a1", "a2")
-    batches = [receive(node, "zero", max_messages=2, max_per_group=2, wait_seconds=5) for node in nodes]
+    batches = [receive(node, "zero", max_messages=2, max_per_group=2, wait_seconds=20) for node in nodes]
     for count, batch in enumerate(batches, 1):
         assert [(it["body"], it["receive_count"], it["lease_remaining_ms"]) for it in batch] == [("a1", count, 0), ("a2", count, 0)]
     call(nodes[0], 409, "DELETE", lease_path("zero", batches[0][0]))

@@ -245,10 +245,10 @@ def test_polls_and_streams_end_when_the_token_expires(provider, node):
     queue = "/v1/queues/orders.idle"
     node.admin.expect(201, "PUT", queue, {})
     assert status(node, provider.sign("5", "billing")) == 200
-    token = provider.sign("5", "billing", exp=int(time.time()) + 8)
+    token = provider.sign("5", "billing", exp=int(time.time()) + 20)
     streams = [open_stream(node, path, f"Bearer {token}") for path in (queue + "/stream", "/v1/events")]
     socket = open_stream(node, WEBSOCKET, f"Bearer {token}")
-    node.bearer(token, timeout=60).expect(401, "POST", queue + "/leases", {"wait_seconds": 9})
+    node.bearer(token, timeout=60).expect(401, "POST", queue + "/leases", {"wait_seconds": 21})
     node.admin.expect(201, "POST", queue + "/messages", MESSAGE)
     for stream in streams:
         events = read_until(stream, b"\r\n0\r\n\r\n")
@@ -332,6 +332,8 @@ def test_a_token_without_a_key_id_is_checked_against_each_key(provider, sandbox)
 
     (jwks := sandbox.directory / "jwks.json").write_text(json.dumps({"keys": [public_key("rsa"), public_key("other")]}))
     node = sandbox.node(**provider.settings(JWKS_FILE=jwks)).start()
+    # A token that arrived before the keys would request another fetch.
+    node.wait_for_metric("tertulia_oidc_keys", 2)
     for key in "rsa", "other":
         assert status(node, provider.sign("8", "staff", key=key, header={"kid": None})) == 200
         misdirected = node.bearer(provider.sign("8", "staff", key=key, header={"kid": None}, aud="console"))

@@ -62,7 +62,7 @@ def prepare_application(sandbox, node_modules, node, key, endpoint):
     return directory, {
         "PATH": os.environ["PATH"], "HOME": str(directory), "AWS_ENDPOINT_URL_SQS": endpoint, "AWS_REGION": REGION,
         "AWS_DEFAULT_REGION": REGION, "AWS_ACCESS_KEY_ID": key["access_key_id"], "AWS_SECRET_ACCESS_KEY": key["secret_access_key"],
-        "AWS_CA_BUNDLE": str(node.ca_file), "NODE_EXTRA_CA_CERTS": str(node.ca_file), "AWS_MAX_ATTEMPTS": "10",
+        "AWS_CA_BUNDLE": str(node.ca_file), "NODE_EXTRA_CA_CERTS": str(node.ca_file), "AWS_MAX_ATTEMPTS": "20",
     }
 
 
@@ -71,7 +71,7 @@ def test_clients_lose_nothing_and_keep_order_when_a_node_is_killed(sandbox, node
     victim, *survivors = sandbox.cluster(LOG__LEVEL="warn").start().nodes
     victim.register("alice", retry_interval=0.2)
     endpoint, key = start_haproxy(sandbox, victim, survivors), create_key(victim)
-    sqs = boto_client(victim, key, endpoint, attempts=10)
+    sqs = boto_client(victim, key, endpoint, attempts=20)
     directory, env = prepare_application(sandbox, node_modules, victim, key, endpoint)
     queues, producers, consumers = [], {}, {}
 

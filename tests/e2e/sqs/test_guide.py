@@ -8,8 +8,10 @@ import pytest
 
 from harness import PASSWORD, ROOT, wait_until
 
-from .helpers import TIMEOUT_SECONDS, prepare_libraries
+from .helpers import prepare_libraries
 
+# In a fresh checkout, Python first compiles Celery and boto3.
+TIMEOUT_SECONDS = 180
 PROGRAM = r"(?ms)^### {heading}\n.*?^```(?:python|js)\n(.*?)^```"
 CELERY = """python -c 'import tasks; tasks.prepare.delay("two coffees")' && python -m celery -A tasks worker --pool=solo"""
 

@@ -173,7 +173,7 @@ def test_name_limited_key_neither_reaches_nor_sees_other_queues(node, client):
     origin = Queue(client, 1, dead_letter_queue=dead.name)
     [message] = client.expect(200, "POST", f"{origin.path}/leases", {})["messages"]
     client.expect(204, "POST", f"{origin.path}/leases/{message['receipt']}/releases", {"outcome": "poison"})
-    wait_until("the message is dead-lettered", dead.bodies, timeout=TIMEOUT_SECONDS)
+    wait_until("the message is dead-lettered", lambda: dead.bodies() and not origin.bodies(), timeout=TIMEOUT_SECONDS)
     limited, arn = boto_client(node, create_key(node, queues=[dead.name])), queue_arn(dead.name)
     with raises("AccessDenied", 403):
         limited.start_message_move_task(SourceArn=arn, DestinationArn=queue_arn(other.name))
