@@ -31,6 +31,8 @@ pub(crate) enum LeaseAction {
 pub(crate) enum Settlement {
     Ack,
     Extend,
+    /// An extension to 0 seconds.
+    Expire,
     Release,
     Withdraw,
 }
@@ -42,7 +44,7 @@ pub(crate) struct Approval {
     pub counter: u8,
 }
 
-fn positions(messages: u8) -> impl Iterator<Item = Position> {
+pub(crate) fn positions(messages: u8) -> impl Iterator<Item = Position> {
     let position = |n: u64| {
         let (node, seq) = (NodeId(9), n + 1);
         (
@@ -53,7 +55,7 @@ fn positions(messages: u8) -> impl Iterator<Item = Position> {
     (0..8).filter(move |n| messages >> n & 1 == 1).map(position)
 }
 
-fn to_mask(positions: impl Iterator<Item = Position>) -> u8 {
+pub(crate) fn to_mask(positions: impl Iterator<Item = Position>) -> u8 {
     positions.map(|(hlc, _)| 1 << (hlc.wall_ms - 1)).sum()
 }
 
@@ -70,6 +72,7 @@ impl Settlement {
         match self {
             Self::Ack => SettleAction::Ack,
             Self::Extend => SettleAction::Extend { duration_ms: LEASE_MS },
+            Self::Expire => SettleAction::Extend { duration_ms: 0 },
             Self::Release => {
                 SettleAction::Release { outcome: ReleaseOutcome::Requeue, delay_ms: None }
             }

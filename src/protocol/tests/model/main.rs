@@ -13,6 +13,8 @@ mod batches;
 mod bootstrap;
 mod deletions;
 mod gaps;
+mod group_batches;
+mod group_ops;
 mod key_ops;
 mod keyed_sends;
 mod lease_ops;
@@ -22,6 +24,7 @@ mod moved_permissions;
 mod names;
 mod orphans;
 mod payloads;
+mod shared_keys;
 mod tombstone_gc;
 
 mod layout_changes;

@@ -37,6 +37,8 @@ pub(crate) const EMPTY: StateId = 0;
 /// An operation that a replica applies to its stream.
 pub(crate) trait Operation: Copy + Debug + Eq + Hash + Send + 'static {
     type Output: Copy + Send;
+    /// Whether the stream enforces group order.
+    const IS_GROUPED: bool = false;
 
     fn run(self, stream: &mut Stream, now_ms: u64) -> Self::Output;
 }
@@ -56,7 +58,7 @@ struct StateCache<Op: Operation> {
 
 impl<Op: Operation> StreamStates<Op> {
     pub(crate) fn new(disabled_rule: Option<Rule>) -> Self {
-        let ids = HashMap::from([(fingerprint(&empty_stream()), EMPTY)]);
+        let ids = HashMap::from([(fingerprint(&empty_stream(Op::IS_GROUPED)), EMPTY)]);
         let cache = StateCache { ids, histories: vec![Vec::new()], transitions: HashMap::new() };
         Self { disabled_rule, cache: Mutex::new(cache) }
     }
@@ -77,7 +79,7 @@ impl<Op: Operation> StreamStates<Op> {
 
 impl<Op: Operation> StateCache<Op> {
     fn compute(&mut self, (replica, now, op): (StateId, u8, Op)) -> (StateId, Op::Output) {
-        let mut stream = empty_stream();
+        let mut stream = empty_stream(Op::IS_GROUPED);
         let history = &self.histories[usize::from(replica)];
         history.iter().for_each(|(now, op)| _ = run_on(&mut stream, *now, *op));
         let output = run_on(&mut stream, now, op);
@@ -114,13 +116,13 @@ fn run_on<Op: Operation>(stream: &mut Stream, now: u8, op: Op) -> Op::Output {
     output
 }
 
-fn empty_stream() -> Stream {
+fn empty_stream(is_grouped: bool) -> Stream {
     let rules = DeliveryRules {
         max_failures: 0,
         backoff_min_ms: 0,
         backoff_max_ms: 0,
         retention_ms: u64::MAX,
-        is_grouped: false,
+        is_grouped,
     };
     let local = (NodeId(0), Incarnation(1));
     Stream::load(local, StreamKind::Queue, LoadedStream::default(), 0, &|_| rules)
