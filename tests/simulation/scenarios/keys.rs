@@ -14,7 +14,7 @@ const DEAD_LETTER_QUEUE: &str = "queues/cron-dead";
 const TOPIC: &str = "topics/cron";
 const LINK: &str = "topics/cron/subscriptions/link";
 const RACE_QUEUE: &str = "queues/race";
-const SHARED_QUEUE: &str = "queues/shared";
+const SHARED_QUEUE: &str = "queues/shared-keys";
 /// The longest deduplication window, in seconds.
 const DEDUP_WINDOW_MAX_S: u64 = 3;
 const JOBS: u64 = 4;

@@ -188,7 +188,7 @@ pub fn start(shared: &Rc<Shared>, seed: u64, nodes: usize) -> Vec<JoinHandle<()>
             spawn_local(management::manage_subscription(session(12))),
             spawn_local(retries::on_queue(session(15))),
             spawn_local(tags::run([40, 41].map(session))),
-            spawn_local(credentials::run(session(30), Connection::new(shared, seed, 431, nodes))),
+            spawn_local(credentials::run(session(33), Connection::new(shared, seed, 434, nodes))),
         ]);
     }
     if !is_first_half || shared.runs_all_scenarios {
@@ -199,7 +199,7 @@ pub fn start(shared: &Rc<Shared>, seed: u64, nodes: usize) -> Vec<JoinHandle<()>
             spawn_local(management::manage_queue(session(13))),
             spawn_local(management::delete_topics(session(14))),
             spawn_local(retries::on_subscription(session(16))),
-            spawn_local(move_tasks::run(session(30))),
+            spawn_local(move_tasks::run(session(35))),
         ]);
     }
     tasks
