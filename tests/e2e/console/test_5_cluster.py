@@ -41,11 +41,11 @@ def open_layout_change(tab, name, node):
     until(name, has_preview)
 
 
-def wait_for_layout(api, members):
+def wait_for_layout(api, members, **options):
     def is_stable():
         layout = api("GET", "cluster/layout")
         return "change" not in layout and len(layout["members"]) == members
-    until(f"the cluster has {members} members", is_stable)
+    until(f"the cluster has {members} members", is_stable, **options)
 
 
 def check_concurrent_changes(tab, api, frozen):
@@ -252,12 +252,14 @@ def test_many_queues(tab, api, pytestconfig):
     print_load_times(tab, owner.token, pytestconfig.option.console_loads)
 
 
+@pytest.mark.timeout(900)
 def test_drain_a_node(tab, api, cluster):
     last = cluster.nodes[-1]
     tab.use_session(api, "cluster", "Cluster")
     open_layout_change(tab, "Drain", last)
     tab.submit("Drain", "Layout change started.")
-    wait_for_layout(api, 2)
+    # The previous test left 10,000 queues to copy.
+    wait_for_layout(api, 2, timeout=400)
     expect(tab.button(f"Drain: 127.0.0.1:{last.port}")).to_have_count(0)
     tab.audit("cluster-drained")
 
