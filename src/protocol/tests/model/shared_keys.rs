@@ -1,5 +1,5 @@
 //! Model in which sends with different bodies share a deduplication key, so that a send whose key
-//! is taken is answered as a duplicate [F53]. Requests and responses may be lost, and replicas
+//! is in use succeeds as a duplicate [F53]. Requests and responses may be lost, and replicas
 //! repair from each other. The replicas run the production `Stream` code. The coordinator is
 //! asynchronous code in another crate, so the model restates how it counts votes.
 
