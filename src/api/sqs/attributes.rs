@@ -2,6 +2,7 @@
 
 use super::error::SqsError;
 use crate::dto::scalars::Base64;
+use base16ct::lower::encode_string as hex;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
@@ -155,7 +156,7 @@ pub(super) fn is_xml_text(text: &str) -> bool {
 
 /// Returns the MD5 sum of a body, in hexadecimal.
 pub(super) fn body_md5(body: &str) -> String {
-    hex(Md5::new().chain_update(body))
+    hex(&Md5::digest(body))
 }
 
 /// Returns the MD5 sum of attributes in hexadecimal, or `None` if there are none. The algorithm is
@@ -174,11 +175,7 @@ pub(super) fn attributes_md5(attributes: &Attributes) -> Option<String> {
         hash = add(add(hash, name.as_bytes()), attribute.data_type.as_bytes());
         hash = add(hash.chain_update([kind]), value);
     }
-    (!attributes.is_empty()).then(|| hex(hash))
-}
-
-fn hex(hash: Md5) -> String {
-    format!("{:032x}", u128::from_be_bytes(hash.finalize().into()))
+    (!attributes.is_empty()).then(|| hex(&hash.finalize()))
 }
 
 #[cfg(test)]

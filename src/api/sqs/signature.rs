@@ -12,6 +12,7 @@
 use super::error::SqsError;
 use crate::problem::no_credentials;
 use crate::site::authority;
+use base16ct::lower::encode_string as hex;
 use poem::Request;
 use poem::http::header::AUTHORIZATION;
 use tertulia_base::ids::ApiKeyId;
@@ -308,24 +309,12 @@ fn percent_encode(bytes: impl Iterator<Item = u8>) -> Vec<u8> {
             encoded.push(byte);
         } else {
             encoded.push(b'%');
-            encoded.extend(hex_digits(byte).map(|digit| digit.to_ascii_uppercase()));
+            encoded.extend(base16ct::upper::encode_string(&[byte]).bytes());
         }
     }
     encoded
 }
 
-fn hex_digits(byte: u8) -> [u8; 2] {
-    [byte >> 4, byte & 15].map(|digit| b"0123456789abcdef"[usize::from(digit)])
-}
-
-fn hex(bytes: &[u8; 32]) -> String {
-    bytes.iter().copied().flat_map(hex_digits).map(char::from).collect()
-}
-
 fn parse_hex(text: &str) -> Option<[u8; 32]> {
-    let (mut bytes, mut digits) = ([0_u8; 32], text.chars().map(|it| it.to_digit(16)));
-    for byte in &mut bytes {
-        *byte = u8::try_from(digits.next()?? * 16 + digits.next()??).ok()?;
-    }
-    digits.next().is_none().then_some(bytes)
+    base16ct::mixed::decode(text, &mut [0; 32]).ok()?.try_into().ok()
 }

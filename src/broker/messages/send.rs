@@ -388,7 +388,7 @@ fn body_hash(body: &Body) -> String {
         Body::Binary(bytes) => bytes,
     };
     let hash = run_cpu_bound(bytes.len(), || Sha256::digest(bytes));
-    hash.iter().map(|byte| format!("{byte:02x}")).collect()
+    base16ct::lower::encode_string(&hash)
 }
 
 /// Rejects a request in which two messages have the same `dedup_id`, unless the second is then a

@@ -158,7 +158,7 @@ impl Fixture {
             }
             BenchLogin::Register => {
                 let random = rng.bytes::<16>();
-                let password: String = random.iter().map(|byte| format!("{byte:02x}")).collect();
+                let password = base16ct::lower::encode_string(&random);
                 let password = Zeroizing::new(password);
                 self.register(temp_name, &password).await?;
                 self.open_session(temp_name, &password).await

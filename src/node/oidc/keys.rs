@@ -142,7 +142,7 @@ impl KeySet {
         let (key, payload) = result?;
         let hash: [u8; 32] = Sha256::digest(token.as_bytes()).into();
         let claims = Arc::new(TokenClaims {
-            id: hash[..8].iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat(),
+            id: base16ct::lower::encode_string(&hash[..8]),
             key_fingerprint: key.fingerprint,
             ..map_claims(&payload, settings)?
         });
