@@ -49,6 +49,13 @@ impl Attribute {
         Self { data_type: type_name.to_owned(), binary_value, ..Self::default() }
     }
 
+    fn value(&self) -> &[u8] {
+        match &self.binary_value {
+            Some(Base64(bytes)) => bytes,
+            None => self.string_value.as_deref().unwrap_or_default().as_bytes(),
+        }
+    }
+
     /// Validates the attribute, and returns its type and its value as the broker holds it.
     pub(super) fn into_parts(self, name: &str) -> Result<(String, String), SqsError> {
         let lists = [&self.string_list_values, &self.binary_list_values];
@@ -154,6 +161,11 @@ pub(super) fn is_xml_text(text: &str) -> bool {
     !has_control && (text.is_ascii() || !text.contains(['\u{fffe}', '\u{ffff}']))
 }
 
+/// Returns the total size of the names, types and values, in bytes.
+pub(super) fn attributes_size(attributes: &Attributes) -> usize {
+    attributes.iter().map(|(name, it)| name.len() + it.data_type.len() + it.value().len()).sum()
+}
+
 /// Returns the MD5 sum of a body, in hexadecimal.
 pub(super) fn body_md5(body: &str) -> String {
     hex(&Md5::digest(body))
@@ -168,12 +180,9 @@ pub(super) fn attributes_md5(attributes: &Attributes) -> Option<String> {
     };
     let mut hash = Md5::new();
     for (name, attribute) in attributes {
-        let (kind, value): (u8, &[u8]) = match &attribute.binary_value {
-            Some(Base64(bytes)) => (2, &bytes[..]),
-            None => (1, attribute.string_value.as_deref().unwrap_or_default().as_bytes()),
-        };
+        let kind: u8 = if attribute.binary_value.is_some() { 2 } else { 1 };
         hash = add(add(hash, name.as_bytes()), attribute.data_type.as_bytes());
-        hash = add(hash.chain_update([kind]), value);
+        hash = add(hash.chain_update([kind]), attribute.value());
     }
     (!attributes.is_empty()).then(|| hex(&hash.finalize()))
 }

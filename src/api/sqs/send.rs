@@ -1,6 +1,6 @@
 //! The actions `SendMessage` and `SendMessageBatch`.
 
-use super::attributes::{Attributes, attributes_md5, body_md5, to_content};
+use super::attributes::{Attributes, attributes_md5, attributes_size, body_md5, to_content};
 use super::batch::{self, BatchResponse};
 use super::call::{Call, in_range};
 use super::error::SqsError;
@@ -165,14 +165,15 @@ impl Message {
         }
         let (body, attributes) = (self.message_body, self.message_attributes.unwrap_or_default());
         let system_attributes = self.message_system_attributes.unwrap_or_default();
-        let sent = run_cpu_bound(body.len(), || Sent {
+        let size = body.len() + attributes_size(&attributes) + attributes_size(&system_attributes);
+        let sent = run_cpu_bound(size, || Sent {
             message_id: String::new(),
             body_md5: body_md5(&body),
             attributes_md5: attributes_md5(&attributes),
             system_attributes_md5: attributes_md5(&system_attributes),
             sequence_number: None,
         });
-        let mut content = to_content(body, attributes)?;
+        let mut content = run_cpu_bound(size, || to_content(body, attributes))?;
         let header = call.trace_header.filter(|header| is_trace_header(header));
         content.aws_trace_header = trace_header(system_attributes)?.or(header.map(str::to_owned));
         content.traceparent.clone_from(&call.ctx.traceparent);
