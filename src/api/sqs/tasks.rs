@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use tertulia_base::ids::MoveTaskId;
 use tertulia_broker::BrokerError;
 use tertulia_broker::messages::move_tasks::HISTORY_MAX;
-use tertulia_broker::messages::moves::is_missing_target;
+use tertulia_broker::messages::moves::TARGET_NOT_FOUND;
 use tertulia_protocol::record::{MoveTask, MoveTaskState};
 
 /// The highest rate limit that SQS accepts, in messages per second.
@@ -114,7 +114,9 @@ fn queue_name<'a>(call: &Call<'_>, parameter: &str, arn: &'a str) -> Result<&'a 
 fn translate(error: BrokerError) -> SqsError {
     match error {
         BrokerError::QueueNotFound => missing_queue("SourceArn"),
-        BrokerError::Invalid(violations) if violations.iter().any(is_missing_target) => {
+        BrokerError::Invalid(violations)
+            if violations.iter().any(|it| it.code == TARGET_NOT_FOUND) =>
+        {
             missing_queue("DestinationArn")
         }
         // The only field that the broker validates is the destination.

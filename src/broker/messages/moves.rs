@@ -8,21 +8,15 @@ use super::browse::saturating_i64;
 use super::redrive::{PAGE_SIZE, RedriveReport, Selection};
 use super::reschedule::{Skips, copy_for_move};
 use super::sources::{Source, SourceInfo};
-use crate::{BrokerError, BrokerResult, Caller, FieldViolation};
+use crate::{BrokerError, BrokerResult, Caller};
 use tertulia_base::limits::{OPERATION_TIMEOUT, REDRIVE_BATCH_MAX};
 use tertulia_protocol::record::{DeletionState, Permission};
 use tertulia_replication::operations::browse::{BrowseOptions, MessageSnapshot};
 use tertulia_replication::operations::send::NewMessage;
 use tokio::time::Instant;
 
-/// How an error describes a missing target. No queue name can contain it.
-const MISSING: &str = "does not exist";
-
-/// Returns whether a violation reports that the target queue of a move does not exist.
-#[must_use]
-pub fn is_missing_target(violation: &FieldViolation) -> bool {
-    violation.field == "to" && violation.message.contains(MISSING)
-}
+/// The code of the field violation which reports that the target queue of a move does not exist.
+pub const TARGET_NOT_FOUND: &str = "not-found";
 
 /// The source and target queue of a move.
 pub(super) struct Route {
@@ -91,12 +85,12 @@ impl Messaging {
         from: &str,
         to: &str,
     ) -> BrokerResult<Route> {
-        let invalid_target = |reason: &str| {
+        let invalid_target = |code, reason: &str| {
             let message =
                 format!("target queue `{to}` {reason}; choose another queue of the same owner");
-            BrokerError::invalid("to", "invalid", message)
+            BrokerError::invalid("to", code, message)
         };
-        let missing_target = || invalid_target(MISSING);
+        let missing_target = || invalid_target(TARGET_NOT_FOUND, "does not exist");
         let from = self.resolve_move_source(caller, from).await?;
         let to = match self.resolve_source(caller, Source::Queue(to), Permission::Send).await {
             Err(BrokerError::QueueNotFound) => return Err(missing_target()),
@@ -106,10 +100,10 @@ impl Messaging {
         let queue =
             record.as_ref().and_then(|(_, record)| record.queue()).ok_or_else(missing_target)?;
         if to.owner != from.owner {
-            return Err(invalid_target("has a different owner"));
+            return Err(invalid_target("invalid", "has a different owner"));
         }
         if to.stream.generation == from.stream.generation {
-            return Err(invalid_target("is the source queue"));
+            return Err(invalid_target("invalid", "is the source queue"));
         }
         if queue.deletion != DeletionState::NotRequested {
             return Err(BrokerError::Draining);
