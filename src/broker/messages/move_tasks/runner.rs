@@ -166,7 +166,7 @@ impl Messaging {
         let mut due = Instant::now() + run.pace(run.batch_size() as u64);
         loop {
             sleep_until(due).await;
-            let _permit = permits.acquire().await;
+            let permit = permits.acquire().await;
             if !self.should_continue(&run) {
                 break;
             }
@@ -177,6 +177,7 @@ impl Messaging {
                     break;
                 }
             }
+            drop(permit);
             if run.task.moved > saved.0 && saved.1.elapsed() >= SAVE_INTERVAL {
                 let count = self.save(&run).await.map_or(saved.0, |()| run.task.moved);
                 saved = (count, Instant::now());
