@@ -68,9 +68,9 @@ pub(super) async fn receive_message(
     call: &Call<'_>,
     request: ReceiveMessageRequest,
 ) -> Result<ReceiveMessageResponse, SqsError> {
-    let source = Source::Queue(call.queue_name(&request.queue_url)?);
-    let config = call.queue(&request.queue_url).await?.value.config;
-    let (options, is_fifo) = (request.options(&config)?, is_fifo(&config));
+    let queue = call.queue(&request.queue_url).await?;
+    let (source, config) = (Source::Queue(&queue.name), &queue.value.config);
+    let (options, is_fifo) = (request.options(config)?, is_fifo(config));
     // The long-poll wait does not count toward the operation timeout.
     let wait = Duration::from_secs(options.wait_seconds.unsigned_abs().into());
     call.ctx.deadline.set(OPERATION_TIMEOUT + wait);

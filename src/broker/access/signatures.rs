@@ -41,7 +41,7 @@ impl SigningKeys {
 
     fn insert(&self, id: ApiKeyId, key: ScopedKey) {
         let mut keys = self.lock();
-        if keys.len() >= CACHED_KEYS_MAX {
+        if keys.len() >= CACHED_KEYS_MAX && !keys.contains_key(&id) {
             keys.pop_first();
         }
         keys.insert(id, Arc::new(key));
