@@ -204,6 +204,12 @@ rules! {
         /// A message that may have crashed a consumer is pushed alone.
         SuspectsAreDeliveredAlone = "R61",
     }
+    /// Rules for receives. A simulated cluster runs with and without the rule.
+    RECEIVES: 1 = {
+        /// A lease of 0 seconds starts as an ordinary lease, which is shortened once a majority has
+        /// granted it.
+        ZeroLeasesStartProvisional = "F52",
+    }
     /// Rules for links and moves. A simulated cluster runs with and without the rule.
     TRANSFERS: 4 = {
         /// A move task waits for leased messages, which a failed dispatcher may have left behind.

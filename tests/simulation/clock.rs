@@ -4,6 +4,8 @@
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use tertulia_base::clock::Clock;
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
 
 const WALL_START_MS: i64 = 1_780_000_000_000;
 
@@ -27,6 +29,12 @@ pub struct SimClock(Mutex<State>);
 /// Returns the simulated time since the start of the run.
 pub fn sim_now() -> Duration {
     turmoil::sim_elapsed().unwrap_or_default()
+}
+
+/// Converts a timestamp in a response to ms since the Unix epoch.
+pub fn parse_ms(timestamp: &serde_json::Value) -> u64 {
+    let time = OffsetDateTime::parse(timestamp.as_str().unwrap(), &Rfc3339).unwrap();
+    (time.unix_timestamp_nanos() / 1_000_000) as u64
 }
 
 fn now_ms() -> Option<u64> {

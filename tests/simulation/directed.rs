@@ -86,6 +86,15 @@ impl Script {
         self.call(node, Method::POST, path, None, Some(body)).await
     }
 
+    /// Returns the nodes that replicate a queue or subscription, starting with the dispatcher.
+    pub async fn replicas(&self, path: &str) -> TestResult<Vec<usize>> {
+        let view = self.get(0, path).await?;
+        let replicas =
+            view["stats"]["replicas"].as_array().ok_or(format!("no replicas: {view}"))?;
+        let find = |it: &Value| (0..self.nodes).find(|node| it["node"] == self.node_id(*node));
+        Ok(replicas.iter().filter_map(find).collect())
+    }
+
     /// Receives with `auto_ack`, waiting for up to a second, and returns the message bodies.
     pub async fn receive(&self, node: usize, queue_path: &str) -> TestResult<Vec<String>> {
         let request = json!({ "max_messages": 100, "auto_ack": true, "wait_seconds": 1 });

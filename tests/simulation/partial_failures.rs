@@ -3,6 +3,7 @@
 //! other nodes. Time is simulated, so the limits on latency do not depend on the machine.
 
 mod load;
+mod receives;
 mod transfers;
 
 use crate::directed::{self, Script, TestResult, UNTIL_HEALED_MS, eventually, slow_tests};
@@ -246,6 +247,21 @@ async fn set_latency(script: &Script, latency: Duration) {
     let pairs = (0..script.nodes).flat_map(|a| (0..a).map(move |b| (a, b)));
     for (a, b) in pairs.map(|(a, b)| (format!("n{a}"), format!("n{b}"))) {
         script.apply(move |_, sim| sim.set_link_latency(a.as_str(), b.as_str(), latency)).await;
+    }
+}
+
+/// Runs a scenario, and then again without `rule`, which must fail with `symptom`.
+fn check_rule<F: Future<Output = TestResult> + 'static>(
+    nodes: usize,
+    scenario: fn(Rc<Script>) -> F,
+    rule: Rule,
+    symptom: &str,
+) -> TestResult {
+    let run = || directed::run(nodes, MONITOR_INTERVAL, scenario);
+    run()?;
+    match without(rule, run) {
+        Err(error) if error.contains(symptom) => Ok(()),
+        other => Err(format!("expected {symptom:?} without {}, got {other:?}", rule.id())),
     }
 }
 

@@ -58,6 +58,8 @@ pub const BATCH_SETTLED: &str = "several leases were settled in one request";
 pub const PUSHED: &str = "a message was pushed over an event stream";
 // Points that `scenarios` records.
 pub const MOVED_BY_TASK: &str = "a move task completed after moving a message";
+pub const RETURNED_BY_TASK: &str = "a move task returned a dead letter to its source";
+pub const CONTENT_DEDUPLICATED: &str = "a send was deduplicated by its body";
 pub const MOVED_BY_ID: &str = "a message was moved by its id";
 pub const REDRIVEN_TO_SOURCE_BY_ID: &str =
     "a message was redriven out of a dead-letter queue by its id";
@@ -103,6 +105,8 @@ const POINTS: &[&str] = &[
     BATCH_SETTLED,
     PUSHED,
     MOVED_BY_TASK,
+    RETURNED_BY_TASK,
+    CONTENT_DEDUPLICATED,
     MOVED_BY_ID,
     REDRIVEN_TO_SOURCE_BY_ID,
     REDRIVEN_BY_ID,

@@ -7,6 +7,7 @@ use crate::objects::subscriptions::subscription_keys;
 use crate::{BrokerError, BrokerResult, Caller};
 use tertulia_base::ids::{SubscriptionId, UserId};
 use tertulia_base::names::{QueueName, TopicName};
+use tertulia_base::rules::{Rule, rule_on};
 use tertulia_protocol::failure::LastError;
 use tertulia_protocol::lease::DeadLetterRecord;
 use tertulia_protocol::message::envelope::{Content, DeadLetterInfo};
@@ -109,7 +110,7 @@ impl SourceInfo {
     /// Returns the duration of the lease to request from the replicas, which is never 0 [F52].
     pub(super) fn lease_seconds(&self, requested: Option<i32>) -> i32 {
         match requested.unwrap_or(self.delivery.lease_seconds) {
-            0 => PROVISIONAL_LEASE_SECONDS,
+            0 if rule_on(Rule::ZeroLeasesStartProvisional) => PROVISIONAL_LEASE_SECONDS,
             seconds => seconds,
         }
     }

@@ -1,7 +1,7 @@
 //! Tests links and moves on a degraded network. Each scenario also runs without its rule, and must
 //! then fail.
 
-use super::{MONITOR_INTERVAL, WARM_UP, set_latency};
+use super::{MONITOR_INTERVAL, WARM_UP, check_rule, set_latency};
 use crate::clock::SimClock;
 use crate::cluster::Cluster;
 use crate::directed::{self, Script, TestResult, UNTIL_HEALED_MS, eventually, slow_tests};
@@ -11,35 +11,21 @@ use serde_json::{Value, json};
 use std::rc::Rc;
 use std::time::Duration;
 use tertulia_base::clock::Clock;
-use tertulia_base::rules::{Rule, without};
+use tertulia_base::rules::Rule;
 use tokio::time::sleep;
 use turmoil::Sim;
 
 slow_tests! {
     h75_link_keeps_delivering_when_publisher_cannot_reach_dispatcher:
-        check(5, publish_behind_cut, Rule::CoordinatorsRunLinks, "did not reach the linked queue");
+        check_rule(5, publish_behind_cut, Rule::CoordinatorsRunLinks, "did not reach the linked queue");
     h78_slow_move_leaves_no_message_in_both_queues:
-        check(3, move_large_groups, Rule::MovesStopBetweenMessages, "in both queues");
+        check_rule(3, move_large_groups, Rule::MovesStopBetweenMessages, "in both queues");
     h79_link_copies_one_attempt_of_a_keyed_publish:
-        check(3, retry_across_two_failovers, Rule::LinksPinKeyedMessages, "arrived 2 times");
+        check_rule(3, retry_across_two_failovers, Rule::LinksPinKeyedMessages, "arrived 2 times");
     h87_move_task_survives_its_dispatcher:
-        check(3, kill_dispatcher_during_task, Rule::MoveTasksWaitForLeases, "left behind");
+        check_rule(3, kill_dispatcher_during_task, Rule::MoveTasksWaitForLeases, "left behind");
     move_task_fails_if_the_destination_stays_full:
         directed::run(1, MONITOR_INTERVAL, move_into_full_queue);
-}
-
-fn check<F: Future<Output = TestResult> + 'static>(
-    nodes: usize,
-    scenario: fn(Rc<Script>) -> F,
-    rule: Rule,
-    symptom: &str,
-) -> TestResult {
-    let run = || directed::run(nodes, MONITOR_INTERVAL, scenario);
-    run()?;
-    match without(rule, run) {
-        Err(error) if error.contains(symptom) => Ok(()),
-        other => Err(format!("expected {symptom:?} without {}, got {other:?}", rule.id())),
-    }
 }
 
 /// Creates the topic `feed` with a link to the queue `inbox`. Returns the nodes that replicate the
@@ -48,10 +34,7 @@ async fn create_link(script: &Script, settings: Value) -> TestResult<Vec<usize>>
     script.put(0, "/queues/inbox", json!({})).await?;
     script.put(0, "/topics/feed", settings).await?;
     script.put(0, "/topics/feed/subscriptions/link", json!({ "deliver_to": "inbox" })).await?;
-    let link = script.get(0, "/topics/feed/subscriptions/link").await?;
-    let replicas = link["stats"]["replicas"].as_array().ok_or(format!("no replicas in {link}"))?;
-    let find = |it: &Value| (0..script.nodes).find(|node| it["node"] == script.node_id(*node));
-    Ok(replicas.iter().filter_map(find).collect())
+    script.replicas("/topics/feed/subscriptions/link").await
 }
 
 /// Publishes through a node that has no replica of the topic and cannot reach its dispatcher. Each
@@ -135,8 +118,7 @@ async fn wait_for_task(script: &Script, node: usize) -> TestResult<Value> {
 /// batch. The next dispatcher must move the rest, in order and without duplicates.
 async fn kill_dispatcher_during_task(script: Rc<Script>) -> TestResult {
     let bodies = prepare_task(&script, json!({})).await?;
-    let first = script.get(0, "/queues/from").await?["stats"]["replicas"][0]["node"].clone();
-    let dispatcher = (0..script.nodes).find(|node| first == script.node_id(*node)).unwrap();
+    let dispatcher = script.replicas("/queues/from").await?[0];
     let survivor = (dispatcher + 1) % script.nodes;
     set_latency(&script, Duration::from_millis(20)).await;
     sleep(2 * WARM_UP).await;

@@ -15,6 +15,7 @@ const TOPIC: &str = "topics/cron";
 const LINK: &str = "topics/cron/subscriptions/link";
 const RACE_QUEUE: &str = "queues/race";
 const SHARED_QUEUE: &str = "queues/shared-keys";
+const CONTENT_QUEUE: &str = "queues/by-content";
 /// The longest deduplication window, in seconds.
 const DEDUP_WINDOW_MAX_S: u64 = 3;
 const JOBS: u64 = 4;
@@ -170,6 +171,41 @@ pub(super) async fn share(mut sessions: [Session; 3]) {
         };
         if is_violation {
             session.record_violation(format!("shared_key: {body} in scope {scope}: {reply:?}"));
+        }
+    }
+}
+
+/// Has two clients send the same body with different attributes to a queue with `content_dedup`,
+/// concurrently and again later. At most one send of a body is stored, and an acknowledged body is
+/// delivered [F53].
+pub(super) async fn derive_from_content(mut sessions: [Session; 2]) {
+    sessions[0].0.put(CONTENT_QUEUE, &json!({ "content_dedup": true, "max_failures": 0 })).await;
+    let mut sends = Vec::new();
+    while sessions[0].is_running() {
+        let body = sessions[0].random_below(6).to_string();
+        let race = sessions.iter_mut().enumerate().map(|(racer, session)| {
+            let message = json!({ "body": body, "attributes": { "racer": racer.to_string() } });
+            session.send(CONTENT_QUEUE, message)
+        });
+        sends.extend(join_all(race).await.into_iter().map(|reply| (body.clone(), reply)));
+        sessions[0].0.pause(5_000).await;
+    }
+    let session = &mut sessions[0];
+    let (deliveries, mut stored) = (session.drain(&[], &[CONTENT_QUEUE]).await, BTreeSet::new());
+    for (body, reply) in &sends {
+        let is_violation = match send_result(reply) {
+            Some(_) if deliveries.iter().all(|it| it.body != *body) => true,
+            Some(result) if result["status"] == "stored" => {
+                !stored.insert(body) && session.has_accurate_clocks()
+            }
+            Some(_) => {
+                session.0.shared.hit(sometimes::CONTENT_DEDUPLICATED, 1);
+                false
+            }
+            None => matches!(reply, Reply::Response(422, _)),
+        };
+        if is_violation {
+            session.record_violation(format!("content_dedup: {body}: {reply:?}"));
         }
     }
 }

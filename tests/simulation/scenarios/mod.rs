@@ -17,12 +17,14 @@ mod timers;
 
 pub use credentials::oidc_settings;
 
+use crate::clock::{SimClock, parse_ms};
 use crate::common::reply::{Reply, is_empty};
 use crate::connection::Connection;
 use crate::workload::{Client, DRAIN_TIMEOUT, Shared};
 use hyper::Method;
 use serde_json::{Value, json};
 use std::rc::Rc;
+use tertulia_base::clock::Clock as _;
 use tokio::task::{JoinHandle, spawn_local};
 
 /// The maximum difference between a deadline as the nodes see it and as a client sees it.
@@ -83,11 +85,22 @@ impl Session {
         let reply = self.call(Method::POST, &format!("{source}/leases"), Some(request)).await;
         let Reply::Response(200, response) = reply else { return Vec::new() };
         let delivery = |message: &Value| {
+            self.check_first_receive_time(message);
             let [id, body, receipt] = ["id", "body", "receipt"].map(|field| text(&message[field]));
             let failure_count = message["failure_count"].as_u64().unwrap();
             Delivery { source, id, body, receipt, failure_count, started_ms, returned_ms: now_ms() }
         };
         response["messages"].as_array().unwrap().iter().map(delivery).collect()
+    }
+
+    /// Checks that a message was first received between its send and now.
+    fn check_first_receive_time(&self, message: &Value) {
+        let [sent_ms, first_ms] = ["sent_at", "first_received_at"].map(|it| parse_ms(&message[it]));
+        let wall_ms = SimClock::new(1, true).wall_ms();
+        let is_plausible = (sent_ms - TOLERANCE_MS..wall_ms + TOLERANCE_MS).contains(&first_ms);
+        if !is_plausible && self.has_accurate_clocks() {
+            self.record_violation(format!("first_receive_time: at {wall_ms} ms: {message}"));
+        }
     }
 
     /// Fetches all pages of a listing. Returns `None` if any request fails.
@@ -199,6 +212,7 @@ pub fn start(shared: &Rc<Shared>, seed: u64, nodes: usize) -> Vec<JoinHandle<()>
             spawn_local(management::manage_queue(session(13))),
             spawn_local(management::delete_topics(session(14))),
             spawn_local(retries::on_subscription(session(16))),
+            spawn_local(keys::derive_from_content([36, 37].map(session))),
             spawn_local(move_tasks::run(session(35))),
         ]);
     }
