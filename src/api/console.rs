@@ -20,7 +20,8 @@ macro_rules! files {
 /// The name and source of each module, listed after the modules it imports. They are bundled as
 /// `all.js`, because fetching them one by one would take the browser longer than running them.
 const MODULES: &[(&str, &str)] = files! {
-    "lib.js" "texts-admin.js" "texts-common.js" "texts-messages.js" "state.js" "api.js" "text.js"
+    "lib.js" "texts-admin.js" "texts-common.js" "texts-messages.js" "texts-settings.js"
+    "state.js" "api.js" "text.js"
     "source.js" "components.js" "charts.js" "forms.js" "cluster.js" "send.js" "settings.js"
     "sign-in.js" "transfer.js" "stats.js" "credentials.js" "message.js" "diagnosis.js"
     "overview.js" "users.js" "dead-letters.js" "messages.js" "move-tasks.js" "queue.js" "topic.js"
@@ -116,7 +117,7 @@ mod tests {
             for key in keys.iter().filter(|_| name != "paused") {
                 assert!(
                     script.contains(&format!("\"{key}\":")),
-                    "add {key:?} to texts-messages.js"
+                    "add {key:?} to texts-settings.js"
                 );
             }
         }

@@ -167,10 +167,12 @@ pub const REDRIVE_BATCH_DEFAULT: i32 = 100;
 /// `quota-exceeded`. No key is removed while a replica is offline. Metric `tertulia_dedup_keys`,
 /// summed over all queues and topics.
 pub const DEDUP_KEYS_MAX: usize = 1_000_000;
-/// Maximum number of messages with a delay, TTL or group that are tracked in memory across all
-/// queues, divided fairly among queue owners. Further sends get 503 `overloaded`. Metric
+/// Maximum number of messages with a delay, TTL, group or priority that are tracked in memory
+/// across all queues, divided fairly among queue owners. Further sends get 503 `overloaded`. Metric
 /// `tertulia_delivery_metadata_entries`.
 pub const DELIVERY_META_ENTRIES_MAX: usize = 1_000_000;
+/// The highest priority of a message. The lowest, and the default, is 0.
+pub const PRIORITY_MAX: u8 = 31;
 /// Maximum number of links that a message may traverse. Beyond that, the message is assumed to be
 /// in a loop and is not forwarded. Metric `tertulia_link_loops_total`.
 pub const LINK_HOPS_MAX: u8 = 8;

@@ -32,7 +32,7 @@ macro_rules! rules {
 rules! {
     /// Rules that replicas enforce. Tests run a schedule of replica decisions with one of them
     /// disabled.
-    REPLICA: 37 = {
+    REPLICA: 39 = {
         /// Sequence numbers are allocated under the incarnation of the running process.
         DotsIncludeIncarnation = "R10",
         /// A vote covers the content of a message as well as its id.
@@ -113,6 +113,10 @@ rules! {
         PulledKeysAreNotRetired = "F40",
         /// A retry or reschedule ends the backoff of every earlier lease.
         ScheduleReplacesBackoff = "R63",
+        /// A replica grants or revives no lease while the message's group is at its limit there.
+        ReplicasEnforceGroupLimit = "F57",
+        /// A restart does not refill the token bucket of a rate limit.
+        RestartsEmptyTokenBucket = "F58",
     }
     /// Rules that coordinators enforce. Tests disable one of them in a process that runs complete
     /// replicas.
@@ -205,10 +209,12 @@ rules! {
         SuspectsAreDeliveredAlone = "R61",
     }
     /// Rules for receives. A simulated cluster runs with and without the rule.
-    RECEIVES: 1 = {
+    RECEIVES: 2 = {
         /// A lease of 0 seconds starts as an ordinary lease, which is shortened once a majority has
         /// granted it.
         ZeroLeasesStartProvisional = "F52",
+        /// An expired lease cannot be extended if its group has a limit.
+        LimitedLeasesAreNotRevived = "F59",
     }
     /// Rules for links and moves. A simulated cluster runs with and without the rule.
     TRANSFERS: 4 = {

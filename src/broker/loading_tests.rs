@@ -220,3 +220,18 @@ async fn r6_evicted_stream_is_persisted_before_reload() {
         "the lease must survive the eviction"
     );
 }
+
+#[tokio::test]
+async fn eviction_neither_empties_nor_refills_a_token_bucket() {
+    let broker = broker();
+    let ana = user(&broker, "ana").await;
+    let (rate_limit_messages, rate_limit_seconds) = (Some(3), Some(86_400));
+    let limited = QueueChange { rate_limit_messages, rate_limit_seconds, ..Default::default() };
+    for expected in [1, 1, 1, 0] {
+        for queue in (0..QUEUES).map(queue_name) {
+            broker.objects.put_queue(&ana, &queue, limited.clone()).await.unwrap();
+            send(&broker, &ana, &queue, "job".to_owned(), 0).await;
+            assert_eq!(receive(&broker, &ana, &queue, 0).await.len(), expected);
+        }
+    }
+}

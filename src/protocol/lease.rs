@@ -1,6 +1,10 @@
 //! The rules by which a single replica grants a lease and lets the lease holder settle the message.
 //! The functions are pure: the replica's service clock is passed in as a number [F11].
 
+mod rules;
+
+pub use rules::{DeliveryRules, RateLimit};
+
 use super::op::{LeaseVote, SettleAction, SettleItem, SettleVote};
 use super::stream::Position;
 use crate::failure::{Failure, FailureKind};
@@ -110,47 +114,6 @@ pub struct GrantRow {
     /// The previous lease states of the messages that had been leased before. They are restored if
     /// the grant is withdrawn.
     pub previous: Vec<Attempt>,
-}
-
-/// The reader settings that affect leases. They may change at any time.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct DeliveryRules {
-    /// The number of failures after which a message is dead-lettered, or 0 for no limit.
-    pub max_failures: u32,
-    /// The backoff after the first failure, in ms. It doubles with each further failure.
-    pub backoff_min_ms: u64,
-    /// The maximum backoff, in ms.
-    pub backoff_max_ms: u64,
-    /// How long a message is retained, in ms.
-    pub retention_ms: u64,
-    /// Whether the messages of a group are delivered in order, to one receive at a time.
-    pub is_grouped: bool,
-}
-
-impl DeliveryRules {
-    /// Returns the backoff after the given number of failures, in ms. It is never shorter than
-    /// configured, and jitter adds up to 10% so that messages that failed together are not
-    /// redelivered together. The jitter is derived from `attempt`, so all replicas compute the same
-    /// value.
-    #[must_use]
-    pub fn backoff_ms(&self, failures: u32, attempt: &Attempt) -> u64 {
-        if self.backoff_min_ms == 0 || failures == 0 {
-            return 0;
-        }
-        let doublings = (failures - 1).min(40);
-        let backoff_ms =
-            self.backoff_min_ms.saturating_mul(1 << doublings).min(self.backoff_max_ms);
-        let (hlc, _) = attempt.position;
-        let seed = hlc.wall_ms.wrapping_mul(31).wrapping_add(u64::from(hlc.logical));
-        let seed = seed.wrapping_add(attempt.counter).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        backoff_ms + backoff_ms / 10 * (seed >> 54) / 1_024
-    }
-
-    /// Returns whether `failures` has reached the limit.
-    #[must_use]
-    pub fn is_exhausted(&self, failures: u32) -> bool {
-        self.max_failures > 0 && failures >= self.max_failures
-    }
 }
 
 impl Attempt {
@@ -665,7 +628,7 @@ mod tests {
             backoff_min_ms: 1_000,
             backoff_max_ms: 5_000,
             retention_ms: u64::MAX,
-            is_grouped: false,
+            ..DeliveryRules::UNLIMITED
         };
         let backoff = |n| rules.backoff_ms(n, &attempt(X, u64::from(n), LeaseState::Dead));
         assert_eq!(backoff(0), 0);
@@ -689,7 +652,7 @@ mod tests {
             backoff_min_ms: 1_000,
             backoff_max_ms: 1_000,
             retention_ms: u64::MAX,
-            is_grouped: false,
+            ..DeliveryRules::UNLIMITED
         };
         let expired = attempt(X, 5, LeaseState::Leased { until_ms: 100 });
         assert_eq!((expired.failures(99), expired.failures(100)), (1, 2));

@@ -334,8 +334,8 @@ pub enum ReplicaError {
     /// The limit on deduplication keys is reached. Keys are never dropped before they expire [F1].
     #[error("the queue or topic has too many deduplication keys")]
     TooManyKeys,
-    /// The limit on messages with a delay, TTL or group is reached.
-    #[error("too many pending messages have a delay, TTL or group id")]
+    /// The limit on messages with a delay, TTL, group or priority is reached.
+    #[error("too many pending messages have a delay, TTL, group id or priority")]
     DeliveryMetaLimit,
     #[error("the subscription does not exist on this replica")]
     NoReader,
@@ -409,6 +409,8 @@ pub enum LeaseVote {
     Exhausted { failures: Failures },
     /// Another message occupies the deduplication key on this replica [F2].
     ContentConflict,
+    /// The message's group has as many leases on this replica as its limit allows [F57].
+    GroupFull,
 }
 
 /// A replica's vote on one item of a settlement.
@@ -436,7 +438,7 @@ pub enum Change {
     PutPending(SubscriptionId, Position),
     /// Marks a topic message as settled for a reader.
     DeletePending(SubscriptionId, Position),
-    /// Stores a message's delay, TTL and group.
+    /// Stores a message's delay, TTL, group and priority.
     PutDeliveryMeta(Dot, DeliveryMeta),
     /// Deletes delivery metadata that is no longer needed.
     DeleteDeliveryMeta(Dot),

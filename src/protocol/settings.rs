@@ -48,10 +48,18 @@ settings! {
         8 backoff_max_seconds: i32 = 600, seconds(0, DAY_SECONDS);
         /// The maximum number of messages leased at the same time. At the limit, receives wait.
         10 max_in_flight: i32 = 120_000, count(1, 1_000_000);
+        /// The maximum number of messages of one group that are leased at the same time. It requires fair
+        /// ordering, and does not limit ungrouped messages. 0 means no limit.
+        17 max_in_flight_per_group: i32 = 0, count(0, 1_000_000);
+        /// The number of deliveries allowed per rate limit period, which is also the largest burst. At the limit,
+        /// receives wait. 0 means no limit.
+        18 rate_limit_messages: i32 = 0, count(0, 1_000_000);
+        /// The period of the rate limit.
+        19 rate_limit_seconds: i32 = 1, seconds(1, DAY_SECONDS);
         /// Stops delivery: receives return no messages, and a subscription moves none to its queue.
         14 paused: bool = false, Boolean;
-        /// The delivery order: oldest first as long as nothing fails (best effort), or each group in order, to
-        /// one consumer at a time (group).
+        /// The delivery order: oldest first as long as nothing fails (best effort); each group in order, to one
+        /// consumer at a time (group); or the group with the fewest leased messages first (fair).
         12 ordering: Ordering = Ordering::BestEffort, Ordering::KIND, immutable; // [F20]
     }
     // Queues and topics.
@@ -93,6 +101,8 @@ choice! {
         BestEffort = "best_effort",
         /// Each group in order, to one consumer at a time. A failed message blocks its group.
         Group = "group",
+        /// The group with the fewest leases first, so that one group's backlog does not delay the others.
+        Fair = "fair",
     }
 }
 

@@ -90,7 +90,7 @@ pub enum Table {
     Attempts,
     /// Messages that a reader of a topic has not settled yet.
     Pending,
-    /// Delivery metadata: the delay, TTL and group of messages.
+    /// Delivery metadata: the delay, TTL, group and priority of messages.
     DeliveryMeta,
     /// Keyed messages that are remembered for deduplication.
     DedupKeys,

@@ -104,7 +104,8 @@ def stop(worker):
 
 def test_command_gets_the_body_and_metadata_but_no_secret(workers, sandbox):
     queue, body = Queue(workers.admin), os.urandom(MIB // 8)
-    workers.send(queue, {"body_base64": base64.b64encode(body).decode(), "attributes": {"table-id": "4", "odd": "a\0b", "big": "x" * 200_000}})
+    workers.send(queue, {"body_base64": base64.b64encode(body).decode(), "priority": 3,
+                         "attributes": {"table-id": "4", "odd": "a\0b", "big": "x" * 200_000}})
     [stored], proxy = queue.messages(), workers.proxy()
     worker = workers.start(queue.name, "cat >body; env >env; echo to-stdout; echo to-stderr >&2")
     queue.expect_empty()
@@ -113,7 +114,7 @@ def test_command_gets_the_body_and_metadata_but_no_secret(workers, sandbox):
     assert workers.log().splitlines()[:2] == ["to-stdout", "to-stderr"]
     env = dict(line.split("=", 1) for line in workers.lines("env"))
     expected = {"ID": stored["id"], "SOURCE": queue.name, "SENDER": "alice", "RECEIVE_COUNT": "1", "FAILURE_COUNT": "0",
-                "ATTRIBUTE_TABLE_ID": "4", "ATTRIBUTE_ODD": "a\ufffdb", "ATTRIBUTE_BIG": None, "GROUP_ID": None}
+                "ATTRIBUTE_TABLE_ID": "4", "ATTRIBUTE_ODD": "a\ufffdb", "ATTRIBUTE_BIG": None, "GROUP_ID": None, "PRIORITY": "3"}
     assert {name: env.get(f"TERTULIA_MESSAGE_{name}") for name in expected} == expected
     [(_, delivered)] = proxy.deliveries()
     assert [secret for secret in (workers.token, "hunter22", delivered["receipt"]) if secret in str(env)] == []

@@ -60,6 +60,8 @@ pub const PUSHED: &str = "a message was pushed over an event stream";
 pub const MOVED_BY_TASK: &str = "a move task completed after moving a message";
 pub const RETURNED_BY_TASK: &str = "a move task returned a dead letter to its source";
 pub const CONTENT_DEDUPLICATED: &str = "a send was deduplicated by its body";
+pub const GROUP_LIMIT_REACHED: &str = "a group had as many leases as its limit allows";
+pub const RATE_LIMIT_REACHED: &str = "deliveries reached the rate limit";
 pub const MOVED_BY_ID: &str = "a message was moved by its id";
 pub const REDRIVEN_TO_SOURCE_BY_ID: &str =
     "a message was redriven out of a dead-letter queue by its id";
@@ -105,6 +107,8 @@ const POINTS: &[&str] = &[
     BATCH_SETTLED,
     PUSHED,
     MOVED_BY_TASK,
+    GROUP_LIMIT_REACHED,
+    RATE_LIMIT_REACHED,
     RETURNED_BY_TASK,
     CONTENT_DEDUPLICATED,
     MOVED_BY_ID,

@@ -198,8 +198,12 @@ impl Client {
     async fn setup(&mut self) {
         self.register().await;
         self.connection.pin_to_first_node(true);
-        let base_config =
+        let mut base_config =
             json!({ "max_failures": 3, "backoff_max_seconds": 1, "lease_seconds": 5 });
+        if self.rng.below(2) == 0 {
+            base_config["ordering"] = json!("fair");
+            base_config["max_in_flight_per_group"] = json!(2);
+        }
         let ordered_config = json!({ "max_failures": 3, "backoff_max_seconds": 1, "lease_seconds": 5, "ordering": "group" });
         for (queue, config) in QUEUES.iter().zip([base_config.clone(), ordered_config, base_config])
         {
@@ -265,7 +269,10 @@ impl Client {
             let body = format!("c{}-{}", self.process, self.counter);
             let mut message = json!({ "body": body });
             let mut line = self.new_line(Op::Send, queue, &body);
-            if queue == "turns" && self.rng.below(4) > 0 {
+            if self.rng.below(4) == 0 {
+                message["priority"] = json!(self.rng.below(32));
+            }
+            if self.rng.below(8) < if queue == "turns" { 6 } else { 1 } {
                 message["group_id"] = json!(format!("g{}", self.rng.below(3)));
             }
             if self.rng.below(8) == 0 {

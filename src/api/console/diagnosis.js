@@ -8,7 +8,7 @@ import { formatDuration, formatRate, t } from "./text.js";
 
 /**
  * @typedef {"paused" | "undelivered" | "idle" | "failing" | "expiring" | "blocked" | "blockedByLease" | "hanging"
- *   | "limited" | "slow"} Cause
+ *   | "limited" | "rateLimited" | "groupLimited" | "slow"} Cause
  * @typedef {{cause: Cause, stats: QueueStats, failed?: BrowsedMessage}} Diagnosis
  */
 
@@ -18,6 +18,8 @@ const STUCK_SECONDS = 300;
 const FAILING_SHARE = 0.2;
 /** Consumers are keeping up if they can clear the ready messages in this time. */
 const CATCH_UP_SECONDS = 10;
+/** The rate limit is the bottleneck if consumers use at least this share of it. */
+const RATE_LIMITED_SHARE = 0.8;
 /** How long failures still count after the messages that caused them are gone. */
 const GRACE_SECONDS = 30;
 /** Number of history samples that describe the present, and number of messages searched for an error. */
@@ -27,6 +29,7 @@ const [CURRENT_SAMPLES, ERROR_SEARCH_LIMIT] = [3, 20];
 const REMEDY_TABS = /** @type {Partial<Record<Cause, "messages" | "consumers" | "settings">>} */ ({
   failing: "messages", expiring: "messages", blocked: "messages",
   hanging: "consumers", blockedByLease: "consumers", limited: "settings",
+  rateLimited: "settings", groupLimited: "settings",
 });
 
 /**
@@ -63,16 +66,38 @@ function consumerActivity(stats, samples) {
   const attempts = recent.filter(isActive).slice(-CURRENT_SAMPLES);
   const failures = attempts.reduce((sum, it) => sum + it.failures_per_second, 0);
   const completions = attempts.reduce((sum, it) => sum + it.out_per_second, 0);
+  const usesRate = (/** @type {StatsSample[]} */ span, /** @type {number} */ perSecond) => span.length > 0 &&
+    span.reduce((sum, it) => sum + it.out_per_second + it.failures_per_second, 0) >=
+      RATE_LIMITED_SHARE * perSecond * span.length;
   return {
     isPresent: stats.leased + stats.consumers_waiting > 0 || current.some((it) => it.leased > 0 || isActive(it)),
     isFailing: stats.retrying + failures > 0 && isFailureShareHigh(failures, completions),
     isKeepingUp: stats.ready === 0 || current.some(keepsUp),
+    /** Whether they use up a rate limit. One that allows too few deliveries to measure is assumed to be used up. */
+    isAtRate: (/** @type {number} */ perSecond) => perSecond * STUCK_SECONDS * (1 - RATE_LIMITED_SHARE) < 1 ||
+      usesRate(current, perSecond) || usesRate(recent, perSecond),
     /** They have held leases for most of the recent past, and finished nothing. */
     isStalled: attempts.length === 0 && recent.filter((it) => it.leased > 0).length > recent.length / 2,
     /** The oldest message was already due long ago, and it was not waiting then, so it was leased. */
     hasOldLease: samples.some((it) => secondsAgo(it) >= STUCK_SECONDS && secondsAgo(it) <= stats.oldest_age_seconds &&
       it.leased > 0 && it.retrying === 0 && keepsUp(it)),
   };
+}
+
+/**
+ * Returns the rate or group limit that can explain why ready messages are not delivered.
+ * @param {Source["view"]["config"]} config
+ * @param {QueueStats} stats
+ * @param {ReturnType<typeof consumerActivity>} consumers
+ * @returns {Cause | undefined}
+ */
+function findDeliveryLimit(config, stats, consumers) {
+  const perSecond = (config.rate_limit_messages ?? 0) / (config.rate_limit_seconds ?? 1);
+  const hasRateLimit = perSecond > 0 && stats.ready > stats.blocked;
+  if (hasRateLimit && consumers.isAtRate(perSecond)) return "rateLimited";
+  // The stats do not count leases by group, so the advice for this cause is conditional.
+  if (stats.ready > 0 && stats.leased >= (config.max_in_flight_per_group || Infinity)) return "groupLimited";
+  return hasRateLimit && stats.consumers_waiting > 0 ? "rateLimited" : undefined;
 }
 
 /**
@@ -86,18 +111,20 @@ function findCause(view, stats, consumers) {
   const { ready, leased, retrying, blocked } = stats;
   const isStuck = stats.oldest_age_seconds >= STUCK_SECONDS;
   const isAtLimit = leased >= (view.config.max_in_flight ?? Infinity);
+  const limit = isAtLimit ? "limited" : findDeliveryLimit(view.config, stats, consumers);
   // Most of any ordered backlog is blocked. That is the cause only if consumers have nothing else to receive.
-  const isBlocked = blocked > 0 && (blocked >= ready || (stats.consumers_waiting > 0 && !isAtLimit));
+  const isBlocked = view.config.ordering === "group" && blocked > 0 &&
+    (blocked >= ready || (stats.consumers_waiting > 0 && !limit));
   if (ready + leased + retrying === 0) return undefined;
   if (view.config.paused) return ready + retrying > 0 ? "paused" : undefined;
   if (targetQueue(view)) return isStuck ? "undelivered" : undefined;
-  if (isStuck && ready > blocked && !consumers.isPresent) return "idle";
+  if (isStuck && ready > blocked && !consumers.isPresent) return limit ?? "idle";
   if (consumers.isFailing) return isBlocked ? "blocked" : "failing";
   if (!isStuck) return undefined;
   if (isBlocked) return retrying > 0 ? "blocked" : "blockedByLease";
   if (leased > 0 && (consumers.isStalled || (consumers.isKeepingUp && consumers.hasOldLease))) return "hanging";
   if (consumers.isKeepingUp) return retrying > 0 ? "failing" : undefined;
-  return isAtLimit ? "limited" : "slow";
+  return limit ?? "slow";
 }
 
 /**

@@ -156,6 +156,8 @@ function deliveryStatus(message, source) {
   if ("status" in view && view.status !== "active") return t("warning.suspended");
   if (message.group_id && view.config.ordering === "group") return t("delivery.group");
   if ((view.stats?.leased ?? 0) >= (view.config.max_in_flight ?? Infinity)) return t("warning.inFlight");
+  if (message.group_id && view.config.max_in_flight_per_group) return t("delivery.groupLimit");
+  if (view.config.rate_limit_messages) return t("delivery.rateLimit");
   return t(view.stats?.consumers_waiting || view.stats?.leased ? "delivery.ready" : "delivery.noConsumers");
 }
 
@@ -284,6 +286,7 @@ function MessageDialog({ source, id, close }) {
         [t("receiveCount"), message.receive_count],
         [t("failures"), message.failure_count],
         [t("groupId"), escapeBidi(message.group_id ?? "")],
+        [t("priority"), message.priority],
         [t("dedupId"), escapeBidi(message.dedup_id ?? "")],
         [t("routingKey"), message.routing_key],
         [t("topic"), message.topic],

@@ -26,6 +26,7 @@ function readMessage(values) {
     attributes: values.pairs("attributes"),
     routing_key: values.optional("routing_key"),
     group_id: values.optional("group_id"),
+    priority: values.number("priority"),
     delay_seconds: values.number("delay"),
     ttl_seconds: values.number("ttl"),
   };
@@ -50,6 +51,7 @@ export function openSendMessage(kind, name) {
         ${field("content_type", t("contentType"))}${field("group_id", t("groupId"))}
         ${field("delay", t("in.seconds", { label: t("setting.delay_seconds") }), secondsOptions)}
         ${field("ttl", t("in.seconds", { label: t("send.ttl") }), secondsOptions)}
+        ${field("priority", t("priority"), { hint: t("priority.hint"), input: { type: "number", min: 0 } })}
         ${field("attributes", t("attributes"), { rows: 3, hint: t("attributes.hint") })}
         ${kind === "queue" && routingKeyField}
       </div></details>`,

@@ -3,8 +3,9 @@ import { state } from "./state.js";
 import { ADMIN_TEXTS } from "./texts-admin.js";
 import { COMMON_TEXTS } from "./texts-common.js";
 import { MESSAGES_TEXTS } from "./texts-messages.js";
+import { SETTINGS_TEXTS } from "./texts-settings.js";
 
-const TEXTS = { ...COMMON_TEXTS, ...MESSAGES_TEXTS, ...ADMIN_TEXTS };
+const TEXTS = { ...COMMON_TEXTS, ...MESSAGES_TEXTS, ...SETTINGS_TEXTS, ...ADMIN_TEXTS };
 /** @typedef {keyof typeof TEXTS} TextKey */
 
 /**

@@ -246,6 +246,23 @@ export const COMMON_TEXTS = {
     "Raise “Max in flight” or speed up the consumers. More consumers will not help.",
     "Aumenta «Máximo en proceso» o acelera los consumidores. Añadir consumidores no ayudará.",
   ],
+  "issue.rateLimited": [
+    "“{name}” is held back by its rate limit; its oldest message has been waiting for {span}",
+    "«{name}» acumula retraso por su límite de entregas; su mensaje más antiguo lleva {span} en espera",
+  ],
+  "remedy.rateLimited": [
+    "To deliver faster, check that a consumer is running and raise “Rate limit”.",
+    "Para entregar más rápido, comprueba que hay un consumidor activo y aumenta «Límite de entregas».",
+  ],
+  "issue.groupLimited": [
+    "“{name}” limits the leases of each group; its oldest message has been waiting for {span}",
+    "«{name}» limita las reservas de cada grupo; su mensaje más antiguo lleva {span} en espera",
+  ],
+  "remedy.groupLimited": [
+    "If consumers are idle, raise “Max in flight per group”. More consumers help only groups below the limit.",
+    "Si hay consumidores libres, aumenta «Máximo en proceso por grupo». Añadir consumidores solo ayuda a los " +
+      "grupos que no alcanzan el límite.",
+  ],
   "issue.hanging": [
     "“{name}” has a consumer that is not finishing its work; the oldest message is {span} old",
     "«{name}» tiene un consumidor que no termina su trabajo; el mensaje más antiguo tiene {span}",

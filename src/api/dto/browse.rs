@@ -81,6 +81,9 @@ pub struct BrowsedMessage {
     /// The id of the message group.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub group_id: Option<String>,
+    /// The priority of the message. Omitted if it is 0.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub priority: Option<i32>,
     /// The deduplication id that the sender specified, or that `content_dedup` derived.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub dedup_id: Option<String>,
@@ -148,6 +151,7 @@ impl BrowsedMessage {
             attribute_types: Some(content.attribute_types).filter(|types| !types.is_empty()),
             routing_key: content.routing_key,
             group_id: content.group,
+            priority: (content.priority > 0).then_some(i32::from(content.priority)),
             dedup_id: content.dedup_id,
             sender: message.sender,
             sent_at: Time(message.sent_ms),

@@ -125,6 +125,9 @@ pub struct ReceivedMessage {
     /// The id of the message group.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub group_id: Option<String>,
+    /// The priority of the message. Omitted if it is 0.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub priority: Option<i32>,
     /// The deduplication id that the sender specified, or that `content_dedup` derived.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub dedup_id: Option<String>,
@@ -236,6 +239,7 @@ impl From<broker::ReceivedMessage> for ReceivedMessage {
             lease_remaining_ms: message.lease_remaining_ms,
             routing_key: content.routing_key,
             group_id: content.group,
+            priority: (content.priority > 0).then_some(i32::from(content.priority)),
             dedup_id: content.dedup_id,
             topic: content.topic,
             traceparent: content.traceparent,

@@ -84,6 +84,11 @@ pub fn request_variants(operation: &str) -> &'static [(&'static str, &'static st
                 "Ordered within a group",
                 r#"{"messages": [{"body": "first", "group_id": "table-4"}]}"#,
             ),
+            (
+                "priority",
+                "Delivered ahead of the backlog",
+                r#"{"messages": [{"body": "urgent", "priority": 9}]}"#,
+            ),
             ("bytes", "Binary body", r#"{"messages": [{"body_base64": "AAEC"}]}"#),
         ],
         _ => &[],

@@ -55,6 +55,7 @@ pub(super) fn defaults(is_fifo: bool) -> QueueChange {
         max_failures: Some(0),
         backoff_min_seconds: Some(0),
         backoff_max_seconds: Some(0),
+        ordering: Some(if is_fifo { Ordering::Group } else { Ordering::Fair }),
         dedup_window_seconds: is_fifo.then_some(300),
         dedup_scope: is_fifo.then_some(DedupScope::Queue),
         ..QueueChange::default()

@@ -135,7 +135,7 @@ impl Messaging {
         // On an ordered link, a message may be blocked by an older message in its group, so always
         // schedule a follow-up run.
         has_remaining |= links.iter().any(|link| {
-            settings::reader_rules(&self.catalog, record.generation, link.reader).is_grouped
+            settings::reader_rules(&self.catalog, record.generation, link.reader).is_ordered()
         });
         if has_remaining {
             self.coordinator.replica().maintenance_queue().push(record.generation);

@@ -75,7 +75,7 @@ impl Messaging {
             },
             op::ReplicaError::DeliveryMetaLimit => BrokerError::Overloaded {
                 reason: "the owner of this queue or topic has too many messages with a delay, \
-                      time to live or group id; retry after some of them are consumed",
+                      time to live, priority or group id; retry after some of them are consumed",
             },
             op::ReplicaError::StaleSubscriptions => BrokerError::Overloaded {
                 reason: "the topic's subscriptions kept changing during the request; retry later",

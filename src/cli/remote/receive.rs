@@ -42,6 +42,7 @@ const FIELDS: &[&str] = &[
     "topic",
     "routing_key",
     "group_id",
+    "priority",
     "attributes",
     "attribute_types",
     "failure_count",

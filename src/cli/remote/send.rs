@@ -55,9 +55,12 @@ pub(super) struct MessageFlags {
     /// Time to live [default: the queue's setting]
     #[arg(long, value_name = "DURATION", value_parser = seconds)]
     ttl: Option<i32>,
-    /// Message group, for queues that are ordered by group
+    /// Message group, for queues with group or fair ordering
     #[arg(long)]
     group_id: Option<String>,
+    /// Priority from 0 to 31; the highest is delivered first [default: 0]
+    #[arg(long, value_name = "N")]
+    priority: Option<i32>,
     /// W3C trace context that consumers receive with the message
     #[arg(long, value_name = "CONTEXT", value_parser = traceparent)]
     traceparent: Option<String>,
@@ -190,9 +193,11 @@ impl MessageFlags {
                 message[field] = json!(text);
             }
         }
-        for (field, seconds) in [("delay_seconds", self.delay), ("ttl_seconds", self.ttl)] {
-            if let Some(seconds) = seconds {
-                message[field] = json!(seconds);
+        let number_fields =
+            [("delay_seconds", self.delay), ("ttl_seconds", self.ttl), ("priority", self.priority)];
+        for (field, number) in number_fields {
+            if let Some(number) = number {
+                message[field] = json!(number);
             }
         }
         message

@@ -84,7 +84,11 @@ fn setting_arg(setting: &Setting) -> Arg {
         (_, Some(value)) => value.to_string().replace('_', "-"),
         (_, None) => "none".to_owned(),
     };
-    let long = setting.name.trim_end_matches("_seconds").replace('_', "-");
+    let long = match setting.name {
+        // `--rate-limit 100` would look like a rate, but set only the period.
+        "rate_limit_seconds" => "rate-limit-period".to_owned(),
+        name => name.trim_end_matches("_seconds").replace('_', "-"),
+    };
     let flag = Arg::new(setting.name)
         .long(&long)
         .help(format!("{} [default: {default}]", setting.description().trim_end_matches('.')));

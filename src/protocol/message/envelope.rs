@@ -15,7 +15,7 @@ use tertulia_base::hlc::Hlc;
 use tertulia_base::ids::{Generation, LinkId, SubscriptionId, UserId};
 
 /// The maximum encoded size of an envelope's fixed fields, in bytes.
-const HEADER_BYTES: usize = 304;
+const HEADER_BYTES: usize = 305;
 
 /// The maximum encoded size of an [`Original`], in bytes.
 const ORIGINAL_BYTES: usize = 104;
@@ -74,6 +74,8 @@ pub struct Content {
     pub routing_key: Option<String>,
     /// The message's group id. A queue with `ordering: group` delivers each group in order.
     pub group: Option<String>,
+    /// From 0 to [`tertulia_base::limits::PRIORITY_MAX`]. The highest is delivered first.
+    pub priority: u8,
     /// The deduplication id that the sender specified, or that was derived from the body.
     pub dedup_id: Option<String>,
     /// The UUID that the message had before it was first moved or dead-lettered to another queue.
@@ -142,6 +144,7 @@ impl Content {
             attribute_types: BTreeMap::new(),
             routing_key: None,
             group: None,
+            priority: 0,
             dedup_id: None,
             first_id: None,
             topic: None,
@@ -218,6 +221,8 @@ pub struct Header {
     pub ttl_ms: u64,
     /// The keyed hash of the message's group id.
     pub group: Option<GroupHash>,
+    /// A copy of [`Content::priority`], so that replicas can schedule without decrypting.
+    pub priority: u8,
     /// The number of links that have copied the message so far. It is limited to prevent forwarding
     /// loops.
     pub hop: u8,
@@ -229,7 +234,7 @@ pub struct Header {
 }
 
 impl Header {
-    /// Creates a header at the given position in the dispatch order, without a delay, TTL, group or
+    /// Creates a header at the given position in the dispatch order, without delivery metadata or
     /// subscriptions.
     #[must_use]
     pub fn new((hlc, dot): (Hlc, Dot), sender: UserId, content_mac: [u8; 32]) -> Self {
@@ -245,6 +250,7 @@ impl Header {
             delay_ms: 0,
             ttl_ms: 0,
             group: None,
+            priority: 0,
             hop: 0,
             set_version: 0,
             matched: Vec::new(),
@@ -346,6 +352,7 @@ mod tests {
             delay_ms: 5,
             ttl_ms: 6,
             group: Some(GroupHash([1; 16])),
+            priority: 9,
             hop: 0,
             set_version: 2,
             matched: vec![SubscriptionId([3; 16])],
@@ -369,7 +376,7 @@ mod tests {
         expected.extend([8; 32]);
         expected.extend([5, 6, 1]);
         expected.extend([1; 16]);
-        expected.extend([0, 2, 1]);
+        expected.extend([9, 0, 2, 1]);
         expected.extend([3; 16]);
         expected.extend([9; 12]);
         expected.extend(b"\x03xyz");
@@ -411,14 +418,14 @@ mod tests {
             dead_letter,
             ..Content::new(Body::Text("a".into()))
         };
-        // The fields are body, content type, attributes, their types, routing key, group,
+        // The fields are body, content type, attributes, their types, routing key, group, priority,
         // deduplication id, first id, topic and dead letter info.
         let bytes = [
             &[0, 1][..],
             b"a",
             &[1],
             b"b",
-            &[0; 7],
+            &[0; 8],
             &[1, 1],
             b"q",
             &[1, 3, 1, 0, 1, 3],
@@ -434,7 +441,7 @@ mod tests {
         for (content, suffix) in [(untraced, &[0, 0][..]), (traced, &[1, 1, b't', 1, 1, b'x'])] {
             assert_eq!(content.to_bytes(), [&bytes[..], suffix].concat());
             assert_eq!(content.dedup_bytes(&content.to_bytes()), bytes);
-            assert_eq!(content.copy_bytes(), bytes[..12]);
+            assert_eq!(content.copy_bytes(), bytes[..13]);
             assert!(!format!("{content:?}").contains("why"));
             assert_eq!(Content::from_bytes(Format::V1, &content.to_bytes()), Some(content));
         }

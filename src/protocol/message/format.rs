@@ -45,13 +45,13 @@ fixed_enum!(Encode + Decode for Format { 1 => V1 });
 // The encodings of format 1.
 fixed_struct!(Encode + Decode for Header {
     dot, sender, sender_name, hlc, sent_ms, waited_ms, dedup, content_mac, delay_ms, ttl_ms, group,
-    hop, set_version, matched
+    priority, hop, set_version, matched
 });
 fixed_struct!(Encode + Decode for Original { stream, reader, dot, dead_letter_link });
 // `dedup_bytes` relies on the trace contexts being last.
 fixed_struct!(Encode + Decode for Content {
-    body, content_type, attributes, attribute_types, routing_key, group, dedup_id, first_id, topic,
-    dead_letter, traceparent, aws_trace_header
+    body, content_type, attributes, attribute_types, routing_key, group, priority, dedup_id,
+    first_id, topic, dead_letter, traceparent, aws_trace_header
 });
 fixed_enum!(Encode + Decode for Body { 0 => Text(text), 1 => Binary(bytes) });
 fixed_struct!(Encode + Decode for DeadLetterInfo {
@@ -105,6 +105,7 @@ impl Content {
             attribute_types,
             routing_key,
             group,
+            priority,
             dedup_id,
             first_id,
             topic,
@@ -121,6 +122,7 @@ impl Content {
                 attribute_types,
                 routing_key,
                 group,
+                priority,
                 dedup_id,
                 first_id,
                 topic,

@@ -1,6 +1,6 @@
 //! The structs that the settings table expands to, and the operations that all of them share.
 
-use super::{Difference, LIMITS, Limit, Setting, Value, Violation};
+use super::{Difference, Field as _, LIMITS, Limit, Ordering, Setting, Value, Violation};
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serializer};
 use std::collections::{BTreeMap, BTreeSet};
@@ -140,8 +140,11 @@ pub trait Change: Default {
 
 /// Returns the limits that apply to `C`, with the tags of the lower and the upper setting.
 fn limits<C: Change>() -> impl Iterator<Item = (&'static Limit, u16, u16)> {
-    let tag = |name| C::SETTINGS.iter().find(|it| it.name == name).map(|it| it.tag);
-    LIMITS.iter().filter_map(move |limit| Some((limit, tag(limit.lower)?, tag(limit.upper)?)))
+    LIMITS.iter().filter_map(|limit| Some((limit, tag::<C>(limit.lower)?, tag::<C>(limit.upper)?)))
+}
+
+fn tag<C: Change>(name: &str) -> Option<u16> {
+    C::SETTINGS.iter().find(|it| it.name == name).map(|it| it.tag)
 }
 
 fn apply<C: Change>(change: &C, mut config: C::Config) -> Result<C::Config, Vec<Violation>> {
@@ -161,7 +164,23 @@ fn apply<C: Change>(change: &C, mut config: C::Config) -> Result<C::Config, Vec<
             }
         },
     ))?;
+    check_violations(check_group_limit::<C>(&config).into_iter())?;
     Ok(config)
+}
+
+/// Rejects a limit per group unless the ordering is fair, because it would have no effect.
+fn check_group_limit<C: Change>(config: &C::Config) -> Option<Violation> {
+    let field = "max_in_flight_per_group";
+    let is_limited = config.get(tag::<C>(field)?)? != Value::Integer(0);
+    let is_fair = config.get(tag::<C>("ordering")?)? == Ordering::Fair.to_value();
+    (is_limited && !is_fair).then(|| Violation {
+        field,
+        code: "conflict",
+        message: format!(
+            "`{field}` requires fair ordering; set it to 0, or create a {} with `ordering: fair`",
+            C::OBJECT
+        ),
+    })
 }
 
 fn check_violations(violations: impl Iterator<Item = Violation>) -> Result<(), Vec<Violation>> {

@@ -35,8 +35,8 @@ impl Stream {
         self.corrupt.iter().copied()
     }
 
-    /// Rebuilds the delay, TTL and group of a restored message if they were lost together with its
-    /// payload, in which case salvage could not derive them. The caller must reindex the message.
+    /// Rebuilds the delivery metadata of a restored message if it was lost together with its
+    /// payload, in which case salvage could not derive it. The caller must reindex the message.
     pub(super) fn restore_delivery_meta(
         &mut self,
         position @ (hlc, dot): Position,

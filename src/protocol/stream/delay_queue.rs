@@ -1,7 +1,19 @@
 //! Messages that are not due yet, ordered by due time.
 
+use super::Position;
 use crate::crdt::dot::Dot;
 use std::collections::{BTreeMap, BTreeSet};
+
+/// A ready message that the dispatcher skips for a while, because other replicas would not lease it.
+#[derive(Clone, Copy, Debug)]
+pub struct Deferral {
+    pub position: Position,
+    /// The end of the deferral, in ms on the service clock.
+    pub until_ms: u64,
+    /// Whether the cause is a lease that this replica does not have, on the message or in its group.
+    /// The message then counts as in flight in place of that lease [F56].
+    pub is_in_flight: bool,
+}
 
 /// One timer per dot. Invariant: `by_time` and `by_dot` contain the same pairs.
 #[derive(Debug, Default)]

@@ -3,7 +3,7 @@
 //! depends on them.
 //!
 //! All of them are updated as messages change state, so reading them visits no messages. The
-//! exception is the oldest *plain* message, which has no delay, TTL, group or lease state and may
+//! exception is the oldest *plain* message, which has no delivery metadata or lease state and may
 //! therefore be only on disk. The reader keeps a lower bound for its position, and advances it
 //! through the window or with a disk scan that never revisits a position.
 

@@ -59,7 +59,7 @@ impl Reader {
         meta: Option<&DeliveryMeta>,
         now_ms: u64,
     ) -> bool {
-        let is_grouped = self.rules.is_grouped && rule_on(Rule::OldestInGroupFirst);
+        let is_grouped = self.rules.is_ordered() && rule_on(Rule::OldestInGroupFirst);
         let Some(group) = meta.and_then(|meta| meta.group).filter(|_| is_grouped) else {
             return false;
         };
@@ -89,7 +89,7 @@ impl Reader {
 
     /// Records that a leased message blocks its group. Dead messages do not belong to a group.
     pub(super) fn lock_group(&mut self, attempt: &Attempt, meta: Option<&DeliveryMeta>) {
-        let group = meta.and_then(|meta| meta.group).filter(|_| self.rules.is_grouped);
+        let group = meta.and_then(|meta| meta.group).filter(|_| self.rules.is_ordered());
         if let (Some(group), LeaseState::Leased { .. }, None) =
             (group, attempt.state, attempt.dead_letter)
         {
@@ -268,7 +268,8 @@ impl Stream {
             attempt.into_iter().for_each(|it| reader.lock_group(&it, Some(meta)));
         }
         for (position, meta) in grouped {
-            reader.index(position, None, Some(meta), now_ms);
+            let payload = reader.unindex(position);
+            reader.index(position, payload, Some(meta), now_ms);
         }
     }
 
@@ -279,7 +280,7 @@ impl Stream {
         let has_group = |position: &Position| {
             self.delivery_meta.get(&position.1).is_some_and(|it| it.group.is_some())
         };
-        self.readers.get(&id).is_some_and(|reader| reader.rules.is_grouped)
+        self.readers.get(&id).is_some_and(|reader| reader.rules.is_ordered())
             && positions.iter().any(has_group)
     }
 

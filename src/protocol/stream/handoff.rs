@@ -4,7 +4,8 @@
 
 use super::deadlines::inherit_change_time;
 use super::reader::Reader;
-use super::{Position, Stream, SubscriptionSet, Summary};
+use super::scheduler::State;
+use super::{Deferral, Stream, SubscriptionSet, Summary};
 use crate::crdt::dot::Dot;
 use crate::lease::{Attempt, LeaseState, merge_attempts};
 use crate::op::Change;
@@ -235,19 +236,18 @@ impl Stream {
         let Some(rules) = self.readers.get(&id).map(|reader| reader.rules) else { return };
         let remaining_ms = |remote: &Attempt| remote.due_ms(&rules).saturating_sub(snapshot.now_ms);
         let blocked = snapshot.attempts.iter().filter(|remote| remaining_ms(remote) > 0);
-        let blocked: Vec<(Position, u64)> = blocked
-            .map(|remote| {
-                (
-                    self.local_position(remote.position),
-                    until_ms.min(now_ms.saturating_add(remaining_ms(remote))),
-                )
-            })
-            .collect();
+        let deferral = |remote: &Attempt| Deferral {
+            position: self.local_position(remote.position),
+            until_ms: until_ms.min(now_ms.saturating_add(remaining_ms(remote))),
+            is_in_flight: remote.is_leased(snapshot.now_ms),
+        };
+        let blocked: Vec<Deferral> = blocked.map(deferral).collect();
         let Some(reader) = self.readers.get_mut(&id) else { return };
         reader.prune_deferrals(now_ms);
-        for (position, until_ms) in blocked {
-            if let Some(payload) = reader.window.remove(position) {
-                reader.deferred.insert(position.1, (until_ms, position));
+        for deferral @ Deferral { position, .. } in blocked {
+            let is_scheduled = reader.scheduler.state(position.1) == Some(State::Ready);
+            if let Some(payload) = reader.window.remove(position).or(is_scheduled.then_some(None)) {
+                reader.deferred.insert(position.1, deferral);
                 reader.index(position, payload, self.delivery_meta.get(&position.1), now_ms);
             }
         }

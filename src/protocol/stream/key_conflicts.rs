@@ -20,7 +20,7 @@
 
 use super::dedup::KeyedSummary;
 use super::settle::SettleContext;
-use super::{DedupEntry, Position, Stream};
+use super::{DedupEntry, Deferral, Stream};
 use crate::crdt::dot::{DedupWindow, Dot, KeyedId};
 use crate::layout::view::View;
 use crate::op::Change;
@@ -233,14 +233,14 @@ impl Stream {
         changes
     }
 
-    /// Defers the delivery of a ready message until `until_ms`. Use this when a lease request would
+    /// Defers the delivery of a ready message. Use this when a lease request would
     /// fail because other replicas store a conflicting message, have leased this one, or do not
     /// consider it due.
-    pub fn defer(&mut self, id: SubscriptionId, position: Position, until_ms: u64, now_ms: u64) {
-        let position = self.local_position(position);
+    pub fn defer(&mut self, id: SubscriptionId, deferral: Deferral, now_ms: u64) {
+        let position = self.local_position(deferral.position);
         if let Some(reader) = self.readers.get_mut(&id) {
             reader.prune_deferrals(now_ms);
-            reader.deferred.insert(position.1, (until_ms, position));
+            reader.deferred.insert(position.1, Deferral { position, ..deferral });
         }
     }
 }

@@ -108,6 +108,9 @@ impl Stream {
         // A retried ballot keeps its original expiry time, so that retries do not extend the lease.
         granted.retain(|a| !self.is_same_ballot(op.reader, a));
         if !granted.is_empty() {
+            if let (Purpose::Deliver, Some(bucket)) = (op.purpose, self.bucket(op.reader)) {
+                bucket.take(granted.len() as u64, now_ms);
+            }
             self.record_grant(op, granted, now_ms, &mut changes);
         }
         Ok((votes, changes))
@@ -202,6 +205,7 @@ impl Stream {
             }
             state => state,
         };
+        let is_group_full = || self.exceeds_group_limit(op.reader, dot, granted, now_ms);
         let may_preempt =
             !rule_on(Rule::MaintenanceRequiresLease) && matches!(op.purpose, Purpose::Expire);
         match (op.purpose, state) {
@@ -210,15 +214,17 @@ impl Stream {
                 return LeaseVote::AlreadyLeased;
             }
             (Purpose::Deliver, MessageState::Blocked) if !is_retry => return LeaseVote::Blocked,
+            (Purpose::Deliver, MessageState::Ready) if is_group_full() => {
+                return LeaseVote::GroupFull;
+            }
             (Purpose::Deliver, MessageState::Failed) if !is_retry => {
                 return LeaseVote::Exhausted { failures: self.failures(op.reader, dot, now_ms) };
             }
             _ => {}
         }
         if !self.is_eligible_for_lease(op, state, is_retry, reported_failures) {
-            let reader = self.readers.get(&op.reader).filter(|_| state == MessageState::Delayed);
-            let due_ms =
-                reader.map_or(0, |reader| reader.due_ms(dot, self.delivery_meta.get(&dot)));
+            let is_delayed = state == MessageState::Delayed;
+            let due_ms = if is_delayed { self.due_ms(op.reader, dot) } else { 0 };
             return LeaseVote::Ineligible { due_in_ms: due_ms.saturating_sub(now_ms) };
         }
         let last = last.filter(|_| !may_preempt);

@@ -3,6 +3,7 @@
 use super::known_keys::{DedupEntry, DedupTable, DenyList};
 use super::reader::{AttemptEntry, DeliveryMeta, GrantEntry, Reader};
 use super::sizes::Sizes;
+use super::token_bucket::TokenBucket;
 use super::{Position, ReaderMeta, Stream, StreamKind, StreamMeta, SubscriptionSet};
 use crate::crdt::context::DotSet;
 use crate::crdt::dot::{Dot, KeyedId};
@@ -12,6 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tertulia_base::ids::{Incarnation, NodeId, RequesterId, SubscriptionId};
 use tertulia_base::invariant;
+use tertulia_base::rules::{Rule, rule_on};
 
 /// The stored state of a stream, as read from disk.
 #[derive(Debug, Default)]
@@ -152,6 +154,10 @@ impl Stream {
         }
         for attempt in attempts.into_iter().filter(is_current) {
             load_attempt(&mut reader, attempt, now_ms);
+        }
+        // The level of the bucket is not stored, so assume that earlier deliveries have emptied it.
+        if reader.max_counter > 0 && rule_on(Rule::RestartsEmptyTokenBucket) {
+            reader.bucket = rules.rate_limit.map(|limit| TokenBucket::empty(limit, now_ms));
         }
         reader.window.finish_scan(read_to);
         let with_meta = with_meta.into_iter().map(|(dot, delivery)| (delivery.hlc, dot));

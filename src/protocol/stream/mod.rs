@@ -22,6 +22,7 @@ mod key_conflicts;
 mod known_keys;
 mod lag;
 mod lease;
+mod limits;
 mod link_copies;
 mod load;
 mod message_id;
@@ -31,15 +32,18 @@ mod purge;
 mod reader;
 mod repair;
 mod retrying;
+mod scheduler;
 mod settle;
 mod sizes;
 mod store;
 #[cfg(test)]
 mod tests;
+mod token_bucket;
 mod tombstones;
 mod window;
 
 pub use dedup::KeyedSummary;
+pub use delay_queue::Deferral;
 pub use depth::{Depth, MessageStatus};
 pub use gaps::{OriginProgress, ReaderProgress, settled_watermarks};
 pub use groups::OrderKey;
@@ -52,6 +56,7 @@ pub use key_conflicts::{Conflict, KeyOccupant, KeyOccupants, Resolution};
 pub use known_keys::DedupEntry;
 pub use lag::Baseline;
 pub use lease::replica_lease_ms;
+pub use limits::TokenBuckets;
 pub use load::{LoadedReader, LoadedStream};
 pub use message_id::MessageId;
 pub use pick::PickedMessage;
@@ -77,9 +82,13 @@ use tertulia_base::hlc::Hlc;
 use tertulia_base::ids::{Incarnation, NodeId, SubscriptionId};
 use tertulia_base::limits::PAST_INCARNATIONS_MAX;
 use tertulia_base::rules::{Rule, rule_on};
+use token_bucket::TokenBucket;
 
 /// The sort key of a message in the dispatch order: its timestamp, then its dot.
 pub type Position = (Hlc, Dot);
+
+/// The smallest possible dot.
+const MIN_DOT: Dot = Dot::Sequenced { node: NodeId(0), incarnation: Incarnation(0), seq: 0 };
 
 /// Whether a stream backs a queue or a topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -157,7 +166,7 @@ pub struct Stream {
     seal: Option<Seal>,
     subscriptions: Arc<SubscriptionSet>,
     readers: BTreeMap<SubscriptionId, Reader>,
-    /// Delivery metadata of the messages that have a delay, TTL or group.
+    /// Delivery metadata of the messages that have a delay, TTL, group or priority.
     delivery_meta: BTreeMap<Dot, DeliveryMeta>,
     /// The size of each stored message.
     sizes: Sizes,
@@ -252,7 +261,7 @@ impl Stream {
         &self.sizes
     }
 
-    /// Returns the number of messages that have a delay, TTL or group.
+    /// Returns the number of messages that have a delay, TTL, group or priority.
     #[must_use]
     pub fn delivery_meta_count(&self) -> usize {
         self.delivery_meta.len()
@@ -335,7 +344,8 @@ impl Stream {
         self.readers.get(&id).map_or(0, |reader| reader.leases.len())
     }
 
-    /// Returns the time at which the next lease, delay or TTL expires, in ms on the service clock.
+    /// Returns the time at which the next lease, delay or TTL expires or a rate limit allows another
+    /// delivery, in ms on the service clock.
     #[must_use]
     pub fn next_wake_ms(&self) -> Option<u64> {
         self.readers.values().filter_map(Reader::next_wake_ms).min()
@@ -350,7 +360,9 @@ impl Stream {
     /// Returns whether a reader has a ready message in memory.
     #[must_use]
     pub fn has_ready(&self, id: SubscriptionId) -> bool {
-        self.readers.get(&id).is_some_and(|reader| !reader.window.is_empty())
+        self.readers
+            .get(&id)
+            .is_some_and(|it| !it.window.is_empty() || it.scheduler.ready_count() > 0)
     }
 
     /// Returns the position after which a reader's messages have yet to be read from disk, or
@@ -377,7 +389,7 @@ impl Stream {
     /// Returns the total size of the payloads cached in memory.
     #[must_use]
     pub fn payload_bytes(&self) -> usize {
-        self.readers.values().map(|reader| reader.window.bytes()).sum()
+        self.readers.values().map(|reader| reader.window.bytes() + reader.scheduler.bytes()).sum()
     }
 
     /// Applies a reader's current settings. A message keeps its state until it is next evaluated.
@@ -391,7 +403,13 @@ impl Stream {
                 reader.index(position, None, self.delivery_meta.get(&position.1), now_ms);
             }
         }
-        if previous.is_grouped != rules.is_grouped {
+        if previous.rate_limit != rules.rate_limit {
+            reader.bucket = rules.rate_limit.map(|limit| match reader.bucket {
+                Some(bucket) => bucket.with_limit(limit, now_ms),
+                None => TokenBucket::full(limit),
+            });
+        }
+        if previous.ordering != rules.ordering {
             self.rebuild_groups(id, now_ms);
         }
     }
@@ -417,7 +435,7 @@ impl Stream {
         reader.grants.get(&grant).map(|grant| &*grant.holder)
     }
 
-    /// Returns a message's delivery metadata, or `None` if it has no delay, TTL or group.
+    /// Returns a message's delivery metadata, or `None` if it has no delay, TTL, group or priority.
     #[must_use]
     pub fn delivery_meta(&self, dot: Dot) -> Option<&DeliveryMeta> {
         self.delivery_meta.get(&dot)

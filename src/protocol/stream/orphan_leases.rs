@@ -8,23 +8,20 @@
 
 use super::reader::{AttemptEntry, GrantEntry, Reader};
 use super::settle::SettleContext;
-use super::{Position, Stream};
+use super::{MIN_DOT, Position, Stream};
 use crate::crdt::context::DotSet;
 use crate::crdt::dot::Dot;
 use crate::lease::{Attempt, LeaseState};
 use crate::op::{Change, ReplicaError, SettleAction, SettleItem};
 use std::collections::BTreeSet;
 use std::ops::Bound;
-use tertulia_base::ids::{Incarnation, NodeId, RequesterId, SubscriptionId};
+use tertulia_base::ids::{RequesterId, SubscriptionId};
 use tertulia_base::limits::{OPERATION_TIMEOUT, WITHDRAWN_REQUESTS_MAX};
 use tertulia_base::rules::{Rule, rule_on};
 
 /// How long a withdrawn request is remembered, in ms. This exceeds the time that any part of the request
 /// can be in flight [R54].
 const WITHDRAWN_TTL_MS: u64 = 2 * OPERATION_TIMEOUT.as_secs() * 1_000;
-
-/// The smallest possible dot.
-const MIN_DOT: Dot = Dot::Sequenced { node: NodeId(0), incarnation: Incarnation(0), seq: 0 };
 
 impl Stream {
     /// Returns up to `max` active grants that have been unchecked since `before_ms` or earlier.
@@ -209,6 +206,11 @@ impl Stream {
         entry.attempt.failure_count += u32::from(!rule_on(Rule::OnlyQuorumLeasesCount));
         (entry.has_row, entry.is_extended) = (true, false);
         changes.push(Change::PutAttempt(id, position.1, entry.attempt));
+        let was_delivery =
+            undone.dead_letter.is_none() && undone.receive_count > entry.attempt.receive_count;
+        if let Some(bucket) = reader.bucket.as_mut().filter(|_| was_delivery) {
+            bucket.refund();
+        }
         let grant = entry.grant.take();
         reader.leave_grant(grant, changes);
         reader.raise_floor(undone.counter, changes);

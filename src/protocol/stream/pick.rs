@@ -9,12 +9,12 @@ use crate::message::envelope::StoredMessage;
 use crate::op::{Failures, Purpose};
 use tertulia_base::ids::SubscriptionId;
 
-/// A message taken from the reader's window, with its payload if that is cached.
+/// A message taken for delivery, with its payload if that is cached.
 pub type PickedMessage = (Position, Option<StoredMessage>);
 
 impl Stream {
     /// Processes a reader's expired leases, delays and TTLs. Returns the number of messages that
-    /// became ready.
+    /// became ready, plus one if the rate limit allows a delivery again.
     pub fn wake(&mut self, id: SubscriptionId, now_ms: u64) -> usize {
         let Some(reader) = self.readers.get_mut(&id) else { return 0 };
         let mut due = Vec::new();
@@ -33,7 +33,9 @@ impl Stream {
             reader.expiries.pop_first();
             due.push(dot);
         }
-        let mut ready = 0;
+        let has_token = reader.bucket.as_mut().is_some_and(|bucket| bucket.wake(now_ms));
+        reader.ready_transitions += u64::from(has_token);
+        let mut ready = usize::from(has_token);
         for dot in due {
             let meta = self.delivery_meta.get(&dot);
             let from_attempt = reader.attempts.get(&dot).map(|entry| entry.attempt.position);
@@ -42,7 +44,7 @@ impl Stream {
                 Dot::Sequenced { .. } | Dot::Derived { .. } => None,
             };
             let from_meta = meta.map(|meta| (meta.hlc, dot));
-            let from_deferral = reader.deferred.get(&dot).map(|(_, position)| *position);
+            let from_deferral = reader.deferred.get(&dot).map(|it| it.position);
             let Some(position) = from_attempt.or(from_meta).or(from_dedup).or(from_deferral) else {
                 continue;
             };
@@ -74,16 +76,24 @@ impl Stream {
         self.readers.get(&id).map_or(0, |reader| reader.ready_transitions)
     }
 
-    /// Takes up to `max` ready messages from the reader's window. The caller must grant or unpick
-    /// each one, because no other request can get them until then.
+    /// Takes up to `max` ready messages. The caller must grant or unpick each one, because no other
+    /// request can get them until then. Stops early if the next message may be only on disk.
     pub fn pick(&mut self, id: SubscriptionId, max: usize, now_ms: u64) -> Vec<PickedMessage> {
         let Some(reader) = self.readers.get_mut(&id) else { return Vec::new() };
         let mut picked = Vec::new();
-        while picked.len() < max
-            && let Some((position, payload)) = reader.window.take()
-        {
+        let mut ungrouped = reader.leases.len().saturating_sub(reader.scheduler.grouped_leases());
+        let skips_disk = std::mem::take(&mut reader.was_refill_empty);
+        while picked.len() < max {
+            let Reader { scheduler, window, rules, .. } = reader;
+            let has_window = !window.is_empty() || (window.unread_after().is_some() && !skips_disk);
+            let group = scheduler.choose(rules.group_limit, has_window, ungrouped);
+            let Some((position, payload)) = scheduler.take(group).or_else(|| window.take()) else {
+                break;
+            };
             let meta = self.delivery_meta.get(&position.1);
             if reader.message_state(position, meta, now_ms) == MessageState::Ready {
+                reader.scheduler.end_turn(group);
+                ungrouped += usize::from(group.is_none());
                 picked.push((position, payload));
             } else {
                 // The settings have changed since the message entered the window.
@@ -207,6 +217,12 @@ impl Stream {
         reader.dead.range((from, Unbounded)).take(max).copied().collect()
     }
 
+    /// Returns the position after which to scan the disk, if a reader's window has run empty.
+    #[must_use]
+    pub fn refill_after(&self, id: SubscriptionId) -> Option<Position> {
+        self.readers.get(&id).filter(|it| it.window.is_empty())?.window.unread_after()
+    }
+
     /// Records that a disk scan after [`Stream::unread_after`] has started or was aborted. The scan
     /// may miss messages that arrive while it runs.
     pub fn set_reading(&mut self, id: SubscriptionId, is_reading: bool) {
@@ -230,11 +246,14 @@ impl Stream {
         let mut ready = 0;
         for position in positions.iter().chain(&missed) {
             let meta = self.delivery_meta.get(&position.1);
-            if reader.message_state(*position, meta, now_ms) == MessageState::Ready {
+            if reader.class(meta).is_none()
+                && reader.message_state(*position, meta, now_ms) == MessageState::Ready
+            {
                 reader.window.insert(*position, None);
                 ready += 1;
             }
         }
+        reader.was_refill_empty = ready == 0;
         ready
     }
 }

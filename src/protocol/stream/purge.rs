@@ -233,6 +233,7 @@ impl Reader {
         self.uncount_purged_messages();
         let pending = &self.pending;
         self.window.retain(|position| pending.contains(position.1));
+        self.scheduler.retain(|dot| pending.contains(dot));
         self.delays.retain(|dot| pending.contains(dot));
         self.leases.retain(|(_, dot)| pending.contains(*dot));
         self.expiries.retain(|(_, dot)| pending.contains(*dot));

@@ -1,24 +1,28 @@
 //! The state of one reader: its pending messages and their leases, timers and groups.
 
-use super::delay_queue::DelayQueue;
+use super::delay_queue::{Deferral, DelayQueue};
 use super::depth::Tally;
 use super::groups::Group;
+use super::scheduler::{Class, Scheduler, State};
+use super::token_bucket::TokenBucket;
 use super::tombstones::{MoveTombstones, SettledLeases};
 use super::window::Window;
-use super::{Position, push_unique};
+use super::{PickedMessage, Position, push_unique};
 use crate::crdt::context::DotSet;
 use crate::crdt::dot::Dot;
 use crate::lease::{Attempt, DeliveryRules, GrantRow, LeaseState};
 use crate::message::envelope::{GroupHash, StoredMessage};
 use crate::op::Change;
+use crate::settings::Ordering;
 use crate::time::{ClockOffset, Moment};
 use serde::{Deserialize, Serialize};
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tertulia_base::hlc::Hlc;
 use tertulia_base::ids::{RequesterId, SubscriptionId};
 
-/// The delay, TTL and group of a message. Stored only for messages that have at least one of them.
+/// The delay, TTL, group and priority of a message. Stored only if it has at least one of them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeliveryMeta {
     /// The message's timestamp. Together with the dot, it forms the position.
@@ -33,14 +37,18 @@ pub struct DeliveryMeta {
     /// The timestamp that orders the message within its group. It differs from `hlc` only if
     /// another coordinator gave the same keyed message an earlier one [F41].
     pub order_hlc: Hlc,
+    pub priority: u8,
 }
 
 impl DeliveryMeta {
-    /// Returns the delivery metadata of a message, or `None` if it has no delay, TTL or group.
+    /// Returns the delivery metadata of a message, or `None` if it needs none.
     #[must_use]
     pub fn from_message(message: &StoredMessage) -> Option<Self> {
         let header = &message.envelope.header;
-        let is_plain = header.delay_ms == 0 && header.ttl_ms == 0 && header.group.is_none();
+        let is_plain = header.delay_ms == 0
+            && header.ttl_ms == 0
+            && header.group.is_none()
+            && header.priority == 0;
         (!is_plain).then(|| Self {
             hlc: header.hlc,
             enqueued_at: message.entered_at(),
@@ -48,6 +56,7 @@ impl DeliveryMeta {
             ttl_ms: header.ttl_ms,
             group: header.group,
             order_hlc: header.hlc,
+            priority: header.priority,
         })
     }
 }
@@ -102,8 +111,8 @@ pub(super) struct GrantEntry {
 }
 
 /// The state of a reader. Each pending message that the window has reached is either picked,
-/// blocked by its group, or in exactly one of `leases`, `delays`, `dead`, `failed`, `expired` and
-/// `window`.
+/// blocked by its group, or in exactly one of `leases`, `delays`, `dead`, `failed`, `expired`,
+/// `window` and the ready messages of `scheduler`.
 #[derive(Debug)]
 pub(super) struct Reader {
     pub(super) id: SubscriptionId,
@@ -154,10 +163,14 @@ pub(super) struct Reader {
     /// including an older message that was released or redriven [F25, F51].
     pub(super) group_locks: BTreeMap<GroupHash, BTreeSet<Dot>>,
     pub(super) window: Window,
-    /// Ready messages whose delivery is deferred until the given time, in ms on the service clock.
-    /// Lease requests for them would fail while the replicas disagree on their content or other
-    /// replicas have them leased. Not persisted.
-    pub(super) deferred: BTreeMap<Dot, (u64, Position)>,
+    /// Set if the last refill added nothing to the window. The next pick then does not wait for the
+    /// disk, where a long run of scheduled messages may follow.
+    pub(super) was_refill_empty: bool,
+    pub(super) scheduler: Scheduler,
+    /// Present if the reader has a rate limit. Not persisted.
+    pub(super) bucket: Option<TokenBucket>,
+    /// Ready messages whose delivery is deferred, because a lease request would fail. Not persisted.
+    pub(super) deferred: BTreeMap<Dot, Deferral>,
     /// Purged messages whose rows have not been swept yet.
     pub(super) purged: DotSet,
     /// Withdrawn requests, which get no further grants until the given time, in ms on the service
@@ -196,6 +209,9 @@ impl Reader {
             groups: BTreeMap::new(),
             group_locks: BTreeMap::new(),
             window: Window::default(),
+            was_refill_empty: false,
+            scheduler: Scheduler::default(),
+            bucket: rules.rate_limit.map(TokenBucket::full),
             deferred: BTreeMap::new(),
             purged: DotSet::new(),
             withdrawn: BTreeMap::new(),
@@ -226,7 +242,8 @@ impl Reader {
     pub(super) fn next_wake_ms(&self) -> Option<u64> {
         let lease_expiry = self.leases.first().map(|(at, _)| *at);
         let ttl_expiry = self.expiries.first().map(|(at, _)| *at);
-        [lease_expiry, ttl_expiry, self.delays.next_due_ms()].into_iter().flatten().min()
+        let token = self.bucket.as_ref().and_then(TokenBucket::next_wake_ms);
+        [lease_expiry, ttl_expiry, token, self.delays.next_due_ms()].into_iter().flatten().min()
     }
 
     /// Returns the state of a message at `now_ms`, even if [`super::Stream::wake`] has not run
@@ -281,8 +298,15 @@ impl Reader {
         delayed_until_ms.max(attempt.map_or(0, |it| it.due_ms(&self.rules)))
     }
 
+    /// Returns a message's class in the scheduler, or `None` if it belongs in the window.
+    pub(super) fn class(&self, meta: Option<&DeliveryMeta>) -> Option<Class> {
+        let group = meta?.group.filter(|_| self.rules.ordering == Ordering::Fair);
+        let priority = Reverse(meta?.priority);
+        (group.is_some() || priority.0 > 0).then_some(Class { group, priority })
+    }
+
     /// Inserts a message into the collection for its current state. Returns `true` if the message
-    /// is ready and went into the window.
+    /// can now be picked.
     pub(super) fn index(
         &mut self,
         position: Position,
@@ -293,6 +317,14 @@ impl Reader {
         let dot = position.1;
         let state = self.message_state(position, meta, now_ms);
         self.count_message(position, meta, state, now_ms);
+        if let Some(class) = self.class(meta).filter(|_| state != MessageState::Ready) {
+            let attempt = self.attempts.get(&dot).map(|entry| &entry.attempt);
+            if attempt.is_some_and(|it| it.is_leased(now_ms) && it.dead_letter.is_none()) {
+                self.scheduler.set((position, None), class, State::Leased, false);
+            } else {
+                self.scheduler.remove(position);
+            }
+        }
         match state {
             MessageState::Settled | MessageState::Blocked => false,
             MessageState::Leased => {
@@ -320,25 +352,42 @@ impl Reader {
                 self.expired.insert(position);
                 false
             }
-            MessageState::Ready => {
-                if let Some((until_ms, _)) = self.deferred.get(&dot).filter(|it| it.0 > now_ms) {
-                    self.delays.set(dot, *until_ms);
-                    return false;
-                }
-                // A grouped message keeps its position, because the rest of its group waits for it.
-                // So does one that was retried on request, which cannot starve the others.
-                let is_grouped = self.rules.is_grouped && meta.is_some_and(|it| it.group.is_some());
-                let attempt = self.attempts.get(&dot).map(|entry| &entry.attempt);
-                let is_redelivery =
-                    attempt.is_some_and(|it| it.receive_count > 0 && !it.is_rescheduled());
-                match is_redelivery && !is_grouped {
-                    true => self.window.requeue(position, self.counts().ready.saturating_sub(1)),
-                    false => self.window.insert(position, payload),
-                }
-                self.ready_transitions += 1;
-                true
-            }
+            MessageState::Ready => self.index_ready((position, payload), meta, now_ms),
         }
+    }
+
+    fn index_ready(
+        &mut self,
+        (position @ (_, dot), payload): PickedMessage,
+        meta: Option<&DeliveryMeta>,
+        now_ms: u64,
+    ) -> bool {
+        if let Some(deferral) = self.deferred.get(&dot).filter(|it| it.until_ms > now_ms) {
+            self.delays.set(dot, deferral.until_ms);
+            match self.class(meta).filter(|_| deferral.is_in_flight) {
+                Some(class) => self.scheduler.set((position, None), class, State::Reserved, false),
+                None => _ = self.scheduler.remove(position),
+            }
+            return false;
+        }
+        // A message in an ordered group keeps its position, because the rest of the group waits for
+        // it. So does one that was retried on request, which cannot starve the others.
+        let is_ordered = self.rules.is_ordered() && meta.is_some_and(|it| it.group.is_some());
+        let attempt = self.attempts.get(&dot).map(|entry| &entry.attempt);
+        let is_requeued =
+            !is_ordered && attempt.is_some_and(|it| it.receive_count > 0 && !it.is_rescheduled());
+        match self.class(meta) {
+            Some(class) => {
+                self.scheduler.set((position, payload), class, State::Ready, is_requeued)
+            }
+            None if is_requeued => {
+                let scheduled = self.scheduler.ready_count() as u64;
+                self.window.requeue(position, self.counts().ready.saturating_sub(scheduled + 1));
+            }
+            None => self.window.insert(position, payload),
+        }
+        self.ready_transitions += 1;
+        true
     }
 
     /// Removes a message from the collection for its state. Call this before the state changes.
@@ -354,18 +403,18 @@ impl Reader {
         self.picked_dead.remove(&position);
         self.failed.remove(&position);
         self.expired.remove(&position);
-        self.window.remove(position).flatten()
+        self.window.remove(position).flatten().or(self.scheduler.remove(position))
     }
 
     /// Removes expired deferrals, except for messages in `delays`, whose positions are still
     /// needed.
     pub(super) fn prune_deferrals(&mut self, now_ms: u64) {
         let delays = &self.delays;
-        self.deferred.retain(|dot, (until_ms, _)| *until_ms > now_ms || delays.contains(*dot));
+        self.deferred.retain(|dot, it| it.until_ms > now_ms || delays.contains(*dot));
     }
 
     pub(super) fn join_group(&mut self, position: Position, meta: &DeliveryMeta) {
-        if let Some(group) = meta.group.filter(|_| self.rules.is_grouped) {
+        if let Some(group) = meta.group.filter(|_| self.rules.is_ordered()) {
             self.groups.entry(group).or_default().insert(position, meta);
         }
     }

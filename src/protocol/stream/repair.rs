@@ -12,6 +12,7 @@
 
 use super::deadlines::inherit_change_time;
 use super::reader::{AttemptEntry, Reader};
+use super::scheduler::State;
 use super::settle::SettleContext;
 use super::{Position, SetFingerprint, Stream, StreamKind, push_unique};
 use crate::crdt::context::DotSet;
@@ -290,6 +291,12 @@ impl Stream {
 
     /// Marks a stored message as corrupt. Returns `true` if it was not marked before.
     pub fn mark_corrupt(&mut self, position: Position) -> bool {
+        // A receive that picked the message neither leases nor returns it, so free its reservation.
+        for scheduler in self.readers.values_mut().map(|reader| &mut reader.scheduler) {
+            if scheduler.state(position.1) == Some(State::Reserved) {
+                scheduler.remove(position);
+            }
+        }
         self.is_present(position.1) && self.corrupt.insert(position)
     }
 

@@ -71,7 +71,9 @@ impl Stream {
                         && is_extension(it.action)
                 })
             };
-            let vote = match self.is_extension_blocked(id, &item, is_extended, now_ms) {
+            let is_blocked = self.is_extension_blocked(id, &item, is_extended, now_ms)
+                || (op.check_only && self.revives_limited_lease(id, &item, now_ms));
+            let vote = match is_blocked {
                 true => SettleVote::LeaseLost,
                 false => self.vote_on_item(id, &item, now_ms),
             };
@@ -83,8 +85,8 @@ impl Stream {
         Ok((votes, changes))
     }
 
-    /// Returns whether an item would revive an expired lease while the message's group blocks it.
-    /// The messages of a batch do not block each other [F49].
+    /// Returns whether an item would revive an expired lease while the message's group blocks it
+    /// or is at its limit [F57]. The messages of a batch do not block each other [F49].
     fn is_extension_blocked(
         &self,
         id: SubscriptionId,
@@ -93,12 +95,26 @@ impl Stream {
         now_ms: u64,
     ) -> bool {
         let (dot, ballot) = (item.position.1, (item.requester, item.counter));
-        let is_blocked =
-            |it: &Reader| it.is_blocked(item.position, self.delivery_meta.get(&dot), now_ms);
+        let is_blocked = |it: &Reader| {
+            it.is_blocked(item.position, self.delivery_meta.get(&dot), now_ms)
+                && !self.continues_batch(id, dot, ballot, is_extended, now_ms)
+        };
         is_extension(item.action)
             && !self.attempt(id, dot).is_some_and(|it| it.is_leased(now_ms))
-            && self.readers.get(&id).is_some_and(is_blocked)
-            && !self.continues_batch(id, dot, ballot, is_extended, now_ms)
+            && (self.readers.get(&id).is_some_and(is_blocked)
+                || self.exceeds_group_limit(id, dot, &[], now_ms))
+    }
+
+    /// Returns whether an item would revive an expired lease in a group that has a limit [F59]. Only
+    /// the check of a late settlement applies this. If a majority still has the lease, a replica that
+    /// missed an extension must accept the next one.
+    fn revives_limited_lease(&self, id: SubscriptionId, item: &SettleItem, now_ms: u64) -> bool {
+        let is_expired = |it: Attempt| !it.is_leased(now_ms) && it.dead_letter.is_none();
+        is_extension(item.action)
+            && self.readers.get(&id).is_some_and(|it| it.rules.group_limit < usize::MAX)
+            && self.delivery_meta.get(&item.position.1).is_some_and(|it| it.group.is_some())
+            && self.matching_attempt(id, item).is_some_and(is_expired)
+            && rule_on(Rule::LimitedLeasesAreNotRevived)
     }
 
     fn vote_on_item(&self, id: SubscriptionId, item: &SettleItem, now_ms: u64) -> SettleVote {

@@ -9,7 +9,8 @@ use tertulia_base::limits;
 /// The ready messages at the head of a stream.
 ///
 /// Invariant: every stored, unleased message at or before `scanned` is in `ready` or `requeued`, or
-/// has just been taken from there. If `scanned` is `None`, this applies to the whole stream.
+/// has just been taken from there. If `scanned` is `None`, this applies to the whole stream. The
+/// exceptions are the messages that the reader's scheduler holds.
 #[derive(Debug, Default)]
 pub struct Window {
     /// Ready messages, with their payloads if these are cached.
@@ -184,7 +185,7 @@ impl Window {
     }
 }
 
-fn payload_bytes(payload: Option<&StoredMessage>) -> usize {
+pub(super) fn payload_bytes(payload: Option<&StoredMessage>) -> usize {
     payload.map_or(0, |message| message.envelope.ciphertext.len())
 }
 

@@ -142,6 +142,10 @@ impl Operations {
         };
         self.apply_hints(&batch, hints).await;
         drop(lost);
+        let prioritized = batch.deliveries.iter().filter(|it| it.header.priority > 0).count();
+        if prioritized > 0 {
+            metrics::counter!("tertulia_priority_deliveries_total").increment(prioritized as u64);
+        }
         if voters.has_quorum() { Ok(batch) } else { Err(ReceiveError::NoQuorum) }
     }
 }

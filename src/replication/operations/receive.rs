@@ -145,6 +145,25 @@ pub enum ReceiveError {
     Contended,
 }
 
+/// A limit that keeps a receive from getting messages.
+#[derive(Clone, Copy)]
+enum Limit {
+    InFlight,
+    Rate,
+    Group,
+}
+
+impl Limit {
+    fn record(self) {
+        let counter = match self {
+            Self::InFlight => metrics::counter!("tertulia_in_flight_limited_total"),
+            Self::Rate => metrics::counter!("tertulia_delivery_rate_limited_total"),
+            Self::Group => metrics::counter!("tertulia_group_limited_total"),
+        };
+        counter.increment(1);
+    }
+}
+
 /// Messages picked for delivery. On drop, those that were not granted return to the queue.
 pub(crate) struct PickedBatch {
     pub(crate) cell: Arc<StreamCell>,
@@ -341,16 +360,14 @@ impl Operations {
             } else if !has_picked {
                 // Sync with a quorum before returning an empty result, so that a message stored on
                 // a majority cannot be missed [R26].
-                let is_at_limit =
-                    cell.decide(|it| it.in_flight(options.reader)) >= options.in_flight_max;
+                let limit = self.reached_limit(cell, options);
                 if is_confirmed || !rule_on(Rule::EmptyRequiresMajority) {
-                    if is_at_limit {
-                        metrics::counter!("tertulia_in_flight_limited_total").increment(1);
-                    }
+                    limit.into_iter().for_each(Limit::record);
                     return Ok(self.empty_batch(stream, options));
                 }
                 // At the limit, every new message wakes a receive that cannot take it. Such receives
-                // share a recent sync.
+                // share a recent sync. The limit of a group says nothing about the other groups.
+                let is_at_limit = matches!(limit, Some(Limit::InFlight | Limit::Rate));
                 let recent = checked_at.checked_sub(COMPARE_INTERVAL).filter(|_| is_at_limit);
                 if !self.repairer.sync_with_quorum(stream, recent.unwrap_or(checked_at)).await {
                     return Err(ReceiveError::NoQuorum);
@@ -362,6 +379,21 @@ impl Operations {
             }
             // Otherwise all picked messages had expired, and there may be more behind them.
         }
+    }
+
+    fn reached_limit(&self, cell: &StreamCell, options: &ReceiveOptions) -> Option<Limit> {
+        let (reader, now_ms) = (options.reader, self.replica.service_clock().now_ms());
+        cell.decide(|state| {
+            if state.in_flight(reader) >= options.in_flight_max {
+                Some(Limit::InFlight)
+            } else if options.from_dead || state.counts(reader).ready == 0 {
+                None
+            } else if state.rate_allowance(reader, now_ms) == 0 {
+                Some(Limit::Rate)
+            } else {
+                state.is_group_limited(reader).then_some(Limit::Group)
+            }
+        })
     }
 
     pub(super) fn empty_batch(
@@ -388,9 +420,10 @@ impl Operations {
                 if side == Side::Dead {
                     return (state.pick_dead_letters(reader, max), false);
                 }
+                let max = max.min(state.rate_allowance(reader, now_ms));
                 let messages = state.pick_batches(reader, max, options.max_per_group, now_ms);
                 let needs_refill =
-                    max > 0 && messages.is_empty() && state.unread_after(reader).is_some();
+                    max > 0 && messages.is_empty() && state.refill_after(reader).is_some();
                 (messages, needs_refill)
             })
         };

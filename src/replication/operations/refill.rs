@@ -23,8 +23,7 @@ impl Operations {
     ) -> Result<(), ReplicaError> {
         let notifier = cell.notifier(reader, Side::Ready);
         let _lock = notifier.refill_lock.lock().await;
-        let (after, has_ready) = cell.decide(|s| (s.unread_after(reader), s.has_ready(reader)));
-        let (Some(after), false) = (after, has_ready) else { return Ok(()) };
+        let Some(after) = cell.decide(|state| state.refill_after(reader)) else { return Ok(()) };
         let _guard = DiskReadGuard::new(cell, reader);
         let store = self.replica.store().clone();
         // Wait for queued writes, so that the scan sees them.

@@ -10,12 +10,15 @@ use std::time::Duration;
 use tertulia_base::ids::{NodeId, SubscriptionId};
 use tertulia_protocol::crdt::dot::Dot;
 use tertulia_protocol::op::{Failures, LeaseVote};
-use tertulia_protocol::stream::Position;
+use tertulia_protocol::stream::{Deferral, Position};
 use tokio::time::Instant;
 
 /// How long to skip a message that is leased, delayed or has different content on other replicas.
 /// Repair has usually reconciled the replicas by then.
 const SKIP_MS: u64 = 2_000;
+/// How long to skip a message whose group is at its limit on another replica. Usually that replica
+/// is about to learn of an acknowledgment.
+const GROUP_FULL_SKIP_MS: u64 = 250;
 /// The longest remaining delay on another replica that is ignored, because the message may simply
 /// have arrived there later.
 const ARRIVAL_SKEW_MS: u64 = 500;
@@ -36,6 +39,8 @@ pub(crate) struct VoteHints {
     /// Messages that are not due yet, each with the remaining delay in ms and the replica that
     /// reported it.
     delayed: BTreeMap<Position, (u64, NodeId)>,
+    /// Messages whose group is at its limit [F57].
+    group_full: BTreeSet<Position>,
     /// Whether another replica has newer state for a message: settled, dead or not due.
     is_behind: bool,
 }
@@ -56,6 +61,7 @@ impl VoteHints {
                 let delayed = self.delayed.entry(position).or_insert((due_in_ms, node));
                 *delayed = (*delayed).max((due_in_ms, node));
             }
+            LeaseVote::GroupFull => _ = self.group_full.insert(position),
             LeaseVote::Settled | LeaseVote::Ineligible { .. } | LeaseVote::Blocked => {
                 self.is_behind = true;
             }
@@ -79,6 +85,7 @@ impl Operations {
             mut contested,
             mut leased,
             mut delayed,
+            mut group_full,
             is_behind,
         } = hints;
         let (replica, reader) = (&self.replica, batch.reader);
@@ -88,6 +95,7 @@ impl Operations {
         for delivery in &batch.deliveries {
             contested.remove(&delivery.lease.position);
             leased.remove(&delivery.lease.position);
+            group_full.remove(&delivery.lease.position);
             delayed.remove(&delivery.lease.position);
         }
         let Ok(cell) = replica.cell(batch.stream.generation).await else { return };
@@ -97,12 +105,14 @@ impl Operations {
             for (dot, failures) in exhausted {
                 state.raise_failures(reader, dot, failures);
             }
-            for position in contested.into_iter().chain(leased.keys().copied()) {
-                state.defer(reader, position, now_ms + SKIP_MS, now_ms);
-            }
-            for (position, (due_in_ms, _)) in &delayed {
-                state.defer(reader, *position, now_ms + SKIP_MS.min(*due_in_ms), now_ms);
-            }
+            let mut defer = |position, ms: u64, is_in_flight| {
+                let until_ms = now_ms + ms.min(SKIP_MS);
+                state.defer(reader, Deferral { position, until_ms, is_in_flight }, now_ms);
+            };
+            group_full.into_iter().for_each(|position| defer(position, GROUP_FULL_SKIP_MS, true));
+            contested.into_iter().for_each(|position| defer(position, SKIP_MS, false));
+            leased.keys().for_each(|position| defer(*position, SKIP_MS, true));
+            delayed.iter().for_each(|(position, (ms, _))| defer(*position, *ms, false));
         });
         if !batch.deliveries.is_empty() {
             return;

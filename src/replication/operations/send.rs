@@ -96,7 +96,16 @@ impl NewMessage {
     }
 
     fn has_delivery_meta(&self) -> bool {
-        self.delay_ms > 0 || self.ttl_ms > 0 || self.content.group.is_some()
+        self.delay_ms > 0
+            || self.ttl_ms > 0
+            || self.content.group.is_some()
+            || self.content.priority > 0
+    }
+
+    /// Returns whether the send goes through the dispatcher, which preserves the order within a
+    /// group [F25], resolves races for a key [F2], and must know of a priority at once [F56].
+    fn needs_dispatcher(&self) -> bool {
+        self.content.group.is_some() || self.has_key() || self.content.priority > 0
     }
 }
 
@@ -152,10 +161,7 @@ impl Operations {
                 .map(|_| StoreOutcome::NotStored(ReplicaError::DiskFull))
                 .collect();
         }
-        // Send grouped and keyed messages through the dispatcher, which preserves the order within
-        // a group [F25] and resolves races for a deduplication key [F2].
-        let needs_dispatcher = messages.iter().any(|it| it.content.group.is_some() || it.has_key());
-        let route = match needs_dispatcher {
+        let route = match messages.iter().any(NewMessage::needs_dispatcher) {
             true => self.coordinator.route_to_dispatcher(stream),
             false => self.coordinator.route_to_replica(stream),
         };
@@ -370,6 +376,7 @@ impl Operations {
             delay_ms: message.delay_ms,
             ttl_ms: message.ttl_ms,
             group: group_hash(&stream.key, &message.content),
+            priority: message.content.priority,
             ..Header::new(position, sender.id, content_mac)
         };
         match &message.dedup {

@@ -104,8 +104,9 @@ impl Operations {
         is_late: bool,
         reasons: Reasons,
     ) -> Vec<SettleOutcome> {
-        let has_single_replica = stream.view.replicas().len() == 1;
-        if !is_late || has_single_replica {
+        // A sole replica cannot split a vote, but should reject the same extensions [F59].
+        let is_extension = |it: &SettleItem| matches!(it.action, SettleAction::Extend { .. });
+        if !is_late || (stream.view.replicas().len() == 1 && !items.iter().any(is_extension)) {
             let (operations, count) = (self.clone(), items.len());
             let request =
                 CoalescedSettlement { operations, stream: stream.clone(), reader, items, reasons };

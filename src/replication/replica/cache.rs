@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::{Arc, Mutex, PoisonError};
 use tertulia_base::ids::Generation;
+use tertulia_protocol::stream::TokenBuckets;
 use tokio::sync::OnceCell;
 
 /// Maximum number of streams that one eviction pass examines.
@@ -32,6 +33,9 @@ struct CachedStreams {
     /// For each evicted or cleared stream, the highest sequence number allocated in this
     /// incarnation. Bounded by the number of streams.
     last_sequences: BTreeMap<Generation, u64>,
+    /// The token buckets of evicted streams. A stream that is evicted between any two receives would
+    /// otherwise never gain a token. Bounded by the number of streams.
+    token_buckets: BTreeMap<Generation, TokenBuckets>,
 }
 
 /// The streams in memory. Holds at most `max` streams, unless more are in use.
@@ -85,6 +89,12 @@ impl LoadedStreams {
         cell.into_iter().for_each(|cell| entries.record_sequence(&cell));
     }
 
+    /// Removes and returns the token buckets that a stream had when it was evicted.
+    pub(crate) fn take_token_buckets(&self, generation: Generation) -> Option<TokenBuckets> {
+        let mut entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
+        entries.token_buckets.remove(&generation)
+    }
+
     /// Returns a stream's cell if it is loaded.
     pub(crate) fn get(&self, generation: Generation) -> Option<Arc<StreamCell>> {
         let entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
@@ -107,6 +117,7 @@ impl LoadedStreams {
         let mut entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
         entries.streams.remove(&generation);
         entries.last_sequences.remove(&generation);
+        entries.token_buckets.remove(&generation);
         update_gauge(entries.streams.len());
     }
 }
@@ -147,6 +158,8 @@ impl CachedStreams {
                 Ok(cell) => {
                     metrics::counter!("tertulia_stream_evictions_total").increment(1);
                     cell.iter().for_each(|cell| self.record_sequence(cell));
+                    let buckets = cell.as_ref().and_then(|it| it.inspect(|it| it.token_buckets()));
+                    self.token_buckets.extend(buckets.map(|it| (generation, it)));
                     evicted.extend(cell);
                 }
                 Err(slot) => {

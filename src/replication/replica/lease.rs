@@ -6,7 +6,7 @@ use super::{Replica, StoreFailed};
 use std::sync::Arc;
 use tertulia_base::ids::SubscriptionId;
 use tertulia_protocol::message::envelope::Envelope;
-use tertulia_protocol::op::{LeaseOp, LeaseVote, ReplicaError, Response, VoterResponse};
+use tertulia_protocol::op::{LeaseOp, LeaseVote, Purpose, ReplicaError, Response, VoterResponse};
 use tertulia_protocol::stream::Stream;
 use tertulia_store::{Flush, Ticket, WriteClass};
 
@@ -41,8 +41,8 @@ impl Replica {
 
     /// Votes on a lease request for a loaded stream. A fencing token of 0 is replaced with the next
     /// token within the same decision, so no other lease can come in between [R24]. Messages
-    /// that would exceed `in_flight_max` are removed from the end of the request in that decision
-    /// too, because concurrent receives may have picked messages for the same capacity.
+    /// that would exceed `in_flight_max` or the rate limit are removed from the end of the request
+    /// in that decision too, because concurrent receives may have picked for the same capacity.
     ///
     /// # Errors
     /// Returns [`ReplicaError`] if the request is rejected, in which case nothing was granted.
@@ -72,6 +72,9 @@ impl Replica {
         self.decide(cell, op.reader, |stream, now_ms| {
             op.dots.truncate(in_flight_max.saturating_sub(stream.in_flight(op.reader)));
             if op.counter == 0 {
+                if op.purpose == Purpose::Deliver {
+                    op.dots.truncate(stream.rate_allowance(op.reader, now_ms));
+                }
                 op.counter =
                     stream.allocate_counter(op.reader, self.next_counter(stream, op.reader));
             }

@@ -71,6 +71,9 @@ impl Replica {
             Stream::load(identity, kind, LoadedStream { offset, ..loaded }, now_ms, &rules);
 
         stream.reserve_sequence(self.loaded.last_sequence(generation));
+        if let Some(buckets) = self.loaded.take_token_buckets(generation) {
+            stream.restore_token_buckets(buckets, now_ms);
+        }
         Ok((stream, now_ms))
     }
 

@@ -4,22 +4,25 @@ use tertulia_base::ids::{Generation, SubscriptionId, UserId};
 use tertulia_base::limits;
 use tertulia_base::rules::{Rule, rule_on};
 use tertulia_metadata::Catalog;
-use tertulia_protocol::lease::DeliveryRules;
+use tertulia_protocol::lease::{DeliveryRules, RateLimit};
 use tertulia_protocol::record::{DeletionState, Kind, RecordKey, RecordState, Value};
 use tertulia_protocol::settings::{Ordering, QueueConfig, SubscriptionConfig, TopicConfig};
 use tertulia_protocol::stream::{StoreLimits, StreamKind, SubscriptionSet};
 
 /// The rules for a reader without a record. Its messages are never dead-lettered and never expire.
-const FALLBACK_RULES: DeliveryRules = DeliveryRules {
-    max_failures: 0,
-    backoff_min_ms: 0,
-    backoff_max_ms: 0,
-    retention_ms: u64::MAX,
-    is_grouped: false,
-};
+const FALLBACK_RULES: DeliveryRules = DeliveryRules::UNLIMITED;
 
 fn to_ms(seconds: i32) -> u64 {
     u64::try_from(seconds).unwrap_or(0) * 1_000
+}
+
+fn group_limit(setting: i32) -> usize {
+    usize::try_from(setting).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX)
+}
+
+fn rate_limit(messages: i32, seconds: i32) -> Option<RateLimit> {
+    let messages = u64::try_from(messages).ok().filter(|messages| *messages > 0)?;
+    Some(RateLimit { messages, period_ms: to_ms(seconds.max(1)) })
 }
 
 /// Returns the rules for a queue's settings.
@@ -30,7 +33,9 @@ pub fn queue_rules(config: &QueueConfig) -> DeliveryRules {
         backoff_min_ms: to_ms(config.backoff_min_seconds),
         backoff_max_ms: to_ms(config.backoff_max_seconds),
         retention_ms: to_ms(config.retention_seconds),
-        is_grouped: config.ordering == Ordering::Group,
+        ordering: config.ordering,
+        group_limit: group_limit(config.max_in_flight_per_group),
+        rate_limit: rate_limit(config.rate_limit_messages, config.rate_limit_seconds),
     }
 }
 
@@ -42,7 +47,9 @@ pub fn subscription_rules(config: &SubscriptionConfig, topic: &TopicConfig) -> D
         backoff_min_ms: to_ms(config.backoff_min_seconds),
         backoff_max_ms: to_ms(config.backoff_max_seconds),
         retention_ms: to_ms(topic.retention_seconds),
-        is_grouped: config.ordering == Ordering::Group,
+        ordering: config.ordering,
+        group_limit: group_limit(config.max_in_flight_per_group),
+        rate_limit: rate_limit(config.rate_limit_messages, config.rate_limit_seconds),
     }
 }
 
@@ -146,12 +153,13 @@ pub fn reader_rules(
                     let rules = subscription_rules(&subscription.config, &topic.config);
                     // A link preserves the ordering that its target queue guarantees.
                     let is_ordered =
-                        |target| reader_rules(catalog, target, SubscriptionId::QUEUE).is_grouped;
+                        |target| reader_rules(catalog, target, SubscriptionId::QUEUE).is_ordered();
                     let feeds_ordered = subscription
                         .deliver_to
                         .as_ref()
                         .is_some_and(|to| is_ordered(to.generation));
-                    DeliveryRules { is_grouped: rules.is_grouped || feeds_ordered, ..rules }
+                    let ordering = if feeds_ordered { Ordering::Group } else { rules.ordering };
+                    DeliveryRules { ordering, ..rules }
                 }
                 _ => FALLBACK_RULES,
             }

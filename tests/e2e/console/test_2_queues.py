@@ -82,12 +82,16 @@ def test_send_messages(admin_tab, api):
     admin_tab.submit("Send", "Message sent.")
     admin_tab.open_dialog("Send message", {"Body": "later"})
     admin_tab.dialog.get_by_text("More options").click()
-    admin_tab.fill({"Delay (seconds)": 3600})
+    admin_tab.fill({"Delay (seconds)": 3600, "Priority": 17})
     admin_tab.submit("Send", "Message sent.")
     api.wait_for_stats("queues/orders", ready=3, delayed=1)
     admin_tab.press("Refresh")
     admin_tab.expect_list(rows=4)
     admin_tab.audit("queue-messages")
+    admin_tab.open_dialog("later")
+    expect(admin_tab.dialog.locator(".properties > div").filter(has_text="Priority").locator("dd")).to_have_text("17")
+    admin_tab.screenshot("message-priority")
+    admin_tab.close_dialog()
 
 
 def test_inspect_messages(admin_tab, api):

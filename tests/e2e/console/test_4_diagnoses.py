@@ -17,7 +17,8 @@ SHORT_BACKOFF = {"backoff_min_seconds": 1, "backoff_max_seconds": 1, "max_failur
 # The settings and the number of messages of each queue. All messages of a queue are in one group.
 QUEUES = {
     "reports": ({"ordering": "group"}, 30),
-    "exports": ({}, 500),
+    "exports": ({"ordering": "fair"}, 500),
+    "sms": ({"rate_limit_messages": 1, "rate_limit_seconds": 3600}, 30),
     "videos": ({}, 30),
     "emails": (LONG_BACKOFF, 20),
     "thumbnails": (SHORT_BACKOFF, 200),
@@ -34,6 +35,8 @@ CAUSES = {
     "idle": ("has no active consumers", "Start a consumer"),
     "slow": ("is falling behind", "Add consumers"),
     "limited": ("is at its in-flight limit", "Raise “Max in flight”"),
+    "rate limited": ("is held back by its rate limit", "raise “Rate limit”"),
+    "group limited": ("limits the leases of each group", "raise “Max in flight per group”"),
     "hanging": ("is not finishing its work", "restart it or force release"),
     "failing": ("has failing messages", "then retry the messages"),
     "expiring": ("has leases that expire", "raise “Lease duration”"),
@@ -45,6 +48,7 @@ CAUSES = {
 DIAGNOSES = {
     "reports": ("idle",),
     "exports": ("slow",),
+    "sms": ("rate limited",),
     "videos": ("hanging",),
     "emails": ("failing", "20 messages are waiting for a retry", f"Last error: {SMTP_ERROR}"),
     "thumbnails": ("failing", "Failures per second", "Last error: OSError: cannot identify image file"),
@@ -54,7 +58,7 @@ DIAGNOSES = {
     "newsletter": ("paused", "5 messages"),
     "events/audit": ("failing", f"Last error: {XSS_PAYLOAD}"),
 }
-OLD_QUEUES = {"reports", "exports", "videos", "thumbnails", "ledger", "transfers", "newsletter"}
+OLD_QUEUES = {"reports", "exports", "sms", "videos", "thumbnails", "ledger", "transfers", "newsletter"}
 
 
 def create_queues(api):
@@ -91,6 +95,7 @@ def running_consumers(api):
         orders = []
         while not stop.wait(1):
             receive("exports", auto_ack=True)
+            receive("sms", auto_ack=True)
             receive("scans", lease_seconds=1)
             for message in receive("thumbnails"):
                 fail("thumbnails", message, "OSError: cannot identify image file")
@@ -153,6 +158,9 @@ def check_diagnoses(tab, api):
         expect(open_summary(tab, name).and_(tab.main.locator("[aria-busy=false]"))).to_have_text("")
         tab.screenshot(f"diagnosis-{name}")
     api.lease("queues/exports", 1)
+    api("PATCH", "queues/exports", {"max_in_flight_per_group": 1})
+    expect_diagnosis(open_summary(tab, "exports"), "group limited")
+    tab.screenshot("diagnosis-group-limit")
     api("PATCH", "queues/exports", {"max_in_flight": 1})
     expect_diagnosis(open_summary(tab, "exports"), "limited")
     tab.go("queues?sort=retrying", "Queues")

@@ -30,7 +30,8 @@ def test_01_bodies_are_identical_in_every_pair_of_clients(drivers):
     def scenario(driver):
         client = driver.connect_directly().consume([topic, driver.language], concurrency=10)
         messages = [message(body, attributes={"index": str(index), "note": "ñ"}, group=str(index), routing_key="orders.new",
-                            attribute_types={"index": "Number"}, idempotent=True) for index, (body, _) in enumerate(BODIES)]
+                            attribute_types={"index": "Number"}, priority=index, idempotent=True)
+                    for index, (body, _) in enumerate(BODIES)]
         published = ids(client.start_calls("publish", topic, messages)())
         received = client.wait_for("handling", len(BODIES) * len(drivers))
         client.stop()
@@ -43,6 +44,7 @@ def test_01_bodies_are_identical_in_every_pair_of_clients(drivers):
             body, content_type = BODIES[int(event["group"])]
             assert (event["content_type"], event["attributes"]) == (content_type, {"index": event["group"], "note": "ñ"})
             assert event["attribute_types"] == {"index": "Number"}
+            assert event["priority"] == int(event["group"])
             if content_type == "application/json":
                 assert event["json"] == body
             else:

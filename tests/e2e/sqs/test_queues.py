@@ -36,6 +36,22 @@ def test_new_queue_has_the_defaults_of_sqs(sqs, client, create_queue):
     assert "FifoQueue" not in attributes(sqs, create_queue())
 
 
+def test_standard_queue_is_fair_between_message_groups(sqs, create_queue):
+    url = create_queue(VisibilityTimeout=600)
+    entries = [{"Id": str(index), "MessageBody": "noisy", "MessageGroupId": "a"} for index in range(10)]
+    sqs.send_message_batch(QueueUrl=url, Entries=entries)
+    sqs.send_message(QueueUrl=url, MessageBody="quiet", MessageGroupId="b")
+    bodies = [sqs.receive_message(QueueUrl=url)["Messages"][0]["Body"] for _ in range(3)]
+    assert sorted(bodies[:2]) == ["noisy", "quiet"] and bodies[2] == "noisy"
+
+
+def test_create_queue_keeps_the_ordering_of_an_existing_queue(sqs, client):
+    name = unique_name()
+    client.expect(201, "PUT", f"/v1/queues/{name}", {})
+    sqs.create_queue(QueueName=name)
+    assert client.expect(200, "GET", f"/v1/queues/{name}")["config"]["ordering"] == "best_effort"
+
+
 def test_throughput_limit_exists_only_in_sqs(sqs, client, create_queue):
     url = create_queue(fifo=True, DeduplicationScope="messageGroup", FifoThroughputLimit="perMessageGroupId")
     path = f"/v1/queues/{queue_name(url)}"

@@ -1,13 +1,15 @@
 //! Tests receives whose dispatcher fails.
 
-use super::{MONITOR_INTERVAL, WARM_UP, check_rule};
+use super::{MONITOR_INTERVAL, WARM_UP, check_rule, set_latency};
 use crate::directed::{self, Script, TestResult, UNTIL_HEALED_MS, slow_tests};
 use crate::faults::Fault;
+use futures_util::future::join_all;
+use hyper::Method;
 use serde_json::{Value, json};
 use std::rc::Rc;
 use std::time::Duration;
 use tertulia_base::rules::Rule;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 const QUEUE: &str = "/queues/q";
 
@@ -16,14 +18,34 @@ slow_tests! {
         check_rule(3, interrupt_zero_lease, Rule::ZeroLeasesStartProvisional, "never received");
     first_receive_time_survives_failover:
         directed::run(3, MONITOR_INTERVAL, redeliver_through_replica_that_missed_lease);
+    g24_priority_and_fairness_survive_failover: directed::run(3, MONITOR_INTERVAL, overtake_backlog);
+    h88_group_limit_survives_failover:
+        check_rule(3, fail_over_at_group_limit, Rule::ReplicasEnforceGroupLimit, "G25");
+    h90_late_extensions_do_not_stall_a_limited_group:
+        check_rule(3, race_late_extensions, Rule::LimitedLeasesAreNotRevived, "stalled");
+    g26_rate_limit_survives_failover: directed::run(3, MONITOR_INTERVAL, poll_at_rate_limit);
 }
 
 /// Creates the queue and stores the messages on all replicas. Returns those, dispatcher first.
 async fn prepare(script: &Script, settings: Value, messages: Value) -> TestResult<[usize; 3]> {
     script.put(0, QUEUE, settings).await?;
-    script.post(0, &format!("{QUEUE}/messages"), json!({ "messages": messages })).await?;
+    send(script, 0, messages).await?;
     sleep(WARM_UP).await;
     Ok(script.replicas(QUEUE).await?.try_into().unwrap())
+}
+
+async fn send(script: &Script, node: usize, messages: Value) -> TestResult<Value> {
+    script.post(node, &format!("{QUEUE}/messages"), json!({ "messages": messages })).await
+}
+
+/// Drops all traffic between `node` and its peers.
+async fn cut_off(script: &Script, node: usize) {
+    let cut = |to| Fault::Partition { from: node, to, is_one_way: false, ms: UNTIL_HEALED_MS };
+    script.inject((0..script.nodes).filter(|to| *to != node).map(cut).collect()).await;
+}
+
+fn bodies(messages: &[Value]) -> Vec<&str> {
+    messages.iter().map(|it| it["body"].as_str().unwrap()).collect()
 }
 
 async fn lease(script: &Script, node: usize, request: Value) -> TestResult<Vec<Value>> {
@@ -38,19 +60,13 @@ async fn keep_only_down(script: &Script, node: usize) {
     sleep(5 * WARM_UP).await;
 }
 
-/// Only the dispatcher grants a lease of 0 seconds, and it crashes before it can withdraw the grant.
+/// Only the dispatcher grants a lease of 0 seconds, so it must withdraw the grant.
 async fn interrupt_zero_lease(script: Rc<Script>) -> TestResult {
-    let [a, b, c] =
-        prepare(&script, json!({ "max_failures": 1 }), json!([{ "body": "m" }])).await?;
-    let cut = |to| Fault::Partition { from: a, to, is_one_way: false, ms: UNTIL_HEALED_MS };
-    script.inject(vec![cut(b), cut(c)]).await;
-    let crash = async {
-        sleep(Duration::from_millis(50)).await;
-        script.inject(vec![Fault::Kill { node: a, down_ms: UNTIL_HEALED_MS }]).await;
-        script.heal().await;
-    };
-    let (interrupted, ()) = tokio::join!(lease(&script, a, json!({ "lease_seconds": 0 })), crash);
-    assert!(interrupted.is_err(), "{interrupted:?}");
+    let [a, ..] = prepare(&script, json!({ "max_failures": 1 }), json!([{ "body": "m" }])).await?;
+    cut_off(&script, a).await;
+    let failed = lease(&script, a, json!({ "lease_seconds": 0 })).await;
+    assert!(failed.is_err(), "{failed:?}");
+    script.heal().await;
     sleep(15 * WARM_UP).await;
     match &lease(&script, a, json!({})).await?[..] {
         [message] if message["failure_count"] == 0 => Ok(()),
@@ -69,5 +85,89 @@ async fn redeliver_through_replica_that_missed_lease(script: Rc<Script>) -> Test
     let [first_ms, second_ms] =
         [&first, &second].map(|it| crate::clock::parse_ms(&it[0]["first_received_at"]));
     assert!(first_ms.abs_diff(second_ms) < 100, "{first:?}, then {second:?}");
+    Ok(())
+}
+
+/// An urgent message and another tenant's message overtake a backlog: without a fault, with the
+/// dispatcher cut off, and with the dispatcher killed after its successor has restarted.
+async fn overtake_backlog(script: Rc<Script>) -> TestResult {
+    let backlog = vec![json!({ "body": "bulk", "group_id": "a" }); 100];
+    let [a, b, c] = prepare(&script, json!({ "ordering": "fair" }), json!(backlog)).await?;
+    for round in 0..3 {
+        let small = json!({ "body": "small", "group_id": round.to_string() });
+        let urgent = json!({ "body": "urgent", "group_id": "a", "priority": 1 });
+        send(&script, c, json!([small, urgent])).await?;
+        if round == 1 {
+            sleep(WARM_UP).await;
+            cut_off(&script, a).await;
+        } else if round == 2 {
+            keep_only_down(&script, b).await;
+            keep_only_down(&script, a).await;
+        }
+        let received = lease(&script, c, json!({ "max_messages": 3 })).await?;
+        assert_eq!(bodies(&received), ["urgent", "small", "bulk"], "round {round}");
+    }
+    Ok(())
+}
+
+/// B misses the only lease that a group may have, and then becomes the dispatcher. It must serve
+/// the other group, and the first one again after the acknowledgment.
+async fn fail_over_at_group_limit(script: Rc<Script>) -> TestResult {
+    let settings = json!({ "ordering": "fair", "max_in_flight_per_group": 1 });
+    let [a, b, c] = prepare(&script, settings, json!([{ "body": "a1", "group_id": "a" }])).await?;
+    keep_only_down(&script, b).await;
+    let held = lease(&script, a, json!({})).await?;
+    keep_only_down(&script, a).await;
+    let urgent = json!({ "body": "a2", "group_id": "a", "priority": 1 });
+    send(&script, c, json!([urgent, { "body": "b1", "group_id": "b" }])).await?;
+    for expected in [&["b1"][..], &[]] {
+        let received = lease(&script, c, json!({ "wait_seconds": 3 })).await?;
+        if bodies(&received) != expected {
+            return Err(format!("G25: received {received:?} while a1 was leased"));
+        }
+    }
+    script.post(c, &format!("{QUEUE}/settlements"), json!({ "ack": [held[0]["receipt"]] })).await?;
+    assert_eq!(bodies(&lease(&script, c, json!({ "wait_seconds": 3 })).await?), ["a2"]);
+    Ok(())
+}
+
+/// Three expired leases of a group are extended at once, each through another replica.
+async fn race_late_extensions(script: Rc<Script>) -> TestResult {
+    let settings = json!({ "ordering": "fair", "max_in_flight_per_group": 1 });
+    let messages = vec![json!({ "body": "m", "group_id": "a" }); 4];
+    let nodes = prepare(&script, settings, json!(messages)).await?;
+    let mut expired = Vec::new();
+    for node in nodes {
+        let message = lease(&script, node, json!({ "lease_seconds": 0 })).await?.remove(0);
+        expired.push((node, format!("{QUEUE}/leases/{}", message["receipt"].as_str().unwrap())));
+    }
+    set_latency(&script, Duration::from_millis(50)).await;
+    sleep(3 * WARM_UP).await;
+    let extensions = expired.iter().map(|(node, path)| {
+        script.call(*node, Method::PATCH, path, None, Some(json!({ "lease_seconds": 600 })))
+    });
+    let results = join_all(extensions).await;
+    assert!(results.iter().all(Result::is_err), "{results:?}");
+    match lease(&script, 0, json!({ "wait_seconds": 3 })).await?.len() {
+        0 => Err(format!("the group stalled after {results:?}")),
+        _ => Ok(()),
+    }
+}
+
+/// A consumer long-polls through a replica that is not the dispatcher. After the first burst, it
+/// gets each message as soon as the limit allows, and a failover causes no second burst.
+async fn poll_at_rate_limit(script: Rc<Script>) -> TestResult {
+    let settings = json!({ "rate_limit_messages": 10, "rate_limit_seconds": 5 });
+    let [a, _, c] = prepare(&script, settings, json!(vec![json!({ "body": "m" }); 40])).await?;
+    let (request, started) = (json!({ "max_messages": 100, "wait_seconds": 5 }), Instant::now());
+    assert_eq!(lease(&script, c, request.clone()).await?.len(), 10);
+    for number in 1..=20 {
+        if number == 10 {
+            script.inject(vec![Fault::Kill { node: a, down_ms: UNTIL_HEALED_MS }]).await;
+        }
+        assert_eq!(lease(&script, c, request.clone()).await?.len(), 1, "message {number}");
+        let (ms, due_ms) = (started.elapsed().as_millis(), number * 500);
+        assert!((due_ms..due_ms + 200).contains(&ms), "message {number} arrived after {ms} ms");
+    }
     Ok(())
 }

@@ -1,5 +1,5 @@
 //! Scenarios that check their own invariants: key reuse, key races, moves, timers, listings, group
-//! order, retries, management and credentials.
+//! order, retries, scheduling, management and credentials.
 //!
 //! The checker in `common::check` identifies a message by its queue and body. These scenarios send
 //! the same body several times or move it between queues, so each keeps its own records and checks
@@ -12,6 +12,7 @@ mod move_tasks;
 mod moves;
 mod order;
 mod retries;
+mod scheduling;
 mod tags;
 mod timers;
 
@@ -44,6 +45,7 @@ struct Delivery {
     body: String,
     receipt: String,
     failure_count: u64,
+    priority: u64,
     /// The time at which the receive request started.
     started_ms: u64,
     returned_ms: u64,
@@ -88,7 +90,8 @@ impl Session {
             self.check_first_receive_time(message);
             let [id, body, receipt] = ["id", "body", "receipt"].map(|field| text(&message[field]));
             let failure_count = message["failure_count"].as_u64().unwrap();
-            Delivery { source, id, body, receipt, failure_count, started_ms, returned_ms: now_ms() }
+            let (priority, returned_ms) = (message["priority"].as_u64().unwrap_or(0), now_ms());
+            Delivery { source, id, body, receipt, failure_count, priority, started_ms, returned_ms }
         };
         response["messages"].as_array().unwrap().iter().map(delivery).collect()
     }
@@ -200,6 +203,7 @@ pub fn start(shared: &Rc<Shared>, seed: u64, nodes: usize) -> Vec<JoinHandle<()>
             spawn_local(moves::run([2, 3, 4].map(session))),
             spawn_local(management::manage_subscription(session(12))),
             spawn_local(retries::on_queue(session(15))),
+            spawn_local(scheduling::run([50, 51, 52].map(session), nodes)),
             spawn_local(tags::run([40, 41].map(session))),
             spawn_local(credentials::run(session(33), Connection::new(shared, seed, 434, nodes))),
         ]);

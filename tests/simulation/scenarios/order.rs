@@ -56,7 +56,9 @@ async fn publish(session: &mut Session) -> Vec<Vec<String>> {
             session.call(Method::PATCH, LINK, Some(change)).await;
         }
         let (group, body) = (session.random_below(GROUP_COUNT), format!("o{number}"));
-        let message = json!({ "body": body, "group_id": format!("g{group}") });
+        // A priority must not reorder a group.
+        let message =
+            json!({ "body": body, "group_id": format!("g{group}"), "priority": number % 3 });
         if send_result(&session.send(TOPIC, message).await).is_some() {
             published[group as usize].push(body);
         }

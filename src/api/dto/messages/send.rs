@@ -63,9 +63,14 @@ pub struct OutgoingMessage {
     #[serde(default, deserialize_with = "non_null")]
     pub routing_key: Option<String>,
     /// The id of the message group. If `ordering` is `group`, messages in the same group are
-    /// delivered in order, one at a time.
+    /// delivered in order, one at a time. If it is `fair`, the group is a tenant, and its backlog
+    /// does not delay other groups.
     #[serde(default, deserialize_with = "non_null")]
     pub group_id: Option<String>,
+    /// The priority, from 0 to 31. Ready messages with a higher priority are delivered first, but a
+    /// message never overtakes an earlier one in an ordered group. Default: 0.
+    #[serde(default, deserialize_with = "non_null")]
+    pub priority: Option<i32>,
     /// A deduplication id. Messages sent with the same id within the queue's `dedup_window_seconds`
     /// are stored only once. It overrides the request's `Idempotency-Key` for this message. The
     /// queue's `dedup_scope` determines which messages are compared.
@@ -102,6 +107,7 @@ impl Validate for OutgoingMessage {
         bound("aws_trace_header", Constraint::Printable(1, limits::AWS_TRACE_HEADER_CHARS_MAX)),
         bound("routing_key", Constraint::RoutingKey(limits::ROUTING_KEY_CHARS_MAX)),
         bound("group_id", Constraint::Text(1, limits::KEY_CHARS_MAX)),
+        bound("priority", Constraint::Number(0, limits::PRIORITY_MAX as i64)),
         bound("dedup_id", Constraint::Text(1, limits::KEY_CHARS_MAX)),
         bound("delay_seconds", Constraint::Number(0, limits::DELAY_SECONDS_MAX as i64)),
         bound("ttl_seconds", Constraint::Number(1, limits::DELAY_SECONDS_MAX as i64)),
@@ -136,6 +142,7 @@ impl Validate for OutgoingMessage {
         violations.check_text::<Self>("aws_trace_header", self.aws_trace_header.as_deref());
         violations.check_text::<Self>("routing_key", self.routing_key.as_deref());
         violations.check_text::<Self>("group_id", self.group_id.as_deref());
+        violations.check_number::<Self>("priority", self.priority);
         violations.check_text::<Self>("dedup_id", self.dedup_id.as_deref());
         violations.check_number::<Self>("delay_seconds", self.delay_seconds);
         violations.check_number::<Self>("ttl_seconds", self.ttl_seconds);
@@ -169,6 +176,7 @@ impl From<OutgoingMessage> for broker::OutgoingMessage {
             attribute_types,
             routing_key: message.routing_key,
             group: message.group_id,
+            priority: message.priority.and_then(|it| u8::try_from(it).ok()).unwrap_or_default(),
             traceparent: message.traceparent.filter(|text| is_traceparent(text)),
             aws_trace_header: message.aws_trace_header,
             ..defaults

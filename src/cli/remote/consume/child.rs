@@ -33,7 +33,7 @@ const TRACEPARENT_VARIABLE: &str = "TRACEPARENT";
 /// which would let one message stop the worker.
 const ATTRIBUTE_BYTES_MAX: usize = 8 << 10;
 /// The message fields that are passed as environment variables.
-const FIELDS: [&str; 13] = [
+const FIELDS: [&str; 14] = [
     "id",
     "uuid",
     "sequence_number",
@@ -44,6 +44,7 @@ const FIELDS: [&str; 13] = [
     "topic",
     "routing_key",
     "group_id",
+    "priority",
     "receive_count",
     "failure_count",
     "fencing_token",

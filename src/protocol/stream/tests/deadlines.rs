@@ -166,7 +166,9 @@ fn remotely_leased_message_is_deferred_then_picked() {
     };
     assert_eq!(pick_dots(20), [second]);
     // The second message is deferred after the first one's deferral has expired.
-    replica.stream.defer(Q, (position.0, second), 9_000, 3_000);
+    let deferral =
+        Deferral { position: (position.0, second), until_ms: 9_000, is_in_flight: false };
+    replica.stream.defer(Q, deferral, 3_000);
     assert_eq!(replica.stream.wake(Q, 3_000), 1);
     assert_eq!(replica.stream.pick(Q, 2, 3_000)[0].0.1, first);
 }

@@ -1,15 +1,17 @@
-//! Property test for message groups: each group is delivered in order, one message at a time, and
-//! never stalls.
+//! Property test for message groups: each group is delivered in order and one message at a time, or
+//! fairly and within its limit. Higher priorities come first, and no group stalls.
 use super::harness::*;
 use crate::message::envelope::GroupHash;
 use crate::op::{Purpose, SettleAction, SettleItem, SettleVote};
 use crate::stream::*;
 use proptest::prelude::*;
+use std::cmp::Reverse;
 
 #[derive(Clone, Debug)]
 enum Step {
     Send {
         group: u8,
+        priority: u8,
         delay_ms: u64,
         ttl_ms: u64,
     },
@@ -37,8 +39,8 @@ enum Step {
 fn step() -> impl Strategy<Value = Step> {
     let zero_or_up_to = |max: u64| prop_oneof![3 => Just(0), 1 => 1..max];
     prop_oneof![
-        6 => (0..3u8, zero_or_up_to(500), zero_or_up_to(3_000))
-            .prop_map(|(group, delay_ms, ttl_ms)| Step::Send { group, delay_ms, ttl_ms }),
+        6 => (0..3u8, 0..3u8, zero_or_up_to(500), zero_or_up_to(3_000))
+            .prop_map(|(group, priority, delay_ms, ttl_ms)| Step::Send { group, priority, delay_ms, ttl_ms }),
         6 => (1..4usize, 1..900u64)
             .prop_map(|(max, duration_ms)| Step::Receive { max, duration_ms }),
         2 => any::<usize>().prop_map(|index| Step::LeaseAny { index }),
@@ -71,7 +73,7 @@ impl Scenario {
 
     /// Asserts that each delivered message is the oldest of its group and the only one leased.
     fn assert_group_order(&self, items: &[SettleItem]) {
-        for item in items {
+        for item in items.iter().filter(|_| self.replica.rules.is_ordered()) {
             for sibling in self.group_siblings(item.position) {
                 let state = self.replica.stream.message_state(Q, sibling, self.now);
                 let attempt = self.replica.stream.attempt(Q, sibling.1);
@@ -92,19 +94,56 @@ impl Scenario {
         }
     }
 
+    /// Returns the messages in one state, each with its group and priority.
+    fn messages_in(&self, state: MessageState) -> Vec<(Position, Option<GroupHash>, u8)> {
+        let TestReplica { stream, messages, .. } = &self.replica;
+        let describe = |position: &Position| match stream.delivery_meta(position.1) {
+            Some(meta) => (*position, meta.group, meta.priority),
+            None => (*position, None, 0),
+        };
+        messages
+            .keys()
+            .filter(|it| stream.message_state(Q, **it, self.now) == state)
+            .map(describe)
+            .collect()
+    }
+
+    fn lease_count(&self, group: Option<GroupHash>) -> usize {
+        self.messages_in(MessageState::Leased).iter().filter(|it| it.1 == group).count()
+    }
+
+    /// Receives messages, and compares the first one with the result of an exhaustive search.
+    fn receive(&mut self, max: usize, duration_ms: u64) -> Vec<SettleItem> {
+        let DeliveryRules { ordering, group_limit, .. } = self.replica.rules;
+        let rank = |(position, group, priority): (Position, Option<GroupHash>, u8)| {
+            let leases = if ordering == Ordering::Fair { self.lease_count(group) } else { 0 };
+            (group.is_none() || leases < group_limit)
+                .then_some((position, (Reverse(priority), leases)))
+        };
+        let ranks: BTreeMap<_, _> =
+            self.messages_in(MessageState::Ready).into_iter().filter_map(rank).collect();
+        let items = self.replica.receive(max, duration_ms, self.now);
+        assert_eq!(items.first().map(|it| &ranks[&it.position]), ranks.values().min());
+        items
+    }
+
     fn apply(&mut self, step: Step) {
         let now = self.now;
+        self.replica.stream.wake(Q, now);
+        for group in [0, 1].map(|group| Some(GroupHash([group; 16]))) {
+            assert!(self.lease_count(group) <= self.replica.rules.group_limit);
+        }
         match step {
-            Step::Send { group, delay_ms, ttl_ms } => {
+            Step::Send { group, priority, delay_ms, ttl_ms } => {
                 self.sent_count += 1;
                 self.replica.send_with(self.sent_count, now, |h| {
                     // One third of the messages have no group.
                     h.group = (group < 2).then_some(GroupHash([group; 16]));
-                    (h.delay_ms, h.ttl_ms) = (delay_ms, ttl_ms);
+                    (h.priority, h.delay_ms, h.ttl_ms) = (priority, delay_ms, ttl_ms);
                 });
             }
             Step::Receive { max, duration_ms } => {
-                let items = self.replica.receive(max, duration_ms, now);
+                let items = self.receive(max, duration_ms);
                 self.assert_group_order(&items);
                 self.items.extend(items);
             }
@@ -194,15 +233,20 @@ impl Scenario {
 proptest! {
     /// At most one message of a group is leased at a time, and none is delivered out of order. A
     /// failed message blocks its group until it is settled or dead-lettered, and no group
-    /// stalls [F25].
+    /// stalls [F25]. With fair ordering, the limit takes the place of the order [F56, F57].
     #[test]
-    fn group_is_delivered_in_order_and_never_stalls(
+    fn groups_are_delivered_by_their_rules_and_never_stall(
+        (ordering, group_limit) in prop_oneof![
+            Just((Ordering::Group, usize::MAX)),
+            (Just(Ordering::Fair), 1..4usize),
+        ],
         max_failures in 0..4u32,
         backoff_min_ms in prop_oneof![Just(0u64), Just(200u64)],
         steps in prop::collection::vec(step(), 1..120),
     ) {
         let rules = DeliveryRules {
-            is_grouped: true,
+            ordering,
+            group_limit,
             max_failures,
             backoff_min_ms,
             backoff_max_ms: 1_000,

@@ -8,6 +8,7 @@ use crate::op::{
     LeaseDot, LeaseOp, LeaseVote, OpHeader, Purpose, ReleaseOutcome, SettleAction, SettleItem,
     SettleOp, SettleVote, StoreOp, StoreVote,
 };
+pub(super) use crate::settings::Ordering;
 use crate::stream::*;
 use bytes::Bytes;
 use std::collections::BTreeSet;
@@ -36,7 +37,7 @@ pub(super) fn rules() -> DeliveryRules {
         backoff_min_ms: 0,
         backoff_max_ms: 0,
         retention_ms: u64::MAX,
-        is_grouped: false,
+        ..DeliveryRules::UNLIMITED
     }
 }
 

@@ -292,7 +292,7 @@ fn r32_purge_removes_exactly_the_seen_messages_even_if_leased() {
 fn f25_leased_or_failed_message_blocks_its_group() {
     let mut replica = TestReplica::with_rules(
         StreamKind::Queue,
-        DeliveryRules { is_grouped: true, max_failures: 2, ..rules() },
+        DeliveryRules { ordering: Ordering::Group, max_failures: 2, ..rules() },
     );
     let in_group_a = |h: &mut Header| h.group = Some(GroupHash([1; 16]));
     let in_group_b = |h: &mut Header| h.group = Some(GroupHash([2; 16]));
@@ -327,7 +327,7 @@ fn f25_leased_or_failed_message_blocks_its_group() {
 fn f25_leased_dead_letter_does_not_block_group_after_restart() {
     let mut replica = TestReplica::with_rules(
         StreamKind::Queue,
-        DeliveryRules { is_grouped: true, max_failures: 1, ..rules() },
+        DeliveryRules { ordering: Ordering::Group, max_failures: 1, ..rules() },
     );
     let in_group_a = |h: &mut Header| h.group = Some(GroupHash([1; 16]));
     let dots = [replica.send_with(1, 0, in_group_a), replica.send_with(2, 0, in_group_a)];

@@ -11,7 +11,7 @@ const RULES: DeliveryRules = DeliveryRules {
     backoff_min_ms: 400,
     backoff_max_ms: 1_000,
     retention_ms: u64::MAX,
-    is_grouped: false,
+    ..DeliveryRules::UNLIMITED
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -214,7 +214,8 @@ fn r13_corrupt_dead_letter_is_deliverable_after_repair() {
 /// metadata was restored without its delay, TTL and group [R13].
 #[test]
 fn r13_restored_message_keeps_delay_ttl_and_group() {
-    let (mut a, _) = replica_pair(StreamKind::Queue, DeliveryRules { is_grouped: true, ..rules() });
+    let (mut a, _) =
+        replica_pair(StreamKind::Queue, DeliveryRules { ordering: Ordering::Group, ..rules() });
     let group = Some(GroupHash([1; 16]));
     let header = Header { group, sent_ms: 0, ..message_header(a.stream.next_dot(0), 1) };
     let first = (header.hlc, header.dot);
@@ -245,7 +246,8 @@ fn r13_restored_message_keeps_delay_ttl_and_group() {
 /// The first message of a group reached only one replica, where it became corrupt [R13].
 #[test]
 fn r13_discarding_corrupt_message_unblocks_group() {
-    let (mut a, _) = replica_pair(StreamKind::Queue, DeliveryRules { is_grouped: true, ..rules() });
+    let (mut a, _) =
+        replica_pair(StreamKind::Queue, DeliveryRules { ordering: Ordering::Group, ..rules() });
     let group = Some(GroupHash([1; 16]));
     for n in 1..=2 {
         let header = Header { group, ..message_header(a.stream.next_dot(0), n) };

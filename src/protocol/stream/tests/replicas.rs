@@ -18,6 +18,7 @@ mod convergence;
 mod gate;
 mod group_order;
 mod key_conflicts;
+mod limits;
 mod moves;
 mod redrives;
 mod retries;

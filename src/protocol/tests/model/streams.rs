@@ -18,6 +18,7 @@ use tertulia_protocol::op::{
     LeaseDot, LeaseOp, LeaseVote, OpHeader, Purpose, Reasons, SettleAction, SettleItem, SettleOp,
     SettleVote, StoreOp, StoreVote,
 };
+use tertulia_protocol::settings::Ordering;
 use tertulia_protocol::stream::{LoadedStream, Position, StoreLimits, Stream, StreamKind};
 
 pub(crate) const READER: SubscriptionId = SubscriptionId::QUEUE;
@@ -122,7 +123,8 @@ fn empty_stream(is_grouped: bool) -> Stream {
         backoff_min_ms: 0,
         backoff_max_ms: 0,
         retention_ms: u64::MAX,
-        is_grouped,
+        ordering: if is_grouped { Ordering::Group } else { Ordering::BestEffort },
+        ..DeliveryRules::UNLIMITED
     };
     let local = (NodeId(0), Incarnation(1));
     Stream::load(local, StreamKind::Queue, LoadedStream::default(), 0, &|_| rules)

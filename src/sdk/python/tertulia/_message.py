@@ -21,6 +21,7 @@ class BaseMessage(Generic[EventT]):
         self.attributes: dict[str, str] = fields["attributes"]
         self.attribute_types: dict[str, str] = fields.get("attribute_types", {})
         self.group: str | None = fields.get("group_id")
+        self.priority: int = fields.get("priority", 0)
         self.routing_key: str | None = fields.get("routing_key")
         self.receive_count: int = fields["receive_count"]
         self.failure_count: int = fields["failure_count"]

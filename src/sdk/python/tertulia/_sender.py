@@ -22,6 +22,7 @@ class SendOptions(TypedDict, total=False):
     attributes: Mapping[str, str] | None
     attribute_types: Mapping[str, str] | None
     group: str | None
+    priority: int | None
     delay: float | None
     ttl: float | None
     dedup_id: str | None
@@ -36,6 +37,7 @@ def prepare(
     attributes: Mapping[str, str] | None = None,
     attribute_types: Mapping[str, str] | None = None,
     group: str | None = None,
+    priority: int | None = None,
     delay: float | None = None,
     ttl: float | None = None,
     dedup_id: str | None = None,
@@ -51,6 +53,7 @@ def prepare(
         "attributes": dict(attributes) if attributes else None,
         "attribute_types": dict(attribute_types) if attribute_types else None,
         "group_id": group,
+        "priority": priority,
         "delay_seconds": None if delay is None else math.ceil(delay),
         "ttl_seconds": None if ttl is None else math.ceil(ttl),
         "dedup_id": dedup_id,

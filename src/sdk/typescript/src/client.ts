@@ -42,8 +42,11 @@ export interface QueueConfig {
   backoffMaxSeconds?: number;
   dedupWindowSeconds?: number;
   maxInFlight?: number;
+  maxInFlightPerGroup?: number;
+  rateLimitMessages?: number;
+  rateLimitSeconds?: number;
   maxBytes?: number;
-  ordering?: "best_effort" | "group";
+  ordering?: "best_effort" | "group" | "fair";
   deadLetterQueue?: string;
   paused?: boolean;
   maxRenewalSeconds?: number;

@@ -13,6 +13,7 @@ export interface Delivery {
   attribute_types?: Record<string, string>;
   routing_key?: string;
   group_id?: string;
+  priority?: number;
   receive_count: number;
   failure_count: number;
   fencing_token: number;
@@ -30,6 +31,7 @@ export class Message {
   readonly attributeTypes: Readonly<Record<string, string>>;
   readonly routingKey: string | undefined;
   readonly group: string | undefined;
+  readonly priority: number;
   /** How often the message has been leased. Above 1, it may already have been processed. */
   readonly receiveCount: number;
   /** How many deliveries have failed. */
@@ -51,6 +53,7 @@ export class Message {
     this.attributeTypes = delivery.attribute_types ?? {};
     this.routingKey = delivery.routing_key;
     this.group = delivery.group_id;
+    this.priority = delivery.priority ?? 0;
     this.receiveCount = delivery.receive_count;
     this.failureCount = delivery.failure_count;
     this.fencingToken = delivery.fencing_token;

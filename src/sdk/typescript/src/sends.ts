@@ -12,6 +12,8 @@ export interface SendOptions {
   attributeTypes?: Record<string, string> | undefined;
   /** The message group. The messages of a group are stored in the order of the calls. */
   group?: string | undefined;
+  /** From 0 (the default) to 31. The highest is delivered first. */
+  priority?: number | undefined;
   /** Seconds until the message becomes ready, rounded up. */
   delay?: number | undefined;
   /** Seconds until the message expires, rounded up. */
@@ -39,6 +41,7 @@ export function sendOperation(
     attribute_types: options.attributeTypes && { ...options.attributeTypes },
     routing_key: options.routingKey,
     group_id: options.group,
+    priority: options.priority,
     dedup_id: dedupId,
     delay_seconds: toWholeSeconds("delay", options.delay),
     ttl_seconds: toWholeSeconds("ttl", options.ttl),

@@ -59,14 +59,14 @@ function trackedFetch(url, options) {
 }
 
 async function handle(message, defaultAction) {
-  const { id, contentType, attributes, group = null, failureCount, signal } = message;
+  const { id, contentType, attributes, group = null, priority, failureCount, signal } = message;
   const action = attributes.action ?? defaultAction;
   const carrier = { traceparent: null };
   otel?.propagation.inject(otel.context.active(), carrier);
   running.add(message);
   try {
     emit("handling", {
-      id, content_type: contentType, attributes, group, failure_count: failureCount, ...carrier,
+      id, content_type: contentType, attributes, group, priority, failure_count: failureCount, ...carrier,
       attribute_types: message.attributeTypes,
       base64: Buffer.from(message.body).toString("base64"),
       json: contentType === "application/json" ? message.json() : null,

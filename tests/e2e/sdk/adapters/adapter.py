@@ -107,7 +107,8 @@ def handling(message, default_action):
     action = message.attributes.get("action", default_action)
     running.add(message)
     try:
-        fields = {name: getattr(message, name) for name in ("id", "content_type", "attributes", "attribute_types", "group", "failure_count")}
+        names = ("id", "content_type", "attributes", "attribute_types", "group", "priority", "failure_count")
+        fields = {name: getattr(message, name) for name in names}
         emit("handling", **fields, base64=base64.b64encode(message.body).decode(), running=len(running),
              json=message.json() if message.content_type == "application/json" else None, traceparent=current_traceparent())
         if action == "raise":

@@ -31,7 +31,8 @@ impl Cluster {
     fn with_group(masks: &[u8]) -> Self {
         let mut cluster = Self::new();
         for replica in &mut cluster.replicas {
-            let rules = DeliveryRules { is_grouped: true, max_failures: 0, ..replica.rules };
+            let rules =
+                DeliveryRules { ordering: Ordering::Group, max_failures: 0, ..replica.rules };
             *replica = TestReplica::on_node(replica.node, StreamKind::Queue, rules);
         }
         masks.iter().for_each(|mask| cluster.send_grouped(*mask));

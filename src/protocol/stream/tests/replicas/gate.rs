@@ -6,6 +6,9 @@ use super::batches::{
 };
 use super::group_order::h70_keyed_message_has_two_timestamps;
 use super::key_conflicts::h39_key_reused_while_replica_offline;
+use super::limits::{
+    h88_new_dispatcher_missed_lease_of_group, h89_dispatchers_restart_after_burst,
+};
 use super::moves::h56_expired_lease_acked_after_move;
 use super::redrives::h28_repair_copies_active_lease;
 use super::retries::h74_replica_misses_retry;
@@ -31,7 +34,7 @@ macro_rules! schedules {
     ($($rule:ident: $run:ident,)*) => { [$((Rule::$rule, stringify!($run), $run)),*] };
 }
 
-const SCHEDULES: [Schedule; 37] = schedules! {
+const SCHEDULES: [Schedule; 39] = schedules! {
     FencingTokensAreUnique: h25_late_withdrawal,
     ContextRequiresPayload: h13_context_without_payload,
     CorruptReplicasGiveNoEvidence: h14_repair_from_corrupt_replica,
@@ -69,6 +72,8 @@ const SCHEDULES: [Schedule; 37] = schedules! {
     ReplacementsDoNotBootstrap: h57_all_stores_corrupt,
     PulledKeysAreNotRetired: h69_pulled_page_arrives_after_key_gc,
     ScheduleReplacesBackoff: h74_replica_misses_retry,
+    ReplicasEnforceGroupLimit: h88_new_dispatcher_missed_lease_of_group,
+    RestartsEmptyTokenBucket: h89_dispatchers_restart_after_burst,
 };
 
 /// A receive request that reaches replicas one at a time.
@@ -519,7 +524,7 @@ fn h33_expiry_of_leased_message() {
 fn h29_dispatcher_lacks_oldest_message() {
     let mut cluster = Cluster::new();
     for replica in &mut cluster.replicas {
-        let rules = DeliveryRules { is_grouped: true, ..replica.rules };
+        let rules = DeliveryRules { ordering: Ordering::Group, ..replica.rules };
         *replica = TestReplica::on_node(replica.node, StreamKind::Queue, rules);
     }
     for (seq, mask) in [(0, A | C), (1, A | B | C)] {

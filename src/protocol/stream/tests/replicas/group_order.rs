@@ -25,7 +25,7 @@ impl Cluster {
     fn with_attempts(attempts: &[(u8, u64, u8)]) -> Self {
         let mut cluster = Self::new();
         for replica in &mut cluster.replicas {
-            let rules = DeliveryRules { is_grouped: true, ..replica.rules };
+            let rules = DeliveryRules { ordering: Ordering::Group, ..replica.rules };
             *replica = TestReplica::on_node(replica.node, StreamKind::Queue, rules);
         }
         for (key, wall_ms, mask) in attempts {

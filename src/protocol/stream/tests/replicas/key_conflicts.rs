@@ -212,7 +212,7 @@ fn deferred_message_is_not_picked_until_due() {
     replica.send(1);
     let stream = &mut replica.stream;
     let (position, payload) = stream.pick(Q, 1, 10).pop().unwrap();
-    stream.defer(Q, position, 2_000, 10);
+    stream.defer(Q, Deferral { position, until_ms: 2_000, is_in_flight: false }, 10);
     stream.unpick(Q, position, payload, 10);
     assert!(stream.pick(Q, 1, 11).is_empty());
     assert_eq!(stream.next_wake_ms(), Some(2_000));
