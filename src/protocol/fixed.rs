@@ -122,7 +122,11 @@ macro_rules! encode_scalars {
             fn write_to(&self, out: &mut Vec<u8>) {
                 let mut buffer = [0; 10];
                 let bytes = postcard::to_slice(self, &mut buffer).expect("a varint has at most 10 bytes");
-                out.extend_from_slice(bytes);
+                // Most scalars take one byte, which is not worth a call to `memcpy`.
+                match bytes {
+                    [byte] => out.push(*byte),
+                    bytes => out.extend_from_slice(bytes),
+                }
             }
         }
     )+};

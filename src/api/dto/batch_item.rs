@@ -156,6 +156,9 @@ impl fmt::Display for Shallow {
 
 /// Returns the first `count` characters of `text`.
 pub(super) fn first_chars(text: &str, count: usize) -> &str {
+    if text.len() <= count {
+        return text;
+    }
     text.char_indices().nth(count).map_or(text, |(end, _)| &text[..end])
 }
 

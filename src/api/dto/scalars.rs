@@ -156,7 +156,7 @@ impl<'de> Deserialize<'de> for Base64 {
 /// Returns the text form of a UUID.
 #[must_use]
 pub fn format_uuid(bytes: [u8; 16]) -> String {
-    let hex = format!("{:032x}", u128::from_be_bytes(bytes));
+    let hex = base16ct::lower::encode_string(&bytes);
     [&hex[..8], &hex[8..12], &hex[12..16], &hex[16..20], &hex[20..]].join("-")
 }
 
