@@ -61,6 +61,7 @@ EXPECTED_REJECTIONS = {
         r"node: the (new )?node (is|was not found in the cluster|belongs to another cluster)",
         r"new_node: (required|allowed only) when kind is `replace`",
         r"weight: (required|allowed only) when kind is `set_weight`",
+        r"`max_in_flight_per_group` requires fair ordering",
         r"cannot be changed after the \w+ is created",
         r"`(delay|backoff_min)_seconds` \(\d+\) must not exceed",
         r"attributes and content type total \d+ bytes, which exceeds the limit",
@@ -144,7 +145,7 @@ def decode_body(message):
     return base64.b64decode(content.get("$base64", "")).decode(errors="replace")
 
 
-def ignore_reason(check, request_body, status, response_body):
+def ignore_reason(check, message, request_body, status, response_body):
     """Returns the reason to ignore a failed check, or None if the failure is real."""
     if check == "negative_data_rejection" and request_body == "null":
         return "generated clients send null when the body is omitted"
@@ -152,6 +153,8 @@ def ignore_reason(check, request_body, status, response_body):
         return "null means that a field is omitted, but nullable schemas would make generated clients harder to use"
     if check == "negative_data_rejection" and re.search(r'"action":"\w+","index":\d+,.*"status":"invalid"', response_body):
         return "a settlement reports an invalid item in its result, and applies the others"
+    if check == "use_after_free" and re.search(r"`DELETE /v1/\w+/\S+/(sessions|api-keys|messages)[`?]", message):
+        return "deleting a collection empties it, and it can still be listed"
     if check == "ignored_auth" and status == 429:
         return "failed authentication attempts are rate limited"
     if check == "positive_data_acceptance" and status in (400, 412, 413, 422):
@@ -192,11 +195,11 @@ class Findings:
     def add_failure(self, check, exchange, operation):
         request, response = exchange["request"], exchange.get("response") or {}
         status, response_body = response.get("status_code"), decode_body(response)
-        reason = ignore_reason(check["name"], decode_body(request), status, response_body)
+        failure = check["failure_info"]["failure"]
+        reason = ignore_reason(check["name"], failure["message"], decode_body(request), status, response_body)
         if reason:
             self.ignored[reason] += 1
             return
-        failure = check["failure_info"]["failure"]
         text = [f"{failure['title']}: {failure['message']}",
                 f"{request['method']} {request['uri']} -> {status}", decode_body(request), response_body]
         detail = re.search(r'"(?:detail|message)": ?"([^"]*)', response_body)
