@@ -209,12 +209,14 @@ rules! {
         SuspectsAreDeliveredAlone = "R61",
     }
     /// Rules for receives. A simulated cluster runs with and without the rule.
-    RECEIVES: 2 = {
+    RECEIVES: 3 = {
         /// A lease of 0 seconds starts as an ordinary lease, which is shortened once a majority has
         /// granted it.
         ZeroLeasesStartProvisional = "F52",
         /// An expired lease cannot be extended if its group has a limit.
         LimitedLeasesAreNotRevived = "F59",
+        /// A message that is skipped because of a lease on other replicas counts as in flight.
+        SkippedMessagesCountAsInFlight = "F56",
     }
     /// Rules for links and moves. A simulated cluster runs with and without the rule.
     TRANSFERS: 4 = {

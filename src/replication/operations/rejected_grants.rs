@@ -8,6 +8,7 @@ use crate::replica::stream_cell::StreamCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tertulia_base::ids::{NodeId, SubscriptionId};
+use tertulia_base::rules::{Rule, rule_on};
 use tertulia_protocol::crdt::dot::Dot;
 use tertulia_protocol::op::{Failures, LeaseVote};
 use tertulia_protocol::stream::{Deferral, Position};
@@ -105,7 +106,8 @@ impl Operations {
             for (dot, failures) in exhausted {
                 state.raise_failures(reader, dot, failures);
             }
-            let mut defer = |position, ms: u64, is_in_flight| {
+            let mut defer = |position, ms: u64, is_leased: bool| {
+                let is_in_flight = is_leased && rule_on(Rule::SkippedMessagesCountAsInFlight);
                 let until_ms = now_ms + ms.min(SKIP_MS);
                 state.defer(reader, Deferral { position, until_ms, is_in_flight }, now_ms);
             };

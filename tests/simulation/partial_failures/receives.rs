@@ -21,6 +21,8 @@ slow_tests! {
     g24_priority_and_fairness_survive_failover: directed::run(3, MONITOR_INTERVAL, overtake_backlog);
     h88_group_limit_survives_failover:
         check_rule(3, fail_over_at_group_limit, Rule::ReplicasEnforceGroupLimit, "G25");
+    h88_group_at_its_limit_does_not_block_others_after_failover:
+        check_rule(3, fail_over_at_group_limit, Rule::SkippedMessagesCountAsInFlight, "overloaded");
     h90_late_extensions_do_not_stall_a_limited_group:
         check_rule(3, race_late_extensions, Rule::LimitedLeasesAreNotRevived, "stalled");
     g26_rate_limit_survives_failover: directed::run(3, MONITOR_INTERVAL, poll_at_rate_limit);
@@ -39,7 +41,7 @@ async fn send(script: &Script, node: usize, messages: Value) -> TestResult<Value
 }
 
 /// Drops all traffic between `node` and its peers.
-async fn cut_off(script: &Script, node: usize) {
+pub(super) async fn cut_off(script: &Script, node: usize) {
     let cut = |to| Fault::Partition { from: node, to, is_one_way: false, ms: UNTIL_HEALED_MS };
     script.inject((0..script.nodes).filter(|to| *to != node).map(cut).collect()).await;
 }
@@ -119,9 +121,10 @@ async fn fail_over_at_group_limit(script: Rc<Script>) -> TestResult {
     let held = lease(&script, a, json!({})).await?;
     keep_only_down(&script, a).await;
     let urgent = json!({ "body": "a2", "group_id": "a", "priority": 1 });
-    send(&script, c, json!([urgent, { "body": "b1", "group_id": "b" }])).await?;
-    for expected in [&["b1"][..], &[]] {
-        let received = lease(&script, c, json!({ "wait_seconds": 3 })).await?;
+    send(&script, c, json!(vec![urgent; 100])).await?;
+    send(&script, c, json!([{ "body": "b1", "group_id": "b" }])).await?;
+    for (expected, wait_seconds) in [(&["b1"][..], 0), (&[], 3)] {
+        let received = lease(&script, c, json!({ "wait_seconds": wait_seconds })).await?;
         if bodies(&received) != expected {
             return Err(format!("G25: received {received:?} while a1 was leased"));
         }
