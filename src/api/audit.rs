@@ -70,6 +70,7 @@ fn parameter_key(placeholder: &str) -> Option<&'static str> {
         "{queue}" => "queue",
         "{topic}" => "topic",
         "{subscription}" => "subscription",
+        "{schedule}" => "schedule",
         "{username}" => "user",
         "{grantee}" => "grantee",
         "{pattern}" => "pattern",

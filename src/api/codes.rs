@@ -52,6 +52,7 @@ codes! {
     SUBSCRIPTION_NOT_FOUND = "subscription-not-found", 404, "Subscription not found";
     MESSAGE_NOT_FOUND = "message-not-found", 404, "Message not found";
     CONSUMER_NOT_FOUND = "consumer-not-found", 404, "Consumer not found";
+    SCHEDULE_NOT_FOUND = "schedule-not-found", 404, "Schedule not found";
     MOVE_TASK_NOT_FOUND = "move-task-not-found", 404, "Move task not found";
     METHOD_NOT_ALLOWED = "method-not-allowed", 405, "Method not allowed";
     BODY_TIMEOUT = "body-timeout", 408, "Timed out reading the request body", retry;

@@ -15,7 +15,9 @@ use poem_openapi::registry::{MetaParamIn, MetaSchema, MetaSchemaRef, Registry};
 use poem_openapi::types::{ParseFromParameter, Type};
 use poem_openapi::{ApiExtractor, ApiExtractorType, ExtractParamOptions};
 use tertulia_base::limits;
-use tertulia_base::names::{NAME_PATTERN, QueueName, SubscriptionName, TopicName, UserName};
+use tertulia_base::names::{
+    NAME_PATTERN, NameError, QueueName, ScheduleName, SubscriptionName, TopicName, UserName,
+};
 
 /// The pattern of opaque strings: ids, receipts, cursors and etags.
 pub const OPAQUE_PATTERN: &str = "^[A-Za-z0-9_-]+$";
@@ -102,8 +104,12 @@ macro_rules! segments {
     )*};
 }
 
-fn name_error(field: &str, error: tertulia_base::names::NameError) -> Problem {
-    Problem::invalid(field, error.to_string(), "name")
+fn check_name<T>(field: &str, parsed: Result<T, NameError>) -> Result<(), Problem> {
+    parsed.map(drop).map_err(|error| Problem::invalid(field, error.to_string(), "name"))
+}
+
+fn name_schema() -> MetaSchema {
+    string_schema(NAME_PATTERN, 1, 128)
 }
 
 fn check_id(field: &str, text: &str) -> Result<(), Problem> {
@@ -115,26 +121,20 @@ fn check_id(field: &str, text: &str) -> Result<(), Problem> {
 
 segments! {
     /// A queue name.
-    QueueSegment,
-        |text| QueueName::parse(text).map(drop).map_err(|e| name_error("path.queue", e)),
-        string_schema(NAME_PATTERN, 1, 128);
+    QueueSegment, |text| check_name("path.queue", QueueName::parse(text)), name_schema();
     /// A topic name.
-    TopicSegment,
-        |text| TopicName::parse(text).map(drop).map_err(|e| name_error("path.topic", e)),
-        string_schema(NAME_PATTERN, 1, 128);
+    TopicSegment, |text| check_name("path.topic", TopicName::parse(text)), name_schema();
     /// A subscription name.
-    SubscriptionSegment,
-        |text| SubscriptionName::parse(text).map(drop).map_err(|e| name_error("path.subscription", e)),
-        string_schema(NAME_PATTERN, 1, 128);
+    SubscriptionSegment, |text| check_name("path.subscription", SubscriptionName::parse(text)), name_schema();
+    /// A schedule name.
+    ScheduleSegment, |text| check_name("path.schedule", ScheduleName::parse(text)), name_schema();
     /// A username, or `me`. Apart from that reserved name, usernames and queue names are alike.
-    UserSegment,
-        |text| QueueName::parse(text).map(drop).map_err(|e| name_error("path.username", e)),
-        string_schema(NAME_PATTERN, 1, 128);
+    UserSegment, |text| check_name("path.username", QueueName::parse(text)), name_schema();
     /// A username, or `*` for all users.
     GranteeSegment,
         |text| match text {
             "*" => Ok(()),
-            name => UserName::parse(name).map(drop).map_err(|e| name_error("path.username", e)),
+            name => check_name("path.username", UserName::parse(name)),
         },
         string_schema("^(\\*|[A-Za-z0-9][A-Za-z0-9._-]{0,127})$", 1, 128);
     /// A session id.

@@ -78,6 +78,7 @@ fn object_kind(parameter: &str) -> Option<&'static str> {
         "{queue}" => Some("queue"),
         "{topic}" => Some("topic"),
         "{subscription}" => Some("subscription"),
+        "{schedule}" => Some("schedule"),
         "{username}" => Some("user"),
         "{message_id}" => Some("message"),
         "{task_id}" => Some("move task"),

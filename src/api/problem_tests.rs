@@ -20,6 +20,7 @@ fn errors_with_codes() -> Vec<(BrokerError, &'static str)> {
         (BrokerError::MessageNotFound, "message-not-found"),
         (BrokerError::AlreadyExists { kind: "queue" }, "already-exists"),
         (BrokerError::ConfigConflict(vec![difference]), "config-conflict"),
+        (BrokerError::ScheduleNotFound, "schedule-not-found"),
         (BrokerError::MoveTaskNotFound, "move-task-not-found"),
         (BrokerError::MoveTaskRunning, "move-task-running"),
         (BrokerError::LeaseLost, "lease-lost"),

@@ -3,11 +3,13 @@
 //! of it; see [`crate::shares`].
 
 mod attributes;
+mod objects;
 mod pacing;
 mod peers;
 mod tags;
 
 pub use attributes::*;
+pub use objects::*;
 pub use pacing::*;
 pub use peers::*;
 use std::time::Duration;
@@ -205,15 +207,6 @@ pub const RECEIPT_CHARS_MAX: usize = 512;
 pub const PAGE_SIZE_MAX: i32 = 500;
 /// Default page size of a list.
 pub const PAGE_SIZE_DEFAULT: i32 = 100;
-/// Maximum number of queues per user. Creating more fails with 429 `quota-exceeded`.
-pub const QUEUES_PER_USER_MAX: usize = 10_000;
-/// Maximum number of topics per user. Creating more fails with 429 `quota-exceeded`.
-pub const TOPICS_PER_USER_MAX: usize = 10_000;
-/// Maximum number of subscriptions per user. Creating more fails with 429 `quota-exceeded`.
-pub const SUBSCRIPTIONS_PER_USER_MAX: usize = 10_000;
-/// Maximum number of subscriptions per topic. Users other than the topic's owner get a fair share.
-/// Creating more fails with 429 `quota-exceeded`.
-pub const SUBSCRIPTIONS_PER_TOPIC_MAX: usize = 1_000;
 /// Maximum number of sessions per user. Starting another one revokes the oldest.
 pub const SESSIONS_PER_USER_MAX: usize = 100;
 /// Maximum number of API keys per user. Creating more fails with 429 `quota-exceeded`.

@@ -90,6 +90,11 @@ name!(
     SubscriptionName,
     [""; 0]
 );
+name!(
+    /// A schedule's name, case-sensitive, unique among those of its queue or topic.
+    ScheduleName,
+    [""; 0]
+);
 
 /// The reason a [`NamePattern`] is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

@@ -120,7 +120,9 @@ rules! {
     }
     /// Rules that coordinators enforce. Tests disable one of them in a process that runs complete
     /// replicas.
-    COORDINATION: 25 = {
+    COORDINATION: 26 = {
+        /// A coordinator stores a tick only during the tick's deduplication window.
+        TicksAreStoredInTheirWindow = "F61",
         /// A vote counts only if it comes from the node that the request was sent to.
         OnlyReplicasVote = "R1",
         /// A corrupt replica does not vote until it has copied the stream again.
@@ -228,6 +230,11 @@ rules! {
         MovesStopBetweenMessages = "F46",
         /// The replica that stores a forwarded publish also delivers it to linked queues.
         CoordinatorsRunLinks = "F45",
+    }
+    /// Rules for schedules. A simulated cluster runs with and without the rule.
+    SCHEDULES: 1 = {
+        /// Every attempt to send a tick has the same deduplication key and window.
+        TicksAreDeduplicated = "F60",
     }
     /// Rules for rotating the cluster secret. A simulated cluster runs with and without the rule.
     ROTATION: 2 = {

@@ -96,6 +96,8 @@ pub enum BrokerError {
     TopicNotFound,
     #[error("subscription not found; check the name or create the subscription")]
     SubscriptionNotFound,
+    #[error("schedule not found; check the name or create the schedule")]
+    ScheduleNotFound,
     /// The message never existed or has been removed.
     #[error("message not found; check the id and that the message has not been settled or expired")]
     MessageNotFound,

@@ -1,6 +1,7 @@
 //! This node's full copy of the decided records. Reads are local and never wait [G10].
 
 mod iter;
+mod schedules;
 
 use super::index::{Index, KeysByUser};
 use super::recovery::for_each_row;

@@ -43,6 +43,9 @@ pub(super) struct Index {
     pub(super) starting_subscriptions: BTreeSet<RecordKey>,
     /// Live subscriptions whose topic, target queue or owner is deleted or not known yet.
     pub(super) orphans: BTreeSet<RecordKey>,
+    /// Live schedules, by the generation of their queue or topic.
+    pub(super) schedules_by_stream: KeysBy<Generation>,
+    pub(super) schedules_by_sender: KeysBy<UserId>,
     pub(super) sessions: KeysByUser,
     pub(super) api_keys: KeysByUser,
     pub(super) sealed_records: BTreeSet<RecordKey>,
@@ -200,6 +203,10 @@ impl Index {
                     self.starting_subscriptions.insert(key.clone());
                 }
             }
+            Value::Schedule(schedule) => {
+                self.schedules_by_stream.entry(schedule.stream).or_default().insert(key.clone());
+                self.schedules_by_sender.entry(schedule.sender).or_default().insert(key.clone());
+            }
             Value::Empty | Value::FirstAdmin(_) | Value::SubscriptionSet(_) | Value::Layout(_) => {}
         }
     }
@@ -242,6 +249,10 @@ impl Index {
                 if let Some(name) = topic_name(key) {
                     remove_from_set(&mut self.owned_topics, &topic.owner, &name);
                 }
+            }
+            Value::Schedule(schedule) => {
+                remove_from_set(&mut self.schedules_by_stream, &schedule.stream, key);
+                remove_from_set(&mut self.schedules_by_sender, &schedule.sender, key);
             }
             Value::Empty
             | Value::FirstAdmin(_)

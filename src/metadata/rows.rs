@@ -26,6 +26,7 @@ fn kind_byte(kind: Kind) -> u8 {
         Kind::Subscription => 6,
         Kind::SubscriptionSet => 7,
         Kind::Layout => 8,
+        Kind::Schedule => 9,
     }
 }
 
@@ -51,6 +52,7 @@ pub(super) fn record_key(row_key: &[u8]) -> Result<RecordKey, RegistersOpenError
         Kind::Subscription,
         Kind::SubscriptionSet,
         Kind::Layout,
+        Kind::Schedule,
     ];
     let kind = kinds.into_iter().find(|kind| kind_byte(*kind) == *byte);
     let kind = kind.ok_or(RegistersOpenError::UnknownKind { byte: Some(*byte) })?;
@@ -271,6 +273,21 @@ mod tests {
         })
     }
 
+    fn schedule() -> Value {
+        let (cron, time_zone) = ("@daily".into(), "UTC".into());
+        Value::Schedule(Schedule {
+            parent: RecordKey::new(Kind::Queue, "q"),
+            stream: Generation([3; 16]),
+            sender: UserId([2; 16]),
+            sender_name: "ana".into(),
+            timing: Timing { cron, time_zone, catch_up_seconds: 10, paused: true },
+            active_since_ms: 5,
+            message: vec![9, 8, 7],
+            created_ms: 1_000,
+            updated_ms: 2_000,
+        })
+    }
+
     fn record(state: RecordState, value: Value) -> Record {
         Record { generation: Generation([1; 16]), version: 300, state, value }
     }
@@ -288,6 +305,7 @@ mod tests {
             (Kind::Subscription, RecordState::Live, subscription(), SUBSCRIPTION),
             (Kind::SubscriptionSet, RecordState::Live, readers(), READERS),
             (Kind::Layout, RecordState::Live, layout(), LAYOUT),
+            (Kind::Schedule, RecordState::Live, schedule(), SCHEDULE),
             (Kind::User, RecordState::Free, Value::Empty, FREE),
         ];
         for (kind, state, value, golden) in cases {
@@ -310,13 +328,17 @@ mod tests {
             Kind::Subscription,
             Kind::SubscriptionSet,
             Kind::Layout,
+            Kind::Schedule,
         ];
         for (byte, kind) in (0u8..).zip(kinds) {
             let key = RecordKey::new(kind, "ana");
             assert_eq!(row_key(&key), [&[byte], b"ana".as_slice()].concat());
             assert_eq!(record_key(&row_key(&key)).unwrap(), key);
         }
-        assert!(matches!(record_key(&[9]), Err(RegistersOpenError::UnknownKind { byte: Some(9) })));
+        assert!(matches!(
+            record_key(&[10]),
+            Err(RegistersOpenError::UnknownKind { byte: Some(10) })
+        ));
         assert!(matches!(record_key(&[]), Err(RegistersOpenError::UnknownKind { byte: None })));
     }
 
@@ -360,5 +382,7 @@ mod tests {
     const LAYOUT: &str = "01010101010101010101010101010101ac02000904800202020201010000010668616c6c2d3103090201\
         0000010668616c6c2d3101000208010668616c6c2d3102020804010000010668616c6c2d310309020100\
         00010668616c6c2d3101020300010108010303";
+    const SCHEDULE: &str = "01010101010101010101010101010101ac02000a030171030303030303030303030303030303\
+        030202020202020202020202020202020203616e6106406461696c79035554430a010503090807e807d00f";
     const FREE: &str = "01010101010101010101010101010101ac020200";
 }

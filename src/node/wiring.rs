@@ -228,6 +228,9 @@ fn spawn_broker_tasks(
     spawn_task(Box::pin(
         broker.messages.clone().run_move_tasks(task_registry.register("move_tasks")),
     ));
+    spawn_task(Box::pin(
+        broker.messages.clone().run_schedules(task_registry.register("schedules")),
+    ));
     spawn_task(Box::pin(broker.cluster.clone().run_rewrap(task_registry.register("key_rewrap"))));
     spawn_task(Box::pin(broker.stats.clone().run(task_registry.register("stats"))));
     spawn_task(Box::pin(run_credential_gc(

@@ -4,10 +4,12 @@
 
 mod identity;
 mod move_tasks;
+mod schedules;
 mod wrapped;
 
 pub use identity::{ApiKey, NameLimits, Quotas, Session, User};
 pub use move_tasks::{CredentialId, MoveTask, MoveTaskState, MoveTasks, TaskCreator};
+pub use schedules::{Schedule, Timing};
 
 use crate::layout::versions::Layout;
 use crate::settings::{QueueConfig, SubscriptionConfig, TopicConfig};
@@ -39,6 +41,8 @@ pub enum Kind {
     SubscriptionSet,
     /// The layout, once it has changed since bootstrap. It is a single register.
     Layout,
+    /// A schedule, by `generation/name`, with the generation of its queue or topic.
+    Schedule,
 }
 
 /// Identifies a record by its kind and name. For sessions and API keys the name is the 16-byte
@@ -162,6 +166,7 @@ pub enum Value {
     /// A topic's subscription set. A majority decides each version of it exactly once [R36].
     SubscriptionSet(SubscriptionSet),
     Layout(Layout),
+    Schedule(Schedule),
 }
 
 /// A permission on an object. The discriminants are persisted, so variants may only be appended.

@@ -17,6 +17,7 @@ const SUBKEY_SEQ_BITS: u32 = 20;
 
 const MESSAGE_LABEL: &[u8; 18] = b"tertulia/1 message";
 const REASON_LABEL: &[u8; 17] = b"tertulia/1 reason";
+const SCHEDULE_LABEL: &[u8; 19] = b"tertulia/1 schedule";
 
 /// An encrypted message.
 struct Ciphertext {
@@ -100,17 +101,47 @@ pub fn encrypt_reason(
     plaintext: &[u8],
     rng: &dyn Rng,
 ) -> Vec<u8> {
-    let nonce: [u8; NONCE_BYTES] = rng.bytes();
-    let mut encrypted = nonce.to_vec();
-    ciphers::encrypt_into(&reason_cipher(key, dot), &nonce, aad, plaintext, &mut encrypted);
-    encrypted
+    encrypt_with_nonce(&reason_cipher(key, dot), aad, plaintext, rng)
 }
 
 /// Reverses [`encrypt_reason`]. Returns `None` if authentication fails.
 #[must_use]
 pub fn decrypt_reason(key: &DataKey, dot: &Dot, aad: &[u8], encrypted: &[u8]) -> Option<Vec<u8>> {
+    decrypt_with_nonce(&reason_cipher(key, dot), aad, encrypted)
+}
+
+/// Encrypts the message of the schedule with this generation, and returns the nonce followed by the
+/// ciphertext. Each schedule has its own subkey.
+#[must_use]
+pub fn encrypt_schedule(
+    key: &DataKey,
+    schedule: Generation,
+    plaintext: &[u8],
+    rng: &dyn Rng,
+) -> Vec<u8> {
+    encrypt_with_nonce(&schedule_cipher(key, schedule), &[], plaintext, rng)
+}
+
+/// Reverses [`encrypt_schedule`]. Returns `None` if authentication fails.
+#[must_use]
+pub fn decrypt_schedule(key: &DataKey, schedule: Generation, encrypted: &[u8]) -> Option<Vec<u8>> {
+    decrypt_with_nonce(&schedule_cipher(key, schedule), &[], encrypted)
+}
+
+fn encrypt_with_nonce(cipher: &Aes256Gcm, aad: &[u8], plaintext: &[u8], rng: &dyn Rng) -> Vec<u8> {
+    let nonce: [u8; NONCE_BYTES] = rng.bytes();
+    let mut encrypted = nonce.to_vec();
+    ciphers::encrypt_into(cipher, &nonce, aad, plaintext, &mut encrypted);
+    encrypted
+}
+
+fn decrypt_with_nonce(cipher: &Aes256Gcm, aad: &[u8], encrypted: &[u8]) -> Option<Vec<u8>> {
     let (nonce, bytes) = encrypted.split_first_chunk::<NONCE_BYTES>()?;
-    ciphers::decrypt(&reason_cipher(key, dot), nonce, aad, bytes)
+    ciphers::decrypt(cipher, nonce, aad, bytes)
+}
+
+fn schedule_cipher(key: &DataKey, schedule: Generation) -> Aes256Gcm {
+    ciphers::cipher(&keys::subkey(key.bytes(), &[SCHEDULE_LABEL, &schedule.0]))
 }
 
 fn reason_cipher(key: &DataKey, dot: &Dot) -> Aes256Gcm {
@@ -373,6 +404,7 @@ mod tests {
             priority: 31,
             dedup_id: Some("d".into()),
             first_id: Some([5; 16]),
+            scheduled_ms: Some(6),
             topic: Some("t".into()),
             dead_letter: Some(DeadLetterInfo {
                 source: "q".into(),
@@ -414,11 +446,11 @@ mod tests {
         let plaintext = content.to_bytes();
         assert_eq!(
             hex(&send_mac(&key, content.dedup_bytes(&plaintext), header.sender, &[1, 2, 3])),
-            "1703928e3068edb57691a978ad4be7f3df35ffcfdbda5d3f7354a1729f441e43"
+            "b9f2b31e34e3b55954224d7b51c39cc213708032f4e1d756c73a49d0e1af334a"
         );
         assert_eq!(
             hex(&copy_mac(&key, &content, &header)),
-            "8210c7a30c58300ccee665c8921f317e5e94d699e0f28ec16a2c92dbdb7e6543"
+            "c4f8f4317c42fb169c75953789b9d1734efa38427ff6b8d07a37de75deda29d3"
         );
         assert_eq!(
             hex(&conceal_dedup_key(&key, DedupKey([4; 16])).0),
@@ -435,11 +467,11 @@ mod tests {
         010d01060606060606060606060606060606060707070707070707070707070707070705616c696365ac0205\
         01ad020201040404040404040404040404040404040a14080808080808080808080808080808080808080808\
         08080808080808080808080b0c01010101010101010101010101010101011fc80d0103030303030303030303\
-        0303030303030707070707070707070707075cd081aa16e82913460849f1cbdecc0d32aa9058a2dd635cbb29\
-        281b346e0dce5f0fed16e42c15a750fd510d4b86a3652ccd3509e121890467a41ff60a41d596d3e8045a23f8\
-        5b54b7ae2d5f7fb7e5a3b011dfeb78561d4081b6fe9647010a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0b0b0b0b\
-        0b0b0b0b0b0b0b0b0b0b0b0b020c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c01020304010d0d0d0d0d0d0d0d0d0d\
-        0d0d0d0d0d0d";
+        0303030303030707070707070707070707075ed081aa16e82913460849f1cbdecc0d32aa9058a2dd635cbb29\
+        281b346e0dce5f0fed16e42c15a750fd510d4b86a3652ccd3509e1218e7167d16ff57842d496d29e6f544f80\
+        5a54b3df2d2e063601e1537b35925cab627046b08690a6c312010a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0b0b\
+        0b0b0b0b0b0b0b0b0b0b0b0b0b0b020c0c0c0c0c0c0c0c0c0c0c0c0c0c0c0c01020304010d0d0d0d0d0d0d0d\
+        0d0d0d0d0d0d0d0d";
     const GOLDEN_MAC: &str = "c4682155e4563962368019e10035b1b302219ae45c7165f25b30faee776c1b25";
     const GOLDEN_CIPHERTEXT: &str = "e78061f5e155d459473b11a58da95ef02058e368de";
 }

@@ -1,10 +1,12 @@
 #!/usr/bin/env python3
-"""Measures what priorities and fair groups cost on one node, compared with plain messages.
+"""Measures what priorities, fair groups and schedules cost on one node.
 
-    tests/bench/scheduling.py path/to/tertulia [--cases NAME ...] [--messages N]
+    tests/bench/scheduling.py path/to/tertulia [--cases NAME ...] [--messages N] [--schedules N]
 
 Each case fills a queue on a new node, restarts the node, and consumes a sample. CPU time is the node's, per message.
 Memory is the resident set, and its growth per message. The restart lasts until the first delivery.
+
+The case `schedules` spreads schedules over queues, 100 each, and lets all of them tick at once. It takes two minutes.
 """
 
 import argparse
@@ -74,16 +76,47 @@ def measure(node, case, count):
           f"memory {filled}, after the restart {restarted}", flush=True)
 
 
+def measure_schedules(node, count):
+    node.register("alice")
+    node.stop()
+    empty_bytes, queues = node.start().memory(), [f"/v1/queues/q{index}" for index in range(count // BATCH)]
+    client = node.client("alice", keep_alive=True, retry_interval=0.05)
+    # All schedules tick at the same full minute, which leaves enough time to create them.
+    tick = (int(time.time() + 20 + count * 0.004) // 60 + 1) * 60
+    config = {"cron": f"{tick // 60 % 60} * * * *", "message": {"body": "x" * 16}}
+    for queue in queues:
+        client.expect(201, "PUT", queue, {})
+        for index in range(BATCH):
+            client.expect(201, "PUT", f"{queue}/schedules/s{index}", config)
+    resident, started, started_cpu = node.memory(), time.time(), node.cpu_seconds()
+    assert started < tick - 10, "creating the schedules took too long"
+    time.sleep(tick - 1 - started)
+    idle_cpu = node.cpu_seconds()
+    idle_share = (idle_cpu - started_cpu) / (time.time() - started)
+    for queue in queues:
+        while client.expect(200, "GET", queue)["stats"]["ready"] < BATCH:
+            assert time.time() < tick + 60, "ticks are missing"
+            time.sleep(0.1)
+    print(f"schedules: memory {resident / MIB:.0f} MiB ({(resident - empty_bytes) / count:.0f} B/schedule), "
+          f"idle {idle_share:.1%} of a core, {(node.cpu_seconds() - idle_cpu) * 1e6 / count:.0f} µs/tick, "
+          f"all sent after {time.time() - tick:.1f} s", flush=True)
+
+
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("binary")
-    parser.add_argument("--cases", nargs="+", choices=CASES, default=list(CASES), help="the cases (default: all)")
+    cases = [*CASES, "schedules"]
+    parser.add_argument("--cases", nargs="+", choices=cases, default=cases, help="the cases (default: all)")
+    parser.add_argument("--schedules", type=int, default=10_000, help="the number of schedules (default: 10,000)")
     parser.add_argument("--messages", type=int, default=400_000, help="the size of the backlog (default: 400,000)")
     options = parser.parse_args()
     exit_on_sigterm()
     for case in options.cases:
         with Sandbox(options.binary) as sandbox:
-            measure(sandbox.node().start(), case, options.messages)
+            if case == "schedules":
+                measure_schedules(sandbox.node().start(), options.schedules)
+            else:
+                measure(sandbox.node().start(), case, options.messages)
 
 
 if __name__ == "__main__":

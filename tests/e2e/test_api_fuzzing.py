@@ -39,6 +39,8 @@ EXPECTED_REJECTIONS = {
         r"El parámetro \w+ viene dos veces",
         r"Falta el parámetro \w+",
     ],
+    "cron expressions and time zones have no pattern": [r"cron: (use five fields|the [a-z ]+ field is invalid)", r"time_zone: unknown time zone"],
+    "fields that are required only to create a schedule": [r"is required to create a schedule"],
     "constraints on the keys of a map": [r"is not a valid (attribute )?key; use 1 to 256"],
     "limits on tags, which include those that the queue already has": [
         r"a tag must have a key of 1 to 128 characters",
@@ -65,6 +67,8 @@ EXPECTED_REJECTIONS = {
         r"cannot be changed after the \w+ is created",
         r"`(delay|backoff_min)_seconds` \(\d+\) must not exceed",
         r"attributes and content type total \d+ bytes, which exceeds the limit",
+        r"attributes and content type total \d+ bytes, but the limit is",
+        r"the message would expire before it is due",
         r"no subscription (of the topic )?matches the message",
         r"has the same dedup_id",
         r"was already used for a different message",
@@ -77,7 +81,7 @@ EXPECTED_REJECTIONS = {
         r"La contraseña ",
     ],
     # Requests and responses share the settings schemas, which allow unknown fields so that responses can gain new ones.
-    "unknown or null fields in the settings of a queue, topic or subscription": [
+    "unknown or null fields in the settings of a queue, topic, subscription or schedule": [
         r"unknown field; check the spelling",
         r"must not be null; omit the field",
     ],

@@ -1,13 +1,26 @@
 //! A machine's simulated clocks. Boottime follows simulated time at its own rate. Wall time does
 //! too, but can also step.
 
+use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use tertulia_base::clock::Clock;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
-const WALL_START_MS: i64 = 1_780_000_000_000;
+/// With the default, the first full minute is 40 s into the run.
+static WALL_START_MS: AtomicI64 = AtomicI64::new(1_780_000_000_000);
+
+/// Shifts all clocks so that a full minute, at which schedules tick, is `ms` into the run. Call it
+/// once per process, before any clock is created.
+pub fn set_first_full_minute(ms: u64) {
+    WALL_START_MS.fetch_add(40_000 - ms as i64, Ordering::Relaxed);
+}
+
+/// Returns the time of an accurate clock.
+pub fn wall_ms() -> u64 {
+    SimClock::new(1, true).wall_ms()
+}
 
 #[derive(Debug)]
 struct State {
@@ -70,7 +83,8 @@ impl SimClock {
             rebased_at_ms: 0,
             boottime_ms: 1_000_000 + machine * 77_777,
             fast_ppm: 0,
-            wall_offset_ms: WALL_START_MS + machine as i64 * offset_per_machine_ms,
+            wall_offset_ms: WALL_START_MS.load(Ordering::Relaxed)
+                + machine as i64 * offset_per_machine_ms,
             kernel_boot_id: machine << 32,
         }))
     }

@@ -218,6 +218,7 @@ fn run(seed: u64, schedule: &Schedule) -> Report {
     let shared =
         Rc::new(Shared { prints_trace: env_number("SIM_LIVE").is_some(), ..Shared::default() });
     shared.has_accurate_clocks.set(has_accurate_clocks(seed));
+    clock::set_first_full_minute(12_000 + seed * 7_919 % 16_000);
     let mut sim = build_sim(seed);
     let cluster = Cluster::new(
         seed,

@@ -4,6 +4,7 @@
 
 mod load;
 mod receives;
+mod schedules;
 mod transfers;
 
 use crate::directed::{self, Script, TestResult, UNTIL_HEALED_MS, eventually, slow_tests};

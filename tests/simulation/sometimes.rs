@@ -62,6 +62,7 @@ pub const RETURNED_BY_TASK: &str = "a move task returned a dead letter to its so
 pub const CONTENT_DEDUPLICATED: &str = "a send was deduplicated by its body";
 pub const GROUP_LIMIT_REACHED: &str = "a group had as many leases as its limit allows";
 pub const RATE_LIMIT_REACHED: &str = "deliveries reached the rate limit";
+pub const TICK_DURING_FAULTS: &str = "a schedule ticked during the faults";
 pub const MOVED_BY_ID: &str = "a message was moved by its id";
 pub const REDRIVEN_TO_SOURCE_BY_ID: &str =
     "a message was redriven out of a dead-letter queue by its id";
@@ -109,6 +110,7 @@ const POINTS: &[&str] = &[
     MOVED_BY_TASK,
     GROUP_LIMIT_REACHED,
     RATE_LIMIT_REACHED,
+    TICK_DURING_FAULTS,
     RETURNED_BY_TASK,
     CONTENT_DEDUPLICATED,
     MOVED_BY_ID,

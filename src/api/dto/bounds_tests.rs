@@ -142,6 +142,8 @@ fn openapi_bounds_match_validation() {
     check::<super::failures::RetryRequest>(&json!({ "message_ids": ["a"] }));
     check::<browse::MoveRequest>(&json!({ "to": "a", "message_ids": ["a"] }));
     check::<move_tasks::MoveTaskRequest>(&json!({}));
+    check::<schedules::ScheduleConfig>(&json!({}));
+    check::<schedules::ScheduleMessage>(&json!({ "body_base64": "" }));
     check::<subscriptions::FilterTestRequest>(&json!({}));
     check::<browse::RescheduleRequest>(&json!({ "delay_seconds": 1 }));
     check::<settlements::LeaseExtension>(&json!({ "lease_seconds": 1 }));
@@ -160,5 +162,5 @@ fn openapi_bounds_match_validation() {
 #[test]
 fn all_bounded_types_are_listed() {
     // `SettlementRequest` has constraints that span several lists, so it is tested separately.
-    assert_eq!(bounds().len(), 23);
+    assert_eq!(bounds().len(), 25);
 }

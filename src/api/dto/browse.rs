@@ -128,6 +128,9 @@ pub struct BrowsedMessage {
     /// The AWS X-Ray trace header that the message was sent with, if any.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub aws_trace_header: Option<String>,
+    /// The time of the tick, if a schedule sent the message.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub scheduled_at: Option<Time>,
     /// A human-readable explanation of why the message can or cannot be delivered.
     pub explanation: String,
 }
@@ -166,6 +169,7 @@ impl BrowsedMessage {
             topic: content.topic,
             traceparent: content.traceparent,
             aws_trace_header: content.aws_trace_header,
+            scheduled_at: content.scheduled_ms.map(Time),
             dead_letter: content.dead_letter.map(DeadLetterInfo::from),
             explanation: message.explanation,
         }

@@ -164,6 +164,9 @@ pub struct ReceivedMessage {
     /// The AWS X-Ray trace header that the message was sent with, if any.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub aws_trace_header: Option<String>,
+    /// The time of the tick, if a schedule sent the message.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub scheduled_at: Option<Time>,
 }
 
 /// Where and why a message was dead-lettered.
@@ -244,6 +247,7 @@ impl From<broker::ReceivedMessage> for ReceivedMessage {
             topic: content.topic,
             traceparent: content.traceparent,
             aws_trace_header: content.aws_trace_header,
+            scheduled_at: content.scheduled_ms.map(Time),
             dead_letter: content.dead_letter.map(DeadLetterInfo::from),
         }
     }

@@ -17,6 +17,7 @@ pub mod operations;
 pub mod publish;
 pub mod queues;
 pub mod scalars;
+pub mod schedules;
 pub mod sessions;
 pub mod settings;
 pub mod settlements;
@@ -64,6 +65,8 @@ pub fn bounds() -> Vec<(String, &'static [Bound])> {
         entry::<failures::RetryRequest>(),
         entry::<browse::MoveRequest>(),
         entry::<move_tasks::MoveTaskRequest>(),
+        entry::<schedules::ScheduleConfig>(),
+        entry::<schedules::ScheduleMessage>(),
         entry::<subscriptions::FilterTestRequest>(),
         entry::<browse::RescheduleRequest>(),
         entry::<settlements::LeaseExtension>(),

@@ -89,7 +89,7 @@ pub struct UserQuotas {
     /// The maximum total size of those messages, in bytes.
     #[serde(default, deserialize_with = "non_null", skip_serializing_if = "Option::is_none")]
     pub bytes: Option<i64>,
-    /// The maximum number of queues, topics and subscriptions that the user can own.
+    /// The maximum number of queues, topics, subscriptions and schedules that the user can have.
     #[serde(default, deserialize_with = "non_null", skip_serializing_if = "Option::is_none")]
     pub queues: Option<i64>,
     /// The maximum number of requests and WebSocket frames per second, enforced on each node
@@ -133,7 +133,7 @@ pub struct UserUsage {
     pub messages: i64,
     /// The total stored size of those messages, in bytes.
     pub bytes: i64,
-    /// The number of queues, topics and subscriptions that the user owns.
+    /// The number of queues, topics, subscriptions and schedules that the user has.
     pub queues: i64,
 }
 

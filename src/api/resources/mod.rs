@@ -8,6 +8,7 @@ pub mod messages;
 pub mod move_tasks;
 pub mod operations;
 pub mod queues;
+pub mod schedules;
 pub mod sessions;
 pub mod settlements;
 pub mod stats;
@@ -35,6 +36,7 @@ pub type Resources = (
     topics::TopicGrantRoutes,
     subscriptions::SubscriptionRoutes,
     topic_messages::TopicMessageRoutes,
+    (schedules::QueueScheduleRoutes, schedules::TopicScheduleRoutes),
     stats::StatsRoutes,
     EventRoutes,
     operations::OperatorRoutes,
@@ -53,6 +55,7 @@ pub const RESOURCES: Resources = (
     topics::TopicGrantRoutes,
     subscriptions::SubscriptionRoutes,
     topic_messages::TopicMessageRoutes,
+    (schedules::QueueScheduleRoutes, schedules::TopicScheduleRoutes),
     stats::StatsRoutes,
     EventRoutes,
     operations::OperatorRoutes,

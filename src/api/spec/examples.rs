@@ -40,6 +40,10 @@ pub fn request(operation: &str) -> Option<&'static str> {
         }
         "move_messages" => r#"{"to": "parked", "max_messages": 100}"#,
         "start_move_task" => r#"{"max_messages_per_second": 50}"#,
+        "put_queue_schedule" | "put_topic_schedule" => {
+            r#"{"cron": "0 3 * * *", "time_zone": "Europe/Madrid", "message": {"body": "report"}}"#
+        }
+        "update_queue_schedule" | "update_topic_schedule" => r#"{"paused": false}"#,
         "test_filters" => {
             r#"{"routing_key": "sports.football", "filter": {"routing_key": "*.football"}}"#
         }
@@ -114,6 +118,7 @@ pub fn path_parameter(operation: &str, name: &str) -> Option<&'static str> {
         (_, "receipt") => "AQ9fX3JlY2VpcHRfX2Zyb21fX3JlY2VpdmU",
         (_, "message_id") => "Xk2abcdefgh",
         (_, "consumer_id") => "5f0c1d2e3a4b5c6d7e8f9a0b1c2d3e4f",
+        (_, "schedule") => "nightly",
         (_, "task_id") => "bW92ZV90YXNrX29yZGVycw",
         (_, "session_id") => "c2Vzc2lvbl9vZl9hbGljZQ",
         (_, "api_key_id") => "YXBpX2tleV9vZl9hbGljZQ",
@@ -159,6 +164,11 @@ const SUBSCRIPTION: &str = r#"{"topic": "news", "name": "sports", "owner": "alic
 const MOVE_TASK: &str = r#"{"task_id": "bW92ZV90YXNrX29yZGVycw", "state": "running",
     "max_messages_per_second": 50, "started_by": "alice", "started_at": "2026-01-02T03:04:05.678Z",
     "total_count": 1200, "moved_count": 350, "skipped_count": 0}"#;
+const SCHEDULE: &str = r#"{"name": "nightly", "sender": "alice", "status": "active",
+    "next_at": "2026-01-03T02:00:00.000Z", "created_at": "2026-01-02T03:04:05.678Z",
+    "updated_at": "2026-01-02T03:04:05.678Z", "etag": "c2NoZWR1bGVfbmlnaHRseQ",
+    "config": {"cron": "0 3 * * *", "time_zone": "Europe/Madrid", $MESSAGE"catch_up_seconds": 300,
+    "paused": false}}"#;
 const GRANT: &str = r#"{"username": "*", "permissions": ["send", "receive"], "granted_by": "alice",
     "granted_at": "2026-01-02T03:04:05.678Z"}"#;
 
@@ -231,6 +241,8 @@ pub fn response(schema: &str) -> Option<String> {
         "MessagePage" => page(MESSAGE),
         "MoveTaskView" => MOVE_TASK.to_owned(),
         "MoveTaskList" => page(MOVE_TASK),
+        "ScheduleView" => SCHEDULE.replace("$MESSAGE", r#""message": {"body": "report"}, "#),
+        "ScheduleList" => page(&SCHEDULE.replace("$MESSAGE", "")),
         "GrantView" => GRANT.to_owned(),
         "GrantPage" => page(GRANT),
         other => return message_or_status_response(other),

@@ -14,7 +14,7 @@ pub enum Quota {
     Messages,
     /// The total size of those messages.
     Bytes,
-    /// Queues, topics and subscriptions that the user owns.
+    /// Queues, topics and subscriptions that the user owns, and schedules that it is the sender of.
     Queues,
     /// Requests per second, counted per node.
     RequestsPerSecond,
@@ -130,13 +130,14 @@ impl Access {
         result.map_err(|_| user.exceeded_error(Quota::RequestsPerSecond, limit))
     }
 
-    /// Returns the number of queues, topics and subscriptions that a user owns.
+    /// Returns the number of objects that count toward a user's `queues` quota.
     pub(crate) fn count_objects(&self, user: UserId) -> u64 {
         let streams = self.catalog.count_queues_of(user) + self.catalog.count_topics_of(user);
-        (streams + self.catalog.count_subscriptions_owned_by(user)) as u64
+        let subscriptions = self.catalog.count_subscriptions_owned_by(user);
+        (streams + subscriptions + self.catalog.count_schedules_sent_by(user)) as u64
     }
 
-    /// Fails if `additional` more queues, topics or subscriptions would exceed the user's quota.
+    /// Fails if `additional` more such objects would exceed the user's quota.
     pub(crate) fn check_queue_quota(&self, user: UserId, additional: usize) -> BrokerResult<()> {
         match self.user_quotas(user) {
             Some(quotas) if additional > 0 => {

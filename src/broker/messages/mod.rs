@@ -17,6 +17,7 @@ pub mod redrive;
 pub(super) mod replica_errors;
 pub mod reschedule;
 mod retry;
+pub mod schedules;
 pub mod send;
 pub mod settle;
 pub mod sources;
@@ -34,6 +35,7 @@ use tertulia_base::limits::CONSUMERS_WAITING_MAX;
 use tertulia_base::memory::{Account, Memory};
 use tertulia_base::shares::FairPool;
 use tertulia_metadata::{Catalog, Registers};
+use tertulia_protocol::record::Record;
 use tertulia_replication::maintenance::Maintenance;
 use tertulia_replication::operations::Operations;
 use tertulia_replication::quorum::coordinator::Coordinator;
@@ -98,6 +100,13 @@ impl Messaging {
             meters: usage::Meters::default(),
             failure_rates: stats::FailureRates::default(),
         }
+    }
+
+    /// Returns whether this node is the dispatcher of a live queue or topic.
+    fn dispatches(&self, record: &Record) -> bool {
+        self.objects.live_stream(record).is_some_and(|stream| {
+            self.coordinator.is_replica(&stream) && self.coordinator.is_dispatcher(&stream)
+        })
     }
 
     /// Returns the memory account that is charged for the caller's messages and consumers.

@@ -2,10 +2,8 @@
 
 use super::Messaging;
 use super::send::{Durability, OutgoingMessage, SendResult, SendStatus, SendTarget, Validation};
-use crate::{Address, BrokerError, BrokerResult, Caller};
-use tertulia_base::names::TopicName;
+use crate::{BrokerError, BrokerResult, Caller};
 use tertulia_protocol::record::{Permission, Record, Topic};
-use tertulia_protocol::settings::DedupScope;
 use tertulia_replication::operations::send::{Sender, StoreOutcome};
 
 /// The result of publishing one message.
@@ -36,18 +34,8 @@ impl Messaging {
             |_: &Record, it: &Topic| self.access.require(caller, topic, it, Permission::Publish);
         let (_, record) = self.objects.find_object(caller, topic, authorize).await?;
         let value = record.topic().ok_or(BrokerError::TopicNotFound)?;
-        let topic_name = TopicName::parse(topic).map_err(|_| BrokerError::TopicNotFound)?;
         let stream = self.objects.stream_ref(&record, value)?;
-        let target = SendTarget {
-            address: Address::Topic(topic_name),
-            generation: record.generation,
-            config: value.config.clone(),
-            delay_seconds: 0,
-            purges: 0,
-            content_dedup: false,
-            dedup_scope: DedupScope::Sender,
-            key: stream.key.clone(),
-        };
+        let target = SendTarget::for_topic(topic, &stream, value)?;
         let (accepted, validations) = self.prepare_batch(caller, &target, messages, key)?;
         self.charge_owner(value.owner, &accepted).await?;
         let outcomes = if accepted.is_empty() {

@@ -6,12 +6,13 @@ use crate::access::permissions::parse_queue_name;
 use crate::{Address, BrokerError, BrokerResult, Caller, FieldViolation};
 use sha2::{Digest as _, Sha256};
 use tertulia_base::env::run_cpu_bound;
-use tertulia_base::ids::Generation;
+use tertulia_base::ids::{Generation, UserId};
 use tertulia_base::limits;
+use tertulia_base::names::TopicName;
 use tertulia_protocol::crdt::dot::{DedupKey, SendKey};
 use tertulia_protocol::message::envelope::{Body, Content};
 use tertulia_protocol::op;
-use tertulia_protocol::record::{DeletionState, Permission, Queue, Record};
+use tertulia_protocol::record::{DeletionState, Permission, Queue, Record, Topic};
 use tertulia_protocol::settings::{DedupScope, TopicConfig};
 use tertulia_replication::operations::send::{Dedup, NewMessage, Sender, StoreOutcome};
 use tertulia_replication::quorum::coordinator::StreamRef;
@@ -112,9 +113,9 @@ pub(crate) struct SendTarget {
 }
 
 impl SendTarget {
-    fn for_queue(name: tertulia_base::names::QueueName, stream: &StreamRef, queue: &Queue) -> Self {
-        Self {
-            address: Address::Queue(name),
+    pub(super) fn for_queue(name: &str, stream: &StreamRef, queue: &Queue) -> BrokerResult<Self> {
+        Ok(Self {
+            address: Address::Queue(parse_queue_name(name)?),
             generation: stream.generation,
             config: queue.config.retention(),
             delay_seconds: queue.config.delay_seconds,
@@ -122,7 +123,21 @@ impl SendTarget {
             content_dedup: queue.config.content_dedup && queue.config.dedup_window_seconds > 0,
             dedup_scope: queue.config.dedup_scope,
             key: stream.key.clone(),
-        }
+        })
+    }
+
+    pub(super) fn for_topic(name: &str, stream: &StreamRef, topic: &Topic) -> BrokerResult<Self> {
+        let name = TopicName::parse(name).map_err(|_| BrokerError::TopicNotFound)?;
+        Ok(Self {
+            address: Address::Topic(name),
+            generation: stream.generation,
+            config: topic.config.clone(),
+            delay_seconds: 0,
+            purges: 0,
+            content_dedup: false,
+            dedup_scope: DedupScope::Sender,
+            key: stream.key.clone(),
+        })
     }
 
     /// Completes a message according to the deduplication settings.
@@ -164,7 +179,7 @@ impl Messaging {
         let (_, record) = self.objects.find_object(caller, queue, authorize).await?;
         let value = record.queue().ok_or(BrokerError::QueueNotFound)?;
         let stream = self.objects.stream_ref(&record, value)?;
-        let target = SendTarget::for_queue(parse_queue_name(queue)?, &stream, value);
+        let target = SendTarget::for_queue(queue, &stream, value)?;
         let (accepted, validations) = self.prepare_batch(caller, &target, messages, key)?;
         self.charge_owner(value.owner, &accepted).await?;
         let outcomes = if accepted.is_empty() {
@@ -201,7 +216,7 @@ impl Messaging {
         let (mut accepted, mut validations) = (Vec::new(), Vec::new());
         for (index, message) in (0u32..).zip(messages) {
             let dedup_id = message.dedup_id.clone();
-            let new_message = self.to_new_message(caller, target, message, key, index);
+            let new_message = self.to_new_message(caller.user, target, message, key, index);
             let size = new_message.content.size();
             if size > max {
                 validations.push(Validation::Rejected(BrokerError::TooLarge { size, limit }));
@@ -213,9 +228,9 @@ impl Messaging {
         Ok((accepted, validations))
     }
 
-    fn to_new_message(
+    pub(super) fn to_new_message(
         &self,
-        caller: &Caller,
+        sender: UserId,
         target: &SendTarget,
         message: OutgoingMessage,
         key: Option<&str>,
@@ -239,7 +254,7 @@ impl Messaging {
             (None, None) => None,
         };
         let dedup_key =
-            send_key.map(|key| DedupKey::new(target.generation, target.purges, caller.user, key));
+            send_key.map(|key| DedupKey::new(target.generation, target.purges, sender, key));
         NewMessage {
             dedup: dedup_key.map(|key| Dedup::Key(conceal_dedup_key(&target.key, key))),
             ignores_mismatch: message.ignores_mismatch && message.dedup_id.is_some(),
@@ -331,7 +346,7 @@ fn reject_dedup_keys(messages: &[OutgoingMessage], key: Option<&str>) -> BrokerR
 }
 
 /// Rejects times beyond the stream's retention, and messages that would expire before they are due.
-fn check_delays_and_ttls(
+pub(super) fn check_delays_and_ttls(
     messages: &[OutgoingMessage],
     target: &SendTarget,
     now_ms: u64,

@@ -254,6 +254,7 @@ impl Objects {
         }
         self.seal_data::<T>(key, sealed, SealScope::All).await?;
         self.delete_dependents(sealed.generation).await?;
+        self.delete_schedules(sealed.generation).await?;
         if T::KIND == Kind::Topic {
             self.free_subscription_set(sealed.generation).await?;
         }

@@ -51,6 +51,14 @@ impl DedupKey {
             }
         }))
     }
+
+    /// Returns the key of the tick at `at_ms` of the schedule with this generation. A purge does
+    /// not change it, or the tick could be sent again [F60].
+    #[must_use]
+    pub fn for_tick(schedule: Generation, at_ms: u64) -> Self {
+        let hash = Sha256::new().chain_update(b"tertulia/1 tick").chain_update(schedule.0);
+        Self(truncate_hash(hash.chain_update(at_ms.to_be_bytes())))
+    }
 }
 
 /// The time span during which a send occupies its key. The coordinator sets it, so it is the same

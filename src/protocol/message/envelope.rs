@@ -45,7 +45,9 @@ impl Body {
         self.len() == 0
     }
 
-    fn default_content_type(&self) -> &'static str {
+    /// Returns the media type that applies if the sender specifies none.
+    #[must_use]
+    pub fn default_content_type(&self) -> &'static str {
         match self {
             Self::Text(_) => "text/plain;charset=utf-8",
             Self::Binary(_) => "application/octet-stream",
@@ -80,6 +82,8 @@ pub struct Content {
     pub dedup_id: Option<String>,
     /// The UUID that the message had before it was first moved or dead-lettered to another queue.
     pub first_id: Option<[u8; 16]>,
+    /// The tick at which a schedule sent the message, in wall-clock ms.
+    pub scheduled_ms: Option<u64>,
     /// The topic that the message was published to, if it arrived through a link.
     pub topic: Option<String>,
     /// Where and why the message was dead-lettered, if it was moved to this queue as a dead letter.
@@ -147,6 +151,7 @@ impl Content {
             priority: 0,
             dedup_id: None,
             first_id: None,
+            scheduled_ms: None,
             topic: None,
             dead_letter: None,
             traceparent: None,
@@ -419,13 +424,13 @@ mod tests {
             ..Content::new(Body::Text("a".into()))
         };
         // The fields are body, content type, attributes, their types, routing key, group, priority,
-        // deduplication id, first id, topic and dead letter info.
+        // deduplication id, first id, tick, topic and dead letter info.
         let bytes = [
             &[0, 1][..],
             b"a",
             &[1],
             b"b",
-            &[0; 8],
+            &[0; 9],
             &[1, 1],
             b"q",
             &[1, 3, 1, 0, 1, 3],
@@ -441,7 +446,7 @@ mod tests {
         for (content, suffix) in [(untraced, &[0, 0][..]), (traced, &[1, 1, b't', 1, 1, b'x'])] {
             assert_eq!(content.to_bytes(), [&bytes[..], suffix].concat());
             assert_eq!(content.dedup_bytes(&content.to_bytes()), bytes);
-            assert_eq!(content.copy_bytes(), bytes[..13]);
+            assert_eq!(content.copy_bytes(), bytes[..14]);
             assert!(!format!("{content:?}").contains("why"));
             assert_eq!(Content::from_bytes(Format::V1, &content.to_bytes()), Some(content));
         }

@@ -51,7 +51,7 @@ fixed_struct!(Encode + Decode for Original { stream, reader, dot, dead_letter_li
 // `dedup_bytes` relies on the trace contexts being last.
 fixed_struct!(Encode + Decode for Content {
     body, content_type, attributes, attribute_types, routing_key, group, priority, dedup_id,
-    first_id, topic, dead_letter, traceparent, aws_trace_header
+    first_id, scheduled_ms, topic, dead_letter, traceparent, aws_trace_header
 });
 fixed_enum!(Encode + Decode for Body { 0 => Text(text), 1 => Binary(bytes) });
 fixed_struct!(Encode + Decode for DeadLetterInfo {
@@ -108,6 +108,7 @@ impl Content {
             priority,
             dedup_id,
             first_id,
+            scheduled_ms,
             topic,
             dead_letter: _,
             traceparent: _,
@@ -125,6 +126,7 @@ impl Content {
                 priority,
                 dedup_id,
                 first_id,
+                scheduled_ms,
                 topic,
             ],
             capacity,

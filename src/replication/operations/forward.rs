@@ -159,7 +159,7 @@ impl Operations {
         let window_ms =
             self.replica.bounds(stream.generation).map_or(0, |(_, it)| it.dedup_window_ms);
         let is_repeatable = messages.iter().all(|message| match message.dedup {
-            Some(Dedup::Generated(_)) => true,
+            Some(Dedup::Generated(_) | Dedup::Tick(_)) => true,
             Some(Dedup::Key(_)) => window_ms >= RETRY_WINDOW_MS,
             Some(Dedup::Copy(..)) | None => !rule_on(Rule::RetriedSendsKeepTheirId),
         });

@@ -8,6 +8,7 @@ use super::{Replica, StoreFailed};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tertulia_base::ids::SubscriptionId;
+use tertulia_base::rules::{Rule, rule_on};
 use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::crdt::dot::{DedupKey, DedupWindow, Dot, KeyedId};
 use tertulia_protocol::message::envelope::Envelope;
@@ -26,6 +27,8 @@ pub enum IdSource {
     Keyed(DedupKey, [u8; 32]),
     /// Like `Keyed`, but the window is given, so that every coordinator derives the same id.
     Generated(DedupWindow, [u8; 32]),
+    /// Like `Generated`, but the message is rejected outside its window [F61].
+    Tick(DedupWindow, [u8; 32]),
 }
 
 /// The values that a replica assigns to a new message.
@@ -85,6 +88,13 @@ impl Replica {
                         keyed(DedupWindow::new(*key, sent_ms, bounds.dedup_window_ms), content_mac)
                     }
                     IdSource::Generated(window, content_mac) => keyed(*window, content_mac),
+                    IdSource::Tick(window, content_mac) => {
+                        let is_open = (window.from_ms..window.until_ms).contains(&sent_ms);
+                        if !is_open && rule_on(Rule::TicksAreStoredInTheirWindow) {
+                            return Err(ReplicaError::Behind);
+                        }
+                        keyed(*window, content_mac)
+                    }
                 };
                 envelopes.push(encrypt(i, Assignment { position, sent_ms, dedup }));
             }

@@ -395,7 +395,22 @@ impl Fixture {
             }
             _ => {}
         }
+        self.prepare_schedule(operation, &mut path, &mut body).await;
         (path.replace("{username}", "owner"), body, auth)
+    }
+
+    /// Creates the schedule that an operation needs. An update changes more than `paused`.
+    async fn prepare_schedule(&self, operation: &Operation, path: &mut String, body: &mut Value) {
+        if path.contains("{schedule}") {
+            *path = path.replace("{schedule}", "nightly");
+            let config = json!({ "cron": "@yearly", "message": { "body": "a" } });
+            if !operation.id.starts_with("put_") {
+                self.call_ok("PUT", path, &self.callers["owner"], config).await;
+            }
+            if operation.id.starts_with("update_") {
+                *body = json!({ "cron": "@monthly" });
+            }
+        }
     }
 
     /// Returns whether the caller authenticates with its own session.

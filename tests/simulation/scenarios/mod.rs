@@ -1,5 +1,5 @@
 //! Scenarios that check their own invariants: key reuse, key races, moves, timers, listings, group
-//! order, retries, scheduling, management and credentials.
+//! order, retries, scheduling, schedules, management and credentials.
 //!
 //! The checker in `common::check` identifies a message by its queue and body. These scenarios send
 //! the same body several times or move it between queues, so each keeps its own records and checks
@@ -12,20 +12,20 @@ mod move_tasks;
 mod moves;
 mod order;
 mod retries;
+mod schedules;
 mod scheduling;
 mod tags;
 mod timers;
 
 pub use credentials::oidc_settings;
 
-use crate::clock::{SimClock, parse_ms};
+use crate::clock::{parse_ms, wall_ms};
 use crate::common::reply::{Reply, is_empty};
 use crate::connection::Connection;
 use crate::workload::{Client, DRAIN_TIMEOUT, Shared};
 use hyper::Method;
 use serde_json::{Value, json};
 use std::rc::Rc;
-use tertulia_base::clock::Clock as _;
 use tokio::task::{JoinHandle, spawn_local};
 
 /// The maximum difference between a deadline as the nodes see it and as a client sees it.
@@ -42,10 +42,12 @@ fn now_ms() -> u64 {
 struct Delivery {
     source: &'static str,
     id: String,
+    uuid: String,
     body: String,
     receipt: String,
     failure_count: u64,
     priority: u64,
+    scheduled_ms: Option<u64>,
     /// The time at which the receive request started.
     started_ms: u64,
     returned_ms: u64,
@@ -88,10 +90,20 @@ impl Session {
         let Reply::Response(200, response) = reply else { return Vec::new() };
         let delivery = |message: &Value| {
             self.check_first_receive_time(message);
-            let [id, body, receipt] = ["id", "body", "receipt"].map(|field| text(&message[field]));
-            let failure_count = message["failure_count"].as_u64().unwrap();
-            let (priority, returned_ms) = (message["priority"].as_u64().unwrap_or(0), now_ms());
-            Delivery { source, id, body, receipt, failure_count, priority, started_ms, returned_ms }
+            let [id, uuid, body, receipt] =
+                ["id", "uuid", "body", "receipt"].map(|field| text(&message[field]));
+            Delivery {
+                source,
+                id,
+                uuid,
+                body,
+                receipt,
+                failure_count: message["failure_count"].as_u64().unwrap(),
+                priority: message["priority"].as_u64().unwrap_or(0),
+                scheduled_ms: message.get("scheduled_at").map(parse_ms),
+                started_ms,
+                returned_ms: now_ms(),
+            }
         };
         response["messages"].as_array().unwrap().iter().map(delivery).collect()
     }
@@ -99,7 +111,7 @@ impl Session {
     /// Checks that a message was first received between its send and now.
     fn check_first_receive_time(&self, message: &Value) {
         let [sent_ms, first_ms] = ["sent_at", "first_received_at"].map(|it| parse_ms(&message[it]));
-        let wall_ms = SimClock::new(1, true).wall_ms();
+        let wall_ms = wall_ms();
         let is_plausible = (sent_ms - TOLERANCE_MS..wall_ms + TOLERANCE_MS).contains(&first_ms);
         if !is_plausible && self.has_accurate_clocks() {
             self.record_violation(format!("first_receive_time: at {wall_ms} ms: {message}"));
@@ -218,6 +230,7 @@ pub fn start(shared: &Rc<Shared>, seed: u64, nodes: usize) -> Vec<JoinHandle<()>
             spawn_local(retries::on_subscription(session(16))),
             spawn_local(keys::derive_from_content([36, 37].map(session))),
             spawn_local(move_tasks::run(session(35))),
+            spawn_local(schedules::run([53, 54].map(session))),
         ]);
     }
     tasks

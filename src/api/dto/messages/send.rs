@@ -104,13 +104,14 @@ impl Validate for OutgoingMessage {
         bound("body_base64", Constraint::Base64),
         bound("content_type", Constraint::Printable(1, limits::CONTENT_TYPE_CHARS_MAX)),
         bound("attributes", Constraint::Map(limits::ATTRIBUTES_MAX, usize::MAX)),
-        bound("aws_trace_header", Constraint::Printable(1, limits::AWS_TRACE_HEADER_CHARS_MAX)),
         bound("routing_key", Constraint::RoutingKey(limits::ROUTING_KEY_CHARS_MAX)),
         bound("group_id", Constraint::Text(1, limits::KEY_CHARS_MAX)),
         bound("priority", Constraint::Number(0, limits::PRIORITY_MAX as i64)),
-        bound("dedup_id", Constraint::Text(1, limits::KEY_CHARS_MAX)),
         bound("delay_seconds", Constraint::Number(0, limits::DELAY_SECONDS_MAX as i64)),
         bound("ttl_seconds", Constraint::Number(1, limits::DELAY_SECONDS_MAX as i64)),
+        // The message of a schedule has all fields but these two.
+        bound("dedup_id", Constraint::Text(1, limits::KEY_CHARS_MAX)),
+        bound("aws_trace_header", Constraint::Printable(1, limits::AWS_TRACE_HEADER_CHARS_MAX)),
     ];
 
     fn validate(&self, violations: &mut Violations) {

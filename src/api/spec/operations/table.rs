@@ -177,6 +177,20 @@ operations! {
         [200 "The task, which is no longer running."] [FORBIDDEN, QUEUE_NOT_FOUND, MOVE_TASK_NOT_FOUND]
         "Moved messages stay in their destination, and a batch that is in progress finishes. A \
         task that has already ended is not changed.";
+    list_queue_schedules GET "/v1/queues/{queue}/schedules" queues QueuePermission("manage");
+        [200 "The schedules, without their messages."] [FORBIDDEN, QUEUE_NOT_FOUND] "";
+    put_queue_schedule PUT "/v1/queues/{queue}/schedules/{schedule}" queues QueuePermission("manage");
+        body etag [201 "The new schedule.", 200 "The schedule already exists with these settings."]
+        [FORBIDDEN, QUEUE_NOT_FOUND, CONFIG_CONFLICT, DRAINING, QUOTA_EXCEEDED]
+        "Also requires `send`. Each tick sends one message in your name, while you have both permissions.";
+    get_queue_schedule GET "/v1/queues/{queue}/schedules/{schedule}" queues QueuePermission("manage");
+        etag [200 "The schedule."] [FORBIDDEN, QUEUE_NOT_FOUND, SCHEDULE_NOT_FOUND] "";
+    update_queue_schedule PATCH "/v1/queues/{queue}/schedules/{schedule}" queues QueuePermission("manage");
+        body etag [200 "The updated schedule."]
+        [FORBIDDEN, QUEUE_NOT_FOUND, SCHEDULE_NOT_FOUND, PRECONDITION_FAILED, QUOTA_EXCEEDED]
+        "Setting any field other than `paused` also requires `send`, and makes you the sender.";
+    delete_queue_schedule DELETE "/v1/queues/{queue}/schedules/{schedule}" queues QueuePermission("manage");
+        [204 "The schedule was deleted."] [FORBIDDEN, QUEUE_NOT_FOUND, SCHEDULE_NOT_FOUND, PRECONDITION_FAILED] "";
     list_queue_grants GET "/v1/queues/{queue}/grants" queues QueueOwner;
         [200 "A page of grants, including matching pattern grants."] [NOT_OWNER, QUEUE_NOT_FOUND] "";
     put_queue_grant PUT "/v1/queues/{queue}/grants/{username}" queues QueueOwner;
@@ -288,6 +302,20 @@ operations! {
         [NOT_OWNER, TOPIC_NOT_FOUND, NOT_EMPTY, PRECONDITION_FAILED]
         "Messages that were already delivered to queues are not affected. With \
         `messages=if_empty`, the topic is deleted only if it has no messages.";
+    list_topic_schedules GET "/v1/topics/{topic}/schedules" topics TopicPermission("manage");
+        [200 "The schedules, without their messages."] [FORBIDDEN, TOPIC_NOT_FOUND] "";
+    put_topic_schedule PUT "/v1/topics/{topic}/schedules/{schedule}" topics TopicPermission("manage");
+        body etag [201 "The new schedule.", 200 "The schedule already exists with these settings."]
+        [FORBIDDEN, TOPIC_NOT_FOUND, CONFIG_CONFLICT, QUOTA_EXCEEDED]
+        "Also requires `publish`. Each tick sends one message in your name, while you have both permissions.";
+    get_topic_schedule GET "/v1/topics/{topic}/schedules/{schedule}" topics TopicPermission("manage");
+        etag [200 "The schedule."] [FORBIDDEN, TOPIC_NOT_FOUND, SCHEDULE_NOT_FOUND] "";
+    update_topic_schedule PATCH "/v1/topics/{topic}/schedules/{schedule}" topics TopicPermission("manage");
+        body etag [200 "The updated schedule."]
+        [FORBIDDEN, TOPIC_NOT_FOUND, SCHEDULE_NOT_FOUND, PRECONDITION_FAILED, QUOTA_EXCEEDED]
+        "Setting any field other than `paused` also requires `publish`, and makes you the sender.";
+    delete_topic_schedule DELETE "/v1/topics/{topic}/schedules/{schedule}" topics TopicPermission("manage");
+        [204 "The schedule was deleted."] [FORBIDDEN, TOPIC_NOT_FOUND, SCHEDULE_NOT_FOUND, PRECONDITION_FAILED] "";
     list_topic_grants GET "/v1/topics/{topic}/grants" topics TopicOwner;
         [200 "A page of grants, including matching pattern grants."] [NOT_OWNER, TOPIC_NOT_FOUND] "";
     put_topic_grant PUT "/v1/topics/{topic}/grants/{username}" topics TopicOwner;

@@ -141,12 +141,6 @@ impl Messaging {
         }
     }
 
-    fn dispatches(&self, record: &Record) -> bool {
-        self.objects.live_stream(record).is_some_and(|stream| {
-            self.coordinator.is_replica(&stream) && self.coordinator.is_dispatcher(&stream)
-        })
-    }
-
     /// Returns whether the task is still running, and this node is still responsible for it.
     fn should_continue(&self, run: &Run) -> bool {
         self.catalog.live(&run.key).is_some_and(|record| {

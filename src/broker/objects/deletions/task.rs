@@ -55,6 +55,13 @@ impl Objects {
             }
         }
         self.reconcile_subscriptions().await;
+        if let Err(error) = self.delete_orphaned_schedules().await {
+            tracing::warn!(
+                ?error,
+                "failed to delete the schedules of a deleted queue or topic; will retry"
+            );
+            last_error = Some(error.to_string());
+        }
         for (key, record) in self.draining_queues() {
             if let Err(error) = self.delete_if_drained(&key, &record).await {
                 tracing::warn!(
@@ -95,6 +102,36 @@ impl Objects {
             }
         }
         last_error
+    }
+
+    /// Returns whether a generation of a queue or topic was deleted. This node's records may be
+    /// missing or stale, so one that appears deleted is confirmed with its acceptors [R40].
+    pub(crate) async fn is_deletion_confirmed(&self, key: &RecordKey, stream: Generation) -> bool {
+        let is_gone = || {
+            let latest = self.catalog.get(key);
+            latest.is_some_and(|it| it.state == RecordState::Free || it.generation != stream)
+        };
+        is_gone() && self.registers.confirm(key).await.is_ok() && is_gone()
+    }
+
+    pub(super) async fn delete_schedules(&self, stream: Generation) -> BrokerResult<()> {
+        let keys = self.catalog.schedules_of(stream).into_iter().map(|(key, _)| key);
+        self.records.free_all(keys.collect()).await.map(drop)
+    }
+
+    /// Deletes the schedules that the deletion of their queue or topic missed.
+    async fn delete_orphaned_schedules(&self) -> BrokerResult<()> {
+        let mut streams = self.catalog.scheduled_streams();
+        streams.retain(|stream| self.catalog.stream_by_generation(*stream).is_none());
+        for stream in streams {
+            let schedules = self.catalog.schedules_of(stream);
+            if let Some(schedule) = schedules.first().and_then(|(_, record)| record.schedule())
+                && self.is_deletion_confirmed(&schedule.parent, stream).await
+            {
+                self.delete_schedules(stream).await?;
+            }
+        }
+        Ok(())
     }
 
     fn draining_queues(&self) -> Vec<(RecordKey, Arc<Record>)> {

@@ -65,9 +65,7 @@ impl Objects {
         }
     }
 
-    /// Returns whether the subscription's topic, target queue or creator was deleted. This node's
-    /// records may be missing or stale, so a topic or queue that appears deleted is confirmed with
-    /// its acceptors [R40].
+    /// Returns whether the subscription's topic, target queue or creator was deleted.
     async fn is_orphan(&self, key: &RecordKey, record: &Record) -> bool {
         let Some(subscription) = record.subscription() else { return false };
         let name = record_name(key);
@@ -76,12 +74,7 @@ impl Objects {
         let target = subscription.deliver_to.as_ref();
         let target = target.map(|it| (RecordKey::new(Kind::Queue, &*it.name), it.generation));
         for (key, generation) in [Some(topic), target].into_iter().flatten() {
-            let is_gone = || {
-                let latest = self.catalog.get(&key);
-                latest
-                    .is_some_and(|it| it.state == RecordState::Free || it.generation != generation)
-            };
-            if is_gone() && self.registers.confirm(&key).await.is_ok() && is_gone() {
+            if self.is_deletion_confirmed(&key, generation).await {
                 return true;
             }
         }

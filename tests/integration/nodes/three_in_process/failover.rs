@@ -4,10 +4,11 @@
 use super::{LEASE_MS, ReplicaCluster, content, dedup_key, id_of, keyed};
 use std::collections::BTreeSet;
 use std::time::Duration;
-use tertulia_base::ids::NodeId;
+use tertulia_base::clock::Clock as _;
+use tertulia_base::ids::{Generation, NodeId};
 use tertulia_base::limits::{OPERATION_TIMEOUT, SEND_IDS_PER_SECOND_MAX, SEND_IDS_PER_STREAM_MAX};
 use tertulia_net::health::HealthIssue;
-use tertulia_protocol::crdt::dot::Dot;
+use tertulia_protocol::crdt::dot::{DedupKey, DedupWindow, Dot};
 use tertulia_replication::operations::send::{Dedup, NewMessage, StoreOutcome};
 use tokio::time::timeout;
 
@@ -67,6 +68,21 @@ async fn f38_split_vote_does_not_wait_for_frozen_replica() {
     cluster.health(0).set(unreachable(2), false);
     cluster.release(2);
     id_of(&cluster.coordinate_at(0, keyed("k", "one")).await);
+}
+
+/// One tick was computed from a clock that was ahead. The other was held up until the replicas may
+/// have forgotten its first attempt.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn h92_f61_tick_is_stored_only_in_its_window() {
+    let cluster = ReplicaCluster::start().await;
+    let now_ms = cluster.clock(0).wall_ms();
+    for (from_ms, count) in [(now_ms + 600_000, 0), (now_ms - 601_000, 0), (now_ms - 1_000, 1)] {
+        let key = DedupKey::for_tick(Generation([1; 16]), from_ms);
+        let dedup = Some(Dedup::Tick(DedupWindow::new(key, from_ms, 600_000)));
+        let message = NewMessage { dedup, ..NewMessage::new(content("tick")) };
+        let outcome = cluster.coordinate_at(0, message).await;
+        assert_eq!(cluster.count(0).await, count, "{outcome:?}");
+    }
 }
 
 /// The batch exceeds the budget for generated ids, so a retry would store every message again.

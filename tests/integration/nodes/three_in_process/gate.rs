@@ -3,7 +3,8 @@
 use crate::common::gate::{Mutant, assert_caught, assert_documented};
 use tertulia_base::rules::Rule;
 
-const MUTANTS: [Mutant; 27] = [
+const MUTANTS: [Mutant; 28] = [
+    (Rule::TicksAreStoredInTheirWindow, "failover::h92_f61_tick_is_stored_only_in_its_window"),
     (Rule::OnlyReplicasVote, "r1_node_responding_in_place_of_member_has_no_vote"),
     (
         Rule::CorruptReplicasDoNotVote,

@@ -1,0 +1,417 @@
+//! Creates, lists, updates and deletes recurring schedules. The dispatcher of a schedule's queue or
+//! topic sends its messages (`runner`).
+
+mod change;
+mod runner;
+#[cfg(test)]
+mod tests;
+mod timetable;
+
+pub use change::{ScheduleChange, ScheduledMessage};
+
+use super::Messaging;
+use super::send::{OutgoingMessage, SendTarget, check_delays_and_ttls};
+use crate::object::Object;
+use crate::objects::key_name;
+use crate::records::{Step, free_draft};
+use crate::{BrokerError, BrokerResult, Caller, Entry, FieldViolation, check_if_match};
+use std::slice::from_ref;
+use std::sync::Arc;
+use tertulia_base::ids::{Generation, UserId};
+use tertulia_base::limits::{
+    SCHEDULE_MESSAGE_BYTES_MAX, SCHEDULES_PER_STREAM_MAX, SCHEDULES_PER_USER_MAX,
+};
+use tertulia_base::names::ScheduleName;
+use tertulia_metadata::Draft;
+use tertulia_protocol::record::{
+    DeletionState, Kind, Permission, Queue, Record, RecordKey, RecordState, Schedule, Topic, Value,
+};
+use tertulia_replication::quorum::coordinator::StreamRef;
+use timetable::Timetable;
+
+/// The queue or topic of a schedule, by its name in the request path.
+#[derive(Clone, Copy, Debug)]
+pub enum ParentName<'a> {
+    Queue(&'a str),
+    Topic(&'a str),
+}
+
+/// A schedule, as one caller may see it.
+#[derive(Clone, Debug)]
+pub struct ScheduleInfo {
+    pub entry: Entry<Schedule>,
+    /// `None` in lists, and if the caller may not send.
+    pub message: Option<ScheduledMessage>,
+    /// Why ticks are being skipped, if they are.
+    pub suspension: Option<String>,
+    /// The next tick in wall-clock ms, unless the schedule is paused.
+    pub next_ms: Option<u64>,
+}
+
+/// The live queue or topic of a schedule.
+struct Parent {
+    key: RecordKey,
+    record: Arc<Record>,
+    stream: StreamRef,
+    target: SendTarget,
+    owner: UserId,
+}
+
+impl Parent {
+    fn schedule_key(&self, name: &str) -> BrokerResult<RecordKey> {
+        ScheduleName::parse(name)
+            .map_err(|error| BrokerError::invalid("path.schedule", "name", error.to_string()))?;
+        Ok(RecordKey::schedule(self.stream.generation, name))
+    }
+
+    fn is_draining(&self) -> bool {
+        self.record.queue().is_some_and(|queue| queue.deletion == DeletionState::Drain)
+    }
+
+    fn decrypt(&self, record: &Record) -> BrokerResult<ScheduledMessage> {
+        let schedule = record.schedule().ok_or(BrokerError::ScheduleNotFound)?;
+        ScheduledMessage::decrypt(&self.stream.key, record.generation, &schedule.message)
+    }
+
+    /// Checks a message against the current settings.
+    fn check_message(&self, message: &ScheduledMessage) -> BrokerResult<()> {
+        let limit = usize::try_from(self.target.config.max_message_bytes).unwrap_or(0);
+        let (size, limit) = (message.content.size(), limit.min(SCHEDULE_MESSAGE_BYTES_MAX));
+        if size > limit {
+            let text = format!(
+                "the body, attributes and content type total {size} bytes, but the limit is \
+                 {limit} (the lower of `max_message_bytes` and 16 KiB); use a smaller message"
+            );
+            return Err(BrokerError::invalid("message", "size", text));
+        }
+        let rename = |it: FieldViolation| FieldViolation {
+            field: it.field.replace("messages[0]", "message"),
+            ..it
+        };
+        match check_delays_and_ttls(&[OutgoingMessage::from(message.clone())], &self.target, 0) {
+            Err(BrokerError::Invalid(all)) => {
+                Err(BrokerError::Invalid(all.into_iter().map(rename).collect()))
+            }
+            result => result,
+        }
+    }
+
+    fn audit(&self, caller: &Caller, event: &'static str, detail: &str) {
+        let kind = if self.key.kind == Kind::Topic { Topic::KIND_NAME } else { Queue::KIND_NAME };
+        caller.audit(event, (kind, key_name(&self.key)), detail);
+    }
+}
+
+impl Messaging {
+    /// Creates a schedule whose sender is the caller. If it exists, checks that the given settings
+    /// match instead. Returns whether the schedule was created.
+    ///
+    /// # Errors
+    /// `Invalid`, `QueueNotFound`, `TopicNotFound`, `Forbidden`, `TokenNotAllowed`, `Draining`,
+    /// `ConfigConflict`, `QuotaExceeded`, `UserQuotaExceeded`, `Overloaded`, `NotEnoughReplicas`.
+    pub async fn put_schedule(
+        &self,
+        caller: &Caller,
+        (parent, name): (ParentName<'_>, &str),
+        change: &ScheduleChange,
+    ) -> BrokerResult<(bool, ScheduleInfo)> {
+        caller.audit_attempt(&change.audit_detail());
+        let parent = self.resolve_parent(caller, parent, true).await?;
+        let (key, mut is_created) = (parent.schedule_key(name)?, false);
+        let rule = |latest: Option<&Arc<Record>>| {
+            let existing = live_schedule(latest);
+            is_created = existing.is_err();
+            let Ok((latest, schedule)) = existing else {
+                let draft = self.new_schedule_draft(caller, &parent, change)?;
+                parent.audit(caller, "create_schedule", &change.audit_detail());
+                return Ok(Step::Write(draft));
+            };
+            let timing = change.update(&schedule.timing, self.clock.wall_ms())?;
+            let message = parent.decrypt(latest)?;
+            let is_message_different = change.message.as_ref().is_some_and(|it| *it != message);
+            match change::differences(&timing, &schedule.timing, is_message_different) {
+                differences if differences.is_empty() => Ok(Step::Keep(Arc::clone(latest))),
+                differences => Err(BrokerError::ConfigConflict(differences)),
+            }
+        };
+        let guard = self.access.lock_creations(caller).await;
+        let record = self.records.update_audited(caller, &key, &[], rule).await?;
+        drop(guard);
+        Ok((is_created, self.describe_schedule(caller, &parent, name, record)?))
+    }
+
+    /// Returns a schedule.
+    ///
+    /// # Errors
+    /// `Invalid`, `QueueNotFound`, `TopicNotFound`, `ScheduleNotFound`, `Forbidden`,
+    /// `NotEnoughReplicas`.
+    pub async fn get_schedule(
+        &self,
+        caller: &Caller,
+        (parent, name): (ParentName<'_>, &str),
+    ) -> BrokerResult<ScheduleInfo> {
+        let parent = self.resolve_parent(caller, parent, false).await?;
+        let key = parent.schedule_key(name)?;
+        let record = self.records.find(&key, BrokerError::ScheduleNotFound).await?;
+        self.describe_schedule(caller, &parent, name, record)
+    }
+
+    /// Lists the schedules of a queue or topic without their messages, sorted by name.
+    ///
+    /// # Errors
+    /// `Invalid`, `QueueNotFound`, `TopicNotFound`, `Forbidden`, `NotEnoughReplicas`.
+    pub async fn list_schedules(
+        &self,
+        caller: &Caller,
+        parent: ParentName<'_>,
+    ) -> BrokerResult<Vec<ScheduleInfo>> {
+        let parent = self.resolve_parent(caller, parent, false).await?;
+        let describe = |(key, record): (RecordKey, Arc<Record>)| {
+            let info = self.describe_schedule(caller, &parent, schedule_name(&key), record)?;
+            Ok(ScheduleInfo { message: None, ..info })
+        };
+        self.catalog.schedules_of(parent.stream.generation).into_iter().map(describe).collect()
+    }
+
+    /// Changes a schedule. Unless the change only pauses or resumes it, the caller becomes its
+    /// sender. Once this returns, every later tick uses the new settings.
+    ///
+    /// # Errors
+    /// Those of [`Self::put_schedule`] other than `ConfigConflict`, and `ScheduleNotFound` and
+    /// `PreconditionFailed`.
+    pub async fn update_schedule(
+        &self,
+        caller: &Caller,
+        (parent, name): (ParentName<'_>, &str),
+        change: &ScheduleChange,
+        if_match: Option<&str>,
+    ) -> BrokerResult<ScheduleInfo> {
+        caller.audit_attempt(&change.audit_detail());
+        let parent = self.resolve_parent(caller, parent, change.redefines()).await?;
+        let key = parent.schedule_key(name)?;
+        let rule = |latest: Option<&Arc<Record>>| {
+            let (latest, current) = live_schedule(latest)?;
+            check_if_match(if_match, latest)?;
+            let (mut next, generation) = (current.clone(), latest.generation);
+            let now_ms = self.clock.wall_ms();
+            next.timing = change.update(&current.timing, now_ms)?;
+            if next.timing != current.timing {
+                next.active_since_ms = now_ms;
+            }
+            if change.redefines() && current.sender != caller.user {
+                self.check_new_sender(caller, &parent)?;
+                (next.sender, next.sender_name) = (caller.user, caller.name.to_string());
+            }
+            if let Some(message) = &change.message
+                && parent.decrypt(latest).as_ref() != Ok(message)
+            {
+                parent.check_message(message)?;
+                next.message = message.encrypt(&parent.stream.key, generation, &*self.rng);
+            }
+            if next == *current {
+                return Ok(Step::Keep(Arc::clone(latest)));
+            }
+            parent.audit(caller, "update_schedule", &change.audit_detail());
+            let value = Value::Schedule(Schedule { updated_ms: now_ms, ..next });
+            Ok(Step::Write(Draft { generation, state: RecordState::Live, value }))
+        };
+        let guard = self.access.lock_creations(caller).await;
+        let record = self.records.update_audited(caller, &key, &[], rule).await?;
+        drop(guard);
+        self.records.wait_until_propagated(&key).await?;
+        self.describe_schedule(caller, &parent, name, record)
+    }
+
+    /// Deletes a schedule. Once this returns, no later tick is sent.
+    ///
+    /// # Errors
+    /// Those of [`Self::get_schedule`], and `PreconditionFailed` and `Overloaded`.
+    pub async fn delete_schedule(
+        &self,
+        caller: &Caller,
+        (parent, name): (ParentName<'_>, &str),
+        if_match: Option<&str>,
+    ) -> BrokerResult<()> {
+        let parent = self.resolve_parent(caller, parent, false).await?;
+        let key = parent.schedule_key(name)?;
+        let rule = |latest: Option<&Arc<Record>>| {
+            let (latest, _) = live_schedule(latest)?;
+            check_if_match(if_match, latest).map(|()| Step::Write(free_draft(latest)))
+        };
+        let result = self.records.update(&key, rule).await;
+        if result.is_ok() {
+            parent.audit(caller, "delete_schedule", "");
+        }
+        // An earlier request may have deleted the schedule without reaching its dispatcher.
+        if matches!(result, Ok(_) | Err(BrokerError::ScheduleNotFound)) {
+            self.records.wait_until_propagated(&key).await?;
+        }
+        result.map(drop)
+    }
+
+    /// Looks up a queue or topic that the caller may manage and, with `must_send`, send to.
+    async fn resolve_parent(
+        &self,
+        caller: &Caller,
+        parent: ParentName<'_>,
+        must_send: bool,
+    ) -> BrokerResult<Parent> {
+        let key = match parent {
+            ParentName::Queue(name) => Queue::key(name)?,
+            ParentName::Topic(name) => Topic::key(name)?,
+        };
+        caller.require_name(key.kind, key_name(&key))?;
+        let check = || {
+            let parent = self.local_parent(&key)?;
+            self.require_on_parent(caller, &parent, must_send).map(|()| parent)
+        };
+        self.records.look_up(from_ref(&key), check).await
+    }
+
+    fn local_parent(&self, key: &RecordKey) -> BrokerResult<Parent> {
+        let not_found =
+            || if key.kind == Kind::Topic { Topic::NOT_FOUND } else { Queue::NOT_FOUND };
+        let (record, name) = (self.catalog.live(key).ok_or_else(not_found)?, key_name(key));
+        let (target, stream, owner) = match &record.value {
+            Value::Queue(queue) => {
+                let stream = self.objects.stream_ref(&record, queue)?;
+                (SendTarget::for_queue(name, &stream, queue)?, stream, queue.owner)
+            }
+            Value::Topic(topic) => {
+                let stream = self.objects.stream_ref(&record, topic)?;
+                (SendTarget::for_topic(name, &stream, topic)?, stream, topic.owner)
+            }
+            _ => return Err(not_found()),
+        };
+        Ok(Parent { key: key.clone(), record, stream, target, owner })
+    }
+
+    fn require_on_parent(
+        &self,
+        caller: &Caller,
+        parent: &Parent,
+        must_send: bool,
+    ) -> BrokerResult<()> {
+        let name = key_name(&parent.key);
+        let require = |permission| match &parent.record.value {
+            Value::Queue(queue) => self.access.require(caller, name, queue, permission),
+            Value::Topic(topic) => self.access.require(caller, name, topic, permission),
+            _ => Err(BrokerError::Internal),
+        };
+        require(Permission::Manage)?;
+        if must_send { require(send_permission(parent)) } else { Ok(()) }
+    }
+
+    /// Returns whether a user's stored permissions allow it to be the sender of a schedule.
+    fn may_be_sender(&self, user: UserId, parent: &Parent) -> bool {
+        let name = key_name(&parent.key);
+        let has = |permission| match &parent.record.value {
+            Value::Queue(queue) => self.access.user_has(user, name, queue, permission),
+            Value::Topic(topic) => self.access.user_has(user, name, topic, permission),
+            _ => false,
+        };
+        has(Permission::Manage) && has(send_permission(parent))
+    }
+
+    /// Checks that the caller may become the sender of one more schedule.
+    fn check_new_sender(&self, caller: &Caller, parent: &Parent) -> BrokerResult<()> {
+        // No token is available at a tick.
+        if caller.token().is_some() && !self.may_be_sender(caller.user, parent) {
+            let action = "authorize a schedule unless the owner has also granted the permissions \
+                          to its user";
+            return Err(BrokerError::TokenNotAllowed { action });
+        }
+        if self.catalog.count_schedules_sent_by(caller.user) >= SCHEDULES_PER_USER_MAX {
+            let (resource, limit) = ("schedules per user", SCHEDULES_PER_USER_MAX);
+            return Err(BrokerError::QuotaExceeded { resource, limit });
+        }
+        self.access.check_queue_quota(caller.user, 1)
+    }
+
+    fn new_schedule_draft(
+        &self,
+        caller: &Caller,
+        parent: &Parent,
+        change: &ScheduleChange,
+    ) -> BrokerResult<Draft> {
+        let now_ms = self.clock.wall_ms();
+        let (timing, message) = change.create(now_ms)?;
+        parent.check_message(message)?;
+        if parent.is_draining() {
+            return Err(BrokerError::Draining);
+        }
+        if self.catalog.schedules_of(parent.stream.generation).len() >= SCHEDULES_PER_STREAM_MAX {
+            let (resource, limit) = ("schedules per queue or topic", SCHEDULES_PER_STREAM_MAX);
+            return Err(BrokerError::QuotaExceeded { resource, limit });
+        }
+        self.check_new_sender(caller, parent)?;
+        let generation = Generation::random(&*self.rng);
+        let schedule = Schedule {
+            parent: parent.key.clone(),
+            stream: parent.stream.generation,
+            sender: caller.user,
+            sender_name: caller.name.to_string(),
+            timing,
+            active_since_ms: now_ms,
+            message: message.encrypt(&parent.stream.key, generation, &*self.rng),
+            created_ms: now_ms,
+            updated_ms: now_ms,
+        };
+        Ok(Draft { generation, state: RecordState::Live, value: Value::Schedule(schedule) })
+    }
+
+    /// Returns why a schedule may not send its message now, if it may not.
+    fn schedule_suspension(
+        &self,
+        parent: &Parent,
+        schedule: &Schedule,
+        message: &ScheduledMessage,
+    ) -> Option<String> {
+        if !self.may_be_sender(schedule.sender, parent) {
+            let permission = crate::access::permissions::permission_name(send_permission(parent));
+            return Some(format!(
+                "the schedule's sender is disabled or deleted, or lacks the `manage` or \
+                 `{permission}` permission; restore the sender's access, or update the schedule \
+                 to become its sender"
+            ));
+        }
+        if parent.is_draining() {
+            return Some("the queue is draining and accepts no new messages".to_owned());
+        }
+        let Err(BrokerError::Invalid(violations)) = parent.check_message(message) else {
+            return None;
+        };
+        violations.first().map(|it| format!("{}: {}", it.field, it.message))
+    }
+
+    fn describe_schedule(
+        &self,
+        caller: &Caller,
+        parent: &Parent,
+        name: &str,
+        record: Arc<Record>,
+    ) -> BrokerResult<ScheduleInfo> {
+        let (message, value) = (parent.decrypt(&record)?, live_schedule(Some(&record))?.1.clone());
+        let timetable = Timetable::parse(&value.timing).ok().filter(|_| !value.timing.paused);
+        Ok(ScheduleInfo {
+            suspension: self.schedule_suspension(parent, &value, &message),
+            message: self.require_on_parent(caller, parent, true).is_ok().then_some(message),
+            next_ms: timetable.and_then(|it| it.next(self.clock.wall_ms())),
+            entry: Entry { name: name.to_owned(), record, value },
+        })
+    }
+}
+
+fn send_permission(parent: &Parent) -> Permission {
+    if parent.key.kind == Kind::Topic { Permission::Publish } else { Permission::Send }
+}
+
+fn schedule_name(key: &RecordKey) -> &str {
+    key_name(key).split_once('/').map_or("", |(_, name)| name)
+}
+
+fn live_schedule(latest: Option<&Arc<Record>>) -> BrokerResult<(&Arc<Record>, &Schedule)> {
+    latest
+        .and_then(|record| Some((record, record.schedule()?)))
+        .ok_or(BrokerError::ScheduleNotFound)
+}

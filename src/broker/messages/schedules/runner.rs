@@ -1,0 +1,284 @@
+//! Sends the ticks of the schedules whose queue or topic this node dispatches.
+//!
+//! Progress is not stored. A node that takes over sends the latest tick again, and the replicas
+//! recognize it by its deduplication key [F60].
+
+use super::timetable::Timetable;
+use super::{Parent, ScheduledMessage, live_schedule, schedule_name};
+use crate::messages::Messaging;
+use crate::objects::key_name;
+use crate::{BrokerError, BrokerResult, Outcome};
+use futures_util::FutureExt as _;
+use futures_util::stream::{self, FuturesUnordered, StreamExt as _};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+use tertulia_base::ids::Generation;
+use tertulia_base::rules::{Rule, rule_on};
+use tertulia_base::tasks::Task;
+use tertulia_protocol::crdt::dot::{DedupKey, DedupWindow};
+use tertulia_protocol::record::{Kind, Record, RecordKey, Schedule};
+use tertulia_replication::operations::send::{Dedup, NewMessage, Sender, StoreOutcome};
+use tokio::time::{Instant, sleep_until};
+
+/// The maximum number of queues and topics to which a node sends ticks concurrently.
+const STREAMS_MAX: usize = 64;
+/// The maximum number of ticks that are sent concurrently to one queue or topic.
+const SENDS_PER_STREAM_MAX: usize = 16;
+/// How long a tick's key stays taken after the last attempt to send it may start. This covers that
+/// attempt and the differences between the nodes' clocks.
+const KEY_GRACE_MS: u64 = 60_000;
+/// The pause after a tick's first failure. It doubles up to the maximum, with random jitter.
+const RETRY_DELAY_MS: u64 = 500;
+const RETRY_DELAY_MAX_MS: u64 = 8_000;
+/// A clock that is set back by more than this is taken to have been wrong. After a smaller step,
+/// the schedule waits for the clock to catch up instead of repeating ticks.
+const CLOCK_CORRECTION_MS: u64 = 3_600_000;
+
+/// One occurrence of a schedule. Times are in ms on the cluster clock.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Tick {
+    pub(super) at_ms: u64,
+    /// When the tick is skipped: at the next tick, or at the end of the catch-up period.
+    pub(super) deadline_ms: u64,
+}
+
+/// What this node knows about a schedule that it runs.
+#[derive(Default)]
+pub(super) struct Timer {
+    /// The version of the record from which `period` was computed.
+    version: u64,
+    /// From the latest tick to the next one.
+    period: Range<u64>,
+    /// The last tick that was sent or skipped.
+    done_ms: u64,
+    failure: Option<Failure>,
+}
+
+/// The failed attempts to send a tick.
+struct Failure {
+    tick: Tick,
+    count: u32,
+    retry_at: Instant,
+    error: String,
+}
+
+impl Timer {
+    /// Returns the tick to send at `now_ms`, if there is one.
+    pub(super) fn due(&mut self, record: &Record, now_ms: u64) -> Option<Tick> {
+        let schedule = record.schedule()?;
+        if self.version != record.version || !self.period.contains(&now_ms) {
+            let timetable = Timetable::parse(&schedule.timing).ok()?;
+            self.period = timetable.latest(now_ms).unwrap_or(0)..timetable.next(now_ms)?;
+            self.version = record.version;
+        }
+        let catch_up_ms = u64::from(schedule.timing.catch_up_seconds) * 1_000;
+        let at_ms = self.period.start;
+        let tick = Tick { at_ms, deadline_ms: self.period.end.min(at_ms + catch_up_ms) };
+        let is_covered_by = |ms: u64| (at_ms..now_ms + CLOCK_CORRECTION_MS).contains(&ms);
+        let is_past = is_covered_by(self.done_ms) || is_covered_by(schedule.active_since_ms);
+        (now_ms < tick.deadline_ms && !is_past).then_some(tick)
+    }
+
+    pub(super) fn finish(&mut self, tick: Tick) {
+        (self.done_ms, self.failure) = (tick.at_ms, None);
+    }
+}
+
+/// A tick, with the version of the schedule that it was computed from.
+struct DueTick {
+    key: RecordKey,
+    record: Arc<Record>,
+    tick: Tick,
+}
+
+/// How an attempt to send a tick ended, unless it failed.
+enum Attempt {
+    Stored {
+        is_duplicate: bool,
+    },
+    Suspended(String),
+    /// The schedule was changed or deleted.
+    Outdated,
+}
+
+#[derive(Default)]
+struct Runner {
+    /// By the generation of the schedule.
+    timers: BTreeMap<Generation, Timer>,
+    /// The due ticks, in one batch per queue or topic.
+    waiting: VecDeque<(Generation, Vec<DueTick>)>,
+    /// The queues and topics whose batch is waiting or being sent.
+    busy: BTreeSet<Generation>,
+}
+
+fn count_tick(outcome: &'static str) {
+    metrics::counter!("tertulia_schedule_ticks_total", "outcome" => outcome).increment(1);
+}
+
+fn report_skipped(key: &RecordKey, record: &Record, reason: &str) {
+    let parent = record.schedule().map_or("", |it| key_name(&it.parent));
+    tracing::warn!(parent, schedule = schedule_name(key), reason, "skipped a tick of a schedule");
+    count_tick("skipped");
+}
+
+impl Messaging {
+    /// Runs schedules until the node stops. It checks them once a second, which also detects a
+    /// takeover. Without a schedule, it wakes up only when a record changes.
+    pub async fn run_schedules(self: Arc<Self>, status: Task) {
+        let (mut runner, mut sends) = (Runner::default(), FuturesUnordered::new());
+        let (mut changes, mut scan_at) = (self.catalog.watch_changes(), Some(Instant::now()));
+        loop {
+            tokio::select! {
+                () = sleep_until(scan_at.unwrap_or_else(Instant::now)), if scan_at.is_some() => {
+                    let streams = self.catalog.scheduled_streams();
+                    self.find_due_ticks(&mut runner, &streams);
+                    let failure = runner.timers.values().find_map(|it| it.failure.as_ref());
+                    status.finish_run(runner.busy.len(), failure.map(|it| it.error.clone()));
+                    let pause = Duration::from_millis(1_000 - self.clock.wall_ms() % 1_000);
+                    scan_at = (!streams.is_empty()).then(|| Instant::now() + pause);
+                }
+                Ok(()) = changes.changed(), if scan_at.is_none() => scan_at = Some(Instant::now()),
+                Some((stream, results)) = sends.next() => {
+                    runner.busy.remove(&stream);
+                    self.record_attempts(&mut runner, results);
+                }
+                () = self.stopping.cancelled() => return,
+            }
+            while sends.len() < STREAMS_MAX
+                && let Some((stream, ticks)) = runner.waiting.pop_front()
+            {
+                sends.push(self.send_ticks(ticks).map(move |results| (stream, results)).boxed());
+            }
+        }
+    }
+
+    /// Queues the ticks that are due, and forgets the schedules that this node no longer runs.
+    fn find_due_ticks(&self, runner: &mut Runner, streams: &[Generation]) {
+        let (now_ms, mut previous) = (self.clock.wall_ms(), std::mem::take(&mut runner.timers));
+        let is_dispatched = |stream: &&Generation| {
+            self.catalog.stream_by_generation(**stream).is_some_and(|it| self.dispatches(&it.1))
+        };
+        for stream in streams.iter().filter(is_dispatched) {
+            let (mut ticks, is_busy) = (Vec::new(), runner.busy.contains(stream));
+            for (key, record) in self.catalog.schedules_of(*stream) {
+                if record.schedule().is_none_or(|it| it.timing.paused) {
+                    continue;
+                }
+                let timer = previous.remove(&record.generation).unwrap_or_default();
+                let timer = runner.timers.entry(record.generation).or_insert(timer);
+                if is_busy {
+                    continue;
+                }
+                let due = timer.due(&record, now_ms);
+                if let Some(failure) = timer.failure.take_if(|it| Some(it.tick) != due) {
+                    report_skipped(&key, &record, &failure.error);
+                }
+                if timer.failure.as_ref().is_none_or(|it| it.retry_at <= Instant::now()) {
+                    ticks.extend(due.map(|tick| DueTick { key, record, tick }));
+                }
+            }
+            if !ticks.is_empty() {
+                runner.busy.insert(*stream);
+                runner.waiting.push_back((*stream, ticks));
+            }
+        }
+        metrics::gauge!("tertulia_schedules").set(runner.timers.len() as f64);
+    }
+
+    fn record_attempts(&self, runner: &mut Runner, results: Vec<(DueTick, BrokerResult<Attempt>)>) {
+        for (DueTick { key, record, tick }, result) in results {
+            let timer = runner.timers.entry(record.generation).or_default();
+            match result {
+                Ok(Attempt::Stored { is_duplicate }) => {
+                    count_tick(if is_duplicate { "duplicate" } else { "sent" });
+                    timer.finish(tick);
+                }
+                Ok(Attempt::Suspended(reason)) => {
+                    report_skipped(&key, &record, &reason);
+                    timer.finish(tick);
+                }
+                Ok(Attempt::Outdated) => {}
+                Err(error) => {
+                    let count = timer.failure.as_ref().map_or(0, |it| it.count);
+                    let delay_ms = RETRY_DELAY_MAX_MS.min(RETRY_DELAY_MS << count.min(16));
+                    let delay = Duration::from_millis(delay_ms / 2 + self.rng.below(delay_ms / 2));
+                    let (retry_at, error) = (Instant::now() + delay, error.to_string());
+                    timer.failure = Some(Failure { tick, count: count + 1, retry_at, error });
+                }
+            }
+        }
+    }
+
+    async fn send_ticks(&self, ticks: Vec<DueTick>) -> Vec<(DueTick, BrokerResult<Attempt>)> {
+        let send = |due: DueTick| async move {
+            let result = self.send_tick(&due).boxed().await;
+            (due, result)
+        };
+        stream::iter(ticks).map(send).buffer_unordered(SENDS_PER_STREAM_MAX).collect().await
+    }
+
+    /// Authorizes a tick and stores its message.
+    async fn send_tick(&self, due: &DueTick) -> BrokerResult<Attempt> {
+        if self.clock.wall_ms() >= due.tick.deadline_ms {
+            return Err(BrokerError::Overloaded { reason: "earlier ticks took too long to send" });
+        }
+        let (_, schedule) = live_schedule(Some(&due.record))?;
+        let user = RecordKey::new(Kind::User, schedule.sender_name.as_str());
+        let keys = [due.key.clone(), schedule.parent.clone(), user];
+        // Like a request, a tick is denied only after the records' acceptors were queried [R41].
+        let check = || match self.may_be_sender(schedule.sender, &self.local_parent(&keys[1])?) {
+            true => Ok(()),
+            false => Err(BrokerError::Forbidden { required: "manage" }),
+        };
+        match self.records.look_up(&keys, check).await {
+            Ok(()) | Err(BrokerError::Forbidden { .. }) => {}
+            Err(error) => return Err(error),
+        }
+        let parent = self.local_parent(&schedule.parent)?;
+        let is_current = self.catalog.live(&due.key).is_some_and(|it| it == due.record);
+        if !is_current || parent.stream.generation != schedule.stream {
+            return Ok(Attempt::Outdated);
+        }
+        let message = parent.decrypt(&due.record)?;
+        match self.schedule_suspension(&parent, schedule, &message) {
+            Some(reason) => Ok(Attempt::Suspended(reason)),
+            None => self.store_tick(&parent, schedule, message, due).await,
+        }
+    }
+
+    async fn store_tick(
+        &self,
+        parent: &Parent,
+        schedule: &Schedule,
+        mut message: ScheduledMessage,
+        DueTick { record, tick, .. }: &DueTick,
+    ) -> BrokerResult<Attempt> {
+        message.content.scheduled_ms = Some(tick.at_ms);
+        let key = DedupKey::for_tick(record.generation, tick.at_ms);
+        let (from_ms, until_ms) = (tick.at_ms, tick.deadline_ms + KEY_GRACE_MS);
+        let dedup = Dedup::Tick(DedupWindow { key, from_ms, until_ms });
+        let messages = vec![NewMessage {
+            dedup: rule_on(Rule::TicksAreDeduplicated).then_some(dedup),
+            // The message may have been changed since an earlier attempt.
+            ignores_mismatch: true,
+            ..self.to_new_message(schedule.sender, &parent.target, message.into(), None, 0)
+        }];
+        self.charge_owner(parent.owner, &messages).await?;
+        let sender = Sender { id: schedule.sender, name: schedule.sender_name.clone() };
+        let outcomes = self.operations.store(&parent.stream, &sender, messages, false).await;
+        if let Some(topic) = parent.record.topic() {
+            self.forward_published_messages(&parent.record, topic, &outcomes).await;
+        }
+        match outcomes.first() {
+            Some(&StoreOutcome::Done { is_duplicate, .. }) => Ok(Attempt::Stored { is_duplicate }),
+            Some(&StoreOutcome::NotStored(error)) => {
+                Err(self.translate_error(&parent.target.address, error).await)
+            }
+            Some(StoreOutcome::Unknown) | None => {
+                Err(BrokerError::NotEnoughReplicas { outcome: Outcome::Unknown })
+            }
+        }
+    }
+}

@@ -1,0 +1,94 @@
+#![allow(clippy::unwrap_used)]
+use super::runner::{Tick, Timer};
+use super::*;
+use crate::testing::{broker, queue_record, user};
+use crate::{Body, Broker, Content, MessagePolicy, QueueChange};
+
+const NAMES: (ParentName<'_>, &str) = (ParentName::Queue("q"), "s");
+const MINUTE: u64 = 60_000;
+const HOUR: u64 = 60 * MINUTE;
+
+fn change(cron: &str) -> ScheduleChange {
+    let content = Content::new(Body::Text("confidential".into()));
+    let message = Some(ScheduledMessage { content, delay_seconds: None, ttl_seconds: None });
+    ScheduleChange { cron: Some(cron.into()), message, ..ScheduleChange::default() }
+}
+
+/// Creates a queue with a schedule. The broker does not run it.
+async fn setup(cron: &str) -> (Arc<Broker>, Caller, Entry<Schedule>) {
+    let broker = broker();
+    let ana = user(&broker, "ana").await;
+    broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
+    let (_, info) = broker.messages.put_schedule(&ana, NAMES, &change(cron)).await.unwrap();
+    (broker, ana, info.entry)
+}
+
+#[tokio::test]
+async fn only_the_latest_tick_is_caught_up() {
+    let (_, _, hourly) = setup("@hourly").await;
+    let first = (hourly.value.created_ms / HOUR + 1) * HOUR;
+    let due = |now_ms| Timer::default().due(&hourly.record, now_ms);
+    assert_eq!(due(hourly.value.created_ms), None);
+    assert_eq!(due(first - 1), None);
+    assert_eq!(due(first), Some(Tick { at_ms: first, deadline_ms: first + 5 * MINUTE }));
+    assert_eq!(due(first + 5 * MINUTE - 1), due(first));
+    assert_eq!(due(first + 5 * MINUTE), None);
+
+    let (_, _, frequent) = setup("* * * * *").await;
+    let at_ms = first + 3 * MINUTE;
+    let tick = Timer::default().due(&frequent.record, at_ms + 1);
+    assert_eq!(tick, Some(Tick { at_ms, deadline_ms: at_ms + MINUTE }));
+}
+
+#[tokio::test]
+async fn small_clock_step_repeats_no_tick_and_large_one_does_not_stop_the_schedule() {
+    let (_, _, Entry { record, value, .. }) = setup("* * * * *").await;
+    let (mut timer, now_ms) = (Timer::default(), (value.created_ms / HOUR + 10) * HOUR);
+    let tick = timer.due(&record, now_ms).unwrap();
+    timer.finish(tick);
+    assert_eq!(timer.due(&record, now_ms + 1), None);
+    assert_eq!(timer.due(&record, now_ms - 10 * MINUTE), None);
+    assert!(timer.due(&record, now_ms - 2 * HOUR).is_some());
+    assert!(timer.due(&record, value.created_ms - 2 * HOUR).is_some());
+}
+
+#[tokio::test]
+async fn message_is_encrypted_for_one_schedule() {
+    let (broker, _, Entry { record, value, .. }) = setup("@daily").await;
+    assert!(!value.message.windows(12).any(|it| it == b"confidential"));
+    let parent = broker.messages.local_parent(&value.parent).unwrap();
+    assert_eq!(parent.decrypt(&record).ok(), change("").message);
+    let other = Record { generation: Generation([7; 16]), ..(*record).clone() };
+    assert_eq!(parent.decrypt(&other), Err(BrokerError::Internal));
+}
+
+/// The schedule is written after the deletion of its queue has looked for schedules.
+#[tokio::test]
+async fn schedule_that_outlives_its_queue_is_invisible_and_then_deleted() {
+    let (broker, ana, Entry { value, record, .. }) = setup("@daily").await;
+    let (messages, key) = (&broker.messages, RecordKey::schedule(value.stream, "s"));
+    broker.objects.delete_queue(&ana, "q", MessagePolicy::Discard, None).await.unwrap();
+    assert_eq!(messages.catalog.count_schedules_sent_by(ana.user), 0);
+    broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
+    let (generation, state) = (record.generation, RecordState::Live);
+    let rule = |_: Option<&Arc<Record>>| {
+        Ok(Step::Write(Draft { generation, state, value: record.value.clone() }))
+    };
+    messages.records.update(&key, rule).await.unwrap();
+    assert_eq!(messages.get_schedule(&ana, NAMES).await.err(), Some(BrokerError::ScheduleNotFound));
+    messages.put_schedule(&ana, NAMES, &change("@hourly")).await.unwrap();
+    assert_eq!(broker.objects.finish_deletions().await, None);
+    assert_eq!(messages.catalog.scheduled_streams(), [queue_record(&broker, "q").generation]);
+}
+
+#[tokio::test]
+async fn queue_has_a_limited_number_of_schedules() {
+    let (broker, ana, _) = setup("@daily").await;
+    let daily = change("@daily");
+    for count in 1..=SCHEDULES_PER_STREAM_MAX {
+        let name = count.to_string();
+        let result = broker.messages.put_schedule(&ana, (NAMES.0, &name), &daily).await;
+        let is_rejected = matches!(result, Err(BrokerError::QuotaExceeded { .. }));
+        assert_eq!(is_rejected, count == SCHEDULES_PER_STREAM_MAX, "{result:?}");
+    }
+}
