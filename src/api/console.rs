@@ -24,8 +24,8 @@ const MODULES: &[(&str, &str)] = files! {
     "state.js" "api.js" "text.js"
     "source.js" "components.js" "charts.js" "forms.js" "cluster.js" "send.js" "settings.js"
     "sign-in.js" "transfer.js" "stats.js" "credentials.js" "message.js" "diagnosis.js"
-    "overview.js" "users.js" "dead-letters.js" "messages.js" "move-tasks.js" "queue.js" "topic.js"
-    "main.js"
+    "overview.js" "users.js" "dead-letters.js" "messages.js" "move-tasks.js" "schedules.js"
+    "queue.js" "topic.js" "main.js"
 };
 /// Stylesheets, bundled as `all.css`.
 const STYLES: &[(&str, &str)] = files! { "base.css" "components.css" };

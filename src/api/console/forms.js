@@ -1,11 +1,16 @@
 // Form fields, form handling and dialogs.
+import { ApiError } from "./api.js";
 import { button, errorAlert, icon } from "./components.js";
-import { h, html, useId, useLayoutEffect, useRef, useState } from "./lib.js";
+import { createContext, h, html, useContext, useEffect, useId, useLayoutEffect, useRef, useState } from "./lib.js";
 import { notify, refresh, state, updateState } from "./state.js";
 import { t } from "./text.js";
+/** @import { FieldError } from "tertulia-api" */
 /** @import { View } from "./lib.js" */
 
 export const NAME_PATTERN = "[A-Za-z0-9][A-Za-z0-9._\\-]{0,127}";
+
+/** The field errors from the last submit of the enclosing form. */
+const FieldErrors = createContext(/** @type {FieldError[]} */ ([]));
 
 /**
  * @typedef {object} FieldOptions
@@ -13,6 +18,7 @@ export const NAME_PATTERN = "[A-Za-z0-9][A-Za-z0-9._\\-]{0,127}";
  * @property {string | number} [value] The initial value.
  * @property {[string, string][]} [options] Value-label pairs. Renders a `<select>`.
  * @property {number} [rows] Renders a `<textarea>`.
+ * @property {string[]} [aliases] Other API fields whose errors appear at this field, in addition to its own name.
  * @property {import("preact").InputHTMLAttributes<HTMLInputElement>} [input]
  */
 
@@ -20,9 +26,12 @@ export const NAME_PATTERN = "[A-Za-z0-9][A-Za-z0-9._\\-]{0,127}";
  * An uncontrolled input, so a re-render never overwrites what the user has typed.
  * @param {FieldOptions & {name: string, label: string}} props
  */
-function Field({ name, label, hint, value, options, rows, input }) {
+function Field({ name, label, hint, value, options, rows, aliases = [], input }) {
   const id = useId();
-  const shared = { id, name, "aria-describedby": hint && `${id}-hint`, autocomplete: "off", ...input };
+  // An error names a path, such as `message.ttl_seconds`.
+  const error = useContext(FieldErrors).find((it) => [name, ...aliases].includes(it.field.split(".").at(-1) ?? ""));
+  const describedBy = [error && `${id}-error`, hint && `${id}-hint`].filter(Boolean).join(" ") || undefined;
+  const shared = { id, name, "aria-describedby": describedBy, "aria-invalid": !!error, autocomplete: "off", ...input };
   const textProps = { ...shared, defaultValue: value, spellcheck: false, autocapitalize: "off" };
   return html`<div class="field">
     <label for=${id}>${label}</label>
@@ -30,6 +39,7 @@ function Field({ name, label, hint, value, options, rows, input }) {
       ? html`<select ...${shared}>${options.map(([option, text]) =>
           html`<option value=${option} defaultSelected=${option === value}>${text}</option>`)}</select>`
       : rows ? html`<textarea rows=${rows} ...${textProps} />` : html`<input ...${textProps} />`}
+    ${error && html`<p class="field-error" id="${id}-error" lang="en">${error.message}</p>`}
     ${hint && html`<p class="hint" id="${id}-hint">${hint}</p>`}
   </div>`;
 }
@@ -68,7 +78,20 @@ export const fieldset = (legend, content) => html`<fieldset><legend>${legend}</l
 export class FormValues {
   /** @param {HTMLFormElement} form */
   constructor(form) {
+    this.form = form;
     this.data = new FormData(form);
+  }
+
+  /**
+   * Whether the user has changed a text field.
+   * @param {string} name
+   */
+  isEdited(name) {
+    const control = /** @type {HTMLInputElement} */ (this.form.elements.namedItem(name));
+    // A control normalizes line breaks, so the initial value has to pass through one too.
+    const initial = /** @type {HTMLInputElement} */ (control.cloneNode());
+    initial.value = control.defaultValue;
+    return control.value !== initial.value;
   }
 
   /** @param {string} name */
@@ -193,8 +216,17 @@ function FormDialog({ title, text, fields, confirm, danger, wide, run, close }) 
     if (message) notify(message);
     refresh();
   });
-  return h(Dialog, { title, close, wide }, html`<form class="stack" onSubmit=${submit}>
-    ${text && html`<p>${text}</p>`}${fields}
+  const form = useRef(/** @type {HTMLFormElement | null} */ (null));
+  const fieldErrors = (error instanceof ApiError && error.problem.errors) || [];
+  // Focus the first invalid field, which may be collapsed or scrolled out of view.
+  useEffect(() => {
+    const invalid = form.current?.querySelector(/** @type {"input"} */ ("[aria-invalid=true]"));
+    invalid?.closest("details")?.setAttribute("open", "");
+    invalid?.focus({ preventScroll: true });
+    invalid?.scrollIntoView({ block: "center" });
+  }, [error]);
+  return h(Dialog, { title, close, wide }, html`<form ref=${form} class="stack" onSubmit=${submit}>
+    ${text && html`<p>${text}</p>`}${h(FieldErrors.Provider, { value: fieldErrors }, fields)}
     <div class="bottom">
       ${errorAlert(error)}
       <div class="actions">${button(t("cancel"), close)}${submitButton(confirm, busy, danger)}</div>

@@ -1,9 +1,9 @@
 // Re-exports the vendored libraries. Render components with `h`, so that the type checker can check their props.
 import htm from "./vendor/htm.js";
-import { h, render } from "./vendor/preact.js";
-import { useEffect, useId, useLayoutEffect, useRef, useState } from "./vendor/hooks.js";
+import { createContext, h, render } from "./vendor/preact.js";
+import { useContext, useEffect, useId, useLayoutEffect, useRef, useState } from "./vendor/hooks.js";
 
-export { h, render, useEffect, useId, useLayoutEffect, useRef, useState };
+export { createContext, h, render, useContext, useEffect, useId, useLayoutEffect, useRef, useState };
 
 /** @typedef {import("preact").ComponentChildren} View */
 /** @typedef {(event: Event & {currentTarget: HTMLInputElement}) => unknown} Handler */

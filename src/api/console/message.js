@@ -282,6 +282,7 @@ function MessageDialog({ source, id, close }) {
         [t("state"), stateBadge(message.state)],
         [t("sender"), message.sender],
         [t("sent"), formatDateTime(message.sent_at)],
+        [t("scheduledAt"), message.scheduled_at && formatDateTime(message.scheduled_at)],
         [t("contentType"), message.content_type],
         [t("receiveCount"), message.receive_count],
         [t("failures"), message.failure_count],

@@ -9,6 +9,7 @@ import { checkField, fieldset, runAction, showForm } from "./forms.js";
 import { h, html } from "./lib.js";
 import { Consumers, Messages, retryAllButton } from "./messages.js";
 import { MoveTasks } from "./move-tasks.js";
+import { Schedules } from "./schedules.js";
 import { openSendMessage } from "./send.js";
 import { dangerCard, Grants, permissionBadges, QUEUE_SETTINGS, settingsCard } from "./settings.js";
 import { SUBSCRIPTION_SETTINGS, tagsCard } from "./settings.js";
@@ -181,6 +182,8 @@ function sourceTabs(source, tab) {
       view: () => h(DeadLetters, { source }),
     },
     queue !== undefined && can("manage") && { id: "tasks", text: t("moveTasks"), view: () => h(MoveTasks, { source }) },
+    queue !== undefined && can("manage") &&
+      { id: "schedules", text: t("schedules"), view: () => h(Schedules, { kind: "queue", name, can }) },
     { id: "settings", text: t("settings"), view: () => queueSettingsTab(source) },
     queue !== undefined && isOwner(view) &&
       { id: "access", text: t("access"), view: () => h(Grants, { kind: "queue", name, owner: view.owner }) },

@@ -117,7 +117,7 @@ export const ADMIN_TEXTS = {
   "quotas.set": ["Limited", "Con límites"],
   "quota.messages": ["Messages", "Mensajes"],
   "quota.bytes": ["Bytes", "Bytes"],
-  "quota.queues": ["Queues, topics and subscriptions", "Colas, tópicos y suscripciones"],
+  "quota.queues": ["Queues, topics, subscriptions and schedules", "Colas, tópicos, suscripciones y programaciones"],
   "quota.requests_per_second": ["Requests per second", "Solicitudes por segundo"],
   "quota.used": ["{used} of {limit}", "{used} de {limit}"],
   "quota.unlimited": ["{used} (no limit)", "{used} (sin límite)"],

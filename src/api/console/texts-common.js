@@ -404,6 +404,7 @@ export const COMMON_TEXTS = {
   "problem.queue-not-found": ["Queue not found.", "No se encontró la cola."],
   "problem.topic-not-found": ["Topic not found.", "No se encontró el tópico."],
   "problem.subscription-not-found": ["Subscription not found.", "No se encontró la suscripción."],
+  "problem.schedule-not-found": ["This schedule no longer exists.", "Esta programación ya no existe."],
   "problem.message-not-found": ["This message is no longer available.", "Este mensaje ya no está disponible."],
   "problem.already-exists": ["This name is already in use.", "Este nombre ya está en uso."],
   "problem.config-conflict": [

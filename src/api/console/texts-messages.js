@@ -1,4 +1,4 @@
-// UI strings for queues, topics, messages and dead letters, as [English, Spanish].
+// UI strings for queues, topics, messages, schedules and dead letters, as [English, Spanish].
 // The value `n` selects between `singular|plural` forms.
 export const MESSAGES_TEXTS = {
   "queue.lead": [
@@ -170,6 +170,7 @@ export const MESSAGES_TEXTS = {
   ],
   sender: ["Sender", "Remitente"],
   sent: ["Sent", "Enviado"],
+  scheduledAt: ["Scheduled for", "Programado para"],
   delivery: ["Delivery status", "Estado de la entrega"],
   "delivery.details": ["Broker details:", "Detalles del bróker:"],
   "delivery.leased": [
@@ -403,5 +404,46 @@ export const MESSAGES_TEXTS = {
   "filterTest.subscriptions": [
     "{n} subscription would receive this message|{n} subscriptions would receive this message",
     "{n} suscripción recibiría este mensaje|{n} suscripciones recibirían este mensaje",
+  ],
+  schedules: ["Schedules", "Programaciones"],
+  "schedules.lead": [
+    "A schedule sends one message at each tick of its cron expression. Ticks are shown in your local time.",
+    "Una programación envía un mensaje cada vez que se cumple su expresión cron. Los envíos se muestran en tu " +
+      "hora local.",
+  ],
+  "schedule.none": ["No schedules yet", "Aún no hay programaciones"],
+  "schedule.noneText": [
+    "Use a schedule for recurring work, such as a nightly report.",
+    "Usa una programación para el trabajo periódico, como un informe nocturno.",
+  ],
+  "schedule.new": ["New schedule", "Nueva programación"],
+  "schedule.newText": [
+    "Messages are sent in your name, even after you sign out.",
+    "Los mensajes se envían en tu nombre, incluso después de que cierres la sesión.",
+  ],
+  "schedule.of": ["Schedule “{name}”", "Programación «{name}»"],
+  "schedule.editText": [
+    "Saving makes you the sender of this schedule's messages.",
+    "Al guardar, pasas a ser el remitente de los mensajes de esta programación.",
+  ],
+  "schedule.deleteText": [
+    "Messages that the schedule has already sent are not affected.",
+    "No afecta a los mensajes que la programación ya envió.",
+  ],
+  "schedule.next": ["Next tick", "Próximo envío"],
+  "schedule.active": ["Active", "Activa"],
+  "schedule.paused": ["Paused", "En pausa"],
+  "schedule.suspended": ["Suspended", "Suspendida"],
+  cron: ["Cron expression", "Expresión cron"],
+  "cron.hint": [
+    "For example, 0 3 * * MON-FRI (minute, hour, day, month and weekday) or @daily.",
+    "Por ejemplo, 0 3 * * MON-FRI (minuto, hora, día, mes y día de la semana) o @daily.",
+  ],
+  timeZone: ["Time zone", "Zona horaria"],
+  "timeZone.hint": ["An IANA name, such as Europe/Madrid.", "Un nombre de la IANA, como Europe/Madrid."],
+  catchUp: ["Catch-up window", "Margen de recuperación"],
+  "catchUp.hint": [
+    "How late a message may still be sent, for example after an outage.",
+    "Retraso máximo con el que aún se envía un mensaje, por ejemplo tras una caída.",
   ],
 };

@@ -1,4 +1,4 @@
-// The detail page for a topic: subscriptions, filter tests, settings and access.
+// The detail page for a topic: subscriptions, filter tests, schedules, settings and access.
 import { call, errorCode, fetchPages } from "./api.js";
 import { Charts } from "./charts.js";
 import { badge, button, card, countCell, emptyState, errorAlert, note, pageHeader } from "./components.js";
@@ -6,6 +6,7 @@ import { propertyList, table, tabs, timestamp, usePagination, whenLoaded } from 
 import { checkField, field, fieldset, NAME_PATTERN, nameField, showForm, submitButton, useSubmit } from "./forms.js";
 import { h, html, useState } from "./lib.js";
 import { filterView } from "./queue.js";
+import { Schedules } from "./schedules.js";
 import { openSendMessage } from "./send.js";
 import { dangerCard, Grants, permissionBadges, settingsCard, TOPIC_SETTINGS } from "./settings.js";
 import { sourceHref } from "./source.js";
@@ -170,6 +171,11 @@ export function TopicPage({ topic, tab }) {
   ${isUnavailable ? errorAlert(loaded.error) : whenLoaded(loaded, (view) => tabs(`#/topics/${topic}`, tab, [
     { id: "summary", text: t("summary"), view: () => topicSummaryTab(view) },
     { id: "filter-test", text: t("filterTest"), view: () => h(FilterTest, { topic }) },
+    view.my_permissions.includes("manage") && {
+      id: "schedules",
+      text: t("schedules"),
+      view: () => h(Schedules, { kind: "topic", name: topic, can: (it) => view.my_permissions.includes(it) }),
+    },
     { id: "settings", text: t("settings"), view: () => topicSettingsTab(view) },
     isOwner(view) &&
       { id: "access", text: t("access"), view: () => h(Grants, { kind: "topic", name: topic, owner: view.owner }) },

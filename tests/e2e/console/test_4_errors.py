@@ -130,7 +130,8 @@ def test_spanish(open_tab, api):
     tab.audit("es-overview")
     for address, title, text in (
             ("queues", "Colas", "orders"), ("queues/orders/messages", "orders", "no afecta a su entrega"),
-            ("queues/failed/dead", "failed", "Reenviar todos"), ("cluster", "Clúster", "Tareas en segundo plano")):
+            ("queues/failed/dead", "failed", "Reenviar todos"), ("cluster", "Clúster", "Tareas en segundo plano"),
+            ("queues/reports/schedules", "reports", "Próximo envío")):
         tab.go(address, title)
         tab.expect_text(text)
         tab.audit(f"es-{address.split('/')[-1]}")
