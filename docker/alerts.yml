@@ -133,6 +133,13 @@ groups:
           summary: "Messages were dead-lettered in the last ten minutes."
           next_step: Find the queue with `tertulia queue list`. Check the dead-letter reasons, fix the consumer, and redrive the messages.
 
+      - alert: TertuliaScheduleTicksSkipped
+        expr: sum(increase(tertulia_schedule_ticks_total{outcome="skipped"}[1h])) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "A schedule could not send its message in the last hour."
+          next_step: The nodes' logs name the schedule and the reason, such as a full queue or a sender who lost a permission.
+
       - alert: TertuliaHighErrorRate
         expr: |
           sum by (instance) (rate(tertulia_http_requests_total{route!~"/livez|/readyz|/metrics", status=~"5.."}[5m]))

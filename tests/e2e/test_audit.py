@@ -66,7 +66,7 @@ def test_each_action_has_one_record_with_the_facts(node):
     delete_key(alice, revoked_id)
     root, owner, mallory = (node.authorization(user) for user in ("root", "alice", "mallory"))
     queue, grant = "/v1/queues/payroll", {"permissions": ["receive"]}
-    settlements = {"ack": ["forged"]}
+    settlements, schedule = {"ack": ["forged"]}, {"cron": "@yearly", "message": {"body": "scheduled body"}}
     # The credential, the request, its status, and the expected outcome, user, object and other text.
     cases = [
         (basic_auth("alice", "wrong guess"), "GET", "/v1/users/me", None, 401, "denied alice - password"),
@@ -103,6 +103,9 @@ def test_each_action_has_one_record_with_the_facts(node):
          "ok alice queue/payroll lease_seconds=30->5 dead_letter_queue=->elsewhere"),
         (owner, "PUT", "/v1/topics/news/subscriptions/s", {"deliver_to": "elsewhere"}, 201,
          "ok alice subscription/news/s deliver_to=elsewhere"),
+        (mallory, "PUT", f"{queue}/schedules/nightly", schedule, 403, "denied mallory queue/payroll schedule=nightly cron=@yearly"),
+        (full, "PUT", f"{queue}/schedules/nightly", schedule, 201, f"ok alice queue/payroll {full_id} nightly @yearly"),
+        (owner, "DELETE", f"{queue}/schedules/nightly", None, 204, "ok alice queue/payroll nightly"),
         (full, "PUT", f"{queue}/grants/leaver", grant, 200, f"ok alice queue/payroll {full_id} permissions=->receive"),
         (node.authorization("leaver"), "POST", f"{queue}/leases", {}, 200, None),
         (root, "DELETE", "/v1/users/leaver?owned=transfer&new_owner=mallory", None, 204,
@@ -116,7 +119,7 @@ def test_each_action_has_one_record_with_the_facts(node):
             outcome, user, name, *texts = expected.split()
             assert [record[it] for it in ("outcome", "user", "object", "address")] == [outcome, user, name, "127.0.0.1"]
             assert all(text in json.dumps(record) for text in texts), (expected, record)
-    secrets = [full[7:], revoked[7:], PASSWORD, "wrong guess", "typed-password", *node.tokens.values()]
+    secrets = [full[7:], revoked[7:], PASSWORD, "wrong guess", "typed-password", "scheduled body", *node.tokens.values()]
     log = json.dumps(parse(node.log()))
     assert not [secret for secret in secrets if secret in log]
 

@@ -172,7 +172,7 @@ def path_of(operation, names=None, **overrides):
     path = operation.path
     values = {"queue": "orders", "username": "bob", "session_id": "AAAA", "api_key_id": "AAAA", "consumer_id": "AAAA",
               "receipt": "AAAA", "message_id": "AAAA", "task_id": "AAAA", "node": "0123456789abcdef",
-              "topic": "news", "subscription": "sports", "pattern": "unused.*", "grantee": "bob",
+              "topic": "news", "subscription": "sports", "schedule": "nightly", "pattern": "unused.*", "grantee": "bob",
               **(names or {}), **overrides}
     for name, value in values.items():
         path = path.replace("{" + name + "}", value)
@@ -350,6 +350,8 @@ def check_permissions(client, alice, bob, carol):
         if "{subscription}" in operation.path and operation.can_return("subscription-not-found"):
             path = path_of(operation, subscription="missing")
             client.problem("subscription-not-found", method, path, value, alice)
+        if operation.can_return("schedule-not-found"):
+            client.problem("schedule-not-found", method, path_of(operation, schedule="missing"), value, alice)
         if needs_permission and (operation.can_return("queue-not-found") or operation.can_return("topic-not-found")):
             client.problem("forbidden", method, path_of(operation), value, carol)
         if operation.can_return("not-owner"):
@@ -520,6 +522,9 @@ def check_queues(client, alice, bob):
     client.ok(202, "DELETE", "/v1/queues/drained?messages=drain", auth=alice)
     sent = {"messages": [{"body": "b"}]}
     client.problem("draining", "POST", "/v1/queues/drained/messages", sent, alice)
+    schedule = {"cron": "@yearly", "message": {"body": "a"}}
+    client.problem("draining", "PUT", "/v1/queues/drained/schedules/late", schedule, alice)
+    client.problem("config-conflict", "PUT", "/v1/queues/orders/schedules/nightly", schedule, alice, field="cron")
     # Applications declare their queues on every start, so the response for a draining queue must be documented.
     for value in ({}, {"lease_seconds": 77}):
         response = client.call("PUT", "/v1/queues/drained", value, alice)
@@ -744,7 +749,7 @@ def check_successful_responses(client, alice):
         response = client.http.request("GET", "/nowhere", headers={"x-request-id": request_id})
         generated = response.headers.get("x-request-id")
         assert generated != request_id and OPAQUE_TOKEN.fullmatch(generated or ""), response
-    for name in ("/v1/users/bob", "/v1/queues/orders"):
+    for name in ("/v1/users/bob", "/v1/queues/orders", "/v1/queues/orders/schedules/nightly"):
         etag = client.ok(200, "GET", name, auth=alice).headers.get("etag", "")
         for tag in (etag, etag.strip('"'), "*"):
             client.ok(200, "PATCH", name, {}, alice, headers={"if-match": tag})
@@ -837,6 +842,9 @@ def check_open_registration_errors(client, node):
     client.ok(200, "PUT", "/v1/topics/news/grants/bob", grant, alice)
     filtered = client.operation("put_subscription").example
     client.ok(201, "PUT", "/v1/topics/news/subscriptions/sports", filtered, alice)
+    # Paused, so that no tick adds a message that a later check does not expect.
+    for operation in map(client.operation, ("put_queue_schedule", "put_topic_schedule")):
+        client.ok(201, "PUT", path_of(operation), operation.example | {"paused": True}, alice)
     check_successful_responses(client, alice)
     check_credentials(client, alice)
     check_bodies(client, alice)
@@ -898,6 +906,7 @@ def check_full_disk_errors(client, node, admin, receipt):
     client.problem("overloaded", "PUT", "/v1/queues/more", {}, admin)
     client.problem("overloaded", "PUT", "/v1/topics/more", {}, admin)
     client.problem("overloaded", "PUT", "/v1/topics/news/subscriptions/more", {}, admin)
+    client.problem("overloaded", "PUT", "/v1/topics/news/schedules/more", {"cron": "@yearly", "message": {"body": "a"}}, admin)
     client.problem("overloaded", "POST", "/v1/users", dora, admin)
     # Logins must still work, so that users can empty their queues.
     client.ok(201, "POST", "/v1/sessions", root)

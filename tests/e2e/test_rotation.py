@@ -96,6 +96,10 @@ def test_full_rotation_under_load(sandbox):
     for path, settings in [(grouped, {"ordering": "group"}), (load, {}), (failing, {}), (topic, {}),
                            (f"{topic}/subscriptions/all", {})]:
         session.expect(range(200, 202), "PUT", path, settings)
+    schedules = [f"{path}/schedules/yearly" for path in (grouped, topic)]
+    schedule = {"cron": "@yearly", "message": {"body": "scheduled", "group_id": "g"}, "paused": True}
+    for path in schedules:
+        session.expect(range(200, 202), "PUT", path, schedule)
     updated_at = session.expect(200, "GET", grouped)["updated_at"]
     worker.send(topic, "published", dedup_id="once")
     worker.send(failing, "dead letter", dedup_id="once")
@@ -188,6 +192,7 @@ def test_full_rotation_under_load(sandbox):
     session.expect(200, "POST", f"{failing}/redrives", {})
     assert worker.take(failing, 1) == ["dead letter"]
     assert session.expect(200, "GET", grouped)["updated_at"] == updated_at
+    assert [session.expect(200, "GET", path)["config"]["message"]["body"] for path in schedules] == ["scheduled"] * 2
 
     logged = [len(node.log()) for node in nodes]
     intruder = cluster.spawn_extra_node(SECRET=old)

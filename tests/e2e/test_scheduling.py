@@ -83,11 +83,11 @@ def total(nodes, counter):
     return sum(node.metric_sum(f"tertulia_{counter}_total") for node in nodes)
 
 
-def create_on(nodes, dispatcher, name, **settings):
-    """Creates queues until one has the node `dispatcher` as its first replica, and returns that one."""
+def create_on(nodes, dispatcher, name, kind="queues", **settings):
+    """Creates queues or topics until one has the node `dispatcher` as its first replica, and returns as `create` does."""
     node_id = call(dispatcher, 200, "GET", "cluster")["node"]
     for index in range(100):
-        queue = create(nodes, "queues", f"{name}-{index}", **settings)
+        queue = create(nodes, kind, f"{name}-{index}", **settings)
         if call(dispatcher, 200, "GET", queue)["stats"]["replicas"][0]["node"] == node_id:
             return queue
     raise AssertionError(f"{dispatcher.name} dispatches none of the queues")

@@ -29,6 +29,7 @@ mod redrive;
 mod remedies;
 mod request;
 mod retry;
+mod schedules;
 mod send;
 mod send_request;
 mod sessions;
@@ -129,6 +130,12 @@ pub(super) enum RemoteCommand {
     Subscription(RemoteSubcommand<topics::SubscriptionCommand>),
     /// Publish a message to a topic
     Publish(RemoteArgs<send::PublishFlags>),
+    /// Manage schedules, which send a message at recurring times
+    #[command(after_help = "Examples:\n  \
+                            tertulia schedule create reports nightly build --cron '0 3 * * *'\n  \
+                            tertulia schedule update reports nightly --paused\n  \
+                            tertulia schedule list news --topic")]
+    Schedule(RemoteSubcommand<schedules::ScheduleCommand>),
     /// Manage API keys
     ApiKey(RemoteSubcommand<api_keys::ApiKeyCommand>),
     /// List and revoke sessions
@@ -146,11 +153,12 @@ pub(super) fn run(command: RemoteCommand) -> Result<(), CliError> {
     runtime.block_on(dispatch(command))
 }
 
+fn last_received(access: &AccessFlags) -> last_received::LastReceived {
+    last_received::LastReceived::for_profile(access.profile_path().ok().as_deref())
+}
+
 async fn dispatch(command: RemoteCommand) -> Result<(), CliError> {
     let broker = |access: &AccessFlags| RemoteBroker::new(access.resolve()?, access.output);
-    let last_received = |access: &AccessFlags| {
-        last_received::LastReceived::for_profile(access.profile_path().ok().as_deref())
-    };
     let (request, access) = match command {
         RemoteCommand::Login(args) => return login::login(args.flags, &args.access).await,
         RemoteCommand::Logout(args) => return login::logout(&args.access).await,
@@ -195,6 +203,7 @@ async fn dispatch(command: RemoteCommand) -> Result<(), CliError> {
         RemoteCommand::Queue(args) => return args.command.run(&mut broker(&args.access)?).await,
         RemoteCommand::Topic(args) => return args.command.run(&mut broker(&args.access)?).await,
         RemoteCommand::Subscription(args) => (args.command.into_request(), args.access),
+        RemoteCommand::Schedule(args) => (args.command.into_request()?, args.access),
         RemoteCommand::ApiKey(args) => return args.command.run(&args.access).await,
         RemoteCommand::Session(args) => (args.command.into_request(), args.access),
         RemoteCommand::MoveTask(args) => (args.command.into_request(), args.access),

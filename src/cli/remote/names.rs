@@ -56,8 +56,8 @@ pub(super) async fn complete(broker: &mut RemoteBroker, flags: NamesFlags) -> Re
             "send" | "receive" | "consume" | "ack" | "release" | "extend" | "browse" | "redrive"
             | "reschedule" | "purge" | "retry" | "dead-letters",
         ]
-        | ["queue" | "move-task", _] => "queues",
-        ["publish"] | ["topic" | "subscription", _] => "topics",
+        | ["queue" | "move-task" | "schedule", _] => "queues",
+        ["publish"] | ["topic" | "subscription", _] | ["schedule", _, "--topic"] => "topics",
         _ => return Ok(()),
     };
     if !flags.word.is_empty() && super::parsers::name(&flags.word).is_err() {

@@ -39,6 +39,7 @@ const FIELDS: &[&str] = &[
     "id",
     "sender",
     "sent_at",
+    "scheduled_at",
     "topic",
     "routing_key",
     "group_id",

@@ -67,8 +67,12 @@ pub(super) async fn remedy(
         ("user-owns-resources", _) => "delete them first, or pass `--owned delete` or \
                                        `--owned transfer --new-owner USER`"
             .to_owned(),
-        ("queue-not-found", _) => return not_found(broker, "queue", &problem.detail).await,
-        ("topic-not-found", _) => return not_found(broker, "topic", &problem.detail).await,
+        ("queue-not-found", _) => return not_found(broker, "queue", problem, &segments).await,
+        ("topic-not-found", _) => return not_found(broker, "topic", problem, &segments).await,
+        ("schedule-not-found", [collection, target, ..]) => {
+            let target = schedule_target(collection, target);
+            format!("list the names with `tertulia schedule list {target}`")
+        }
         ("subscription-not-found", ["topics", topic, "subscriptions", name, ..]) => {
             format!("check the name, or run `tertulia subscription create {topic} {name}`")
         }
@@ -97,6 +101,9 @@ fn conflict(problem: &Problem<'_>, segments: &[&str]) -> Option<String> {
         ["queues", name] => ("queue", (*name).to_owned()),
         ["topics", name] => ("topic", (*name).to_owned()),
         ["topics", topic, "subscriptions", name] => ("subscription", format!("{topic} {name}")),
+        [collection, target, "schedules", name] => {
+            ("schedule", format!("{} {name}", schedule_target(collection, target)))
+        }
         _ => return None,
     };
     Some(if is_immutable {
@@ -109,14 +116,30 @@ fn conflict(problem: &Problem<'_>, segments: &[&str]) -> Option<String> {
     })
 }
 
-/// Returns the remedy for the missing queue or topic that `detail` names.
-async fn not_found(broker: &mut RemoteBroker, kind: &str, detail: &str) -> Option<String> {
-    let (before, _) = detail.split_once("` not found")?;
+/// Returns the arguments that name a queue or topic in the `schedule` commands.
+fn schedule_target(collection: &str, name: &str) -> String {
+    let flag = if collection == "topics" { "--topic " } else { "" };
+    format!("{flag}{name}")
+}
+
+/// Returns the remedy for the missing queue or topic that `problem` names.
+async fn not_found(
+    broker: &mut RemoteBroker,
+    kind: &str,
+    problem: &Problem<'_>,
+    segments: &[&str],
+) -> Option<String> {
+    let (before, _) = problem.detail.split_once("` not found")?;
     // The broker redacts a token that was passed as a name, which makes the name invalid.
     let name = parsers::name(before.rsplit('`').next()?).ok()?;
     let other_kind = if kind == "queue" { "topics" } else { "queues" };
     if list_names(broker, other_kind, &name).await.contains(&name) {
-        return Some(if kind == "queue" {
+        let is_schedule = segments.get(2) == Some(&"schedules");
+        return Some(if is_schedule && kind == "queue" {
+            format!("{name} is a topic, not a queue: pass `--topic`")
+        } else if is_schedule {
+            format!("{name} is a queue, not a topic: omit `--topic`")
+        } else if kind == "queue" {
             format!(
                 "{name} is a topic, not a queue: publish with `tertulia publish {name} BODY`, or \
                  find a subscription to receive from with `tertulia subscription list {name}`"

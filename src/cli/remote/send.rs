@@ -34,6 +34,19 @@ pub(super) struct MessageFlags {
     /// Like --lines, but each line is a JSON message: {"body": "…", "group_id": "…"}
     #[arg(long)]
     json_lines: bool,
+    #[command(flatten)]
+    metadata: MetadataFlags,
+    /// Idempotency key; a message that is resent with the same key is stored only once
+    #[arg(long, allow_hyphen_values = true)]
+    idempotency_key: Option<String>,
+    /// W3C trace context that consumers receive with the message
+    #[arg(long, value_name = "CONTEXT", value_parser = traceparent)]
+    traceparent: Option<String>,
+}
+
+/// The message fields other than the body that a send and a schedule have in common.
+#[derive(Debug, Args)]
+pub(super) struct MetadataFlags {
     /// Message attribute; can be repeated
     #[arg(long = "attribute", value_name = "KEY=VALUE", value_parser = pair)]
     attributes: Vec<(String, String)>,
@@ -46,9 +59,6 @@ pub(super) struct MessageFlags {
     /// Content type [default: text/plain, or application/octet-stream for binary data]
     #[arg(long, value_name = "TYPE")]
     content_type: Option<String>,
-    /// Idempotency key; a message that is resent with the same key is stored only once
-    #[arg(long, allow_hyphen_values = true)]
-    idempotency_key: Option<String>,
     /// Delay before the message can be received [default: the queue's setting]
     #[arg(long, value_name = "DURATION", value_parser = seconds)]
     delay: Option<i32>,
@@ -61,9 +71,6 @@ pub(super) struct MessageFlags {
     /// Priority from 0 to 31; the highest is delivered first [default: 0]
     #[arg(long, value_name = "N")]
     priority: Option<i32>,
-    /// W3C trace context that consumers receive with the message
-    #[arg(long, value_name = "CONTEXT", value_parser = traceparent)]
-    traceparent: Option<String>,
 }
 
 #[derive(Debug, Args)]
@@ -132,7 +139,10 @@ async fn send_message(
     flags: MessageFlags,
     format_text: impl FnOnce(&Value) -> String,
 ) -> Result<(), CliError> {
-    let fields = flags.fields();
+    let mut fields = flags.metadata.fields();
+    if let Some(traceparent) = &flags.traceparent {
+        fields["traceparent"] = json!(traceparent);
+    }
     let MessageFlags { body, file, idempotency_key: explicit_key, lines, json_lines, .. } = flags;
     if lines || json_lines {
         if body.is_some_and(|body| body != "-") {
@@ -144,18 +154,13 @@ async fn send_message(
         let format = LineFormat { is_json: json_lines, fields, key: explicit_key };
         return super::lines::send(broker, path, file.as_deref(), format).await;
     }
-    let mut message = message_from_bytes(read_body(body, file)?);
+    let message = build_message(body, file, &fields)?;
     let line_count = message["body"].as_str().map_or(0, |text| text.lines().count());
     if line_count >= LINES_HINT_THRESHOLD && std::io::stderr().is_terminal() {
         print_stderr(&format!(
             "sending {line_count} lines as one message; use --lines to send each separately"
         ));
     }
-    fields
-        .as_object()
-        .into_iter()
-        .flatten()
-        .for_each(|(field, value)| message[field] = value.clone());
     let key = explicit_key.clone().unwrap_or_else(random_key);
     match post(broker, path, &[&message], (&key, explicit_key.is_some())).await {
         Ok(response) => broker.print(&response, |response| format_text(&response["results"][0])),
@@ -171,9 +176,9 @@ async fn send_message(
     }
 }
 
-impl MessageFlags {
-    /// Returns the message fields other than the body.
-    fn fields(&self) -> Value {
+impl MetadataFlags {
+    /// Returns the given fields as a JSON object.
+    pub(super) fn fields(&self) -> Value {
         let mut message = json!({});
         for (field, pairs) in
             [("attributes", &self.attributes), ("attribute_types", &self.attribute_types)]
@@ -186,7 +191,6 @@ impl MessageFlags {
             ("routing_key", &self.routing_key),
             ("content_type", &self.content_type),
             ("group_id", &self.group_id),
-            ("traceparent", &self.traceparent),
         ];
         for (field, text) in text_fields {
             if let Some(text) = text {
@@ -202,6 +206,19 @@ impl MessageFlags {
         }
         message
     }
+}
+
+/// Returns a message with `fields`, and the body from the argument, the file or standard input.
+pub(super) fn build_message(
+    body: Option<String>,
+    file: Option<PathBuf>,
+    fields: &Value,
+) -> anyhow::Result<Value> {
+    let mut message = message_from_bytes(read_body(body, file)?);
+    for (field, value) in fields.as_object().into_iter().flatten() {
+        message[field] = value.clone();
+    }
+    Ok(message)
 }
 
 fn read_body(body: Option<String>, file: Option<PathBuf>) -> anyhow::Result<Vec<u8>> {

@@ -116,7 +116,7 @@ pub(super) struct Quotas {
     /// Maximum total size of those messages, in bytes
     #[arg(long = "max-bytes", value_name = "N")]
     bytes: Option<u64>,
-    /// Maximum number of queues, topics and subscriptions that the user can own
+    /// Maximum number of queues, topics, subscriptions and schedules that the user can have
     #[arg(long = "max-queues", value_name = "N")]
     queues: Option<u64>,
     /// Maximum requests per second on each node

@@ -44,7 +44,7 @@ def test_01_bodies_are_identical_in_every_pair_of_clients(drivers):
             body, content_type = BODIES[int(event["group"])]
             assert (event["content_type"], event["attributes"]) == (content_type, {"index": event["group"], "note": "ñ"})
             assert event["attribute_types"] == {"index": "Number"}
-            assert event["priority"] == int(event["group"])
+            assert (event["priority"], event["scheduled_at"]) == (int(event["group"]), None)
             if content_type == "application/json":
                 assert event["json"] == body
             else:

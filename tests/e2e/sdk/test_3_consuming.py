@@ -17,6 +17,21 @@ REQUESTS_IN_FLIGHT_MAX = 4
 
 
 @for_all_clients
+def test_01_scheduled_time_is_parsed(driver):
+    """The proxy adds the field, because a real tick takes up to a minute."""
+    queue, tick = driver.queue(), "2030-03-31T01:00:00.000Z"
+
+    async def add_tick(exchange, forward):
+        await forward()
+        for item in exchange.messages:
+            item["scheduled_at"] = tick
+    driver.proxy.inject("leases", add_tick)
+    queue.fill(1)
+    [event] = driver.connect().consume(queue).wait_for("handling")
+    assert event["scheduled_at"] == tick
+
+
+@for_all_clients
 def test_10_messages_are_recovered_if_a_receive_response_is_dropped(driver):
     queue, fault = driver.queue(), driver.proxy.inject("leases", DropResponses(lambda exchange: exchange.messages))
     bodies = queue.fill(3)

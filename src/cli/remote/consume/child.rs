@@ -33,7 +33,7 @@ const TRACEPARENT_VARIABLE: &str = "TRACEPARENT";
 /// which would let one message stop the worker.
 const ATTRIBUTE_BYTES_MAX: usize = 8 << 10;
 /// The message fields that are passed as environment variables.
-const FIELDS: [&str; 14] = [
+const FIELDS: [&str; 15] = [
     "id",
     "uuid",
     "sequence_number",
@@ -41,6 +41,7 @@ const FIELDS: [&str; 14] = [
     "content_type",
     "sender",
     "sent_at",
+    "scheduled_at",
     "topic",
     "routing_key",
     "group_id",

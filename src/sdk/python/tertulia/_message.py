@@ -6,9 +6,15 @@ import asyncio
 import base64
 import json
 import threading
+from datetime import datetime
 from typing import Any, Generic, TypeVar
 
 EventT = TypeVar("EventT", threading.Event, asyncio.Event)
+
+
+def _parse_time(text: str | None) -> datetime | None:
+    # Python 3.10 does not accept the `Z` suffix.
+    return None if text is None else datetime.fromisoformat(text.replace("Z", "+00:00"))
 
 
 class BaseMessage(Generic[EventT]):
@@ -23,6 +29,7 @@ class BaseMessage(Generic[EventT]):
         self.group: str | None = fields.get("group_id")
         self.priority: int = fields.get("priority", 0)
         self.routing_key: str | None = fields.get("routing_key")
+        self.scheduled_at: datetime | None = _parse_time(fields.get("scheduled_at"))
         self.receive_count: int = fields["receive_count"]
         self.failure_count: int = fields["failure_count"]
         self.fencing_token: int = fields["fencing_token"]

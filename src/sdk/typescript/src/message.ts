@@ -14,6 +14,7 @@ export interface Delivery {
   routing_key?: string;
   group_id?: string;
   priority?: number;
+  scheduled_at?: string;
   receive_count: number;
   failure_count: number;
   fencing_token: number;
@@ -32,6 +33,8 @@ export class Message {
   readonly routingKey: string | undefined;
   readonly group: string | undefined;
   readonly priority: number;
+  /** The time of the tick, if a schedule sent the message. */
+  readonly scheduledAt: Date | undefined;
   /** How often the message has been leased. Above 1, it may already have been processed. */
   readonly receiveCount: number;
   /** How many deliveries have failed. */
@@ -54,6 +57,7 @@ export class Message {
     this.routingKey = delivery.routing_key;
     this.group = delivery.group_id;
     this.priority = delivery.priority ?? 0;
+    this.scheduledAt = delivery.scheduled_at ? new Date(delivery.scheduled_at) : undefined;
     this.receiveCount = delivery.receive_count;
     this.failureCount = delivery.failure_count;
     this.fencingToken = delivery.fencing_token;

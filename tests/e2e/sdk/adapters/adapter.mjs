@@ -68,6 +68,7 @@ async function handle(message, defaultAction) {
     emit("handling", {
       id, content_type: contentType, attributes, group, priority, failure_count: failureCount, ...carrier,
       attribute_types: message.attributeTypes,
+      scheduled_at: message.scheduledAt?.toISOString() ?? null,
       base64: Buffer.from(message.body).toString("base64"),
       json: contentType === "application/json" ? message.json() : null,
       running: running.size,

@@ -110,6 +110,7 @@ def handling(message, default_action):
         names = ("id", "content_type", "attributes", "attribute_types", "group", "priority", "failure_count")
         fields = {name: getattr(message, name) for name in names}
         emit("handling", **fields, base64=base64.b64encode(message.body).decode(), running=len(running),
+             scheduled_at=message.scheduled_at and message.scheduled_at.isoformat(timespec="milliseconds").replace("+00:00", "Z"),
              json=message.json() if message.content_type == "application/json" else None, traceparent=current_traceparent())
         if action == "raise":
             raise RuntimeError("é".ljust(5000, "🧉"))
