@@ -176,7 +176,7 @@ pub struct ScheduleView {
     pub name: String,
     /// The user in whose name the messages are sent: the last one who set anything but `paused`.
     pub sender: String,
-    /// The status: `active`, `paused` or `suspended`. A schedule is suspended, and skips its ticks,
+    /// The status: `active`, `paused` or `suspended`. A schedule is suspended, and sends nothing,
     /// while its sender lacks a permission or its message would be rejected. New values may be added.
     pub status: String,
     /// A human-readable explanation of why the schedule is suspended.

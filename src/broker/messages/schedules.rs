@@ -42,7 +42,7 @@ pub struct ScheduleInfo {
     pub entry: Entry<Schedule>,
     /// `None` in lists, and if the caller may not send.
     pub message: Option<ScheduledMessage>,
-    /// Why ticks are being skipped, if they are.
+    /// Why no message can be sent, if the schedule is suspended.
     pub suspension: Option<String>,
     /// The next tick in wall-clock ms, unless the schedule is paused.
     pub next_ms: Option<u64>,
@@ -126,7 +126,7 @@ impl Messaging {
                 parent.audit(caller, "create_schedule", &change.audit_detail());
                 return Ok(Step::Write(draft));
             };
-            let timing = change.update(&schedule.timing, self.clock.wall_ms())?;
+            let timing = change.update(&schedule.timing)?;
             let message = parent.decrypt(latest)?;
             let is_message_different = change.message.as_ref().is_some_and(|it| *it != message);
             match change::differences(&timing, &schedule.timing, is_message_different) {
@@ -194,7 +194,7 @@ impl Messaging {
             check_if_match(if_match, latest)?;
             let (mut next, generation) = (current.clone(), latest.generation);
             let now_ms = self.clock.wall_ms();
-            next.timing = change.update(&current.timing, now_ms)?;
+            next.timing = change.update(&current.timing)?;
             if next.timing != current.timing {
                 next.active_since_ms = now_ms;
             }
@@ -335,7 +335,7 @@ impl Messaging {
         change: &ScheduleChange,
     ) -> BrokerResult<Draft> {
         let now_ms = self.clock.wall_ms();
-        let (timing, message) = change.create(now_ms)?;
+        let (timing, message) = change.create()?;
         parent.check_message(message)?;
         if parent.is_draining() {
             return Err(BrokerError::Draining);
@@ -370,9 +370,8 @@ impl Messaging {
         if !self.may_be_sender(schedule.sender, parent) {
             let permission = crate::access::permissions::permission_name(send_permission(parent));
             return Some(format!(
-                "the schedule's sender is disabled or deleted, or lacks the `manage` or \
-                 `{permission}` permission; restore the sender's access, or update the schedule \
-                 to become its sender"
+                "the sender no longer has both `manage` and `{permission}`; restore that user's \
+                 access, or set `cron` again to become the sender"
             ));
         }
         if parent.is_draining() {

@@ -32,6 +32,9 @@ pub(super) enum ScheduleCommand {
         schedule: Schedule,
         #[command(flatten)]
         config: Box<ConfigFlags>,
+        /// Send nothing until the schedule is resumed
+        #[arg(long)]
+        paused: bool,
     },
     /// List the schedules of a queue or a topic
     List(Target),
@@ -44,6 +47,10 @@ pub(super) enum ScheduleCommand {
         #[command(flatten)]
         config: Box<ConfigFlags>,
     },
+    /// Stop sending messages until the schedule is resumed
+    Pause(Schedule),
+    /// Resume a paused schedule at its next tick
+    Resume(Schedule),
     /// Delete a schedule; the messages that it has sent are kept
     Delete(Schedule),
 }
@@ -81,10 +88,6 @@ pub(super) struct ConfigFlags {
     /// How late a message may be sent before its tick is skipped [default: 5m]
     #[arg(long, value_name = "DURATION", value_parser = seconds)]
     catch_up: Option<i32>,
-    /// Pause the schedule. Resume it with --paused=false [default: false]
-    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true)]
-    #[arg(default_missing_value = "true")]
-    paused: Option<bool>,
     /// Read the message body verbatim from a file
     #[arg(long, value_name = "FILE", conflicts_with = "body")]
     file: Option<PathBuf>,
@@ -95,19 +98,21 @@ pub(super) struct ConfigFlags {
 impl ScheduleCommand {
     pub(super) fn into_request(self) -> Result<CliRequest, CliError> {
         Ok(match self {
-            Self::Create { schedule, config } => {
-                CliRequest::create(schedule.path(), schedule.label(), config.into_body()?)
+            Self::Create { schedule, config, paused } => {
+                let mut body = config.into_body()?;
+                if paused {
+                    body["paused"] = json!(true);
+                }
+                CliRequest::create(schedule.path(), schedule.label(), body)
             }
             // This list is not paginated.
             Self::List(target) => CliRequest::new(Method::GET, target.path(), |_, list| {
                 format_table(COLUMNS, list["items"].as_array().map_or(&[][..], Vec::as_slice))
             }),
             Self::Show(schedule) => CliRequest::get(schedule.path(), FIELDS),
-            Self::Update { schedule, config } => {
-                let message = format!("{} updated", schedule.label());
-                CliRequest::with_message(Method::PATCH, schedule.path(), message)
-                    .with_body(config.into_body()?)
-            }
+            Self::Update { schedule, config } => schedule.patch("updated", config.into_body()?),
+            Self::Pause(schedule) => schedule.patch("paused", json!({ "paused": true })),
+            Self::Resume(schedule) => schedule.patch("resumed", json!({ "paused": false })),
             Self::Delete(schedule) => {
                 let message = format!("{} deleted", schedule.label());
                 CliRequest::with_message(Method::DELETE, schedule.path(), message)
@@ -127,6 +132,11 @@ impl Target {
 impl Schedule {
     fn path(&self) -> String {
         format!("{}/{}", self.target.path(), self.name)
+    }
+
+    fn patch(&self, outcome: &str, body: Value) -> CliRequest {
+        let message = format!("{} {outcome}", self.label());
+        CliRequest::with_message(Method::PATCH, self.path(), message).with_body(body)
     }
 
     fn label(&self) -> String {
@@ -150,7 +160,6 @@ impl ConfigFlags {
             ("cron", json!(self.cron)),
             ("time_zone", json!(self.time_zone)),
             ("catch_up_seconds", json!(self.catch_up)),
-            ("paused", json!(self.paused)),
             ("message", message),
         ];
         let given = fields.into_iter().filter(|(_, value)| !value.is_null());

@@ -109,9 +109,8 @@ async fn consume(session: &mut Session, expected: &[(String, u64)]) -> Vec<Deliv
     loop {
         let is_awaited =
             |it: &(String, u64)| wall_ms() < it.1 + MINUTE_MS && !has_tick(&deliveries, it);
-        if !session.is_running()
-            && !(session.has_accurate_clocks() && expected.iter().any(is_awaited))
-        {
+        let is_waiting = session.has_accurate_clocks() && expected.iter().any(is_awaited);
+        if !session.is_running() && !is_waiting {
             return deliveries;
         }
         for delivery in session.receive(QUEUE, 5, 3).await {

@@ -75,7 +75,7 @@ impl ScheduleChange {
     }
 
     /// Returns the timing and the message of a new schedule.
-    pub(super) fn create(&self, now_ms: u64) -> BrokerResult<(Timing, &ScheduledMessage)> {
+    pub(super) fn create(&self) -> BrokerResult<(Timing, &ScheduledMessage)> {
         let required = |field| {
             BrokerError::invalid(field, "required", "is required to create a schedule; add it")
         };
@@ -85,19 +85,19 @@ impl ScheduleChange {
             catch_up_seconds: DEFAULT_CATCH_UP_SECONDS,
             paused: false,
         };
-        let timing = self.update(&defaults, now_ms)?;
+        let timing = self.update(&defaults)?;
         Ok((timing, self.message.as_ref().ok_or_else(|| required("message"))?))
     }
 
     /// Applies the change to a timing, and validates the result.
-    pub(super) fn update(&self, current: &Timing, now_ms: u64) -> BrokerResult<Timing> {
+    pub(super) fn update(&self, current: &Timing) -> BrokerResult<Timing> {
         let timing = Timing {
             cron: self.cron.as_ref().unwrap_or(&current.cron).clone(),
             time_zone: self.time_zone.as_ref().unwrap_or(&current.time_zone).clone(),
             catch_up_seconds: self.catch_up_seconds.unwrap_or(current.catch_up_seconds),
             paused: self.paused.unwrap_or(current.paused),
         };
-        if Timetable::parse(&timing)?.next(now_ms).is_none() {
+        if !Timetable::parse(&timing)?.has_ticks() {
             let message = "the expression never matches; check the day and the month";
             return Err(BrokerError::invalid("cron", "range", message));
         }

@@ -93,14 +93,16 @@ struct DueTick {
     tick: Tick,
 }
 
-/// How an attempt to send a tick ended, unless it failed.
+/// How an attempt to send a tick ended.
 enum Attempt {
     Stored {
         is_duplicate: bool,
     },
-    Suspended(String),
     /// The schedule was changed or deleted.
     Outdated,
+    /// The tick is retried until its deadline, for any reason. Giving up earlier would not be
+    /// final, because the next dispatcher would try again.
+    Failed(String),
 }
 
 #[derive(Default)]
@@ -187,34 +189,30 @@ impl Messaging {
         metrics::gauge!("tertulia_schedules").set(runner.timers.len() as f64);
     }
 
-    fn record_attempts(&self, runner: &mut Runner, results: Vec<(DueTick, BrokerResult<Attempt>)>) {
-        for (DueTick { key, record, tick }, result) in results {
+    fn record_attempts(&self, runner: &mut Runner, results: Vec<(DueTick, Attempt)>) {
+        for (DueTick { record, tick, .. }, result) in results {
             let timer = runner.timers.entry(record.generation).or_default();
             match result {
-                Ok(Attempt::Stored { is_duplicate }) => {
+                Attempt::Stored { is_duplicate } => {
                     count_tick(if is_duplicate { "duplicate" } else { "sent" });
                     timer.finish(tick);
                 }
-                Ok(Attempt::Suspended(reason)) => {
-                    report_skipped(&key, &record, &reason);
-                    timer.finish(tick);
-                }
-                Ok(Attempt::Outdated) => {}
-                Err(error) => {
+                Attempt::Outdated => {}
+                Attempt::Failed(error) => {
                     let count = timer.failure.as_ref().map_or(0, |it| it.count);
                     let delay_ms = RETRY_DELAY_MAX_MS.min(RETRY_DELAY_MS << count.min(16));
                     let delay = Duration::from_millis(delay_ms / 2 + self.rng.below(delay_ms / 2));
-                    let (retry_at, error) = (Instant::now() + delay, error.to_string());
+                    let retry_at = Instant::now() + delay;
                     timer.failure = Some(Failure { tick, count: count + 1, retry_at, error });
                 }
             }
         }
     }
 
-    async fn send_ticks(&self, ticks: Vec<DueTick>) -> Vec<(DueTick, BrokerResult<Attempt>)> {
+    async fn send_ticks(&self, ticks: Vec<DueTick>) -> Vec<(DueTick, Attempt)> {
         let send = |due: DueTick| async move {
             let result = self.send_tick(&due).boxed().await;
-            (due, result)
+            (due, result.unwrap_or_else(|error| Attempt::Failed(error.to_string())))
         };
         stream::iter(ticks).map(send).buffer_unordered(SENDS_PER_STREAM_MAX).collect().await
     }
@@ -226,16 +224,7 @@ impl Messaging {
         }
         let (_, schedule) = live_schedule(Some(&due.record))?;
         let user = RecordKey::new(Kind::User, schedule.sender_name.as_str());
-        let keys = [due.key.clone(), schedule.parent.clone(), user];
-        // Like a request, a tick is denied only after the records' acceptors were queried [R41].
-        let check = || match self.may_be_sender(schedule.sender, &self.local_parent(&keys[1])?) {
-            true => Ok(()),
-            false => Err(BrokerError::Forbidden { required: "manage" }),
-        };
-        match self.records.look_up(&keys, check).await {
-            Ok(()) | Err(BrokerError::Forbidden { .. }) => {}
-            Err(error) => return Err(error),
-        }
+        self.records.refresh(&[due.key.clone(), schedule.parent.clone(), user]).await?;
         let parent = self.local_parent(&schedule.parent)?;
         let is_current = self.catalog.live(&due.key).is_some_and(|it| it == due.record);
         if !is_current || parent.stream.generation != schedule.stream {
@@ -243,7 +232,7 @@ impl Messaging {
         }
         let message = parent.decrypt(&due.record)?;
         match self.schedule_suspension(&parent, schedule, &message) {
-            Some(reason) => Ok(Attempt::Suspended(reason)),
+            Some(reason) => Ok(Attempt::Failed(reason)),
             None => self.store_tick(&parent, schedule, message, due).await,
         }
     }

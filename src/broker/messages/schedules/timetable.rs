@@ -4,22 +4,26 @@
 //! other, a skipped local time ticks at the end of the gap, and a repeated one ticks only once.
 
 use crate::{BrokerError, BrokerResult};
-use croner::Cron;
-use croner::parser::{CronParser, FixedTimeRule};
-use jiff::tz::TimeZone;
+use croner::parser::CronParser;
+use croner::{Cron, Direction};
+use jiff::civil::{DateTime, date};
+use jiff::tz::{AmbiguousOffset, TimeZone};
 use jiff::{Timestamp, ZonedDateTime};
+use std::iter::successors;
 use tertulia_protocol::record::Timing;
 
 const CRON_HINT: &str = "use five fields (minute, hour, day of month, month and day of week) as in \
     `30 3 * * MON-FRI`, or one of @hourly, @daily, @weekly, @monthly and @yearly";
-/// The name and the values of each field of an expression.
-const CRON_FIELDS: [(&str, &str); 5] = [
-    ("minute", "0 to 59"),
-    ("hour", "0 to 23"),
-    ("day of month", "1 to 31 or L"),
-    ("month", "1 to 12 or JAN to DEC"),
-    ("day of week", "0 to 7 or SUN to SAT"),
+/// The name, the values and the largest step of each field of an expression.
+const CRON_FIELDS: [(&str, &str, u32); 5] = [
+    ("minute", "0 to 59", 60),
+    ("hour", "0 to 23", 24),
+    ("day of month", "1 to 31 or L", 31),
+    ("month", "1 to 12 or JAN to DEC", 12),
+    ("day of week", "0 to 7 or SUN to SAT", 7),
 ];
+/// Every combination of a date and a weekday occurs within 28 years.
+const CALENDAR_CYCLE_DAYS: usize = 28 * 366;
 
 /// A parsed cron expression and time zone. All times are in ms since the Unix epoch.
 pub(super) struct Timetable {
@@ -33,21 +37,57 @@ impl Timetable {
         let zone = TimeZone::get(&timing.time_zone).ok().filter(|zone| !zone.is_unknown());
         let message = "unknown time zone; use an IANA name, such as `Europe/Madrid` or `UTC`";
         let zone = zone.ok_or_else(|| BrokerError::invalid("time_zone", "unknown", message))?;
-        let mut cron = parse_cron(&timing.cron, FixedTimeRule::All)?;
-        if (0..24).all(|hour| cron.pattern.hour_match(hour) == Ok(true)) {
-            cron = parse_cron(&timing.cron, FixedTimeRule::SingleValue)?;
-        }
-        Ok(Self { cron, zone })
+        Ok(Self { cron: parse_cron(&timing.cron)?, zone })
+    }
+
+    /// Returns whether any date matches. If none does, a search takes thousands of years to fail.
+    pub(super) fn has_ticks(&self) -> bool {
+        let pattern = &self.cron.pattern;
+        let hour = (0..24).find(|it| pattern.hour_match(*it) == Ok(true)).unwrap_or(0);
+        let minute = (0..60).find(|it| pattern.minute_match(*it) == Ok(true)).unwrap_or(0);
+        let days = successors(Some(date(2000, 1, 1)), |day| day.tomorrow().ok());
+        let mut times =
+            days.take(CALENDAR_CYCLE_DAYS).map(|it| it.at(hour as i8, minute as i8, 0, 0));
+        times.any(|time| self.cron.is_time_matching(&time) == Ok(true))
     }
 
     /// Returns the first tick after `now_ms`.
     pub(super) fn next(&self, now_ms: u64) -> Option<u64> {
-        to_ms(&self.cron.find_next_occurrence(&self.second_at(now_ms)?, false).ok()?)
+        let now = self.second_at(now_ms)?;
+        if self.follows_real_time() {
+            return to_ms(self.cron.find_next_occurrence(&now, false).ok()?.timestamp());
+        }
+        let matches = self.cron.iter_after(now.datetime());
+        matches.map_while(|local| self.first_instant(local)).find(|ms| *ms > now_ms)
     }
 
     /// Returns the last tick at or before `now_ms`.
     pub(super) fn latest(&self, now_ms: u64) -> Option<u64> {
-        to_ms(&self.cron.find_previous_occurrence(&self.second_at(now_ms)?, true).ok()?)
+        let now = self.second_at(now_ms)?;
+        if self.follows_real_time() {
+            return to_ms(self.cron.find_previous_occurrence(&now, true).ok()?.timestamp());
+        }
+        // While local times repeat, later ones have already had their first occurrence.
+        let ambiguous = self.zone.to_ambiguous_timestamp(now.datetime());
+        let repeated = ambiguous.later().ok()?.duration_since(ambiguous.earlier().ok()?);
+        let from = now.datetime().checked_add(repeated).ok()?;
+        let matches = self.cron.iter_from(from, Direction::Backward);
+        matches.map_while(|local| self.first_instant(local)).find(|ms| *ms <= now_ms)
+    }
+
+    fn follows_real_time(&self) -> bool {
+        (0..24).all(|hour| self.cron.pattern.hour_match(hour) == Ok(true))
+    }
+
+    /// Returns when the local clock first reaches or passes `local`. croner has a mode for this, but
+    /// it drops a skipped time if the gap ends on another day, as in America/Nuuk.
+    fn first_instant(&self, local: DateTime) -> Option<u64> {
+        let ambiguous = self.zone.to_ambiguous_timestamp(local);
+        let earlier = ambiguous.earlier().ok()?;
+        match ambiguous.offset() {
+            AmbiguousOffset::Gap { .. } => to_ms(self.zone.following(earlier).next()?.timestamp()),
+            _ => to_ms(earlier),
+        }
     }
 
     fn second_at(&self, ms: u64) -> Option<ZonedDateTime> {
@@ -56,33 +96,38 @@ impl Timetable {
     }
 }
 
-fn to_ms(time: &ZonedDateTime) -> Option<u64> {
-    u64::try_from(time.timestamp().as_millisecond()).ok()
+fn to_ms(time: Timestamp) -> Option<u64> {
+    u64::try_from(time.as_millisecond()).ok()
 }
 
-fn parse_cron(text: &str, rule: FixedTimeRule) -> BrokerResult<Cron> {
+fn parse_cron(text: &str) -> BrokerResult<Cron> {
+    let invalid = |message: String| BrokerError::invalid("cron", "pattern", message);
     // `sloppy_ranges` allows `5/15` for `5-59/15`, as most cron libraries do.
-    let parser = CronParser::builder().fixed_time_rule(rule).sloppy_ranges(true).build();
+    let parser = CronParser::builder().sloppy_ranges(true).build();
     let fields: Vec<&str> = text.split_whitespace().collect();
     // The parser would also accept fields for seconds and years.
-    let is_complete = fields.len() == 5 || matches!(fields[..], [name] if name.starts_with('@'));
-    if let Some(cron) = parser.parse(text).ok().filter(|_| is_complete) {
-        return Ok(cron);
+    if fields.len() != 5 && !matches!(fields[..], [name] if name.starts_with('@')) {
+        return Err(invalid(CRON_HINT.to_owned()));
     }
-    // The parser's errors do not name the field, so parse each on its own.
-    let is_invalid = |index: &usize| {
+    let cron = parser.parse(text).ok();
+    for (index, (field, (name, values, step_max))) in fields.iter().zip(CRON_FIELDS).enumerate() {
+        // The parser's errors do not name the field, so parse it on its own.
         let mut alone = ["*"; 5];
-        alone[*index] = fields[*index];
-        parser.parse(&alone.join(" ")).is_err()
-    };
-    let message = match (0..5).filter(|_| fields.len() == 5).find(is_invalid) {
-        Some(index) => {
-            let (name, values) = CRON_FIELDS[index];
-            format!("the {name} field is invalid; use {values}, or `*`, a range, a list or a step")
+        alone[index] = field;
+        if cron.is_none() && fields.len() == 5 && parser.parse(&alone.join(" ")).is_err() {
+            return Err(invalid(format!(
+                "the {name} field is invalid; use {values}, `*`, an ascending range, a list or a step"
+            )));
         }
-        None => CRON_HINT.to_owned(),
-    };
-    Err(BrokerError::invalid("cron", "pattern", message))
+        let mut steps = field.split(',').filter_map(|it| it.split_once('/')?.1.parse::<u32>().ok());
+        if steps.any(|step| step > step_max) {
+            return Err(invalid(format!(
+                "the {name} field is invalid; a step does not carry over into the next field, so use \
+                 at most {step_max}"
+            )));
+        }
+    }
+    cron.ok_or_else(|| invalid(CRON_HINT.to_owned()))
 }
 
 #[cfg(test)]
@@ -101,7 +146,7 @@ mod tests {
 
     /// Each row has an expression, a zone, and consecutive ticks in UTC. In 2027, Madrid skips 02:00
     /// to 03:00 on March 28 and repeats it on October 31. Lord Howe Island changes by 30 minutes,
-    /// and Santiago at midnight.
+    /// and Santiago and Nuuk at midnight.
     const TICKS: &str = "\
         0 3 * * *     | Europe/Madrid       | 2027-03-27T02:00 2027-03-28T01:00 2027-03-29T01:00
         30 2 * * *    | Europe/Madrid       | 2027-03-27T01:30 2027-03-28T01:00 2027-03-29T00:30
@@ -114,6 +159,7 @@ mod tests {
         15 2 * * *    | Australia/Lord_Howe | 2027-10-01T15:45 2027-10-02T15:30 2027-10-03T15:15
         45 1 * * *    | Australia/Lord_Howe | 2027-04-02T14:45 2027-04-03T14:45 2027-04-04T15:15
         @daily        | America/Santiago    | 2027-09-04T04:00 2027-09-05T04:00 2027-09-06T03:00
+        30 23 * * SAT | America/Nuuk        | 2027-03-21T01:30 2027-03-28T01:00 2027-04-04T00:30
         0 9 * * *     | Asia/Kathmandu      | 2027-01-01T03:15 2027-01-02T03:15
         0 0 L * *     | UTC                 | 2028-02-29T00:00 2028-03-31T00:00
         0 0 13 * fri  | UTC                 | 2027-01-08T00:00 2027-01-13T00:00 2027-01-15T00:00
@@ -151,6 +197,11 @@ mod tests {
         }
         let error = format!("{:?}", parse("0 24 * * *", "UTC").err());
         assert!(error.contains("the hour field is invalid; use 0 to 23"), "{error}");
-        assert_eq!(parse("0 0 30 2 *", "UTC").unwrap().next(0), None);
+        assert_eq!(field("*/90 * * * *", "UTC"), "cron");
+        for (cron, has_ticks) in
+            [("0 0 30 2 *", false), ("0 0 1 * +1#5", false), ("5 7 29 2 +MON", true)]
+        {
+            assert_eq!(parse(cron, "UTC").unwrap().has_ticks(), has_ticks, "{cron}");
+        }
     }
 }
