@@ -4,7 +4,7 @@ from playwright.sync_api import expect
 
 from .helpers import VALIDATION_ERROR, ApiClient, until
 
-NIGHTLY = "queues/reports/schedules/nightly"
+NIGHTLY = "queues/payslips/schedules/nightly"
 
 
 def expect_field_error(tab, button, label):
@@ -17,8 +17,8 @@ def expect_field_error(tab, button, label):
 
 
 def test_create_a_schedule(admin_tab, api):
-    api("PUT", "queues/reports", {})
-    admin_tab.go("queues/reports", "reports")
+    api("PUT", "queues/payslips", {})
+    admin_tab.go("queues/payslips", "payslips")
     admin_tab.select_tab("Schedules")
     admin_tab.expect_text("No schedules yet")
     admin_tab.open_dialog("New schedule", {"Name": "nightly", "Cron expression": "61 3 * * *", "Body": "build"})
@@ -64,11 +64,11 @@ def test_edit_a_schedule(admin_tab, api):
 
 def test_suspended_schedule(admin_tab, tab, api):
     """A sender who loses Send can still pause a schedule. Another user takes it over by saving it."""
-    sam, weekly = ApiClient(api.node, "sam", register=True), "queues/reports/schedules/weekly"
-    api("PUT", "queues/reports/grants/sam", {"permissions": ["manage", "send"]})
+    sam, weekly = ApiClient(api.node, "sam", register=True), "queues/payslips/schedules/weekly"
+    api("PUT", "queues/payslips/grants/sam", {"permissions": ["manage", "send"]})
     before = sam("PUT", weekly, {"cron": "0 9 29 2 *", "message": {"body_base64": "AP8="}})["config"]
-    api("PUT", "queues/reports/grants/sam", {"permissions": ["manage"]})
-    tab.use_session(sam, "queues/reports/schedules", "reports")
+    api("PUT", "queues/payslips/grants/sam", {"permissions": ["manage"]})
+    tab.use_session(sam, "queues/payslips/schedules", "payslips")
     expect(tab.row("weekly")).to_contain_text("Suspended")
     tab.expect_text(api("GET", weekly)["status_detail"])
     tab.expect_absent("New schedule", "Edit: weekly")
@@ -78,7 +78,7 @@ def test_suspended_schedule(admin_tab, tab, api):
     admin_tab.submit("Resume: nightly", "Resumed nightly.")
     admin_tab.open_dialog("Edit: weekly")
     admin_tab.submit("Save", "Saved.")
-    schedules = api("GET", "queues/reports/schedules")["items"]
+    schedules = api("GET", "queues/payslips/schedules")["items"]
     assert [(it["status"], it["sender"]) for it in schedules] == [("active", "alice")] * 2
     assert api("GET", weekly)["config"] == before
 
@@ -104,10 +104,10 @@ def test_topic_schedule(admin_tab, api):
 
 def test_scheduled_message(admin_tab, api):
     """`scheduled_at` is mocked, because a real tick takes up to a minute."""
-    api.send("queues/reports", ["tick"])
-    admin_tab.go("queues/reports/messages", "reports")
+    api.send("queues/payslips", ["tick"])
+    admin_tab.go("queues/payslips/messages", "payslips")
     admin_tab.expect_list(rows=1)
-    admin_tab.page.route("**/v1/queues/reports/messages/*", lambda route: route.fulfill(
+    admin_tab.page.route("**/v1/queues/payslips/messages/*", lambda route: route.fulfill(
         json=route.fetch().json() | {"scheduled_at": "2024-06-15T12:00:00Z"}), times=1)
     admin_tab.open_dialog("tick")
     expect(admin_tab.dialog.locator(".properties > div").filter(has_text="Scheduled for")).to_contain_text("Jun 2024")

@@ -131,7 +131,7 @@ def test_spanish(open_tab, api):
     for address, title, text in (
             ("queues", "Colas", "orders"), ("queues/orders/messages", "orders", "no afecta a su entrega"),
             ("queues/failed/dead", "failed", "Reenviar todos"), ("cluster", "Clúster", "Tareas en segundo plano"),
-            ("queues/reports/schedules", "reports", "Próximo envío")):
+            ("queues/payslips/schedules", "payslips", "Próximo envío")):
         tab.go(address, title)
         tab.expect_text(text)
         tab.audit(f"es-{address.split('/')[-1]}")
