@@ -231,6 +231,11 @@ rules! {
         /// The replica that stores a forwarded publish also delivers it to linked queues.
         CoordinatorsRunLinks = "F45",
     }
+    /// Rules for syncing records. Its unit tests run with the rule disabled.
+    SYNC: 1 = {
+        /// A node learns a newer layout without confirming it, or any other record, first.
+        LayoutIsLearnedUnconfirmed = "F62",
+    }
     /// Rules for schedules. A simulated cluster runs with and without the rule.
     SCHEDULES: 1 = {
         /// Every attempt to send a tick has the same deduplication key and window.

@@ -334,9 +334,24 @@ impl AcceptorClient {
             };
             let records: Vec<RecordEntry> = records.into_iter().filter(should_learn).collect();
             metrics::counter!("tertulia_records_pulled_total").increment(records.len() as u64);
-            self.learn_reported_records(records).await.ok()?;
+            if self.learn_reported_records(records).await.is_err() {
+                self.pull_layout(node).await;
+                return None;
+            }
         }
         Some(())
+    }
+
+    /// Learns a peer's layout. No record can be confirmed in an outdated layout, so a sync could
+    /// otherwise fail at the same record every time, before it reaches the layout [F62].
+    async fn pull_layout(&self, node: NodeId) {
+        if rule_on(Rule::LayoutIsLearnedUnconfirmed)
+            && let Some(Response::Records(layout)) =
+                self.call(node, &Request::Pull(vec![RecordKey::layout()])).await
+        {
+            // If this fails, the next sync tries again.
+            let _ = self.learn(layout).await;
+        }
     }
 }
 

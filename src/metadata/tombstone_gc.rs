@@ -17,6 +17,7 @@ use std::ops::Bound;
 use std::sync::{Arc, MutexGuard, PoisonError};
 use tertulia_base::ids::{Generation, NodeId};
 use tertulia_base::limits::{CREDENTIAL_GC_BATCH_MAX, REGISTER_CALL_TIMEOUT};
+use tertulia_base::rules::{Rule, rule_on};
 use tertulia_protocol::record::{Kind, RecordKey, RecordState};
 use tertulia_protocol::register::Accepted;
 use tertulia_store::{RowOp, ScannedKey, Store, Table, WriteClass};
@@ -270,7 +271,9 @@ impl AcceptorClient {
     ) -> Result<(), ChangeError> {
         let floor = self.floor.get().version;
         let may_have_been_collected = |(key, record): &RecordEntry| {
+            // The layout is never deleted, and cannot be confirmed in an earlier layout [F62].
             record.version <= floor
+                && !(key.kind == Kind::Layout && rule_on(Rule::LayoutIsLearnedUnconfirmed))
                 && self.deps.catalog.get(key).is_none()
                 && self.has_surviving_quorum(key)
         };

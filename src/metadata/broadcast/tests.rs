@@ -6,6 +6,7 @@ use crate::testing::{MEMBERS, TestCluster, queue};
 use crate::{Draft, Registers};
 use futures_util::poll;
 use tertulia_base::ids::{Generation, UserId};
+use tertulia_protocol::layout::changes::LayoutCommand;
 use tertulia_protocol::record::{Kind, RecordState, User, Value};
 use tertulia_protocol::register::Floor;
 
@@ -146,4 +147,31 @@ async fn r41_conflict_returns_latest_decided_record() {
     assert!(
         matches!(stale_change, Err(ChangeError::Conflict(Some(current))) if current == recreated)
     );
+}
+
+/// Node 1 has garbage-collected tombstones, and has missed the first layout change and a record.
+/// Both have a version below its floor. Returns its layout version after it has pulled the record.
+async fn layout_version_after_pull() -> u64 {
+    let nodes = TestCluster::default();
+    let (node2, (key, record)) = (nodes.start(MEMBERS[1]), alice());
+    let command = LayoutCommand::Join { node: NEW_NODE, weight: 1, zone: None };
+    let next = node2.client.deps.layouts.current().layout.apply(command, |_| false).unwrap();
+    let layout = Arc::new(Record { value: Value::Layout(next), ..(*record).clone() });
+    node2.client.learn(vec![(key.clone(), record), (RecordKey::layout(), layout)]).await.unwrap();
+    let node1 = nodes.start(MEMBERS[0]);
+    let _ = node1.client.floor.raise(Floor { version: 10, ..Floor::default() });
+    // Node 2 cannot push the layout.
+    nodes.stop(MEMBERS[0]);
+    node1.client.pull_records(MEMBERS[1], vec![key]).await;
+    node1.client.layout_version()
+}
+
+#[test]
+fn h93_f62_node_that_cannot_confirm_a_record_learns_the_layout() {
+    let run = || {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
+        runtime.block_on(layout_version_after_pull())
+    };
+    assert_eq!(run(), 2);
+    assert_eq!(tertulia_base::rules::without(Rule::LayoutIsLearnedUnconfirmed, run), 1);
 }
