@@ -186,8 +186,7 @@ operations! {
     get_queue_schedule GET "/v1/queues/{queue}/schedules/{schedule}" queues QueuePermission("manage");
         etag [200 "The schedule."] [FORBIDDEN, QUEUE_NOT_FOUND, SCHEDULE_NOT_FOUND] "";
     update_queue_schedule PATCH "/v1/queues/{queue}/schedules/{schedule}" queues QueuePermission("manage");
-        body etag [200 "The updated schedule."]
-        [FORBIDDEN, QUEUE_NOT_FOUND, SCHEDULE_NOT_FOUND, PRECONDITION_FAILED, QUOTA_EXCEEDED]
+        body etag [200 "The updated schedule."] [FORBIDDEN, QUEUE_NOT_FOUND, SCHEDULE_NOT_FOUND, PRECONDITION_FAILED, QUOTA_EXCEEDED]
         "Setting any field other than `paused` also requires `send`, and makes you the sender.";
     delete_queue_schedule DELETE "/v1/queues/{queue}/schedules/{schedule}" queues QueuePermission("manage");
         [204 "The schedule was deleted."] [FORBIDDEN, QUEUE_NOT_FOUND, SCHEDULE_NOT_FOUND, PRECONDITION_FAILED] "";
@@ -311,8 +310,7 @@ operations! {
     get_topic_schedule GET "/v1/topics/{topic}/schedules/{schedule}" topics TopicPermission("manage");
         etag [200 "The schedule."] [FORBIDDEN, TOPIC_NOT_FOUND, SCHEDULE_NOT_FOUND] "";
     update_topic_schedule PATCH "/v1/topics/{topic}/schedules/{schedule}" topics TopicPermission("manage");
-        body etag [200 "The updated schedule."]
-        [FORBIDDEN, TOPIC_NOT_FOUND, SCHEDULE_NOT_FOUND, PRECONDITION_FAILED, QUOTA_EXCEEDED]
+        body etag [200 "The updated schedule."] [FORBIDDEN, TOPIC_NOT_FOUND, SCHEDULE_NOT_FOUND, PRECONDITION_FAILED, QUOTA_EXCEEDED]
         "Setting any field other than `paused` also requires `publish`, and makes you the sender.";
     delete_topic_schedule DELETE "/v1/topics/{topic}/schedules/{schedule}" topics TopicPermission("manage");
         [204 "The schedule was deleted."] [FORBIDDEN, TOPIC_NOT_FOUND, SCHEDULE_NOT_FOUND, PRECONDITION_FAILED] "";
