@@ -241,6 +241,15 @@ rules! {
         /// Every attempt to send a tick has the same deduplication key and window.
         TicksAreDeduplicated = "F60",
     }
+    /// Rules for idle expiry. A simulated cluster runs with and without the rule.
+    IDLE_EXPIRY: 3 = {
+        /// The use of a temporary queue or subscription is stored in its record.
+        UseRenewsTheRecord = "F66",
+        /// A node counts idle time only while it is in contact with a majority.
+        IdleTimeRequiresMajority = "F67",
+        /// A queue or subscription does not expire while a message is leased.
+        LeasesBlockIdleExpiry = "F68",
+    }
     /// Rules for rotating the cluster secret. A simulated cluster runs with and without the rule.
     ROTATION: 2 = {
         /// Keys are rewrapped only while all members report the same first secret.

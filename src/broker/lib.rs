@@ -292,14 +292,17 @@ pub struct Entry<T> {
 }
 
 /// Returns a record's etag: 22 characters of `[A-Za-z0-9_-]` that change with every version and
-/// generation, except for versions that change only a queue's move tasks. The etag is a hash, so it
-/// reveals nothing else.
+/// generation, except for versions that only note a use or change a queue's move tasks. The etag is
+/// a hash, so it reveals nothing else.
 #[must_use]
 pub fn etag(record: &Record) -> String {
-    let task_writes = record.queue().map_or(0, |queue| queue.move_tasks.writes);
+    let hidden_writes = match record.queue() {
+        Some(queue) => queue.move_tasks.writes + queue.renewals,
+        None => record.subscription().map_or(0, |subscription| subscription.renewals),
+    };
     let hash = Sha256::new()
         .chain_update(record.generation.0)
-        .chain_update(record.version.wrapping_sub(task_writes).to_le_bytes())
+        .chain_update(record.version.wrapping_sub(hidden_writes).to_le_bytes())
         .finalize();
     URL_SAFE_NO_PAD.encode(&hash[..16])
 }

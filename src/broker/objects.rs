@@ -2,6 +2,7 @@
 
 pub mod deletions;
 pub mod grants;
+pub(super) mod idle;
 pub(super) mod ownership;
 mod pattern_grants;
 pub mod queues;
@@ -83,6 +84,7 @@ pub struct Objects {
     pub(super) deletion_signal: Notify,
     /// Deleted streams whose rows have yet to be removed from this node's disk.
     pending_drops: Mutex<BTreeSet<Generation>>,
+    renewals: idle::Renewals,
 }
 
 impl Objects {
@@ -101,6 +103,7 @@ impl Objects {
             stopping: deps.stopping.clone(),
             deletion_signal: Notify::new(),
             pending_drops: Mutex::default(),
+            renewals: idle::Renewals::default(),
         }
     }
 
@@ -152,6 +155,7 @@ impl Objects {
                 caller.audit(event, (T::KIND_NAME, &record_name(key)), settings);
                 return Ok(Step::Write(draft));
             }
+            idle::require_not_expiring(latest)?;
             // An object that is being deleted keeps its name until its record is freed.
             let managed = require_live::<T>(latest)
                 .ok()
@@ -173,6 +177,9 @@ impl Objects {
             // The owner was deleted concurrently, and that deletion missed the new object.
             self.delete_owned_object::<T>(key, &record).await?;
             return Err(BrokerError::Unauthenticated);
+        }
+        if !is_created {
+            self.record_declaration(key, &record).await?;
         }
         Ok((is_created, to_entry(key, record)?))
     }

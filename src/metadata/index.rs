@@ -30,6 +30,8 @@ pub(super) struct Index {
     pub(super) owned_queues: BTreeMap<UserId, BTreeSet<QueueName>>,
     /// Live queues with a running move task.
     pub(super) moving_queues: BTreeSet<RecordKey>,
+    /// Live queues and subscriptions with `idle_seconds`.
+    pub(super) temporary_sources: BTreeSet<RecordKey>,
     pub(super) owned_topics: BTreeMap<UserId, BTreeSet<TopicName>>,
     /// Live and sealed subscriptions, by their own generation.
     pub(super) subscriptions_by_generation: BTreeMap<Generation, RecordKey>,
@@ -161,6 +163,9 @@ impl Index {
     }
 
     fn add_live_record(&mut self, key: &RecordKey, record: &Record) {
+        if record.idle_seconds().is_some() {
+            self.temporary_sources.insert(key.clone());
+        }
         match &record.value {
             Value::User(user) => {
                 if let Some(name) = user_name(key) {
@@ -213,6 +218,7 @@ impl Index {
 
     fn remove_from_indexes(&mut self, key: &RecordKey, record: &Record) {
         self.sealed_records.remove(key);
+        self.temporary_sources.remove(key);
         self.tombstones.remove(key);
         if is_stream(key.kind) {
             self.streams.remove(&record.generation);

@@ -193,6 +193,7 @@ pub fn queue(name: &str) -> (RecordKey, Draft) {
         created_ms,
         updated_ms,
         purges: 0,
+        renewals: 0,
         tags: BTreeMap::new(),
         move_tasks: Default::default(),
     };

@@ -220,6 +220,9 @@ fn spawn_broker_tasks(
         broker.cluster.clone().run_replacements(task_registry.register("store_replacement")),
     ));
     spawn_task(Box::pin(
+        broker.objects.clone().run_idle_expiry(task_registry.register("idle_expiry")),
+    ));
+    spawn_task(Box::pin(
         broker.cluster.clone().run_exclusion(task_registry.register("member_exclusion")),
     ));
     spawn_task(Box::pin(

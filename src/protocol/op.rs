@@ -229,6 +229,8 @@ pub enum Request {
     /// Returns up to this many messages that are waiting for a retry. If dots are given, only those
     /// messages are considered [F44].
     ListRetrying(OpHeader, SubscriptionId, Option<Vec<Dot>>, usize),
+    /// Returns the number of a reader's messages that have an active lease [F68].
+    CountLeases(OpHeader, SubscriptionId),
 }
 
 impl Request {

@@ -149,6 +149,17 @@ impl Record {
             _ => None,
         }
     }
+
+    /// Returns `idle_seconds`, if this is a live or sealed queue or subscription that has it set.
+    #[must_use]
+    pub fn idle_seconds(&self) -> Option<u64> {
+        let seconds = match &self.value {
+            Value::Queue(queue) => queue.config.idle_seconds,
+            Value::Subscription(subscription) => subscription.config.idle_seconds,
+            _ => 0,
+        };
+        u64::try_from(seconds).ok().filter(|seconds| *seconds > 0)
+    }
 }
 
 /// The content of a record, by kind. Variants may only be appended.
@@ -301,6 +312,8 @@ pub struct Subscription {
     /// subscription.
     pub deliver_to: Option<Target>,
     pub phase: Phase,
+    /// The number of versions of the record that only noted a use [F66].
+    pub renewals: u64,
     /// The creation time, in wall-clock ms.
     pub created_ms: u64,
     /// The time of the last change, in wall-clock ms.
@@ -339,6 +352,8 @@ pub struct Queue {
     /// The number of purges started. It is part of the ids of keyed messages, so each purge frees
     /// all keys.
     pub purges: u64,
+    /// The number of versions of the record that only noted a use [F66].
+    pub renewals: u64,
     /// Key-value metadata that users define. The broker does not interpret it.
     pub tags: BTreeMap<String, String>,
     pub move_tasks: MoveTasks,

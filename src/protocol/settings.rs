@@ -58,6 +58,10 @@ settings! {
         19 rate_limit_seconds: i32 = 1, seconds(1, DAY_SECONDS);
         /// Stops delivery: receives return no messages, and a subscription moves none to its queue.
         14 paused: bool = false, Boolean;
+        /// Deletes the queue or subscription and its messages once it has not been used for this long, which must be
+        /// at least 10 s. Receiving counts as use, but sending does not. Only the owner or an administrator can change
+        /// it. 0 means never.
+        20 idle_seconds: i32 = 0, seconds(0, TEN_YEARS_SECONDS);
         /// The delivery order: oldest first as long as nothing fails (best effort); each group in order, to one
         /// consumer at a time (group); or the group with the fewest leased messages first (fair).
         12 ordering: Ordering = Ordering::BestEffort, Ordering::KIND, immutable; // [F20]

@@ -401,6 +401,7 @@ impl Replica {
             Request::FindLease(header, reader, dot) => {
                 self.active_lease(header, *reader, *dot).await
             }
+            Request::CountLeases(header, reader) => self.count_leases(header, *reader).await,
             Request::ListRetrying(header, reader, dots, max) => {
                 self.list_retrying(header, *reader, dots.as_deref(), *max).await
             }

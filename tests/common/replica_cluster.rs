@@ -278,6 +278,7 @@ pub async fn put_queue(
         created_ms: 0,
         updated_ms: 0,
         purges: 0,
+        renewals: 0,
         tags: BTreeMap::new(),
         move_tasks: Default::default(),
     };

@@ -55,6 +55,7 @@ EXPECTED_REJECTIONS = {
         r"to: target queue .* (does not exist|has a different owner|is the source queue)",
         r"exceeds the queue's (or topic's )?retention of",
         r"password must differ from the username",
+        r"idle_seconds: (must be 0 \(never\) or at least|`idle_seconds` cannot be combined with `deliver_to`)",
         r"current_password: (password is incorrect|changing your own password requires)",
         r"query\.new_owner: (allowed only|required) with `owned=transfer`",
         r"query\.new_owner: the new owner .*is the user being deleted",

@@ -64,7 +64,9 @@ impl Script {
         key: Option<&str>,
         body: Option<Value>,
     ) -> TestResult<Value> {
-        let (token, wait_s) = (self.shared.token.borrow().clone(), OPERATION_TIMEOUT.as_secs());
+        let poll_s = body.as_ref().and_then(|body| body["wait_seconds"].as_u64()).unwrap_or(0);
+        let wait_s = OPERATION_TIMEOUT.as_secs() + poll_s;
+        let token = self.shared.token.borrow().clone();
         let request = ApiRequest { method: method.clone(), path, token: &token, key, body, wait_s };
         let mut connection = Connection::new(&self.shared, SEED, 0, self.nodes);
         connection.pin_to(node);

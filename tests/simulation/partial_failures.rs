@@ -2,6 +2,7 @@
 //! Each test injects one fault into the node that dispatches the most queues, while clients use the
 //! other nodes. Time is simulated, so the limits on latency do not depend on the machine.
 
+mod idle;
 mod load;
 mod receives;
 mod schedules;

@@ -50,6 +50,11 @@ export const SETTINGS_TEXTS = {
     "The period that the rate limit applies to.",
     "Periodo al que se aplica el límite de entregas.",
   ],
+  "setting.idle_seconds": ["Delete when idle for", "Eliminar tras una inactividad de"],
+  "hint.idle_seconds": [
+    "Deletes it with its messages if no consumer uses it for this long. Sending does not count. 0 means never.",
+    "Se elimina con sus mensajes si ningún consumidor la usa durante este tiempo. Enviar no cuenta. 0 significa nunca.",
+  ],
   "setting.delay_seconds": ["Delay", "Retraso"],
   "hint.delay_seconds": [
     "Time before a new message can be received.",

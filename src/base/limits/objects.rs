@@ -9,6 +9,8 @@ pub const SUBSCRIPTIONS_PER_USER_MAX: usize = 10_000;
 /// Maximum number of subscriptions per topic. Users other than the topic's owner get a fair share.
 /// Creating more fails with 429 `quota-exceeded`.
 pub const SUBSCRIPTIONS_PER_TOPIC_MAX: usize = 1_000;
+/// Minimum `idle_seconds` other than 0. It leaves time for a failover.
+pub const IDLE_SECONDS_MIN: i64 = 10;
 /// Maximum number of schedules per queue or topic. Creating more fails with 429 `quota-exceeded`.
 pub const SCHEDULES_PER_STREAM_MAX: usize = 100;
 /// Maximum number of schedules with the same sender. Creating more fails with 429 `quota-exceeded`.

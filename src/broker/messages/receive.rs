@@ -3,6 +3,7 @@
 
 use super::Messaging;
 use super::sources::{Source, SourceInfo};
+use crate::objects::idle::USE_CHECK_INTERVAL;
 use crate::{BrokerError, BrokerResult, Caller, Outcome};
 use sha2::{Digest as _, Sha256};
 use std::sync::Arc;
@@ -215,9 +216,17 @@ impl Messaging {
             on_idle();
             tokio::select! {
                 () = wakeup => {}
-                () = tokio::time::sleep_until(until) => return self.finish_wait(caller),
+                () = self.wait_in_use(source, until) => return self.finish_wait(caller),
                 () = self.stopping.cancelled() => return Ok(Vec::new()),
             }
+        }
+    }
+
+    /// Waits until the end of a long poll, and keeps its source from expiring meanwhile.
+    async fn wait_in_use(&self, source: Source<'_>, until: Instant) {
+        while Instant::now() < until {
+            tokio::time::sleep_until(until.min(Instant::now() + USE_CHECK_INTERVAL)).await;
+            self.objects.record_use_in_background(source.record_key());
         }
     }
 

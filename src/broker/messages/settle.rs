@@ -96,7 +96,8 @@ impl Messaging {
         source: Source<'_>,
         settlements: Vec<Settlement>,
     ) -> BrokerResult<Vec<SettleStatus>> {
-        let mut info = self.resolve_source(caller, source, permission).await?;
+        let resolve = || self.resolve_locally(caller, source, permission);
+        let mut info = self.use_source(source, resolve).await?;
         check_batch(&settlements)?;
         let mut receipts = self.check_receipts(&info, &settlements);
         let is_stale = |it: &Result<Receipt, SettleStatus>| matches!(it, Err(SettleStatus::Lost));

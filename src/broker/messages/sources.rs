@@ -45,6 +45,14 @@ impl<'a> Source<'a> {
         }
     }
 
+    /// Returns the key of the queue's or the subscription's own record.
+    pub(super) fn record_key(self) -> RecordKey {
+        match self {
+            Self::Queue(name) => RecordKey::new(Kind::Queue, name),
+            Self::Subscription { topic, name } => RecordKey::subscription(topic, name),
+        }
+    }
+
     /// Returns the keys of the source's metadata records.
     pub(super) fn keys(self) -> BrokerResult<Vec<RecordKey>> {
         match self {
@@ -165,7 +173,23 @@ impl Messaging {
     ) -> BrokerResult<SourceInfo> {
         self.access.refresh_credential(caller).await?;
         // The credential and the permission are checked together, after the last await.
-        self.records.look_up(&source.keys()?, || self.recheck_consumer(caller, source)).await
+        self.use_source(source, || self.recheck_consumer(caller, source)).await
+    }
+
+    /// Resolves a source with `resolve`, for a request that keeps it from expiring [F66].
+    pub(super) async fn use_source(
+        &self,
+        source: Source<'_>,
+        resolve: impl Fn() -> BrokerResult<SourceInfo> + Send + Sync,
+    ) -> BrokerResult<SourceInfo> {
+        let keys = source.keys()?;
+        let info = self.records.look_up(&keys, &resolve).await?;
+        if info.delivery.idle_seconds == 0 {
+            return Ok(info);
+        }
+        self.objects.record_use(&source.record_key()).await?;
+        // The source may have expired first.
+        self.records.look_up(&keys, &resolve).await
     }
 
     /// Repeats [`Self::authorize_consumer`] using only this node's records. The caller has passed
@@ -181,7 +205,7 @@ impl Messaging {
         self.resolve_locally(caller, source, Permission::Receive)
     }
 
-    fn resolve_locally(
+    pub(super) fn resolve_locally(
         &self,
         caller: &Caller,
         source: Source<'_>,

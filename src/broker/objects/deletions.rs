@@ -179,7 +179,7 @@ impl Objects {
 
     /// Completes the deletion of a sealed record, or cancels an `IfEmpty` deletion if the object
     /// has messages.
-    async fn finish_deletion(&self, key: &RecordKey) -> BrokerResult<()> {
+    pub(super) async fn finish_deletion(&self, key: &RecordKey) -> BrokerResult<()> {
         // Confirm the record first. While this node was offline, another node may have found a
         // message and lifted the seal. In that case no subscription may be deleted.
         self.records.confirm(key).await?;

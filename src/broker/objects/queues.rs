@@ -164,11 +164,12 @@ impl Objects {
     }
 
     /// Updates a queue's mutable settings. A change that can move messages to a dead-letter queue
-    /// requires `receive` as well as `manage`.
+    /// requires `receive` as well as `manage`. Only a caller who may delete the queue can change
+    /// `idle_seconds`.
     ///
     /// # Errors
     /// `Invalid` (also when changing `ordering` or `replicas`), `QueueNotFound`, `Forbidden`,
-    /// `PreconditionFailed`, `Overloaded`, `NotEnoughReplicas`.
+    /// `NotOwner`, `PreconditionFailed`, `Overloaded`, `NotEnoughReplicas`.
     pub async fn update_queue(
         &self,
         caller: &Caller,
@@ -189,6 +190,9 @@ impl Objects {
             self.access.require(caller, name.as_str(), queue, Permission::Manage)?;
             check_if_match(if_match, latest)?;
             let config = change.update(&queue.config)?;
+            if config.idle_seconds != queue.config.idle_seconds {
+                self.access.require_owner(caller, name.as_str(), queue)?;
+            }
             self.check_dead_letter_queue(&name, queue.owner, change.dead_letter_queue.as_deref())?;
             if config.dead_letter_queue != queue.config.dead_letter_queue {
                 self.require_send_permission(caller, config.dead_letter_queue.as_deref())?;
@@ -318,6 +322,7 @@ impl Objects {
             created_ms: now_ms,
             updated_ms: now_ms,
             purges: 0,
+            renewals: 0,
             tags: declaration.tags.clone(),
             move_tasks: Default::default(),
         };
@@ -336,6 +341,7 @@ fn affects_dead_letters(before: &QueueConfig, after: &QueueConfig) -> bool {
     harmless.max_message_bytes = after.max_message_bytes;
     harmless.max_bytes = after.max_bytes;
     harmless.wait_seconds = after.wait_seconds;
+    harmless.idle_seconds = after.idle_seconds;
     harmless.fifo_throughput_limit = after.fifo_throughput_limit;
     // These hold messages back, possibly until they expire.
     if !after.dead_letter_expired {

@@ -6,7 +6,7 @@
 //! subscription set, and the record is freed. Any node that finds an unfinished step completes it.
 
 use super::Objects;
-use super::{Object, optional_queue_key, record_name, require_live};
+use super::{Object, idle, optional_queue_key, record_name, require_live};
 use crate::access::permissions::{parse_queue_name, require_scope};
 use crate::audit::format_update;
 use crate::cursors::{Paginator, page_limit};
@@ -81,6 +81,7 @@ impl Objects {
             match latest.filter(|latest| belongs_to_topic(latest, topic_record)) {
                 Some(latest) => {
                     is_created = false;
+                    idle::require_not_expiring(Some(latest))?;
                     self.compare_subscription(caller, (topic, value), latest, change)?;
                     Ok(Step::Keep(Arc::clone(latest)))
                 }
@@ -105,6 +106,8 @@ impl Objects {
         drop(guard);
         if is_created {
             self.require_dependencies(&key, &record).await?;
+        } else {
+            self.record_declaration(&key, &record).await?;
         }
         let record = self.ensure_active(&key, record).await.map_err(|error| match error {
             // The subscription was deleted before it became active, either along with its topic or
@@ -217,6 +220,7 @@ impl Objects {
             self.require_creator(caller, topic, latest)?;
             check_if_match(if_match, latest)?;
             change.check_immutable(subscription)?;
+            change.check_idle(subscription.deliver_to.is_some())?;
             let config = change.delivery.update(&subscription.config)?;
             is_changed = config != subscription.config;
             if !is_changed {
@@ -381,6 +385,7 @@ impl Objects {
             start: change.start.unwrap_or(Start::New),
             deliver_to,
             phase: Phase::Starting,
+            renewals: 0,
             created_ms: now_ms,
             updated_ms: now_ms,
         };

@@ -17,6 +17,13 @@ impl Catalog {
         super::records_of(&index, Some(&index.moving_queues))
     }
 
+    /// Returns the live queues and subscriptions that have `idle_seconds` set.
+    #[must_use]
+    pub fn temporary_sources(&self) -> Vec<(RecordKey, Arc<Record>)> {
+        let index = self.read();
+        super::records_of(&index, Some(&index.temporary_sources))
+    }
+
     /// Returns the live and sealed records that have a wrapped key and match `filter`.
     #[must_use]
     pub fn with_wrapped_key(

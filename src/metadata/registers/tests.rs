@@ -67,6 +67,7 @@ fn queue(owner: u8, created_ms: u64) -> Value {
         created_ms,
         updated_ms: created_ms,
         purges: 0,
+        renewals: 0,
         tags: BTreeMap::new(),
         move_tasks: Default::default(),
     })
@@ -96,6 +97,7 @@ fn subscription(topic: u8, owner: u8, queue: Option<u8>, phase: Phase) -> Value 
         start: Start::New,
         deliver_to,
         phase,
+        renewals: 0,
         created_ms: 1,
         updated_ms: 1,
     })

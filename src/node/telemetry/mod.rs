@@ -61,6 +61,9 @@ pub fn install() -> Result<Metrics, MetricsError> {
     for kind in ["unallocated_sequence", "subscription_set_conflict", "record_conflict"] {
         metrics::counter!("tertulia_invariant_violations_total", "kind" => kind).increment(0);
     }
+    for kind in ["queue", "subscription"] {
+        metrics::counter!("tertulia_idle_expirations_total", "kind" => kind).increment(0);
+    }
     for outcome in ["sent", "duplicate", "skipped"] {
         metrics::counter!("tertulia_schedule_ticks_total", "outcome" => outcome).increment(0);
     }

@@ -4,6 +4,7 @@ use super::{Difference, Field as _, LIMITS, Limit, Ordering, Setting, Value, Vio
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serializer};
 use std::collections::{BTreeMap, BTreeSet};
+use tertulia_base::limits::IDLE_SECONDS_MIN;
 
 /// The complete settings of a queue, a topic or a subscription.
 ///
@@ -164,7 +165,7 @@ fn apply<C: Change>(change: &C, mut config: C::Config) -> Result<C::Config, Vec<
             }
         },
     ))?;
-    check_violations(check_group_limit::<C>(&config).into_iter())?;
+    check_violations(check_group_limit::<C>(&config).into_iter().chain(check_idle::<C>(&config)))?;
     Ok(config)
 }
 
@@ -180,6 +181,17 @@ fn check_group_limit<C: Change>(config: &C::Config) -> Option<Violation> {
             "`{field}` requires fair ordering; set it to 0, or create a {} with `ordering: fair`",
             C::OBJECT
         ),
+    })
+}
+
+/// Rejects an idle period that a consumer could exceed during a failover.
+fn check_idle<C: Change>(config: &C::Config) -> Option<Violation> {
+    let field = "idle_seconds";
+    let Value::Integer(seconds) = config.get(tag::<C>(field)?)? else { return None };
+    (1..IDLE_SECONDS_MIN).contains(&seconds).then(|| Violation {
+        field,
+        code: "range",
+        message: format!("must be 0 (never) or at least {IDLE_SECONDS_MIN}, not {seconds}"),
     })
 }
 

@@ -1,5 +1,5 @@
-//! Finds the active lease on a message, so that a manager can force-release it without the
-//! receipt [R57].
+//! Finds active leases, so that a manager can force-release one without its receipt [R57], and so
+//! that a queue or subscription does not expire while it has any [F68].
 
 use super::Operations;
 use crate::quorum::coordinator::{QuorumRequest, StreamRef};
@@ -38,9 +38,32 @@ impl Replica {
         });
         Ok((self.store().barrier(), Response::Leases(active.into_iter().collect())))
     }
+
+    pub(crate) async fn count_leases(
+        &self,
+        header: &OpHeader,
+        reader: SubscriptionId,
+    ) -> Result<(Ticket, Response), ReplicaError> {
+        let cell = self.cell_for(header).await?;
+        let count = self.decide(&cell, reader, |state, _| state.counts(reader).leased);
+        Ok((self.store().barrier(), Response::Count(count)))
+    }
 }
 
 impl Operations {
+    /// Returns whether a reader may have an active lease, or `None` if no majority responds.
+    pub async fn has_leases(&self, stream: &StreamRef, reader: SubscriptionId) -> Option<bool> {
+        let mut has_leases = false;
+        let accept = |response| {
+            let Response::Count(count) = response else { return false };
+            has_leases |= count > 0;
+            true
+        };
+        let request = Request::CountLeases(stream.header(), reader);
+        let (tally, _) = self.coordinator.poll(stream, request, accept).await;
+        tally.has_quorum().then_some(has_leases)
+    }
+
     /// Returns the leases on a message that a majority may have granted, newest first. There can be
     /// more than one only if a replica does not respond. A lease that only a minority knows of is
     /// omitted, because it either never reached a consumer or is no longer active.

@@ -6,6 +6,7 @@
 //! them after draining its queues.
 
 mod credentials;
+mod idle;
 mod keys;
 mod management;
 mod move_tasks;
@@ -214,6 +215,7 @@ pub fn start(shared: &Rc<Shared>, seed: u64, nodes: usize) -> Vec<JoinHandle<()>
             spawn_local(keys::share([30, 31, 32].map(session))),
             spawn_local(moves::run([2, 3, 4].map(session))),
             spawn_local(management::manage_subscription(session(12))),
+            spawn_local(idle::run(session(97))),
             spawn_local(retries::on_queue(session(15))),
             spawn_local(scheduling::run([50, 51, 52].map(session), nodes)),
             spawn_local(tags::run([40, 41].map(session))),

@@ -119,10 +119,10 @@ operations! {
         etag [200 "The queue."] [FORBIDDEN, QUEUE_NOT_FOUND] "";
     update_queue PATCH "/v1/queues/{queue}" queues QueuePermission("manage");
         body etag [200 "The updated queue."]
-        [FORBIDDEN, QUEUE_NOT_FOUND, PRECONDITION_FAILED]
+        [FORBIDDEN, NOT_OWNER, QUEUE_NOT_FOUND, PRECONDITION_FAILED]
         "Omitted fields are left unchanged. `ordering` and `replicas` cannot be changed. If the queue \
         has a `dead_letter_queue` after the change, changing it or any setting that affects when \
-        messages become dead letters also requires `receive`.";
+        messages become dead letters also requires `receive`. Only the owner can change `idle_seconds`.";
     update_queue_tags PATCH "/v1/queues/{queue}/tags" queues QueuePermission("manage");
         body etag [200 "The updated queue."] [FORBIDDEN, QUEUE_NOT_FOUND, PRECONDITION_FAILED]
         "Other tags are left unchanged, even if they are being changed concurrently.";

@@ -94,7 +94,8 @@ impl ConsumerState {
         }
     }
 
-    /// Drops expired leases, withdraws stale prefetched messages, and rechecks authorization.
+    /// Drops expired leases, withdraws stale prefetched messages, rechecks authorization, and keeps
+    /// the source from expiring.
     pub(super) fn maintain(&self) {
         let now_ms = self.refresh_leases();
         let expired: Vec<LeaseKey> = {
@@ -110,6 +111,8 @@ impl ConsumerState {
             self.stop(StopReason::Rejected(error));
             // The transport cannot be relied on to close, because the client may not be reading.
             drop(self.close(CloseMode::Requeue));
+        } else {
+            self.messaging.objects.record_use_in_background(self.source.as_source().record_key());
         }
     }
 }

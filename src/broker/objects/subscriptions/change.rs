@@ -34,6 +34,7 @@ impl SubscriptionChange {
 
     pub(super) fn validate(&self) -> BrokerResult<()> {
         self.delivery.validate()?;
+        self.check_idle(self.deliver_to.is_some())?;
         let mut violations = Vec::new();
         if let Some(Err(error)) = self.filter.as_ref().map(Filter::check) {
             violations.push(FieldViolation::new(
@@ -46,6 +47,17 @@ impl SubscriptionChange {
             violations.push(FieldViolation::new("deliver_to", "name", error.to_string()));
         }
         if violations.is_empty() { Ok(()) } else { Err(BrokerError::Invalid(violations)) }
+    }
+
+    /// Rejects `idle_seconds` on a link. It cannot have consumers, so it would expire while it
+    /// is delivering messages.
+    pub(super) fn check_idle(&self, is_link: bool) -> BrokerResult<()> {
+        if is_link && self.delivery.idle_seconds.is_some_and(|seconds| seconds > 0) {
+            let message = "`idle_seconds` cannot be combined with `deliver_to`; set it on the \
+                           queue instead, whose expiry also deletes this subscription";
+            return Err(BrokerError::invalid("idle_seconds", "conflict", message));
+        }
+        Ok(())
     }
 
     /// Rejects any change to an immutable setting.
