@@ -42,6 +42,7 @@ codes! {
     FORBIDDEN = "forbidden", 403, "Permission denied";
     NOT_OWNER = "not-owner", 403, "Only the owner can perform this operation";
     REGISTRATION_CLOSED = "registration-closed", 403, "Registration is closed";
+    WEBHOOKS_DISABLED = "webhooks-disabled", 403, "Webhooks are disabled";
     NOT_FOUND = "not-found", 404, "Route not found";
     USER_NOT_FOUND = "user-not-found", 404, "User not found";
     SESSION_NOT_FOUND = "session-not-found", 404, "Session not found";
@@ -53,6 +54,7 @@ codes! {
     MESSAGE_NOT_FOUND = "message-not-found", 404, "Message not found";
     CONSUMER_NOT_FOUND = "consumer-not-found", 404, "Consumer not found";
     SCHEDULE_NOT_FOUND = "schedule-not-found", 404, "Schedule not found";
+    WEBHOOK_NOT_FOUND = "webhook-not-found", 404, "Webhook not found";
     MOVE_TASK_NOT_FOUND = "move-task-not-found", 404, "Move task not found";
     METHOD_NOT_ALLOWED = "method-not-allowed", 405, "Method not allowed";
     BODY_TIMEOUT = "body-timeout", 408, "Timed out reading the request body", retry;

@@ -279,6 +279,8 @@ fn error_code(error: &BrokerError) -> Code {
         BrokerError::NotDelayed => codes::NOT_DELAYED,
         BrokerError::NotLeased => codes::NOT_LEASED,
         BrokerError::ScheduleNotFound => codes::SCHEDULE_NOT_FOUND,
+        BrokerError::WebhookNotFound => codes::WEBHOOK_NOT_FOUND,
+        BrokerError::WebhooksDisabled => codes::WEBHOOKS_DISABLED,
         BrokerError::MoveTaskNotFound => codes::MOVE_TASK_NOT_FOUND,
         BrokerError::MoveTaskRunning => codes::MOVE_TASK_RUNNING,
         BrokerError::LayoutChangeInProgress => codes::LAYOUT_CHANGE_IN_PROGRESS,

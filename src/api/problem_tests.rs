@@ -21,6 +21,8 @@ fn errors_with_codes() -> Vec<(BrokerError, &'static str)> {
         (BrokerError::AlreadyExists { kind: "queue" }, "already-exists"),
         (BrokerError::ConfigConflict(vec![difference]), "config-conflict"),
         (BrokerError::ScheduleNotFound, "schedule-not-found"),
+        (BrokerError::WebhookNotFound, "webhook-not-found"),
+        (BrokerError::WebhooksDisabled, "webhooks-disabled"),
         (BrokerError::MoveTaskNotFound, "move-task-not-found"),
         (BrokerError::MoveTaskRunning, "move-task-running"),
         (BrokerError::LeaseLost, "lease-lost"),

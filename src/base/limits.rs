@@ -7,6 +7,7 @@ mod objects;
 mod pacing;
 mod peers;
 mod tags;
+mod webhooks;
 
 pub use attributes::*;
 pub use objects::*;
@@ -14,6 +15,7 @@ pub use pacing::*;
 pub use peers::*;
 use std::time::Duration;
 pub use tags::*;
+pub use webhooks::*;
 
 /// Maximum number of open client connections, divided fairly among addresses. Metric
 /// `tertulia_http_connections`.

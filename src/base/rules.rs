@@ -241,6 +241,11 @@ rules! {
         /// Every attempt to send a tick has the same deduplication key and window.
         TicksAreDeduplicated = "F60",
     }
+    /// Rules for webhooks. A simulated cluster runs with and without the rule.
+    WEBHOOKS: 1 = {
+        /// Each delivery is checked against the webhook's current record.
+        WebhooksUseCurrentRecord = "F63",
+    }
     /// Rules for idle expiry. A simulated cluster runs with and without the rule.
     IDLE_EXPIRY: 3 = {
         /// The use of a temporary queue or subscription is stored in its record.

@@ -304,6 +304,7 @@ impl Credential {
             Self::ApiKey { id, .. } => format!("api_key/{id}"),
             Self::Password { .. } => "password".to_owned(),
             Self::Token { claims } => format!("token/{}", claims.id),
+            Self::Delegated => NONE.to_owned(),
         }
     }
 }

@@ -98,6 +98,10 @@ pub enum BrokerError {
     SubscriptionNotFound,
     #[error("schedule not found; check the name or create the schedule")]
     ScheduleNotFound,
+    #[error("no webhook is set; create one with PUT")]
+    WebhookNotFound,
+    #[error("webhooks are disabled; the operator must set `webhooks.enabled` on every node")]
+    WebhooksDisabled,
     /// The message never existed or has been removed.
     #[error("message not found; check the id and that the message has not been settled or expired")]
     MessageNotFound,

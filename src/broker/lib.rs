@@ -120,6 +120,8 @@ pub struct BrokerDeps {
     pub passwords: Arc<Passwords>,
     /// Verifies OIDC tokens. `None` if OIDC is not configured.
     pub token_verifier: Option<Arc<dyn TokenVerifier>>,
+    /// Calls webhook endpoints. `None` if webhooks are disabled.
+    pub webhook_client: Option<Arc<dyn messages::webhooks::WebhookClient>>,
     pub clock: Arc<dyn Clock>,
     pub rng: Arc<dyn Rng>,
     pub replication: Replication,
@@ -214,9 +216,10 @@ impl Caller {
     pub fn scopes(&self) -> Option<&BTreeSet<Permission>> {
         match &self.credential {
             Credential::ApiKey { scopes, .. } => scopes.as_ref(),
-            Credential::Session { .. } | Credential::Password { .. } | Credential::Token { .. } => {
-                None
-            }
+            Credential::Session { .. }
+            | Credential::Password { .. }
+            | Credential::Token { .. }
+            | Credential::Delegated => None,
         }
     }
 }
@@ -272,6 +275,8 @@ pub enum Credential {
         /// The token's expiry, and the role and grants that it maps to.
         claims: Arc<TokenClaims>,
     },
+    /// No credential: the broker acts on behalf of a user, with that user's stored permissions.
+    Delegated,
 }
 
 /// One page of a list.

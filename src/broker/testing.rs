@@ -82,7 +82,16 @@ pub fn broker_and_clock() -> (Arc<Broker>, Arc<TestClock>) {
 /// Creates a broker with an empty store and the given settings, and also returns its clock.
 pub fn broker_with(settings: BrokerSettings) -> (Arc<Broker>, Arc<TestClock>) {
     let store = scratch();
-    build_broker(store.clone(), single_node_registers(LOCAL_NODE, store), settings)
+    build_broker(store.clone(), single_node_registers(LOCAL_NODE, store), settings, None)
+}
+
+/// Creates a broker like `broker` does, with webhooks enabled.
+pub fn broker_with_webhooks(
+    client: Arc<dyn crate::messages::webhooks::WebhookClient>,
+) -> Arc<Broker> {
+    let (store, registration) = (scratch(), crate::RegistrationPolicy::Open);
+    let settings = BrokerSettings { registration, has_configured_admin: false };
+    build_broker(store.clone(), single_node_registers(LOCAL_NODE, store), settings, Some(client)).0
 }
 
 /// Creates a broker on the first node of a test cluster.
@@ -101,6 +110,7 @@ pub fn broker_at(nodes: &TestCluster, node: NodeId) -> Arc<Broker> {
             registration: crate::RegistrationPolicy::Open,
             has_configured_admin: false,
         },
+        None,
     )
     .0
 }
@@ -109,6 +119,7 @@ fn build_broker(
     store: Store,
     registers: Arc<Registers>,
     settings: BrokerSettings,
+    webhook_client: Option<Arc<dyn crate::messages::webhooks::WebhookClient>>,
 ) -> (Arc<Broker>, Arc<TestClock>) {
     let clock = Arc::new(TestClock { boottime_ms: 1_000_000.into(), ..TestClock::default() });
     let rng = Arc::new(SystemRng);
@@ -123,6 +134,7 @@ fn build_broker(
         keys,
         passwords: Arc::new(Passwords::new(4, Arc::new(SystemSpawn), rng.clone())),
         token_verifier: None,
+        webhook_client,
         clock: clock.clone(),
         rng,
         replication,

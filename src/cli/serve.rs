@@ -399,7 +399,7 @@ fn exit_code(error: &StartError) -> u8 {
         | StartError::BootstrapSettings(_)
         | StartError::Certificate(_)
         | StartError::Join(_)
-        | StartError::Oidc(_)
+        | StartError::UnusableFile(_)
         | StartError::Advertise { .. } => CONFIGURATION,
         _ => FAILURE,
     }

@@ -2,6 +2,7 @@
 
 mod iter;
 mod schedules;
+mod webhooks;
 
 use super::index::{Index, KeysByUser};
 use super::recovery::for_each_row;

@@ -48,6 +48,8 @@ pub(super) struct Index {
     /// Live schedules, by the generation of their queue or topic.
     pub(super) schedules_by_stream: KeysBy<Generation>,
     pub(super) schedules_by_sender: KeysBy<UserId>,
+    /// Live queues and subscriptions that have a webhook.
+    pub(super) webhook_sources: BTreeSet<RecordKey>,
     pub(super) sessions: KeysByUser,
     pub(super) api_keys: KeysByUser,
     pub(super) sealed_records: BTreeSet<RecordKey>,
@@ -146,6 +148,7 @@ impl Index {
     }
 
     fn add_to_indexes(&mut self, key: &RecordKey, record: &Record) {
+        self.webhook_sources.extend(record.webhook().map(|_| key.clone()));
         match record.state {
             RecordState::Live => self.add_live_record(key, record),
             RecordState::Sealed => {
@@ -217,6 +220,7 @@ impl Index {
     }
 
     fn remove_from_indexes(&mut self, key: &RecordKey, record: &Record) {
+        self.webhook_sources.remove(key);
         self.sealed_records.remove(key);
         self.temporary_sources.remove(key);
         self.tombstones.remove(key);

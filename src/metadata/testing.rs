@@ -196,6 +196,7 @@ pub fn queue(name: &str) -> (RecordKey, Draft) {
         renewals: 0,
         tags: BTreeMap::new(),
         move_tasks: Default::default(),
+        webhook: None,
     };
     let (generation, value) = (Generation([1; 16]), Value::Queue(queue));
     (RecordKey::new(Kind::Queue, name), Draft { generation, state: RecordState::Live, value })

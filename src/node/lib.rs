@@ -24,6 +24,7 @@ mod lifecycle;
 pub mod member_file;
 pub mod merge;
 mod oidc;
+mod outbound;
 mod peers;
 mod ports;
 pub mod recovery;
@@ -33,6 +34,7 @@ mod starts;
 mod startup;
 mod store_init;
 pub mod telemetry;
+mod webhooks;
 mod wiring;
 
 pub use certificate::CertificateError;

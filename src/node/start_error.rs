@@ -57,9 +57,9 @@ pub enum StartError {
     /// The certificate cannot be loaded or issued.
     #[error("cannot load the TLS certificate: {0}")]
     Certificate(#[from] CertificateError),
-    /// A file named in the `auth.oidc` settings is unusable.
+    /// A file named in the `auth.oidc` or `webhooks` settings is unusable.
     #[error("{0}")]
-    Oidc(String),
+    UnusableFile(String),
     /// The HTTP listener cannot be bound.
     #[error(
         "cannot bind http.listen {addr}: {error}; choose another address or stop the process that is using it"

@@ -11,6 +11,7 @@ use super::peers::PeerNetwork;
 use super::start_error::StartError;
 use super::starts::StartReporter;
 use super::startup::StartupState;
+use super::webhooks;
 use crate::config::Settings;
 use std::future::Future;
 use std::sync::Arc;
@@ -23,6 +24,7 @@ use tertulia_base::limits;
 use tertulia_base::tasks::{Task, TaskRegistry};
 use tertulia_broker::access::oidc::TokenVerifier;
 use tertulia_broker::cluster::ClusterDeps;
+use tertulia_broker::messages::webhooks::WebhookClient;
 use tertulia_broker::{Broker, BrokerDeps, BrokerError, BrokerSettings};
 use tertulia_metadata::{Registers, RegistersDeps, TombstoneGcCursor};
 use tertulia_net::membership::SecretReport;
@@ -96,6 +98,7 @@ pub(super) fn assemble(
     let reporter =
         StartReporter::new(identity.node, (start, starts), (store.clone(), superseded.clone()));
     let join = (peers.join_handler.clone(), peers.joiner.take());
+    let webhook_client = start_webhook_client((deps, &listener, clock.clone()), settings, &peers)?;
     let (registers, replication) =
         connect_replication((deps, &listener, clock), peers, replica, keys.clone(), reporter)?;
     let token_verifier = start_oidc(deps, settings, &listener)?;
@@ -105,6 +108,7 @@ pub(super) fn assemble(
         keys,
         passwords: Arc::new(password_hasher(deps)),
         token_verifier,
+        webhook_client,
         clock: deps.clock.clone(),
         rng: deps.rng.clone(),
         replication: replication.clone(),
@@ -151,10 +155,25 @@ fn start_oidc(
     listener: &HttpListener,
 ) -> Result<Option<Arc<dyn TokenVerifier>>, StartError> {
     let Some(oidc) = &settings.auth.oidc else { return Ok(None) };
-    let provider = Provider::open(oidc, &settings.data_dir, deps).map_err(StartError::Oidc)?;
+    let provider =
+        Provider::open(oidc, &settings.data_dir, deps).map_err(StartError::UnusableFile)?;
     let task = listener.task_registry.register("oidc_keys");
     listener.spawn.task(Box::pin(provider.clone().run(task)));
     Ok(Some(provider))
+}
+
+/// Creates the client that calls webhook endpoints, if webhooks are enabled.
+fn start_webhook_client(
+    (deps, listener, clock): (&NodeDeps, &HttpListener, Arc<ClusterClock>),
+    settings: &Settings,
+    peers: &PeerNetwork,
+) -> Result<Option<Arc<dyn WebhookClient>>, StartError> {
+    let Some(settings) = &settings.webhooks else { return Ok(None) };
+    let client =
+        webhooks::Client::new(settings, deps, clock, peers.endpoint.membership().members());
+    let client = Arc::new(client.map_err(StartError::UnusableFile)?);
+    listener.spawn.task(Box::pin(client.clone().run_cleanup()));
+    Ok(Some(client))
 }
 
 fn build_replica(
@@ -234,6 +253,7 @@ fn spawn_broker_tasks(
     spawn_task(Box::pin(
         broker.messages.clone().run_schedules(task_registry.register("schedules")),
     ));
+    spawn_task(Box::pin(broker.messages.clone().run_webhooks(task_registry.register("webhooks"))));
     spawn_task(Box::pin(broker.cluster.clone().run_rewrap(task_registry.register("key_rewrap"))));
     spawn_task(Box::pin(broker.stats.clone().run(task_registry.register("stats"))));
     spawn_task(Box::pin(run_credential_gc(

@@ -5,11 +5,13 @@
 mod identity;
 mod move_tasks;
 mod schedules;
+mod webhooks;
 mod wrapped;
 
 pub use identity::{ApiKey, NameLimits, Quotas, Session, User};
 pub use move_tasks::{CredentialId, MoveTask, MoveTaskState, MoveTasks, TaskCreator};
 pub use schedules::{Schedule, Timing};
+pub use webhooks::Webhook;
 
 use crate::layout::versions::Layout;
 use crate::settings::{QueueConfig, SubscriptionConfig, TopicConfig};
@@ -318,6 +320,7 @@ pub struct Subscription {
     pub created_ms: u64,
     /// The time of the last change, in wall-clock ms.
     pub updated_ms: u64,
+    pub webhook: Option<Box<Webhook>>,
 }
 
 /// Whether and how a queue is being deleted. In a sealed record, it lets any node complete the
@@ -357,6 +360,7 @@ pub struct Queue {
     /// Key-value metadata that users define. The broker does not interpret it.
     pub tags: BTreeMap<String, String>,
     pub move_tasks: MoveTasks,
+    pub webhook: Option<Box<Webhook>>,
 }
 
 impl std::fmt::Debug for Queue {

@@ -18,6 +18,7 @@ const SUBKEY_SEQ_BITS: u32 = 20;
 const MESSAGE_LABEL: &[u8; 18] = b"tertulia/1 message";
 const REASON_LABEL: &[u8; 17] = b"tertulia/1 reason";
 const SCHEDULE_LABEL: &[u8; 19] = b"tertulia/1 schedule";
+const WEBHOOK_LABEL: &[u8; 18] = b"tertulia/1 webhook";
 
 /// An encrypted message.
 struct Ciphertext {
@@ -119,13 +120,25 @@ pub fn encrypt_schedule(
     plaintext: &[u8],
     rng: &dyn Rng,
 ) -> Vec<u8> {
-    encrypt_with_nonce(&schedule_cipher(key, schedule), &[], plaintext, rng)
+    encrypt_with_nonce(&record_cipher(key, SCHEDULE_LABEL, schedule), &[], plaintext, rng)
 }
 
 /// Reverses [`encrypt_schedule`]. Returns `None` if authentication fails.
 #[must_use]
 pub fn decrypt_schedule(key: &DataKey, schedule: Generation, encrypted: &[u8]) -> Option<Vec<u8>> {
-    decrypt_with_nonce(&schedule_cipher(key, schedule), &[], encrypted)
+    decrypt_with_nonce(&record_cipher(key, SCHEDULE_LABEL, schedule), &[], encrypted)
+}
+
+/// Like [`encrypt_schedule`], for the URL and secret of the webhook with this revision.
+#[must_use]
+pub fn encrypt_webhook(key: &DataKey, id: Generation, plaintext: &[u8], rng: &dyn Rng) -> Vec<u8> {
+    encrypt_with_nonce(&record_cipher(key, WEBHOOK_LABEL, id), &[], plaintext, rng)
+}
+
+/// Reverses [`encrypt_webhook`]. Returns `None` if authentication fails.
+#[must_use]
+pub fn decrypt_webhook(key: &DataKey, id: Generation, encrypted: &[u8]) -> Option<Vec<u8>> {
+    decrypt_with_nonce(&record_cipher(key, WEBHOOK_LABEL, id), &[], encrypted)
 }
 
 fn encrypt_with_nonce(cipher: &Aes256Gcm, aad: &[u8], plaintext: &[u8], rng: &dyn Rng) -> Vec<u8> {
@@ -140,8 +153,8 @@ fn decrypt_with_nonce(cipher: &Aes256Gcm, aad: &[u8], encrypted: &[u8]) -> Optio
     ciphers::decrypt(cipher, nonce, aad, bytes)
 }
 
-fn schedule_cipher(key: &DataKey, schedule: Generation) -> Aes256Gcm {
-    ciphers::cipher(&keys::subkey(key.bytes(), &[SCHEDULE_LABEL, &schedule.0]))
+fn record_cipher(key: &DataKey, label: &[u8], id: Generation) -> Aes256Gcm {
+    ciphers::cipher(&keys::subkey(key.bytes(), &[label, &id.0]))
 }
 
 fn reason_cipher(key: &DataKey, dot: &Dot) -> Aes256Gcm {

@@ -24,6 +24,7 @@ mod secret;
 pub mod signing;
 pub mod tls;
 pub mod tokens;
+mod webhooks;
 
 pub use certificate_names::{CertificateNames, is_host_name};
 pub use datagrams::{DATAGRAM_OVERHEAD_BYTES, DatagramCipher, DatagramSender};
@@ -36,3 +37,4 @@ pub use signing::{SecretAccessKey, SigningKey, sha256};
 pub use tls::peers::{PeerTls, node_id_of};
 pub use tls::{Certificate, ClientCa, IssuedCert, ServingCert, TlsError, server_config};
 pub use tokens::{Token, TokenKind, generate_token, redact_tokens, token_hash};
+pub use webhooks::WebhookSecret;

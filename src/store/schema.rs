@@ -15,7 +15,7 @@ use tertulia_base::rng::{Rng, SystemRng};
 /// The key in `Table::Node` of the schema version, which is stored as four little-endian bytes.
 pub(super) const SCHEMA_KEY: &[u8] = b"schema_version";
 /// The schema version that this release reads and writes.
-const SCHEMA_VERSION: u32 = 15;
+const SCHEMA_VERSION: u32 = 16;
 /// The key of the [`JournalPosition`].
 const JOURNAL_KEY: &[u8] = b"journal";
 /// The key prefix of the rows that hold each closed segment's live bytes. The segment number

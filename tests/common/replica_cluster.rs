@@ -281,6 +281,7 @@ pub async fn put_queue(
         renewals: 0,
         tags: BTreeMap::new(),
         move_tasks: Default::default(),
+        webhook: None,
     };
     let draft = Draft { generation, state: RecordState::Live, value: Value::Queue(queue) };
     registers.change(RecordKey::new(Kind::Queue, "q"), 0, draft).await.unwrap();

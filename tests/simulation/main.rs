@@ -25,6 +25,7 @@ mod data_loss;
 mod dead_letters;
 mod directed;
 mod disk;
+mod endpoint;
 mod faults;
 mod joins;
 mod log;

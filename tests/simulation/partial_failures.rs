@@ -7,6 +7,7 @@ mod load;
 mod receives;
 mod schedules;
 mod transfers;
+mod webhooks;
 
 use crate::directed::{self, Script, TestResult, UNTIL_HEALED_MS, eventually, slow_tests};
 use crate::faults::Fault;

@@ -63,6 +63,7 @@ pub const CONTENT_DEDUPLICATED: &str = "a send was deduplicated by its body";
 pub const GROUP_LIMIT_REACHED: &str = "a group had as many leases as its limit allows";
 pub const RATE_LIMIT_REACHED: &str = "deliveries reached the rate limit";
 pub const TICK_DURING_FAULTS: &str = "a schedule ticked during the faults";
+pub const PUSH_REPEATED: &str = "a webhook got a message again";
 pub const EXPIRED_WHEN_IDLE: &str = "an idle queue or subscription expired";
 pub const MOVED_BY_ID: &str = "a message was moved by its id";
 pub const REDRIVEN_TO_SOURCE_BY_ID: &str =
@@ -112,6 +113,7 @@ const POINTS: &[&str] = &[
     GROUP_LIMIT_REACHED,
     RATE_LIMIT_REACHED,
     TICK_DURING_FAULTS,
+    PUSH_REPEATED,
     RETURNED_BY_TASK,
     CONTENT_DEDUPLICATED,
     EXPIRED_WHEN_IDLE,

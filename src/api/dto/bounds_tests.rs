@@ -144,6 +144,7 @@ fn openapi_bounds_match_validation() {
     check::<move_tasks::MoveTaskRequest>(&json!({}));
     check::<schedules::ScheduleConfig>(&json!({}));
     check::<schedules::ScheduleMessage>(&json!({ "body_base64": "" }));
+    check::<super::webhooks::WebhookConfig>(&json!({ "url": "a" }));
     check::<subscriptions::FilterTestRequest>(&json!({}));
     check::<browse::RescheduleRequest>(&json!({ "delay_seconds": 1 }));
     check::<settlements::LeaseExtension>(&json!({ "lease_seconds": 1 }));

@@ -26,6 +26,7 @@ pub mod subscriptions;
 pub mod topics;
 pub mod users;
 pub mod validate;
+pub mod webhooks;
 
 use poem_openapi::types::Type;
 use serde::{Deserialize, Deserializer};
@@ -67,6 +68,7 @@ pub fn bounds() -> Vec<(String, &'static [Bound])> {
         entry::<move_tasks::MoveTaskRequest>(),
         entry::<schedules::ScheduleConfig>(),
         entry::<schedules::ScheduleMessage>(),
+        entry::<webhooks::WebhookConfig>(),
         entry::<subscriptions::FilterTestRequest>(),
         entry::<browse::RescheduleRequest>(),
         entry::<settlements::LeaseExtension>(),

@@ -77,6 +77,9 @@ pub struct QueueView {
     /// Key-value metadata that you define. Omitted if there is none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tags: Option<BTreeMap<String, String>>,
+    /// Whether a webhook receives the messages. Omitted if there is none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub has_webhook: Option<bool>,
     /// Message counts and replica status. Lists include this field only with `include=stats`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub stats: Option<QueueStats>,
@@ -121,6 +124,7 @@ impl QueueView {
             )),
             config: QueueConfig { settings: Settings::from_config(&config) },
             tags: (!queue.tags.is_empty()).then(|| queue.tags.clone()),
+            has_webhook: queue.webhook.is_some().then_some(true),
             name: entry.name,
             stats: None,
         }

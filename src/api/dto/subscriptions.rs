@@ -248,6 +248,9 @@ pub struct SubscriptionView {
     /// All settings that apply to the subscription. You can send this object back unchanged in a
     /// request.
     pub config: SubscriptionConfig,
+    /// Whether a webhook receives the messages. Omitted if there is none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub has_webhook: Option<bool>,
     /// Message counts and replica status. Lists do not include this field.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub stats: Option<QueueStats>,
@@ -273,6 +276,7 @@ impl SubscriptionView {
             created_at: Time(subscription.created_ms),
             updated_at: Time(subscription.updated_ms),
             etag: broker::etag(&entry.record),
+            has_webhook: subscription.webhook.is_some().then_some(true),
             config: subscription.into(),
             stats: None,
         }

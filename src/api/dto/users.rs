@@ -216,7 +216,7 @@ impl UserView {
     #[must_use]
     pub fn with_credential(mut self, caller: &Caller) -> Self {
         let kind = match &caller.credential {
-            Credential::Password { .. } => "password",
+            Credential::Password { .. } | Credential::Delegated => "password",
             Credential::Session { .. } => "session",
             Credential::ApiKey { .. } => "api_key",
             Credential::Token { claims } => {

@@ -17,6 +17,7 @@ pub mod topic_messages;
 pub mod topics;
 pub mod user_credentials;
 pub mod users;
+pub mod webhooks;
 
 use super::push::event_stream::MessageStreamRoutes;
 use super::push::events::EventRoutes;
@@ -36,7 +37,7 @@ pub type Resources = (
     topics::TopicGrantRoutes,
     subscriptions::SubscriptionRoutes,
     topic_messages::TopicMessageRoutes,
-    (schedules::QueueScheduleRoutes, schedules::TopicScheduleRoutes),
+    (schedules::QueueScheduleRoutes, schedules::TopicScheduleRoutes, webhooks::WebhookRoutes),
     stats::StatsRoutes,
     EventRoutes,
     operations::OperatorRoutes,
@@ -55,7 +56,7 @@ pub const RESOURCES: Resources = (
     topics::TopicGrantRoutes,
     subscriptions::SubscriptionRoutes,
     topic_messages::TopicMessageRoutes,
-    (schedules::QueueScheduleRoutes, schedules::TopicScheduleRoutes),
+    (schedules::QueueScheduleRoutes, schedules::TopicScheduleRoutes, webhooks::WebhookRoutes),
     stats::StatsRoutes,
     EventRoutes,
     operations::OperatorRoutes,

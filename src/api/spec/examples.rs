@@ -44,6 +44,9 @@ pub fn request(operation: &str) -> Option<&'static str> {
             r#"{"cron": "0 3 * * *", "time_zone": "Europe/Madrid", "message": {"body": "report"}}"#
         }
         "update_queue_schedule" | "update_topic_schedule" => r#"{"paused": false}"#,
+        "put_queue_webhook" | "put_subscription_webhook" => {
+            r#"{"url": "https://example.com/hooks/orders"}"#
+        }
         "test_filters" => {
             r#"{"routing_key": "sports.football", "filter": {"routing_key": "*.football"}}"#
         }
@@ -169,6 +172,8 @@ const SCHEDULE: &str = r#"{"name": "nightly", "sender": "alice", "status": "acti
     "updated_at": "2026-01-02T03:04:05.678Z", "etag": "c2NoZWR1bGVfbmlnaHRseQ",
     "config": {"cron": "0 3 * * *", "time_zone": "Europe/Madrid", $MESSAGE"catch_up_seconds": 300,
     "paused": false}}"#;
+const WEBHOOK: &str = r#"{"status": "active", "set_by": "alice", "updated_at": "2026-01-02T03:04:05.678Z",
+    "config": {"url": "https://example.com/hooks/orders", "max_in_flight": 10, "timeout_seconds": 30}}"#;
 const GRANT: &str = r#"{"username": "*", "permissions": ["send", "receive"], "granted_by": "alice",
     "granted_at": "2026-01-02T03:04:05.678Z"}"#;
 
@@ -243,6 +248,7 @@ pub fn response(schema: &str) -> Option<String> {
         "MoveTaskList" => page(MOVE_TASK),
         "ScheduleView" => SCHEDULE.replace("$MESSAGE", r#""message": {"body": "report"}, "#),
         "ScheduleList" => page(&SCHEDULE.replace("$MESSAGE", "")),
+        "WebhookView" => WEBHOOK.to_owned(),
         "GrantView" => GRANT.to_owned(),
         "GrantPage" => page(GRANT),
         other => return message_or_status_response(other),

@@ -86,7 +86,7 @@ impl AccessRule {
 }
 
 /// An API operation.
-#[derive(Debug)]
+#[derive(Clone, Copy, Debug)]
 pub struct Operation {
     /// The operation id, from which generated clients derive their method names.
     pub id: &'static str,

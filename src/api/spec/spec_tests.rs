@@ -196,6 +196,7 @@ fn request_examples_are_accepted() {
     assert_accepted::<browse::MoveRequest>("move_messages");
     assert_accepted::<crate::dto::move_tasks::MoveTaskRequest>("start_move_task");
     assert_accepted::<crate::dto::schedules::ScheduleConfig>("put_queue_schedule");
+    assert_accepted::<crate::dto::webhooks::WebhookConfig>("put_queue_webhook");
     assert_accepted::<subscriptions::FilterTestRequest>("test_filters");
     assert_accepted::<messages::SendRequest>("send_messages");
     assert_accepted::<messages::ReceiveRequest>("receive_messages");

@@ -175,6 +175,7 @@ impl Access {
                 self.with_caller(caller, |user| user.password_version) == Some(*version)
             }
             Credential::Token { claims } => self.is_token_valid(claims, now_ms),
+            Credential::Delegated => true,
         };
         is_valid && self.with_caller(caller, |_| ()).is_some()
     }
@@ -214,7 +215,7 @@ impl Access {
             Credential::ApiKey { id, .. } => {
                 self.records.refresh(&[RecordKey::new(Kind::ApiKey, id.0)]).await?;
             }
-            Credential::Password { .. } | Credential::Token { .. } => {}
+            Credential::Password { .. } | Credential::Token { .. } | Credential::Delegated => {}
         }
         self.records.refresh(&[user_key(&caller.name)]).await
     }

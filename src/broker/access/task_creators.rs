@@ -12,11 +12,22 @@ impl Caller {
             Credential::Session { id, .. } => CredentialId::Session(*id),
             Credential::ApiKey { id, .. } => CredentialId::ApiKey(*id),
             Credential::Password { version } => CredentialId::Password(*version),
+            Credential::Delegated => CredentialId::Delegated,
             Credential::Token { .. } => {
                 return Err(BrokerError::TokenNotAllowed { action: "start a move task" });
             }
         };
         Ok(TaskCreator { user: self.user, user_name: self.name.as_str().to_owned(), credential })
+    }
+
+    /// Identifies this caller in a webhook. A webhook outlives a session or a token, but not an API
+    /// key, so that revoking a leaked key also stops the webhooks that were set with it.
+    pub(crate) fn to_webhook_creator(&self) -> TaskCreator {
+        let credential = match &self.credential {
+            Credential::ApiKey { id, .. } => CredentialId::ApiKey(*id),
+            _ => CredentialId::Delegated,
+        };
+        TaskCreator { user: self.user, user_name: self.name.as_str().to_owned(), credential }
     }
 }
 
@@ -32,13 +43,18 @@ impl Access {
         match creator.credential {
             CredentialId::Session(id) => keys.push(RecordKey::new(Kind::Session, id.0)),
             CredentialId::ApiKey(id) => keys.push(RecordKey::new(Kind::ApiKey, id.0)),
-            CredentialId::Password(_) => {}
+            CredentialId::Password(_) | CredentialId::Delegated => {}
         }
         let check = || self.task_caller(creator, origin).ok_or(BrokerError::Unauthenticated);
         self.records.look_up(&keys, check).await
     }
 
-    fn task_caller(&self, creator: &TaskCreator, origin: &RequestOrigin) -> Option<Caller> {
+    /// Like [`Self::authenticate_task`], using only this node's records.
+    pub(crate) fn task_caller(
+        &self,
+        creator: &TaskCreator,
+        origin: &RequestOrigin,
+    ) -> Option<Caller> {
         let credential = match creator.credential {
             CredentialId::Session(id) => {
                 Credential::Session { id, key: RecordKey::new(Kind::Session, id.0) }
@@ -48,6 +64,7 @@ impl Access {
                 super::api_keys::credential(record.api_key()?)
             }
             CredentialId::Password(version) => Credential::Password { version },
+            CredentialId::Delegated => Credential::Delegated,
         };
         let (user, origin) = (creator.user, origin.clone());
         let (name, _) = self.catalog.user_by_id(user)?;

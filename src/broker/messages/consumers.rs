@@ -411,12 +411,7 @@ impl Consumer {
     /// Withdraws a message that was delivered but never reached the client, as if it had never been
     /// leased.
     pub fn withdraw(&self, message: &ReceivedMessage) {
-        let receipt =
-            message.receipt.as_deref().and_then(|it| self.0.messaging.decrypt_receipt(it));
-        if let Some(receipt) = receipt {
-            self.0.forget([lease_key(&receipt)]);
-            drop(self.0.release(vec![(receipt, SettleAction::Withdraw)]));
-        }
+        self.handle().withdraw(message.receipt.as_deref().unwrap_or_default());
     }
 
     /// Closes the consumer and waits until its messages are released.

@@ -23,6 +23,7 @@ pub mod settle;
 pub mod sources;
 pub mod stats;
 pub mod usage;
+pub mod webhooks;
 
 use super::access::Access;
 use super::objects::Objects;
@@ -67,6 +68,7 @@ pub struct Messaging {
     delay_permits: Semaphore,
     memory: Memory,
     meters: usage::Meters,
+    webhooks: webhooks::Webhooks,
     pub(super) failure_rates: stats::FailureRates,
 }
 
@@ -98,6 +100,7 @@ impl Messaging {
             delay_permits: Semaphore::new(receive::DELAYED_RECEIVES_MAX),
             memory: memory.clone(),
             meters: usage::Meters::default(),
+            webhooks: webhooks::Webhooks::new(deps.webhook_client.clone()),
             failure_rates: stats::FailureRates::default(),
         }
     }

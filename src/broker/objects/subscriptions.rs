@@ -388,6 +388,7 @@ impl Objects {
             renewals: 0,
             created_ms: now_ms,
             updated_ms: now_ms,
+            webhook: None,
         };
         self.require_stored_grants(topic_name, &subscription)?;
         Ok(subscription_draft(Generation::random(&*self.rng), RecordState::Live, subscription))

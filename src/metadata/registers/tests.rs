@@ -70,6 +70,7 @@ fn queue(owner: u8, created_ms: u64) -> Value {
         renewals: 0,
         tags: BTreeMap::new(),
         move_tasks: Default::default(),
+        webhook: None,
     })
 }
 
@@ -90,6 +91,7 @@ fn subscription(topic: u8, owner: u8, queue: Option<u8>, phase: Phase) -> Value 
     let config = SubscriptionConfig::default();
     let deliver_to = queue.map(|n| Target { name: "orders".into(), generation: generation(n) });
     Value::Subscription(Subscription {
+        webhook: None,
         topic: generation(topic),
         owner: UserId([owner; 16]),
         config,

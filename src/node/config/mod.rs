@@ -9,6 +9,7 @@ mod cluster;
 mod oidc;
 mod settings;
 mod sources;
+mod webhooks;
 
 pub use cluster::ClusterSettings;
 pub(crate) use oidc::parse_provider_url;
@@ -21,6 +22,7 @@ pub use sources::{
     DEFAULTS, Overrides, RawAuth, RawCluster, RawHttp, RawLog, RawSettings, RawShutdown, RawStore,
     SECRET_VARIABLE, known_keys,
 };
+pub use webhooks::{RawWebhooks, WebhookSettings};
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};

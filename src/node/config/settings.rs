@@ -3,6 +3,7 @@
 use super::cluster::{self, ClusterSettings};
 use super::oidc::{self, OidcSettings};
 use super::sources::{RawAuth, RawHttp, RawLog, RawSettings, RawStore};
+use super::webhooks::{self, WebhookSettings};
 use ipnet::IpNet;
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -26,6 +27,8 @@ pub struct Settings {
     pub cluster: ClusterSettings,
     pub http: HttpSettings,
     pub auth: AuthSettings,
+    /// `None` if webhooks are disabled.
+    pub webhooks: Option<WebhookSettings>,
     pub store: StoreSettings,
     /// The `store.scrub_*` settings.
     pub scrub: ScrubSettings,
@@ -88,7 +91,7 @@ pub struct HostPort {
 }
 
 impl HostPort {
-    pub(super) fn parse(text: &str) -> Option<Self> {
+    pub(crate) fn parse(text: &str) -> Option<Self> {
         let (host, port) = text.rsplit_once(':')?;
         let port = port.parse().ok().filter(|port| *port != 0)?;
         let bracketed = host.strip_prefix('[').and_then(|h| h.strip_suffix(']'));
@@ -193,6 +196,7 @@ impl Default for Settings {
                 first_admin: None,
                 oidc: None,
             },
+            webhooks: None,
             store: StoreSettings {
                 cache_bytes: limits::CACHE_BYTES,
                 segment_bytes: limits::SEGMENT_BYTES,
@@ -249,6 +253,7 @@ impl Settings {
             cluster: cluster::check(&raw.cluster, &http)?,
             http,
             auth: check_auth(&raw.auth)?,
+            webhooks: webhooks::check(&raw.webhooks)?,
             store: check_store(&raw.store)?,
             scrub: check_scrub(&raw.store)?,
             shutdown: ShutdownSettings { delay, grace },
@@ -403,7 +408,10 @@ fn check_origin(origin: &str) -> Result<(), InvalidSetting> {
 }
 
 /// Parses an IP address or a CIDR network.
-fn parse_networks(key: &'static str, texts: &[String]) -> Result<Vec<IpNet>, InvalidSetting> {
+pub(super) fn parse_networks(
+    key: &'static str,
+    texts: &[String],
+) -> Result<Vec<IpNet>, InvalidSetting> {
     let parse = |text: &String| {
         let net = text.parse::<IpNet>().or_else(|_| text.parse::<IpAddr>().map(IpNet::from));
         net.or_else(|_| {

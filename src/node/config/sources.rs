@@ -3,6 +3,7 @@
 use super::SettingsError;
 use super::oidc::{MAPPINGS_FIX, RawOidc};
 use super::settings::InvalidSetting;
+use super::webhooks::RawWebhooks;
 use figment::providers::{Format as _, Toml};
 use figment::value::{Dict, Map, Value};
 use figment::{Figment, Metadata, Profile, Provider};
@@ -23,6 +24,7 @@ const VARIABLE_PREFIX: &str = "TERTULIA_";
 enum ValueType {
     String,
     Number,
+    Boolean,
     List,
     /// A list of tables, which an environment variable gives in TOML syntax.
     Tables,
@@ -62,6 +64,9 @@ const KEYS: &[(&str, ValueType)] = &[
     ("auth.oidc.username_claim", ValueType::String),
     ("auth.oidc.groups_claim", ValueType::String),
     ("auth.oidc.mappings", ValueType::Tables),
+    ("webhooks.enabled", ValueType::Boolean),
+    ("webhooks.allow", ValueType::List),
+    ("webhooks.ca_file", ValueType::String),
     ("store.cache_bytes", ValueType::Number),
     ("store.segment_bytes", ValueType::Number),
     ("store.reserve_bytes", ValueType::Number),
@@ -101,6 +106,7 @@ raw! {
         cluster: RawCluster,
         http: RawHttp,
         auth: RawAuth,
+        webhooks: RawWebhooks,
         store: RawStore,
         shutdown: RawShutdown,
         log: RawLog,
@@ -362,6 +368,7 @@ fn parse(value_type: ValueType, text: &str) -> Value {
     match value_type {
         ValueType::String => Value::from(text),
         ValueType::Number => text.parse::<u64>().map_or_else(|_| Value::from(text), Value::from),
+        ValueType::Boolean => text.parse::<bool>().map_or_else(|_| Value::from(text), Value::from),
         ValueType::Tables => Layer::from_toml(String::new(), &format!("value = {text}"))
             .ok()
             .and_then(|mut layer| layer.dict.remove("value"))
@@ -381,6 +388,7 @@ pub(super) fn extract(figment: &Figment) -> Result<RawSettings, SettingsError> {
             known_keys().into_iter().find(|it| is_in_table(&key, it)).unwrap_or(key.as_str());
         let fix = match type_of(setting) {
             Some(ValueType::Number) => "use a non-negative integer",
+            Some(ValueType::Boolean) => "use true or false",
             Some(ValueType::List) => "use a list of strings",
             Some(ValueType::Tables) => MAPPINGS_FIX,
             Some(ValueType::String) | None => "use a quoted string",

@@ -1,25 +1,20 @@
 //! Fetches the provider's key set.
 
 use crate::config::{KeySource, OidcSettings, parse_provider_url};
+use crate::outbound::{self, is_https};
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Empty, Limited};
 use hyper::header::{ACCEPT, HOST, USER_AGENT};
 use hyper::{Request, StatusCode, Uri};
 use hyper_util::rt::TokioIo;
-use rustls_pki_types::pem::PemObject as _;
-use rustls_pki_types::{CertificateDer, ServerName};
 use serde_json::Value;
 use std::io::Read as _;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
-use tertulia_base::env::{ByteStream, Net, Spawn, blocking};
+use tertulia_base::env::{Net, Spawn, blocking};
 use tertulia_base::limits::{OIDC_DOCUMENT_BYTES_MAX, OIDC_FETCH_TIMEOUT};
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
-
-/// How long to try one address of the provider before the next.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 type FetchResult<T> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
@@ -37,26 +32,9 @@ impl Fetcher {
         net: Arc<dyn Net>,
         spawn: Arc<dyn Spawn>,
     ) -> Result<Self, String> {
-        let mut roots = rustls::RootCertStore::empty();
-        if !matches!(settings.key_source, KeySource::File(_)) {
-            roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-        }
-        if let Some(file) = &settings.ca_file {
-            let certificates = CertificateDer::pem_file_iter(file).into_iter().flatten();
-            if roots.add_parsable_certificates(certificates.map_while(Result::ok)).0 == 0 {
-                return Err(format!(
-                    "auth.oidc.ca_file: cannot read a certificate from {}; specify a readable PEM file",
-                    file.display()
-                ));
-            }
-        }
-        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-        let config = rustls::ClientConfig::builder_with_provider(provider)
-            .with_safe_default_protocol_versions()
-            .map_err(|error| error.to_string())?
-            .with_root_certificates(roots)
-            .with_no_client_auth();
-        Ok(Self { net, spawn, tls: TlsConnector::from(Arc::new(config)) })
+        let ca_file = ("auth.oidc.ca_file", settings.ca_file.as_deref());
+        let is_remote = !matches!(settings.key_source, KeySource::File(_));
+        Ok(Self { net, spawn, tls: outbound::tls_connector(ca_file, is_remote)? })
     }
 
     /// Returns the key set as JSON, or a description of the failure.
@@ -88,7 +66,9 @@ impl Fetcher {
     }
 
     async fn get(&self, url: &Uri) -> FetchResult<Value> {
-        let stream = TokioIo::new(self.connect(url).await?);
+        let addresses = self.net.resolve(&outbound::host_port(url)).await?;
+        let tls = is_https(url).then_some(&self.tls);
+        let stream = TokioIo::new(outbound::connect(&*self.net, &addresses, url, tls).await?);
         let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await?;
         let request = Request::get(url.path_and_query().map_or("/", |it| it.as_str()))
             .header(HOST, url.authority().map_or("", |it| it.as_str()))
@@ -107,31 +87,6 @@ impl Fetcher {
         let (body, _) = tokio::join!(exchange, connection);
         Ok(serde_json::from_slice(&body?)?)
     }
-
-    async fn connect(&self, url: &Uri) -> FetchResult<Box<dyn ByteStream>> {
-        let host = url.host().unwrap_or_default();
-        let port = url.port_u16().unwrap_or(if is_https(url) { 443 } else { 80 });
-        let mut result = Err(std::io::Error::other("the host has no address"));
-        let addresses = self.net.resolve(&format!("{host}:{port}")).await?;
-        for address in addresses {
-            let attempt = timeout(CONNECT_TIMEOUT, self.net.connect(address)).await;
-            result = attempt.unwrap_or_else(|elapsed| Err(elapsed.into()));
-            if result.is_ok() {
-                break;
-            }
-        }
-        let stream = result?;
-        if !is_https(url) {
-            return Ok(stream);
-        }
-        let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned())?;
-        let stream: Box<dyn ByteStream> = Box::new(self.tls.connect(name, stream).await?);
-        Ok(stream)
-    }
-}
-
-fn is_https(url: &Uri) -> bool {
-    url.scheme_str() == Some("https")
 }
 
 /// Reads a JSON file of limited size.

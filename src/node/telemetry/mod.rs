@@ -67,6 +67,9 @@ pub fn install() -> Result<Metrics, MetricsError> {
     for outcome in ["sent", "duplicate", "skipped"] {
         metrics::counter!("tertulia_schedule_ticks_total", "outcome" => outcome).increment(0);
     }
+    for outcome in ["processed", "accepted", "deferred", "failed", "throttled"] {
+        metrics::counter!("tertulia_webhook_deliveries_total", "outcome" => outcome).increment(0);
+    }
     metrics::gauge!("tertulia_corrupt_messages").set(0.0);
     metrics::gauge!("tertulia_build_info", "version" => env!("CARGO_PKG_VERSION")).set(1.0);
     *installed = Some(metrics.clone());

@@ -82,4 +82,6 @@ pub enum CredentialId {
     ApiKey(ApiKeyId),
     /// Contains the user's `password_version`.
     Password(u64),
+    /// No credential. The task has the stored permissions of its user.
+    Delegated,
 }

@@ -17,6 +17,7 @@ mod schedules;
 mod scheduling;
 mod tags;
 mod timers;
+mod webhooks;
 
 pub use credentials::oidc_settings;
 
@@ -219,6 +220,7 @@ pub fn start(shared: &Rc<Shared>, seed: u64, nodes: usize) -> Vec<JoinHandle<()>
             spawn_local(retries::on_queue(session(15))),
             spawn_local(scheduling::run([50, 51, 52].map(session), nodes)),
             spawn_local(tags::run([40, 41].map(session))),
+            spawn_local(webhooks::run([70, 71].map(session))),
             spawn_local(credentials::run(session(33), Connection::new(shared, seed, 434, nodes))),
         ]);
     }

@@ -87,13 +87,12 @@ impl ConsumerState {
             return receiver;
         }
         let messaging = self.messaging.clone();
-        let task = self.messaging.open_consumers.releases.track_future(async move {
+        self.messaging.spawn_consumer_task(async move {
             for (reader, items) in readers {
                 messaging.release_with_retry(reader, items).await;
             }
             let _ = sender.send(());
         });
-        self.messaging.coordinator.replica().spawn().task(Box::pin(task));
         receiver
     }
 }

@@ -1,6 +1,8 @@
 //! Updates and checks the leases that a consumer holds.
 
-use super::{CloseMode, ConsumerState, LeaseKey, PrefetchedMessage, PushedLease};
+use super::{
+    CloseMode, ConsumerState, Handle, LeaseKey, PrefetchedMessage, PushedLease, lease_key,
+};
 use crate::messages::consumers::StopReason;
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -11,6 +13,21 @@ use tertulia_protocol::stream::replica_lease_ms;
 /// The initial interval between lease checks while the consumer is at capacity. It doubles after
 /// each check, up to one second.
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(10);
+
+impl Handle {
+    /// Stops tracking and renewing the lease of a delivered message, which stays leased.
+    pub(in crate::messages) fn forget(&self, receipt: &str) {
+        self.0.forget(self.0.messaging.decrypt_receipt(receipt).as_ref().map(lease_key));
+    }
+
+    /// Withdraws a delivered message, as if it had never been leased.
+    pub(in crate::messages) fn withdraw(&self, receipt: &str) {
+        if let Some(receipt) = self.0.messaging.decrypt_receipt(receipt) {
+            self.0.forget([lease_key(&receipt)]);
+            drop(self.0.release(vec![(receipt, SettleAction::Withdraw)]));
+        }
+    }
+}
 
 impl ConsumerState {
     /// Records that a lease was extended and expires `lease_ms` from now.

@@ -16,8 +16,8 @@ use tokio_util::task::TaskTracker;
 #[derive(Default)]
 pub(crate) struct OpenConsumers {
     consumers: Mutex<BTreeMap<u64, Weak<ConsumerState>>>,
-    /// Tracks the tasks that release leases, so that a shutdown can wait for them.
-    pub(super) releases: TaskTracker,
+    /// Tracks the tasks that release leases or call webhooks, so that a shutdown can wait for them.
+    tasks: TaskTracker,
 }
 
 impl OpenConsumers {
@@ -92,6 +92,15 @@ impl Messaging {
         }
     }
 
+    /// Spawns a task that [`Self::close_consumers`] waits for.
+    pub(in crate::messages) fn spawn_consumer_task(
+        &self,
+        task: impl Future<Output = ()> + Send + 'static,
+    ) {
+        let task = self.open_consumers.tasks.track_future(task);
+        self.coordinator.replica().spawn().task(Box::pin(task));
+    }
+
     /// Closes all consumers of a stopping node, including those whose clients are not reading, and
     /// waits up to [`DETACH_TIMEOUT`] for the replicas to detach their leases [F42].
     pub async fn close_consumers(&self) {
@@ -101,8 +110,8 @@ impl Messaging {
             consumer.stop(StopReason::Stopping);
             drop(consumer.close(CloseMode::Disconnected));
         }
-        registry.releases.close();
-        if tokio::time::timeout(DETACH_TIMEOUT, registry.releases.wait()).await.is_err() {
+        registry.tasks.close();
+        if tokio::time::timeout(DETACH_TIMEOUT, registry.tasks.wait()).await.is_err() {
             tracing::warn!("failed to detach some leases; they may count as failed deliveries");
         }
     }

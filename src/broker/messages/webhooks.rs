@@ -1,0 +1,370 @@
+//! Sets, reads and deletes the webhook of a queue or subscription. Its dispatcher delivers the
+//! messages (`runner`).
+
+mod client;
+mod runner;
+#[cfg(test)]
+mod tests;
+
+pub use client::{Call, CallOutcome, Endpoint, WebhookClient};
+
+use super::Messaging;
+use super::sources::Source;
+use crate::access::permissions::permission_name;
+use crate::audit::AuditTrail;
+use crate::objects::subscriptions::subscription_keys;
+use crate::objects::{key_name, require_live};
+use crate::records::Step;
+use crate::{BrokerError, BrokerResult, Caller, RequestOrigin};
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
+use tertulia_base::ids::{Generation, UserId};
+use tertulia_base::limits;
+use tertulia_base::shares::FairPool;
+use tertulia_metadata::Draft;
+use tertulia_protocol::record::{
+    Kind, Permission, Queue, Record, RecordKey, RecordState, TaskCreator, Topic, Webhook,
+};
+use tertulia_security::{DataKey, WebhookSecret};
+use zeroize::Zeroizing;
+
+const TOO_MANY_CHALLENGES: BrokerError = BrokerError::Overloaded {
+    reason: "too many webhook endpoints are being verified on this node; retry later",
+};
+const CHANGED_DURING_CHALLENGE: BrokerError =
+    BrokerError::Overloaded { reason: "the webhook was changed concurrently; retry the request" };
+
+/// The settings of a webhook, as a request specifies them.
+#[derive(Clone)]
+pub struct WebhookRequest {
+    pub url: String,
+    /// `None` keeps the current secret, or generates one for a new webhook.
+    pub secret: Option<Zeroizing<String>>,
+    pub max_in_flight: u32,
+    pub timeout_seconds: u32,
+}
+
+/// A webhook, as a user who manages it may see it.
+pub struct WebhookInfo {
+    pub url: String,
+    pub webhook: Webhook,
+    /// Set only for a webhook that this request created.
+    pub secret: Option<Zeroizing<String>>,
+    /// Whether the queue or subscription is paused.
+    pub is_paused: bool,
+    /// Why no message can be delivered, if the webhook is suspended.
+    pub suspension: Option<&'static str>,
+}
+
+/// What a node needs to call webhooks.
+pub(super) struct Webhooks {
+    /// `None` unless the operator has enabled webhooks.
+    client: Option<Arc<dyn WebhookClient>>,
+    calls: FairPool<UserId>,
+    challenges: FairPool<UserId>,
+}
+
+impl Webhooks {
+    pub(super) fn new(client: Option<Arc<dyn WebhookClient>>) -> Self {
+        let (calls, challenges) = (limits::WEBHOOK_CALLS_MAX, limits::WEBHOOK_CHALLENGES_MAX);
+        Self { client, calls: FairPool::new(calls), challenges: FairPool::new(challenges) }
+    }
+}
+
+/// The live queue or subscription of a webhook.
+struct Parent {
+    key: RecordKey,
+    record: Arc<Record>,
+    data_key: DataKey,
+    is_paused: bool,
+}
+
+impl Parent {
+    fn endpoint(&self) -> BrokerResult<Option<Endpoint>> {
+        self.record.webhook().map(|it| Endpoint::decrypt(&self.data_key, it)).transpose()
+    }
+
+    fn write(&self, webhook: Option<Webhook>) -> Step {
+        let value = self.record.value.clone().with_webhook(webhook);
+        Step::Write(Draft { generation: self.record.generation, state: RecordState::Live, value })
+    }
+
+    fn audit(&self, caller: &Caller, event: &'static str, detail: &str) {
+        let kind = if self.key.kind == Kind::Queue { "queue" } else { "subscription" };
+        caller.audit(event, (kind, key_name(&self.key)), detail);
+    }
+}
+
+impl Messaging {
+    /// Creates or replaces a webhook, which then receives with the caller's permissions. A new URL
+    /// must answer a challenge first. Once this returns, the previous settings apply to no further
+    /// message [F63].
+    ///
+    /// # Errors
+    /// `Invalid`, `QueueNotFound`, `TopicNotFound`, `SubscriptionNotFound`, `Forbidden`, `NotOwner`,
+    /// `TokenNotAllowed`, `WebhooksDisabled`, `DeliversToQueue`, `QuotaExceeded`, `Overloaded`,
+    /// `NotEnoughReplicas`.
+    pub async fn put_webhook(
+        &self,
+        caller: &Caller,
+        source: Source<'_>,
+        request: &WebhookRequest,
+    ) -> BrokerResult<WebhookInfo> {
+        let detail = request.audit_detail();
+        caller.audit_attempt(&detail);
+        let (keys, creator) = (source.keys()?, caller.to_webhook_creator());
+        let authorize = || self.authorize_new_webhook(caller, source, &creator);
+        let parent = self.records.look_up(&keys, authorize).await?;
+        let client = self.webhooks.client.as_deref().ok_or(BrokerError::WebhooksDisabled)?;
+        let (secret, previous) = (request.parse_secret()?, parent.endpoint()?);
+        let new_secret = secret.clone().unwrap_or_else(|| WebhookSecret::generate(&*self.rng));
+        let to_endpoint = |current: Option<&Endpoint>| {
+            let kept = current.filter(|_| secret.is_none()).map(|it| &it.secret);
+            Endpoint { url: request.url.clone(), secret: kept.unwrap_or(&new_secret).clone() }
+        };
+        let is_verified =
+            |current: Option<&Endpoint>| current.is_some_and(|it| it.url == request.url);
+        let is_challenged = !is_verified(previous.as_ref());
+        if is_challenged {
+            self.challenge(client, caller, &to_endpoint(previous.as_ref())).await?;
+        }
+        let generation = parent.record.generation;
+        let rule = |_: Option<&Arc<Record>>| {
+            let parent = authorize()?;
+            let current = parent.endpoint()?;
+            let is_recreated = parent.record.generation != generation;
+            if is_recreated || !(is_challenged || is_verified(current.as_ref())) {
+                return Err(CHANGED_DURING_CHALLENGE);
+            }
+            let endpoint = to_endpoint(current.as_ref());
+            let is_same = |it: &Webhook| request.matches(it) && it.creator == creator;
+            if current.as_ref() == Some(&endpoint) && parent.record.webhook().is_some_and(is_same) {
+                return Ok(Step::Keep(parent.record));
+            }
+            parent.audit(caller, "set_webhook", &detail);
+            Ok(parent.write(Some(self.new_webhook(&parent, request, &endpoint, &creator))))
+        };
+        let guard = self.access.lock_creations(caller).await;
+        let record = self.records.update_audited(caller, &parent.key, &keys, rule).await?;
+        drop(guard);
+        self.records.wait_until_propagated(&parent.key).await?;
+        let parent = Parent { record, ..parent };
+        // A secret that existed before this request is never shown.
+        let is_new =
+            |it: &Endpoint| it.secret == new_secret && (previous.is_none() || secret.is_none());
+        let secret = parent.endpoint()?.filter(is_new).map(|it| it.secret.to_text());
+        Ok(WebhookInfo { secret, ..self.describe_webhook(source, &parent)? })
+    }
+
+    /// Returns a webhook, without its secret.
+    ///
+    /// # Errors
+    /// `Invalid`, `QueueNotFound`, `TopicNotFound`, `SubscriptionNotFound`, `WebhookNotFound`,
+    /// `Forbidden`, `NotOwner`, `NotEnoughReplicas`.
+    pub async fn get_webhook(
+        &self,
+        caller: &Caller,
+        source: Source<'_>,
+    ) -> BrokerResult<WebhookInfo> {
+        let describe = || self.describe_webhook(source, &self.managed_source(caller, source)?);
+        self.records.look_up(&source.keys()?, describe).await
+    }
+
+    /// Deletes a webhook. Once this returns, no further message is pushed [F63].
+    ///
+    /// # Errors
+    /// Those of [`Self::get_webhook`], and `Overloaded`.
+    pub async fn delete_webhook(&self, caller: &Caller, source: Source<'_>) -> BrokerResult<()> {
+        let keys = source.keys()?;
+        let key = self.records.look_up(&keys, || self.managed_source(caller, source)).await?.key;
+        let rule = |_: Option<&Arc<Record>>| {
+            let parent = self.managed_source(caller, source)?;
+            parent.record.webhook().ok_or(BrokerError::WebhookNotFound)?;
+            parent.audit(caller, "delete_webhook", "");
+            Ok(parent.write(None))
+        };
+        let result = self.records.update_audited(caller, &key, &keys, rule).await;
+        // An earlier request may have deleted the webhook without reaching its dispatcher.
+        if matches!(result, Ok(_) | Err(BrokerError::WebhookNotFound)) {
+            self.records.wait_until_propagated(&key).await?;
+        }
+        result.map(drop)
+    }
+
+    /// Resolves a queue that the caller may manage, or a subscription that the caller created.
+    fn managed_source(&self, caller: &Caller, source: Source<'_>) -> BrokerResult<Parent> {
+        let (kind, name) = source.object();
+        caller.require_name(kind, name)?;
+        let (key, record, stream, is_paused) = match source {
+            Source::Queue(_) => {
+                let key = RecordKey::new(kind, name);
+                let record = self.catalog.live(&key);
+                let (record, queue) = require_live::<Queue>(record.as_ref())?;
+                self.access.require(caller, name, queue, Permission::Manage)?;
+                (key, record.clone(), self.objects.stream_ref(record, queue)?, queue.config.paused)
+            }
+            Source::Subscription { topic, name } => {
+                let it =
+                    self.objects.local_subscription(caller, &subscription_keys(topic, name)?)?;
+                self.objects.require_creator(caller, topic, &it.record)?;
+                let (_, value) = require_live::<Topic>(Some(&it.topic))?;
+                let is_paused = it.record.subscription().is_some_and(|it| it.config.paused);
+                (it.key, it.record, self.objects.stream_ref(&it.topic, value)?, is_paused)
+            }
+        };
+        Ok(Parent { key, record, data_key: stream.key, is_paused })
+    }
+
+    /// Like [`Self::managed_source`], but the caller must also be allowed to receive.
+    fn receivable_source(&self, caller: &Caller, source: Source<'_>) -> BrokerResult<Parent> {
+        let (parent, (_, name)) = (self.managed_source(caller, source)?, source.object());
+        if let Some(queue) = parent.record.queue() {
+            self.access.require(caller, name, queue, Permission::Receive)?;
+        }
+        if let Some(subscription) = parent.record.subscription() {
+            if subscription.deliver_to.is_some() {
+                return Err(BrokerError::DeliversToQueue);
+            }
+            let record = self.catalog.live(&RecordKey::new(Kind::Topic, name));
+            let (_, topic) = require_live::<Topic>(record.as_ref())?;
+            let permission = Permission::Subscribe;
+            let is_allowed = match caller.token() {
+                Some(_) => self.access.require(caller, name, topic, permission).is_ok(),
+                None => self.access.user_has(subscription.owner, name, topic, permission),
+            };
+            if !is_allowed {
+                return Err(BrokerError::Forbidden { required: permission_name(permission) });
+            }
+        }
+        Ok(parent)
+    }
+
+    /// Returns the caller that a webhook acts as, if it may receive according to this node's records.
+    fn webhook_caller(&self, source: Source<'_>, creator: &TaskCreator) -> BrokerResult<Caller> {
+        let address = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
+        let audit = AuditTrail::new("run_webhook", false, address, "-".to_owned());
+        let origin = RequestOrigin { address, audit, is_local: false };
+        let caller =
+            self.access.task_caller(creator, &origin).ok_or(BrokerError::Unauthenticated)?;
+        self.receivable_source(&caller, source).map(|_| caller)
+    }
+
+    fn authorize_new_webhook(
+        &self,
+        caller: &Caller,
+        source: Source<'_>,
+        creator: &TaskCreator,
+    ) -> BrokerResult<Parent> {
+        let parent = self.receivable_source(caller, source)?;
+        // No token is available when a message is delivered.
+        if caller.token().is_some() && self.webhook_caller(source, creator).is_err() {
+            let action =
+                "authorize a webhook unless the owner has also granted the permissions to its user";
+            return Err(BrokerError::TokenNotAllowed { action });
+        }
+        let is_own =
+            |record: &Record| record.webhook().is_some_and(|it| it.creator.user == caller.user);
+        let count = || self.catalog.webhook_sources().iter().filter(|it| is_own(&it.1)).count();
+        if !is_own(&parent.record) && count() >= limits::WEBHOOKS_PER_USER_MAX {
+            let (resource, limit) = ("webhooks per user", limits::WEBHOOKS_PER_USER_MAX);
+            return Err(BrokerError::QuotaExceeded { resource, limit });
+        }
+        Ok(parent)
+    }
+
+    async fn challenge(
+        &self,
+        client: &dyn WebhookClient,
+        caller: &Caller,
+        endpoint: &Endpoint,
+    ) -> BrokerResult<()> {
+        let _permit =
+            self.webhooks.challenges.try_acquire(caller.user).ok_or(TOO_MANY_CHALLENGES)?;
+        let id = format!("msg_{}", base16ct::lower::encode_string(&self.rng.bytes::<16>()));
+        let call =
+            Call { endpoint, user: caller.user, id, timeout: limits::WEBHOOK_CHALLENGE_TIMEOUT };
+        client.verify(call).await.map_err(|message| BrokerError::invalid("url", "invalid", message))
+    }
+
+    fn new_webhook(
+        &self,
+        parent: &Parent,
+        request: &WebhookRequest,
+        endpoint: &Endpoint,
+        creator: &TaskCreator,
+    ) -> Webhook {
+        let revision = Generation::random(&*self.rng);
+        Webhook {
+            revision,
+            endpoint: endpoint.encrypt(&parent.data_key, revision, &*self.rng),
+            max_in_flight: request.max_in_flight,
+            timeout_seconds: request.timeout_seconds,
+            creator: creator.clone(),
+            updated_ms: self.clock.wall_ms(),
+        }
+    }
+
+    fn describe_webhook(&self, source: Source<'_>, parent: &Parent) -> BrokerResult<WebhookInfo> {
+        let webhook = parent.record.webhook().ok_or(BrokerError::WebhookNotFound)?;
+        Ok(WebhookInfo {
+            url: Endpoint::decrypt(&parent.data_key, webhook)?.url,
+            webhook: webhook.clone(),
+            secret: None,
+            is_paused: parent.is_paused,
+            suspension: self.check_webhook(source, webhook).err(),
+        })
+    }
+
+    /// Returns the caller that a webhook acts as, or the reason why the webhook is suspended.
+    fn check_webhook(&self, source: Source<'_>, webhook: &Webhook) -> Result<Caller, &'static str> {
+        if self.webhooks.client.is_none() {
+            return Err(
+                "webhooks are disabled; the operator must set `webhooks.enabled` on every node",
+            );
+        }
+        self.webhook_caller(source, &webhook.creator).map_err(|error| match (error, source) {
+            (BrokerError::Unauthenticated, _) => {
+                "the user or API key that set the webhook is no longer valid; set the webhook again"
+            }
+            (_, Source::Queue(_)) => {
+                "the user who set the webhook no longer has both `manage` and `receive`; restore \
+                 that user's access, or set the webhook again"
+            }
+            (_, Source::Subscription { .. }) => {
+                "the user who set the webhook may no longer receive from the subscription; restore \
+                 that user's access, or set the webhook again"
+            }
+        })
+    }
+}
+
+impl WebhookRequest {
+    fn parse_secret(&self) -> BrokerResult<Option<WebhookSecret>> {
+        let message = "must be `whsec_` followed by 24 to 64 bytes in standard, padded base64; \
+                       omit it to have one generated";
+        let parse = |text: &Zeroizing<String>| {
+            WebhookSecret::parse(text)
+                .ok_or_else(|| BrokerError::invalid("secret", "pattern", message))
+        };
+        self.secret.as_ref().map(parse).transpose()
+    }
+
+    fn matches(&self, webhook: &Webhook) -> bool {
+        (webhook.max_in_flight, webhook.timeout_seconds)
+            == (self.max_in_flight, self.timeout_seconds)
+    }
+
+    /// Formats the request for the audit log. Only the host of the URL is safe to log.
+    fn audit_detail(&self) -> String {
+        let rest = self.url.split_once("://").map_or("", |(_, rest)| rest);
+        let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();
+        let is_host_char = |c: char| c.is_ascii_alphanumeric() || ".-_:[]".contains(c);
+        let is_safe = authority.len() <= 260 && authority.chars().all(is_host_char);
+        let host = if is_safe { authority } else { "-" };
+        let Self { max_in_flight, timeout_seconds, .. } = self;
+        let secret = if self.secret.is_some() { " set_secret" } else { "" };
+        format!(
+            "host={host} max_in_flight={max_in_flight} timeout_seconds={timeout_seconds}{secret}"
+        )
+    }
+}

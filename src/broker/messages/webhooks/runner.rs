@@ -1,0 +1,307 @@
+//! Delivers the messages of the webhooks whose queue or topic this node dispatches.
+//!
+//! A webhook is an ordinary push consumer, so ordering, limits, retries and dead letters apply
+//! unchanged. Two nodes may run it during a failover, but only one can lease a message.
+
+use super::{Call, CallOutcome, Endpoint, WebhookClient};
+use crate::messages::Messaging;
+use crate::messages::consumers::{ConsumerOptions, Handle};
+use crate::objects::key_name;
+use crate::{
+    Action, BrokerError, BrokerResult, Caller, CloseMode, Consumer, FlowControl, Reason,
+    ReceivedMessage, ReleaseOutcome, SettleStatus, Settlement, SourceName, sha256,
+};
+use futures_util::stream::{self, StreamExt as _};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+use tertulia_base::ids::Generation;
+use tertulia_base::limits::{DETACH_TIMEOUT, WEBHOOK_RETRY_AFTER_SECONDS_MAX};
+use tertulia_base::rules::{Rule, rule_on};
+use tertulia_base::tasks::Task;
+use tertulia_protocol::record::{Record, RecordKey, Webhook};
+use tokio::time::sleep;
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+/// How often a node checks whether it has become the dispatcher of a webhook.
+const TAKEOVER_INTERVAL: Duration = Duration::from_secs(1);
+/// The minimum time between two checks. Every login changes a record and so triggers one.
+const SCAN_INTERVAL_MIN: Duration = Duration::from_millis(50);
+/// How much longer than its request's timeout a message is leased, which leaves time to settle it.
+const LEASE_MARGIN_SECONDS: u32 = 5;
+/// The first pause after a failure. It doubles up to the maximum, with random jitter.
+const PAUSE_MS: u64 = 100;
+const PAUSE_MS_MAX: u64 = 5_000;
+/// The number of attempts to record an outcome. After that, the lease expires.
+const SETTLE_ATTEMPTS: u32 = 5;
+
+/// One revision of a webhook that is running on this node.
+struct Run {
+    messaging: Arc<Messaging>,
+    client: Arc<dyn WebhookClient>,
+    key: RecordKey,
+    /// The generation of the queue or subscription.
+    generation: Generation,
+    source: SourceName,
+    webhook: Webhook,
+    caller: Caller,
+    /// Canceled when no further message may be delivered. Requests in progress finish.
+    stop: CancellationToken,
+    /// The number of requests that have failed since the last success.
+    failures: AtomicU32,
+}
+
+fn source_name(key: &RecordKey) -> SourceName {
+    match key_name(key).split_once('/') {
+        Some((topic, name)) => SourceName::Subscription { topic: topic.into(), name: name.into() },
+        None => SourceName::Queue(key_name(key).to_owned()),
+    }
+}
+
+/// The state of a webhook that this node is responsible for.
+enum State {
+    /// Dropping the guard stops the run.
+    Running(CancellationToken, DropGuard),
+    Suspended(&'static str),
+}
+
+impl Messaging {
+    /// Runs webhooks until the node stops. Without one, this wakes up only when a record changes.
+    pub async fn run_webhooks(self: Arc<Self>, status: Task) {
+        let (mut changes, mut states) = (self.catalog.watch_changes(), BTreeMap::new());
+        loop {
+            let (sources, mut previous) =
+                (self.catalog.webhook_sources(), std::mem::take(&mut states));
+            for (key, record) in sources.iter().filter(|it| self.dispatches_source(&it.1)) {
+                let Some(webhook) = record.webhook() else { continue };
+                let state =
+                    self.reconcile(key, record, webhook, previous.remove(&webhook.revision));
+                states.insert(webhook.revision, state);
+            }
+            drop(previous);
+            let suspended = states.values().filter(|it| matches!(it, State::Suspended(_))).count();
+            metrics::gauge!("tertulia_webhooks").set((states.len() - suspended) as f64);
+            metrics::gauge!("tertulia_webhooks_suspended").set(suspended as f64);
+            status.finish_run(0, None);
+            tokio::select! {
+                Ok(()) = changes.changed() => sleep(SCAN_INTERVAL_MIN).await,
+                () = sleep(TAKEOVER_INTERVAL), if !sources.is_empty() => {}
+                () = self.stopping.cancelled() => return,
+            }
+        }
+    }
+
+    /// Returns whether this node is the dispatcher of a queue or subscription.
+    fn dispatches_source(&self, record: &Record) -> bool {
+        let Some(subscription) = record.subscription() else { return self.dispatches(record) };
+        self.catalog
+            .stream_by_generation(subscription.topic)
+            .is_some_and(|it| self.dispatches(&it.1))
+    }
+
+    /// Starts, keeps or suspends a webhook.
+    fn reconcile(
+        self: &Arc<Self>,
+        key: &RecordKey,
+        record: &Record,
+        webhook: &Webhook,
+        state: Option<State>,
+    ) -> State {
+        let source = source_name(key);
+        let caller = match (self.check_webhook(source.as_source(), webhook), state) {
+            (Ok(_), Some(State::Running(stop, guard))) if !stop.is_cancelled() => {
+                return State::Running(stop, guard);
+            }
+            (Ok(caller), _) => caller,
+            (Err(reason), state) => {
+                if !matches!(state, Some(State::Suspended(previous)) if previous == reason) {
+                    tracing::warn!(source = key_name(key), reason, "suspended a webhook");
+                }
+                return State::Suspended(reason);
+            }
+        };
+        let stop = self.stopping.child_token();
+        if let Some(client) = self.webhooks.client.clone() {
+            let run = Run {
+                messaging: self.clone(),
+                client,
+                key: key.clone(),
+                generation: record.generation,
+                source,
+                webhook: webhook.clone(),
+                caller,
+                stop: stop.clone(),
+                failures: AtomicU32::new(0),
+            };
+            self.spawn_consumer_task(run.run());
+        }
+        State::Running(stop.clone(), stop.drop_guard())
+    }
+}
+
+impl Run {
+    async fn run(self) {
+        let _restart = self.stop.clone().drop_guard();
+        // A stopping node gives requests in progress a moment, so that few are repeated.
+        let deadline = async {
+            self.messaging.stopping.cancelled().await;
+            sleep(DETACH_TIMEOUT / 2).await;
+        };
+        tokio::select! {
+            result = self.consume() => if let Err(error) = result {
+                tracing::warn!(source = key_name(&self.key), %error, "failed to start a webhook; will retry");
+            },
+            () = deadline => {}
+        }
+    }
+
+    async fn consume(&self) -> BrokerResult<()> {
+        let (messaging, source) = (&self.messaging, self.source.as_source());
+        let info = messaging.authorize_consumer(&self.caller, source).await?;
+        let endpoint = Endpoint::decrypt(&info.stream.key, &self.webhook)?;
+        let lease_seconds = (self.webhook.timeout_seconds + LEASE_MARGIN_SECONDS).cast_signed();
+        let options = ConsumerOptions {
+            source: self.source.clone(),
+            lease_seconds: Some(lease_seconds.max(info.delivery.lease_seconds)),
+            flow_control: FlowControl::Credit(self.webhook.max_in_flight as usize),
+        };
+        let mut consumer = messaging.consume(self.caller.clone(), options).await?;
+        let handle = consumer.handle();
+        let next = |consumer| self.next(consumer, info.delivery.lease_seconds);
+        let deliver = |message| self.deliver(&handle, &endpoint, message);
+        stream::unfold(&mut consumer, next).for_each_concurrent(None, deliver).await;
+        consumer.close(CloseMode::Requeue).await;
+        Ok(())
+    }
+
+    /// Waits for a message that may be delivered. Returns `None` if the run must end.
+    async fn next<'a>(
+        &self,
+        consumer: &'a mut Consumer,
+        lease_seconds: i32,
+    ) -> Option<(ReceivedMessage, &'a mut Consumer)> {
+        let message = self.stop.run_until_cancelled(consumer.next()).await.and_then(Result::ok);
+        // The consumer has just refreshed the records that this check reads.
+        let is_current = self.is_current(lease_seconds);
+        match message {
+            Some(message) if is_current => return Some((message, consumer)),
+            Some(message) => consumer.withdraw(&message),
+            None => {}
+        }
+        consumer.handle().cancel();
+        self.stop.cancel();
+        None
+    }
+
+    /// Returns whether the webhook and the lease setting are unchanged, and the webhook's creator
+    /// still has the permissions [F63].
+    fn is_current(&self, lease_seconds: i32) -> bool {
+        let messaging = &self.messaging;
+        let is_unchanged = |record: Arc<Record>| {
+            let queue = record.queue().map(|it| it.config.lease_seconds);
+            let setting = queue.or(record.subscription().map(|it| it.config.lease_seconds));
+            record.webhook() == Some(&self.webhook) && setting == Some(lease_seconds)
+        };
+        !rule_on(Rule::WebhooksUseCurrentRecord)
+            || (messaging.catalog.live(&self.key).is_some_and(is_unchanged)
+                && messaging.receivable_source(&self.caller, self.source.as_source()).is_ok())
+    }
+
+    /// Delivers a message and records the outcome. It then lets the consumer lease another message.
+    async fn deliver(&self, consumer: &Handle, endpoint: &Endpoint, message: ReceivedMessage) {
+        let receipt = message.receipt.clone().unwrap_or_default();
+        let pause_exponent = match self.messaging.webhooks.calls.try_acquire(self.caller.user) {
+            Some(permit) => {
+                let outcome = self.call(endpoint, message).await;
+                drop(permit);
+                let pause_exponent = self.count(&outcome);
+                self.settle(&receipt, outcome).await;
+                // The endpoint extends the lease of a message that it has accepted.
+                consumer.forget(&receipt);
+                pause_exponent
+            }
+            None => {
+                count_request("throttled");
+                consumer.withdraw(&receipt);
+                Some(3)
+            }
+        };
+        // Without a pause, an endpoint that is down would fail the whole backlog at full speed.
+        if let Some(exponent) = pause_exponent {
+            self.stop.run_until_cancelled(self.pause(exponent)).await;
+        }
+        // The credit never exceeds `max_in_flight`, which is below its limit.
+        let _ = consumer.add_credit(1);
+    }
+
+    async fn call(&self, endpoint: &Endpoint, message: ReceivedMessage) -> CallOutcome {
+        // Two subscriptions may deliver the same message to one endpoint.
+        let hash = sha256(&[self.generation.0, message.uuid].concat());
+        let id = format!("msg_{}", base16ct::lower::encode_string(&hash[..16]));
+        let timeout = Duration::from_secs(self.webhook.timeout_seconds.into());
+        self.client.deliver(Call { endpoint, user: self.caller.user, id, timeout }, message).await
+    }
+
+    /// Updates the metrics. After a failure, returns the number of failures just before it.
+    fn count(&self, outcome: &CallOutcome) -> Option<u32> {
+        let (label, reason) = match outcome {
+            CallOutcome::Processed => ("processed", None),
+            CallOutcome::Accepted => ("accepted", None),
+            CallOutcome::RetryAfter(_) => ("deferred", Some("the endpoint is busy")),
+            CallOutcome::Failed(reason) => ("failed", Some(reason.as_str())),
+        };
+        count_request(label);
+        let Some(reason) = reason else {
+            self.failures.store(0, Ordering::Relaxed);
+            return None;
+        };
+        let failures = self.failures.fetch_add(1, Ordering::Relaxed);
+        if failures >= 8 && failures.is_power_of_two() {
+            tracing::warn!(
+                source = key_name(&self.key),
+                reason,
+                failures,
+                "a webhook keeps failing"
+            );
+        }
+        Some(failures)
+    }
+
+    async fn settle(&self, receipt: &str, outcome: CallOutcome) {
+        let release = |outcome, delay_seconds| Action::Release { outcome, delay_seconds };
+        let (action, reason) = match outcome {
+            CallOutcome::Accepted => return,
+            CallOutcome::Processed => (Action::Ack, None),
+            CallOutcome::RetryAfter(delay) => {
+                let seconds = delay.as_secs().clamp(1, WEBHOOK_RETRY_AFTER_SECONDS_MAX);
+                (release(ReleaseOutcome::Requeue, seconds.try_into().ok()), None)
+            }
+            CallOutcome::Failed(reason) => {
+                (release(ReleaseOutcome::Failed, None), Some(Reason(reason)))
+            }
+        };
+        let settlement = Settlement { receipt: receipt.to_owned(), action, reason };
+        for attempt in 0..SETTLE_ATTEMPTS {
+            let source = self.source.as_source();
+            let result =
+                self.messaging.settle(&self.caller, source, vec![settlement.clone()]).await;
+            match result.as_deref() {
+                Ok([SettleStatus::Unknown | SettleStatus::Rejected(_)])
+                | Err(BrokerError::Overloaded { .. } | BrokerError::NotEnoughReplicas { .. }) => {
+                    self.pause(attempt).await;
+                }
+                _ => return,
+            }
+        }
+    }
+
+    async fn pause(&self, exponent: u32) {
+        let pause_ms = PAUSE_MS_MAX.min(PAUSE_MS << exponent.min(16));
+        sleep(Duration::from_millis(pause_ms / 2 + self.messaging.rng.below(pause_ms / 2))).await;
+    }
+}
+
+fn count_request(outcome: &'static str) {
+    metrics::counter!("tertulia_webhook_deliveries_total", "outcome" => outcome).increment(1);
+}

@@ -1,0 +1,261 @@
+//! The HTTPS client that calls webhook endpoints.
+//!
+//! Users choose the URLs, so the client must not let them reach the operator's network. It resolves
+//! the host for every connection, checks every address, and connects only to those. It follows no
+//! redirect, uses no proxy, and reveals nothing of a response but its status.
+
+mod addresses;
+mod connection;
+
+use crate::config::{HostPort, WebhookSettings};
+use crate::{NodeDeps, outbound};
+use bytes::Bytes;
+use connection::{Connection, Pool};
+use futures_util::future::BoxFuture;
+use http_body_util::Full;
+use hyper::header::{CONTENT_TYPE, HOST, RETRY_AFTER, USER_AGENT};
+use hyper::http::response::Parts;
+use hyper::{Request, StatusCode, Uri};
+use ipnet::IpNet;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
+use tertulia_api::dto::messages::ReceivedMessage as MessageBody;
+use tertulia_base::env::{Clock, Net, Rng, Spawn, run_cpu_bound};
+use tertulia_base::ids::UserId;
+use tertulia_base::shares::FairPool;
+use tertulia_broker::ReceivedMessage;
+use tertulia_broker::messages::webhooks::{Call, CallOutcome, WebhookClient};
+use tertulia_net::membership::Members;
+use tokio::sync::{oneshot, watch};
+use tokio::time::{Instant, sleep, timeout_at};
+use tokio_rustls::TlsConnector;
+
+/// The maximum number of concurrent DNS lookups. Each blocks a thread that the store also needs.
+const LOOKUPS_MAX: usize = 32;
+const LOOKUP_RETRY_DELAY: Duration = Duration::from_millis(10);
+
+/// An unknown name gets the same error as an internal one, so that users cannot probe for names.
+const NO_ALLOWED_ADDRESS: &str = "the host does not resolve, or has an address that is not public; \
+    check the name, or have the operator add the address to `webhooks.allow`";
+
+pub(crate) struct Client {
+    net: Arc<dyn Net>,
+    spawn: Arc<dyn Spawn>,
+    clock: Arc<dyn Clock>,
+    rng: Arc<dyn Rng>,
+    /// `None` only in simulations.
+    tls: Option<TlsConnector>,
+    allow: Vec<IpNet>,
+    members: watch::Receiver<Members>,
+    lookups: FairPool<UserId>,
+    pool: Pool,
+}
+
+impl Client {
+    /// Loads the CA certificates, which blocks on the disk.
+    pub(crate) fn new(
+        settings: &WebhookSettings,
+        deps: &NodeDeps,
+        clock: Arc<dyn Clock>,
+        members: watch::Receiver<Members>,
+    ) -> Result<Self, String> {
+        let ca_file = ("webhooks.ca_file", settings.ca_file.as_deref());
+        Ok(Self {
+            net: deps.net.clone(),
+            spawn: deps.spawn.clone(),
+            clock,
+            rng: deps.rng.clone(),
+            tls: deps.uses_tls.then(|| outbound::tls_connector(ca_file, true)).transpose()?,
+            allow: settings.allow.clone(),
+            members,
+            lookups: FairPool::new(LOOKUPS_MAX),
+            pool: Pool::default(),
+        })
+    }
+
+    /// Closes idle connections until the node stops.
+    pub(crate) async fn run_cleanup(self: Arc<Self>) {
+        self.pool.run_cleanup().await;
+    }
+
+    /// Sends a signed request. Returns the head of the response and, unless it is too large or too
+    /// slow, its body.
+    async fn post(&self, call: &Call<'_>, body: Bytes) -> Result<(Parts, Option<Bytes>), String> {
+        let url = addresses::parse_url(&call.endpoint.url)?;
+        let (deadline, host_port) = (Instant::now() + call.timeout, outbound::host_port(&url));
+        let request = self.sign(call, &url, body)?;
+        let exchange = async {
+            // The server may have closed an idle connection, which says nothing about its health.
+            if let Some(mut connection) = self.pool.take(&host_port)
+                && let Ok(response) = connection.send(request.clone()).await
+            {
+                return Ok((connection, response));
+            }
+            let mut connection = self.connect(call.user, &url).await?;
+            match connection.send(request).await {
+                Ok(response) => Ok((connection, response)),
+                Err(error) => Err(format!("the endpoint sent no valid HTTP response: {error}")),
+            }
+        };
+        let too_slow =
+            |_| format!("the endpoint did not respond within {} s", call.timeout.as_secs());
+        let (mut connection, response) =
+            timeout_at(deadline, exchange).await.map_err(too_slow)??;
+        let (head, body) = connection.read(response).await;
+        if body.is_some() {
+            self.pool.put(host_port, connection);
+        }
+        Ok((head, body))
+    }
+
+    fn sign(
+        &self,
+        call: &Call<'_>,
+        url: &Uri,
+        body: Bytes,
+    ) -> Result<Request<Full<Bytes>>, String> {
+        let seconds = self.clock.wall_ms() / 1_000;
+        let signature =
+            run_cpu_bound(body.len(), || call.endpoint.secret.sign(&call.id, seconds, &body));
+        let query = url.query().map(|it| format!("?{it}")).unwrap_or_default();
+        Request::post(format!("{}{query}", url.path()))
+            .header(HOST, url.authority().map_or("", |it| it.as_str()))
+            .header(CONTENT_TYPE, "application/json")
+            .header(USER_AGENT, concat!("tertulia/", env!("CARGO_PKG_VERSION")))
+            .header("webhook-id", &call.id)
+            .header("webhook-timestamp", seconds)
+            .header("webhook-signature", signature)
+            .body(Full::new(body))
+            .map_err(|error| error.to_string())
+    }
+
+    async fn connect(&self, user: UserId, url: &Uri) -> Result<Connection, String> {
+        let addresses = self.resolve(user, outbound::host_port(url)).await;
+        if addresses.is_empty() || !addresses.iter().all(|it| self.is_allowed(*it)) {
+            return Err(NO_ALLOWED_ADDRESS.to_owned());
+        }
+        let stream = outbound::connect(&*self.net, &addresses, url, self.tls.as_ref()).await;
+        let stream = stream.map_err(|error| format!("cannot connect to the endpoint: {error}"))?;
+        Connection::new(stream).await.map_err(|error| error.to_string())
+    }
+
+    /// Returns the addresses of a host, or none if the lookup fails. The caller sets the deadline.
+    async fn resolve(&self, user: UserId, host_port: String) -> Vec<SocketAddr> {
+        let permit = loop {
+            match self.lookups.try_acquire(user) {
+                Some(permit) => break permit,
+                None => sleep(LOOKUP_RETRY_DELAY).await,
+            }
+        };
+        // A lookup cannot be canceled, so it keeps its permit even if the request times out.
+        let (net, (sender, receiver)) = (self.net.clone(), oneshot::channel());
+        self.spawn.task(Box::pin(async move {
+            let _ = sender.send(net.resolve(&host_port).await.unwrap_or_default());
+            drop(permit);
+        }));
+        receiver.await.unwrap_or_default()
+    }
+
+    fn is_allowed(&self, address: SocketAddr) -> bool {
+        // The source address equals the destination if that is any address of this machine.
+        let canonical = SocketAddr::new(address.ip().to_canonical(), address.port());
+        let mut own: Vec<IpAddr> = self.net.local_ip_for(canonical).into_iter().collect();
+        for member in self.members.borrow().values() {
+            own.extend(member.rpc.map(|it| it.ip()));
+            own.extend(HostPort::parse(&member.http).and_then(|it| it.host.parse::<IpAddr>().ok()));
+        }
+        addresses::is_allowed(address.ip(), &self.allow, &own)
+    }
+}
+
+impl WebhookClient for Client {
+    fn verify<'a>(&'a self, call: Call<'a>) -> BoxFuture<'a, Result<(), String>> {
+        Box::pin(async move {
+            let challenge = base16ct::lower::encode_string(&self.rng.bytes::<16>());
+            let request =
+                serde_json::json!({ "type": "webhook.challenge", "challenge": challenge });
+            let (head, body) = self.post(&call, request.to_string().into()).await?;
+            // Only the bare value counts. A server that reflects requests has not agreed to anything.
+            if head.status.is_success()
+                && body.is_some_and(|it| it.trim_ascii() == challenge.as_bytes())
+            {
+                return Ok(());
+            }
+            Err(format!(
+                "{}, and did not echo the challenge; it must respond to a POST of {{\"type\": \
+                 \"webhook.challenge\", \"challenge\": \"VALUE\"}} with 200 and VALUE as the whole body",
+                describe(head.status)
+            ))
+        })
+    }
+
+    fn deliver<'a>(
+        &'a self,
+        call: Call<'a>,
+        mut message: ReceivedMessage,
+    ) -> BoxFuture<'a, CallOutcome> {
+        Box::pin(async move {
+            let (_memory, size) = (message.memory.take(), message.content.size());
+            let body = run_cpu_bound(size, || serde_json::to_vec(&MessageBody::from(message)));
+            let result = match body {
+                Ok(body) => self.post(&call, body.into()).await,
+                Err(error) => Err(error.to_string()),
+            };
+            result
+                .map_or_else(CallOutcome::Failed, |(head, _)| outcome(&head, self.clock.wall_ms()))
+        })
+    }
+}
+
+fn describe(status: StatusCode) -> String {
+    let note = if status.is_redirection() { " (redirects are not followed)" } else { "" };
+    format!("the endpoint responded with status {}{note}", status.as_u16())
+}
+
+fn outcome(head: &Parts, now_ms: u64) -> CallOutcome {
+    let retry_after = head.headers.get(RETRY_AFTER).and_then(|it| it.to_str().ok());
+    match (head.status.as_u16(), retry_after.and_then(|it| parse_retry_after(it, now_ms))) {
+        (202, _) => CallOutcome::Accepted,
+        (200..300, _) => CallOutcome::Processed,
+        (429 | 503, Some(delay)) => CallOutcome::RetryAfter(delay),
+        _ => CallOutcome::Failed(describe(head.status)),
+    }
+}
+
+/// Parses a number of seconds or an HTTP date (RFC 9110, section 10.2.3).
+fn parse_retry_after(text: &str, now_ms: u64) -> Option<Duration> {
+    text.parse().ok().map(Duration::from_secs).or_else(|| {
+        let time = httpdate::parse_http_date(text).ok()?.duration_since(UNIX_EPOCH).ok()?;
+        Some(time.saturating_sub(Duration::from_secs(now_ms / 1_000)))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn status_and_retry_after_decide_the_outcome() {
+        let check = |status: u16, retry_after: &str| {
+            let response =
+                hyper::Response::builder().status(status).header(RETRY_AFTER, retry_after);
+            outcome(&response.body(()).unwrap().into_parts().0, 1_445_412_420_500)
+        };
+        let after = |seconds| CallOutcome::RetryAfter(Duration::from_secs(seconds));
+        assert_eq!(
+            [check(200, "1"), check(204, ""), check(299, "")],
+            [const { CallOutcome::Processed }; 3]
+        );
+        assert_eq!(check(202, "1"), CallOutcome::Accepted);
+        assert_eq!(
+            [check(429, "7"), check(503, "Wed, 21 Oct 2015 07:28:00 GMT")],
+            [after(7), after(60)]
+        );
+        assert_eq!(check(503, "Wed, 21 Oct 2015 07:00:00 GMT"), after(0));
+        for (status, retry_after) in [(429, ""), (503, "-1"), (500, "7"), (307, "7"), (410, "")] {
+            assert!(matches!(check(status, retry_after), CallOutcome::Failed(_)), "{status}");
+        }
+    }
+}

@@ -1,0 +1,48 @@
+//! Webhooks. Each is stored in the record of its queue or subscription, and is deleted with it.
+
+use super::{Record, RecordState, TaskCreator, Value};
+use serde::{Deserialize, Serialize};
+use tertulia_base::ids::Generation;
+
+/// Pushes the messages of a queue or subscription to an HTTPS endpoint.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Webhook {
+    /// A random id that every change replaces.
+    pub revision: Generation,
+    /// The URL and the signing secret, encrypted with the data key of the queue or topic. A
+    /// rotation of the cluster secret therefore does not affect them.
+    pub endpoint: Vec<u8>,
+    /// The maximum number of concurrent requests.
+    pub max_in_flight: u32,
+    /// The timeout of one request, including the time to connect.
+    pub timeout_seconds: u32,
+    /// Who last set the webhook. Messages are received with this user's permissions.
+    pub creator: TaskCreator,
+    /// The time of the last change, in wall-clock ms.
+    pub updated_ms: u64,
+}
+
+impl Record {
+    /// Returns the webhook, if this is a live queue or subscription that has one.
+    #[must_use]
+    pub fn webhook(&self) -> Option<&Webhook> {
+        match (self.state, &self.value) {
+            (RecordState::Live, Value::Queue(queue)) => queue.webhook.as_deref(),
+            (RecordState::Live, Value::Subscription(it)) => it.webhook.as_deref(),
+            _ => None,
+        }
+    }
+}
+
+impl Value {
+    /// Replaces the webhook, if this kind of value can have one, and changes nothing else.
+    #[must_use]
+    pub fn with_webhook(mut self, webhook: Option<Webhook>) -> Self {
+        match &mut self {
+            Self::Queue(queue) => queue.webhook = webhook.map(Box::new),
+            Self::Subscription(subscription) => subscription.webhook = webhook.map(Box::new),
+            _ => {}
+        }
+        self
+    }
+}
