@@ -7,17 +7,19 @@ pub(super) const CA_VARIABLE: &str = "TERTULIA_CA";
 pub(super) const TOKEN_VARIABLE: &str = "TERTULIA_TOKEN";
 pub(super) const PASSWORD_VARIABLE: &str = "TERTULIA_PASSWORD";
 pub(super) const PROFILE_VARIABLE: &str = "TERTULIA_PROFILE";
+pub(super) const WEBHOOK_SECRET_VARIABLE: &str = "TERTULIA_WEBHOOK_SECRET";
 pub(super) const BENCH_PASSWORD_VARIABLE: &str = "TERTULIA_BENCH_PASSWORD";
 pub(super) const BENCH_TOKEN_VARIABLE: &str = "TERTULIA_BENCH_TOKEN";
 /// The prefix of the variables in which `consume` describes a message to its command.
 pub(super) const MESSAGE_PREFIX: &str = "TERTULIA_MESSAGE_";
 
-const CLIENT_VARIABLES: [&str; 7] = [
+const CLIENT_VARIABLES: [&str; 8] = [
     ENDPOINT_VARIABLE,
     CA_VARIABLE,
     TOKEN_VARIABLE,
     PASSWORD_VARIABLE,
     PROFILE_VARIABLE,
+    WEBHOOK_SECRET_VARIABLE,
     BENCH_PASSWORD_VARIABLE,
     BENCH_TOKEN_VARIABLE,
 ];

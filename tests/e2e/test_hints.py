@@ -17,6 +17,7 @@ from typing import NamedTuple
 import pytest
 
 from harness import NETWORK_ERRORS, PASSWORD, ROOT, new_secret, wait_until
+from harness.endpoint import Endpoint
 from sdk.proxy import DropResponses, Proxy
 from sqs.helpers import SignedClient
 
@@ -165,6 +166,7 @@ def remedy(text):
 
 CREATE = remedy("tertulia {kind} create {name}")
 UPDATE = remedy("tertulia {kind} update {name} OPTIONS")
+SET_WEBHOOK = remedy("tertulia webhook set {source} URL")
 LOGIN, CREATE_USER = remedy("tertulia login {name}"), remedy("tertulia user create {name}")
 CA, ENDPOINT = Hint(BROKER, "--ca DATA_DIR/ca.pem"), Hint(BROKER, "--endpoint URL")
 OWNER = "t user create {0}; tertulia login {0} --profile {0} $NODE; tertulia queue create {0}s --profile {0}"
@@ -188,6 +190,8 @@ CASES = [
     Case(remedy("tertulia schedule list {target}"), "t schedule show orders missing", "t schedule create orders audit x --cron @yearly --paused",
          check="grep -w audit suggestion.out"),
     Case(remedy("--topic"), "t schedule list news"),
+    Case(SET_WEBHOOK, "t webhook show hooked", "t queue create hooked", {"URL": "$WEBHOOK_URL"}),
+    Case(SET_WEBHOOK, "t webhook delete news/hooked", "t subscription create news hooked", {"URL": "$WEBHOOK_URL"}),
     Case(remedy("tertulia {kind} delete {name}"), "t queue create unordered --ordering group", "t queue create unordered"),
     Case(remedy("tertulia {kind} delete {name}"), "t subscription create news chess --filter b",
          "t subscription create news chess --filter a"),
@@ -221,7 +225,9 @@ DECLARED.update(case.hint for case in CASES)
 def shared(open_sandbox):
     """A node, and a shell in which `t` is logged in as its administrator."""
     with open_sandbox() as sandbox:
-        node, shell = sandbox.node().start(), Shell(sandbox)
+        endpoint = Endpoint(sandbox)
+        node, shell = sandbox.node(**endpoint.settings).start(), Shell(sandbox)
+        shell.env["WEBHOOK_URL"] = endpoint.url()
         shell.env |= {"NODE": connection(node), "URL": node.url, "BASH_FUNC_t%%": '() { tertulia "$@" --profile main; }'}
         (shell.cwd / "password").write_text(PASSWORD)
         shell.ok("t register alice $NODE; t login alice $NODE; t queue create orders; t topic create news; t subscription create news all")

@@ -38,6 +38,7 @@ mod settle;
 mod table;
 mod topics;
 mod users;
+mod webhooks;
 
 use super::exit::{CliError, FAILURE};
 use super::recover;
@@ -136,6 +137,11 @@ pub(super) enum RemoteCommand {
                             tertulia schedule update reports nightly --paused\n  \
                             tertulia schedule list news --topic")]
     Schedule(RemoteSubcommand<schedules::ScheduleCommand>),
+    /// Manage webhooks, which push the messages of a queue or subscription to an HTTPS endpoint
+    #[command(after_help = "Examples:\n  \
+                            tertulia webhook set orders https://example.com/hooks/orders\n  \
+                            tertulia webhook show news/chess")]
+    Webhook(RemoteSubcommand<webhooks::WebhookCommand>),
     /// Manage API keys
     ApiKey(RemoteSubcommand<api_keys::ApiKeyCommand>),
     /// List and revoke sessions
@@ -204,6 +210,7 @@ async fn dispatch(command: RemoteCommand) -> Result<(), CliError> {
         RemoteCommand::Topic(args) => return args.command.run(&mut broker(&args.access)?).await,
         RemoteCommand::Subscription(args) => (args.command.into_request(), args.access),
         RemoteCommand::Schedule(args) => (args.command.into_request()?, args.access),
+        RemoteCommand::Webhook(args) => (args.command.into_request()?, args.access),
         RemoteCommand::ApiKey(args) => return args.command.run(&args.access).await,
         RemoteCommand::Session(args) => (args.command.into_request(), args.access),
         RemoteCommand::MoveTask(args) => (args.command.into_request(), args.access),

@@ -56,7 +56,7 @@ pub(super) async fn complete(broker: &mut RemoteBroker, flags: NamesFlags) -> Re
             "send" | "receive" | "consume" | "ack" | "release" | "extend" | "browse" | "redrive"
             | "reschedule" | "purge" | "retry" | "dead-letters",
         ]
-        | ["queue" | "move-task" | "schedule", _] => "queues",
+        | ["queue" | "move-task" | "schedule" | "webhook", _] => "queues",
         ["publish"] | ["topic" | "subscription", _] | ["schedule", _, "--topic"] => "topics",
         _ => return Ok(()),
     };

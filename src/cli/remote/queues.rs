@@ -31,6 +31,7 @@ const FIELDS: &[&str] = &[
     "my_permissions",
     "tags",
     "source_subscriptions",
+    "has_webhook",
     "stats/ready",
     "stats/blocked",
     "stats/leased",

@@ -73,6 +73,10 @@ pub(super) async fn remedy(
             let target = schedule_target(collection, target);
             format!("list the names with `tertulia schedule list {target}`")
         }
+        ("webhook-not-found", [_, names @ .., _]) => {
+            let source = names.iter().step_by(2).copied().collect::<Vec<_>>().join("/");
+            format!("create one with `tertulia webhook set {source} URL`")
+        }
         ("subscription-not-found", ["topics", topic, "subscriptions", name, ..]) => {
             format!("check the name, or run `tertulia subscription create {topic} {name}`")
         }

@@ -45,6 +45,7 @@ const SUBSCRIPTION_FIELDS: &[&str] = &[
     "status",
     "status_detail",
     "created_at",
+    "has_webhook",
     "stats/ready",
     "stats/blocked",
     "stats/leased",
