@@ -4,6 +4,7 @@
 
 use super::common::eventually::eventually;
 use super::common::server::{Auth, TestResponse, TestServer};
+use super::webhook_endpoint::WebhookEndpoint;
 use serde_json::{Value, json};
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
@@ -12,6 +13,8 @@ const ROOT_PASSWORD: &str = "root's own password";
 const BOB_PASSWORD: &str = "bob's first password";
 const BOB_NEW_PASSWORD: &str = "bob's second password";
 const WRONG_PASSWORD: &str = "an incorrect password";
+const WEBHOOK_PATH: &str = "/path-with-a-token";
+const WEBHOOK_SECRET: &str = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw";
 /// The fields of an audit line, in the order of the columns in `audit.tsv`.
 const FIELDS: [&str; 9] = [
     "request_id",
@@ -29,6 +32,7 @@ const FIELDS: [&str; 9] = [
 struct Scenario {
     server: TestServer,
     client: reqwest::Client,
+    endpoint: WebhookEndpoint,
 }
 
 impl Scenario {
@@ -109,6 +113,7 @@ async fn run_bob_requests(scenario: &Scenario) -> Vec<String> {
     scenario.expect_status("revoke-again", ("DELETE", &grants), &bob, Value::Null, 204).await;
     run_topic_requests(scenario, &bob).await;
     run_manual_operations(scenario, &bob, queue).await;
+    run_webhook_requests(scenario, &bob, &bearer(&key, "secret")).await;
     let id = key["api_key_id"].as_str().unwrap();
     let path = format!("/v1/api-keys/{id}");
     scenario.expect_status("key-delete", ("DELETE", &path), &bob, Value::Null, 204).await;
@@ -189,6 +194,22 @@ async fn run_manual_operations(scenario: &Scenario, bob: &Auth, queue: &str) {
         .await;
 }
 
+async fn run_webhook_requests(scenario: &Scenario, bob: &Auth, send_key: &Auth) {
+    let (path, host) = ("/v1/queues/orders/push", &scenario.endpoint.host);
+    let body = |url: String| json!({ "url": url, "secret": WEBHOOK_SECRET });
+    let valid = body(format!("https://{host}{WEBHOOK_PATH}"));
+    let with_password = body(format!("https://bob:{BOB_PASSWORD}@{host}{WEBHOOK_PATH}"));
+    for (id, method, auth, body, status) in [
+        ("webhook-denied", "PUT", send_key, valid.clone(), 403),
+        ("webhook-invalid", "PUT", bob, with_password, 422),
+        ("webhook", "PUT", bob, valid, 201),
+        ("webhook-get", "GET", bob, Value::Null, 200),
+        ("webhook-delete", "DELETE", bob, Value::Null, 204),
+    ] {
+        scenario.expect_status(id, (method, path), auth, body, status).await;
+    }
+}
+
 async fn run_root_requests(scenario: &Scenario) {
     let root = Auth::Basic("root".to_owned(), ROOT_PASSWORD.to_owned());
     let patch_bob = ("PATCH", "/v1/users/bob");
@@ -235,7 +256,7 @@ async fn hit_rate_limits(scenario: &Scenario) {
 
 /// Replaces the id in a word such as `session/ID` or `message=ID;` with `*`.
 fn hide_id(word: &str) -> String {
-    let prefixes = ["session/", "session=", "api_key/", "message="];
+    let prefixes = ["session/", "session=", "api_key/", "message=", "host=127.0.0.1:"];
     match prefixes.iter().find(|prefix| word.starts_with(**prefix)) {
         Some(prefix) => format!("{prefix}*{}", if word.ends_with(';') { ";" } else { "" }),
         None => word.to_owned(),
@@ -264,9 +285,10 @@ fn audit_lines(log: &str) -> Vec<String> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn audit_log_matches_expected_lines() {
-    let server = TestServer::start("off").await;
+    let endpoint = WebhookEndpoint::start().await;
+    let server = TestServer::start_with("off", &endpoint.settings()).await;
     let client = server.client_from(None);
-    let scenario = Scenario { server, client };
+    let scenario = Scenario { server, client, endpoint };
     for (name, password) in [("root", ROOT_PASSWORD), ("bob", BOB_PASSWORD)] {
         let id = format!("register-{name}");
         scenario
@@ -297,6 +319,8 @@ async fn audit_log_matches_expected_lines() {
         BOB_PASSWORD,
         BOB_NEW_PASSWORD,
         WRONG_PASSWORD,
+        WEBHOOK_PATH,
+        WEBHOOK_SECRET,
     ]) {
         assert!(!log.contains(secret), "{secret}");
     }

@@ -10,3 +10,4 @@ mod error_details;
 mod permissions;
 mod processes;
 mod push;
+mod webhook_endpoint;

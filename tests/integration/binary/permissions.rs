@@ -6,6 +6,7 @@
 
 use super::common::eventually::eventually;
 use super::common::server::{Auth, TestResponse, TestServer};
+use super::webhook_endpoint::WebhookEndpoint;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use jsonwebtoken::jwk::Jwk;
@@ -33,7 +34,7 @@ fn signing_key() -> EncodingKey {
 }
 
 /// Starts a node that accepts OIDC tokens. Each group is named after its column in the table.
-async fn start_server(jwks_file: &std::path::Path) -> TestServer {
+async fn start_server(jwks_file: &std::path::Path, endpoint: &WebhookEndpoint) -> TestServer {
     let key = Jwk::from_encoding_key(&signing_key(), Algorithm::EdDSA).unwrap();
     std::fs::write(jwks_file, json!({ "keys": [key] }).to_string()).unwrap();
     let grants = [
@@ -52,7 +53,7 @@ async fn start_server(jwks_file: &std::path::Path) -> TestServer {
         ("TERTULIA_AUTH__OIDC__JWKS_FILE", jwks_file.to_str().unwrap()),
         ("TERTULIA_AUTH__OIDC__MAPPINGS", mappings.as_str()),
     ];
-    TestServer::start_with("warn", &settings).await
+    TestServer::start_with("warn", &[&settings[..], &endpoint.settings()].concat()).await
 }
 
 /// An operation in the OpenAPI document.
@@ -106,18 +107,21 @@ struct Fixture {
     name_count: u32,
     /// The event stream that `cancel_consumer` is called on.
     stream: Option<reqwest::Response>,
+    endpoint: WebhookEndpoint,
     _jwks_file: tempfile::NamedTempFile,
 }
 
 impl Fixture {
     async fn new() -> Self {
         let jwks_file = tempfile::NamedTempFile::new().unwrap();
-        let server = start_server(jwks_file.path()).await;
+        let endpoint = WebhookEndpoint::start().await;
+        let server = start_server(jwks_file.path(), &endpoint).await;
         let mut fixture = Self {
             server,
             callers: BTreeMap::new(),
             name_count: 0,
             stream: None,
+            endpoint,
             _jwks_file: jwks_file,
         };
         fixture.callers.insert("anonymous".into(), Auth::Anonymous);
@@ -396,6 +400,12 @@ impl Fixture {
             _ => {}
         }
         self.prepare_schedule(operation, &mut path, &mut body).await;
+        if operation.id.ends_with("_webhook") {
+            body = json!({ "url": format!("https://{}/", self.endpoint.host) });
+            if operation.method != "PUT" {
+                self.call_ok("PUT", &path, &self.callers["owner"], body.clone()).await;
+            }
+        }
         (path.replace("{username}", "owner"), body, auth)
     }
 
