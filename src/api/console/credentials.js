@@ -22,22 +22,20 @@ const sqsSnippet = (key) => [
   ...(location.protocol === "https:" ? ['AWS_CA_BUNDLE="$PWD/ca.pem"', 'NODE_EXTRA_CA_CERTS="$PWD/ca.pem"'] : []),
 ].map((variable) => `export ${variable}`).join("\n");
 
-/** @param {{created: ApiKeyCreated, close: () => void}} props */
-function SecretDialog({ created, close }) {
+/** @param {{title: string, secret: string, snippet?: string, close: () => void}} props */
+export function SecretDialog({ title, secret, snippet, close }) {
   const [copyStatus, setCopyStatus] = useState("");
-  const snippet = sqsSnippet(created);
   const write = async (/** @type {string} */ text) => navigator.clipboard.writeText(text);
   const copy = (/** @type {string} */ text) =>
     write(text).then(() => t("copy.done"), () => t("copy.failed")).then(setCopyStatus);
-  return h(Dialog, { title: t("key.created"), close }, html`<div class="stack">
+  return h(Dialog, { title, close }, html`<div class="stack">
     ${note("warn", t("key.once"))}
-    <code class="secret">${created.secret}</code>
-    <p class="hint">${t("key.sqs")}</p>
-    <code class="snippet">${snippet}</code>
+    <code class="secret">${secret}</code>
+    ${snippet && html`<p class="hint">${t("key.sqs")}</p><code class="snippet">${snippet}</code>`}
     <p class="banner" role="status">${copyStatus || null}</p>
     <div class="bottom"><div class="actions">
-      ${button(t("key.copySqs"), () => copy(snippet))}
-      ${button(t("copy"), () => copy(created.secret))}
+      ${snippet && button(t("key.copySqs"), () => copy(snippet))}
+      ${button(t("copy"), () => copy(secret))}
       ${button(t("done"), close, "primary")}
     </div></div>
   </div>`);
@@ -68,7 +66,8 @@ const openCreateKey = () => showForm({
         expires_at: days ? new Date(Date.now() + days * 86_400_000).toISOString() : undefined,
       },
     });
-    openDialog((close) => h(SecretDialog, { created, close }));
+    const [secret, snippet] = [created.secret, sqsSnippet(created)];
+    openDialog((close) => h(SecretDialog, { title: t("key.created"), secret, snippet, close }));
   },
 });
 

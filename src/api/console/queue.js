@@ -18,6 +18,7 @@ import { isOwner, state, useLoad } from "./state.js";
 import { movedDeadLettersLink } from "./stats.js";
 import { enumLabel, t } from "./text.js";
 import { openMove } from "./transfer.js";
+import { Webhook } from "./webhook.js";
 /** @import { SubscriptionFilter } from "tertulia-api" */
 /** @import { Source } from "./source.js" */
 
@@ -184,6 +185,7 @@ function sourceTabs(source, tab) {
     queue !== undefined && can("manage") && { id: "tasks", text: t("moveTasks"), view: () => h(MoveTasks, { source }) },
     queue !== undefined && can("manage") &&
       { id: "schedules", text: t("schedules"), view: () => h(Schedules, { kind: "queue", name, can }) },
+    can("manage") && !targetQueue(view) && { id: "webhook", text: t("webhook"), view: () => h(Webhook, { source }) },
     { id: "settings", text: t("settings"), view: () => queueSettingsTab(source) },
     queue !== undefined && isOwner(view) &&
       { id: "access", text: t("access"), view: () => h(Grants, { kind: "queue", name, owner: view.owner }) },
@@ -204,7 +206,7 @@ export function QueuePage({ name, tab }) {
   return html`${pageHeader({
     title: subscription ?? first,
     breadcrumbs,
-    badges: paused && badge(t("paused"), "warn"),
+    badges: [paused && badge(t("paused"), "warn"), source?.view.has_webhook && badge(t("webhook"), "plain")],
     actions: source && [
       source.can("manage") && button(t(paused ? "resume" : "pause"), () => setPaused(source, !paused)),
       source.can("manage") && source.can("receive") && source.queue && button(t("move.all"), () => openMove(name)),

@@ -2,7 +2,7 @@
 import { call } from "./api.js";
 import { isOwner } from "./state.js";
 /** @import { MessageState, Permission, QueueConfig, QueueView, RedriveRequest, ReleaseRequest } from "tertulia-api" */
-/** @import { BrowsedMessage, RetryRequest, SubscriptionConfig, SubscriptionView } from "tertulia-api" */
+/** @import { BrowsedMessage, RetryRequest, SubscriptionConfig, SubscriptionView, WebhookConfig } from "tertulia-api" */
 /** @typedef {{state?: MessageState, include?: "body", limit: number, cursor?: string}} BrowseQuery */
 /** @typedef {ReturnType<typeof queueCalls> | ReturnType<typeof subscriptionCalls>} Calls */
 /** @typedef {QueueView | SubscriptionView} SourceView */
@@ -42,6 +42,10 @@ function queueCalls(queue) {
     retry: (body) => call("post", "/v1/queues/{queue}/retries", { path, body }),
     history: () => call("get", "/v1/queues/{queue}/stats/history", { path }),
     purge: () => call("delete", "/v1/queues/{queue}/messages", { path }),
+    webhook: () => call("get", "/v1/queues/{queue}/push", { path }),
+    /** @param {WebhookConfig} body */
+    setWebhook: (body) => call("put", "/v1/queues/{queue}/push", { path, body }),
+    deleteWebhook: () => call("delete", "/v1/queues/{queue}/push", { path }),
   };
 }
 
@@ -75,6 +79,10 @@ function subscriptionCalls(topic, subscription) {
     retry: (body) => call("post", `${base}/retries`, { path, body }),
     history: () => call("get", `${base}/stats/history`, { path }),
     purge: () => call("delete", `${base}/messages`, { path }),
+    webhook: () => call("get", `${base}/push`, { path }),
+    /** @param {WebhookConfig} body */
+    setWebhook: (body) => call("put", `${base}/push`, { path, body }),
+    deleteWebhook: () => call("delete", `${base}/push`, { path }),
   };
 }
 
