@@ -17,7 +17,7 @@ HERE = Path(__file__).parent
 LONGEST_FIRST = [
     "console", "test_api_fuzzing", "test_generated_clients", "sdk", "test_security", "test_guides", "sqs", "test_health",
     "test_hints", "test_schedules", "test_partial_failures", "test_rotation", "test_consume", "test_streams", "test_swagger_ui",
-    "test_expectations", "test_stats", "test_scheduling", "test_scripts", "test_problems",
+    "test_webhooks", "test_expectations", "test_stats", "test_scheduling", "test_scripts", "test_problems",
 ]
 LOG_TAIL_LINES = 25
 CHROMIUM_FLAGS = [
@@ -64,7 +64,7 @@ def pytest_collection_modifyitems(config, items):
         if not item.get_closest_marker("xdist_group"):
             item.add_marker(pytest.mark.xdist_group(group(item)))
         if item.get_closest_marker("root") and os.geteuid() != 0:
-            item.add_marker(pytest.mark.skip(reason="needs root to mount file systems or switch users"))
+            item.add_marker(pytest.mark.skip(reason="needs root to mount file systems, create namespaces or switch users"))
         if group(item) == "sdk":
             item.add_marker(pytest.mark.timeout(900))
         if group(item) == "test_api_fuzzing":

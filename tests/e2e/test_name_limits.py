@@ -83,7 +83,7 @@ def test_key_sees_only_listed_names(node):
     for name in ("a-hidden", "a-missing"):
         for method, path, body in (("GET", "", None), ("PUT", "", {}), ("PATCH", "", {}), ("DELETE", "", None),
                                    ("DELETE", "/messages", None), ("POST", "/leases", {}), ("DELETE", "/grants/*", None),
-                                   ("GET", "/schedules", None), ("DELETE", "/schedules/s", None)):
+                                   ("GET", "/schedules", None), ("DELETE", "/schedules/s", None), ("GET", "/push", None)):
             assert "do not include the queue" in key.expect(403, method, f"/v1/queues/{name}{path}", body)["detail"]
         for method in ("GET", "PUT", "DELETE"):
             key.expect(403, method, f"/v1/topics/{name}/subscriptions/s")

@@ -352,6 +352,8 @@ def check_permissions(client, alice, bob, carol):
             client.problem("subscription-not-found", method, path, value, alice)
         if operation.can_return("schedule-not-found"):
             client.problem("schedule-not-found", method, path_of(operation, schedule="missing"), value, alice)
+        for code in filter(operation.can_return, ("webhook-not-found", "webhooks-disabled")):
+            client.problem(code, method, path_of(operation), value, alice)
         if needs_permission and (operation.can_return("queue-not-found") or operation.can_return("topic-not-found")):
             client.problem("forbidden", method, path_of(operation), value, carol)
         if operation.can_return("not-owner"):

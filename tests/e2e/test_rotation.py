@@ -6,7 +6,9 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 from harness import NETWORK_ERRORS, Client, new_secret, wait_for_value, wait_until
+from harness.endpoint import Endpoint
 from sqs.helpers import SignedClient, create_key
+from test_webhooks import new_webhook_secret, verify
 
 TIMEOUT_SECONDS = 90
 CONFIGURATION, DATA_DIR = 3, 4
@@ -78,7 +80,8 @@ class FailoverClient:
 
 def test_full_rotation_under_load(sandbox):
     old, new = new_secret(), new_secret()
-    cluster = sandbox.cluster(SECRET=old, SHUTDOWN__DELAY_SECONDS=0).start()
+    endpoint, webhook_secret = Endpoint(sandbox), new_webhook_secret()
+    cluster = sandbox.cluster(SECRET=old, SHUTDOWN__DELAY_SECONDS=0, **endpoint.settings).start()
     nodes, first = cluster.nodes, cluster.nodes[0]
     first.register("alice", retry_interval=0.1)
     # The file that the operator gives to clients.
@@ -100,6 +103,11 @@ def test_full_rotation_under_load(sandbox):
     schedule = {"cron": "@yearly", "message": {"body": "scheduled", "group_id": "g"}, "paused": True}
     for path in schedules:
         session.expect(range(200, 202), "PUT", path, schedule)
+    pushed = ["/v1/queues/pushed", "/v1/topics/pushed", "/v1/topics/pushed/subscriptions/all"]
+    for path in pushed:
+        session.expect(range(200, 202), "PUT", path, {})
+    for path in pushed[::2]:
+        worker.expect(range(200, 202), "PUT", f"{path}/push", {"url": endpoint.url(path), "secret": webhook_secret})
     updated_at = session.expect(200, "GET", grouped)["updated_at"]
     worker.send(topic, "published", dedup_id="once")
     worker.send(failing, "dead letter", dedup_id="once")
@@ -193,6 +201,9 @@ def test_full_rotation_under_load(sandbox):
     assert worker.take(failing, 1) == ["dead letter"]
     assert session.expect(200, "GET", grouped)["updated_at"] == updated_at
     assert [session.expect(200, "GET", path)["config"]["message"]["body"] for path in schedules] == ["scheduled"] * 2
+    for target, source in zip(pushed, pushed[::2]):
+        worker.send(target, "pushed", dedup_id="once")
+        assert verify(endpoint.wait_for(source, 1)[0], webhook_secret)["body"] == "pushed"
 
     logged = [len(node.log()) for node in nodes]
     intruder = cluster.spawn_extra_node(SECRET=old)
