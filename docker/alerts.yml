@@ -140,6 +140,14 @@ groups:
           summary: "A schedule could not send its message in the last hour."
           next_step: The nodes' logs name the schedule and the reason, such as a full queue or a sender who lost a permission.
 
+      - alert: TertuliaWebhookSuspended
+        expr: sum(tertulia_webhooks_suspended) > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "A webhook is suspended, so its messages are not delivered."
+          next_step: The nodes' logs name the queue or subscription and the reason, such as a deleted API key. Set the webhook again.
+
       - alert: TertuliaHighErrorRate
         expr: |
           sum by (instance) (rate(tertulia_http_requests_total{route!~"/livez|/readyz|/metrics", status=~"5.."}[5m]))
