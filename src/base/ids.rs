@@ -120,8 +120,8 @@ random_id!(
     RequesterId
 );
 random_id!(
-    /// Identifies a reader of a stream: the generation of a subscription's record, or
-    /// [`Self::QUEUE`].
+    /// Identifies a reader of a stream: the generation of a subscription's record,
+    /// [`Self::QUEUE`] or [`Self::HISTORY`].
     SubscriptionId
 );
 random_id!(
@@ -181,6 +181,9 @@ impl RequesterId {
 impl SubscriptionId {
     /// The only reader of a queue.
     pub const QUEUE: Self = Self([0; 16]);
+    /// The reader that holds the messages which a topic keeps for replay. It has no record, matches
+    /// every message and settles one only when it expires. It sorts after all other readers.
+    pub const HISTORY: Self = Self([u8::MAX; 16]);
 
     /// Returns the reader id of the subscription with this generation.
     #[must_use]

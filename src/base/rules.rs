@@ -120,7 +120,7 @@ rules! {
     }
     /// Rules that coordinators enforce. Tests disable one of them in a process that runs complete
     /// replicas.
-    COORDINATION: 26 = {
+    COORDINATION: 27 = {
         /// A coordinator stores a tick only during the tick's deduplication window.
         TicksAreStoredInTheirWindow = "F61",
         /// A vote counts only if it comes from the node that the request was sent to.
@@ -175,6 +175,8 @@ rules! {
         StaleRecordsAreNotUsed = "F20",
         /// A stream that no record refers to is not stored.
         DropUnknownStreams = "R40",
+        /// A replica pulls the messages that it has missed before it backfills a subscription.
+        BackfillsPullFirst = "F70",
     }
     /// Rules for names, permissions and credentials. Tests disable one of them in a complete node.
     METADATA: 8 = {
@@ -254,6 +256,11 @@ rules! {
         IdleTimeRequiresMajority = "F67",
         /// A queue or subscription does not expire while a message is leased.
         LeasesBlockIdleExpiry = "F68",
+    }
+    /// Rules for keeping the messages of a topic. Its unit test runs with and without the rule.
+    HISTORY: 1 = {
+        /// A subscription set ignores a `keep_seconds` that is older than the one it reflects.
+        KeepEpochsOnlyIncrease = "F69",
     }
     /// Rules for rotating the cluster secret. A simulated cluster runs with and without the rule.
     ROTATION: 2 = {

@@ -43,7 +43,7 @@ pub use error::{BrokerError, FieldViolation, Outcome};
 pub use messages::consumers::{CloseMode, Consumer, FlowControl, SourceName, StopReason};
 pub use messages::publish::PublishResult;
 pub use messages::receive::{ReceiveRequest, ReceivedMessage};
-pub use messages::send::{Durability, OutgoingMessage, SendResult, SendStatus};
+pub use messages::send::{Due, Durability, OutgoingMessage, SendResult, SendStatus};
 pub use messages::settle::{Action, ExtendedLease, SettleStatus, Settlement};
 pub use messages::sources::{Address, Source};
 pub use messages::usage::Usage;

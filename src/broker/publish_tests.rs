@@ -205,7 +205,7 @@ async fn topic_stats_count_each_message_once_across_subscriptions() {
         assert_eq!((stats.replicas.len(), stats.consumers_waiting), (1, 0));
         (stats.ready, stats.leased, stats.dead, stats.bytes)
     };
-    let empty = TopicStats { messages: 0, bytes: 0, approximate: false };
+    let empty = TopicStats::default();
     assert_eq!(topic_stats().await, empty);
     publish(&broker, &ana, "one", "sports.tennis").await;
     publish(&broker, &ana, "two", "sports.golf").await;

@@ -251,6 +251,8 @@ pub struct Topic {
     pub created_ms: u64,
     /// The time of the last change, in wall-clock ms.
     pub updated_ms: u64,
+    /// Incremented whenever `keep_seconds` changes from 0 or to 0 [F69].
+    pub keep_epoch: u64,
 }
 
 impl std::fmt::Debug for Topic {
@@ -276,8 +278,11 @@ pub struct Filter {
 pub enum Start {
     /// Starts with the messages published from now on.
     New,
-    /// Starts with the messages that are still stored for another subscription.
+    /// Starts with the messages that are still stored, for another subscription or for replay.
     Earliest,
+    /// Starts with the kept messages that were published at or after this time, in ms on the
+    /// cluster clock.
+    At(u64),
 }
 
 /// The queue to which the broker moves the messages of a subscription or a move task.

@@ -79,6 +79,13 @@ settings! {
         /// The number of replicas of each message, capped at the number of nodes.
         3 replicas: i32 = 3, count(1, REPLICAS_MAX as i64), immutable; // [F20]
     }
+    // Topics only.
+    topic {
+        /// How long every published message is kept for replay, even if it has been acknowledged or matches no
+        /// subscription. It counts from when the message is due, and must not exceed the retention. With 0,
+        /// nothing is kept.
+        21 keep_seconds: i32 = 0, seconds(0, TEN_YEARS_SECONDS);
+    }
     // Queues only.
     queue {
         /// How long a new message waits before it can be received, unless its sender specifies a delay. It must
@@ -142,5 +149,7 @@ struct Limit {
 
 const LIMITS: &[Limit] = &[
     Limit { lower: "delay_seconds", upper: "retention_seconds", clamps_default: false },
+    // A replayed message that is older than the retention would expire at once.
+    Limit { lower: "keep_seconds", upper: "retention_seconds", clamps_default: false },
     Limit { lower: "backoff_min_seconds", upper: "backoff_max_seconds", clamps_default: true },
 ];

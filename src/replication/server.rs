@@ -142,9 +142,9 @@ impl Operations {
                     names.as_ref(),
                 ))
             }
-            ForwardRequest::Backfill(target, reader, filter) => {
+            ForwardRequest::Backfill(target, backfill) => {
                 let stream = self.resolve_target(target, deadline).await?;
-                ForwardResult::Backfilled(self.backfill_reader(&stream, reader, &filter).await?)
+                ForwardResult::Backfilled(self.backfill_reader(&stream, &backfill).await?)
             }
         })
     }

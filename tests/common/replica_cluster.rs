@@ -59,6 +59,7 @@ use tertulia_replication::operations::receive::{
 };
 use tertulia_replication::operations::send::{NewMessage, Sender, StoreOutcome};
 use tertulia_replication::operations::settle::SettleOutcome;
+use tertulia_replication::operations::subscribe::Backfill;
 use tertulia_replication::operations::wait::MessageListener;
 use tertulia_replication::operations::wire::{FORWARD_CALL, ForwardRequest, ForwardResult};
 use tertulia_replication::quorum::coordinator::{Coordinator, CoordinatorDeps, StreamRef};
@@ -296,6 +297,7 @@ async fn put_topic(registers: &Registers, wrapped_key: &[u8]) {
         grants: BTreeMap::new(),
         created_ms: 0,
         updated_ms: 0,
+        keep_epoch: 0,
     };
     let draft = Draft { generation: STREAM, state: RecordState::Live, value: Value::Topic(topic) };
     registers.change(RecordKey::new(Kind::Topic, "t"), 0, draft).await.unwrap();
@@ -1075,6 +1077,20 @@ impl ReplicaCluster {
         )
         .await
         .unwrap();
+    }
+
+    /// Adds a reader that replays the whole history. Returns whether its backfill succeeded.
+    pub async fn replay_at(&self, node: usize, reader: SubscriptionId) -> bool {
+        let Member { operations, replica, stream, .. } = &self.0.members[node];
+        let (stream, cell) = (stream.with_new_deadline(), replica.cell(STREAM).await.unwrap());
+        let mut set = cell.decide(|state| SubscriptionSet::clone(state.subscriptions()));
+        set.filters.insert(reader, Filter::default());
+        (set.version, set.backfilling) = (set.version + 1, [reader].into());
+        self.run_and_wait_idle(operations.activate_subscriptions(&stream, &set)).await.unwrap();
+        let backfill = Backfill { reader, filter: Filter::default(), replay_from_ms: Some(0) };
+        (set.version, set.backfilling) = (set.version + 1, [].into());
+        operations.backfill_reader(&stream, &backfill).await.is_ok()
+            && operations.activate_subscriptions_on_all(&stream, &set).await.is_ok()
     }
 
     async fn receive_as(

@@ -34,6 +34,7 @@ EXPECTED_REJECTIONS = {
     "alternative or mutually exclusive fields": [
         r"either body or body_base64",
         r"either delay_seconds or deliver_at",
+        r"either start or start_at",
         r"header\.Idempotency-Key: an Idempotency-Key cannot be combined with auto_ack",
         r"max_per_group cannot exceed 1 with auto_ack",
         r"El parámetro \w+ viene dos veces",
@@ -52,6 +53,7 @@ EXPECTED_REJECTIONS = {
     "validity depends on another field, another object or the current time": [
         r"attribute_types: attribute .* (is not in attributes|must have the type|has the type)",
         r"expires_at: API key expiry is in the past",
+        r"start_at: (the topic keeps no messages|`start_at` is in the future)",
         r"to: target queue .* (does not exist|has a different owner|is the source queue)",
         r"exceeds the queue's (or topic's )?retention of",
         r"password must differ from the username",
@@ -66,7 +68,7 @@ EXPECTED_REJECTIONS = {
         r"weight: (required|allowed only) when kind is `set_weight`",
         r"`max_in_flight_per_group` requires fair ordering",
         r"cannot be changed after the \w+ is created",
-        r"`(delay|backoff_min)_seconds` \(\d+\) must not exceed",
+        r"`(delay|backoff_min|keep)_seconds` \(\d+\) must not exceed",
         r"attributes and content type total \d+ bytes, which exceeds the limit",
         r"attributes and content type total \d+ bytes, but the limit is",
         r"the message would expire before it is due",

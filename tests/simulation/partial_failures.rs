@@ -5,6 +5,7 @@
 mod idle;
 mod load;
 mod receives;
+mod replay;
 mod schedules;
 mod transfers;
 mod webhooks;

@@ -65,6 +65,7 @@ pub const RATE_LIMIT_REACHED: &str = "deliveries reached the rate limit";
 pub const TICK_DURING_FAULTS: &str = "a schedule ticked during the faults";
 pub const PUSH_REPEATED: &str = "a webhook got a message again";
 pub const EXPIRED_WHEN_IDLE: &str = "an idle queue or subscription expired";
+pub const REPLAYED: &str = "a subscription with `start_at` received a message";
 pub const MOVED_BY_ID: &str = "a message was moved by its id";
 pub const REDRIVEN_TO_SOURCE_BY_ID: &str =
     "a message was redriven out of a dead-letter queue by its id";
@@ -115,6 +116,7 @@ const POINTS: &[&str] = &[
     TICK_DURING_FAULTS,
     PUSH_REPEATED,
     RETURNED_BY_TASK,
+    REPLAYED,
     CONTENT_DEDUPLICATED,
     EXPIRED_WHEN_IDLE,
     MOVED_BY_ID,

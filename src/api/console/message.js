@@ -153,7 +153,7 @@ function deliveryStatus(message, source) {
     return t("delivery.dead", { reason: enumLabel("deadReason", deadLetter?.reason ?? "max_failures") });
   }
   if (view.config.paused) return t("warning.paused");
-  if ("status" in view && view.status !== "active") return t("warning.suspended");
+  if ("status" in view && view.status === "suspended") return t("warning.suspended");
   if (message.group_id && view.config.ordering === "group") return t("delivery.group");
   if ((view.stats?.leased ?? 0) >= (view.config.max_in_flight ?? Infinity)) return t("warning.inFlight");
   if (message.group_id && view.config.max_in_flight_per_group) return t("delivery.groupLimit");

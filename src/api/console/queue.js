@@ -110,7 +110,7 @@ function deliveryWarnings(source) {
   return [
     h(DiagnosisNote, { source }),
     "state" in view && view.state === "draining" && note("info", t("warning.draining")),
-    "status" in view && view.status !== "active" &&
+    "status" in view && view.status === "suspended" &&
       note("bad", html`${t("warning.suspended")}<p lang="en">${view.status_detail}</p>`),
     dead > 0 && note("warn", t("warning.dead", { n: dead }), can("browse") && reviewLink(name)),
     target && moved > 0 && note("warn", t("warning.deadMoved", { n: moved, name: target }), reviewLink(target)),

@@ -11,7 +11,7 @@ import { enumLabel, formatBytes, formatDuration, formatNumber, t } from "./text.
 /** @import { Loaded } from "./state.js" */
 
 /** @typedef {QueueConfig & TopicConfig & SubscriptionConfig} Config */
-/** @typedef {Exclude<keyof Config, "filter" | "start" | "deliver_to" | "paused">} Setting */
+/** @typedef {Exclude<keyof Config, "filter" | "start" | "start_at" | "deliver_to" | "paused">} Setting */
 
 /**
  * A row of the broker's settings table.

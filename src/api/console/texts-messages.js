@@ -36,6 +36,7 @@ export const MESSAGES_TEXTS = {
   ],
   "topic.discard": ["Discard any remaining messages", "Descartar los mensajes restantes"],
   "topic.stored": ["Stored messages", "Mensajes almacenados"],
+  "topic.kept": ["Kept for replay", "Conservados para reproducir"],
   "create.done": ["Created {name}.", "Se creó {name}."],
   noMatch: ["No results", "Sin resultados"],
   "noMatch.text": ["No name contains “{search}”.", "Ningún nombre contiene «{search}»."],
@@ -267,8 +268,8 @@ export const MESSAGES_TEXTS = {
     "Publicado para {n} suscripción.|Publicado para {n} suscripciones.",
   ],
   "publish.noMatch": [
-    "No subscription matched, so the message was discarded.",
-    "Ninguna suscripción coincidió, por lo que se descartó el mensaje.",
+    "No subscription matched, so the message was discarded unless the topic keeps it.",
+    "Ninguna suscripción coincidió, por lo que se descartó el mensaje, salvo que el tópico lo conserve.",
   ],
   "dead.lead": [
     "Messages that failed too many times, were marked as poison, or expired.",
@@ -359,13 +360,19 @@ export const MESSAGES_TEXTS = {
   "subscription.none": ["No subscriptions yet", "Aún no hay suscripciones"],
   "subscription.hidden": ["No subscriptions visible to you", "No hay suscripciones visibles para ti"],
   "subscription.noneText": [
-    "A topic stores a message only if it matches at least one subscription.",
-    "Un tópico solo almacena un mensaje si coincide con al menos una suscripción.",
+    "A topic stores a message only if it matches a subscription or is kept for replay.",
+    "Un tópico solo almacena un mensaje si coincide con una suscripción o se conserva para reproducirlo.",
   ],
   "subscription.earliest": [
     "Start from the earliest message stored in the topic",
     "Empezar por el mensaje más antiguo almacenado en el tópico",
   ],
+  "subscription.startAt": ["Replay from", "Reproducir desde"],
+  "subscription.startAtHint": [
+    "Also receive the kept messages that were published since this local time.",
+    "Recibir también los mensajes conservados que se publicaron desde esta hora local.",
+  ],
+  "subscription.starting": ["Starting", "Iniciándose"],
   "subscription.delete": ["Delete subscription", "Eliminar suscripción"],
   "subscription.deleteText": [
     "Delete the subscription and its pending messages.",

@@ -65,6 +65,11 @@ export const SETTINGS_TEXTS = {
     "How long a message is stored before it expires.",
     "Tiempo que se almacena un mensaje antes de que venza.",
   ],
+  "setting.keep_seconds": ["Keep for replay", "Conservar para reproducir"],
+  "hint.keep_seconds": [
+    "How long every message is kept for new subscriptions. 0 discards the kept messages.",
+    "Tiempo que se conserva cada mensaje para nuevas suscripciones. 0 descarta los mensajes conservados.",
+  ],
   "setting.dedup_window_seconds": ["Deduplication window", "Ventana de deduplicación"],
   "hint.dedup_window_seconds": [
     "How long idempotency keys and deduplication IDs are retained.",

@@ -26,20 +26,26 @@ function readFilter(values) {
   return filter.routing_key || filter.attributes ? filter : undefined;
 }
 
-/** @param {string} topic */
-const openCreateSubscription = (topic) => showForm({
+/** @param {TopicView} view */
+const openCreateSubscription = ({ name: topic, config }) => showForm({
   title: t("subscription.new"),
   wide: true,
   fields: html`${nameField("name", t("name"))}${filterFields()}
     ${field("deliver_to", t("deliversTo"), { hint: t("deliversTo.hint"), input: { pattern: NAME_PATTERN } })}
-    ${checkField("earliest", t("subscription.earliest"))}`,
+    ${checkField("earliest", t("subscription.earliest"))}
+    ${Boolean(config.keep_seconds) && field("start_at", t("subscription.startAt"), {
+      hint: t("subscription.startAtHint"),
+      input: { type: "datetime-local", step: 1 },
+    })}`,
   confirm: t("create"),
   async run(values) {
     const subscription = values.text("name");
-    const start = values.has("earliest") ? "earliest" : "new";
+    const start = values.has("earliest") ? "earliest" : undefined;
+    const time = values.optional("start_at");
+    const start_at = time && new Date(time).toISOString();
     await call("put", "/v1/topics/{topic}/subscriptions/{subscription}", {
       path: { topic, subscription },
-      body: { filter: readFilter(values), deliver_to: values.optional("deliver_to"), start },
+      body: { filter: readFilter(values), deliver_to: values.optional("deliver_to"), start, start_at },
     });
     return t("create.done", { name: subscription });
   },
@@ -59,11 +65,12 @@ async function loadSubscriptions(topic, cursor) {
 }
 
 /** @param {{view: TopicView}} props */
-function Subscriptions({ view: { name: topic, my_permissions: permissions, subscription_count: total } }) {
+function Subscriptions({ view }) {
+  const { name: topic, my_permissions: permissions, subscription_count: total } = view;
   const { cursor, footer } = usePagination("");
   const loaded = useLoad(() => loadSubscriptions(topic, cursor), [cursor]);
   const actions = permissions.includes("subscribe") &&
-    button(t("subscription.new"), () => openCreateSubscription(topic));
+    button(t("subscription.new"), () => openCreateSubscription(view));
   return card({ title: t("subscriptions"), actions }, whenLoaded(loaded, ({ items, next_cursor, stats }) => {
     /**
      * @param {"ready" | "leased" | "retrying" | "dead"} name
@@ -85,7 +92,8 @@ function Subscriptions({ view: { name: topic, my_permissions: permissions, subsc
       { head: t("name"), cell: (row) => html`<div class="inline-list">
         <a href=${sourceHref(`${topic}/${row.name}`)}>${row.name}</a>
         ${row.config.paused && badge(t("paused"), "warn")}
-        ${row.status !== "active" && badge(t("suspended"), "bad")}</div>` },
+        ${row.status === "starting" && badge(t("subscription.starting"), "warn")}
+        ${row.status === "suspended" && badge(t("suspended"), "bad")}</div>` },
       { head: t("filter"), style: "wide", cell: (row) => filterView(row.config.filter) },
       { head: t("deliversTo"), style: "wide", cell: ({ config: { deliver_to: to } }) =>
         (to ? html`<a href=${sourceHref(to)}>${to}</a>` : html`<span class="muted">–</span>`) },
@@ -146,6 +154,8 @@ const topicSummaryTab = (view) => html`${h(Subscriptions, { view })}${h(Charts, 
     [t("created"), timestamp(view.created_at)],
     [t("subscriptions"), formatNumber(view.subscription_count)],
     [t("topic.stored"), view.stats && `${formatNumber(view.stats.messages)} · ${formatBytes(view.stats.bytes)}`],
+    [t("topic.kept"),
+      view.stats && `${formatNumber(view.stats.kept_messages)} · ${formatBytes(view.stats.kept_bytes)}`],
     [t("myPermissions"), permissionBadges(view.my_permissions)],
   ]))}`;
 

@@ -27,10 +27,15 @@ pub struct SubscriptionConfig {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub filter: Option<SubscriptionFilter>,
     /// The starting position: `new` for messages published from now on, or `earliest` to include
-    /// messages that the topic still stores for other subscriptions. It cannot be changed after
-    /// creation. Default: `new`.
+    /// messages that the topic still stores, for other subscriptions or for replay. It cannot be
+    /// changed after creation. Default: `new`, unless `start_at` is set.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub start: Option<SubscriptionStart>,
+    /// Replays the kept messages that were published at or after this time. It requires
+    /// `keep_seconds` on the topic, must not be in the future, and cannot be combined with `start`
+    /// or changed after creation.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub start_at: Option<Time>,
     /// The name of a queue to deliver the messages to. It cannot be changed after creation.
     /// Default: none, so consumers receive directly from the subscription.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -61,6 +66,7 @@ impl<'de> Visitor<'de> for SubscriptionConfig {
             let duplicate = match name.as_str() {
                 "filter" => self.filter.replace(map.next_value::<Strict<_>>()?.0).map(|_| "filter"),
                 "start" => self.start.replace(map.next_value()?).map(|_| "start"),
+                "start_at" => self.start_at.replace(map.next_value()?).map(|_| "start_at"),
                 "deliver_to" => self.deliver_to.replace(map.next_value()?).map(|_| "deliver_to"),
                 _ => self.settings.read_field(&name, &mut map).map(|()| None)?,
             };
@@ -79,6 +85,9 @@ impl Validate for SubscriptionConfig {
     fn validate(&self, violations: &mut Violations) {
         violations.check_nested("filter", self.filter.as_ref());
         violations.check_text::<Self>("deliver_to", self.deliver_to.as_deref());
+        if self.start.is_some() && self.start_at.is_some() {
+            violations.add("start_at", "specify either start or start_at, not both", "conflict");
+        }
         self.settings.validate(violations);
     }
 }
@@ -177,7 +186,7 @@ pub struct FilterTestResult {
 pub enum SubscriptionStart {
     /// Starts with the messages published from now on.
     New,
-    /// Starts with the messages that the topic still stores for other subscriptions.
+    /// Starts with the messages that the topic still stores.
     Earliest,
 }
 
@@ -197,13 +206,14 @@ impl From<record::Filter> for SubscriptionFilter {
 
 impl From<SubscriptionConfig> for SubscriptionChange {
     fn from(config: SubscriptionConfig) -> Self {
+        let start = config.start.map(|start| match start {
+            SubscriptionStart::New => record::Start::New,
+            SubscriptionStart::Earliest => record::Start::Earliest,
+        });
         Self {
             delivery: config.settings.0,
             filter: config.filter.map(Into::into),
-            start: config.start.map(|start| match start {
-                SubscriptionStart::New => record::Start::New,
-                SubscriptionStart::Earliest => record::Start::Earliest,
-            }),
+            start: start.or(config.start_at.map(|time| record::Start::At(time.0))),
             deliver_to: config.deliver_to,
         }
     }
@@ -211,12 +221,15 @@ impl From<SubscriptionConfig> for SubscriptionChange {
 
 impl From<Subscription> for SubscriptionConfig {
     fn from(subscription: Subscription) -> Self {
+        let (start, start_at) = match subscription.start {
+            record::Start::New => (Some(SubscriptionStart::New), None),
+            record::Start::Earliest => (Some(SubscriptionStart::Earliest), None),
+            record::Start::At(ms) => (None, Some(Time(ms))),
+        };
         Self {
             filter: Some(subscription.filter.into()),
-            start: Some(match subscription.start {
-                record::Start::New => SubscriptionStart::New,
-                record::Start::Earliest => SubscriptionStart::Earliest,
-            }),
+            start,
+            start_at,
             deliver_to: subscription.deliver_to.map(|target| target.name),
             settings: Settings::from_config(&subscription.config),
         }
@@ -232,10 +245,11 @@ pub struct SubscriptionView {
     pub name: String,
     /// The username of the subscription's creator, who is its only consumer.
     pub owner: String,
-    /// The status: `active` or `suspended`. A subscription is suspended, and delivers no messages,
-    /// while its creator lacks a required permission. New values may be added.
+    /// The status: `active`, `starting` or `suspended`. A subscription is starting until its
+    /// creation is complete, and suspended while its creator lacks a required permission. In both
+    /// cases it delivers no messages. New values may be added.
     pub status: String,
-    /// A human-readable explanation of why the subscription is not active.
+    /// A human-readable explanation of why the subscription is suspended.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub status_detail: Option<String>,
     /// The time at which the subscription was created.
@@ -262,6 +276,11 @@ impl SubscriptionView {
     pub fn new(broker: &Broker, caller: &Caller, topic: &str, entry: Entry<Subscription>) -> Self {
         let mut subscription = entry.value;
         let suspension = broker.objects.suspension_reason_by_name(topic, &subscription);
+        let status = match (suspension, subscription.phase) {
+            (Some(_), _) => "suspended",
+            (None, record::Phase::Starting) => "starting",
+            (None, record::Phase::Active) => "active",
+        };
         let is_hidden = |queue: &str| !caller.covers(record::Kind::Queue, queue);
         subscription.deliver_to.take_if(|target| is_hidden(&target.name));
         subscription.config.dead_letter_queue.take_if(|name| is_hidden(name));
@@ -271,7 +290,7 @@ impl SubscriptionView {
             // The name is empty if the creator was deleted and the subscription is still being
             // removed.
             owner: broker.access.user_name(subscription.owner).unwrap_or_default(),
-            status: if suspension.is_some() { "suspended" } else { "active" }.to_owned(),
+            status: status.to_owned(),
             status_detail: suspension.map(str::to_owned),
             created_at: Time(subscription.created_ms),
             updated_at: Time(subscription.updated_ms),

@@ -55,19 +55,29 @@ pub struct TopicView {
 /// Storage statistics of a topic.
 #[derive(Debug, Object, Serialize)]
 pub struct TopicStats {
-    /// The number of messages that at least one subscription has not settled. Each message is
-    /// counted once.
+    /// The number of messages that at least one subscription has not settled, or that are kept for
+    /// replay. Each message is counted once.
     pub messages: i64,
     /// The total stored size of these messages, in bytes.
     pub bytes: i64,
+    /// The number of messages that are kept for replay.
+    pub kept_messages: i64,
+    /// The total stored size of the kept messages, in bytes.
+    pub kept_bytes: i64,
     /// Whether the values are estimates because a purge is in progress.
     pub approximate: bool,
 }
 
 impl From<broker::messages::stats::TopicStats> for TopicStats {
     fn from(stats: broker::messages::stats::TopicStats) -> Self {
-        let broker::messages::stats::TopicStats { messages, bytes, approximate } = stats;
-        Self { messages, bytes, approximate }
+        let broker::messages::stats::TopicStats {
+            messages,
+            bytes,
+            kept_messages,
+            kept_bytes,
+            approximate,
+        } = stats;
+        Self { messages, bytes, kept_messages, kept_bytes, approximate }
     }
 }
 
@@ -117,6 +127,6 @@ pub enum TopicInclude {
 pub enum TopicDeletionMode {
     /// Deletes all unsettled messages immediately and permanently.
     Discard,
-    /// Deletes the topic only if it has no messages.
+    /// Deletes the topic only if it has no messages, not even kept ones.
     IfEmpty,
 }

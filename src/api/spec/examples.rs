@@ -156,7 +156,8 @@ const TOPIC: &str = r#"{"name": "news", "owner": "alice",
     "created_at": "2026-01-02T03:04:05.678Z", "updated_at": "2026-01-02T03:04:05.678Z",
     "etag": "MQ", "my_permissions": ["publish", "subscribe", "manage"], "subscription_count": 1,
     "config": {$SETTINGS},
-    "stats": {"messages": 1, "bytes": 312, "approximate": false}}"#;
+    "stats": {"messages": 1, "bytes": 312, "kept_messages": 0, "kept_bytes": 0,
+    "approximate": false}}"#;
 const SUBSCRIPTION: &str = r#"{"topic": "news", "name": "sports", "owner": "alice",
     "status": "active", "created_at": "2026-01-02T03:04:05.678Z",
     "updated_at": "2026-01-02T03:04:05.678Z", "etag": "MQ",

@@ -49,6 +49,9 @@ impl Messaging {
         let due_ms = locally_dispatched().filter_map(|stats| stats.depth.oldest_due_ms).min();
         let oldest = age_seconds(due_ms, self.clock.wall_ms());
         metrics::gauge!("tertulia_oldest_message_age_seconds").set(oldest as f64);
+        let kept = self.operations.dispatched_kept();
+        metrics::gauge!("tertulia_kept_messages").set(kept.messages as f64);
+        metrics::gauge!("tertulia_kept_bytes").set(kept.bytes as f64);
         // Not limited to dispatched streams, because the dispatcher may be the one that is behind.
         let under_replicated = self.operations.under_replicated_count();
         metrics::gauge!("tertulia_queues_under_replicated").set(under_replicated as f64);

@@ -36,7 +36,8 @@ impl Messaging {
         let value = record.topic().ok_or(BrokerError::TopicNotFound)?;
         let stream = self.objects.stream_ref(&record, value)?;
         let target = SendTarget::for_topic(topic, &stream, value)?;
-        let (accepted, validations) = self.prepare_batch(caller, &target, messages, key)?;
+        let (mut accepted, validations) = self.prepare_batch(caller, &target, messages, key)?;
+        accepted.iter_mut().for_each(|message| message.requires_route = require_route);
         self.charge_owner(value.owner, &accepted).await?;
         let outcomes = if accepted.is_empty() {
             Vec::new()
@@ -56,7 +57,7 @@ impl Messaging {
             })
             .collect();
         let mut results = self.build_send_results(&target, outcomes, validations, key).await;
-        // The replicas store nothing for an unmatched message, not even its deduplication key.
+        // The replicas store nothing for an unroutable message, not even its deduplication key.
         for (result, _) in results.iter_mut().zip(&matched).filter(|(_, count)| **count == 0) {
             if require_route && matches!(result.status, SendStatus::Stored { .. }) {
                 result.status = SendStatus::Failed(BrokerError::Unroutable);

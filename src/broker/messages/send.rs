@@ -259,6 +259,7 @@ impl Messaging {
             dedup: dedup_key.map(|key| Dedup::Key(conceal_dedup_key(&target.key, key))),
             ignores_mismatch: message.ignores_mismatch && message.dedup_id.is_some(),
             only_subscription: None,
+            requires_route: false,
             delay_ms,
             ttl_ms,
             requested_times: encode_requested_times(message.due, ttl_ms),

@@ -69,12 +69,16 @@ pub struct QueueStats {
 }
 
 /// The messages stored in a topic.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TopicStats {
-    /// The number of messages that at least one subscription has not settled.
+    /// The number of messages that at least one subscription has not settled, or that are kept.
     pub messages: i64,
     /// The stored size of these messages.
     pub bytes: i64,
+    /// The number of messages that are kept for replay.
+    pub kept_messages: i64,
+    /// The stored size of the kept messages.
+    pub kept_bytes: i64,
     /// Whether the counts are approximate, because they include messages that a running purge has
     /// not removed yet.
     pub approximate: bool,
@@ -137,6 +141,8 @@ impl Messaging {
         Ok(TopicStats {
             messages: saturating_i64(totals.messages),
             bytes: saturating_i64(totals.bytes),
+            kept_messages: saturating_i64(totals.kept.messages),
+            kept_bytes: saturating_i64(totals.kept.bytes),
             approximate,
         })
     }

@@ -29,6 +29,7 @@ use tertulia_replication::quorum::coordinator::StreamRef;
 mod authorization;
 mod change;
 pub mod filter_test;
+mod history;
 mod lifecycle;
 mod limits;
 pub(crate) mod readers;
@@ -377,6 +378,7 @@ impl Objects {
         self.require_dead_letter_queue(caller, caller.user, config.dead_letter_queue.as_deref())?;
         self.check_subscription_limits(caller, topic_record.generation, topic)?;
         let now_ms = self.clock.wall_ms();
+        history::check_start(change.start, topic, now_ms)?;
         let subscription = Subscription {
             topic: topic_record.generation,
             owner: caller.user,

@@ -56,10 +56,12 @@ impl Objects {
             let permissions = format_permissions(&public_permissions.iter().copied().collect());
             settings = format!("everyone={permissions} {settings}");
         }
-        self.put_object(caller, &key, &[], settings.trim_end(), compare, |_| {
-            self.new_topic_draft(caller, &change, public_permissions)
-        })
-        .await
+        let draft =
+            |_: Option<&Arc<Record>>| self.new_topic_draft(caller, &change, public_permissions);
+        let (is_created, entry) =
+            self.put_object(caller, &key, &[], settings.trim_end(), compare, draft).await?;
+        self.apply_keep_setting(&entry.record).await?;
+        Ok((is_created, entry))
     }
 
     /// Returns a topic if the caller has any permission on it.
@@ -110,14 +112,21 @@ impl Objects {
                 return Ok(Step::Keep(Arc::clone(latest)));
             }
             caller.audit("update_topic", ("topic", name), &format_update(&change, &topic.config));
-            Ok(Step::Write(self.next_version_draft(latest, Topic { config, ..topic.clone() })))
+            let is_switched = (config.keep_seconds > 0) != (topic.config.keep_seconds > 0);
+            let keep_epoch = topic.keep_epoch + u64::from(is_switched);
+            let next = Topic { config, keep_epoch, ..topic.clone() };
+            Ok(Step::Write(self.next_version_draft(latest, next)))
         };
         let record = self.records.update_audited(caller, &key, &[], rule).await?;
+        // Also if nothing changed, because this may be the retry of an interrupted request.
+        if change.keep_seconds.is_some() {
+            self.apply_keep_setting(&record).await?;
+        }
         to_entry(&key, record)
     }
 
     /// Deletes a topic with its subscriptions and their unsettled messages. With `if_empty`, fails
-    /// if any message remains.
+    /// if any message remains, including a kept one.
     ///
     /// # Errors
     /// Returns a [`BrokerError`]. `NotEnoughReplicas` with an unknown outcome means that the
@@ -161,9 +170,11 @@ impl Objects {
             granted_ms: now_ms,
             grantee_name: "*".to_owned(),
         });
+        let config = change.create()?;
         let topic = Topic {
             owner: caller.user,
-            config: change.create()?,
+            keep_epoch: u64::from(config.keep_seconds > 0),
+            config,
             deletion: DeletionState::NotRequested,
             data_key: self.keys.wrap(generation, &DataKey::generate(rng), rng),
             grants: public_grant.into_iter().map(|grant| (Grantee::Everyone, grant)).collect(),

@@ -28,6 +28,8 @@ const TOPIC_FIELDS: &[&str] = &[
     "subscription_count",
     "stats/messages",
     "stats/bytes",
+    "stats/kept_messages",
+    "stats/kept_bytes",
     "config/*",
 ];
 const SUBSCRIPTION_COLUMNS: &[Column] = &[
@@ -128,7 +130,7 @@ impl TopicCommand {
 enum Start {
     /// Start with messages published from now on
     New,
-    /// Start with messages still retained for other subscriptions
+    /// Start with messages that the topic still stores
     Earliest,
 }
 
@@ -147,6 +149,9 @@ pub(super) struct NewSubscription {
     /// Where the subscription starts [default: new]
     #[arg(long, value_enum)]
     start: Option<Start>,
+    /// Replay the messages that the topic has kept since this time, such as 2026-01-02T03:04:05Z
+    #[arg(long, value_name = "TIME", conflicts_with = "start")]
+    start_at: Option<String>,
     #[command(flatten)]
     settings: SettingFlags<DeliveryChange, true>,
 }
@@ -241,6 +246,9 @@ impl NewSubscription {
         }
         if let Some(start) = self.start {
             body["start"] = json!(start);
+        }
+        if let Some(time) = self.start_at {
+            body["start_at"] = json!(time);
         }
         body
     }

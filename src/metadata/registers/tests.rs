@@ -84,6 +84,7 @@ fn topic(owner: u8) -> Value {
         grants: BTreeMap::new(),
         created_ms: 1,
         updated_ms: 1,
+        keep_epoch: 0,
     })
 }
 

@@ -45,7 +45,7 @@ fn repair_digests_match_golden_values() {
     let attributes = BTreeMap::from([("k".to_owned(), "v".to_owned())]);
     let filter = Filter { routing_key: Some("a.*".into()), attributes };
     let (filters, backfilling) = (BTreeMap::from([(READER, filter)]), BTreeSet::from([READER]));
-    let set = SubscriptionSet { version: 2, filters, backfilling };
+    let set = SubscriptionSet { version: 2, filters, backfilling, keep_epoch: 0 };
     assert_eq!(set.fingerprint(), (2, 0xe390_9c13_930b_067c));
     let dots = DotSet::from_iter([SEQUENCED, KEYED]);
     let states = BTreeMap::from([((1, true, 4), dots.clone())]);

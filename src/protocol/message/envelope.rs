@@ -321,6 +321,12 @@ impl Header {
         self.sent_ms.saturating_add(self.waited_ms)
     }
 
+    /// Returns the number of subscriptions that the message matched.
+    #[must_use]
+    pub fn subscription_count(&self) -> usize {
+        self.matched.strip_suffix(&[SubscriptionId::HISTORY]).unwrap_or(&self.matched).len()
+    }
+
     /// Returns an upper estimate of the encoded size, in bytes.
     fn size_hint(&self) -> usize {
         HEADER_BYTES + self.sender_name.len() + size_of_val(&self.matched[..])

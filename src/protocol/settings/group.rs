@@ -233,9 +233,12 @@ pub(super) fn deserialize<'de, C: Config, D: Deserializer<'de>>(
 
 /// Expands the table into a [`Config`] and a [`Change`] struct for each kind of object.
 macro_rules! settings {
-    (delivery { $($delivery:tt)* } retention { $($retention:tt)* } queue { $($queue:tt)* }) => {
+    (
+        delivery { $($delivery:tt)* } retention { $($retention:tt)* }
+        topic { $($topic:tt)* } queue { $($queue:tt)* }
+    ) => {
         settings!(@object "queue" QueueConfig QueueChange { $($delivery)* $($retention)* $($queue)* });
-        settings!(@object "topic" TopicConfig TopicChange { $($retention)* });
+        settings!(@object "topic" TopicConfig TopicChange { $($retention)* $($topic)* });
         settings!(@object "subscription" SubscriptionConfig DeliveryChange { $($delivery)* });
         settings!(@subset delivery SubscriptionConfig { $($delivery)* });
         settings!(@subset retention TopicConfig { $($retention)* });
@@ -248,7 +251,7 @@ macro_rules! settings {
             #[doc = concat!("The settings that a queue shares with a [`", stringify!($config), "`].")]
             #[must_use]
             pub fn $method(&self) -> $config {
-                $config { $($name: Clone::clone(&self.$name),)+ tags: Tags::default() }
+                $config { $($name: Clone::clone(&self.$name),)+ ..$config::default() }
             }
         }
     };

@@ -96,7 +96,8 @@ fn every_setting_has_valid_default_and_round_trips() {
         }
     }
     for name in LIMITS.iter().flat_map(|limit| [limit.lower, limit.upper]) {
-        assert!(QueueChange::SETTINGS.iter().any(|setting| setting.name == name), "{name}");
+        let mut settings = QueueChange::SETTINGS.iter().chain(TopicChange::SETTINGS);
+        assert!(settings.any(|setting| setting.name == name), "{name}");
     }
 }
 

@@ -126,8 +126,10 @@ impl Stream {
         let (dot, matched_count) =
             (Dot::Keyed(id), self.dedup_keys.get(id).map_or(0, |it| it.matched_count));
         let mut attempts = self.readers.values().filter_map(|reader| reader.attempts.get(&dot));
+        let pending = self.pending_readers(dot);
         self.is_pinned(dot)
-            || self.pending_readers(dot).len() < matched_count.max(1)
+            || pending.is_empty()
+            || pending.iter().filter(|id| **id != SubscriptionId::HISTORY).count() < matched_count
             || attempts.any(|it| it.attempt.receive_count > 0 || it.attempt.may_be_moved())
     }
 

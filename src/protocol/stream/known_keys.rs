@@ -41,7 +41,7 @@ impl DedupEntry {
             hlc: header.hlc,
             window: header.dedup.unwrap_or_else(copy_window),
             original: envelope.original.clone(),
-            matched_count: header.matched.len(),
+            matched_count: header.subscription_count(),
             is_pinned: false,
         }
     }

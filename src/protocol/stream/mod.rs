@@ -36,6 +36,7 @@ mod scheduler;
 mod settle;
 mod sizes;
 mod store;
+mod subscriptions;
 #[cfg(test)]
 mod tests;
 mod token_bucket;
@@ -64,17 +65,15 @@ pub use reader::{DeliveryMeta, MessageState};
 pub use repair::{RepairMessage, Summary};
 pub use sizes::Sizes;
 pub use store::StoreLimits;
+pub use subscriptions::{SetFingerprint, SubscriptionSet};
 
 use super::lease::{Attempt, DeliveryRules};
 use super::op::{Change, ReplicaError, Seal, SealScope};
-use super::record::Filter;
 use crate::crdt::context::DotSet;
 use crate::crdt::dot::{Dot, KeyedId};
-use crate::fixed::fixed_struct;
 use crate::time::ClockOffset;
 use known_keys::{DedupTable, DenyList};
 use reader::Reader;
-use repair::fnv;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -88,7 +87,7 @@ use token_bucket::TokenBucket;
 pub type Position = (Hlc, Dot);
 
 /// The smallest possible dot.
-const MIN_DOT: Dot = Dot::Sequenced { node: NodeId(0), incarnation: Incarnation(0), seq: 0 };
+pub const MIN_DOT: Dot = Dot::Sequenced { node: NodeId(0), incarnation: Incarnation(0), seq: 0 };
 
 /// Whether a stream backs a queue or a topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -97,34 +96,6 @@ pub enum StreamKind {
     Queue,
     /// A topic has one reader per subscription, which receives the messages that match its filter.
     Topic,
-}
-
-/// The subscriptions of a topic. The set is versioned and always replaced as a whole [R36].
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SubscriptionSet {
-    /// Incremented on every change. Version 0 means that the topic has never had a subscription.
-    pub version: u64,
-    /// The filter of each subscription.
-    pub filters: BTreeMap<SubscriptionId, Filter>,
-    /// Subscriptions that are still being backfilled with older messages. If a message is not
-    /// pending for one of them on some replica, that does not prove that the subscription has
-    /// settled it.
-    pub backfilling: BTreeSet<SubscriptionId>,
-}
-
-fixed_struct!(Encode for SubscriptionSet { version, filters, backfilling });
-fixed_struct!(Encode for Filter { routing_key, attributes });
-
-/// The version and hash of a subscription set. Replicas use it to compare their sets.
-pub type SetFingerprint = (u64, u64);
-
-impl SubscriptionSet {
-    /// Returns the version and hash of the subscription set. Equal versions with different hashes
-    /// mean that two sets were decided under one version, which violates [R36].
-    #[must_use]
-    pub fn fingerprint(&self) -> SetFingerprint {
-        (self.version, fnv(self))
-    }
 }
 
 /// The persistent state of a stream, apart from its messages and readers.

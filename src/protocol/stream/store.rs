@@ -295,7 +295,7 @@ impl Stream {
             if *id != SubscriptionId::QUEUE {
                 changes.push(Change::PutPending(*id, position));
             }
-            let payload = should_cache.then(|| message.clone());
+            let payload = (should_cache && *id != SubscriptionId::HISTORY).then(|| message.clone());
             match &meta {
                 None => {
                     reader.count_plain_message(position);

@@ -184,7 +184,10 @@ impl Maintenance {
         let outcomes = self.operations.settle(stream, reader, leases, false).await;
         let count =
             outcomes.iter().filter(|outcome| **outcome == SettleOutcome::Done).count() as u64;
-        metrics::counter!("tertulia_messages_expired_total").increment(count);
+        // Every kept message expires in the end, and no consumer misses it.
+        if reader != SubscriptionId::HISTORY {
+            metrics::counter!("tertulia_messages_expired_total").increment(count);
+        }
         Ok(dead_lettered + count)
     }
 

@@ -5,7 +5,7 @@
 //! reader's oldest message is only on disk, each polling round looks it up before counting.
 
 use super::Operations;
-use super::stats::{OLDEST_SCAN_TIMEOUT, SyncState};
+use super::stats::{Kept, OLDEST_SCAN_TIMEOUT, SyncState};
 use super::wire::{ForwardRequest, ForwardResult};
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
@@ -79,7 +79,8 @@ impl Operations {
             let replicas_behind =
                 stream.view.replicas().into_iter().filter(is_lagging).count() as u64;
             let is_dispatcher = self.coordinator.is_dispatcher(&stream);
-            for id in cell.inspect(|state| state.readers()) {
+            let ids = cell.inspect(|state| state.readers());
+            for id in ids.into_iter().filter(|id| *id != SubscriptionId::HISTORY) {
                 let (depth, arrivals, (failures, dispatched_failures)) = cell.inspect(|state| {
                     let arrivals = state.sample_arrivals(id, is_dispatcher);
                     (state.depth(id), arrivals, state.sample_failures(id, is_dispatcher))
@@ -104,6 +105,23 @@ impl Operations {
         readers
     }
 
+    /// Returns the sum of what the loaded topics that this node dispatches keep for replay.
+    #[must_use]
+    pub fn dispatched_kept(&self) -> Kept {
+        let mut total = Kept::default();
+        for cell in self.replica.loaded_cells() {
+            let kept = cell.inspect(|state| Kept::of(state));
+            if kept.messages > 0
+                && let Some(stream) = self.coordinator.find_stream(cell.generation)
+                && self.coordinator.is_dispatcher(&stream)
+            {
+                total.messages += kept.messages;
+                total.bytes += kept.bytes;
+            }
+        }
+        total
+    }
+
     /// Returns the stats that this node reports to its peers. They cover the readers that it
     /// dispatches, limited to the [`STATS_ENTRIES_MAX`] with the largest backlogs.
     pub(crate) async fn dispatched_reader_stats(self: &Arc<Self>) -> Vec<ReaderStats> {
@@ -117,7 +135,7 @@ impl Operations {
         for cell in self.replica.loaded_cells() {
             let readers = cell.inspect(|state| {
                 let mut readers = state.readers();
-                readers.retain(|id| state.needs_oldest_scan(*id));
+                readers.retain(|id| *id != SubscriptionId::HISTORY && state.needs_oldest_scan(*id));
                 readers
             });
             for reader in readers {

@@ -76,6 +76,9 @@ pub struct NewMessage {
     /// Restricts delivery to one subscription, so that a dead letter returns only to the
     /// subscription it came from.
     pub only_subscription: Option<SubscriptionId>,
+    /// Whether the publish is rejected if it matches no subscription. The topic must then not keep
+    /// the message [G7].
+    pub requires_route: bool,
 }
 
 impl NewMessage {
@@ -90,6 +93,7 @@ impl NewMessage {
             ttl_ms: 0,
             requested_times: Vec::new(),
             only_subscription: None,
+            requires_route: false,
         }
     }
 
@@ -412,6 +416,9 @@ async fn match_readers(routes: &Routes, messages: &[&NewMessage]) -> Vec<Vec<Sub
         routes.match_readers(messages.iter().map(|message| &message.content).collect()).await;
     for (readers, message) in matched.iter_mut().zip(messages) {
         readers.retain(|reader| message.only_subscription.is_none_or(|target| target == *reader));
+        if message.requires_route && *readers == [SubscriptionId::HISTORY] {
+            readers.clear();
+        }
     }
     matched
 }

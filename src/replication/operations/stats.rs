@@ -15,7 +15,7 @@ use tertulia_base::env::blocking;
 use tertulia_base::ids::{Generation, NodeId, SubscriptionId};
 use tertulia_base::limits::{COUNT_TIMEOUT, WINDOW_MESSAGES_MAX};
 use tertulia_protocol::op::ReplicaError;
-use tertulia_protocol::stream::{Depth, MessageStatus};
+use tertulia_protocol::stream::{Counts, Depth, MessageStatus, Stream};
 use tokio::time::timeout;
 
 /// The time that a request may spend on disk to find the oldest message. A scan that takes longer
@@ -47,6 +47,22 @@ pub struct Totals {
     pub bytes: u64,
     /// Whether purged rows are still being deleted.
     pub is_being_purged: bool,
+    pub kept: Kept,
+}
+
+/// The messages that a topic keeps for replay.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Kept {
+    pub messages: u64,
+    /// Total stored size of the messages.
+    pub bytes: u64,
+}
+
+impl Kept {
+    pub(super) fn of(state: &Stream) -> Self {
+        let Counts { ready, delayed, bytes, .. } = state.counts(SubscriptionId::HISTORY);
+        Self { messages: ready + delayed, bytes }
+    }
 }
 
 /// The combined counts of a stream's replicas.
@@ -142,6 +158,7 @@ impl Operations {
             messages: state.count(),
             bytes: state.bytes(),
             is_being_purged: !state.unswept_readers().is_empty(),
+            kept: Kept::of(state),
         }))
     }
 

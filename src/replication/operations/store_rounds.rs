@@ -303,7 +303,7 @@ fn new_tallies<'a>(
     let new = |(envelope, vote): (&Arc<Envelope>, StoreVote)| StoreTally {
         id: MessageId::from_position((envelope.header.hlc, envelope.header.dot)),
         hlc: envelope.header.hlc,
-        matched: envelope.header.matched.len(),
+        matched: envelope.header.subscription_count(),
         is_duplicate: matches!(vote, StoreVote::Known(_)),
         is_first_round,
         tally: Tally::new(stream.view.clone()),

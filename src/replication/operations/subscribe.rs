@@ -10,19 +10,45 @@ use crate::quorum::coordinator::{CATCH_UP_DELAY, StreamRef};
 use crate::quorum::routing::Route;
 use crate::repair::{RepairError, RepairRequest, RepairResponse};
 use crate::replica::stream_cell::StreamCell;
+use futures_util::future::try_join_all;
+use serde::{Deserialize, Serialize};
 use std::sync::Arc;
-use tertulia_base::ids::{NodeId, SubscriptionId};
+use tertulia_base::hlc::Hlc;
+use tertulia_base::ids::{Generation, NodeId, SubscriptionId};
 use tertulia_base::limits::RECEIVE_BYTES_MAX;
 use tertulia_base::rules::{Rule, rule_on};
 use tertulia_protocol::filter::{KeyCache, Matcher};
-use tertulia_protocol::message::envelope::Content;
+use tertulia_protocol::message::envelope::{Content, Header};
 use tertulia_protocol::op::{ReplicaError, Request, SubscriptionOp};
 use tertulia_protocol::record::Filter;
-use tertulia_protocol::stream::{Position, SubscriptionSet};
+use tertulia_protocol::stream::{MIN_DOT, Position, SubscriptionSet};
 use tokio::time::Instant;
 
 /// Number of messages scanned per batch when backfilling a new reader.
 const BACKFILL_BATCH_MESSAGES: usize = 200;
+/// How long before its start a replay begins to scan, in ms. Messages are sorted by a timestamp that
+/// is read just after their send time, and the cluster clock may be adjusted in between.
+const REPLAY_MARGIN_MS: u64 = 1_000;
+
+/// Selects the stored messages that a new reader gets.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Backfill {
+    pub reader: SubscriptionId,
+    pub filter: Filter,
+    /// If set, the reader gets only kept messages that were published at or after this time, in ms
+    /// on the cluster clock.
+    pub replay_from_ms: Option<u64>,
+}
+
+impl Backfill {
+    /// Returns the reader whose messages are scanned, and the position after which the scan starts.
+    fn source(&self) -> (SubscriptionId, Option<Position>) {
+        // A topic stores each message once for all readers, under `SubscriptionId::QUEUE`.
+        let Some(from_ms) = self.replay_from_ms else { return (SubscriptionId::QUEUE, None) };
+        let wall_ms = from_ms.saturating_sub(REPLAY_MARGIN_MS);
+        (SubscriptionId::HISTORY, Some((Hlc { wall_ms, logical: 0, node: NodeId(0) }, MIN_DOT)))
+    }
+}
 
 impl Operations {
     /// Activates a decided subscription set on a majority of a topic's replicas. Any publish that
@@ -63,9 +89,14 @@ impl Operations {
         }
     }
 
-    /// Backfills a new reader with the messages that are still stored for other readers and match
-    /// its filter. Returns whether there were any. A non-replica forwards the operation to a
-    /// replica.
+    /// Returns the `keep_epoch` of a topic's subscription set on this replica, if it is loaded.
+    #[must_use]
+    pub fn loaded_keep_epoch(&self, topic: Generation) -> Option<u64> {
+        Some(self.replica.loaded_cell(topic)?.inspect(|state| state.subscriptions().keep_epoch))
+    }
+
+    /// Backfills a new reader with messages that are still stored for other readers. Returns whether
+    /// there were any. A non-replica forwards the operation to a replica.
     ///
     /// Every replica must take part. One that missed the backfill would report all older messages
     /// as settled for the reader, and the other replicas would accept that.
@@ -76,34 +107,40 @@ impl Operations {
     pub async fn backfill_reader(
         &self,
         stream: &StreamRef,
-        id: SubscriptionId,
-        filter: &Filter,
+        backfill: &Backfill,
     ) -> Result<bool, ReplicaError> {
         self.coordinator.preload(stream).await;
         if let Route::Remote(nodes) = self.coordinator.route_to_replica(stream) {
-            let operation = ForwardRequest::Backfill(stream.version(), id, filter.clone());
+            let operation = ForwardRequest::Backfill(stream.version(), backfill.clone());
             return match self.forward_repeatable(nodes, stream, operation).await? {
                 ForwardResult::Backfilled(has_any) => Ok(has_any),
                 _ => Err(ReplicaError::Overloaded),
             };
         }
-        // First pull any messages that a majority has and this replica missed.
-        if !self.repairer.sync_with_quorum(stream, Instant::now()).await {
-            return Err(ReplicaError::Overloaded);
-        }
+        let (id, (source, first)) = (backfill.reader, backfill.source());
         let cell = self.replica.cell(stream.generation).await?;
         let set = cell.decide(|state| state.subscriptions().clone());
         cell.backfill_cursors().retain(|id, _| set.backfilling.contains(id));
-        let mut after: Option<Position> = cell.backfill_cursors().get(&id).copied();
-        let mut has_any = after.is_some();
+        let cursor: Option<Position> = cell.backfill_cursors().get(&id).copied();
+        // Later messages are published to the reader, so a resumed backfill needs no second pull.
+        let needs_pull = cursor.is_none() && rule_on(Rule::BackfillsPullFirst);
+        if needs_pull && !self.pull_for_backfill(stream, backfill).await {
+            return Err(ReplicaError::Overloaded);
+        }
+        let (mut after, mut has_any) = (cursor.or(first), cursor.is_some());
         loop {
-            // A topic stores each message once for all readers, under `SubscriptionId::QUEUE`.
-            let (positions, next) = self
-                .scan_positions(stream, SubscriptionId::QUEUE, after, BACKFILL_BATCH_MESSAGES)
-                .await?;
+            // Another node may finish the backfill first.
+            let set = cell.decide(|state| state.subscriptions().clone());
+            if set.filters.contains_key(&id) && !set.backfilling.contains(&id) {
+                return Ok(true);
+            }
+            let (positions, next) =
+                self.scan_positions(stream, source, after, BACKFILL_BATCH_MESSAGES).await?;
             let payloads = self.read_payloads(stream, positions.clone(), RECEIVE_BYTES_MAX).await;
             let (matching, read_count) =
-                self.select_matching_messages(stream, &cell, (id, filter), &positions, payloads)?;
+                self.select_matching_messages(stream, &cell, backfill, &positions, payloads)?;
+            // The scan of a corrupt replica skips the messages that it has lost [R13].
+            self.replica.check_healthy(stream.generation)?;
             if !matching.is_empty() {
                 has_any = true;
                 self.backfill_on_all(stream, id, matching).await?;
@@ -117,7 +154,25 @@ impl Operations {
             }
             after = positions.get(read_count.saturating_sub(1)).copied().or(after);
             cell.backfill_cursors().extend(after.map(|after| (id, after)));
+            if stream.deadline.remaining().is_zero() {
+                return Err(ReplicaError::Overloaded);
+            }
         }
+    }
+
+    /// Pulls the confirmed messages that this replica has missed [F70]. A replay pulls from every
+    /// replica, because with fewer a key conflict may stay unresolved, and its winner would arrive
+    /// behind the scan.
+    async fn pull_for_backfill(&self, stream: &StreamRef, backfill: &Backfill) -> bool {
+        if backfill.replay_from_ms.is_some() {
+            let peers = stream.view.replicas().into_iter().filter(|it| *it != self.replica.node());
+            let pulls = try_join_all(peers.map(|peer| self.repairer.catch_up(stream, peer)));
+            if !matches!(tokio::time::timeout(stream.deadline.remaining(), pulls).await, Ok(Ok(_)))
+            {
+                return false;
+            }
+        }
+        self.repairer.sync_with_quorum(stream, Instant::now()).await
     }
 
     /// Returns the messages among `positions` that a new reader should get, and the number of
@@ -126,13 +181,18 @@ impl Operations {
         &self,
         stream: &StreamRef,
         cell: &StreamCell,
-        (id, filter): (SubscriptionId, &Filter),
+        Backfill { reader: id, filter, replay_from_ms }: &Backfill,
         positions: &[Position],
         payloads: Vec<Payload>,
     ) -> Result<(Vec<Position>, usize), ReplicaError> {
         let matcher = Matcher::new([filter]);
         let is_match = |Content { routing_key, attributes, .. }: &Content| {
             !matcher.matches(routing_key.as_deref(), attributes, &mut KeyCache::new()).is_empty()
+        };
+        // The rows of a discarded history remain until they are swept.
+        let is_kept = |dot| cell.decide(|state| state.is_pending(SubscriptionId::HISTORY, dot));
+        let is_in_range = |header: &Header| {
+            replay_from_ms.is_none_or(|from_ms| header.sent_ms >= from_ms && is_kept(header.dot))
         };
         // A corrupt message is recorded, so that repair can fetch it from a reachable replica
         // before the next attempt. If it is still corrupt then, it is skipped.
@@ -155,7 +215,8 @@ impl Operations {
                 // another replica may have it from an attempt made before the reader joined.
                 Some((stored, _))
                     if position.1.key().is_none()
-                        && stored.envelope.header.matched.contains(&id) => {}
+                        && stored.envelope.header.matched.contains(id) => {}
+                Some((stored, _)) if !is_in_range(&stored.envelope.header) => {}
                 Some((_, content)) => matching.extend(is_match(&content).then_some(*position)),
                 None if is_newly_corrupt(position) => {
                     self.replica.mark_message_corrupt(cell, *position);

@@ -5,6 +5,7 @@ use super::purge::RedriveResult;
 use super::receive::{Delivery, ReceiveError, ReceiveOptions};
 use super::send::{NewMessage, Sender, StoreOutcome};
 use super::stats::{Stats, Totals};
+use super::subscribe::Backfill;
 use crate::quorum::coordinator::StreamRef;
 use crate::replica::stream_cell::Side;
 use serde::{Deserialize, Serialize};
@@ -12,7 +13,7 @@ use std::time::Duration;
 use tertulia_base::ids::{Generation, RequesterId, SubscriptionId, UserId};
 use tertulia_base::limits::OPERATION_TIMEOUT;
 use tertulia_protocol::op::{ReplicaError, SettleItem};
-use tertulia_protocol::record::{Filter, NameLimits};
+use tertulia_protocol::record::NameLimits;
 use tertulia_protocol::stream::{MessageId, Position};
 
 /// The RPC kind for forwarded operations.
@@ -46,8 +47,8 @@ pub enum ForwardRequest {
     Redrive(StreamVersion, SubscriptionId, usize),
     /// Count messages.
     Stats(StreamVersion, SubscriptionId),
-    /// Give a new reader the stored messages that match its filter.
-    Backfill(StreamVersion, SubscriptionId, Filter),
+    /// Give a new reader the stored messages that match its filter and start.
+    Backfill(StreamVersion, Backfill),
     /// Return the stream's totals across all readers.
     Totals(StreamVersion),
     /// Count the messages of all streams that the node dispatches.

@@ -146,6 +146,11 @@ pub fn reader_rules(
     let Some((_, stream)) = catalog.stream_by_generation(generation) else { return FALLBACK_RULES };
     match &stream.value {
         Value::Queue(queue) => queue_rules(&queue.config),
+        Value::Topic(topic) if id == SubscriptionId::HISTORY => match topic.config.keep_seconds {
+            // The record may be older than the subscription set that added the reader.
+            0 => FALLBACK_RULES,
+            seconds => DeliveryRules { retention_ms: to_ms(seconds), ..FALLBACK_RULES },
+        },
         Value::Topic(topic) => {
             let found = catalog.subscription_by_generation(Generation(id.0));
             match found.as_ref().map(|(_, record)| &record.value) {

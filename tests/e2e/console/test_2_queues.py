@@ -330,6 +330,17 @@ def test_topics(admin_tab, api):
     admin_tab.audit("topics")
 
 
+def test_replay(admin_tab, api):
+    api("PUT", "topics/audit", {"keep_seconds": 3600})
+    api("POST", "topics/audit/messages", {"messages": [{"body": "kept"}]})
+    admin_tab.go("topics/audit", "audit")
+    admin_tab.expect_text("Kept for replay")
+    admin_tab.open_dialog("New subscription", {"Name": "again", "Replay from": "2020-01-02T03:04"})
+    admin_tab.submit("Create", "Created again.")
+    assert api("GET", "topics/audit/subscriptions/again")["stats"]["ready"] == 1
+    api("DELETE", "topics/audit")
+
+
 def test_subscriptions(admin_tab, api):
     sports = "topics/news/subscriptions/sports"
     api.fail_messages(sports, 1, "offside")

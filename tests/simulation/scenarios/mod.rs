@@ -1,5 +1,5 @@
 //! Scenarios that check their own invariants: key reuse, key races, moves, timers, listings, group
-//! order, retries, scheduling, schedules, management and credentials.
+//! order, replay, retries, scheduling, schedules, management and credentials.
 //!
 //! The checker in `common::check` identifies a message by its queue and body. These scenarios send
 //! the same body several times or move it between queues, so each keeps its own records and checks
@@ -12,6 +12,7 @@ mod management;
 mod move_tasks;
 mod moves;
 mod order;
+mod replay;
 mod retries;
 mod schedules;
 mod scheduling;
@@ -219,6 +220,7 @@ pub fn start(shared: &Rc<Shared>, seed: u64, nodes: usize) -> Vec<JoinHandle<()>
             spawn_local(idle::run(session(97))),
             spawn_local(retries::on_queue(session(15))),
             spawn_local(scheduling::run([50, 51, 52].map(session), nodes)),
+            spawn_local(replay::run([80, 81, 82].map(session))),
             spawn_local(tags::run([40, 41].map(session))),
             spawn_local(webhooks::run([70, 71].map(session))),
             spawn_local(credentials::run(session(33), Connection::new(shared, seed, 434, nodes))),

@@ -55,6 +55,7 @@ impl Objects {
             }
         }
         self.reconcile_subscriptions().await;
+        self.reconcile_histories().await;
         if let Err(error) = self.delete_orphaned_schedules().await {
             tracing::warn!(
                 ?error,

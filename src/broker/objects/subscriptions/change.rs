@@ -11,18 +11,21 @@ pub struct SubscriptionChange {
     pub delivery: DeliveryChange,
     /// Selects the messages that the subscription receives. Immutable.
     pub filter: Option<Filter>,
-    /// Whether the subscription starts with new messages or with the oldest stored message.
-    /// Immutable.
+    /// Which of the messages that are already stored the subscription receives. Immutable.
     pub start: Option<Start>,
     /// The queue that the subscription delivers into. Immutable.
     pub deliver_to: Option<String>,
 }
 
 impl SubscriptionChange {
-    /// Formats the target and the settings of a new subscription for the audit log.
+    /// Formats the target, the start and the settings of a new subscription for the audit log.
     pub(super) fn audit_detail(&self) -> String {
         let target = self.deliver_to.as_deref().map(|it| format!("deliver_to={} ", safe_name(it)));
-        (target.unwrap_or_default() + &format_settings(&self.delivery)).trim_end().to_owned()
+        let start = self.start.filter(|it| *it != Start::New);
+        let start = start.map(|it| format!("start={} ", format_start(it))).unwrap_or_default();
+        (target.unwrap_or_default() + &start + &format_settings(&self.delivery))
+            .trim_end()
+            .to_owned()
     }
 
     /// Validates the settings, and checks that the caller's credential covers the queues in them.
@@ -83,11 +86,12 @@ impl SubscriptionChange {
 
     fn immutable_differences(&self, subscription: &Subscription) -> Vec<Difference> {
         let filter = self.filter.as_ref().map(format_filter);
-        let start = self.start.map(start_as_str);
+        let start = self.start.map(format_start);
+        let start_field = if let Some(Start::At(_)) = self.start { "start_at" } else { "start" };
         let target = subscription.deliver_to.as_ref().map(|it| it.name.as_str());
         let fields = [
             diff_field("filter", filter.as_deref(), &format_filter(&subscription.filter)),
-            diff_field("start", start, start_as_str(subscription.start)),
+            diff_field(start_field, start.as_deref(), &format_start(subscription.start)),
             diff_field("deliver_to", self.deliver_to.as_deref(), target.unwrap_or("not set")),
         ];
         fields.into_iter().flatten().collect()
@@ -99,10 +103,12 @@ fn diff_field(field: &'static str, requested: Option<&str>, actual: &str) -> Opt
     Some(Difference { field, requested: requested.to_owned(), actual: actual.to_owned() })
 }
 
-fn start_as_str(start: Start) -> &'static str {
+fn format_start(start: Start) -> String {
     match start {
-        Start::New => "new",
-        Start::Earliest => "earliest",
+        Start::New => "new".to_owned(),
+        Start::Earliest => "earliest".to_owned(),
+        Start::At(ms) => jiff::Timestamp::from_millisecond(ms.cast_signed())
+            .map_or_else(|_| ms.to_string(), |time| format!("{time:.3}")),
     }
 }
 

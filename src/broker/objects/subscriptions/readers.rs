@@ -8,6 +8,12 @@ use crate::Outcome;
 use tertulia_base::limits::SUBSCRIPTIONS_PER_TOPIC_MAX;
 use tertulia_protocol::op;
 use tertulia_protocol::stream::SubscriptionSet;
+use tertulia_replication::operations::subscribe::Backfill;
+
+const STILL_BACKFILLING: BrokerError = BrokerError::Overloaded {
+    reason: "the subscription is still starting: adding earlier messages to it takes time and needs \
+             every replica of the topic; it continues in the background, so retry later",
+};
 
 /// Returns the record key of a topic's subscription set.
 pub(crate) fn subscription_set_key(topic: Generation) -> RecordKey {
@@ -27,21 +33,25 @@ impl Objects {
     }
 
     /// Makes a new subscription a reader of its topic. It receives messages published from now on
-    /// and, with `Start::Earliest`, those still stored for other subscriptions. Safe to repeat
-    /// until the subscription is active.
+    /// and the stored ones that its start selects. Safe to repeat until the subscription is active.
     pub(super) async fn attach_reader(&self, starting: &Record) -> BrokerResult<()> {
         let Value::Subscription(value) = &starting.value else { return Ok(()) };
         let (_, stream) = self.topic_stream(starting).ok_or(BrokerError::TopicNotFound)?;
         let id = SubscriptionId::from_generation(starting.generation);
         let needs_backfill = self.add_to_subscription_set(&stream, id, value).await?;
-        if value.start == Start::Earliest {
+        if value.start != Start::New {
             // Another node may have finished the backfill but failed to activate the new
             // subscription set on all replicas. Assume that there is a backlog unless this call
             // finds otherwise.
             let mut has_backlog = true;
             if needs_backfill {
-                let result = self.operations.backfill_reader(&stream, id, &value.filter).await;
-                has_backlog = self.map_topic_error(value.topic, result).await?;
+                let replay_from_ms = if let Start::At(ms) = value.start { Some(ms) } else { None };
+                let backfill =
+                    Backfill { reader: id, filter: value.filter.clone(), replay_from_ms };
+                has_backlog = match self.operations.backfill_reader(&stream, &backfill).await {
+                    Err(op::ReplicaError::Overloaded) => return Err(STILL_BACKFILLING),
+                    result => self.map_topic_error(value.topic, result).await?,
+                };
             }
             self.finish_backfill(value.topic, &stream, id, has_backlog).await?;
         }
@@ -86,7 +96,7 @@ impl Objects {
         let Subscription { topic, filter, start, .. } = subscription;
         let add = |set: &mut SubscriptionSet| {
             let is_new = set.filters.insert(id, filter.clone()).is_none();
-            if is_new && *start == Start::Earliest {
+            if is_new && *start != Start::New {
                 set.backfilling.insert(id);
             }
             is_new
@@ -134,7 +144,7 @@ impl Objects {
 
     /// Commits the next version of the subscription set, unless `change` leaves it unchanged.
     /// Returns the committed set.
-    async fn update_subscription_set(
+    pub(super) async fn update_subscription_set(
         &self,
         topic: Generation,
         change: impl Fn(&mut SubscriptionSet) -> bool + Send + Sync,
@@ -156,7 +166,8 @@ impl Objects {
             {
                 return Ok(Step::Keep(Arc::clone(latest)));
             }
-            if set.filters.len() > SUBSCRIPTIONS_PER_TOPIC_MAX {
+            let has_history = set.filters.contains_key(&SubscriptionId::HISTORY);
+            if set.filters.len() - usize::from(has_history) > SUBSCRIPTIONS_PER_TOPIC_MAX {
                 let limit = SUBSCRIPTIONS_PER_TOPIC_MAX;
                 return Err(BrokerError::QuotaExceeded {
                     resource: "subscriptions per topic",

@@ -89,6 +89,7 @@ fn r36_backfilling_reader_reports_nothing_as_settled() {
             version,
             filters: ids.iter().map(|id| (*id, Filter::default())).collect(),
             backfilling: backfilling.iter().copied().collect(),
+            keep_epoch: 0,
         };
     put_subscriptions(&new_set(1, &[OLD_SUB], &[]), [&mut a, &mut b]);
     let (sequenced, keyed) = (a.stream.next_dot(0), Dot::Keyed(KeyedId([7; 16])));
@@ -127,7 +128,7 @@ fn f1_backfill_uses_local_timestamp_of_keyed_message() {
     let (mut a, _) = replica_pair(StreamKind::Topic, rules());
     let dot = Dot::Keyed(KeyedId([7; 16]));
     let filters = [OLD_SUB, SUB].map(|id| (id, Filter::default())).into();
-    let set = SubscriptionSet { version: 1, filters, backfilling: [SUB].into() };
+    let set = SubscriptionSet { version: 1, filters, backfilling: [SUB].into(), keep_epoch: 0 };
     a.stream.put_subscriptions(1, &set, &|_| rules(), 0).unwrap();
     let header = Header { set_version: 1, matched: vec![OLD_SUB], ..message_header(dot, 1) };
     let local_position = (header.hlc, dot);

@@ -3,6 +3,7 @@ use super::harness::*;
 use crate::crdt::dot::KeyedId;
 use crate::message::envelope::{DeadLetterReason, GroupHash, Header};
 use crate::op::{Purpose, ReleaseOutcome, SettleAction, SettleItem, SettleVote, StoreVote};
+use crate::record::Filter;
 use crate::stream::*;
 use tertulia_base::ids::Generation;
 

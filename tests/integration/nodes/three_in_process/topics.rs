@@ -6,6 +6,7 @@ use tertulia_base::ids::SubscriptionId;
 use tertulia_protocol::op::SettleAction;
 use tertulia_replication::operations::send::{NewMessage, StoreOutcome};
 use tertulia_replication::operations::settle::SettleOutcome;
+use tertulia_store::Table;
 
 const OLD: SubscriptionId = SubscriptionId([1; 16]);
 const NEW: SubscriptionId = SubscriptionId([2; 16]);
@@ -36,6 +37,40 @@ async fn r36_keyed_publish_reaches_subscription_unknown_to_coordinator() {
         1,
         "NEW existed before the first attempt"
     );
+}
+
+/// Node 0 misses a publish and then coordinates a replay, which cannot start while a replica is down.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn h101_f70_replay_includes_message_that_its_coordinator_missed() {
+    let cluster = ReplicaCluster::with_topic().await;
+    cluster.activate_subscriptions_at(0, 1, &[SubscriptionId::HISTORY]).await;
+    cluster.disconnect(0);
+    cluster.send_at(1, NewMessage::new(content("one")), false).await;
+    cluster.send_at(1, keyed("k", "two"), false).await;
+    cluster.reconnect(0).await;
+    assert!(cluster.replay_at(0, NEW).await);
+    assert_eq!(cluster.receive_subscription_at(1, NEW).await.len(), 2);
+    cluster.disconnect(2);
+    assert!(!cluster.replay_at(0, OLD).await);
+}
+
+/// The lost rows must neither shorten the history nor bring back an acknowledged message.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn g30_history_survives_salvage() {
+    for table in [Table::Pending, Table::Messages] {
+        let cluster = ReplicaCluster::with_topic().await;
+        cluster.activate_subscriptions_at(0, 1, &[OLD, SubscriptionId::HISTORY]).await;
+        cluster.send("one", true).await;
+        let delivery = cluster.receive_subscription_at(0, OLD).await.remove(0);
+        let ack = delivery.lease.to_settle_item(SettleAction::Ack);
+        assert_eq!(cluster.settle_subscription_at(0, OLD, ack).await, SettleOutcome::Done);
+        assert!(cluster.lose_rows(1, table).await > 0);
+        cluster.mark_corrupt(1).await;
+        cluster.resync(1).await;
+        assert!(cluster.replay_at(1, NEW).await);
+        assert_eq!(cluster.receive_subscription_at(1, NEW).await.len(), 1);
+        assert!(cluster.receive_subscription_at(1, OLD).await.is_empty());
+    }
 }
 
 /// Node 0 forwards a message, but the forwarded copy reaches no other replica. They learn of it

@@ -1,0 +1,83 @@
+//! The messages that a topic keeps for replay.
+//!
+//! They are pending for [`SubscriptionId::HISTORY`], a reader without a record that is in the
+//! topic's subscription set while `keep_seconds` is above 0. A change to that setting has two steps:
+//! the topic's record is written, and then the set follows it. Any node that finds the set behind
+//! the record completes the change [F69].
+
+use super::readers::subscription_set_key;
+use super::*;
+use crate::Outcome;
+use tertulia_base::rules::{Rule, rule_on};
+use tertulia_protocol::stream::SubscriptionSet;
+
+/// How far a `start_at` may be ahead of this node's clock, in ms. It may be the current time on
+/// another machine.
+const START_AHEAD_MS_MAX: u64 = 1_000;
+
+/// Rejects a `start_at` from which a new subscription cannot replay.
+pub(super) fn check_start(start: Option<Start>, topic: &Topic, now_ms: u64) -> BrokerResult<()> {
+    let Some(Start::At(at_ms)) = start else { return Ok(()) };
+    if topic.config.keep_seconds == 0 {
+        let message = "the topic keeps no messages for replay; set its `keep_seconds`, or use \
+                       `start: earliest` to get the messages that other subscriptions still hold";
+        return Err(BrokerError::invalid("start_at", "conflict", message));
+    }
+    if at_ms > now_ms + START_AHEAD_MS_MAX {
+        let message = "`start_at` is in the future; choose an earlier time, or omit it to start \
+                       with the messages published from now on";
+        return Err(BrokerError::invalid("start_at", "range", message));
+    }
+    Ok(())
+}
+
+impl Objects {
+    /// Makes a topic's replicas keep every message from now on, or discard the kept ones, as its
+    /// record specifies. Safe to repeat, even with an outdated record.
+    ///
+    /// # Errors
+    /// `NotEnoughReplicas` with an unknown outcome, because the change will be completed.
+    pub(crate) async fn apply_keep_setting(&self, record: &Record) -> BrokerResult<()> {
+        let Some(topic) = record.topic().filter(|it| it.keep_epoch > 0) else { return Ok(()) };
+        let change = |set: &mut SubscriptionSet| {
+            if set.keep_epoch >= topic.keep_epoch && rule_on(Rule::KeepEpochsOnlyIncrease) {
+                return false;
+            }
+            set.keep_epoch = topic.keep_epoch;
+            match topic.config.keep_seconds {
+                0 => set.filters.remove(&SubscriptionId::HISTORY),
+                _ => set.filters.insert(SubscriptionId::HISTORY, Filter::default()),
+            };
+            true
+        };
+        let unknown = || BrokerError::NotEnoughReplicas { outcome: Outcome::Unknown };
+        let stream = self.stream_ref(record, topic)?;
+        let set = self.update_subscription_set(record.generation, change).await;
+        let set = set.map_err(|_| unknown())?;
+        self.operations.activate_subscriptions(&stream, &set).await.map_err(|_| unknown())
+    }
+
+    /// Completes the changes to `keep_seconds` that were interrupted. Called by the deletion task.
+    pub(crate) async fn reconcile_histories(&self) {
+        let epoch = |record: &Record| record.topic().map_or(0, |topic| topic.keep_epoch);
+        let has_kept = |_: &RecordKey, record: &Record| epoch(record) > 0;
+        for (key, record) in self.catalog.page(Kind::Topic, b"", None, usize::MAX, &has_kept) {
+            let set = self.catalog.get(&subscription_set_key(record.generation));
+            let decided = match set.as_ref().map(|it| &it.value) {
+                Some(Value::SubscriptionSet(set)) => set.keep_epoch,
+                _ => 0,
+            };
+            // A set may be decided and yet not active. Any use of the topic loads a replica.
+            let active = self.operations.loaded_keep_epoch(record.generation).unwrap_or(decided);
+            if active < epoch(&record)
+                && let Err(error) = self.apply_keep_setting(&record).await
+            {
+                let topic = record_name(&key);
+                tracing::warn!(topic, ?error, "failed to apply `keep_seconds`; will retry");
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,39 @@
+//! The set of a topic's readers.
+
+use super::repair::fnv;
+use crate::fixed::fixed_struct;
+use crate::record::Filter;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use tertulia_base::ids::SubscriptionId;
+
+/// The subscriptions of a topic. The set is versioned and always replaced as a whole [R36].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SubscriptionSet {
+    /// Incremented on every change. Version 0 means that the topic has never had a subscription.
+    pub version: u64,
+    /// The filter of each subscription, and of [`SubscriptionId::HISTORY`] if the topic keeps its
+    /// messages.
+    pub filters: BTreeMap<SubscriptionId, Filter>,
+    /// Subscriptions that are still being backfilled with older messages. If a message is not
+    /// pending for one of them on some replica, that does not prove that the subscription has
+    /// settled it.
+    pub backfilling: BTreeSet<SubscriptionId>,
+    /// The `keep_epoch` of the topic's record that `filters` reflects [F69].
+    pub keep_epoch: u64,
+}
+
+fixed_struct!(Encode for SubscriptionSet { version, filters, backfilling } except { keep_epoch });
+fixed_struct!(Encode for Filter { routing_key, attributes });
+
+/// The version and hash of a subscription set. Replicas use it to compare their sets.
+pub type SetFingerprint = (u64, u64);
+
+impl SubscriptionSet {
+    /// Returns the version and hash of the subscription set. Equal versions with different hashes
+    /// mean that two sets were decided under one version, which violates [R36].
+    #[must_use]
+    pub fn fingerprint(&self) -> SetFingerprint {
+        (self.version, fnv(self))
+    }
+}

@@ -1,0 +1,46 @@
+//! Tests a replay whose backfill takes longer than a request.
+
+use super::{MONITOR_INTERVAL, WARM_UP, set_latency};
+use crate::directed::{self, Script, TestResult, eventually, slow_tests};
+use crate::faults::Fault;
+use serde_json::json;
+use std::rc::Rc;
+use std::time::Duration;
+use tokio::time::sleep;
+
+const TOPIC: &str = "/topics/feed";
+const REPLAY: &str = "/topics/feed/subscriptions/replay";
+const MESSAGES: u64 = 6_000;
+
+slow_tests! {
+    g30_long_replay_outlasts_its_request_and_its_node: directed::run(3, MONITOR_INTERVAL, replay_slowly);
+}
+
+/// The client gives up after the first request, and the node that served it is killed.
+async fn replay_slowly(script: Rc<Script>) -> TestResult {
+    script.put(0, TOPIC, json!({ "keep_seconds": 3_600 })).await?;
+    for _ in 0..MESSAGES / 100 {
+        let request = json!({ "messages": vec![json!({ "body": "x" }); 100] });
+        script.post(0, &format!("{TOPIC}/messages"), request).await?;
+    }
+    set_latency(&script, Duration::from_millis(200)).await;
+    sleep(2 * WARM_UP).await;
+    let config = json!({ "start_at": "1970-01-01T00:00:00Z" });
+    let error = script.put(0, REPLAY, config).await.unwrap_err();
+    assert!(error.contains("Response(503"), "{error}");
+    script.inject(vec![Fault::Kill { node: 0, down_ms: 5_000 }]).await;
+    // Unlike a request for the subscription, a listing does not resume the backfill.
+    let status = async || {
+        let list = script.get(1, &format!("{TOPIC}/subscriptions")).await?;
+        Ok::<_, String>(list["items"][0]["status"].clone())
+    };
+    assert_eq!(status().await?, "starting");
+    let is_active = async || match status().await? {
+        status if status == "active" => Ok(()),
+        status => Err(format!("the subscription is {status}")),
+    };
+    eventually(Duration::from_secs(120), is_active).await?;
+    let stats = &script.get(2, REPLAY).await?["stats"];
+    assert!(stats["ready"] == MESSAGES && stats["approximate"] == false, "{stats}");
+    Ok(())
+}
