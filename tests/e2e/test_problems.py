@@ -18,6 +18,7 @@ import time
 
 from contract import operations, resolve, schema_errors
 from harness import Response, basic_auth, wait_until
+from harness.endpoint import Endpoint
 
 # Codes that this test cannot trigger, and why.
 EXEMPT_CODES = {
@@ -738,8 +739,8 @@ def check_successful_responses(client, alice):
     node = client.ok(200, "GET", "/v1/cluster", auth=alice).json["node"]
     for operation in (o for o in client.operations if o.method == "GET"):
         # check_message_management covers message ids. Event streams never finish, so they are tested in
-        # tests/integration/binary/push.rs.
-        if "{message_id}" not in operation.path and not operation.id.startswith("stream_"):
+        # tests/integration/binary/push.rs. Webhooks are disabled on this node, so check_webhooks uses another.
+        if "{message_id}" not in operation.path and not re.search("^stream_|_webhook$", operation.id):
             client.ok(200, "GET", path_of(operation, node=node), auth=alice)
     check_message_management(client, alice)
     check_move_tasks(client, alice)
@@ -895,6 +896,21 @@ def check_closed_registration_errors(client, node):
     client.ok(200, "PUT", "/v1/queues/orders", auth=admin, raw=exact, headers=json_headers)
     check_expect_continue(client, node, admin)
     return admin, lease.json["messages"][0]["receipt"]
+
+
+def check_webhooks(client, admin, endpoint):
+    link = "/v1/topics/news/subscriptions/link"
+    client.ok(201, "PUT", link, {"deliver_to": "orders"}, admin)
+    client.problem("delivers-to-queue", "PUT", f"{link}/push", {"url": endpoint.url()}, admin)
+    client.ok(204, "DELETE", link, auth=admin)
+    for path in ("/v1/queues/pushed", "/v1/topics/news/subscriptions/pushed"):
+        client.ok(201, "PUT", path, {}, admin)
+        for status in (201, 200):
+            client.ok(status, "PUT", f"{path}/push", {"url": endpoint.url()}, admin)
+        client.ok(200, "GET", f"{path}/push", auth=admin)
+        client.ok(200, "GET", path, auth=admin)
+        client.ok(204, "DELETE", f"{path}/push", auth=admin)
+        client.ok(204, "DELETE", path, auth=admin)
 
 
 def check_full_disk_errors(client, node, admin, receipt):
@@ -1083,9 +1099,11 @@ def test_every_documented_problem_code_is_triggered(sandbox):
 
     password_file = sandbox.directory / "password"
     password_file.write_text(password_for("root") + "\n")
-    node = sandbox.node(AUTH__REGISTRATION="closed", AUTH__ADMIN_USERNAME="root",
+    endpoint = Endpoint(sandbox)
+    node = sandbox.node(AUTH__REGISTRATION="closed", AUTH__ADMIN_USERNAME="root", **endpoint.settings,
                         AUTH__ADMIN_PASSWORD_FILE=password_file, HTTP__MAX_BODY_BYTES=MAX_BODY_BYTES).start()
     admin, receipt = check_closed_registration_errors(client, node)
+    check_webhooks(client, admin, endpoint)
     node.kill()
     node.settings["STORE__RESERVE_BYTES"] = shutil.disk_usage(sandbox.directory).free + (1 << 40)
     check_full_disk_errors(client, node.start(), admin, receipt)

@@ -103,7 +103,8 @@ def test_public_and_allowed_addresses_are_called_without_a_proxy(network):
 
 
 def test_certificate_must_match_the_host(network):
-    assert "certificate" in rejection(network, "/", "93.184.216.35")
+    # The error does not reveal the names in the certificate.
+    assert rejection(network, "/", "93.184.216.35") == "cannot connect to the endpoint: its certificate is for another host"
 
 
 def test_internal_address_in_the_url_opens_no_connection(network):

@@ -17,6 +17,8 @@ use hyper::header::{CONTENT_TYPE, HOST, RETRY_AFTER, USER_AGENT};
 use hyper::http::response::Parts;
 use hyper::{Request, StatusCode, Uri};
 use ipnet::IpNet;
+use rustls::CertificateError;
+use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
@@ -136,7 +138,7 @@ impl Client {
             return Err(NO_ALLOWED_ADDRESS.to_owned());
         }
         let stream = outbound::connect(&*self.net, &addresses, url, self.tls.as_ref()).await;
-        let stream = stream.map_err(|error| format!("cannot connect to the endpoint: {error}"))?;
+        let stream = stream.map_err(|error| describe_connect_error(&error))?;
         Connection::new(stream).await.map_err(|error| error.to_string())
     }
 
@@ -206,6 +208,17 @@ impl WebhookClient for Client {
                 .map_or_else(CallOutcome::Failed, |(head, _)| outcome(&head, self.clock.wall_ms()))
         })
     }
+}
+
+fn describe_connect_error(error: &io::Error) -> String {
+    let cause = match error.get_ref().and_then(|it| it.downcast_ref()) {
+        // This error lists the names in the certificate, which may be internal and of any length.
+        Some(rustls::Error::InvalidCertificate(CertificateError::NotValidForNameContext {
+            ..
+        })) => "its certificate is for another host".to_owned(),
+        _ => error.to_string(),
+    };
+    format!("cannot connect to the endpoint: {cause}")
 }
 
 fn describe(status: StatusCode) -> String {
