@@ -120,7 +120,7 @@ rules! {
     }
     /// Rules that coordinators enforce. Tests disable one of them in a process that runs complete
     /// replicas.
-    COORDINATION: 27 = {
+    COORDINATION: 28 = {
         /// A coordinator stores a tick only during the tick's deduplication window.
         TicksAreStoredInTheirWindow = "F61",
         /// A vote counts only if it comes from the node that the request was sent to.
@@ -177,6 +177,8 @@ rules! {
         DropUnknownStreams = "R40",
         /// A replica pulls the messages that it has missed before it backfills a subscription.
         BackfillsPullFirst = "F70",
+        /// A request that is in flight when its stream is deleted writes nothing.
+        DeletedStreamsAreNotWritten = "F73",
     }
     /// Rules for names, permissions and credentials. Tests disable one of them in a complete node.
     METADATA: 8 = {

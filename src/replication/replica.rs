@@ -35,6 +35,7 @@ use tertulia_base::clock::ServiceClock;
 use tertulia_base::env::Spawn;
 use tertulia_base::hlc::HlcClock;
 use tertulia_base::ids::{Generation, Incarnation, NodeId, SubscriptionId};
+use tertulia_base::rules::{Rule, rule_on};
 use tertulia_metadata::{Catalog, Layouts};
 use tertulia_protocol::op::{
     Change, OpHeader, ReplicaError, Request, Response, Seal, SettleOp, SubscriptionOp, Voter,
@@ -309,6 +310,10 @@ impl Replica {
         if changes.is_empty() {
             // A response from memory must wait until the commits behind that state are durable.
             return self.deps.store.barrier();
+        }
+        if self.bounds(generation).is_none() && rule_on(Rule::DeletedStreamsAreNotWritten) {
+            // The stream's rows are deleted only once, which may already have happened [F73].
+            return Ticket::failed();
         }
         self.repair_queue.mark_changed(generation);
         self.deps.store.submit(admission, row_ops(generation, stream, changes))

@@ -65,7 +65,9 @@ use tertulia_replication::operations::wire::{FORWARD_CALL, ForwardRequest, Forwa
 use tertulia_replication::quorum::coordinator::{Coordinator, CoordinatorDeps, StreamRef};
 use tertulia_replication::quorum::deadline::Deadline;
 use tertulia_replication::quorum::peers::{CallError, Peer, Peers, REPAIR_CALL, RemotePeer};
-use tertulia_replication::repair::{RepairRequest, RepairResponse, Repairer, SourceCompleteness};
+use tertulia_replication::repair::{
+    RepairError, RepairRequest, RepairResponse, Repairer, SourceCompleteness,
+};
 use tertulia_replication::replica::corruption::CorruptionTracker;
 use tertulia_replication::replica::stream_cell::Side;
 use tertulia_replication::replica::timers::Timers;
@@ -358,6 +360,15 @@ impl ReplicaCluster {
         put_queue(&self.0.members[node].registers, STREAM, &self.0.wrapped_key, 600).await;
     }
 
+    /// Frees the queue's name on a node and drops its rows, as the deletion task does.
+    pub async fn delete_queue_at(&self, node: usize) {
+        let Member { registers, repairer, coordinator, .. } = &self.0.members[node];
+        let free = Draft { generation: STREAM, state: RecordState::Free, value: Value::Empty };
+        registers.change(RecordKey::new(Kind::Queue, "q"), 1, free).await.unwrap();
+        repairer.drop_rows(STREAM).await.unwrap();
+        coordinator.forget(STREAM);
+    }
+
     /// Queues a repair of the stream between a node and a peer.
     pub fn queue_repair(&self, node: usize, peer: u64) {
         self.0.members[node].replica.repair_queue().push_for(NodeId(peer), STREAM);
@@ -630,8 +641,12 @@ impl ReplicaCluster {
 
     /// Repairs a node's replica from another node.
     pub async fn catch_up(&self, node: usize, from: u64) {
+        self.try_catch_up(node, from).await.unwrap();
+    }
+
+    pub async fn try_catch_up(&self, node: usize, from: u64) -> Result<(), RepairError> {
         let member = &self.0.members[node];
-        member.repairer.catch_up(&member.stream.with_new_deadline(), NodeId(from)).await.unwrap();
+        member.repairer.catch_up(&member.stream.with_new_deadline(), NodeId(from)).await
     }
 
     /// Makes a node copy the stream from other nodes, as in a layout change. Returns whether it is

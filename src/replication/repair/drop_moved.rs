@@ -120,11 +120,15 @@ impl Repairer {
             .map_err(|_| "failed to reload a queue or topic after deleting its data")
     }
 
-    /// Deletes all rows of a stream in bounded batches.
+    /// Deletes all rows of a stream that no longer has a record, in bounded batches.
     ///
     /// # Errors
     /// Returns a message for operators.
     pub async fn drop_rows(&self, stream: Generation) -> Result<(), &'static str> {
+        // A decision that still saw the record queues its commit before it releases the lock [F73].
+        if let Some(cell) = self.replica.loaded_cell(stream) {
+            cell.inspect(|_| ());
+        }
         self.remove_rows(stream, false).await
     }
 

@@ -940,6 +940,9 @@ fn queue_key(queue: &str) -> RecordKey {
 /// mistake an old record for a new one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f28_tombstones_are_collected_and_versions_keep_increasing() {
+    // A node that misses the request to collect a tombstone waits for its next full round, which
+    // runs every 40 seconds.
+    const GC_TIMEOUT: Duration = Duration::from_secs(100);
     let mut cluster = Cluster::start().await;
     cluster.register(0, "ana").await;
     let token = cluster.log_in(0, "ana").await;
@@ -972,14 +975,18 @@ async fn f28_tombstones_are_collected_and_versions_keep_increasing() {
         assert_eq!(collected, 0, "node 2 may still consider the queues live");
     }
     cluster.start_node(2).await;
-    for node in 0..3 {
-        let is_collected = async |_: &Broker| {
-            let store = cluster.node(node).replication().coordinator.replica().store();
-            let rows = store.keys(Table::Messages, Bound::Unbounded, Bound::Unbounded, 1).unwrap();
+    for (node, table) in (0..3).flat_map(|node| [(node, Table::Streams), (node, Table::Messages)]) {
+        let store = cluster.node(node).replication().coordinator.replica().store();
+        let is_empty =
+            async || store.keys(table, Bound::Unbounded, Bound::Unbounded, 1).unwrap().is_empty();
+        eventually(&format!("{table:?} is empty on node {node}"), GC_TIMEOUT, is_empty).await;
+    }
+    for (node, name) in (0..3).flat_map(|node| names.map(|name| (node, name))) {
+        let is_collected = async || {
             let catalog = cluster.node(node).registers().catalog();
-            rows.is_empty() && names.iter().all(|name| catalog.get(&queue_key(name)).is_none())
+            catalog.get(&queue_key(name)).is_none()
         };
-        cluster.eventually(node, is_collected).await;
+        eventually(&format!("{name} is collected on node {node}"), GC_TIMEOUT, is_collected).await;
     }
     cluster.stop_node(0).await;
     cluster.start_node(0).await;
