@@ -120,7 +120,7 @@ rules! {
     }
     /// Rules that coordinators enforce. Tests disable one of them in a process that runs complete
     /// replicas.
-    COORDINATION: 28 = {
+    COORDINATION: 29 = {
         /// A coordinator stores a tick only during the tick's deduplication window.
         TicksAreStoredInTheirWindow = "F61",
         /// A vote counts only if it comes from the node that the request was sent to.
@@ -152,6 +152,8 @@ rules! {
         UnhealthyNodesAreAvoided = "F38",
         /// A forwarded send whose outcome is unknown is retried only under the same message id.
         RetriedSendsKeepTheirId = "F39",
+        /// A forwarded send that reaches no majority is retried on the next replica.
+        SendsFailOver = "F72",
         /// A keyed publish is evaluated against the latest subscription set.
         KeyedPublishSeesAllReaders = "R36",
         /// A node that does not replicate a stream gives no evidence about it.

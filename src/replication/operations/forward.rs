@@ -140,10 +140,10 @@ impl Operations {
         }
     }
 
-    /// Forwards a send to the first of `nodes` that can run it. If a node does not respond, the
-    /// next one is tried only if all messages have ids or keys that stay valid for the whole
-    /// operation [F39]. In that case `may_have_been_stored` is set, because the first node may have run
-    /// the send.
+    /// Forwards a send to the first of `nodes` that can run it. If a node does not respond or reaches
+    /// no majority [F72], the next one is tried only if all messages have ids or keys that stay valid
+    /// for the whole operation [F39]. In that case `may_have_been_stored` is set, because the first
+    /// node may have stored them.
     ///
     /// # Errors
     /// Fails if none of the nodes could run the send. Another replica may still run it.
@@ -175,6 +175,13 @@ impl Operations {
             );
             let timeouts = (stream.deadline.remaining(), patience);
             match self.forward_while_healthy((node, stream), operation, timeouts).await {
+                Ok(ForwardResult::Stored(outcomes))
+                    if is_repeatable
+                        && outcomes.iter().all(|it| *it == StoreOutcome::Unknown)
+                        && rule_on(Rule::SendsFailOver) =>
+                {
+                    *may_have_been_stored = true;
+                }
                 Ok(ForwardResult::Stored(mut outcomes)) if outcomes.len() == messages.len() => {
                     // `is_local` was set by the node that ran the send. This node stores the
                     // message only if the `Store` request reaches it, so clear the flag.

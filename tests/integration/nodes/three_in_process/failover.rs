@@ -9,6 +9,7 @@ use tertulia_base::ids::{Generation, NodeId};
 use tertulia_base::limits::{OPERATION_TIMEOUT, SEND_IDS_PER_SECOND_MAX, SEND_IDS_PER_STREAM_MAX};
 use tertulia_net::health::HealthIssue;
 use tertulia_protocol::crdt::dot::{DedupKey, DedupWindow, Dot};
+use tertulia_protocol::message::envelope::Content;
 use tertulia_replication::operations::send::{Dedup, NewMessage, StoreOutcome};
 use tokio::time::timeout;
 
@@ -111,6 +112,28 @@ async fn h68_f39_send_with_generated_id_is_retried_and_stored_once() {
     let deliveries = cluster.receive_at(others[0], 10, LEASE_MS).await.unwrap();
     let dots: Vec<Dot> = deliveries.iter().map(|it| it.header.dot).collect();
     assert_eq!(dots, [id_of(&outcome).dot()]);
+}
+
+/// The dispatcher has reported no issue, as if it had only just resumed after a freeze.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn h103_f72_send_fails_over_if_dispatcher_cannot_reach_peers() {
+    let cluster = ReplicaCluster::with_nodes(4).await;
+    let (replicas, others) = cluster.replicas_and_others();
+    replicas[1..].iter().for_each(|node| cluster.cut_one_way(replicas[0], *node));
+    for node in [replicas[1], others[0]] {
+        let grouped = NewMessage::new(Content { group: Some("g".into()), ..content("one") });
+        for message in [grouped, keyed(&node.to_string(), "two")] {
+            let outcome = cluster.send_at(node, message, true).await;
+            assert!(matches!(outcome, StoreOutcome::Done { .. }), "at {node}: {outcome:?}");
+        }
+    }
+    for node in &replicas {
+        assert_eq!(cluster.count(*node).await, 4, "node {node}");
+    }
+    let without_ids = vec![NewMessage::new(content("three")); SEND_IDS_PER_SECOND_MAX + 1];
+    let outcomes = cluster.try_send_batch_at(others[0], without_ids).await;
+    assert!(outcomes.iter().all(|it| *it == StoreOutcome::Unknown), "{:?}", outcomes[0]);
+    assert_eq!(cluster.count(replicas[1]).await, 4, "a send without ids must not be retried");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

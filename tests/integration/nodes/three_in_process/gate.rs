@@ -3,7 +3,7 @@
 use crate::common::gate::{Mutant, assert_caught, assert_documented};
 use tertulia_base::rules::Rule;
 
-const MUTANTS: [Mutant; 30] = [
+const MUTANTS: [Mutant; 31] = [
     (Rule::TicksAreStoredInTheirWindow, "failover::h92_f61_tick_is_stored_only_in_its_window"),
     (Rule::OnlyReplicasVote, "r1_node_responding_in_place_of_member_has_no_vote"),
     (
@@ -42,6 +42,7 @@ const MUTANTS: [Mutant; 30] = [
     ),
     (Rule::UnhealthyNodesAreAvoided, "failover::f38_split_vote_does_not_wait_for_frozen_replica"),
     (Rule::RetriedSendsKeepTheirId, "failover::h68_f39_send_without_id_is_not_retried"),
+    (Rule::SendsFailOver, "failover::h103_f72_send_fails_over_if_dispatcher_cannot_reach_peers"),
     (
         Rule::KeyedPublishSeesAllReaders,
         "topics::r36_keyed_publish_reaches_subscription_unknown_to_coordinator",
