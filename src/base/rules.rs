@@ -120,7 +120,7 @@ rules! {
     }
     /// Rules that coordinators enforce. Tests disable one of them in a process that runs complete
     /// replicas.
-    COORDINATION: 29 = {
+    COORDINATION: 30 = {
         /// A coordinator stores a tick only during the tick's deduplication window.
         TicksAreStoredInTheirWindow = "F61",
         /// A vote counts only if it comes from the node that the request was sent to.
@@ -144,6 +144,8 @@ rules! {
         /// A send is a duplicate of the message that holds its key only if a majority stores that
         /// message.
         DuplicatesRequireMajority = "F53",
+        /// A replica that stores two conflicting messages confirms neither to its first send.
+        ContestedKeysHaveNoWinner = "F74",
         /// A dispatcher keeps delivering a message that the other replicas refuse to expire.
         RejectedExpiryIsPostponed = "F35",
         /// A forwarded receive that reaches no majority is retried on the next replica.

@@ -373,6 +373,8 @@ pub enum StoreVote {
     /// that this replica has seen from its origin. If the origin never allocated that number, the
     /// vote does not count [R14].
     KnownUpTo(u64),
+    /// Like `Known`, but repair has also stored a conflicting message [F74].
+    Contested(Hlc),
 }
 
 /// A replica's vote on leasing one message.

@@ -180,7 +180,14 @@ impl Stream {
         }
         if self.is_known(dot) {
             let Dot::Sequenced { node, incarnation, .. } = dot else {
-                return StoreVote::Known(self.first_hlc(dot).unwrap_or(header.hlc));
+                let hlc = self.first_hlc(dot).unwrap_or(header.hlc);
+                let is_contested = self.key_conflict_vote(header).is_some()
+                    && rule_on(Rule::ContestedKeysHaveNoWinner);
+                return if is_contested {
+                    StoreVote::Contested(hlc)
+                } else {
+                    StoreVote::Known(hlc)
+                };
             };
             return StoreVote::KnownUpTo(self.context.max_seq(node, incarnation));
         }

@@ -134,8 +134,13 @@ impl Operations {
             }
             Err(error) => vec![StoreOutcome::NotStored(error); messages.len()],
         };
+        let after_failover = |outcome| match outcome {
+            // Only this node has repeated the send, so the client is still racing for the key [F74].
+            StoreOutcome::Done { is_contested: true, .. } => StoreOutcome::Unknown,
+            outcome => StoreOutcome::Unknown.followed_by(outcome),
+        };
         match may_have_been_stored {
-            true => outcomes.into_iter().map(|it| StoreOutcome::Unknown.followed_by(it)).collect(),
+            true => outcomes.into_iter().map(after_failover).collect(),
             false => outcomes,
         }
     }

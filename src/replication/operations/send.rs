@@ -131,6 +131,8 @@ pub enum StoreOutcome {
         matched: usize,
         /// Whether the coordinating node's own replica has the message too.
         is_local: bool,
+        /// Whether a conflicting message is stored under the same key as well [F74].
+        is_contested: bool,
     },
     /// The message will never be delivered.
     NotStored(ReplicaError),
@@ -440,6 +442,7 @@ mod tests {
             is_duplicate: false,
             matched: 0,
             is_local: true,
+            is_contested: false,
         };
         let ascending =
             [StoreOutcome::NotStored(ReplicaError::ViewChanged), StoreOutcome::Unknown, done];

@@ -300,11 +300,14 @@ fn new_tallies<'a>(
     votes: Vec<StoreVote>,
     is_first_round: bool,
 ) -> Vec<StoreTally<'a>> {
+    let is_known = |vote| matches!(vote, StoreVote::Known(_) | StoreVote::Contested(_));
     let new = |(envelope, vote): (&Arc<Envelope>, StoreVote)| StoreTally {
         id: MessageId::from_position((envelope.header.hlc, envelope.header.dot)),
         hlc: envelope.header.hlc,
         matched: envelope.header.subscription_count(),
-        is_duplicate: matches!(vote, StoreVote::Known(_)),
+        is_duplicate: is_known(vote),
+        is_retry: is_known(vote),
+        is_contested: false,
         is_first_round,
         tally: Tally::new(stream.view.clone()),
         conflicts: BTreeMap::new(),

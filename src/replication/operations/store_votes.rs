@@ -30,6 +30,10 @@ pub(super) struct StoreTally<'a> {
     pub(super) hlc: Hlc,
     pub(super) matched: usize,
     pub(super) is_duplicate: bool,
+    /// Whether the coordinator's replica had the message before this send.
+    pub(super) is_retry: bool,
+    /// Whether a replica that also stores a conflicting message was counted.
+    pub(super) is_contested: bool,
     /// Whether this is the first round. If so, a replica that already has the message must have it
     /// from an earlier send.
     pub(super) is_first_round: bool,
@@ -49,7 +53,11 @@ impl StoreTally<'_> {
     pub(super) fn record_vote(&mut self, node: NodeId, vote: Option<&StoreVote>) {
         match vote.copied() {
             Some(StoreVote::Stored | StoreVote::KnownUpTo(_)) => self.tally.record_yes(node),
-            Some(StoreVote::Known(hlc)) => {
+            // The replica may have voted for the conflicting message too [F74]. A retry must
+            // succeed, because both messages will be delivered.
+            Some(StoreVote::Contested(_)) if !self.is_retry => self.record_no_response(node),
+            Some(vote @ (StoreVote::Known(hlc) | StoreVote::Contested(hlc))) => {
+                self.is_contested |= matches!(vote, StoreVote::Contested(_));
                 // Another replica has an earlier send of the message, which this node may have
                 // missed [G8].
                 self.is_duplicate |= self.is_first_round;
@@ -105,6 +113,7 @@ impl StoreTally<'_> {
                 is_duplicate: self.is_duplicate,
                 matched: self.matched,
                 is_local: true,
+                is_contested: self.is_contested,
             },
             Some(QuorumOutcome::NotStored) => StoreOutcome::NotStored(self.last_error),
             Some(QuorumOutcome::Unknown) | None => StoreOutcome::Unknown,
@@ -123,6 +132,14 @@ impl StoreOutcome {
             return Self::NotStored(ReplicaError::ContentConflict);
         }
         let id = MessageId::Keyed(Dot::Keyed(winner));
-        Self::Done { id, hlc, copies, is_duplicate: true, matched: 0, is_local: false }
+        Self::Done {
+            id,
+            hlc,
+            copies,
+            is_duplicate: true,
+            matched: 0,
+            is_local: false,
+            is_contested: false,
+        }
     }
 }

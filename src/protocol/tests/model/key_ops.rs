@@ -168,7 +168,7 @@ impl Operation for KeyOp {
             Self::Store(send) => {
                 let vote = store(stream, message(send), now_ms);
                 response.is_accepted = !matches!(vote, StoreVote::KeyInUse { .. });
-                response.was_known = matches!(vote, StoreVote::Known(_));
+                response.was_known = matches!(vote, StoreVote::Known(_) | StoreVote::Contested(_));
             }
             Self::Pick(receive) => {
                 if let Some(((hlc, _), _)) = stream.pick(READER, 1, now_ms).pop() {

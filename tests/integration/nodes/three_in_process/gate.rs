@@ -3,7 +3,7 @@
 use crate::common::gate::{Mutant, assert_caught, assert_documented};
 use tertulia_base::rules::Rule;
 
-const MUTANTS: [Mutant; 31] = [
+const MUTANTS: [Mutant; 32] = [
     (Rule::TicksAreStoredInTheirWindow, "failover::h92_f61_tick_is_stored_only_in_its_window"),
     (Rule::OnlyReplicasVote, "r1_node_responding_in_place_of_member_has_no_vote"),
     (
@@ -24,6 +24,7 @@ const MUTANTS: [Mutant; 31] = [
     (Rule::ReadsRequireCurrentLayout, "membership::h58_f27_browse_in_outdated_layout_fails"),
     (Rule::SendsRequireClusterTime, "key_conflicts::h63_f33_restarted_node_waits_for_cluster_time"),
     (Rule::DuplicatesRequireMajority, "key_conflicts::h85_f53_minority_message_has_no_duplicates"),
+    (Rule::ContestedKeysHaveNoWinner, "key_conflicts::h105_f74_repair_creates_no_second_winner"),
     (
         Rule::RejectedExpiryIsPostponed,
         "timing::h64_f35_message_expired_only_on_dispatcher_is_delivered",

@@ -66,6 +66,40 @@ async fn f2_conflict_with_minority_message_is_retryable() {
     assert_eq!(cluster.send_at(2, keyed("k", "two"), false).await, retryable);
 }
 
+/// A and B cannot reach each other, and each coordinates a send. C rejects their first rounds because
+/// it has a newer layout, and gets both messages through repair before their second rounds.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn h105_f74_repair_creates_no_second_winner() {
+    let cluster = ReplicaCluster::start().await;
+    let [a, b, c] = cluster.replicas_and_others().0[..] else { panic!("expected three replicas") };
+    cluster.cut(a, b);
+    cluster.advance_layout_at(c);
+    [a, b].into_iter().for_each(|node| cluster.hold_between(node, c));
+    let repair = async {
+        for node in [a, b] {
+            cluster.wait_for_response_between(node, c).await;
+            cluster.catch_up(c, node as u64).await;
+            // C cannot rule out that this node stores the other message.
+            cluster.cut_one_way(c, node);
+        }
+        for node in [a, b] {
+            cluster.advance_layout_at(node);
+            cluster.release_between(node, c);
+        }
+    };
+    let send = |node, text| cluster.coordinate_at(node, keyed("k", text));
+    let (one, two, ()) = tokio::join!(send(a, "one"), send(b, "two"), repair);
+    assert_eq!([one, two], [StoreOutcome::Unknown, StoreOutcome::Unknown]);
+
+    cluster.reconnect(c).await;
+    cluster.drop_next_response(c, a);
+    let after_failover = cluster.send_at(c, keyed("k", "two"), false).await;
+    assert_eq!(after_failover, StoreOutcome::Unknown);
+    cluster.cut_one_way(c, a);
+    let retried = cluster.send_at(c, keyed("k", "two"), false).await;
+    assert!(matches!(retried, StoreOutcome::Done { is_duplicate: true, .. }), "{retried:?}");
+}
+
 /// Returns a message that is a duplicate of any other one with the key `k`.
 fn shared(text: &str) -> NewMessage {
     NewMessage { ignores_mismatch: true, ..keyed("k", text) }
