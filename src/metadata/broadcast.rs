@@ -13,8 +13,8 @@ use tertulia_base::clock::Clock;
 use tertulia_base::cluster_clock::ClockReport;
 use tertulia_base::ids::NodeId;
 use tertulia_base::limits::{
-    BROADCAST_TIMEOUT, CHANGES_POLL_INTERVAL, COMPARE_RECORDS_INTERVAL, DIGEST_MISMATCH_GRACE,
-    PULL_RECORDS_MAX, REGISTER_CALL_TIMEOUT, REVOCATION_TIMEOUT,
+    BROADCAST_TIMEOUT, CHANGES_BATCH_MAX, CHANGES_POLL_INTERVAL, COMPARE_RECORDS_INTERVAL,
+    DIGEST_MISMATCH_GRACE, PULL_RECORDS_MAX, REGISTER_CALL_TIMEOUT, REVOCATION_TIMEOUT,
 };
 use tertulia_base::rules::{Rule, rule_on};
 use tertulia_base::tasks::Task;
@@ -229,7 +229,8 @@ impl AcceptorClient {
                 *cursor = ChangelogCursor { log_id, after: next_position };
                 continue;
             };
-            let is_caught_up = changed.is_empty();
+            // Waiting for an empty batch could take forever, if a record changes in every round trip.
+            let is_caught_up = changed.len() < CHANGES_BATCH_MAX;
             let keys = self.outdated_keys(changed);
             self.pull_records(node, keys).await?;
             *cursor = ChangelogCursor { log_id, after: next_position };

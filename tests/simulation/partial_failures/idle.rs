@@ -10,7 +10,7 @@ use serde_json::json;
 use std::rc::Rc;
 use std::time::Duration;
 use tertulia_base::rules::Rule;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 const IDLE: Duration = Duration::from_secs(10);
 /// When an unused source has expired in a healthy cluster.
@@ -28,7 +28,7 @@ slow_tests! {
         check_rule(3, hold_lease, Rule::LeasesBlockIdleExpiry, NOT_FOUND);
     g29_long_poll_survives_a_layout_change:
         directed::run_with_joiners((3, 1), MONITOR_INTERVAL, poll_during_join);
-    frequent_renewals_do_not_starve_the_sync: directed::run(3, MONITOR_INTERVAL, write_records);
+    frequent_changes_do_not_starve_the_sync: directed::run(3, MONITOR_INTERVAL, write_records);
 }
 
 async fn create(script: &Script) -> TestResult {
@@ -123,20 +123,16 @@ async fn poll_during_join(script: Rc<Script>) -> TestResult {
 async fn write_records(script: Rc<Script>) -> TestResult {
     create(&script).await?;
     set_latency(&script, Duration::from_millis(100)).await;
-    let (script, until) = (&*script, Instant::now() + EXPIRED + IDLE);
-    let write = async |number: u32| -> TestResult {
-        let path = format!("/queues/busy-{number}");
-        sleep(number * WARM_UP / 8).await;
-        script.put(0, &path, json!({})).await?;
-        for lease_seconds in (1..).take_while(|_| Instant::now() < until) {
-            let change = json!({ "lease_seconds": lease_seconds });
-            script.call(0, Method::PATCH, &path, None, Some(change)).await?;
-        }
-        Ok(())
+    let create_queue = async |number: u32| {
+        sleep(number * Duration::from_millis(100)).await;
+        script.put(0, &format!("/queues/busy-{number}"), json!({})).await
     };
-    try_join_all((0..12).map(write)).await?;
-    match script.get(0, QUEUE).await {
-        Err(error) if error.contains(NOT_FOUND) => Ok(()),
-        other => Err(format!("the queue has not expired: {other:?}")),
-    }
+    let check = async {
+        sleep(EXPIRED + IDLE / 2).await;
+        match script.get(0, QUEUE).await {
+            Err(error) if error.contains(NOT_FOUND) => Ok(()),
+            other => Err(format!("the queue has not expired: {other:?}")),
+        }
+    };
+    tokio::try_join!(try_join_all((0..360).map(create_queue)), check).map(drop)
 }
