@@ -14,6 +14,7 @@ use tertulia_base::ids::NodeId;
 use tertulia_base::rng::SystemRng;
 use tertulia_node::config::Settings;
 use tertulia_node::{Node, NodeDeps, StartError};
+use tertulia_protocol::record::{Kind, RecordKey};
 use tertulia_security::ClusterSecret;
 
 pub const ANY_PORT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
@@ -142,6 +143,16 @@ impl Cluster {
         let node =
             self.try_start_node(Some(index), &self.disks[index], self.clocks[index].clone()).await;
         self.nodes[index] = Some(node.unwrap());
+    }
+
+    /// Restarts a member, and waits until it reaches a majority. A request waits only briefly for a
+    /// connection, so it could otherwise fail on a busy machine. Does not wait until the node is
+    /// ready, because its records would then be up to date.
+    pub async fn start_and_connect(&mut self, index: usize) {
+        self.start_node(index).await;
+        let key = RecordKey::new(Kind::Queue, "unused");
+        let has_majority = async || self.node(index).registers().confirm(&key).await.is_ok();
+        eventually("the node reaches a majority", Duration::from_secs(60), has_majority).await;
     }
 
     /// Starts all nodes concurrently. A node cannot finish starting until a majority has reported

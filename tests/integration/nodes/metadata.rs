@@ -294,7 +294,7 @@ async fn f3_revocation_waits_for_offline_member() {
     let min_wait = tertulia_base::limits::RECORD_CACHE_TTL;
     assert!(started.elapsed() >= min_wait, "{:?}", started.elapsed());
     assert_eq!(cluster.authenticate(1, &token).await.err(), Some(BrokerError::Unauthenticated));
-    cluster.start_node(2).await;
+    cluster.start_and_connect(2).await;
     // Node 2 has the session cached and missed the logout, so it must query the acceptors before
     // trusting its cache.
     assert_eq!(cluster.authenticate(2, &token).await.err(), Some(BrokerError::Unauthenticated));
@@ -350,7 +350,7 @@ async fn g11_password_change_completes_in_time_with_offline_member() {
     let started = std::time::Instant::now();
     cluster.broker(0).access.update_user(&caller, "ana", patch, None).await.unwrap();
     assert!(started.elapsed() < OPERATION_TIMEOUT, "{:?}", started.elapsed());
-    cluster.start_node(2).await;
+    cluster.start_and_connect(2).await;
     // Node 2 has the old password cached, so it must query the acceptors before trusting its cache.
     for node in [2, 1, 0] {
         assert_eq!(
@@ -426,7 +426,7 @@ async fn r42_returning_node_does_not_honor_a_revoked_pattern_grant() {
         .delete_pattern_grant(&ana, "me", &pattern, "eva", None)
         .await
         .unwrap();
-    cluster.start_node(2).await;
+    cluster.start_and_connect(2).await;
     let error = cluster.broker(2).objects.get_queue(&eva, "q").await.err();
     assert!(matches!(error, Some(BrokerError::Forbidden { .. })), "{error:?}");
 }
@@ -452,7 +452,7 @@ async fn r41_returning_node_finds_queues_created_while_it_was_offline() {
                 .await
                 .unwrap();
         }
-        cluster.start_node(2).await;
+        cluster.start_and_connect(2).await;
         cluster.send_as(2, &caller, &format!("q{round}-7")).await.unwrap();
     }
     let catalog = cluster.node(2).registers().catalog().clone();
@@ -487,7 +487,7 @@ async fn r41_revocation_by_id_queries_other_nodes() {
         }
         let session =
             cluster.broker(1).access.log_in("ana", PASSWORD, options, LOCALHOST).await.unwrap();
-        cluster.start_node(2).await;
+        cluster.start_and_connect(2).await;
         let (key, api_key) = keys.swap_remove(7);
         let ids = (api_key.id.to_string(), session.session.id.to_string());
         let results = tokio::join!(
@@ -518,7 +518,7 @@ async fn r41_revoking_all_credentials_covers_unknown_ones() {
     let (key, _) =
         cluster.broker(0).access.create_api_key(&caller, "ci", None, None).await.unwrap();
     let session = cluster.log_in(1, "ana").await;
-    cluster.start_node(2).await;
+    cluster.start_and_connect(2).await;
     cluster.broker(2).access.delete_all_api_keys(&caller, "ana").await.unwrap();
     cluster.broker(2).access.delete_all_sessions(&caller, "ana").await.unwrap();
     for node in 0..3 {
@@ -556,7 +556,7 @@ async fn r41_returning_node_accepts_receipts_issued_elsewhere() {
     let source = Source::Queue(jobs);
     let deliveries =
         cluster.broker(0).messages.receive(&caller, source, request, || {}).await.unwrap();
-    cluster.start_node(2).await;
+    cluster.start_and_connect(2).await;
     let broker = cluster.broker(2);
     let ack = Settlement::new(deliveries[0].receipt.clone().unwrap(), Action::Ack);
     let (settled, message) = tokio::join!(
@@ -595,7 +595,7 @@ async fn r41_returning_node_does_not_reject_based_on_stale_records() {
     let changed =
         cluster.broker(0).objects.update_queue(&caller, jobs, lease(7), None).await.unwrap();
     let tag = etag(&changed.record);
-    cluster.start_node(2).await;
+    cluster.start_and_connect(2).await;
     let broker = cluster.broker(2);
     let update = broker.objects.update_queue(&caller, jobs, lease(8), Some(&tag));
     let results = tokio::join!(
@@ -703,7 +703,7 @@ async fn r41_registering_at_returning_node_does_not_grant_admin() {
     let caller = cluster.authenticate(0, &cluster.log_in(0, root).await).await.unwrap();
     // Give node 2 many records to catch up on.
     cluster.create_many_queues(&caller).await;
-    cluster.start_node(2).await;
+    cluster.start_and_connect(2).await;
     for n in 0..4 {
         cluster.register(2, &format!("mallory{n}")).await;
     }
@@ -989,7 +989,7 @@ async fn f28_tombstones_are_collected_and_versions_keep_increasing() {
         eventually(&format!("{name} is collected on node {node}"), GC_TIMEOUT, is_collected).await;
     }
     cluster.stop_node(0).await;
-    cluster.start_node(0).await;
+    cluster.start_and_connect(0).await;
     for (node, name) in names.into_iter().enumerate() {
         let caller = cluster.authenticate(node, &token).await.unwrap();
         let (is_new, _) = cluster

@@ -161,7 +161,7 @@ async fn r4_f14_node_restored_from_old_backup_does_not_vote() {
     let result = cluster.try_start_node(Some(2), &FaultDisk::with_image(backup), clock).await;
     assert!(matches!(result, Err(StartError::StaleData { node }) if node == cluster.ids[2]));
     // The up-to-date data directory still works.
-    cluster.start_node(2).await;
+    cluster.start_and_connect(2).await;
     cluster.wait_for_peers(cluster.node(2)).await;
     let outcome = cluster.send(2, "one", true).await;
     assert!(matches!(outcome, StoreOutcome::Done { copies: 3, .. }), "{outcome:?}");

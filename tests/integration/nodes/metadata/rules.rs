@@ -125,7 +125,7 @@ async fn r39_h48_recreated_queue_does_not_inherit_old_messages() {
         cluster.broker(1).objects.put_queue(&caller, "q", QueueChange::default()).await.unwrap().1;
     // All data is keyed by generation.
     assert_ne!(new.record.generation, old.record.generation);
-    cluster.start_node(2).await;
+    cluster.start_and_connect(2).await;
     cluster.wait_for_peers(cluster.node(2)).await;
     let caller = cluster.authenticate(2, &token).await.unwrap();
     let request = ReceiveRequest { max_messages: 10, wait_seconds: 2, ..Default::default() };
@@ -279,7 +279,7 @@ async fn returning_node_syncs_ownership_before_deleting_user() {
     }
     let eva = cluster.authenticate(0, &token).await.unwrap();
     cluster.broker(0).objects.put_queue(&eva, jobs, QueueChange::default()).await.unwrap();
-    cluster.start_node(2).await;
+    cluster.start_and_connect(2).await;
     let deleted =
         cluster.broker(2).objects.delete_user(&eva, "me", OwnershipPolicy::Fail, None).await;
     assert_eq!(deleted, Err(BrokerError::UserOwnsResources { count: 1 }));
