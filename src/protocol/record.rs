@@ -152,10 +152,18 @@ impl Record {
         }
     }
 
-    /// Returns `idle_seconds`, if this is a live or sealed queue or subscription that has it set.
+    /// Returns whether this is a live subscription whose creation is not complete.
+    #[must_use]
+    pub fn is_starting(&self) -> bool {
+        self.subscription().is_some_and(|it| it.phase == Phase::Starting)
+    }
+
+    /// Returns `idle_seconds`, if this is a live or sealed queue or subscription that can expire.
     #[must_use]
     pub fn idle_seconds(&self) -> Option<u64> {
         let seconds = match &self.value {
+            // Messages must also be able to wait for a webhook that is suspended.
+            _ if self.webhook().is_some() => 0,
             Value::Queue(queue) => queue.config.idle_seconds,
             Value::Subscription(subscription) => subscription.config.idle_seconds,
             _ => 0,

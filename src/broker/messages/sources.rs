@@ -5,6 +5,7 @@ use crate::access::permissions::{parse_queue_name, permission_name};
 use crate::object::Object as _;
 use crate::objects::subscriptions::subscription_keys;
 use crate::{BrokerError, BrokerResult, Caller};
+use futures_util::FutureExt as _;
 use tertulia_base::ids::{SubscriptionId, UserId};
 use tertulia_base::names::{QueueName, TopicName};
 use tertulia_base::rules::{Rule, rule_on};
@@ -159,9 +160,14 @@ impl Messaging {
         source: Source<'_>,
         permission: Permission,
     ) -> BrokerResult<SourceInfo> {
-        self.records
-            .look_up(&source.keys()?, || self.resolve_locally(caller, source, permission))
-            .await
+        let resolve = || self.resolve_locally(caller, source, permission);
+        let info = self.records.look_up(&source.keys()?, resolve).await?;
+        // A starting subscription is still gaining messages, which a purge or a listing would miss.
+        let key = source.record_key();
+        match self.catalog.live(&key).filter(|it| it.is_starting()) {
+            Some(record) => self.objects.ensure_active(&key, record).boxed().await.and(resolve()),
+            None => Ok(info),
+        }
     }
 
     /// Resolves a source for a receive, if the caller's credential and permission are still

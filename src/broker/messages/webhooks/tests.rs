@@ -148,6 +148,17 @@ async fn revoking_the_api_key_suspends_its_webhook() {
     assert!(it.suspension().await.is_some_and(|it| it.contains("API key")));
 }
 
+#[tokio::test]
+async fn queue_cannot_expire_while_it_has_a_webhook() {
+    let it = Fixture::new().await;
+    let change = QueueChange { idle_seconds: Some(10), ..QueueChange::default() };
+    it.broker.objects.update_queue(&it.ana, "q", change, None).await.unwrap();
+    it.put(&it.ana, "good").await.unwrap();
+    assert!(it.broker.messages.catalog.temporary_sources().is_empty());
+    it.broker.messages.delete_webhook(&it.ana, QUEUE).await.unwrap();
+    assert_eq!(it.broker.messages.catalog.temporary_sources().len(), 1);
+}
+
 #[test]
 fn audit_detail_has_only_the_host_of_the_url() {
     let host = |url| request(url).audit_detail().split(' ').next().unwrap().to_owned();

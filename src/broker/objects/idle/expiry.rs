@@ -184,8 +184,10 @@ impl Objects {
     }
 }
 
+/// Returns whether the queue or subscription delivers nothing for now.
 fn is_paused(record: &Record) -> bool {
-    record.queue().is_some_and(|it| it.config.paused)
+    record.is_starting()
+        || record.queue().is_some_and(|it| it.config.paused)
         || record.subscription().is_some_and(|it| it.config.paused)
 }
 

@@ -412,7 +412,7 @@ async fn any_request_activates_starting_subscription() {
     let (broker, _, ana, eva) = setup().await;
     put(&broker, &eva, "a", &defaults()).await;
     let phase = || broker.records.catalog.get(&key("a")).unwrap().subscription().unwrap().phase;
-    for case in 0..4 {
+    for case in 0..5 {
         force_state(&broker, "a", RecordState::Live, Phase::Starting).await;
         assert_eq!(broker.records.catalog.starting_subscriptions().len(), 1);
         match case {
@@ -428,6 +428,10 @@ async fn any_request_activates_starting_subscription() {
                         .await
                         .unwrap(),
                 );
+            }
+            3 => {
+                let source = crate::Source::Subscription { topic: "news", name: "a" };
+                broker.messages.purge(&eva, source).await.unwrap();
             }
             _ => drop(broker.objects.finish_deletions().await),
         }
