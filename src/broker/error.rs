@@ -123,7 +123,7 @@ pub enum BrokerError {
     )]
     LeaseLost,
     #[error(
-        "the queue or topic still has messages (including leased ones); consume or purge them first"
+        "the queue or topic still has messages (including leased ones); consume or purge them first, and set `keep_seconds` to 0 on a topic that keeps them"
     )]
     NotEmpty,
     #[error(
@@ -178,7 +178,7 @@ pub enum BrokerError {
         /// The maximum size, in bytes.
         limit: i32,
     },
-    #[error("the subscription delivers to a queue; receive from the queue named in `deliver_to`")]
+    #[error("the subscription delivers to a queue; use the queue named in `deliver_to` instead")]
     DeliversToQueue,
     /// No subscription matches the message, and the publisher required a match.
     #[error(

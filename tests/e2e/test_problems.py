@@ -357,7 +357,8 @@ def check_permissions(client, alice, bob, carol):
             client.problem(code, method, path_of(operation), value, alice)
         if needs_permission and (operation.can_return("queue-not-found") or operation.can_return("topic-not-found")):
             client.problem("forbidden", method, path_of(operation), value, carol)
-        if operation.can_return("not-owner"):
+        # Only a change of `idle_seconds` requires the owner of a queue.
+        if operation.can_return("not-owner") and operation.id != "update_queue":
             client.problem("not-owner", method, path_of(operation), value, bob)
             client.problem("not-owner", method, path_of(operation), value, carol)
         if operation.path.startswith("/v1/users/{username}") or operation.id == "list_users":

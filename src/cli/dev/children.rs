@@ -95,10 +95,12 @@ fn spawn_node(binary: &Path, node: &NodeDir) -> anyhow::Result<Child> {
     let mut command = Command::new(binary);
     command.arg("serve").arg(serve::UNTIL_STDIN_CLOSES);
     // Do not pass settings on from the environment. They would apply to every node started here,
-    // but not to a node that is later restarted by hand.
+    // but not to a node that is later restarted by hand. That is harmless for these two sections.
+    let is_kept =
+        |name: &str| name.starts_with("TERTULIA_LOG__") || name.starts_with("TERTULIA_WEBHOOKS__");
     for (name, _) in std::env::vars_os() {
         let text = name.to_string_lossy();
-        if text.starts_with("TERTULIA_") && !text.starts_with("TERTULIA_LOG__") {
+        if text.starts_with("TERTULIA_") && !is_kept(&text) {
             command.env_remove(&name);
         }
     }

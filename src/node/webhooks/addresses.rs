@@ -45,11 +45,12 @@ fn destination(address: IpAddr) -> IpAddr {
 
 /// Returns whether an address is in `allow`, or is public and not one of the cluster's `own`.
 pub(super) fn is_allowed(address: IpAddr, allow: &[IpNet], own: &[IpAddr]) -> bool {
+    let is_listed = allow.iter().any(|it| it.contains(&address.to_canonical()));
     let address = destination(address);
-    let is_in = |networks: &[IpNet]| networks.iter().any(|it| it.contains(&address));
+    let is_special = SPECIAL_NETWORKS.iter().any(|it| it.contains(&address));
     let is_global = !matches!(address, IpAddr::V6(v6) if v6.segments()[0] >> 13 != 1);
     let is_own = own.iter().any(|it| destination(*it) == address);
-    is_in(allow) || (is_global && !is_in(&SPECIAL_NETWORKS) && !is_own)
+    is_listed || (is_global && !is_special && !is_own)
 }
 
 /// Parses the URL of an endpoint. An error never quotes it, because it may contain a token.
@@ -105,7 +106,7 @@ mod tests {
     fn allow_list_opens_only_its_networks() {
         let allow = ["10.1.0.0/16", "9.9.9.9/32"];
         assert!(["10.1.2.3", "::ffff:10.1.2.3", "9.9.9.9"].iter().all(|it| check(it, &allow)));
-        assert!(!check("10.2.0.1", &allow) && !check("127.0.0.1", &allow));
+        assert!(!["10.2.0.1", "127.0.0.1", "64:ff9b::10.1.2.3"].iter().any(|it| check(it, &allow)));
     }
 
     #[test]

@@ -89,15 +89,17 @@ impl Client {
         let request = self.sign(call, &url, body)?;
         let exchange = async {
             // The server may have closed an idle connection, which says nothing about its health.
-            if let Some(mut connection) = self.pool.take(&host_port)
-                && let Ok(response) = connection.send(request.clone()).await
-            {
-                return Ok((connection, response));
+            if let Some(mut connection) = self.pool.take(&host_port) {
+                match connection.send(request.clone()).await {
+                    Ok(response) => return Ok((connection, response)),
+                    Err(error) if error.is_parse() => return Err(describe_http_error(&error)),
+                    Err(_) => {}
+                }
             }
             let mut connection = self.connect(call.user, &url).await?;
             match connection.send(request).await {
                 Ok(response) => Ok((connection, response)),
-                Err(error) => Err(format!("the endpoint sent no valid HTTP response: {error}")),
+                Err(error) => Err(describe_http_error(&error)),
             }
         };
         let too_slow =
@@ -216,9 +218,17 @@ fn describe_connect_error(error: &io::Error) -> String {
         Some(rustls::Error::InvalidCertificate(CertificateError::NotValidForNameContext {
             ..
         })) => "its certificate is for another host".to_owned(),
+        Some(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {
+            "its certificate is not trusted; use one from a public CA, or have the operator add its \
+             CA to `webhooks.ca_file`".to_owned()
+        }
         _ => error.to_string(),
     };
     format!("cannot connect to the endpoint: {cause}")
+}
+
+fn describe_http_error(error: &hyper::Error) -> String {
+    format!("the endpoint sent no valid HTTP response: {error}")
 }
 
 fn describe(status: StatusCode) -> String {

@@ -159,7 +159,7 @@ fn apply<C: Change>(change: &C, mut config: C::Config) -> Result<C::Config, Vec<
                     // The error names a field that the request contains.
                     field: if change.get(lower_tag).is_some() { lower } else { upper },
                     code: "range",
-                    message: format!("`{lower}` ({low}) must not exceed `{upper}` ({high})"),
+                    message: format!("`{lower}` ({low}) must not exceed `{upper}` ({high}); lower the first or raise the second"),
                 }),
                 _ => None,
             }

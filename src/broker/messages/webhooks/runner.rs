@@ -262,7 +262,7 @@ impl Run {
                 source = key_name(&self.key),
                 reason,
                 failures,
-                "a webhook keeps failing"
+                "a webhook is not delivering messages"
             );
         }
         Some(failures)
