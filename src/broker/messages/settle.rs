@@ -96,8 +96,7 @@ impl Messaging {
         source: Source<'_>,
         settlements: Vec<Settlement>,
     ) -> BrokerResult<Vec<SettleStatus>> {
-        let resolve = || self.resolve_locally(caller, source, permission);
-        let mut info = self.use_source(source, resolve).await?;
+        let mut info = self.resolve_for_use(caller, source, permission).await?;
         check_batch(&settlements)?;
         let mut receipts = self.check_receipts(&info, &settlements);
         let is_stale = |it: &Result<Receipt, SettleStatus>| matches!(it, Err(SettleStatus::Lost));

@@ -182,8 +182,18 @@ impl Messaging {
         self.use_source(source, || self.recheck_consumer(caller, source)).await
     }
 
+    /// Like [`Self::resolve_source`], but the request counts as a use of the source.
+    pub(super) async fn resolve_for_use(
+        &self,
+        caller: &Caller,
+        source: Source<'_>,
+        permission: Permission,
+    ) -> BrokerResult<SourceInfo> {
+        self.use_source(source, || self.resolve_locally(caller, source, permission)).await
+    }
+
     /// Resolves a source with `resolve`, for a request that keeps it from expiring [F66].
-    pub(super) async fn use_source(
+    async fn use_source(
         &self,
         source: Source<'_>,
         resolve: impl Fn() -> BrokerResult<SourceInfo> + Send + Sync,
@@ -211,7 +221,7 @@ impl Messaging {
         self.resolve_locally(caller, source, Permission::Receive)
     }
 
-    pub(super) fn resolve_locally(
+    fn resolve_locally(
         &self,
         caller: &Caller,
         source: Source<'_>,

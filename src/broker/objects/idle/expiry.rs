@@ -5,8 +5,7 @@
 
 use super::{USE_CHECK_INTERVAL, renewal_interval_ms};
 use crate::audit::{AuditOutcome, log_node_action};
-use crate::messages::links::DeadLetterRoute;
-use crate::objects::{Objects, key_name};
+use crate::objects::{Objects, key_name, optional_queue_key};
 use crate::{BrokerError, BrokerResult, Outcome, map_change_error};
 use futures_util::FutureExt as _;
 use futures_util::future::join_all;
@@ -144,8 +143,9 @@ impl Objects {
             let queues = self.catalog.queues_of(owner).into_iter().map(|(_, record)| record);
             let subscriptions = self.catalog.subscriptions_owned_by(owner).into_iter();
             let sources = queues.chain(subscriptions.map(|(_, record)| record));
-            let routes = sources.filter_map(|it| DeadLetterRoute::of(&self.catalog, &it));
-            needed.extend(routes.map(|route| route.target.generation));
+            let targets = sources.filter_map(|it| self.catalog.live(&dead_letter_queue_key(&it)?));
+            let is_own = |it: &Arc<Record>| it.queue().is_some_and(|queue| queue.owner == owner);
+            needed.extend(targets.filter(is_own).map(|it| it.generation));
         }
         needed
     }
@@ -185,6 +185,14 @@ impl Objects {
 }
 
 /// Returns whether the queue or subscription delivers nothing for now.
+fn dead_letter_queue_key(source: &Record) -> Option<RecordKey> {
+    let name = match source.queue() {
+        Some(queue) => &queue.config.dead_letter_queue,
+        None => &source.subscription()?.config.dead_letter_queue,
+    };
+    optional_queue_key(name.as_deref())
+}
+
 fn is_paused(record: &Record) -> bool {
     record.is_starting()
         || record.queue().is_some_and(|it| it.config.paused)
