@@ -35,6 +35,9 @@ async fn h67_f38_operations_avoid_dispatcher_without_quorum() {
         assert!(matches!(outcome, StoreOutcome::Done { .. }), "at {node}: {outcome:?}");
     }
     assert_eq!(cluster.receive_at(c, 10, LEASE_MS).await.unwrap().len(), 2);
+    // These messages get no ids, so they must reach a working dispatcher on the first attempt.
+    let grouped = NewMessage::new(Content { group: Some("g".into()), ..content("two") });
+    cluster.send_batch_at(c, vec![grouped; SEND_IDS_PER_SECOND_MAX + 1]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
