@@ -35,6 +35,10 @@ def test_set_edit_and_delete_a_webhook(sandbox, open_tab):
     standardwebhooks.Webhook(secret).verify(request.body, request.headers)
     tab.expect_text(endpoint.url("/orders"), "Active")
     assert secret not in tab.page.content()
+    tab.open_dialog("Delete")
+    api("DELETE", "queues/orders/push")
+    tab.submit_expecting_error("Delete", "This webhook no longer exists.")
+    tab.close_dialog("Cancel")
 
     key, push = api("POST", "api-keys", {"name": "deploy"}), "topics/news/subscriptions/all/push"
     node.bearer(key["secret"]).expect(201, "PUT", f"/v1/{push}", {"url": endpoint.url("/" + "long" * 40)})
@@ -46,5 +50,14 @@ def test_set_edit_and_delete_a_webhook(sandbox, open_tab):
     tab.submit("Delete", "Deleted the webhook.")
     tab.expect_text("No webhook")
     assert api.status(push) == 404
+
+    tab.page.close()
+    node.stop()
+    node.settings["WEBHOOKS__ENABLED"] = "false"
+    tab = open_tab(node=node.start())
+    tab.use_session(api, "queues/orders", "orders")
+    tab.select_tab("Webhook")
+    tab.open_dialog("Set webhook", {"URL": endpoint.url("/orders")})
+    tab.submit_expecting_error("Save", "Webhooks are disabled.")
     # The page would log errors once its node has stopped.
     tab.page.close()

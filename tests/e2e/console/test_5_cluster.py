@@ -302,7 +302,8 @@ def test_restart_with_full_disks_and_closed_registration(tab, api, cluster):
 
 def test_every_error_message_was_displayed(seen_errors):
     """Every API error code either has a message that some test displayed, or is listed as unreachable."""
-    messages = dict(re.findall(r'"problem\.([\w-]+)": \[\s*"(.*?)"', (CONSOLE_DIR / "texts-common.js").read_text()))
+    texts = "".join(it.read_text() for it in CONSOLE_DIR.glob("texts-*.js"))
+    messages = dict(re.findall(r'"problem\.([\w-]+)": \[\s*"(.*?)"', texts))
     codes = set(re.findall(r'^    [A-Z_]+ = "([\w-]+)"', (ROOT / "src/api/codes.rs").read_text(), re.M))
     untranslated = codes - messages.keys()
     mismatched = untranslated ^ UNREACHABLE_CODES.keys()
