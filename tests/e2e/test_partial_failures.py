@@ -223,7 +223,8 @@ def test_replica_catches_up_over_a_thin_link(sandbox):
     # The transfer takes about 13 s, which is longer than the timeout of a call.
     bodies = random_bodies(100, 8192)
     send(first, bodies)
-    wait_for_problem(first, f"{victim_id} .*is unreachable")
+    # The send's own call waits briefly for the victim. If it got through, there would be nothing to repair.
+    wait_until("gossip has lost the victim", lambda: member(first, victim_id)["state"] == "dead", RECOVERY_TIMEOUT_SECONDS)
     for peer in first, second:
         faults.proxies[victim, peer].rate = 64_000
     victim.start()
