@@ -153,7 +153,8 @@ fn check(session: &Session, (source, start_ms): Replay, published: &[Published],
         let violation = match position {
             None if is_match && is_due => "replay_missed",
             Some(_) if !is_match || is_early => "replay_unexpected",
-            Some(_) if ids.len() > 1 => "replay_repeated",
+            // A clock step can end the deduplication window between a publish and its retry.
+            Some(_) if is_timed && ids.len() > 1 => "replay_repeated",
             Some(position) if is_timed && position < *last_position => "out_of_order",
             _ => {
                 *last_position = position.unwrap_or(*last_position);
