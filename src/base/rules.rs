@@ -268,6 +268,11 @@ rules! {
         /// A subscription set ignores a `keep_seconds` that is older than the one it reflects.
         KeepEpochsOnlyIncrease = "F69",
     }
+    /// Rules for retention. Its unit test runs with and without the rule.
+    RETENTION: 1 = {
+        /// A replica restarts a message's retention by its own clock, not by the coordinator's.
+        RetentionRestartsNow = "F75",
+    }
     /// Rules for rotating the cluster secret. A simulated cluster runs with and without the rule.
     ROTATION: 2 = {
         /// Keys are rewrapped only while all members report the same first secret.

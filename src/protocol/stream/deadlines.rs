@@ -7,6 +7,7 @@ use crate::lease::Attempt;
 use crate::message::envelope::StoredMessage;
 use crate::time::{ClockOffset, Moment};
 use tertulia_base::ids::SubscriptionId;
+use tertulia_base::rules::{Rule, rule_on};
 
 impl Stream {
     /// Updates the offset between the cluster clock and the service clock. Recomputes all timers if
@@ -141,9 +142,12 @@ impl Reader {
     }
 
     /// Sets `changed_ms` of a message's next lease state to the time of its latest change on the
-    /// local service clock.
+    /// local service clock. A new change happens now, even if its coordinator's clock is behind [F75].
     pub(super) fn with_change_time(&self, next: Attempt, now_ms: u64) -> Attempt {
-        self.with_change_time_from(next, 0, now_ms)
+        self.with_change_time_from(next, |wall_ms| match rule_on(Rule::RetentionRestartsNow) {
+            true => Moment::now(wall_ms, now_ms),
+            false => Moment::from_past(wall_ms, now_ms, self.offset),
+        })
     }
 
     /// Converts a lease state for sending to other replicas by translating `changed_ms` to cluster
@@ -155,16 +159,19 @@ impl Reader {
 
     /// Reverses [`Self::export_attempt`].
     pub(super) fn import_attempt(&self, remote: Attempt, now_ms: u64) -> Attempt {
-        self.with_change_time_from(remote, u64::try_from(remote.changed_ms).unwrap_or(0), now_ms)
+        let from_ms = u64::try_from(remote.changed_ms).unwrap_or(0);
+        self.with_change_time_from(remote, |it| {
+            Moment::from_replica(it, from_ms, now_ms, self.offset)
+        })
     }
 
-    fn with_change_time_from(&self, next: Attempt, remote_ms: u64, now_ms: u64) -> Attempt {
+    /// `locate` converts the cluster time of a change that this replica does not know yet.
+    fn with_change_time_from(&self, next: Attempt, locate: impl FnOnce(u64) -> Moment) -> Attempt {
         let Some(Moment { wall_ms, .. }) = next.last_change() else { return next };
         let last =
             self.attempts.get(&next.position.1).and_then(|entry| entry.attempt.last_change());
         let unchanged = last.filter(|last| last.wall_ms == wall_ms);
-        let changed_at = unchanged
-            .unwrap_or_else(|| Moment::from_replica(wall_ms, remote_ms, now_ms, self.offset));
+        let changed_at = unchanged.unwrap_or_else(|| locate(wall_ms));
         Attempt { changed_ms: changed_at.service_ms, ..next }
     }
 }

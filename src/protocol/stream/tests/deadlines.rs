@@ -135,6 +135,23 @@ fn f11_clock_step_never_shortens_retention() {
 }
 
 #[test]
+fn h106_f75_retry_through_node_with_slow_clock_does_not_expire_the_message() {
+    use crate::op::{Purpose, SettleAction};
+    use tertulia_base::rules::{Rule, without};
+    let run = || {
+        let mut replica = replica_with(message_header(DOT, SENT_MS));
+        let position = (message_header(DOT, SENT_MS).hlc, DOT);
+        let lease = replica.lease(Q, vec![position], Purpose::Move, 1_000, 50)[0];
+        replica.state_at(60, 60);
+        let from_ms = SENT_MS - 900 * HOUR_MS;
+        replica.settle(lease, SettleAction::Reschedule { from_ms, delay_ms: 0 }, 60);
+        replica.retained_until_ms(HOUR_MS)
+    };
+    assert_eq!(run(), HOUR_MS + 60);
+    assert_eq!(without(Rule::RetentionRestartsNow, run), 0);
+}
+
+#[test]
 fn remotely_leased_message_is_deferred_then_picked() {
     let mut replica = TestReplica::new();
     let (first, second) = (replica.send(1), replica.send(2));
