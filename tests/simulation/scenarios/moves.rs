@@ -6,7 +6,7 @@ use crate::common::reply::Reply;
 use crate::sometimes;
 use hyper::Method;
 use serde_json::{Value, json};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 /// This queue's dead letters go to [`RIGHT`], from which a redrive returns them.
@@ -59,8 +59,13 @@ pub(super) async fn run([mut sender, mut consumer, mut mover]: [Session; 3]) {
         };
         let Some(acked_ms) = *acked_ms else { continue };
         let may_be_in_both = interrupted.iter().any(|it| it.start < acked_ms && sent_ms < it.end);
-        let redelivery =
-            log.deliveries.iter().find(|it| it.body == body && it.started_ms > acked_ms);
+        let mut copies = log.deliveries.iter().filter(|it| it.body == body);
+        // With wrong clocks, a send that a node retries may be stored as two messages.
+        let uuids: BTreeSet<_> = copies.clone().map(|it| &it.uuid).collect();
+        if uuids.len() > 1 && !consumer.has_accurate_clocks() {
+            continue;
+        }
+        let redelivery = copies.find(|it| it.started_ms > acked_ms);
         if let Some(Delivery { source, started_ms, .. }) = redelivery.filter(|_| !may_be_in_both) {
             let details = format!(
                 "{body} was acknowledged at {acked_ms} ms, but delivered from {source} at {started_ms} ms"
