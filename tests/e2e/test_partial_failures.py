@@ -218,13 +218,13 @@ def test_replica_catches_up_over_a_thin_link(sandbox):
     faults = Faults(cluster.nodes, proxied=True)
     first, second, victim = cluster.start().nodes
     first.register("alice").expect(201, "PUT", "/v1/queues/q", {})
-    victim_id = status(victim)["node"]
     victim.kill()
     # The transfer takes about 13 s, which is longer than the timeout of a call.
     bodies = random_bodies(100, 8192)
     send(first, bodies)
-    # The send's own call waits briefly for the victim. If it got through, there would be nothing to repair.
-    wait_until("gossip has lost the victim", lambda: member(first, victim_id)["state"] == "dead", RECOVERY_TIMEOUT_SECONDS)
+    # The coordinator's own call waits briefly for the victim. If it got through, there would be nothing to repair.
+    first.kill()
+    first.start()
     for peer in first, second:
         faults.proxies[victim, peer].rate = 64_000
     victim.start()
