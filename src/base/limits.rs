@@ -434,7 +434,7 @@ pub const PULL_MESSAGES_MAX: usize = 512;
 /// `tertulia_requests_coalesced_total`.
 pub const COALESCED_MESSAGES_MAX: usize = 256;
 /// Maximum time that a coalesced batch waits for the previous batch to be decided.
-pub const COALESCE_WAIT_MAX: Duration = Duration::from_millis(50);
+pub const COALESCE_WAIT_MAX: Duration = Duration::from_millis(20);
 /// Maximum number of messages batched into one call to a replica. One send is always allowed.
 pub const PEER_BATCH_MESSAGES_MAX: usize = 512;
 /// Maximum total size of the messages batched into one call to a replica.

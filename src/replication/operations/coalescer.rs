@@ -1,19 +1,32 @@
 //! Coalesces concurrent requests on one stream into a single decision and quorum round.
 //!
-//! A request runs immediately and alone if a permit is free. While two batches are in flight,
-//! further requests queue up, and run as one batch when either finishes. `quorum::batching` does
-//! the same for RPC calls, one layer down.
+//! A round costs several times as much CPU time as a request. Two requests of a lane may still run
+//! immediately and alone, so a light load never waits. Further requests queue up, and a task runs
+//! them in batches, one at a time, until the queue stays empty.
+//!
+//! Clients that got their responses together send their next requests almost together. After a
+//! batch, the task therefore waits for them, but no longer than that batch took. Otherwise the
+//! first ones to arrive would take a round of their own.
+//!
+//! `quorum::batching` merges the calls of different rounds to one replica, one layer down.
 
 use crate::quorum::coordinator::StreamRef;
 use futures_util::future::BoxFuture;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use tertulia_base::env::{Spawn, spawn_from_drop};
+use std::time::Duration;
+use tertulia_base::env::Spawn;
 use tertulia_base::limits::{COALESCE_WAIT_MAX, COALESCED_MESSAGES_MAX, INLINE_WORK_BYTES_MAX};
 use tokio::sync::oneshot;
+use tokio::time::{Instant, timeout};
 
-/// Maximum number of batches in flight per lane: one being committed and one waiting for the disks.
-const IN_FLIGHT_MAX: usize = 2;
+/// Maximum number of requests per lane that run alone: one being committed and one waiting for the
+/// disks.
+const ALONE_MAX: usize = 2;
+/// The batch size beyond which waiting for more requests saves little.
+const GATHER_REQUESTS_MAX: usize = 64;
+/// The longest wait for more requests.
+const GATHER_WAIT_MAX: Duration = Duration::from_millis(5);
 
 /// A request and the channel for its outcome.
 pub(super) type QueuedRequest<R> = (R, oneshot::Sender<<R as Coalesce>::Outcome>);
@@ -36,12 +49,17 @@ pub(super) trait Coalesce: Sized + Send + 'static {
 }
 
 struct LaneState<R: Coalesce> {
-    in_flight: usize,
+    /// The number of requests that are running alone.
+    alone: usize,
+    /// Whether a task is running the queued requests.
+    is_batching: bool,
     /// Bounded by the node's limit on concurrent requests.
     queue: VecDeque<QueuedRequest<R>>,
+    /// The queue length that the task is waiting for, and a channel that wakes it when dropped.
+    awaited: Option<(usize, oneshot::Sender<()>)>,
 }
 
-/// Tracks the lanes that have a batch in flight.
+/// Tracks the lanes that have a request in flight.
 pub(super) struct Coalescer<R: Coalesce> {
     lanes: Mutex<BTreeMap<R::Lane, LaneState<R>>>,
     spawn: Arc<dyn Spawn>,
@@ -60,25 +78,73 @@ impl<R: Coalesce> Coalescer<R> {
     /// the outcome is unknown.
     pub(super) async fn submit(self: &Arc<Self>, request: R) -> Option<R::Outcome> {
         let ((reply, outcome), key) = (oneshot::channel(), request.lane());
-        let immediate = {
+        let (alone, starts_batching) = {
             let mut lanes = self.lanes();
-            let new = || LaneState { in_flight: 0, queue: VecDeque::new() };
+            let new = || LaneState {
+                alone: 0,
+                is_batching: false,
+                queue: VecDeque::new(),
+                awaited: None,
+            };
             let lane = lanes.entry(key.clone()).or_insert_with(new);
-            if lane.in_flight < IN_FLIGHT_MAX {
-                lane.in_flight += 1;
-                Some(vec![(request, reply)])
+            if !lane.is_batching && lane.alone < ALONE_MAX {
+                lane.alone += 1;
+                (Some((request, reply)), false)
             } else {
                 lane.queue.push_back((request, reply));
-                None
+                lane.awaited.take_if(|(length, _)| lane.queue.len() >= *length);
+                (None, !std::mem::replace(&mut lane.is_batching, true))
             }
         };
-        if let Some(batch) = immediate {
-            LanePermit { coalescer: self.clone(), key }.run(batch).await;
+        if let Some(request) = alone {
+            let _permit = AlonePermit { coalescer: self, key };
+            R::run(vec![request]).await;
+        } else if starts_batching {
+            self.spawn.task(Box::pin(self.clone().run_batches(key)));
         }
         outcome.await.ok()
     }
 
-    /// Takes a lane's next batch. If the batch is empty, releases the permit.
+    /// Runs a lane's queued requests until there are none.
+    async fn run_batches(self: Arc<Self>, key: R::Lane) {
+        loop {
+            // Requests that have been read already, but whose tasks have not run, join the batch.
+            tokio::task::yield_now().await;
+            let batch = self.next_batch(&key);
+            let (count, started_at) = (batch.len(), Instant::now());
+            if count == 0 {
+                return;
+            }
+            metrics::counter!("tertulia_requests_coalesced_total").increment(count as u64 - 1);
+            let (running, finished) = oneshot::channel::<()>();
+            self.spawn.task(Box::pin(async move {
+                R::run(batch).await;
+                drop(running);
+            }));
+            // A batch that waits for an unresponsive replica must not block batches that do not
+            // need that replica.
+            if timeout(COALESCE_WAIT_MAX, finished).await.is_ok()
+                && let Some(gathered) = self.expect_more(&key, count)
+            {
+                let _ = timeout(started_at.elapsed().min(GATHER_WAIT_MAX), gathered).await;
+            }
+        }
+    }
+
+    /// Returns a channel that closes once the clients of `served` requests have queued up again, or
+    /// `None` if they are not worth waiting for.
+    fn expect_more(&self, key: &R::Lane, served: usize) -> Option<oneshot::Receiver<()>> {
+        let mut lanes = self.lanes();
+        let lane = lanes.get_mut(key)?;
+        let length = (lane.queue.len() + served).min(GATHER_REQUESTS_MAX);
+        (length > lane.queue.len().max(1)).then(|| {
+            let (wake, gathered) = oneshot::channel();
+            lane.awaited = Some((length, wake));
+            gathered
+        })
+    }
+
+    /// Takes a lane's next batch. If the batch is empty, the lane stops batching.
     fn next_batch(&self, key: &R::Lane) -> Vec<QueuedRequest<R>> {
         let (mut lanes, mut batch) = (self.lanes(), Vec::<QueuedRequest<R>>::new());
         let Some(lane) = lanes.get_mut(key) else { return batch };
@@ -99,8 +165,8 @@ impl<R: Coalesce> Coalescer<R> {
             }
             batch.push((request, reply));
         }
-        lane.in_flight -= usize::from(batch.is_empty());
-        if lane.in_flight == 0 {
+        (lane.is_batching, lane.awaited) = (!batch.is_empty(), None);
+        if !lane.is_batching && lane.alone == 0 {
             lanes.remove(key);
         }
         batch
@@ -120,31 +186,19 @@ fn try_join(batch: &mut StreamRef, next: &StreamRef) -> bool {
     fits
 }
 
-/// A permit to have one batch in flight. On drop, it passes to the queued requests.
-struct LanePermit<R: Coalesce> {
-    coalescer: Arc<Coalescer<R>>,
+/// A permit to run one request alone.
+struct AlonePermit<'a, R: Coalesce> {
+    coalescer: &'a Coalescer<R>,
     key: R::Lane,
 }
 
-impl<R: Coalesce> LanePermit<R> {
-    async fn run(self, batch: Vec<QueuedRequest<R>>) {
-        metrics::counter!("tertulia_requests_coalesced_total").increment(batch.len() as u64 - 1);
-        let mut running = R::run(batch);
-        // A batch that waits for an unresponsive replica must not block batches that do not need
-        // that replica.
-        if tokio::time::timeout(COALESCE_WAIT_MAX, &mut running).await.is_err() {
-            drop(self);
-            running.await;
-        }
-    }
-}
-
-impl<R: Coalesce> Drop for LanePermit<R> {
+impl<R: Coalesce> Drop for AlonePermit<'_, R> {
     fn drop(&mut self) {
-        let batch = self.coalescer.next_batch(&self.key);
-        if !batch.is_empty() {
-            let next = Self { coalescer: self.coalescer.clone(), key: self.key.clone() };
-            spawn_from_drop(&*self.coalescer.spawn, Box::pin(next.run(batch)));
+        let mut lanes = self.coalescer.lanes();
+        let Some(lane) = lanes.get_mut(&self.key) else { return };
+        lane.alone -= 1;
+        if !lane.is_batching && lane.alone == 0 {
+            lanes.remove(&self.key);
         }
     }
 }
@@ -154,13 +208,11 @@ mod tests {
     use super::*;
     use crate::quorum::deadline::Deadline;
     use futures_util::future::join_all;
-    use std::time::Duration;
     use tertulia_base::env::SystemSpawn;
     use tertulia_base::ids::{Generation, NodeId};
     use tertulia_base::rng::SystemRng;
     use tertulia_protocol::layout::view::{View, ViewId};
     use tertulia_security::keys::DataKey;
-    use tokio::time::Instant;
 
     /// A request with a run time. A batch takes as long as its first request.
     struct TimedRequest(StreamRef, Duration);
@@ -213,7 +265,7 @@ mod tests {
         let coalescer = Coalescer::new(Arc::new(SystemSpawn));
         let outcomes =
             join_all(requests.into_iter().map(|request| coalescer.submit(request))).await;
-        tokio::task::yield_now().await;
+        tokio::time::sleep(2 * GATHER_WAIT_MAX).await;
         assert!(coalescer.lanes().is_empty());
         outcomes
             .into_iter()
@@ -233,32 +285,41 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn f20_r54_batch_has_one_record_and_the_earliest_deadline() {
         let cases =
-            [(1, 8_500), (1, 8_500), (1, 3), (1, 8_500), (1, 6_500), (2, 8_500), (2, 2_500)];
+            [(1, 8_500), (1, 8_500), (1, 0), (1, 8_500), (1, 6_500), (2, 8_500), (2, 2_500)];
         let outcomes =
             run_all(cases.map(|(version, left_ms)| request(version, left_ms, 5)).into()).await;
         assert_eq!(outcomes[2..], [None, Some((2, 6)), Some((2, 6)), Some((1, 8)), Some((1, 2))]);
     }
 
+    /// Each client needs a little longer than the one before to send its next request.
     #[tokio::test(start_paused = true)]
-    async fn slow_or_dropped_batch_releases_its_permit() {
-        let coalescer = Coalescer::new(Arc::new(SystemSpawn));
-        for is_dropped in [false, true] {
-            let mut slow =
-                Box::pin(join_all([(); 2].map(|()| coalescer.submit(request(1, 8_500, 5_000)))));
-            let (started_at, mut quick) =
-                (Instant::now(), Box::pin(coalescer.submit(request(1, 8_500, 0))));
-            assert!(futures_util::poll!(&mut slow).is_pending());
-            assert!(futures_util::poll!(&mut quick).is_pending());
-            if is_dropped {
-                drop(slow);
-                quick.await;
-            } else {
-                futures_util::future::select(slow, quick).await;
+    async fn clients_that_were_served_together_share_the_next_batch() {
+        let coalescer = &Coalescer::new(Arc::new(SystemSpawn));
+        let client = |pause_ms| async move {
+            let mut sizes = Vec::new();
+            for _ in 0..6 {
+                sizes
+                    .extend(coalescer.submit(request(1, 8_500, 10)).await.flatten().map(|it| it.0));
+                tokio::time::sleep(Duration::from_millis(pause_ms)).await;
             }
-            assert_eq!(
-                started_at.elapsed(),
-                if is_dropped { Duration::ZERO } else { COALESCE_WAIT_MAX }
-            );
-        }
+            sizes
+        };
+        let sizes = join_all((0..5).map(client)).await;
+        assert!(sizes.iter().all(|it| it[2..5] == [5; 3]), "{sizes:?}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_batch_delays_the_next_one_only_briefly() {
+        let coalescer = Coalescer::new(Arc::new(SystemSpawn));
+        let started_at = Instant::now();
+        let slow = Box::pin(join_all([(); 3].map(|()| coalescer.submit(request(1, 8_500, 5_000)))));
+        let quick = Box::pin(async {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+            coalescer.submit(request(1, 8_500, 0)).await
+        });
+        futures_util::future::select(slow, quick).await;
+        assert_eq!(started_at.elapsed(), COALESCE_WAIT_MAX);
+        tokio::time::sleep(GATHER_WAIT_MAX).await;
+        assert!(coalescer.lanes().is_empty(), "dropped requests release their permits");
     }
 }
