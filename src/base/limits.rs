@@ -119,9 +119,9 @@ pub const OPERATION_TIMEOUT: Duration = Duration::from_secs(10);
 pub const PUSH_CONNECTIONS_MAX: usize = 5_000;
 /// Maximum number of consumers on one WebSocket. Further consumers get 429 `quota-exceeded`.
 pub const CONSUMERS_PER_CONNECTION_MAX: usize = 100;
-/// Maximum number of concurrent operations on one WebSocket. At the limit, the node stops reading
-/// from the socket.
-pub const CONNECTION_OPERATIONS_MAX: usize = 16;
+/// Maximum number of small concurrent operations on one WebSocket; a large one counts as up to 8.
+/// At the limit, the node stops reading from the socket.
+pub const CONNECTION_OPERATIONS_MAX: usize = 128;
 /// Maximum credit of a consumer, which is the number of messages that may still be pushed to it.
 pub const CREDIT_MAX: i32 = 1_000;
 /// Maximum number of unsettled messages per consumer. At the limit, the node stops pushing to it.

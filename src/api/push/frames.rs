@@ -89,6 +89,17 @@ pub(super) enum Op {
     Release(Release),
 }
 
+impl Op {
+    /// Returns the messages that the operation sends or publishes.
+    pub(super) fn messages(&self) -> &[OutgoingMessage] {
+        match self {
+            Self::Send(it) => &it.messages,
+            Self::Publish(it) => &it.messages,
+            _ => &[],
+        }
+    }
+}
+
 /// Parses a frame. Returns its `ref`, if it has a valid one, and the operation.
 pub(super) fn parse(text: &str) -> (Option<Reference>, Result<Op, Problem>) {
     let envelope = match decode::<Envelope>(text.as_bytes()) {

@@ -20,14 +20,9 @@ pub(super) struct GroupTicket {
 impl GroupSequencer {
     /// Queues an operation behind earlier sends to the same groups. Must be called in frame order.
     pub(super) fn enqueue(&mut self, op: &Op) -> GroupTicket {
-        let messages = match op {
-            Op::Send(it) => it.messages.as_slice(),
-            Op::Publish(it) => it.messages.as_slice(),
-            _ => &[],
-        };
         self.0.retain(|_, finished| !finished.is_cancelled());
         let groups: BTreeSet<&String> =
-            messages.iter().filter_map(|it| it.group_id.as_ref()).collect();
+            op.messages().iter().filter_map(|it| it.group_id.as_ref()).collect();
         let finished = CancellationToken::new();
         let register = |group: &String| self.0.insert(group.clone(), finished.clone());
         GroupTicket {

@@ -16,8 +16,8 @@ use tokio_tungstenite::tungstenite::{self, Message};
 /// 6455, section 5.2).
 const CONTROL_HEADER_BYTES: usize = 6;
 
-/// The read buffer size for an authenticated socket.
-const BUFFER_BYTES: usize = 16 << 10;
+/// The size of the read and write buffers of an authenticated socket.
+pub(super) const BUFFER_BYTES: usize = 16 << 10;
 
 /// A byte stream that charges the memory used for reading to an account.
 pub(super) struct MeteredStream<S> {
@@ -68,7 +68,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> MeteredStream<S> {
             .max_message_size(Some(max_message_bytes))
             .max_frame_size(Some(max_message_bytes))
             .read_buffer_size(buffer_bytes)
-            .write_buffer_size(0)
+            // Small frames are collected until the next flush, so that they share a system call.
+            .write_buffer_size(buffer_bytes)
             // Limits the pongs that accumulate for a client that pings but does not read.
             .max_write_buffer_size(2 * limits::RESPONSE_CHUNK_BYTES);
         WebSocketStream::from_raw_socket(self, Role::Server, Some(config)).await

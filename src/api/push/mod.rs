@@ -1,6 +1,7 @@
 //! Push delivery over server-sent events and WebSockets. Both transports are thin layers: the
 //! broker decides which messages a consumer receives and what happens to those it leaves unsettled.
 
+mod admission;
 pub mod event_stream;
 pub mod events;
 mod frames;
@@ -9,6 +10,7 @@ mod handshake;
 mod metered;
 mod operations;
 mod outbox;
+mod pipeline;
 mod socket;
 pub mod websocket;
 

@@ -26,6 +26,8 @@ pub(super) struct Outbox {
     frames: VecDeque<(Message, Option<Arc<Reservation>>)>,
     /// When the first frame since the last complete flush was queued.
     pending_since: Option<Instant>,
+    /// The size of the frames that were queued since then.
+    pending_bytes: usize,
 }
 
 /// The result of [`Outbox::exchange`].
@@ -40,10 +42,16 @@ impl Outbox {
         self.pending_since.is_none()
     }
 
+    /// Returns whether enough is queued to fill a write.
+    pub(super) fn is_full(&self) -> bool {
+        self.pending_bytes >= metered::BUFFER_BYTES
+    }
+
     /// Queues a message, and holds `memory` until it is written. Long text is split into fragments,
     /// because the socket's write buffer stays as large as the largest frame so far.
     pub(super) fn push(&mut self, message: Message, memory: Option<Arc<Reservation>>) {
         self.pending_since.get_or_insert_with(Instant::now);
+        self.pending_bytes += message.len();
         if message.len() <= RESPONSE_CHUNK_BYTES {
             self.frames.push_back((message, memory));
             return;
@@ -93,9 +101,10 @@ impl Outbox {
         cx: &mut Context<'_>,
     ) -> Poll<Result<(), CloseReason>> {
         loop {
-            ready!(socket.poll_flush_unpin(cx)).map_err(|_| CloseReason::Failed)?;
+            ready!(socket.poll_ready_unpin(cx)).map_err(|_| CloseReason::Failed)?;
             let Some((frame, _memory)) = self.frames.pop_front() else {
-                self.pending_since = None;
+                ready!(socket.poll_flush_unpin(cx)).map_err(|_| CloseReason::Failed)?;
+                (self.pending_since, self.pending_bytes) = (None, 0);
                 return Poll::Ready(Ok(()));
             };
             socket.start_send_unpin(frame).map_err(|_| CloseReason::Failed)?;

@@ -1,14 +1,16 @@
 //! The WebSocket API at `/v1/connect`, which uses the subprotocol `tertulia.v1`.
 
+use super::admission::{AdmittedCaller, authenticate};
 use super::frames::{self, FrameResult, Op, Reference, SubscribeResponse};
 use super::groups::GroupSequencer;
 use super::handshake::{PROTOCOL, invalid_handshake, validate_handshake};
 use super::metered::{self, Incoming, MeteredStream};
 use super::operations::execute;
 use super::outbox::{Outbox, Progress};
+use super::pipeline::{self, Pipeline};
 use super::socket::{CloseReason, Socket, close, close_reason};
 use super::{PushSlot, with_request_info};
-use crate::auth::{authenticate_token, identify};
+use crate::auth::identify;
 use crate::context::RequestContext;
 use crate::httpd::in_flight::{SlotHandle, SlotPermit, TooManyRequests};
 use crate::httpd::stall::{BusyProbe, StallExemption};
@@ -16,7 +18,7 @@ use crate::httpd::upgrade::ConnectionTasks;
 use crate::problem::{Problem, from_error};
 use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream::FuturesUnordered;
-use futures_util::{SinkExt as _, StreamExt as _};
+use futures_util::{FutureExt as _, StreamExt as _};
 use poem::http::StatusCode;
 use poem::http::header::{CONNECTION, UPGRADE};
 use poem::{OnUpgrade, Request, Response};
@@ -85,23 +87,6 @@ impl BusyFlag {
     }
 }
 
-/// An authenticated caller, with the slot and memory reserved for its connection.
-struct AdmittedCaller {
-    caller: Caller,
-    slot: PushSlot,
-    account: Account,
-    reservation: Reservation,
-}
-
-impl AdmittedCaller {
-    fn admit(caller: Caller, context: &RequestContext) -> Result<Self, Problem> {
-        let slot = context.app.push_slots.acquire(caller.user, "websocket")?;
-        let account = context.app.broker.memory.user_account(caller.user, context.address);
-        let reservation = metered::reserve(&account).map_err(BrokerError::from)?;
-        Ok(Self { caller, slot, account, reservation })
-    }
-}
-
 /// The client of a new connection.
 enum NewClient {
     Authenticated(AdmittedCaller),
@@ -139,7 +124,6 @@ impl PendingUpgrade {
             slot_handle: self.slot_handle,
             socket,
             outbox: Outbox::default(),
-            unsent_responses: 0,
             busy: self.busy,
             caller,
             consumers: BTreeMap::new(),
@@ -147,60 +131,13 @@ impl PendingUpgrade {
             pulls: FuturesUnordered::new(),
             writing_consumers: Vec::new(),
             stopped_consumers: Vec::new(),
-            operations: FuturesUnordered::new(),
+            operations: Pipeline::default(),
             groups: GroupSequencer::default(),
             last_received: Instant::now(),
             _slot: slot,
         };
         connection.run().await;
     }
-}
-
-/// Authenticates a client from the `hello` that it must send as its first frame.
-async fn authenticate(
-    socket: &mut Socket,
-    context: &RequestContext,
-) -> Result<AdmittedCaller, CloseReason> {
-    let broker = &context.app.broker;
-    let first_frame = async {
-        loop {
-            match metered::next(socket).await.map(|read| read.map(|(message, _)| message)) {
-                Some(Ok(Message::Text(text))) => return Ok(text),
-                Some(Ok(Message::Ping(_) | Message::Pong(_))) => {}
-                Some(Ok(Message::Close(_))) | None => {
-                    return Err(CloseReason::Closed { is_clean: false });
-                }
-                Some(Ok(_)) => return Err(CloseReason::NotText),
-                Some(Err(error)) => return Err(close_reason(&error)),
-            }
-        }
-    };
-    let text = tokio::select! {
-        text = timeout(limits::HELLO_TIMEOUT, first_frame) => text.map_err(|_| CloseReason::Unauthenticated)??,
-        () = broker.messages.stopping() => return Err(CloseReason::ShuttingDown),
-    };
-    let (reference, op) = frames::parse(&text);
-    let caller = match op {
-        Ok(Op::Hello(hello)) => authenticate_token(hello.token.as_str(), context)
-            .await
-            .inspect_err(|error| context.audit.log_denial("hello", None, error))
-            .map_err(Problem::from),
-        Ok(_) => Err(crate::problem::no_credentials()),
-        Err(problem) => Err(problem),
-    };
-    let reason_if_rejected = match &caller {
-        Err(problem) if !problem.retryable => CloseReason::Unauthenticated,
-        _ => CloseReason::Overloaded,
-    };
-    let admitted = caller.and_then(|caller| AdmittedCaller::admit(caller, context));
-    let outcome = admitted
-        .as_ref()
-        .map(|_| FrameResult::NoContent)
-        .map_err(|problem| with_request_info(problem.clone(), context));
-    let response = frames::encode_response(reference.as_ref(), &outcome);
-    let sent = timeout(limits::HELLO_TIMEOUT, socket.send(Message::text(response))).await;
-    sent.map_err(|_| CloseReason::TimedOut)?.map_err(|_| CloseReason::Failed)?;
-    admitted.map_err(|_| reason_if_rejected)
 }
 
 type PullResult = (u32, Consumer, Result<ReceivedMessage, StopReason>);
@@ -212,20 +149,17 @@ struct WebSocketSession {
     slot_handle: SlotHandle,
     socket: Socket,
     outbox: Outbox,
-    /// The number of responses that were queued since the outbox was last empty.
-    unsent_responses: usize,
     busy: BusyFlag,
     caller: Caller,
     consumers: BTreeMap<u32, Handle>,
     last_consumer_id: u32,
     /// Consumers that are waiting for a message.
     pulls: FuturesUnordered<BoxFuture<'static, PullResult>>,
-    /// Consumers whose last message is in the outbox. They wait until it is empty.
+    /// Consumers that found the outbox full. They wait until it is empty.
     writing_consumers: Vec<(u32, Consumer)>,
     /// Consumers that receive no more messages but may still have unsettled ones.
     stopped_consumers: Vec<Consumer>,
-    /// The responses of in-flight operations.
-    operations: FuturesUnordered<BoxFuture<'static, String>>,
+    operations: Pipeline,
     groups: GroupSequencer,
     /// When the client was last known to be active.
     last_received: Instant,
@@ -285,8 +219,7 @@ impl WebSocketSession {
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut last_ping = Instant::now();
         loop {
-            let can_read =
-                self.operations.len() + self.unsent_responses < limits::CONNECTION_OPERATIONS_MAX;
+            let can_read = self.operations.has_capacity();
             tokio::select! {
                 () = broker.messages.stopping() => return Err(CloseReason::ShuttingDown),
                 _ = ticks.tick() => {
@@ -296,8 +229,17 @@ impl WebSocketSession {
                         self.outbox.push(Message::Ping(bytes::Bytes::new()), None);
                     }
                 }
-                Some(response) = self.operations.next() => self.respond(response),
-                Some(result) = self.pulls.next() => self.deliver(result)?,
+                Some(response) = self.operations.next() => {
+                    for response in std::iter::once(response).chain(self.operations.take_ready().await) {
+                        self.outbox.push(Message::text(response), None);
+                    }
+                }
+                Some(result) = self.pulls.next() => {
+                    self.deliver(result)?;
+                    while let Some(Some(result)) = self.pulls.next().now_or_never() {
+                        self.deliver(result)?;
+                    }
+                }
                 progress = self.outbox.exchange(&mut self.socket, can_read) => match progress? {
                     Progress::Flushed(elapsed) => self.resume_after_flush(elapsed),
                     Progress::Received(read) => self.handle_incoming(read).await?,
@@ -333,48 +275,47 @@ impl WebSocketSession {
         }
     }
 
-    fn respond(&mut self, response: String) {
-        self.unsent_responses += 1;
-        self.outbox.push(Message::text(response), None);
-    }
-
     fn resume_after_flush(&mut self, elapsed: Duration) {
         // A client that accepted a slow write is alive, even if it has sent nothing.
         if elapsed >= limits::CONSUMER_CHECK_INTERVAL {
             self.last_received = Instant::now();
         }
-        self.unsent_responses = 0;
+        self.operations.clear_unsent();
         let consumers = self.writing_consumers.drain(..);
         self.pulls.extend(consumers.map(|(id, consumer)| pull(id, consumer)));
     }
 
     fn deliver(&mut self, (id, consumer, result): PullResult) -> Result<(), CloseReason> {
-        let mut memory = None;
-        let text = match result {
+        match result {
             Ok(mut message) => {
-                memory = message.memory.take();
-                self.writing_consumers.push((id, consumer));
-                run_cpu_bound(message.content.size(), || {
+                let memory = message.memory.take();
+                let text = run_cpu_bound(message.content.size(), || {
                     frames::encode_message(&format!("c{id}"), &message.into())
-                })
+                });
+                self.outbox.push(Message::text(text), memory);
+                if self.outbox.is_full() {
+                    self.writing_consumers.push((id, consumer));
+                } else {
+                    self.pulls.push(pull(id, consumer));
+                }
             }
             Err(stop_reason) => {
                 self.consumers.remove(&id);
                 self.stopped_consumers.push(consumer);
                 match stop_reason {
                     StopReason::Stopping => return Err(CloseReason::ShuttingDown),
-                    StopReason::Cancelled => return Ok(()),
+                    StopReason::Cancelled => {}
                     StopReason::Rejected(BrokerError::Unauthenticated) => {
                         return Err(CloseReason::Unauthenticated);
                     }
-                    StopReason::Rejected(error) => frames::encode_ended(
-                        &format!("c{id}"),
-                        &with_request_info(error.into(), &self.context),
-                    ),
+                    StopReason::Rejected(error) => {
+                        let problem = with_request_info(error.into(), &self.context);
+                        let text = frames::encode_ended(&format!("c{id}"), &problem);
+                        self.outbox.push(Message::text(text), None);
+                    }
                 }
             }
-        };
-        self.outbox.push(Message::text(text), memory);
+        }
         Ok(())
     }
 
@@ -400,8 +341,8 @@ impl WebSocketSession {
     }
 
     async fn handle_frame(&mut self, text: Utf8Bytes, reservation: Reservation) {
-        let parsers = &self.context.app.parsers;
-        let (reference, op) = parsers.run(text.len(), move || frames::parse(&text)).await;
+        let (parsers, bytes) = (&self.context.app.parsers, text.len());
+        let (reference, op) = parsers.run(bytes, move || frames::parse(&text)).await;
         let rate_check = self.context.app.broker.access.count_request(&self.caller);
         let outcome = match rate_check.map_err(Problem::from).and(op) {
             Ok(Op::Subscribe(request)) => self.subscribe(request).await,
@@ -415,7 +356,7 @@ impl WebSocketSession {
             }
             Ok(op) => match self.slot_handle.acquire_another(self.caller.user) {
                 Ok(permit) => {
-                    self.spawn_operation(reference, op, (reservation, permit));
+                    self.spawn_operation(reference, (op, bytes), (reservation, permit));
                     return;
                 }
                 Err(error @ TooManyRequests) => Err(from_error(&error.into())),
@@ -423,7 +364,9 @@ impl WebSocketSession {
             Err(problem) => Err(problem),
         };
         let outcome = outcome.map_err(|problem| with_request_info(problem, &self.context));
-        self.respond(frames::encode_response(reference.as_ref(), &outcome));
+        self.operations.add_unsent();
+        self.outbox
+            .push(Message::text(frames::encode_response(reference.as_ref(), &outcome)), None);
     }
 
     /// Starts an operation that involves the broker's replicas. It runs to completion even if the
@@ -431,12 +374,12 @@ impl WebSocketSession {
     fn spawn_operation(
         &mut self,
         reference: Option<Reference>,
-        op: Op,
+        (op, frame_bytes): (Op, usize),
         permits: (Reservation, SlotPermit),
     ) {
         let (broker, caller) = (self.context.app.broker.clone(), self.caller.clone());
         let (result_tx, result_rx) = oneshot::channel();
-        let ticket = self.groups.enqueue(&op);
+        let (ticket, weight) = (self.groups.enqueue(&op), pipeline::weight(&op, frame_bytes));
         self.tasks.spawn(async move {
             let _guard = ticket.wait().await;
             // A closed channel means that the client has already received a timeout for this
@@ -449,7 +392,7 @@ impl WebSocketSession {
             drop(permits);
         });
         let context = self.context.clone();
-        self.operations.push(Box::pin(async move {
+        self.operations.push(weight, async move {
             let outcome = match timeout(limits::OPERATION_TIMEOUT, result_rx).await {
                 Ok(Ok(outcome)) => outcome,
                 Ok(Err(_)) => Err(frames::internal_error()),
@@ -457,7 +400,7 @@ impl WebSocketSession {
             };
             let outcome = outcome.map_err(|problem| with_request_info(problem, &context));
             frames::encode_response(reference.as_ref(), &outcome)
-        }));
+        });
     }
 
     async fn subscribe(&mut self, request: frames::Subscribe) -> Result<FrameResult, Problem> {
