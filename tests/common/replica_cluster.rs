@@ -708,6 +708,18 @@ impl ReplicaCluster {
         self.0.disks[node].fail_journal_reads(fail);
     }
 
+    /// Starts a commit that does not become durable until [`Self::release_commits`].
+    pub fn hold_commits(&self, node: usize) {
+        self.0.disks[node].hold_sync();
+        let store = self.0.members[node].replica.store();
+        let op = RowOp::Delete { table: Table::Messages, key: vec![u8::MAX; 64] };
+        drop(store.submit(store.admit(WriteClass::Reserve, op.bytes()).unwrap(), vec![op]));
+    }
+
+    pub fn release_commits(&self, node: usize) {
+        self.0.disks[node].release_sync();
+    }
+
     /// Fills a node's disk completely, or removes the size limit.
     pub fn set_disk_full(&self, node: usize, is_full: bool) {
         self.0.disks[node].set_capacity(is_full.then_some(0));

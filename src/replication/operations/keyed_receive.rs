@@ -1,12 +1,12 @@
 //! Makes a receive with an idempotency key safe to retry [F26].
 //!
 //! A retry returns the messages that the first attempt leased. A lost response therefore wastes no
-//! lease, even if the node that served the first attempt is down. The retry queries a majority,
-//! which overlaps the majority that granted the leases. The leases it finds are then extended,
-//! again by a majority.
+//! lease, even if the node that served the first attempt is down. The replicas grant leases to only
+//! one attempt [R62], so a first attempt costs no extra round. An attempt that gets no new leases
+//! queries a majority, which overlaps the majority that granted the earlier ones. The leases it
+//! finds are then extended, again by a majority.
 //!
-//! A retry may overlap the first attempt. A dispatcher runs them one after the other [F43]. If they
-//! run on different dispatchers, the replicas grant leases to only one of them [R62].
+//! A retry may overlap the first attempt. A dispatcher runs them one after the other [F43].
 
 use super::Operations;
 use super::payloads::Payload;

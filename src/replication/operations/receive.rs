@@ -21,6 +21,7 @@ use tertulia_protocol::lease::DeadLetterRecord;
 use tertulia_protocol::message::envelope::{Content, Header};
 use tertulia_protocol::op::{LeaseVote, ReplicaError, SettleAction, SettleItem};
 use tertulia_protocol::stream::{PickedMessage, Position};
+use tokio::time::Instant;
 
 /// Maximum number of attempts for a receive that keeps losing its candidates to other requests.
 const CONTENDED_ATTEMPTS_MAX: u32 = 12;
@@ -164,6 +165,14 @@ impl Limit {
     }
 }
 
+/// Returns the earliest start of a sync that can confirm an empty result. At a limit, every new
+/// message wakes a receive that cannot take it, so such receives share a recent sync. The limit of a
+/// group says nothing about the other groups.
+fn oldest_sync(limit: Option<Limit>, checked_at: Instant) -> Instant {
+    let is_at_limit = matches!(limit, Some(Limit::InFlight | Limit::Rate));
+    checked_at.checked_sub(COMPARE_INTERVAL).filter(|_| is_at_limit).unwrap_or(checked_at)
+}
+
 /// Messages picked for delivery. On drop, those that were not granted return to the queue.
 pub(crate) struct PickedBatch {
     pub(crate) cell: Arc<StreamCell>,
@@ -304,16 +313,16 @@ impl Operations {
             }
             None => None,
         };
-        let attempt = (requester, started_ms);
-        let mut batch = match self.resume_receive(&cell, stream, options, attempt).await? {
-            Some(batch) => batch,
-            None => self.lease_available(&cell, stream, options, attempt).await?,
-        };
+        let mut batch =
+            self.lease_available(&cell, stream, options, (requester, started_ms)).await?;
         self.add_delivery_reasons(&cell, &mut batch).await;
         Ok(batch)
     }
 
     /// Picks and leases messages. `attempt` is the id and the start time of this attempt.
+    ///
+    /// A majority grants leases to a keyed request only if it holds none yet [R62]. The leases of
+    /// an earlier attempt are therefore looked up only if this one gets no messages [F26].
     async fn lease_available(
         self: &Arc<Self>,
         cell: &Arc<StreamCell>,
@@ -321,11 +330,12 @@ impl Operations {
         options: &ReceiveOptions,
         attempt: (RequesterId, u64),
     ) -> Result<LeasedBatch, ReceiveError> {
-        let mut checked_at = tokio::time::Instant::now();
+        let mut checked_at = Instant::now();
         let (mut is_confirmed, mut lost_attempts) = (false, 0);
         if options.max == 0 {
             // Delivery is paused, so skip the search.
-            return Ok(self.empty_batch(stream, options));
+            let resumed = Box::pin(self.resume_receive(cell, stream, options, attempt)).await?;
+            return Ok(resumed.unwrap_or_else(|| self.empty_batch(stream, options)));
         }
         loop {
             if stream.deadline.remaining().is_zero() {
@@ -333,6 +343,7 @@ impl Operations {
             }
             let current = self.coordinator.with_current_view(stream);
             let stream = &*current;
+            let resume = || Box::pin(self.resume_receive(cell, stream, options, attempt));
             let picked = self.pick(cell, stream, options).await?;
             let has_picked = !picked.messages.is_empty();
             let decrypted = self.decrypt_batch(picked, stream, options).await;
@@ -351,13 +362,15 @@ impl Operations {
                 let backoff_ms = (BACKOFF_MS << lost_attempts).min(BACKOFF_MAX_MS);
                 let jitter = self.coordinator.rng().below(backoff_ms);
                 tokio::time::sleep(Duration::from_millis(jitter)).await;
-                // The competitor may be an attempt of this request on another dispatcher [R62].
-                let resuming = Box::pin(self.resume_receive(cell, stream, options, attempt));
-                if let Some(batch) = resuming.await? {
+                // The competitor may be another attempt of this request [R62].
+                if let Some(batch) = resume().await? {
                     return Ok(batch);
                 }
-                (is_confirmed, checked_at) = (false, tokio::time::Instant::now());
+                (is_confirmed, checked_at) = (false, Instant::now());
             } else if !has_picked {
+                if !is_confirmed && let Some(batch) = resume().await? {
+                    return Ok(batch);
+                }
                 // Sync with a quorum before returning an empty result, so that a message stored on
                 // a majority cannot be missed [R26].
                 let limit = self.reached_limit(cell, options);
@@ -365,11 +378,7 @@ impl Operations {
                     limit.into_iter().for_each(Limit::record);
                     return Ok(self.empty_batch(stream, options));
                 }
-                // At the limit, every new message wakes a receive that cannot take it. Such receives
-                // share a recent sync. The limit of a group says nothing about the other groups.
-                let is_at_limit = matches!(limit, Some(Limit::InFlight | Limit::Rate));
-                let recent = checked_at.checked_sub(COMPARE_INTERVAL).filter(|_| is_at_limit);
-                if !self.repairer.sync_with_quorum(stream, recent.unwrap_or(checked_at)).await {
+                if !self.repairer.sync_with_quorum(stream, oldest_sync(limit, checked_at)).await {
                     return Err(ReceiveError::NoQuorum);
                 }
                 is_confirmed = true;

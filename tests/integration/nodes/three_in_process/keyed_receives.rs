@@ -2,6 +2,7 @@
 
 use super::LEASE_MS;
 use crate::common::replica_cluster::{ReplicaCluster, content};
+use std::time::Duration;
 use tertulia_protocol::op::SettleAction;
 use tertulia_protocol::stream::Position;
 use tertulia_replication::operations::receive::{Delivery, ReceiveError};
@@ -15,14 +16,27 @@ fn only_lease(received: Result<Vec<Delivery>, ReceiveError>) -> (Position, u64) 
     (deliveries[0].lease.position, deliveries[0].lease.counter)
 }
 
+/// The retry runs while the first attempt has picked the only message, but has not leased it yet.
 #[tokio::test]
 async fn f43_overlapping_attempts_return_same_lease() {
     let cluster = ReplicaCluster::start().await;
     let dispatcher = cluster.replicas_and_others().0[0];
     cluster.send("one", true).await;
-    let attempt = || cluster.receive_keyed_at(dispatcher, 1, LEASE_MS);
-    let (first, second) = tokio::join!(attempt(), attempt());
-    assert_eq!(only_lease(first), only_lease(second));
+    // A released message is no longer cached, so the first attempt has to read it from disk.
+    let lease = cluster.receive_at(dispatcher, 1, LEASE_MS).await.unwrap()[0].lease;
+    cluster.settle_at(dispatcher, lease.to_settle_item(SettleAction::Withdraw), false).await;
+    // Reads wait for the commits before them.
+    cluster.hold_commits(dispatcher);
+    let mut first = Box::pin(cluster.receive_keyed_at(dispatcher, 1, LEASE_MS));
+    assert!(futures_util::poll!(&mut first).is_pending());
+    assert_eq!(cluster.leased_count(dispatcher).await, 0);
+    cluster.release_commits(dispatcher);
+    // The retry must wait for the first attempt, which makes no progress meanwhile.
+    let mut retry = Box::pin(cluster.receive_keyed_at(dispatcher, 1, LEASE_MS));
+    let early = tokio::time::timeout(Duration::from_secs(2), &mut retry).await;
+    assert!(early.is_err(), "{early:?}");
+    let (first, retry) = tokio::join!(first, retry);
+    assert_eq!(only_lease(first), only_lease(retry));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -36,7 +50,7 @@ async fn h73_r62_attempts_on_two_dispatchers_return_same_lease() {
     cluster.reconnect(b).await;
     cluster.send_at(c, NewMessage::new(content("two")), true).await;
     cluster.cut(a, b);
-    // The first attempt finds no leases, but learns that only after the retry has finished.
+    // The first attempt gets its lease, but learns that only after the retry has finished.
     cluster.hold_between(a, c);
     let retry = async {
         cluster.wait_for_response_between(a, c).await;
