@@ -159,7 +159,7 @@ fn body_may_be_omitted_if_all_fields_are_optional() {
 fn settlements_keep_order_and_allow_duplicate_receipts() {
     let body = r#"{"release": [{"receipt": "c"}], "extend": [{"receipt": "b", "lease_seconds": 5}],
         "ack": ["a"]}"#;
-    let items = |body: &str| decode::<SettlementRequest>(body.as_bytes()).unwrap().into_items();
+    let items = |body: &str| decode::<SettlementRequest>(body.as_bytes()).unwrap().into_items("");
     let (positions, settlements): (Vec<_>, Vec<_>) = items(body).into_iter().unzip();
     let actions: Vec<_> = positions.iter().map(|position| position.action).collect();
     use SettlementAction::{Ack, Extend, Release};
@@ -200,7 +200,7 @@ fn no_json_value_in_one_item_fails_a_batch_of_settlements() {
                     {{"receipt": "d", "delay_seconds": {value}}},
                     {{"receipt": "e", "reason": "\ud83d"}}]}}"#
         );
-        let items = decode::<SettlementRequest>(body.as_bytes()).unwrap().into_items();
+        let items = decode::<SettlementRequest>(body.as_bytes()).unwrap().into_items("");
         let is_valid: Vec<_> = items.iter().map(|(_, item)| item.is_ok()).collect();
         assert_eq!(is_valid, [false, true, false, false, false, is_number, true], "value {index}");
     }
@@ -243,7 +243,9 @@ async fn responses_omit_absent_fields() {
     let bytes = broker::Body::Binary(bytes::Bytes::from_static(&[0, 255]));
     let messages = vec![message(broker::Body::Text("é".into()), Some("r")), message(bytes, None)];
     let messages = messages.into_iter().map(ReceivedMessage::from).collect();
-    let mut response = JsonResponse::ok(ReceiveResponse { messages }).etag("abc").into_response();
+    let mut response = JsonResponse::ok(ReceiveResponse { messages, settlements: None })
+        .etag("abc")
+        .into_response();
     assert_eq!((response.status(), response.content_type()), (StatusCode::OK, Some(JSON)));
     assert_eq!(response.header("etag"), Some("\"abc\""));
     let body = response.take_body().into_string().await.unwrap();

@@ -120,7 +120,7 @@ rules! {
     }
     /// Rules that coordinators enforce. Tests disable one of them in a process that runs complete
     /// replicas.
-    COORDINATION: 30 = {
+    COORDINATION: 31 = {
         /// A coordinator stores a tick only during the tick's deduplication window.
         TicksAreStoredInTheirWindow = "F61",
         /// A vote counts only if it comes from the node that the request was sent to.
@@ -168,6 +168,9 @@ rules! {
         KeyedReceivesAreSerialized = "F43",
         /// A replica grants leases to only one attempt of a keyed receive at a time.
         OneAttemptHoldsLeases = "R62",
+        /// A receive delivers no message of a group while an acknowledgment that it carries may have
+        /// missed a majority.
+        AcksPrecedeTheNextLease = "F76",
         /// With `auto_ack`, a message is delivered only after a majority has settled it.
         AutoAckRequiresMajority = "F12",
         /// Sequence numbers are closed as unused only if no replica has ever seen them.

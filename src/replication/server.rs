@@ -1,7 +1,8 @@
 //! RPC handlers for other nodes' requests about streams.
 
 use super::operations::Operations;
-use super::operations::receive::{LeasedBatch, ReceiveError};
+use super::operations::carried_acks::CarriedAcks;
+use super::operations::receive::{LeasedBatch, ReceiveError, ReceiveOptions};
 use super::operations::wire::{ForwardRequest, ForwardResult, StreamVersion};
 use super::quorum::coordinator::StreamRef;
 use super::quorum::deadline::Deadline;
@@ -13,6 +14,7 @@ use bytes::Bytes;
 use std::sync::Arc;
 use std::time::Duration;
 use tertulia_base::encode::encode;
+use tertulia_base::ids::RequesterId;
 use tertulia_base::limits::WATCH_TIMEOUT;
 use tertulia_base::rules::{Rule, rule_on};
 use tertulia_net::rpc::Handler;
@@ -80,6 +82,24 @@ impl Operations {
         }
     }
 
+    /// Runs a forwarded receive. Fails with `Behind` if another replica may do better.
+    async fn dispatch(
+        self: &Arc<Self>,
+        stream: &StreamRef,
+        options: &ReceiveOptions,
+        requester: RequesterId,
+        mut acks: CarriedAcks,
+    ) -> Result<ForwardResult, ReplicaError> {
+        let received = self.ack_and_receive_local(stream, options, requester, &mut acks).await;
+        if received.as_ref().is_err_and(|error| self.is_local_failure(stream, error)) {
+            return Err(ReplicaError::Behind);
+        }
+        Ok(ForwardResult::Received(
+            received.map(LeasedBatch::into_deliveries),
+            acks.into_outcomes(),
+        ))
+    }
+
     async fn try_run_forwarded(
         self: &Arc<Self>,
         operation: ForwardRequest,
@@ -92,13 +112,9 @@ impl Operations {
                 self.schedule_links(&stream);
                 ForwardResult::Stored(stored)
             }
-            ForwardRequest::Receive(target, options, requester) => {
+            ForwardRequest::Receive(target, options, requester, acks) => {
                 let stream = self.resolve_target(target, deadline).await?;
-                let received = self.receive_local(&stream, &options, requester).await;
-                if received.as_ref().is_err_and(|error| self.is_local_failure(&stream, error)) {
-                    return Err(ReplicaError::Behind);
-                }
-                ForwardResult::Received(received.map(LeasedBatch::into_deliveries))
+                self.dispatch(&stream, &options, requester, CarriedAcks::new(acks)).await?
             }
             ForwardRequest::Watch(target, reader, side) => {
                 let stream = self.resolve_target(target, deadline).await?;

@@ -53,6 +53,7 @@ use tertulia_replication::maintenance::links::{Link as DeliveryLink, Provenance}
 use tertulia_replication::operations::Operations;
 use tertulia_replication::operations::browse::BrowseOptions;
 use tertulia_replication::operations::browse::MessageSnapshot;
+use tertulia_replication::operations::carried_acks::CarriedAcks;
 use tertulia_replication::operations::purge::RedriveResult;
 use tertulia_replication::operations::receive::{
     Delivery, LeasedBatch, ReceiveError, ReceiveOptions,
@@ -272,6 +273,15 @@ pub async fn put_queue(
     dedup_window_seconds: i32,
 ) {
     let config = QueueConfig { replicas: 3, dedup_window_seconds, ..QueueConfig::default() };
+    put_queue_with(registers, generation, wrapped_key, config).await;
+}
+
+async fn put_queue_with(
+    registers: &Registers,
+    generation: Generation,
+    wrapped_key: &[u8],
+    config: QueueConfig,
+) {
     let queue = Queue {
         owner: UserId([1; 16]),
         config,
@@ -340,6 +350,16 @@ impl ReplicaCluster {
     pub async fn with_dedup_window(count: u64, dedup_window_seconds: i32) -> Self {
         Self::build(count, async |registers, key| {
             put_queue(registers, STREAM, key, dedup_window_seconds).await;
+        })
+        .await
+    }
+
+    /// Starts `count` nodes, three of which replicate a queue that delivers each group in order.
+    pub async fn with_ordered_queue(count: u64) -> Self {
+        Self::build(count, async |registers, key| {
+            let ordering = tertulia_protocol::settings::Ordering::Group;
+            let config = QueueConfig { replicas: 3, ordering, ..QueueConfig::default() };
+            put_queue_with(registers, STREAM, key, config).await;
         })
         .await
     }
@@ -1027,6 +1047,20 @@ impl ReplicaCluster {
         self.receive_as(node, (SubscriptionId::QUEUE, None), max, lease_ms).await
     }
 
+    /// Acknowledges messages and receives one, in the same request.
+    pub async fn ack_and_receive_at(
+        &self,
+        node: usize,
+        acks: Vec<SettleItem>,
+    ) -> (Vec<SettleOutcome>, Result<Vec<Delivery>, ReceiveError>) {
+        let Member { operations, stream, .. } = &self.0.members[node];
+        let (stream, mut acks) = (stream.with_new_deadline(), CarriedAcks::new(acks));
+        let options = receive_options((SubscriptionId::QUEUE, None), 1, 60_000);
+        let received =
+            self.run_and_wait_idle(operations.ack_and_receive(&stream, &options, &mut acks)).await;
+        (acks.into_outcomes(), received.map(LeasedBatch::into_deliveries))
+    }
+
     /// Receives one message, skipping those that are older than `retention_ms`.
     pub async fn receive_retained_at(&self, node: usize, retention_ms: u64) -> Vec<Delivery> {
         let Member { operations, stream, .. } = &self.0.members[node];
@@ -1069,13 +1103,13 @@ impl ReplicaCluster {
         let target = postcard::to_stdvec(&(STREAM, 1_u64)).unwrap();
         let target = postcard::from_bytes(&target).unwrap();
         let options = receive_options((SubscriptionId::QUEUE, None), 1, 60_000);
-        let operation = ForwardRequest::Receive(target, options, requester);
+        let operation = ForwardRequest::Receive(target, options, requester, Vec::new());
         let from = (node + 1) % self.0.members.len();
         let link = LinkPeer(self.0.members[from].links[node].clone());
         let body = postcard::to_stdvec(&operation).unwrap().into();
         let result = link.call_raw(FORWARD_CALL, body, Duration::from_secs(10)).await.unwrap();
         match postcard::from_bytes(&result).unwrap() {
-            ForwardResult::Received(received) => received,
+            ForwardResult::Received(received, _) => received,
             other => panic!("{other:?}"),
         }
     }

@@ -55,6 +55,7 @@ const EXCLUDED: &str = "an offline member was excluded";
 pub const SERVED_DURING_REJOIN: &str =
     "two of three members served requests while one of them was catching up";
 pub const BATCH_SETTLED: &str = "several leases were settled in one request";
+pub const SETTLED_AND_RECEIVED: &str = "one request settled a lease and received a message";
 pub const PUSHED: &str = "a message was pushed over an event stream";
 // Points that `scenarios` records.
 pub const MOVED_BY_TASK: &str = "a move task completed after moving a message";
@@ -109,6 +110,7 @@ const RELEASED: &str = "a lease was released and its message was redelivered";
 const KEY_RACE: &str = "two sends with the same key overlapped";
 const POINTS: &[&str] = &[
     BATCH_SETTLED,
+    SETTLED_AND_RECEIVED,
     PUSHED,
     MOVED_BY_TASK,
     GROUP_LIMIT_REACHED,

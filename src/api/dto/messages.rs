@@ -6,6 +6,7 @@ pub use send::{Durability, OutgoingMessage, SendRequest, SendResponse, SendResul
 
 use super::non_null;
 use super::scalars::{Base64, Time, format_uuid};
+use super::settlements::{SettlementRequest, SettlementResponse};
 use super::validate::{Bound, Constraint, Validate, Violations, bound};
 use poem_openapi::{Enum, Object};
 use serde::{Deserialize, Serialize};
@@ -41,6 +42,11 @@ pub struct ReceiveRequest {
     /// `ready`.
     #[serde(default, deserialize_with = "non_null")]
     pub from: Option<ReceiveFrom>,
+    /// Leases to settle before receiving, which saves a request. Such a receive does not wait, so
+    /// `wait_seconds` must be 0 or absent. If it fails with the outcome `unknown`, the settlements
+    /// may have been recorded, and it is safe to send them again.
+    #[serde(default, deserialize_with = "non_null")]
+    pub settlements: Option<SettlementRequest>,
 }
 
 /// The kind of messages to receive.
@@ -56,6 +62,7 @@ pub enum ReceiveFrom {
 
 impl Validate for ReceiveRequest {
     const IS_BODY_OPTIONAL: bool = true;
+    const REPAIRS_VALUES: bool = true;
     const BOUNDS: &'static [Bound] = &[
         bound("max_messages", Constraint::Number(1, limits::RECEIVE_BATCH_MAX as i64)),
         bound("max_per_group", Constraint::Number(1, limits::RECEIVE_BATCH_MAX as i64)),
@@ -68,6 +75,12 @@ impl Validate for ReceiveRequest {
         violations.check_number::<Self>("max_per_group", self.max_per_group);
         violations.check_number::<Self>("wait_seconds", self.wait_seconds);
         violations.check_number::<Self>("lease_seconds", self.lease_seconds);
+        violations.check_nested("settlements", self.settlements.as_ref());
+        if self.settlements.is_some() && self.wait_seconds.is_some_and(|it| it > 0) {
+            let message = "must be 0 or absent with settlements, because their results cannot \
+                           wait; poll in a separate request";
+            violations.add("wait_seconds", message, "conflict");
+        }
     }
 }
 
@@ -90,6 +103,9 @@ impl From<ReceiveRequest> for broker::ReceiveRequest {
 pub struct ReceiveResponse {
     /// The received messages. Empty if no message was available.
     pub messages: Vec<ReceivedMessage>,
+    /// The results of the request's `settlements`. Present only if it had any.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub settlements: Option<SettlementResponse>,
 }
 
 /// A received message. It has either `body` or `body_base64`, depending on how it was sent.

@@ -220,20 +220,20 @@ impl Validate for SettlementRequest {
 
 impl SettlementRequest {
     /// Returns the position of each item, and its settlement or the reason why it is invalid: acks
-    /// first, then extensions, then releases.
+    /// first, then extensions, then releases. Errors name each field after `prefix`.
     #[must_use]
-    pub fn into_items(self) -> Vec<(ReceiptPosition, Result<Settlement, Problem>)> {
+    pub fn into_items(self, prefix: &str) -> Vec<(ReceiptPosition, Result<Settlement, Problem>)> {
         let mut items = Vec::new();
         for (index, item) in self.ack.into_iter().flatten().enumerate() {
-            let parsed = item.into_string(format_args!("ack[{index}]"));
+            let parsed = item.into_string(format_args!("{prefix}ack[{index}]"));
             let receipt = parsed.as_ref().ok().cloned().unwrap_or_default();
             let position = ReceiptPosition { action: SettlementAction::Ack, index, receipt };
             items.push((position, parsed.map(|receipt| Settlement::new(receipt, Action::Ack))));
         }
-        items.extend(parse_objects(SettlementAction::Extend, self.extend, |item| {
+        items.extend(parse_objects((prefix, SettlementAction::Extend), self.extend, |item| {
             Settlement::new(item.receipt, Action::Extend { lease_seconds: item.lease_seconds })
         }));
-        items.extend(parse_objects(SettlementAction::Release, self.release, |item| {
+        items.extend(parse_objects((prefix, SettlementAction::Release), self.release, |item| {
             release_settlement(item.receipt, item.outcome, item.delay_seconds, item.reason)
         }));
         items
@@ -241,12 +241,13 @@ impl SettlementRequest {
 }
 
 fn parse_objects<T: DeserializeOwned + Validate>(
-    action: SettlementAction,
+    (prefix, action): (&str, SettlementAction),
     items: Option<Vec<BatchItem<T>>>,
     to_settlement: fn(T) -> Settlement,
 ) -> impl Iterator<Item = (ReceiptPosition, Result<Settlement, Problem>)> {
     items.into_iter().flatten().enumerate().map(move |(index, item)| {
-        let parsed = item.parse(format_args!("{}[{index}]", action.as_str())).map(to_settlement);
+        let parsed =
+            item.parse(format_args!("{prefix}{}[{index}]", action.as_str())).map(to_settlement);
         let receipt = match &parsed {
             Ok(settlement) => settlement.receipt.clone(),
             Err(_) => item.string_field("receipt").unwrap_or_default(),

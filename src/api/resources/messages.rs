@@ -1,6 +1,7 @@
 //! Sending, receiving, browsing and purging the messages of a queue.
 
 use super::browse::page_response;
+use super::settlements::SettlementBatch;
 use crate::auth::Auth;
 use crate::body::{JsonBody, JsonResponse};
 use crate::dto::browse::{MessageInclude, MessagePage, MessageState, PurgeResult};
@@ -8,6 +9,7 @@ use crate::dto::messages::{
     Durability, ReceiveRequest, ReceiveResponse, ReceivedMessage, SendRequest, SendResponse,
     SendResult,
 };
+use crate::dto::settlements::{SettlementRequest, SettlementResponse};
 use crate::httpd::in_flight::SlotHandle;
 use crate::params::{Cursor, IdempotencyKey, Limit, Path, Query, QueueSegment};
 use crate::problem::{FieldError, Problem};
@@ -107,23 +109,53 @@ impl MessageRoutes {
 pub(super) async fn receive_from(
     auth: &Auth,
     source: Source<'_>,
-    body: ReceiveRequest,
+    mut body: ReceiveRequest,
     key: Option<String>,
 ) -> Result<JsonResponse<ReceiveResponse>, Problem> {
+    let broker = &auth.app.broker;
+    if let Some(settlements) = body.settlements.take() {
+        let request = broker::ReceiveRequest { key, ..body.into() };
+        return Box::pin(settle_and_receive(auth, source, settlements, request)).await;
+    }
     let wait_seconds =
-        body.wait_seconds.unwrap_or_else(|| auth.app.broker.messages.default_wait_seconds(source));
+        body.wait_seconds.unwrap_or_else(|| broker.messages.default_wait_seconds(source));
     let request = broker::ReceiveRequest { key, wait_seconds, ..body.into() };
     let wait = u64::try_from(request.wait_seconds).unwrap_or(0);
     // The long-poll wait does not count toward the operation timeout.
     auth.deadline.set(limits::OPERATION_TIMEOUT + Duration::from_secs(wait));
     // A waiting request releases its slot, so that other requests can use it.
     let on_idle = || auth.slot.iter().for_each(SlotHandle::release);
-    let broker = &auth.app.broker;
     let messages = broker.messages.receive(&auth.caller, source, request, on_idle).await?;
+    Ok(receive_response(messages, None))
+}
+
+/// Settles leases and receives the next messages. If the receive succeeds, so does the request,
+/// whatever the results of the settlements.
+async fn settle_and_receive(
+    auth: &Auth,
+    source: Source<'_>,
+    settlements: SettlementRequest,
+    request: broker::ReceiveRequest,
+) -> Result<JsonResponse<ReceiveResponse>, Problem> {
+    let (batch, settlements) = SettlementBatch::parse(settlements, "settlements.")?;
+    let messages = &auth.app.broker.messages;
+    let (statuses, received) =
+        messages.settle_and_receive(&auth.caller, source, settlements, request).await?;
+    // The error of the receive alone would claim that the request changed nothing.
+    let as_unknown =
+        |error| Problem { outcome: Some("unknown".to_owned()), ..Problem::from(error) };
+    let received = received.map_err(as_unknown)?;
+    Ok(receive_response(received, Some(batch.into_response(statuses, source).0)))
+}
+
+fn receive_response(
+    messages: Vec<broker::ReceivedMessage>,
+    settlements: Option<SettlementResponse>,
+) -> JsonResponse<ReceiveResponse> {
     let bytes = messages.iter().map(|message| message.content.size()).sum();
     let memory = messages.first().and_then(|message| message.memory.clone());
     let messages = messages.into_iter().map(ReceivedMessage::from).collect();
-    Ok(JsonResponse::with_messages(ReceiveResponse { messages }, bytes, memory))
+    JsonResponse::with_messages(ReceiveResponse { messages, settlements }, bytes, memory)
 }
 
 /// Builds the response to a batch send, with one result per message. If no message was stored,

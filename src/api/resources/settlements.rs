@@ -5,8 +5,8 @@ use crate::auth::Auth;
 use crate::body::{EmptyResponse, JsonBody, JsonResponse};
 use crate::codes;
 use crate::dto::settlements::{
-    LeaseExtension, LeaseView, ReleaseRequest, SettlementRequest, SettlementResponse,
-    SettlementResult, release_settlement, to_settle_result,
+    LeaseExtension, LeaseView, ReceiptPosition, ReleaseRequest, SettlementRequest,
+    SettlementResponse, SettlementResult, release_settlement, to_settle_result,
 };
 use crate::params::{Path, QueueSegment, ReceiptSegment};
 use crate::problem::Problem;
@@ -94,39 +94,73 @@ pub(super) async fn settle_all(
     source: Source<'_>,
     body: SettlementRequest,
 ) -> Result<JsonResponse<SettlementResponse>, Problem> {
-    let (positions, items): (Vec<_>, Vec<_>) = body.into_items().into_iter().unzip();
-    let locations: Vec<_> = positions.iter().map(|p| (p.action.as_str(), p.index)).collect();
-    let mut settlements = Vec::new();
-    let checks: Vec<Result<(), Problem>> =
-        items.into_iter().map(|item| item.map(|valid| settlements.push(valid))).collect();
-    if let (true, Some(Err(problem))) = (settlements.is_empty(), checks.first()) {
-        return Err(problem.clone());
-    }
+    let (batch, settlements) = SettlementBatch::parse(body, "")?;
     let statuses = auth.app.broker.messages.settle(&auth.caller, source, settlements).await?;
-    let mut statuses = statuses.into_iter();
-    let to_result = |(position, check): (_, Result<(), Problem>)| {
-        let status = check.map(|()| statuses.next().unwrap_or(SettleStatus::Unknown));
-        SettlementResult::new(position, status)
-    };
-    let outcomes: Vec<_> = positions.into_iter().zip(checks).map(to_result).collect();
-    let is_unresolved =
-        |result: &SettlementResult| matches!(result.status.as_str(), "unknown" | "rejected");
-    if outcomes.iter().all(|(result, _)| is_unresolved(result)) {
-        let problems = outcomes.into_iter().filter_map(|(_, problem)| problem).collect();
-        return Err(batch_problem(problems, |i| format!("{}[{}]", locations[i].0, locations[i].1)));
+    let (response, unresolved) = batch.into_response(statuses, source);
+    unresolved.map_or_else(|| Ok(JsonResponse::ok(response)), Err)
+}
+
+/// The items of a settlement request, each with the result of its validation.
+pub(super) struct SettlementBatch {
+    items: Vec<(ReceiptPosition, Result<(), Problem>)>,
+    /// The path of the settlement request within the request body.
+    prefix: &'static str,
+}
+
+impl SettlementBatch {
+    /// Validates the items, and returns the valid ones. Fails if there are none.
+    pub(super) fn parse(
+        body: SettlementRequest,
+        prefix: &'static str,
+    ) -> Result<(Self, Vec<Settlement>), Problem> {
+        let mut settlements = Vec::new();
+        let check = |(position, item): (_, Result<_, _>)| {
+            (position, item.map(|valid| settlements.push(valid)))
+        };
+        let items: Vec<(_, Result<(), Problem>)> =
+            body.into_items(prefix).into_iter().map(check).collect();
+        if let (true, Some((_, Err(problem)))) = (settlements.is_empty(), items.first()) {
+            return Err(problem.clone());
+        }
+        Ok((Self { items, prefix }, settlements))
     }
-    let failed = outcomes.iter().filter(|(_, problem)| problem.is_some()).count();
-    let objects: &[(&str, &str)] = match source {
-        Source::Queue(name) => &[("queue", name)],
-        Source::Subscription { topic, name } => &[("topic", topic), ("subscription", name)],
-    };
-    let with_names = |(result, problem): (SettlementResult, Option<Problem>)| SettlementResult {
-        detail: problem.map(|problem| name_objects(&problem.detail, objects)),
-        ..result
-    };
-    let results = outcomes.into_iter().map(with_names).collect();
-    let failed_count = i32::try_from(failed).unwrap_or(i32::MAX);
-    Ok(JsonResponse::ok(SettlementResponse { results, failed_count }))
+
+    /// Builds the response from the statuses of the valid items. If no item has a final result, also
+    /// returns the problem of the whole batch.
+    pub(super) fn into_response(
+        self,
+        statuses: Vec<SettleStatus>,
+        source: Source<'_>,
+    ) -> (SettlementResponse, Option<Problem>) {
+        let mut statuses = statuses.into_iter();
+        let to_result = |(position, check): (_, Result<(), Problem>)| {
+            let status = check.map(|()| statuses.next().unwrap_or(SettleStatus::Unknown));
+            SettlementResult::new(position, status)
+        };
+        let outcomes: Vec<_> = self.items.into_iter().map(to_result).collect();
+        let is_unresolved =
+            |result: &SettlementResult| matches!(result.status.as_str(), "unknown" | "rejected");
+        let unresolved = outcomes.iter().all(|(result, _)| is_unresolved(result)).then(|| {
+            let problems = outcomes.iter().filter_map(|(_, problem)| problem.clone()).collect();
+            batch_problem(problems, |i| {
+                let SettlementResult { action, index, .. } = &outcomes[i].0;
+                format!("{}{}[{index}]", self.prefix, action.as_str())
+            })
+        });
+        let failed = outcomes.iter().filter(|(_, problem)| problem.is_some()).count();
+        let objects: &[(&str, &str)] = match source {
+            Source::Queue(name) => &[("queue", name)],
+            Source::Subscription { topic, name } => &[("topic", topic), ("subscription", name)],
+        };
+        let with_names =
+            |(result, problem): (SettlementResult, Option<Problem>)| SettlementResult {
+                detail: problem.map(|problem| name_objects(&problem.detail, objects)),
+                ..result
+            };
+        let results = outcomes.into_iter().map(with_names).collect();
+        let failed_count = i32::try_from(failed).unwrap_or(i32::MAX);
+        (SettlementResponse { results, failed_count }, unresolved)
+    }
 }
 
 /// Extends one lease.

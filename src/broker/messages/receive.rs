@@ -15,6 +15,7 @@ use tertulia_protocol::message::envelope::Content;
 use tertulia_protocol::op::SettleAction;
 use tertulia_protocol::settings::Ordering;
 use tertulia_protocol::stream::MessageId;
+use tertulia_replication::operations::carried_acks::CarriedAcks;
 use tertulia_replication::operations::receive::{
     Delivery, LeasedBatch, ReceiveError, ReceiveOptions,
 };
@@ -61,7 +62,7 @@ pub struct ReceiveRequest {
 
 /// What happens to the leases before their messages are returned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Handover {
+pub(super) enum Handover {
     Lease,
     /// The messages are acked [F12].
     Ack,
@@ -77,7 +78,7 @@ pub(super) enum ReceiveMode {
 }
 
 impl ReceiveRequest {
-    fn handover(&self, info: &SourceInfo, mode: ReceiveMode) -> Handover {
+    pub(super) fn handover(&self, info: &SourceInfo, mode: ReceiveMode) -> Handover {
         // Renewals and idempotent retries need an active lease, so they ignore a setting of 0.
         let needs_lease = mode == ReceiveMode::Push || self.key.is_some();
         match self.lease_seconds {
@@ -88,7 +89,7 @@ impl ReceiveRequest {
         }
     }
 
-    fn check_auto_ack(&self) -> BrokerResult<()> {
+    pub(super) fn check_auto_ack(&self) -> BrokerResult<()> {
         if self.auto_ack && self.key.is_some() {
             // Settled messages cannot be redelivered on a retry.
             let message = "an Idempotency-Key cannot be combined with auto_ack; remove one of them";
@@ -197,7 +198,8 @@ impl Messaging {
                 listener = self.translate_result(&info.address, listen).await?;
                 continue;
             }
-            let batch = match self.try_lease(caller, &info, &request, mode).await {
+            let no_acks = &mut CarriedAcks::default();
+            let batch = match self.try_lease(caller, &info, (&request, mode), no_acks).await {
                 // Retry without waiting, because messages that are already stored trigger no
                 // notification. The failed attempt took long enough to serve as a backoff.
                 Err(error) if error == CONTENDED && Instant::now() < until => continue,
@@ -255,12 +257,12 @@ impl Messaging {
         true
     }
 
-    async fn try_lease(
+    pub(super) async fn try_lease(
         &self,
         caller: &Caller,
         info: &SourceInfo,
-        request: &ReceiveRequest,
-        mode: ReceiveMode,
+        (request, mode): (&ReceiveRequest, ReceiveMode),
+        acks: &mut CarriedAcks,
     ) -> BrokerResult<LeasedBatch> {
         let seconds = info.lease_seconds(request.lease_seconds);
         let bytes_max = match mode {
@@ -289,7 +291,7 @@ impl Messaging {
             in_flight_max: usize::try_from(info.delivery.max_in_flight).unwrap_or(1),
             retention_ms: info.retention_ms,
         };
-        let batch = self.operations.try_receive(&info.stream, &options).await;
+        let batch = self.operations.ack_and_receive(&info.stream, &options, acks).await;
         Err(match batch {
             Ok(batch) => return Ok(batch),
             Err(ReceiveError::Rejected(error)) => self.translate_error(&info.address, error).await,
@@ -301,7 +303,7 @@ impl Messaging {
         })
     }
 
-    async fn deliver(
+    pub(super) async fn deliver(
         &self,
         caller: &Caller,
         source: Source<'_>,
@@ -570,7 +572,12 @@ mod tests {
             let info = broker.messages.resolve_source(&eva, q, Permission::Receive).await.unwrap();
             let batch = broker
                 .messages
-                .try_lease(&eva, &info, &long_poll(), ReceiveMode::Pull)
+                .try_lease(
+                    &eva,
+                    &info,
+                    (&long_poll(), ReceiveMode::Pull),
+                    &mut CarriedAcks::default(),
+                )
                 .await
                 .unwrap();
             assert_eq!(batch.deliveries.len(), 1);
@@ -630,8 +637,11 @@ mod tests {
         broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
         send(&broker, &ana, "late").await;
         let info = broker.messages.resolve_source(&ana, q, Permission::Receive).await.unwrap();
-        let batch =
-            broker.messages.try_lease(&ana, &info, &long_poll(), ReceiveMode::Pull).await.unwrap();
+        let batch = broker
+            .messages
+            .try_lease(&ana, &info, (&long_poll(), ReceiveMode::Pull), &mut CarriedAcks::default())
+            .await
+            .unwrap();
         clock.advance_ms(batch.deliveries[0].lease.duration_ms + 1);
         let result = broker.messages.deliver(&ana, q, &info, batch, Handover::Lease).await;
         assert!(matches!(result, Err(BrokerError::Overloaded { .. })), "{result:?}");

@@ -2,13 +2,15 @@
 
 use super::Messaging;
 use super::receipts::{Receipt, fingerprint};
-use super::receive::saturating_i32;
+use super::receive::{ReceiveMode, ReceiveRequest, ReceivedMessage, saturating_i32};
 use super::sources::{Source, SourceInfo};
 use crate::{BrokerError, BrokerResult, Caller};
+use std::mem::take;
 use tertulia_base::limits;
 use tertulia_protocol::message::envelope::Reason;
 use tertulia_protocol::op::{self, Reasons, ReleaseOutcome, SettleAction, SettleItem};
 use tertulia_protocol::record::Permission;
+use tertulia_replication::operations::carried_acks::CarriedAcks;
 use tertulia_replication::operations::settle::SettleOutcome;
 use tertulia_replication::replica::settings;
 
@@ -73,6 +75,28 @@ pub enum SettleStatus {
     Rejected(BrokerError),
 }
 
+/// The settlements of one request, after their receipts have been checked.
+struct PendingSettlements {
+    info: SourceInfo,
+    settlements: Vec<Settlement>,
+    /// For each settlement, its receipt, or its status if the receipt is unusable.
+    receipts: Vec<Result<Receipt, SettleStatus>>,
+    /// The items that still have to be sent, each with the index of its settlement. The lease of a
+    /// late item has expired.
+    on_time: Vec<(usize, SettleItem)>,
+    late: Vec<(usize, SettleItem)>,
+    results: Vec<Option<SettleOutcome>>,
+    started_ms: u64,
+}
+
+impl PendingSettlements {
+    fn record(&mut self, indexes: Vec<usize>, outcomes: Vec<SettleOutcome>) {
+        for (i, outcome) in indexes.into_iter().zip(outcomes) {
+            self.results[i] = Some(outcome);
+        }
+    }
+}
+
 impl Messaging {
     /// Settles receipts of one source. Returns one status per receipt, in order.
     ///
@@ -96,6 +120,64 @@ impl Messaging {
         source: Source<'_>,
         settlements: Vec<Settlement>,
     ) -> BrokerResult<Vec<SettleStatus>> {
+        let mut pending = self.prepare_settlements(permission, caller, source, settlements).await?;
+        self.run_settlements(&mut pending).await;
+        Ok(self.finish_settlements(pending).await)
+    }
+
+    /// Settles receipts and then receives without waiting. Acknowledgments of active leases share
+    /// the receive's quorum round, if there are no other settlements.
+    ///
+    /// # Errors
+    /// Returns a [`BrokerError`] if the whole request is rejected, in which case nothing is
+    /// recorded. Otherwise the settlements have their statuses even if the receive failed.
+    pub async fn settle_and_receive(
+        &self,
+        caller: &Caller,
+        source: Source<'_>,
+        settlements: Vec<Settlement>,
+        request: ReceiveRequest,
+    ) -> BrokerResult<(Vec<SettleStatus>, BrokerResult<Vec<ReceivedMessage>>)> {
+        self.access.refresh_credential(caller).await?;
+        request.check_auto_ack()?;
+        let permission = Permission::Receive;
+        let mut pending = self.prepare_settlements(permission, caller, source, settlements).await?;
+        let is_ack = |(_, item): &(usize, SettleItem)| item.action == SettleAction::Ack;
+        // While a replica is unreachable, a separate round can catch up and try again.
+        let can_share_round = pending.late.is_empty()
+            && pending.on_time.iter().all(is_ack)
+            && !self.coordinator.is_missing_a_replica(&pending.info.stream);
+        if !can_share_round {
+            Box::pin(self.run_settlements(&mut pending)).await;
+            let statuses = self.finish_settlements(pending).await;
+            let request = ReceiveRequest { wait_seconds: 0, ..request };
+            return Ok((statuses, Box::pin(self.receive(caller, source, request, || ())).await));
+        }
+        metrics::counter!("tertulia_receives_total").increment(1);
+        let (indexes, items): (Vec<_>, Vec<_>) = pending.on_time.drain(..).unzip();
+        let (info, mut acks) = (pending.info.clone(), CarriedAcks::new(items));
+        let leased = self.try_lease(caller, &info, (&request, ReceiveMode::Pull), &mut acks).await;
+        pending.record(indexes, acks.into_outcomes());
+        let statuses = self.finish_settlements(pending).await;
+        let received = match leased {
+            Ok(batch) if batch.deliveries.is_empty() => Ok(Vec::new()),
+            Ok(batch) => {
+                let handover = request.handover(&info, ReceiveMode::Pull);
+                self.deliver(caller, source, &info, batch, handover).await
+            }
+            Err(error) => Err(error),
+        };
+        Ok((statuses, received))
+    }
+
+    /// Authorizes the caller and checks the receipts.
+    async fn prepare_settlements(
+        &self,
+        permission: Permission,
+        caller: &Caller,
+        source: Source<'_>,
+        settlements: Vec<Settlement>,
+    ) -> BrokerResult<PendingSettlements> {
         let mut info = self.resolve_for_use(caller, source, permission).await?;
         check_batch(&settlements)?;
         let mut receipts = self.check_receipts(&info, &settlements);
@@ -126,18 +208,27 @@ impl Messaging {
                 batch.push((i, item));
             }
         }
-        let mut results = vec![None; settlements.len()];
-        for (batch, is_late) in [(on_time, false), (late, true)] {
-            let items = batch.iter().map(|(_, item)| *item).collect();
-            let reasons = self.encrypt_reasons(&info, &settlements, &batch);
-            let (stream, reader) = (&info.stream, info.reader);
+        let results = vec![None; settlements.len()];
+        Ok(PendingSettlements { info, settlements, receipts, on_time, late, results, started_ms })
+    }
+
+    async fn run_settlements(&self, pending: &mut PendingSettlements) {
+        for (batch, is_late) in
+            [(take(&mut pending.on_time), false), (take(&mut pending.late), true)]
+        {
+            let reasons = self.encrypt_reasons(&pending.info, &pending.settlements, &batch);
+            let (indexes, items): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
+            let (stream, reader) = (&pending.info.stream, pending.info.reader);
             let request =
                 self.operations.settle_with_reasons(stream, reader, items, is_late, reasons);
             let outcomes = request.await;
-            for ((i, _), outcome) in batch.into_iter().zip(outcomes) {
-                results[i] = Some(outcome);
-            }
+            pending.record(indexes, outcomes);
         }
+    }
+
+    /// Passes the outcomes on to consumers and metrics, and returns one status per receipt.
+    async fn finish_settlements(&self, pending: PendingSettlements) -> Vec<SettleStatus> {
+        let PendingSettlements { info, settlements, receipts, results, started_ms, .. } = pending;
         self.objects.notify_if_drained(info.stream.generation);
         let has_sealed = results.contains(&Some(SettleOutcome::Rejected(op::ReplicaError::Sealed)));
         let translate = self.error_translator(&info.address, has_sealed).await;
@@ -157,7 +248,7 @@ impl Messaging {
                 }
             }
         };
-        Ok(receipts.into_iter().enumerate().map(to_status).collect())
+        receipts.into_iter().enumerate().map(to_status).collect()
     }
 
     /// Encrypts the failure reasons, which the replicas do not need to read.

@@ -10,7 +10,7 @@ use tertulia_base::limits;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 /// The minimum and maximum protocol version that this release supports.
-const PROTOCOL_VERSIONS: (u16, u16) = (22, 22);
+const PROTOCOL_VERSIONS: (u16, u16) = (23, 23);
 /// The first bytes of a handshake.
 const MAGIC: [u8; 4] = *b"TTLA";
 /// The cluster id of a node that has not joined a cluster yet. Such a node may only open `Control`

@@ -117,7 +117,7 @@ async fn silent_peer_times_out() {
 #[test]
 fn handshake_matches_golden_bytes() {
     let bytes = encode(&CLIENT.handshake(Class::Data, None));
-    let golden = [&b"TTLA"[..], &[0, 0, 0, 38, 22, 22], &[7; 32], &[1, 3, 1, 0]].concat();
+    let golden = [&b"TTLA"[..], &[0, 0, 0, 38, 23, 23], &[7; 32], &[1, 3, 1, 0]].concat();
     assert_eq!(bytes, golden);
 }
 

@@ -1,6 +1,7 @@
 //! The requests that can be coalesced: small sends, receives and settlements.
 
 use super::Operations;
+use super::carried_acks::CarriedAcks;
 use super::coalescer::{Coalesce, QueuedRequest};
 use super::receive::{LeasedBatch, ReceiveError, ReceiveOptions};
 use super::send::{NewMessage, Sender, StoreOutcome};
@@ -19,6 +20,8 @@ use tokio::sync::oneshot;
 /// Size limits for coalescing. A larger request gets its own quorum round.
 const SMALL_MESSAGES_MAX: usize = 16;
 const SMALL_BYTES_MAX: usize = 64 << 10;
+/// How many batches a receive joins without getting a share of their messages, before it runs alone.
+const UNSERVED_BATCHES_MAX: usize = 3;
 
 /// Returns whether a request is small enough to be coalesced.
 pub(super) fn is_small(request: &impl Coalesce) -> bool {
@@ -195,15 +198,16 @@ pub(super) struct CoalescedReceive {
     pub(super) operations: Arc<Operations>,
     pub(super) stream: StreamRef,
     pub(super) options: ReceiveOptions,
+    pub(super) acks: Vec<SettleItem>,
 }
 
 impl Coalesce for CoalescedReceive {
     /// All options except the message count, because a lease has a single holder and duration.
     type Lane = (Generation, ReceiveOptions);
-    /// `None` means that the batch got fewer messages than requested and none was left for this
-    /// receive. More may be available, so the receive retries separately before it returns an empty
-    /// result [R26].
-    type Outcome = Option<Result<LeasedBatch, ReceiveError>>;
+    /// The messages, and the outcomes of the acknowledgments. `None` means that the batch got fewer
+    /// messages than requested and none was left for this receive. More may be available, so the
+    /// receive retries before it returns an empty result [R26].
+    type Outcome = (Option<Result<LeasedBatch, ReceiveError>>, Vec<SettleOutcome>);
 
     fn lane(&self) -> Self::Lane {
         (self.stream.generation, ReceiveOptions { max: 0, ..self.options.clone() })
@@ -214,39 +218,38 @@ impl Coalesce for CoalescedReceive {
     }
 
     fn size(&self) -> (usize, usize) {
-        (self.options.max, 0)
+        (self.options.max.max(self.acks.len()), 0)
     }
 
     fn timeout_outcome(&self) -> Self::Outcome {
-        Some(Err(ReceiveError::NoQuorum))
+        (Some(Err(ReceiveError::NoQuorum)), Vec::new())
     }
 
     fn run(mut batch: Vec<QueuedRequest<Self>>) -> BoxFuture<'static, ()> {
         Box::pin(async move {
-            let max = batch
-                .iter()
-                .filter(|(_, reply)| !reply.is_closed())
-                .map(|(it, _)| it.options.max)
-                .sum();
-            let Some((Self { operations, stream, options }, _)) = batch.first().filter(|_| max > 0)
-            else {
-                return;
-            };
-            let mut received = operations
-                .receive_unbatched(stream, &ReceiveOptions { max, ..options.clone() })
-                .await;
-            let is_empty = received.as_ref().is_ok_and(|leased| leased.deliveries.is_empty());
             batch.retain(|(_, reply)| !reply.is_closed());
+            let Some((Self { operations, stream, options, .. }, _)) = batch.first() else { return };
+            let max = batch.iter().map(|(it, _)| it.options.max).sum();
+            let acks = batch.iter().flat_map(|(it, _)| it.acks.iter().copied());
+            let mut acks = CarriedAcks::new(acks.collect());
+            let options = ReceiveOptions { max, ..options.clone() };
+            let mut received = operations.receive_unbatched(stream, &options, &mut acks).await;
+            let is_empty = received.as_ref().is_ok_and(|leased| leased.deliveries.is_empty());
+            let mut outcomes = acks.into_outcomes().into_iter();
             // Leases that are not distributed, or not taken by their client, are withdrawn on
             // drop [R25].
             for (receive, reply) in batch {
+                let outcomes = outcomes.by_ref().take(receive.acks.len()).collect();
+                if reply.is_closed() {
+                    continue;
+                }
                 let share = received
                     .as_mut()
                     .map(|leased| leased.split_off(receive.options.max))
                     .map_err(|error| *error);
                 let is_unserved =
                     !is_empty && share.as_ref().is_ok_and(|it| it.deliveries.is_empty());
-                let _ = reply.send((!is_unserved).then_some(share));
+                let _ = reply.send(((!is_unserved).then_some(share), outcomes));
             }
         })
     }
@@ -275,21 +278,43 @@ impl Operations {
         stream: &StreamRef,
         options: &ReceiveOptions,
     ) -> Result<LeasedBatch, ReceiveError> {
-        let receive = CoalescedReceive {
-            operations: self.clone(),
-            stream: stream.clone(),
-            options: options.clone(),
-        };
+        self.ack_and_receive(stream, options, &mut CarriedAcks::default()).await
+    }
+
+    /// Like [`Self::try_receive`], but records `acks` in the same round.
+    ///
+    /// # Errors
+    /// Returns [`ReceiveError`] if the receive fails. The outcomes in `acks` are valid even then.
+    pub async fn ack_and_receive(
+        self: &Arc<Self>,
+        stream: &StreamRef,
+        options: &ReceiveOptions,
+        acks: &mut CarriedAcks,
+    ) -> Result<LeasedBatch, ReceiveError> {
         // A keyed receive needs its own id to find its leases again [F26], and the messages of a
         // group must not be distributed among several clients.
-        if options.requester.is_none()
-            && options.max_per_group <= 1
-            && is_small(&receive)
-            && let Some(received) =
-                self.receives.submit(receive).await.ok_or(ReceiveError::NoQuorum)?
-        {
-            return received;
+        let can_share = options.requester.is_none() && options.max_per_group <= 1;
+        let mut unsent = acks.items.clone();
+        for _ in 0..if can_share { UNSERVED_BATCHES_MAX } else { 0 } {
+            let (operations, stream, options) = (self.clone(), stream.clone(), options.clone());
+            let receive = CoalescedReceive { operations, stream, options, acks: unsent.clone() };
+            if !is_small(&receive) {
+                break;
+            }
+            let Some((received, outcomes)) = self.receives.submit(receive).await else {
+                acks.record_unknown();
+                return Err(ReceiveError::NoQuorum);
+            };
+            // An acknowledgment in doubt is sent again, so that it keeps its group blocked [F76].
+            if !outcomes.contains(&SettleOutcome::Unknown) {
+                unsent.clear();
+            }
+            acks.record(outcomes);
+            if let Some(received) = received {
+                return received;
+            }
         }
-        Box::pin(self.receive_unbatched(stream, options)).await
+        let acks = if unsent.is_empty() { &mut CarriedAcks::default() } else { acks };
+        Box::pin(self.receive_unbatched(stream, options, acks)).await
     }
 }

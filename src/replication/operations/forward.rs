@@ -6,6 +6,7 @@
 //! deadline [R54].
 
 use super::Operations;
+use super::carried_acks::CarriedAcks;
 use super::receive::{LeasedBatch, ReceiveError, ReceiveOptions};
 use super::send::{Dedup, NewMessage, Sender, StoreOutcome};
 use super::send_ids::RETRY_WINDOW_MS;
@@ -219,12 +220,18 @@ impl Operations {
         nodes: Vec<NodeId>,
         stream: &StreamRef,
         options: &ReceiveOptions,
+        acks: &mut CarriedAcks,
     ) -> Option<Result<LeasedBatch, ReceiveError>> {
         // The lease is timed on this node's clock, from before the request is sent [R20].
         let started_ms = self.coordinator.clock().boottime_ms();
         for node in nodes {
             let requester = self.requester_id(options);
-            let operation = ForwardRequest::Receive(stream.version(), options.clone(), requester);
+            let operation = ForwardRequest::Receive(
+                stream.version(),
+                options.clone(),
+                requester,
+                acks.items.clone(),
+            );
             let mut guard = WithdrawGuard::new(self, stream, options, requester);
             let timeouts = (stream.deadline.remaining().min(DISPATCH_TIMEOUT), Duration::ZERO);
             let response = self.forward_while_healthy((node, stream), operation, timeouts).await;
@@ -232,8 +239,13 @@ impl Operations {
                 guard.disarm();
             }
             drop(guard);
+            match &response {
+                Ok(ForwardResult::Received(_, outcomes)) => acks.record(outcomes.iter().copied()),
+                Err(CallError::NotSent) => {}
+                _ => acks.record_unknown(),
+            }
             match response {
-                Ok(ForwardResult::Received(Ok(mut deliveries))) => {
+                Ok(ForwardResult::Received(Ok(mut deliveries), _)) => {
                     deliveries.iter_mut().for_each(|it| it.lease.started_ms = started_ms);
                     let mut batch = LeasedBatch {
                         operations: self.clone(),
@@ -245,7 +257,7 @@ impl Operations {
                     batch.retain_active();
                     return Some(Ok(batch));
                 }
-                Ok(ForwardResult::Received(Err(error))) => return Some(Err(error)),
+                Ok(ForwardResult::Received(Err(error), _)) => return Some(Err(error)),
                 Ok(ForwardResult::Rejected(ReplicaError::Behind)) | Err(_) => {}
                 Ok(ForwardResult::Rejected(error)) => {
                     return Some(Err(ReceiveError::Rejected(error)));

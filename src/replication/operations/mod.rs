@@ -3,6 +3,7 @@
 
 mod active_leases;
 pub mod browse;
+pub mod carried_acks;
 pub mod cluster_stats;
 mod coalesced;
 mod coalescer;

@@ -5,6 +5,7 @@
 //! It releases the messages that it fails to lease or deliver.
 
 use super::Operations;
+use super::carried_acks::CarriedAcks;
 use crate::quorum::coordinator::StreamRef;
 use crate::quorum::routing::Route;
 use crate::replica::stream_cell::{Side, StreamCell};
@@ -255,30 +256,32 @@ impl Drop for LeasedBatch {
 }
 
 impl Operations {
-    /// Runs [`Self::try_receive`] without coalescing.
+    /// Runs [`Self::ack_and_receive`] without coalescing.
     pub(super) async fn receive_unbatched(
         self: &Arc<Self>,
         stream: &StreamRef,
         options: &ReceiveOptions,
+        acks: &mut CarriedAcks,
     ) -> Result<LeasedBatch, ReceiveError> {
         let current = self.coordinator.with_current_view(stream);
         let stream = &*current;
         self.coordinator.preload(stream).await;
         if let Route::Remote(nodes) = self.coordinator.route_to_dispatcher(stream) {
-            if let Some(received) = self.forward_receive(nodes, stream, options).await {
+            if let Some(received) = self.forward_receive(nodes, stream, options, acks).await {
                 return received;
             }
             if !self.coordinator.is_replica(stream) {
                 return Err(ReceiveError::NoQuorum);
             }
         }
-        let received = self.receive_local(stream, options, self.requester_id(options)).await;
+        let requester = self.requester_id(options);
+        let received = self.ack_and_receive_local(stream, options, requester, acks).await;
         // If the receive found that the local replica is corrupt, forward it to another replica.
         if received.is_err()
             && !self.replica.is_healthy(stream.generation)
             && let Route::Remote(nodes) = self.coordinator.route_to_dispatcher(stream)
         {
-            return self.forward_receive(nodes, stream, options).await.unwrap_or(received);
+            return self.forward_receive(nodes, stream, options, acks).await.unwrap_or(received);
         }
         received
     }
@@ -292,7 +295,7 @@ impl Operations {
         }
     }
 
-    pub(crate) async fn receive_local(
+    pub(super) async fn receive_local(
         self: &Arc<Self>,
         stream: &StreamRef,
         options: &ReceiveOptions,

@@ -4,6 +4,7 @@ use super::Operations;
 use super::coalesced::{CoalescedSettlement, is_small};
 use crate::quorum::coordinator::{CATCH_UP_DELAY, QuorumRequest, StreamRef};
 use crate::quorum::peers::CallError;
+use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use tertulia_base::ids::SubscriptionId;
 use tertulia_protocol::op::{
@@ -14,7 +15,7 @@ use tertulia_protocol::quorum::Tally;
 use tokio::time::{Instant, timeout};
 
 /// The outcome of settling one message.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SettleOutcome {
     /// The settlement is durable on a majority.
     Done,

@@ -4,6 +4,7 @@ use super::browse::{BrowseOptions, BrowsePage, MessageSnapshot};
 use super::purge::RedriveResult;
 use super::receive::{Delivery, ReceiveError, ReceiveOptions};
 use super::send::{NewMessage, Sender, StoreOutcome};
+use super::settle::SettleOutcome;
 use super::stats::{Stats, Totals};
 use super::subscribe::Backfill;
 use crate::quorum::coordinator::StreamRef;
@@ -34,9 +35,9 @@ pub struct StreamVersion {
 pub enum ForwardRequest {
     /// Store messages. If the flag is set, wait for all replicas instead of a majority.
     Store(StreamVersion, Sender, Vec<NewMessage>, bool),
-    /// Lease the available messages to this request. The caller withdraws the leases if it gets no
-    /// response [R25].
-    Receive(StreamVersion, ReceiveOptions, RequesterId),
+    /// Record these acknowledgments, and lease the available messages to this request. The caller
+    /// withdraws the leases if it gets no response [R25].
+    Receive(StreamVersion, ReceiveOptions, RequesterId, Vec<SettleItem>),
     /// Respond when a message may have become ready, or after [`WATCH_TIMEOUT`].
     Watch(StreamVersion, SubscriptionId, Side),
     /// Return a page of messages. The last field is the retention period in ms.
@@ -79,8 +80,8 @@ pub enum ForwardResult {
     Rejected(ReplicaError),
     /// One outcome per message.
     Stored(Vec<StoreOutcome>),
-    /// Leased messages.
-    Received(Result<Vec<Delivery>, ReceiveError>),
+    /// The leased messages, and one outcome per acknowledgment.
+    Received(Result<Vec<Delivery>, ReceiveError>, Vec<SettleOutcome>),
     /// A message may be ready.
     Watched,
     Browsed(BrowsePage),

@@ -58,7 +58,8 @@ impl Coordinator {
     }
 
     /// Returns whether this node has a quorum for a stream, but cannot use all of its replicas.
-    pub(crate) fn is_missing_a_replica(&self, stream: &StreamRef) -> bool {
+    #[must_use]
+    pub fn is_missing_a_replica(&self, stream: &StreamRef) -> bool {
         let (local_node, health) = (self.deps.replica.node(), self.deps.peers.health().current());
         let is_missing = |node: &NodeId| !health.can_call(local_node, *node);
         stream.view.sets().iter().flatten().any(is_missing)

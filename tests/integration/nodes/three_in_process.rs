@@ -3,6 +3,7 @@
 //! reported as unknown, and a late response is not counted twice.
 #![allow(clippy::unwrap_used)]
 
+mod carried_acks;
 mod catch_up;
 mod coalescing;
 mod corruption;

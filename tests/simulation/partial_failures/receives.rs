@@ -26,6 +26,8 @@ slow_tests! {
     h90_late_extensions_do_not_stall_a_limited_group:
         check_rule(3, race_late_extensions, Rule::LimitedLeasesAreNotRevived, "stalled");
     g26_rate_limit_survives_failover: directed::run(3, MONITOR_INTERVAL, poll_at_rate_limit);
+    keyed_receive_with_an_ack_takes_one_round_trip:
+        directed::run(3, MONITOR_INTERVAL, ack_and_receive_over_slow_links);
 }
 
 /// Creates the queue and stores the messages on all replicas. Returns those, dispatcher first.
@@ -171,6 +173,27 @@ async fn poll_at_rate_limit(script: Rc<Script>) -> TestResult {
         assert_eq!(lease(&script, c, request.clone()).await?.len(), 1, "message {number}");
         let (ms, due_ms) = (started.elapsed().as_millis(), number * 500);
         assert!((due_ms..due_ms + 200).contains(&ms), "message {number} arrived after {ms} ms");
+    }
+    Ok(())
+}
+
+/// Works through a group over links with a round trip of 40 ms. A node that is not the dispatcher
+/// needs one more round trip to forward the request.
+async fn ack_and_receive_over_slow_links(script: Rc<Script>) -> TestResult {
+    let messages = vec![json!({ "body": "m", "group_id": "a" }); 9];
+    let [a, _, c] = prepare(&script, json!({ "ordering": "group" }), json!(messages)).await?;
+    let mut held = lease(&script, a, json!({ "lease_seconds": 600 })).await?.remove(0);
+    set_latency(&script, Duration::from_millis(20)).await;
+    sleep(3 * WARM_UP).await;
+    for (number, (node, round_trips)) in [(a, 1), (c, 2)].repeat(4).into_iter().enumerate() {
+        let request = json!({ "settlements": { "ack": [held["receipt"]] } });
+        let (path, key) = (format!("{QUEUE}/leases"), number.to_string());
+        let (key, started) = ((number >= 4).then_some(&*key), Instant::now());
+        let response = script.call(node, Method::POST, &path, key, Some(request)).await?;
+        let ms = started.elapsed().as_millis();
+        assert_eq!(ms / 40, round_trips, "request {number} took {ms} ms");
+        assert_eq!(response["settlements"]["results"][0]["status"], "done");
+        held = response["messages"][0].clone();
     }
     Ok(())
 }

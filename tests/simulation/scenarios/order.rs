@@ -1,6 +1,7 @@
 //! Checks that a message group stays in order from publisher to consumer, both on a subscription
 //! and through a link that is occasionally paused. The consumer receives single messages and
-//! batches, under ordinary leases and leases of 0 seconds, and leaves some unacknowledged.
+//! batches, under ordinary leases and leases of 0 seconds. It acknowledges some of them
+//! with its next receive, and leaves some unacknowledged.
 
 use super::{Delivery, Session, TOLERANCE_MS, send_result};
 use crate::common::check::Outcome;
@@ -81,25 +82,36 @@ async fn consume(session: &mut Session) -> (Vec<Delivery>, Vec<Delivery>) {
     let (mut deliveries, mut held) = (Vec::new(), Vec::new());
     // An earlier ack with an unknown outcome may settle a message while it is leased again.
     let mut acked = Vec::new();
+    let (mut source, mut carried) = (QUEUE, Vec::new());
     while session.is_running() {
-        let source = [QUEUE, SUBSCRIPTION][session.random_below(2) as usize];
+        if carried.is_empty() {
+            session.0.pause(500).await;
+            source = [QUEUE, SUBSCRIPTION][session.random_below(2) as usize];
+        }
         let lease_seconds = if session.random_below(5) == 0 { 0 } else { LEASE_SECONDS };
-        let request = json!({
+        let mut request = json!({
             "max_messages": 5,
             "max_per_group": 1 + session.random_below(4),
             "lease_seconds": lease_seconds,
         });
+        if !carried.is_empty() {
+            request["settlements"] = json!({ "ack": std::mem::take(&mut carried) });
+        }
+        let carries_acks = session.random_below(2) == 0;
         for delivery in session.lease(source, request).await {
             let message = (source, delivery.body.clone());
             if session.random_below(6) > 0 {
-                session.ack(&delivery).await;
+                if carries_acks {
+                    carried.push(delivery.receipt.clone());
+                } else {
+                    session.ack(&delivery).await;
+                }
                 acked.push(message);
             } else if lease_seconds > 0 && !acked.contains(&message) {
                 held.push(delivery.clone());
             }
             deliveries.push(delivery);
         }
-        session.0.pause(500).await;
     }
     (deliveries, held)
 }

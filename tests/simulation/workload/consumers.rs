@@ -28,9 +28,10 @@ impl Client {
         {
             return self.consume_stream(queue, max, lease_s).await;
         }
-        let deliveries = self.receive(queue, max, lease_s).await;
-        if !deliveries.is_empty() && self.rng.below(5) == 0 {
-            return self.settle_batch(queue, &deliveries).await;
+        let mut deliveries = self.receive(queue, max, lease_s).await;
+        while !deliveries.is_empty() && self.rng.below(3) == 0 {
+            let next = (self.rng.below(2) == 0).then_some((max, lease_s));
+            deliveries = self.settle_batch(queue, &deliveries, next).await;
         }
         for lease in deliveries {
             match self.rng.below(20) {
@@ -75,8 +76,14 @@ impl Client {
         Lease { queue, body, receipt: text("receipt"), fence, node: self.connection.node }
     }
 
-    /// Acknowledges, extends and releases leases in one request.
-    async fn settle_batch(&mut self, queue: &'static str, deliveries: &[Lease]) {
+    /// Acknowledges, extends and releases leases in one request. If `next` has a number of messages
+    /// and a lease duration, the request is a receive, and its deliveries are returned.
+    async fn settle_batch(
+        &mut self,
+        queue: &'static str,
+        deliveries: &[Lease],
+        next: Option<(u64, u64)>,
+    ) -> Vec<Lease> {
         let mut items: Vec<_> = deliveries.iter().map(|lease| (self.rng.below(8), lease)).collect();
         // The response lists results in this order: acknowledgments, extensions, releases.
         items.sort_by_key(|(choice, _)| *choice);
@@ -92,10 +99,23 @@ impl Client {
             (line.fence, line.lease_ms) = (Some(*fence), (op == Op::Extend).then_some(3_000));
             lines.push(line);
         }
-        let path = format!("{}/settlements", path_of(queue));
+        let (resource, request) = match next {
+            None => ("settlements", request),
+            Some((max, lease_s)) => (
+                "leases",
+                json!({ "max_messages": max, "lease_seconds": lease_s, "settlements": request }),
+            ),
+        };
+        let (started_ns, path) = (now_ns(), format!("{}/{resource}", path_of(queue)));
         let reply = self.call(Method::POST, &path, None, Some(request), 0).await;
         let outcome = |(index, (_, lease)): (usize, &(u64, &Lease))| {
-            let Reply::Response(200, response) = &reply else { return reply.settle_outcome() };
+            let response = match &reply {
+                Reply::Response(200, response) => response.get("settlements").unwrap_or(response),
+                Reply::Response(_, problem) if problem["outcome"] == "unknown" => {
+                    return Outcome::Unknown;
+                }
+                _ => return reply.settle_outcome(),
+            };
             let result = &response["results"][index];
             assert_eq!(result["receipt"], lease.receipt, "results must be in request order");
             match result["status"].as_str().unwrap() {
@@ -109,6 +129,13 @@ impl Client {
         let done_count = outcomes.iter().filter(|outcome| **outcome == Outcome::Done).count();
         self.shared.hit(sometimes::BATCH_SETTLED, u64::from(done_count > 1));
         self.record(lines, &outcomes);
+        let (Reply::Response(200, response), Some((_, lease_s))) = (&reply, next) else {
+            return Vec::new();
+        };
+        let messages = response["messages"].as_array().unwrap();
+        self.shared.hit(sometimes::SETTLED_AND_RECEIVED, done_count.min(messages.len()) as u64);
+        let record = |it| self.record_delivery(queue, it, started_ns, Some(lease_s * 1_000));
+        messages.iter().map(record).collect()
     }
 
     /// Consumes server-sent events. Some messages are processed for longer than the lease duration,

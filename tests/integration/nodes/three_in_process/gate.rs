@@ -3,7 +3,7 @@
 use crate::common::gate::{Mutant, assert_caught, assert_documented};
 use tertulia_base::rules::Rule;
 
-const MUTANTS: [Mutant; 32] = [
+const MUTANTS: [Mutant; 33] = [
     (Rule::TicksAreStoredInTheirWindow, "failover::h92_f61_tick_is_stored_only_in_its_window"),
     (Rule::OnlyReplicasVote, "r1_node_responding_in_place_of_member_has_no_vote"),
     (
@@ -61,6 +61,10 @@ const MUTANTS: [Mutant; 32] = [
     (
         Rule::OneAttemptHoldsLeases,
         "keyed_receives::h73_r62_attempts_on_two_dispatchers_return_same_lease",
+    ),
+    (
+        Rule::AcksPrecedeTheNextLease,
+        "carried_acks::h107_f76_group_waits_for_ack_that_missed_a_majority",
     ),
     (Rule::AutoAckRequiresMajority, "f12_auto_ack_with_unknown_outcome_delivers_nothing"),
     (

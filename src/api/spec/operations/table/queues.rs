@@ -232,7 +232,8 @@ operations! {
         single larger message is still returned. While `max_in_flight` messages are leased, no \
         message is available, and a long poll waits for a lease to end. `max_in_flight_per_group` \
         and `rate_limit_messages` also hold messages back without an error. Messages with a higher \
-        `priority` are returned first.";
+        `priority` are returned first. A busy consumer can settle its previous messages in the \
+        same request, with `settlements`.";
     stream_messages GET "/v1/queues/{queue}/stream" messages QueuePermission("receive");
         [200 "A stream of server-sent events."] [FORBIDDEN, QUEUE_NOT_FOUND]
         "Pushes messages as they become ready. Each `event: message` has one `ReceivedMessage` as \
