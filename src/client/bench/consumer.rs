@@ -1,4 +1,4 @@
-//! A consumer, which alternates between receiving and acknowledging on one connection.
+//! A consumer on one connection. Each receive acknowledges the messages of the previous one.
 
 use super::body::{message_label, parse};
 use super::history::{HistoryOp, Span};
@@ -23,6 +23,8 @@ const LABEL_CHARS_MAX: usize = 64;
 struct ReceiveResponse<'a> {
     #[serde(borrow)]
     messages: Vec<BenchMessage<'a>>,
+    #[serde(borrow)]
+    settlements: Option<AckResponse<'a>>,
 }
 
 #[derive(Deserialize)]
@@ -45,8 +47,11 @@ struct AckResult<'a> {
     status: &'a str,
 }
 
-/// Receives and acknowledges messages until `stop` is true. An acknowledgment in progress is
-/// completed first.
+/// The number and the receipt of a message to acknowledge.
+type PendingAck = (MessageNumber, String);
+
+/// Receives and acknowledges messages until `stop` is true. The messages that have been received
+/// are acknowledged first.
 pub(super) async fn consume(
     run: Arc<Run>,
     process: usize,
@@ -55,18 +60,21 @@ pub(super) async fn consume(
 ) {
     let mut connection = run.client.connection(process);
     connection.authorize(&authorization);
-    let path = format!("{}/leases", run.queue_path);
-    let body =
-        format!("{{\"max_messages\":{},\"wait_seconds\":{WAIT_SECONDS}}}", run.plan.receive_batch);
-    let body = Bytes::from(body);
+    let (path, max) = (format!("{}/leases", run.queue_path), run.plan.receive_batch);
     let timeout = REQUEST_TIMEOUT + Duration::from_secs(WAIT_SECONDS);
-    loop {
-        let request = Call::new(Method::POST, &path, body.clone());
+    let mut to_ack: Vec<PendingAck> = Vec::new();
+    while !*stop.borrow() {
+        let body = match &to_ack[..] {
+            [] => format!("{{\"max_messages\":{max},\"wait_seconds\":{WAIT_SECONDS}}}"),
+            acks => format!("{{\"max_messages\":{max},\"settlements\":{}}}", ack_body(acks)),
+        };
+        let kind = if to_ack.is_empty() { RequestKind::Receive } else { RequestKind::Ack };
+        let request = Call::new(Method::POST, &path, Bytes::from(body));
         let invoked_ns = run.clock.now_ns();
         let result = tokio::select! {
             biased;
-            _ = stop.wait_for(|stop| *stop) => return,
-            result = call_with_retries(&run, &mut connection, RequestKind::Receive, request, timeout) => result,
+            _ = stop.wait_for(|stop| *stop), if to_ack.is_empty() => return,
+            result = call_with_retries(&run, &mut connection, kind, request, timeout) => result,
         };
         let span = Span { process, invoked_ns, returned_ns: run.clock.now_ns() };
         let received = match &result {
@@ -75,6 +83,8 @@ pub(super) async fn consume(
             }
             _ => None,
         };
+        let settled = received.as_ref().and_then(|it| it.settlements.as_ref());
+        record_acks(&run, span, &std::mem::take(&mut to_ack), settled, &result);
         let Some(received) = received else {
             run.stats().record_error(error_label(RequestKind::Receive, &result), 1);
             tokio::select! {
@@ -82,20 +92,16 @@ pub(super) async fn consume(
                 () = tokio::time::sleep(ERROR_BACKOFF) => continue,
             }
         };
-        let to_ack = record_deliveries(&run, span, &received.messages);
-        if !to_ack.is_empty() {
-            acknowledge(&run, &mut connection, process, &to_ack).await;
-        }
+        to_ack = record_deliveries(&run, span, &received.messages);
+    }
+    if !to_ack.is_empty() {
+        acknowledge(&run, &mut connection, process, &to_ack).await;
     }
 }
 
 /// Records deliveries, and returns the numbers and receipts of the messages to acknowledge.
 /// Messages that are not from this run are not acknowledged.
-fn record_deliveries<'a>(
-    run: &Run,
-    span: Span,
-    messages: &[BenchMessage<'a>],
-) -> Vec<(MessageNumber, &'a str)> {
+fn record_deliveries(run: &Run, span: Span, messages: &[BenchMessage<'_>]) -> Vec<PendingAck> {
     let mut to_ack = Vec::with_capacity(messages.len());
     let mut stats = run.stats();
     for message in messages {
@@ -107,11 +113,11 @@ fn record_deliveries<'a>(
                 stats.received += 1;
                 stats.end_to_end.record(span.returned_ns.saturating_sub(due_ns));
                 stats.last_received_ns = stats.last_received_ns.max(span.returned_ns);
-                to_ack.push((number, message.receipt));
+                to_ack.push((number, message.receipt.to_owned()));
             }
             (DeliveryKind::Duplicate, Some((number, _))) => {
                 stats.duplicates += 1;
-                to_ack.push((number, message.receipt));
+                to_ack.push((number, message.receipt.to_owned()));
             }
             _ => stats.unexpected += 1,
         }
@@ -128,40 +134,49 @@ fn record_deliveries<'a>(
     to_ack
 }
 
+/// Returns the settlement request that acknowledges the messages.
+fn ack_body(to_ack: &[PendingAck]) -> String {
+    // Receipts are base64url, so they need no escaping.
+    let receipts: Vec<&str> = to_ack.iter().map(|(_, receipt)| receipt.as_str()).collect();
+    format!("{{\"ack\":[\"{}\"]}}", receipts.join("\",\""))
+}
+
+/// Acknowledges messages without receiving more.
 async fn acknowledge(
     run: &Run,
     connection: &mut Connection,
     process: usize,
-    to_ack: &[(MessageNumber, &str)],
+    to_ack: &[PendingAck],
 ) {
     let invoked_ns = run.clock.now_ns();
-    let result = match to_ack {
-        [(_, receipt)] => {
-            let path = format!("{}/leases/{receipt}", run.queue_path);
-            let request = Call::new(Method::DELETE, &path, Bytes::new());
-            call_with_retries(run, connection, RequestKind::Ack, request, REQUEST_TIMEOUT).await
-        }
-        _ => {
-            // Receipts are base64url, so they need no escaping.
-            let receipts: Vec<&str> = to_ack.iter().map(|(_, receipt)| *receipt).collect();
-            let body = Bytes::from(format!("{{\"ack\":[\"{}\"]}}", receipts.join("\",\"")));
-            let path = format!("{}/settlements", run.queue_path);
-            let request = Call::new(Method::POST, &path, body);
-            call_with_retries(run, connection, RequestKind::Ack, request, REQUEST_TIMEOUT).await
-        }
-    };
+    let path = format!("{}/settlements", run.queue_path);
+    let request = Call::new(Method::POST, &path, Bytes::from(ack_body(to_ack)));
+    let result =
+        call_with_retries(run, connection, RequestKind::Ack, request, REQUEST_TIMEOUT).await;
     let span = Span { process, invoked_ns, returned_ns: run.clock.now_ns() };
-    let outcomes = ack_outcomes(&result, to_ack.len());
+    let settled = result.as_ref().ok().and_then(|it| serde_json::from_slice(&it.body).ok());
+    record_acks(run, span, to_ack, settled.as_ref(), &result);
+}
+
+/// Records the outcomes of acknowledgments. `settled` is `None` if their request failed.
+fn record_acks(
+    run: &Run,
+    span: Span,
+    acks: &[PendingAck],
+    settled: Option<&AckResponse<'_>>,
+    result: &Result<Response, TransportError>,
+) {
+    let outcomes = ack_outcomes(settled, acks.len());
     let mut stats = run.stats();
     for outcome in &outcomes {
         match *outcome {
             "done" => stats.acked += 1,
             "lost" => stats.record_error("ack lease-lost", 1),
-            _ => stats.record_error(error_label(RequestKind::Ack, &result), 1),
+            _ => stats.record_error(error_label(RequestKind::Ack, result), 1),
         }
     }
     drop(stats);
-    let ops = to_ack
+    let ops = acks
         .iter()
         .zip(outcomes)
         .map(|((number, _), outcome)| (HistoryOp::Ack(outcome), message_label(&run.name, *number)));
@@ -169,23 +184,14 @@ async fn acknowledge(
 }
 
 /// Returns the outcome of each acknowledgment: `done`, `lost` or `unknown`.
-fn ack_outcomes(result: &Result<Response, TransportError>, count: usize) -> Vec<&'static str> {
-    match result {
-        Ok(response) if response.status == 204 && count == 1 => vec!["done"],
-        Ok(response) if response.status == 409 && count == 1 => vec!["lost"],
-        Ok(response) if response.status == 200 => {
-            match serde_json::from_slice::<AckResponse<'_>>(&response.body) {
-                Ok(parsed) if parsed.results.len() == count => {
-                    let to_outcome = |item: &AckResult<'_>| match item.status {
-                        "done" => "done",
-                        "lost" => "lost",
-                        _ => "unknown",
-                    };
-                    parsed.results.iter().map(to_outcome).collect()
-                }
-                _ => vec!["unknown"; count],
-            }
-        }
+fn ack_outcomes(settled: Option<&AckResponse<'_>>, count: usize) -> Vec<&'static str> {
+    let to_outcome = |item: &AckResult<'_>| match item.status {
+        "done" => "done",
+        "lost" => "lost",
+        _ => "unknown",
+    };
+    match settled {
+        Some(it) if it.results.len() == count => it.results.iter().map(to_outcome).collect(),
         _ => vec!["unknown"; count],
     }
 }
@@ -196,21 +202,14 @@ mod tests {
 
     use super::*;
 
-    fn response(status: u16, body: &'static str) -> Result<Response, TransportError> {
-        let body = Bytes::from_static(body.as_bytes());
-        Ok(Response { status, retry_after_seconds: None, body })
-    }
-
     #[test]
     fn each_ack_gets_an_outcome() {
-        assert_eq!(ack_outcomes(&response(204, ""), 1), ["done"]);
-        assert_eq!(ack_outcomes(&response(409, "{}"), 1), ["lost"]);
         let mixed = "{\"results\":[{\"status\":\"done\"},{\"status\":\"lost\"},\
                      {\"status\":\"invalid\"}],\"failed_count\":2}";
-        assert_eq!(ack_outcomes(&response(200, mixed), 3), ["done", "lost", "unknown"]);
-        for result in [response(200, mixed), response(503, "{}"), Err(TransportError::Disconnected)]
-        {
-            assert_eq!(ack_outcomes(&result, 2), ["unknown"; 2]);
+        let mixed: AckResponse<'_> = serde_json::from_str(mixed).unwrap();
+        assert_eq!(ack_outcomes(Some(&mixed), 3), ["done", "lost", "unknown"]);
+        for settled in [Some(&mixed), None] {
+            assert_eq!(ack_outcomes(settled, 2), ["unknown"; 2]);
         }
     }
 
