@@ -16,6 +16,7 @@ from datetime import datetime, timedelta
 from harness.client import tls_context
 
 HOP_BY_HOP = {"connection", "content-length", "keep-alive", "transfer-encoding"}
+SETTLING_OPERATIONS = ("leases", "settlements")
 
 
 @dataclass
@@ -42,6 +43,16 @@ class Exchange:
         """The messages that the response delivers."""
         return self.response.get("messages", []) if self.succeeded else []
 
+    @property
+    def acks(self):
+        """The receipts that the request acknowledges, whether it is a receive or a settlement request."""
+        return self.request.get("settlements", self.request).get("ack", [])
+
+    @property
+    def results(self):
+        """The results of the sends or settlements in the response."""
+        return self.response.get("settlements", self.response).get("results", []) if self.succeeded else []
+
 
 class Proxy:
     """Serves one plain HTTP endpoint for each node, until the sandbox closes. Any thread may call its methods."""
@@ -56,9 +67,9 @@ class Proxy:
         sandbox.cleanup.callback(self._close, thread)
         self.accept(*range(len(nodes)))
 
-    def exchanges(self, operation):
+    def exchanges(self, *operations):
         """Returns the exchanges so far, including unfinished ones, in order of arrival."""
-        return [exchange for exchange in list(self._exchanges) if exchange.operation == operation]
+        return [exchange for exchange in list(self._exchanges) if exchange.operation in operations]
 
     def deliveries(self):
         """Returns the messages that the client has received so far, each after the time of its response."""
@@ -66,12 +77,18 @@ class Proxy:
 
     def settlements(self, action, status):
         """Returns the settlement results with this action and status that the client has received so far."""
-        responses = [exchange.response for exchange in self.exchanges("settlements") if exchange.responded_at and exchange.succeeded]
-        return [item for response in responses for item in response["results"] if (item["action"], item["status"]) == (action, status)]
+        responses = [exchange for exchange in self.exchanges(*SETTLING_OPERATIONS) if exchange.responded_at]
+        return [item for exchange in responses for item in exchange.results if (item["action"], item["status"]) == (action, status)]
 
     def inject(self, operation, fault):
         """Applies `fault` to all later requests for `operation`. Returns `fault`."""
         self._faults[operation] = fault
+        return fault
+
+    def inject_into_acks(self, fault):
+        """Applies `fault` to all later requests that acknowledge a message, and to no other receive or settlement. Returns `fault`."""
+        for operation in SETTLING_OPERATIONS:
+            self.inject(operation, only_if(lambda exchange: exchange.acks, fault))
         return fault
 
     def accept(self, *endpoints):
@@ -210,8 +227,7 @@ async def until_served(exchange, forward):
     while True:
         with contextlib.suppress(OSError, EOFError):
             await forward()
-            results = exchange.response.get("results", []) if exchange.succeeded else []
-            if exchange.status not in (429, 503) and not any(item["status"] == "unknown" or item.get("retryable") for item in results):
+            if exchange.status not in (429, 503) and not any(item["status"] == "unknown" or item.get("retryable") for item in exchange.results):
                 return
         await asyncio.sleep(0.2)
 
@@ -264,7 +280,7 @@ def shift_clock(seconds):
     async def fault(exchange, forward):
         await forward()
         exchange.response_headers.pop("date", None)
-        for item in exchange.messages + (exchange.response.get("results", []) if exchange.succeeded else []):
+        for item in exchange.messages + exchange.results:
             for name in item.keys() & {"sent_at", "lease_expires_at"}:
                 item[name] = (datetime.fromisoformat(item[name]) + timedelta(seconds=seconds)).isoformat()
     return fault

@@ -2,12 +2,13 @@
 
 import asyncio
 import signal
+import threading
 import time
 
 import pytest
 
 from .driver import LANGUAGES, TIMEOUT_SECONDS, Driver, concurrently, eventually, for_all_clients
-from .proxy import DropResponses, Gate, hang, only_if, respond, shift_clock, until_served
+from .proxy import SETTLING_OPERATIONS, DropResponses, Gate, hang, only_if, respond, shift_clock, until_served
 
 # A client extends its leases after a third of this, which leaves the rest for an overloaded machine.
 SHORT_LEASE_SECONDS = 30
@@ -52,7 +53,7 @@ class SlowJobs:
     def __init__(self, driver):
         self.language, self.queue = driver.language, driver.queue(lease_seconds=SLOW_JOB_LEASE_SECONDS)
         other_proxy = driver.new_proxy()
-        for operation in "leases", "settlements":
+        for operation in SETTLING_OPERATIONS:
             driver.proxy.inject(operation, shift_clock(3600))
             other_proxy.inject(operation, shift_clock(-3600))
         self.clients, self.bodies = [driver.connect(), driver.connect(other_proxy)], self.queue.fill(3)
@@ -77,12 +78,11 @@ def test_11_slow_handlers_start(slow_jobs):
 @for_all_clients
 def test_11_hung_acknowledgments_do_not_delay_extensions(driver):
     queue, proxy = driver.queue(lease_seconds=SLOW_JOB_LEASE_SECONDS), driver.proxy
-    gate = Gate()
-    proxy.inject("settlements", only_if(lambda exchange: exchange.request.get("ack"), gate))
+    gate = proxy.inject_into_acks(Gate())
     client = driver.connect().consume(queue, concurrency=REQUESTS_IN_FLIGHT_MAX + 1)
     for count in range(1, REQUESTS_IN_FLIGHT_MAX + 1):
         queue.fill(1)
-        eventually("another acknowledgment hangs", lambda: len({receipt for held in gate.held for receipt in held.request["ack"]}) >= count)
+        eventually("another acknowledgment hangs", lambda: len({receipt for held in gate.held for receipt in held.acks}) >= count)
     queue.fill(1, action="wait")
     eventually("the lease is extended or lost", lambda: proxy.settlements("extend", "done") or client.events["cancelled"])
     assert client.events["cancelled"] == []
@@ -197,11 +197,10 @@ def test_15_handlers_and_leases_are_bounded(driver):
     # A retried poll returns the same message with another receipt.
     deliveries = driver.proxy.deliveries()
     message_ids = {item["receipt"]: item["id"] for _, item in deliveries}
-    changes = [(at, set.add, item["id"]) for at, item in deliveries]
-    # A lease counts until the last attempt to acknowledge it has its response.
-    acknowledged_at = {receipt: exchange.responded_at for exchange in driver.proxy.exchanges("settlements")
-                       for receipt in exchange.request.get("ack", []) if exchange.responded_at}
-    changes += [(at, set.discard, message_ids[receipt]) for receipt, at in acknowledged_at.items()]
+    # A lease counts until its acknowledgment has a response. The sort is stable, so the messages in that response come after it.
+    changes = [(exchange.responded_at, set.discard, message_ids[receipt]) for exchange in driver.proxy.exchanges(*SETTLING_OPERATIONS)
+               if exchange.responded_at and exchange.succeeded for receipt in exchange.acks]
+    changes += [(at, set.add, item["id"]) for at, item in deliveries]
     held, peak = set(), 0
     for _, apply, message_id in sorted(changes, key=lambda change: change[0]):
         apply(held, message_id)
@@ -226,20 +225,19 @@ def test_15_consumer_waits_at_max_in_flight(driver):
 def test_16_acknowledgments_are_batched(driver):
     """Handlers are instant on any machine, because an acknowledgment is held until every handler that can start has started."""
     async def let_handlers_run_first(exchange, forward):
-        receipts = exchange.request.get("ack", [])
-        acknowledged.difference_update(receipts)
+        acknowledged.difference_update(exchange.acks)
         while len(client.events["handling"]) < min(count, len(acknowledged) + concurrency):
             await asyncio.sleep(0.01)
         await until_served(exchange, forward)
-        acknowledged.update(receipts)
+        acknowledged.update(exchange.acks)
     queue, client, count, concurrency, acknowledged = driver.queue(), driver.connect(), 1000, 100, set()
     queue.fill(count)
-    driver.proxy.inject("settlements", let_handlers_run_first)
+    driver.proxy.inject("leases", only_if(lambda exchange: exchange.acks, let_handlers_run_first))
     client.consume(queue, concurrency=concurrency).wait_for("handling", count)
     client.stop()
     queue.expect_empty()
     # A request that got no response is a timeout on a stalled machine, and its retry counts instead.
-    assert sum(exchange.responded_at is not None for exchange in driver.proxy.exchanges("settlements")) <= 200
+    assert sum(exchange.responded_at is not None for exchange in driver.proxy.exchanges(*SETTLING_OPERATIONS) if exchange.acks) <= 200
 
 
 def suspend_deadlines(driver, client):
@@ -314,6 +312,80 @@ def test_17_second_signal_skips_the_grace_period(driver):
     client.process.send_signal(signal.SIGINT)
     client.expect_clean_exit()
     queue.expect(ready=5)
+
+
+async def until_delivered(exchange, forward):
+    """Repeats a receive until it returns a message, because a loaded node may not see a stored message yet."""
+    while not exchange.messages:
+        await until_served(exchange, forward)
+
+
+@for_all_clients
+def test_22_busy_consumer_acknowledges_and_receives_in_one_request(driver):
+    """The response to the second acknowledgment is dropped. The clock is paused, so no other request is retried."""
+    def acknowledged():
+        return len({receipt for exchange in proxy.exchanges(*SETTLING_OPERATIONS) for receipt in exchange.acks})
+
+    async def serve(exchange, forward):
+        await (until_delivered if acknowledged() < len(bodies) else until_served)(exchange, forward)
+    queue, proxy, client = driver.queue(), driver.proxy, driver.connect()
+    bodies, drop = queue.fill(4), DropResponses(lambda _: acknowledged() == 2)
+    proxy.inject("leases", lambda exchange, forward: drop(exchange, lambda: serve(exchange, forward)))
+    suspend_deadlines(driver, client)
+    client.consume(queue).wait_for("handling", len(bodies))
+    eventually("the consumer is idle", lambda: acknowledged() == len(bodies) and proxy.exchanges("leases")[-1].request["wait_seconds"])
+    polls = proxy.exchanges("leases")
+    client.stop()
+    queue.expect_empty()
+    assert sorted(client.bodies()) == sorted(bodies)
+
+    first, second, third, fourth = ([item["receipt"]] for _, item in proxy.deliveries())
+    assert [poll.acks for poll in polls] == [[], first, second, [], third, fourth, []]
+    assert [poll.request["wait_seconds"] > 0 for poll in polls] == [True, False, False, False, False, False, True]
+    assert {poll.request["max_messages"] for poll in polls} == {1}
+    assert drop.dropped == [polls[2]] and polls[2].headers["idempotency-key"] == polls[3].headers["idempotency-key"]
+    assert [exchange.acks for exchange in proxy.exchanges("settlements")] == [second]
+
+
+@for_all_clients
+def test_22_acknowledgment_is_sent_by_itself_if_its_receive_is_refused(driver):
+    queue = driver.queue()
+    queue.fill(1)
+    client = driver.connect().consume(queue, "wait")
+    client.wait_for("handling")
+    driver.proxy.inject("leases", respond(403, "Forbidden", {}))
+    client.command("finish")
+    assert client.wait_for("stopped")[0]["error"]["type"] == "PermissionDenied"
+    assert any(poll.acks for poll in driver.proxy.exchanges("leases"))
+    queue.expect_empty()
+
+
+@for_all_clients
+def test_22_shutdown_requeues_what_an_acknowledgment_has_leased(driver):
+    """The acknowledgment is held until the consumer aborts its long poll, which shows that it is stopping."""
+    async def serve(exchange, forward):
+        if exchange.acks:
+            await gate(exchange, forward)
+        elif not proxy.deliveries():
+            await until_delivered(exchange, forward)
+        elif exchange.request["wait_seconds"]:
+            long_poll_open.set()
+            try:
+                await hang(exchange, forward)
+            finally:
+                gate.open()
+        else:
+            await until_served(exchange, forward)
+    queue, proxy, client = driver.queue(), driver.proxy, driver.connect()
+    bodies, gate, long_poll_open = queue.fill(1), Gate(until_delivered), threading.Event()
+    proxy.inject("leases", serve)
+    suspend_deadlines(driver, client)
+    client.consume(queue, concurrency=2)
+    eventually("both requests are held", lambda: gate.held and long_poll_open.is_set())
+    queue.fill(1)
+    client.stop()
+    assert (client.bodies(), len(gate.held[0].messages)) == (bodies, 1)
+    queue.expect(ready=1)
 
 
 def test_11_slow_handlers_keep_their_leases_whatever_the_clock_says(slow_jobs):

@@ -91,7 +91,7 @@ def test_12_message_is_handled_once_if_its_node_dies_and_the_ack_response_is_dro
     def finish_handler(driver):
         client, extensions = clients[driver], len(driver.proxy.settlements("extend", "done"))
         eventually("another node extends the lease", lambda: len(driver.proxy.settlements("extend", "done")) > extensions)
-        fault = driver.proxy.inject("settlements", DropResponses(lambda exchange: exchange.request.get("ack")))
+        fault = driver.proxy.inject_into_acks(DropResponses())
         client.command("finish")
         queues[driver].expect_empty()
         client.stop()

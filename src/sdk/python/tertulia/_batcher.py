@@ -9,8 +9,9 @@ from __future__ import annotations
 import asyncio
 import copy
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 from ._errors import (
@@ -22,7 +23,7 @@ from ._errors import (
     outcome_unknown,
 )
 from ._tasks import cancel_all, now, spawn, wait_all
-from ._transport import ATTEMPT_SECONDS, Failover, Request, Transport
+from ._transport import ATTEMPT_SECONDS, Failover, Request, Response, Transport
 
 REQUESTS_MAX = 4
 # At either limit, further items wait in order, and are not encoded until there is room.
@@ -76,6 +77,15 @@ class Item:
         self.result.set_exception(copy.copy(error))
 
 
+Attempt = Callable[[Request], Awaitable[Response]]
+# Makes one attempt for a batch. It may wrap the batch's request in another one.
+Send = Callable[[list[Item], Request, Attempt], Awaitable[Response]]
+
+
+def send_unchanged(_: list[Item], request: Request, attempt: Attempt) -> Awaitable[Response]:
+    return attempt(request)
+
+
 class _StaleBatch(Exception):
     """An item timed out or was cancelled while its request was waiting for a connection."""
 
@@ -83,11 +93,19 @@ class _StaleBatch(Exception):
 class Batcher:
     """Posts items to `path`, as the list `name` of a JSON object."""
 
-    def __init__(self, transport: Transport, path: str, name: str, items_max: int) -> None:
+    def __init__(
+        self,
+        transport: Transport,
+        path: str,
+        name: str,
+        items_max: int,
+        send: Send = send_unchanged,
+    ) -> None:
         self._transport = transport
         self._path = path
         self._name = name.encode()
         self._items_max = items_max
+        self._send = send
         self._waiting: deque[Item] = deque()
         self._pending_items = 0
         self._pending_bytes = 0
@@ -203,7 +221,7 @@ class Batcher:
         timeout = min(item.attempt_seconds for item in batch)
         timeout = min(timeout + len(request.body) / UPLOAD_BYTES_PER_SECOND, deadline - now())
         try:
-            response = await failover.attempt(request, timeout)
+            response = await self._send(batch, request, partial(failover.attempt, timeout=timeout))
         except TertuliaError as error:
             if isinstance(error, InvalidRequest) and len(batch) > 1:
                 self._split(batch)

@@ -1,5 +1,8 @@
 """Polls for messages, runs their handlers, keeps their leases alive and settles them.
 
+Each batch of acknowledgments is sent in a poll that does not wait, and that asks for as many
+messages as it acknowledges. A long poll fills the capacity that these polls leave free.
+
 Everything here runs on one event loop. A `Runner` decides where the handlers run.
 """
 
@@ -13,17 +16,17 @@ import random
 import secrets
 from collections import deque
 from collections.abc import Callable, Coroutine
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Protocol
 
+from ._batcher import Attempt, Item
 from ._errors import LeaseLost, OutcomeUnknown, Reject, Retry, TertuliaError
 from ._message import BaseMessage
-from ._settler import Settler
+from ._settler import POLL_MESSAGES_MAX, Settler
 from ._tasks import cancel_all, now, spawn, wait_all
-from ._transport import ATTEMPT_SECONDS, Failover, Request, Transport, encode
+from ._transport import ATTEMPT_SECONDS, Failover, Request, Response, Transport
 
 POLL_SECONDS = 20
-POLL_MESSAGES_MAX = 100
 # How long a shutdown tries to find out what an aborted poll has leased.
 RECOVERY_SECONDS = 10
 # How long a shutdown waits for cancelled handlers to stop.
@@ -93,13 +96,23 @@ class _Lease:
     is_closed: bool = False
 
 
+@dataclass(eq=False, repr=False)
+class _Poll:
+    """Keeps its key and size across retries, so that any node returns the same messages."""
+
+    size: int
+    # The results of the acknowledgments that its first attempt carries.
+    acks: tuple[asyncio.Future[Any], ...] = ()
+    key: str = field(default_factory=lambda: secrets.token_hex(16))
+
+
 class Consumer:
     def __init__(self, transport: Transport, path: str, runner: Runner, options: Options) -> None:
         self._transport = transport
         self._path = path
         self._runner = runner
         self._options = options
-        self._settler = Settler(transport, path)
+        self._settler = Settler(transport, path, self._send_acks)
         # A lease counts against the capacity while it is unsettled or its handler is running.
         self._unsettled: set[_Lease] = set()
         self._running: dict[_Lease, Outcome] = {}
@@ -107,8 +120,11 @@ class Consumer:
         self._capacity_freed = asyncio.Event()
         self._keepers: set[asyncio.Task[Any]] = set()
         self._settlements: set[asyncio.Task[Any]] = set()
-        # The key and size of a poll that has been written and has no response yet.
-        self._open_poll: tuple[str, int] | None = None
+        # The polls that may have leased messages and have no response yet.
+        self._open_polls: set[_Poll] = set()
+        # The first attempts of polls with acknowledgments, and the retries of those that failed.
+        self._ack_polls: set[asyncio.Task[Any]] = set()
+        self._recoveries: set[asyncio.Task[Any]] = set()
         self._lease_seconds = 1
         loop = asyncio.get_running_loop()
         self._stopping: asyncio.Future[None] = loop.create_future()
@@ -137,58 +153,109 @@ class Consumer:
         finally:
             self.stop()
             try:
-                await cancel_all([poller])
+                await cancel_all([poller, *self._recoveries])
                 await asyncio.gather(self._requeue_unstarted(), self._drain_handlers())
                 await wait_all(self._settlements)
             finally:
-                await cancel_all(self._keepers | self._settlements)
+                await cancel_all(self._ack_polls | self._keepers | self._settlements)
                 await self._settler.close()
         if not poller.cancelled():
             poller.result()
 
     async def _poll_forever(self) -> None:
-        capacity = self._options.concurrency + self._options.prefetch
         while not self._stopping.done():
-            free = capacity - len(self._unsettled | self._running.keys())
-            if free <= 0:
+            size = min(self._free_capacity(), POLL_MESSAGES_MAX)
+            if size <= 0:
                 self._capacity_freed.clear()
                 await self._capacity_freed.wait()
                 continue
             started = now()
-            if not await self._poll(min(free, POLL_MESSAGES_MAX)) and now() - started < 1:
+            if not await self._poll(_Poll(size), POLL_SECONDS) and now() - started < 1:
                 # A node that is shutting down ends long polls immediately.
                 await asyncio.sleep(random.uniform(0.1, 0.2))
 
-    async def _poll(self, count: int) -> bool:
+    def _free_capacity(self) -> int:
+        # If an acknowledgment ends before its poll does, the poll may still bring a message for it.
+        reserved = sum(ack.done() for poll in self._open_polls for ack in poll.acks)
+        used = len(self._unsettled | self._running.keys()) + reserved
+        return self._options.concurrency + self._options.prefetch - used
+
+    async def _poll(self, poll: _Poll, wait_seconds: int) -> bool:
         """Retries one poll until it succeeds, and returns whether it got any messages."""
-        request = self._poll_request(secrets.token_hex(16), count, POLL_SECONDS)
+        request = self._poll_request(poll, wait_seconds)
         failover = Failover(self._transport)
-        is_replay = False
+        is_replay = poll in self._open_polls
         while True:
             try:
-                response = await failover.attempt(request, ATTEMPT_SECONDS + POLL_SECONDS)
+                response = await failover.attempt(request, ATTEMPT_SECONDS + wait_seconds)
             except TertuliaError as error:
                 is_replay |= isinstance(error, OutcomeUnknown)
                 if not (is_replay and error.retryable):
-                    self._open_poll = None
+                    self._end_poll(poll)
                 if not error.retryable:
                     raise
                 self._report(error)
                 await failover.back_off(error, math.inf)
             else:
-                self._accept(response.entries, is_replay)
+                self._accept(poll, response.entries, is_replay)
                 return bool(response.entries)
 
-    def _poll_request(self, key: str, count: int, wait_seconds: int) -> Request:
-        def on_write() -> None:
-            self._open_poll = key, count
+    async def _send_acks(self, acks: list[Item], request: Request, attempt: Attempt) -> Response:
+        """Only the first attempt is a poll, so that a failing poll cannot hold up its acks."""
+        if acks[0].last_error is None:
+            response = await spawn(self._ack_polls, self._poll_with_acks(acks, request, attempt))
+            if response:
+                return response
+        return await attempt(request)
 
-        body = encode({"max_messages": count, "wait_seconds": wait_seconds})
-        headers = {"Idempotency-Key": key}
+    async def _poll_with_acks(
+        self, acks: list[Item], settlements: Request, attempt: Attempt
+    ) -> Response | None:
+        """Returns the results of `settlements`, or None if it must be sent by itself."""
+        if self._stopping.done():
+            return None
+        poll = _Poll(len(acks), tuple(ack.result for ack in acks))
+        try:
+            response = await attempt(self._poll_request(poll, 0, settlements))
+        except TertuliaError as error:
+            if not isinstance(error, OutcomeUnknown):
+                self._end_poll(poll)
+            elif not self._stopping.done():
+                spawn(self._recoveries, self._recover(poll))
+            if error.retryable:
+                raise
+            return None
+        self._accept(poll, response.entries, is_replay=False)
+        settled = response.body.get("settlements")
+        return replace(response, entries=settled["results"]) if settled else None
+
+    async def _recover(self, poll: _Poll) -> None:
+        """Gets the messages of a poll whose response was lost, once there is room for them."""
+        await wait_all(poll.acks)
+        try:
+            await self._poll(poll, wait_seconds=0)
+        except TertuliaError as error:  # If it persists, the next long poll raises it.
+            self._report(error)
+
+    def _poll_request(
+        self, poll: _Poll, wait_seconds: int, settlements: Request | None = None
+    ) -> Request:
+        def on_write() -> None:
+            if settlements:
+                settlements.on_write()
+            self._open_polls.add(poll)
+
+        rest = b',"settlements":' + settlements.body if settlements else b""
+        body = b'{"max_messages":%d,"wait_seconds":%d%b}' % (poll.size, wait_seconds, rest)
+        headers = {"Idempotency-Key": poll.key}
         return Request("POST", f"{self._path}/leases", body, headers, "messages", on_write)
 
-    def _accept(self, entries: list[dict[str, Any]], is_replay: bool) -> None:
-        self._open_poll = None
+    def _end_poll(self, poll: _Poll) -> None:
+        self._open_polls.discard(poll)
+        self._capacity_freed.set()
+
+    def _accept(self, poll: _Poll, entries: list[dict[str, Any]], is_replay: bool) -> None:
+        self._end_poll(poll)
         for fields in entries:
             remaining = fields["lease_remaining_ms"] / 1000
             # A replayed lease is already partly used, so it understates the queue's setting.
@@ -298,16 +365,19 @@ class Consumer:
             self._unsettled.discard(lease)
             self._capacity_freed.set()
 
+    async def _repeat_at_shutdown(self, poll: _Poll) -> None:
+        request = self._poll_request(poll, wait_seconds=0)
+        try:
+            timeout = min(self._transport.timeout, RECOVERY_SECONDS)
+            response = await self._transport.call(request, timeout, RECOVERY_SECONDS / 2)
+            self._accept(poll, response.entries, is_replay=True)
+        except TertuliaError as error:
+            self._report(error)
+
     async def _requeue_unstarted(self) -> None:
-        # The poll is repeated first, or it would lease the released messages again.
-        if self._open_poll:
-            request = self._poll_request(*self._open_poll, wait_seconds=0)
-            try:
-                timeout = min(self._transport.timeout, RECOVERY_SECONDS)
-                response = await self._transport.call(request, timeout, RECOVERY_SECONDS / 2)
-                self._accept(response.entries, is_replay=True)
-            except TertuliaError as error:
-                self._report(error)
+        # The polls must end first, or they would lease the released messages again.
+        await wait_all(self._ack_polls)
+        await asyncio.gather(*map(self._repeat_at_shutdown, self._open_polls))
         while self._prefetched:
             lease = self._prefetched.popleft()
             self._close(lease, self._settler.release(lease.receipt, "requeue"))

@@ -2,22 +2,24 @@
 
 from __future__ import annotations
 
-from ._batcher import Batcher, Item
+from ._batcher import Batcher, Item, Send
 from ._errors import LeaseLost, OutcomeUnknown
 from ._transport import ATTEMPT_SECONDS, Transport, encode
 
 BATCH_ITEMS_MAX = 1000
+# Also limits a batch of acknowledgments, which polls for as many messages as it settles.
+POLL_MESSAGES_MAX = 100
 # The broker stores no more than this, and a huge reason would exceed the request limit.
 REASON_CHARACTERS_MAX = 1024
 
 
 class Settler:
-    def __init__(self, transport: Transport, path: str) -> None:
+    def __init__(self, transport: Transport, path: str, send_acks: Send) -> None:
+        path = f"{path}/settlements"
         # Each action has its own requests, so that slow acknowledgments cannot delay extensions.
-        self._acks, self._extensions, self._releases = (
-            Batcher(transport, f"{path}/settlements", action, BATCH_ITEMS_MAX)
-            for action in ("ack", "extend", "release")
-        )
+        self._acks = Batcher(transport, path, "ack", POLL_MESSAGES_MAX, send_acks)
+        self._extensions = Batcher(transport, path, "extend", BATCH_ITEMS_MAX)
+        self._releases = Batcher(transport, path, "release", BATCH_ITEMS_MAX)
 
     async def ack(self, receipt: str) -> None:
         await self._acks.submit(Item(lambda: encode(receipt)))

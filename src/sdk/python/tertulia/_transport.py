@@ -73,6 +73,7 @@ class Request:
 class Response:
     entries: list[dict[str, Any]]
     request_id: str | None
+    body: dict[str, Any]
 
 
 class Transport:
@@ -206,7 +207,7 @@ def _parse(endpoint: str, request: Request, response: httpx.Response) -> Respons
     if response.is_success and isinstance(body, dict):
         entries = body.get(request.expects) if request.expects else []
         if isinstance(entries, list):
-            return Response(entries, request_id)
+            return Response(entries, request_id, body)
 
     if isinstance(body, dict) and isinstance(body.get("code"), str):
         kind = error_class(status, body.get("outcome"))

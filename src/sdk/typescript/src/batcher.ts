@@ -47,6 +47,16 @@ interface Entry {
   retryable?: boolean;
 }
 
+/** The result of each operation of a batch. */
+export type Results = (Entry | Failure)[];
+export type Attempt = <T>(request: Request<T>) => Promise<T | Failure>;
+/** Makes one attempt for a batch. It may wrap the batch's request in another one. */
+export type Send = (
+  jobs: Job[],
+  request: Request<Results>,
+  attempt: Attempt,
+) => Promise<Results | Failure>;
+
 function parseEntry(entry: Entry): Entry | Failure {
   const { status, code = status, detail = `the broker reported the status ${status}` } = entry;
   if (["stored", "duplicate", "done"].includes(status)) return entry;
@@ -119,6 +129,7 @@ export class Batcher {
   readonly #path: string;
   readonly #name: string;
   readonly #batchSizeMax: number;
+  readonly #send: Send;
   /** Jobs beyond the limits on pending operations, oldest first. */
   readonly #waiting = new Set<Job>();
   /** Jobs that can be sent, oldest first. Those that have timed out are dropped when reached. */
@@ -134,11 +145,18 @@ export class Batcher {
   #requestCount = 0;
   #isScheduled = false;
 
-  constructor(transport: Transport, path: string, name: string, batchSizeMax: number) {
+  constructor(
+    transport: Transport,
+    path: string,
+    name: string,
+    batchSizeMax: number,
+    send: Send = (_, request, attempt) => attempt(request),
+  ) {
     this.#transport = transport;
     this.#path = path;
     this.#name = name;
     this.#batchSizeMax = batchSizeMax;
+    this.#send = send;
   }
 
   get isIdle(): boolean {
@@ -211,7 +229,7 @@ export class Batcher {
     return batch;
   }
 
-  #request(jobs: Job[]): Request<(Entry | Failure)[]> {
+  #request(jobs: Job[]): Request<Results> {
     const timeouts = jobs.map((job) => job.operation.timeoutMs ?? Infinity);
     return {
       method: "POST",
@@ -233,7 +251,8 @@ export class Batcher {
     while (jobs.length > 0) {
       for (const job of jobs) job.isInFlight = true;
       const deadline = Math.max(...jobs.map((job) => job.deadline));
-      const response = await retrier.attempt(this.#request(jobs), deadline, signal);
+      const attempt: Attempt = (request) => retrier.attempt(request, deadline, signal);
+      const response = await this.#send(jobs, this.#request(jobs), attempt);
       if (signal.aborted) return;
       // One invalid message fails a whole send, so find it by sending each one alone.
       if (
@@ -276,7 +295,7 @@ export class Batcher {
 }
 
 /** Finishes each job that has a final result. Returns a retryable failure, if there is one. */
-function applyResponse(jobs: Job[], response: (Entry | Failure)[] | Failure): Failure | undefined {
+function applyResponse(jobs: Job[], response: Results | Failure): Failure | undefined {
   let retryable: Failure | undefined;
   for (const [index, job] of jobs.entries()) {
     const result = response instanceof Failure ? response : (response[index] as Entry | Failure);

@@ -1,7 +1,12 @@
-/** The receive loop: polls for messages, runs handlers, and shuts down gracefully. */
+/**
+ * The receive loop: polls for messages, runs handlers, and shuts down gracefully.
+ *
+ * Each batch of acknowledgments is sent in a poll that does not wait, and that asks for as many
+ * messages as it acknowledges. A long poll fills the capacity that these polls leave free.
+ */
 
 import { randomUUID } from "node:crypto";
-import { Batcher } from "./batcher.js";
+import { type Attempt, Batcher, type Job, type Results } from "./batcher.js";
 import { TertuliaError } from "./errors.js";
 import { Lease, type LeaseOwner, leaseLost, type Release } from "./lease.js";
 import { type Delivery, type Message, Reject, Retry } from "./message.js";
@@ -18,6 +23,7 @@ import {
 } from "./transport.js";
 
 const POLL_WAIT_SECONDS = 20;
+/** Also limits a batch of acknowledgments, which polls for as many messages as it settles. */
 const POLL_SIZE_MAX = 100;
 const SETTLEMENT_SIZE_MAX = 1_000;
 /** A node that is stopping answers polls at once, which must not cause a busy loop. */
@@ -60,6 +66,8 @@ export interface ConsumerContext {
 interface Poll {
   key: string;
   size: number;
+  /** The acknowledgments that its first attempt carries. */
+  acks: Job[];
 }
 
 export class Consumer {
@@ -78,6 +86,10 @@ export class Consumer {
   readonly #prefetched = new Set<Lease>();
   readonly #running = new Set<Lease>();
   readonly #settling = new Set<Lease>();
+  /** The polls that may have leased messages and have no response yet. */
+  readonly #openPolls = new Set<Poll>();
+  /** The number of polls with acknowledgments that are being sent or retried. */
+  #ackPollCount = 0;
   /** The queue's lease duration, as far as the polls have revealed it. */
   #leaseSeconds = 1;
   #isGraceSkipped = false;
@@ -99,12 +111,12 @@ export class Consumer {
     this.#maxProcessingMs = toMilliseconds("maxProcessing", maxProcessing);
     if (maxProcessing === 0) throw new RangeError("maxProcessing must be greater than 0");
     this.#graceMs = toMilliseconds("grace", grace);
-    const batcher = (action: string) =>
-      new Batcher(context.transport, `${this.#path}/settlements`, action, SETTLEMENT_SIZE_MAX);
+    const { transport } = context;
+    const path = `${this.#path}/settlements`;
     this.#leaseOwner = {
-      acks: batcher("ack"),
-      extensions: batcher("extend"),
-      releases: batcher("release"),
+      acks: new Batcher(transport, path, "ack", POLL_SIZE_MAX, this.#sendAcks.bind(this)),
+      extensions: new Batcher(transport, path, "extend", SETTLEMENT_SIZE_MAX),
+      releases: new Batcher(transport, path, "release", SETTLEMENT_SIZE_MAX),
       timeoutMs: context.timeoutMs,
       report: (error, message) => this.#report(error, message),
       onLost: (lease) => {
@@ -122,12 +134,11 @@ export class Consumer {
   /** Consumes until stopped. After an error that cannot be retried, shuts down and throws it. */
   async run(): Promise<void> {
     const stopListening = this.#listenForStop();
-    let interrupted: Poll | undefined;
     try {
-      interrupted = await this.#receive();
+      await this.#receive();
     } finally {
       this.stop();
-      await Promise.all([this.#requeueUnstarted(interrupted), this.#finishHandlers()]);
+      await Promise.all([this.#requeueUnstarted(), this.#finishHandlers()]);
       await this.#changed.wait(() => this.#settling.size === 0);
       // Only operations that are no longer needed can still be in flight.
       const { acks, extensions, releases } = this.#leaseOwner;
@@ -141,7 +152,10 @@ export class Consumer {
   }
 
   get #freeCapacity(): number {
-    return this.#capacity - this.#prefetched.size - this.#running.size - this.#settling.size;
+    let used = this.#prefetched.size + this.#running.size + this.#settling.size;
+    // If an acknowledgment ends before its poll does, the poll may still bring a message for it.
+    for (const poll of this.#openPolls) for (const ack of poll.acks) if (ack.isDone) used++;
+    return this.#capacity - used;
   }
 
   #listenForStop(): () => void {
@@ -159,35 +173,85 @@ export class Consumer {
     return () => stop.removeEventListener("abort", onAbort);
   }
 
-  /** Polls until stopped. Returns the last poll if it may have leased messages. */
-  async #receive(): Promise<Poll | undefined> {
+  /** Polls until stopped. */
+  async #receive(): Promise<void> {
     const { signal } = this.#stopping;
     for (;;) {
       await this.#changed.wait(() => this.#isStopping || this.#freeCapacity > 0);
-      if (this.#isStopping) return undefined;
-      const poll = { key: randomUUID(), size: Math.min(this.#freeCapacity, POLL_SIZE_MAX) };
-      const request = this.#pollRequest(poll, POLL_WAIT_SECONDS);
+      if (this.#isStopping) return;
+      const size = Math.min(this.#freeCapacity, POLL_SIZE_MAX);
+      // The response to another poll can arrive before this function resumes.
+      if (size <= 0) continue;
       const startedAt = now();
-      const retrier = new Retrier(this.#context.transport);
-      let isRepeated = false;
-      const result = await retrier.run(request, Infinity, signal, (error) => {
-        isRepeated = true;
-        this.#report(error);
-      });
+      const result = await this.#poll({ key: randomUUID(), size, acks: [] }, POLL_WAIT_SECONDS);
       if (result instanceof Failure) {
         if (!this.#isStopping) throw result.error;
-        return result.isAmbiguous ? poll : undefined;
+      } else if (result.length === 0) {
+        await sleep(startedAt + EMPTY_POLL_INTERVAL_MS - now(), signal);
       }
-      this.#accept(result, isRepeated);
-      if (result.length === 0) await sleep(startedAt + EMPTY_POLL_INTERVAL_MS - now(), signal);
     }
   }
 
-  #pollRequest({ key, size }: Poll, waitSeconds: number): Request<Delivery[]> {
+  /** Retries one poll until it succeeds, fails permanently or the consumer stops. */
+  async #poll(poll: Poll, waitSeconds: number): Promise<Delivery[] | Failure> {
+    const request = this.#pollRequest(poll, waitSeconds);
+    const retrier = new Retrier(this.#context.transport);
+    const wasOpen = this.#openPolls.has(poll);
+    let isRepeated = wasOpen;
+    this.#openPolls.add(poll);
+    const result = await retrier.run(request, Infinity, this.#stopping.signal, (error) => {
+      isRepeated = true;
+      this.#report(error);
+    });
+    if (!(result instanceof Failure)) this.#accept(poll, result, isRepeated);
+    else if (!(this.#isStopping && (wasOpen || result.isAmbiguous))) this.#openPolls.delete(poll);
+    return result;
+  }
+
+  /** Only the first attempt is a poll, so that a failing poll cannot hold up its acks. */
+  async #sendAcks(
+    acks: Job[],
+    settlements: Request<Results>,
+    attempt: Attempt,
+  ): Promise<Results | Failure> {
+    if (this.#isStopping || acks[0]?.lastError) return attempt(settlements);
+    const poll = { key: randomUUID(), size: acks.length, acks };
+    const request = this.#pollRequest(poll, 0, settlements.body);
+    const parse = (json: unknown) => ({
+      deliveries: request.parse(json),
+      results: settlements.parse((json as { settlements: unknown }).settlements),
+    });
+    this.#openPolls.add(poll);
+    this.#ackPollCount++;
+    const response = await attempt({ ...request, parse });
+    if (!(response instanceof Failure)) this.#accept(poll, response.deliveries, false);
+    else if (response.isAmbiguous) void this.#recover(poll);
+    else this.#openPolls.delete(poll);
+    this.#ackPollCount--;
+    this.#changed.notify();
+    if (!(response instanceof Failure)) return response.results;
+    return response.error.retryable ? response : attempt(settlements);
+  }
+
+  /** Gets the messages of a poll whose response was lost, once there is room for them. */
+  async #recover(poll: Poll): Promise<void> {
+    this.#ackPollCount++;
+    await this.#changed.wait(() => this.#isStopping || poll.acks.every((ack) => ack.isDone));
+    if (!this.#isStopping) {
+      const result = await this.#poll(poll, 0);
+      // If the error persists, the next long poll throws it.
+      if (result instanceof Failure && !this.#isStopping) this.#report(result.error);
+    }
+    this.#ackPollCount--;
+    this.#changed.notify();
+  }
+
+  #pollRequest({ key, size }: Poll, waitSeconds: number, settlements = ""): Request<Delivery[]> {
+    const rest = settlements && `,"settlements":${settlements}`;
     return {
       method: "POST",
       path: `${this.#path}/leases`,
-      body: JSON.stringify({ max_messages: size, wait_seconds: waitSeconds }),
+      body: `{"max_messages":${size},"wait_seconds":${waitSeconds}${rest}}`,
       headers: { "idempotency-key": key },
       timeoutMs: ATTEMPT_TIMEOUT_MS + waitSeconds * 1000,
       parse(json) {
@@ -198,7 +262,8 @@ export class Consumer {
     };
   }
 
-  #accept(deliveries: Delivery[], isRepeated: boolean): void {
+  #accept(poll: Poll, deliveries: Delivery[], isRepeated: boolean): void {
+    this.#openPolls.delete(poll);
     for (const delivery of deliveries) {
       const seconds = Math.ceil(delivery.lease_remaining_ms / 1000);
       // A repeated poll returns leases that are partly used, and so understates their duration.
@@ -269,15 +334,18 @@ export class Consumer {
     this.#changed.notify();
   }
 
-  /** Recovers the poll before it releases anything, or the poll would lease the same messages. */
-  async #requeueUnstarted(interrupted: Poll | undefined): Promise<void> {
-    if (interrupted) {
-      const request = { ...this.#pollRequest(interrupted, 0), timeoutMs: RECOVERY_TIMEOUT_MS / 2 };
-      const deadline = now() + Math.min(this.#context.timeoutMs, RECOVERY_TIMEOUT_MS);
-      const result = await new Retrier(this.#context.transport).run(request, deadline);
-      if (result instanceof Failure) this.#report(result.error);
-      else this.#accept(result, true);
-    }
+  async #repeatAtShutdown(poll: Poll): Promise<void> {
+    const request = { ...this.#pollRequest(poll, 0), timeoutMs: RECOVERY_TIMEOUT_MS / 2 };
+    const deadline = now() + Math.min(this.#context.timeoutMs, RECOVERY_TIMEOUT_MS);
+    const result = await new Retrier(this.#context.transport).run(request, deadline);
+    if (result instanceof Failure) this.#report(result.error);
+    else this.#accept(poll, result, true);
+  }
+
+  /** Ends the polls before it releases anything, or they would lease the same messages. */
+  async #requeueUnstarted(): Promise<void> {
+    await this.#changed.wait(() => this.#ackPollCount === 0);
+    await Promise.all([...this.#openPolls].map((poll) => this.#repeatAtShutdown(poll)));
     for (const lease of this.#prefetched) void this.#settle(lease, { outcome: "requeue" });
     this.#prefetched.clear();
   }
