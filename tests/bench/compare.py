@@ -1,0 +1,202 @@
+#!/usr/bin/env python3
+"""Compares Tertulia with RabbitMQ's quorum queues on this machine. docs/performance.md describes the method.
+
+    tests/bench/compare.py [NAME=]BINARY [[NAME=]BINARY ...] [--parts NAME,NAME] [--workloads NAME,NAME] [--rounds N]
+
+The parts are `throughput`, `failover` and `scaling`. Each writes its results as JSON, Markdown tables and an SVG chart.
+The run fails if a confirmed message is lost. Requires Linux, Cargo, and micromamba unless --rabbitmq is given.
+"""
+
+import argparse
+import contextlib
+import itertools
+import json
+import os
+import platform
+import signal
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+
+from comparison import report, workloads
+from comparison.brokers import ERLANG_FLAGS, RABBITMQ_SETTINGS, RabbitMQ, Tertulia, wait_until_idle
+from harness import ROOT, Sandbox, exit_on_sigterm
+
+HERE, TOOLS = Path(__file__).resolve().parent, ROOT / "target/bench"
+RABBITMQ_PACKAGE, PYTHON_PACKAGES = "rabbitmq-server=4.2", ["aio-pika==10.2.1", "httpx==0.29.0"]
+FAULTS = {"kill": signal.SIGKILL, "freeze": signal.SIGSTOP}
+FAULT_DELAY_SECONDS = 0.5
+QUEUE_NAMES = (f"q{n}" for n in itertools.count())
+
+
+def install_tools(options):
+    """Builds or installs whatever the options do not point to."""
+    def run(*command):
+        subprocess.run(command, check=True, stdout=sys.stderr)
+    if not options.load:
+        run("cargo", "build", "--release", "--locked", "--manifest-path", HERE / "load/Cargo.toml",
+            "--target-dir", TOOLS / "load")
+        options.load = TOOLS / "load/release/load"
+    if not options.rabbitmq and not options.without_rabbitmq:
+        options.rabbitmq = TOOLS / "rabbitmq"
+        if not (options.rabbitmq / "bin/rabbitmq-server").exists():
+            run("micromamba", "create", "-y", "-p", options.rabbitmq, "-c", "conda-forge", RABBITMQ_PACKAGE)
+    if not options.python and "throughput" in options.parts and "python" in options.workloads:
+        options.python = TOOLS / "venv/bin/python"
+        if not options.python.exists():
+            run(sys.executable, "-m", "venv", TOOLS / "venv")
+        run(options.python, "-m", "pip", "install", "-q", *PYTHON_PACKAGES)
+
+
+def broker_names(options):
+    return [*options.binaries, *([] if options.without_rabbitmq else [report.RABBITMQ])]
+
+
+@contextlib.contextmanager
+def running(name, size, options, results):
+    """Runs a cluster of the broker with this name, and records its version."""
+    kind, binary = (RabbitMQ, options.rabbitmq) if name == report.RABBITMQ else (Tertulia, options.binaries[name])
+    with Sandbox(binary) as sandbox:
+        broker = kind(sandbox, size, options)
+        results["brokers"][name] = broker.version
+        yield broker
+
+
+def repeated(flag, values):
+    return [argument for value in values for argument in (flag, str(value))]
+
+
+def run_load(broker, flags, endpoints, options, queue=None, fault=None):
+    """Runs the load generator on a new queue and returns its report. `fault` is called during the measurement."""
+    queue = queue or next(QUEUE_NAMES)
+    program = [options.python, HERE / "comparison/python_load.py"] if "--library" in flags else [options.load]
+    command = [*program, *flags, "--queue", queue, "--warm-up", str(options.warm_up), "--seconds", str(options.seconds),
+               *repeated("--endpoint", endpoints), *repeated("--pid", [] if fault else broker.pids), *["--drain"] * options.drain]
+    env = broker.env | {"PYTHONPATH": str(ROOT / "src/sdk/python")}
+    with subprocess.Popen(command, env=env, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
+        try:
+            first_line = process.stderr.readline() if fault else ""
+            if first_line == "measuring\n":
+                time.sleep(FAULT_DELAY_SECONDS)
+                fault()
+            output, errors = process.communicate()
+        finally:
+            process.kill()
+    if process.returncode != 0:
+        sys.exit(f"{' '.join(map(str, command))} failed:\n{first_line}{errors}{output}")
+    return json.loads(output) | {"queue": queue}
+
+
+def record(results, row, name, run):
+    results["runs"].setdefault(row, {}).setdefault(name, []).append(run)
+    print(f"{row}, {name}: {run['messages_per_second']:,.0f}/s", run["errors"] or "", file=sys.stderr, flush=True)
+
+
+def throughput(options, results):
+    """Starts each cluster once. While one is measured, the others are idle."""
+    with contextlib.ExitStack() as clusters:
+        brokers = {name: clusters.enter_context(running(name, 3, options, results)) for name in broker_names(options)}
+        for round_number in range(options.rounds):
+            runs, order = {}, list(brokers.items())[::-1 if round_number % 2 else 1]
+            for key, (name, broker) in itertools.product(options.workloads, order):
+                flags = broker.flags(workloads.WORKLOADS[key])
+                if (name, *flags) not in runs:
+                    wait_until_idle(brokers.values())
+                    runs[name, *flags] = run_load(broker, flags, broker.fastest_endpoints, options)
+                record(results, key, name, runs[name, *flags])
+            yield
+
+
+def failover(options, results):
+    """Uses a new cluster for each fault."""
+    for _ in range(options.failover_rounds):
+        for fault, name in itertools.product(options.faults, broker_names(options)):
+            with running(name, 3, options, results) as broker:
+                queue = next(QUEUE_NAMES)
+                victim, flags = broker.prepare_failover(queue)
+                healthy = [endpoint for n, endpoint in enumerate(broker.endpoints) if n != victim]
+                wait_until_idle([broker])
+                run = run_load(broker, broker.flags(workloads.FAILOVER) + flags, healthy, options, queue,
+                               lambda: os.kill(broker.pids[victim], FAULTS[fault]))
+                record(results, fault, name, run)
+        yield
+
+
+def scaling(options, results):
+    """Runs one cluster at a time."""
+    for size in options.nodes:
+        for name in broker_names(options):
+            with running(name, int(size), options, results) as broker:
+                flags = broker.flags(workloads.scaling(int(size)))
+                for _ in range(options.scaling_rounds):
+                    wait_until_idle([broker])
+                    record(results, size, name, run_load(broker, flags, broker.endpoints, options))
+        yield
+
+
+# Each part yields whenever its results are complete enough to be saved.
+PARTS = {part.__name__: part for part in (throughput, failover, scaling)}
+
+
+def parse_options():
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    add, path = parser.add_argument, lambda text: Path(text).absolute()
+
+    def add_list(flag, choices):
+        def parse(text):
+            if unknown := set(text.split(",")) - set(choices):
+                raise argparse.ArgumentTypeError(f"unknown: {', '.join(unknown)}")
+            return text.split(",")
+        add(flag, type=parse, default=list(choices), metavar="LIST", help=f"any of {', '.join(choices)} (default: all)")
+    add("binaries", nargs="+", metavar="[NAME=]BINARY", help="Tertulia builds; the charts show the last one")
+    add_list("--parts", PARTS)
+    add_list("--workloads", workloads.WORKLOADS)
+    add_list("--faults", FAULTS)
+    add_list("--nodes", ["1", "3", "5", "9"])
+    add("--rounds", type=int, default=5, help="runs of each workload (default: 5)")
+    add("--failover-rounds", type=int, default=1, help="runs of each fault (default: 1)")
+    add("--scaling-rounds", type=int, default=1, help="runs for each cluster size (default: 1)")
+    add("--seconds", type=float, default=3, help="the duration of a measurement (default: 3)")
+    add("--warm-up", type=float, default=1, help="the minimum warm-up in seconds (default: 1)")
+    add("--drain", action="store_true", help="receive the messages of send-only workloads instead of counting them")
+    add("--acks", choices=["auto", "combined", "separate"], default="auto", help="whether receives carry the acknowledgments")
+    add("--receive-keys", action="store_true", help="send an Idempotency-Key with each receive")
+    add("--without-rabbitmq", action="store_true", help="compare only the Tertulia builds")
+    add("--rabbitmq", type=path, metavar="DIR", help="a conda environment with rabbitmq-server")
+    add("--rabbitmq-clients", choices=["leader", "all"], default="leader", help="the nodes that its clients connect to")
+    add("--rabbitmq-setting", type=lambda text: text.split("=", 1), action="append", default=[], metavar="KEY=VALUE",
+        help=f"a line for rabbitmq.conf, in addition to {RABBITMQ_SETTINGS}")
+    add("--erlang-flags", default=ERLANG_FLAGS, help="default: %(default)s")
+    add("--load", type=path, metavar="BINARY", help="a build of tests/bench/load")
+    add("--python", type=path, metavar="BINARY", help=f"an interpreter that has {' and '.join(PYTHON_PACKAGES)}")
+    add("--output", type=path, default=TOOLS / "results", metavar="DIR", help="default: target/bench/results")
+    add("--report-only", action="store_true", help="format the JSON files in the output directory again")
+    options = parser.parse_args()
+    named = [argument.rpartition("=") for argument in options.binaries]
+    options.binaries = {name or ("Tertulia" if len(named) == 1 else binary): binary for name, _, binary in named}
+    return options
+
+
+def main():
+    options = parse_options()
+    exit_on_sigterm()
+    if not options.report_only:
+        install_tools(options)
+    options.output.mkdir(parents=True, exist_ok=True)
+    for part in options.parts:
+        file = options.output / f"{part}.json"
+        if not options.report_only:
+            started = time.monotonic()
+            machine = f"{len(os.sched_getaffinity(0))} cores, {platform.machine()}, Python {platform.python_version()}"
+            results = {"machine": machine, "options": vars(options), "brokers": {}, "runs": {}}
+            for _ in PARTS[part](options, results):
+                file.write_text(json.dumps(results, indent=1, default=str))
+            print(f"{part} took {time.monotonic() - started:.0f} s", file=sys.stderr)
+        print(report.write(part, json.loads(file.read_text()), options.output), flush=True)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,110 @@
+//! The command line.
+
+use argh::{FromArgValue, FromArgs};
+use std::path::PathBuf;
+
+#[derive(Clone, Copy, PartialEq, FromArgValue)]
+pub enum Protocol {
+    Http1,
+    Http2,
+    Websocket,
+    Amqp,
+}
+
+/// How an HTTP consumer acknowledges messages.
+#[derive(Clone, Copy, PartialEq, FromArgValue)]
+pub enum Acks {
+    /// Like `Combined`, unless the broker rejects such requests.
+    Auto,
+    /// As part of the next receive.
+    Combined,
+    /// In a request of their own.
+    Separate,
+}
+
+/// Creates a queue, puts load on it, checks that nothing was lost, deletes the queue and prints a
+/// JSON report. Tertulia's token is read from TERTULIA_BENCH_TOKEN.
+#[derive(FromArgs)]
+pub struct Options {
+    /// http1, http2 or websocket for Tertulia, and amqp for RabbitMQ
+    #[argh(option)]
+    pub protocol: Protocol,
+    /// a node's HOST:PORT or HTTPS URL; repeat it to spread the connections over several nodes
+    #[argh(option)]
+    pub endpoint: Vec<String>,
+    /// the node that creates the queue, and in RabbitMQ leads it (default: the first endpoint)
+    #[argh(option)]
+    pub create_at: Option<String>,
+    /// the CA certificate of the Tertulia cluster
+    #[argh(option)]
+    pub ca: Option<PathBuf>,
+    /// the queue, which must be new or empty
+    #[argh(option)]
+    pub queue: String,
+    /// do not delete the queue
+    #[argh(switch)]
+    pub keep: bool,
+    /// bytes per message (default: 1024)
+    #[argh(option, default = "1024")]
+    pub size: usize,
+    /// messages per send (default: 1)
+    #[argh(option, default = "1")]
+    pub batch: usize,
+    /// sends that await their confirmation (default: 128)
+    #[argh(option, default = "128")]
+    pub in_flight: usize,
+    /// connections that the sends share; HTTP/1.1 has one per send in flight (default: 3)
+    #[argh(option, default = "3")]
+    pub connections: usize,
+    /// sends per second (default: unlimited)
+    #[argh(option)]
+    pub rate: Option<u32>,
+    /// consumers, each with its own connection (default: 0)
+    #[argh(option, default = "0")]
+    pub consumers: usize,
+    /// messages per HTTP receive, or per AMQP acknowledgment (default: 100)
+    #[argh(option, default = "100")]
+    pub receive_batch: usize,
+    /// unacknowledged messages per AMQP or WebSocket consumer (default: 512)
+    #[argh(option, default = "512")]
+    pub prefetch: u16,
+    /// whether HTTP acknowledgments are part of the next receive: auto, combined or separate
+    #[argh(option, default = "Acks::Auto")]
+    pub acks: Acks,
+    /// send an Idempotency-Key with each HTTP receive
+    #[argh(switch)]
+    pub receive_keys: bool,
+    /// with consumers, producers pause at this many undelivered messages (default: 10000)
+    #[argh(option, default = "10_000")]
+    pub backlog: usize,
+    /// without consumers, receive every message after the run instead of counting them
+    #[argh(switch)]
+    pub drain: bool,
+    /// the minimum warm-up in seconds (default: 1)
+    #[argh(option, default = "1.0")]
+    pub warm_up: f64,
+    /// the duration of the measurement in seconds (default: 3)
+    #[argh(option, default = "3.0")]
+    pub seconds: f64,
+    /// keep measuring for up to this many more seconds while sends or deliveries are stalled
+    #[argh(option, default = "0.0")]
+    pub recovery_seconds: f64,
+    /// a broker process whose CPU time is measured; repeat it for each node
+    #[argh(option)]
+    pub pid: Vec<u32>,
+}
+
+impl Options {
+    /// Returns the address for the connection with this index.
+    pub fn address(&self, index: usize) -> &str {
+        without_scheme(&self.endpoint[index % self.endpoint.len()])
+    }
+
+    pub fn creation_address(&self) -> &str {
+        self.create_at.as_deref().map_or(self.address(0), without_scheme)
+    }
+}
+
+fn without_scheme(endpoint: &str) -> &str {
+    endpoint.trim_start_matches("https://")
+}
