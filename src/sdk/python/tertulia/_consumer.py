@@ -89,8 +89,9 @@ class _Lease:
     message: BaseMessage[Any]
     receipt: str
     expiry: float
-    # Extends the lease until it is cancelled.
-    keeper: asyncio.Task[None] = field(init=False)
+    # Extends the lease until it is cancelled. It is only a timer until the first extension is due,
+    # because most leases end before that, and a task costs more.
+    keeper: asyncio.TimerHandle | asyncio.Task[None] = field(init=False)
     is_lost: bool = False
     # Whether the lease has been settled or abandoned, so that nothing more may be sent for it.
     is_closed: bool = False
@@ -157,6 +158,8 @@ class Consumer:
                 await asyncio.gather(self._requeue_unstarted(), self._drain_handlers())
                 await wait_all(self._settlements)
             finally:
+                for lease in self._unsettled:
+                    lease.keeper.cancel()
                 await cancel_all(self._ack_polls | self._keepers | self._settlements)
                 await self._settler.close()
         if not poller.cancelled():
@@ -261,10 +264,16 @@ class Consumer:
             # A replayed lease is already partly used, so it understates the queue's setting.
             self._lease_seconds = max(math.ceil(remaining), self._lease_seconds if is_replay else 1)
             lease = _Lease(self._runner.message(fields), fields["receipt"], now() + remaining)
-            lease.keeper = spawn(self._keepers, self._keep(lease, self._lease_seconds))
+            self._schedule_keeper(lease, self._lease_seconds)
             self._unsettled.add(lease)
             self._prefetched.append(lease)
         self._start_handlers()
+
+    def _schedule_keeper(self, lease: _Lease, seconds: int) -> None:
+        def start() -> None:
+            lease.keeper = spawn(self._keepers, self._keep(lease, seconds))
+
+        lease.keeper = asyncio.get_running_loop().call_at(lease.expiry - seconds * 2 / 3, start)
 
     async def _keep(self, lease: _Lease, seconds: int) -> None:
         """Extends a lease each time a third of it has passed."""
