@@ -33,6 +33,11 @@ impl GroupSequencer {
 }
 
 impl GroupTicket {
+    /// Returns whether an earlier send of one of the groups is still in flight.
+    pub(super) fn must_wait(&self) -> bool {
+        !self.predecessors.is_empty()
+    }
+
     /// Waits for all earlier sends that share a group. They always finish, because each of their
     /// steps has a deadline. The next send can start once the returned guard is dropped.
     pub(super) async fn wait(self) -> DropGuard {

@@ -22,7 +22,11 @@ pub(super) struct Pipeline {
 }
 
 /// Returns how much an operation counts toward the limit. Its response grows with its messages.
-pub(super) fn weight(op: &Op, frame_bytes: usize) -> usize {
+/// Only few sends may wait for earlier ones of their group, because their timeouts are running.
+pub(super) fn weight(op: &Op, frame_bytes: usize, must_wait: bool) -> usize {
+    if must_wait {
+        return WEIGHT_MAX;
+    }
     (op.messages().len().max(1) + frame_bytes / WEIGHT_BYTES).min(WEIGHT_MAX)
 }
 
@@ -76,21 +80,26 @@ mod tests {
     use super::super::frames;
     use super::*;
 
-    fn send_weight(count: usize, body_bytes: usize) -> usize {
+    fn send_weight(count: usize, body_bytes: usize, must_wait: bool) -> usize {
         let messages = vec![serde_json::json!({ "body": "x".repeat(body_bytes) }); count];
         let frame =
             serde_json::json!({ "op": "send", "ref": 1, "queue": "q", "messages": messages });
         let frame = frame.to_string();
-        weight(&frames::parse(&frame).1.ok().unwrap(), frame.len())
+        weight(&frames::parse(&frame).1.ok().unwrap(), frame.len(), must_wait)
     }
 
     #[tokio::test]
     async fn operations_count_by_size_until_their_responses_are_written() {
-        let cases = [((1, 1_024), 128), ((100, 0), 16), ((1, 100_000), 16)];
-        for ((count, body_bytes), expected) in cases {
+        let cases = [
+            (1, 1_024, false, 128),
+            (100, 0, false, 16),
+            (1, 100_000, false, 16),
+            (1, 0, true, 16),
+        ];
+        for (count, body_bytes, must_wait, expected) in cases {
             let (mut pipeline, mut started) = (Pipeline::default(), 0);
             while pipeline.has_capacity() {
-                pipeline.push(send_weight(count, body_bytes), async { String::new() });
+                pipeline.push(send_weight(count, body_bytes, must_wait), async { String::new() });
                 started += 1;
             }
             assert_eq!(started, expected);

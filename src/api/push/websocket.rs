@@ -379,7 +379,8 @@ impl WebSocketSession {
     ) {
         let (broker, caller) = (self.context.app.broker.clone(), self.caller.clone());
         let (result_tx, result_rx) = oneshot::channel();
-        let (ticket, weight) = (self.groups.enqueue(&op), pipeline::weight(&op, frame_bytes));
+        let ticket = self.groups.enqueue(&op);
+        let weight = pipeline::weight(&op, frame_bytes, ticket.must_wait());
         self.tasks.spawn(async move {
             let _guard = ticket.wait().await;
             // A closed channel means that the client has already received a timeout for this

@@ -4,12 +4,13 @@ use super::Messaging;
 use super::receipts::{Receipt, fingerprint};
 use super::receive::{ReceiveMode, ReceiveRequest, ReceivedMessage, saturating_i32};
 use super::sources::{Source, SourceInfo};
-use crate::{BrokerError, BrokerResult, Caller};
+use crate::{BrokerError, BrokerResult, Caller, Outcome};
 use std::mem::take;
 use tertulia_base::limits;
 use tertulia_protocol::message::envelope::Reason;
 use tertulia_protocol::op::{self, Reasons, ReleaseOutcome, SettleAction, SettleItem};
 use tertulia_protocol::record::Permission;
+use tertulia_protocol::settings::Ordering;
 use tertulia_replication::operations::carried_acks::CarriedAcks;
 use tertulia_replication::operations::settle::SettleOutcome;
 use tertulia_replication::replica::settings;
@@ -95,6 +96,16 @@ impl PendingSettlements {
             self.results[i] = Some(outcome);
         }
     }
+
+    /// Returns whether a message of an ordered source may be delivered again although this node has
+    /// recorded its acknowledgment. The next message of its group then has to wait [F76].
+    fn may_block_a_group(&self) -> bool {
+        let is_in_doubt = |(settlement, result): (&Settlement, &Option<SettleOutcome>)| {
+            settlement.action == Action::Ack && *result == Some(SettleOutcome::Unknown)
+        };
+        self.info.delivery.ordering == Ordering::Group
+            && self.settlements.iter().zip(&self.results).any(is_in_doubt)
+    }
 }
 
 impl Messaging {
@@ -139,6 +150,9 @@ impl Messaging {
         request: ReceiveRequest,
     ) -> BrokerResult<(Vec<SettleStatus>, BrokerResult<Vec<ReceivedMessage>>)> {
         self.access.refresh_credential(caller).await?;
+        if !self.access.is_credential_valid(caller) {
+            return Err(BrokerError::Unauthenticated);
+        }
         request.check_auto_ack()?;
         let permission = Permission::Receive;
         let mut pending = self.prepare_settlements(permission, caller, source, settlements).await?;
@@ -149,7 +163,14 @@ impl Messaging {
             && !self.coordinator.is_missing_a_replica(&pending.info.stream);
         if !can_share_round {
             Box::pin(self.run_settlements(&mut pending)).await;
+            let is_blocked = pending.may_block_a_group();
             let statuses = self.finish_settlements(pending).await;
+            if is_blocked {
+                return Ok((
+                    statuses,
+                    Err(BrokerError::NotEnoughReplicas { outcome: Outcome::Unknown }),
+                ));
+            }
             let request = ReceiveRequest { wait_seconds: 0, ..request };
             return Ok((statuses, Box::pin(self.receive(caller, source, request, || ())).await));
         }

@@ -3,12 +3,13 @@
 
 use super::Operations;
 use super::receive::{LeasedBatch, ReceiveError, ReceiveOptions};
-use super::settle::SettleOutcome;
+use super::settle::{Round, SettleOutcome};
 use crate::quorum::coordinator::StreamRef;
+use crate::replica::settings::reader_rules;
 use std::sync::Arc;
 use tertulia_base::ids::RequesterId;
 use tertulia_base::rules::{Rule, rule_on};
-use tertulia_protocol::op::{Reasons, ReplicaError, SettleItem};
+use tertulia_protocol::op::{ReplicaError, SettleItem};
 
 /// Acknowledgments of leases that have not expired, and their outcomes so far.
 #[derive(Clone, Debug, Default)]
@@ -64,15 +65,18 @@ impl Operations {
         }
         let (items, on_early) = (acks.items.clone(), &mut |_: &dyn Fn(_) -> _| {});
         let settling =
-            self.settle_round(stream, options.reader, items, Some(Reasons::new()), on_early);
+            self.settle_round(stream, options.reader, items, Round::RecordWithReceive, on_early);
         // The first poll records the acknowledgments in this replica, so the receive already sees
         // the messages that they unblock.
         let (outcomes, received) = futures_util::future::join(settling, Box::pin(receiving)).await;
         let is_in_doubt = outcomes.contains(&SettleOutcome::Unknown);
         acks.record(outcomes);
         let batch = received?;
-        let has_groups = || batch.deliveries.iter().any(|it| it.header.group.is_some());
-        if is_in_doubt && has_groups() && rule_on(Rule::AcksPrecedeTheNextLease) {
+        let has_ordered_messages = || {
+            let rules = reader_rules(self.replica.catalog(), stream.generation, options.reader);
+            rules.is_ordered() && batch.deliveries.iter().any(|it| it.header.group.is_some())
+        };
+        if is_in_doubt && has_ordered_messages() && rule_on(Rule::AcksPrecedeTheNextLease) {
             // A message whose acknowledgment missed a majority may be delivered again, so the next
             // one of its group has to wait [F76]. Dropping the batch withdraws its leases.
             return Err(ReceiveError::NoQuorum);

@@ -5,7 +5,7 @@ use super::carried_acks::CarriedAcks;
 use super::coalescer::{Coalesce, QueuedRequest};
 use super::receive::{LeasedBatch, ReceiveError, ReceiveOptions};
 use super::send::{NewMessage, Sender, StoreOutcome};
-use super::settle::SettleOutcome;
+use super::settle::{Round, SettleOutcome};
 use super::store_votes::EarlyOutcomes;
 use crate::quorum::coordinator::StreamRef;
 use futures_util::future::{BoxFuture, join_all};
@@ -185,8 +185,9 @@ impl Coalesce for CoalescedSettlement {
             }));
             let mut respond =
                 |outcome_at: &dyn Fn(usize) -> Option<SettleOutcome>| pending.respond(outcome_at);
-            let settled =
-                operations.settle_round(&stream, reader, items, Some(reasons), &mut respond).await;
+            let settled = operations
+                .settle_round(&stream, reader, items, Round::Record(reasons), &mut respond)
+                .await;
             respond(&|i| settled.get(i).copied());
         })
     }
@@ -227,13 +228,15 @@ impl Coalesce for CoalescedReceive {
 
     fn run(mut batch: Vec<QueuedRequest<Self>>) -> BoxFuture<'static, ()> {
         Box::pin(async move {
+            // The first request has the deadline of the batch, even if its client has left.
+            let Some(stream) = batch.first().map(|(it, _)| it.stream.clone()) else { return };
             batch.retain(|(_, reply)| !reply.is_closed());
-            let Some((Self { operations, stream, options, .. }, _)) = batch.first() else { return };
+            let Some((Self { operations, options, .. }, _)) = batch.first() else { return };
             let max = batch.iter().map(|(it, _)| it.options.max).sum();
             let acks = batch.iter().flat_map(|(it, _)| it.acks.iter().copied());
             let mut acks = CarriedAcks::new(acks.collect());
             let options = ReceiveOptions { max, ..options.clone() };
-            let mut received = operations.receive_unbatched(stream, &options, &mut acks).await;
+            let mut received = operations.receive_unbatched(&stream, &options, &mut acks).await;
             let is_empty = received.as_ref().is_ok_and(|leased| leased.deliveries.is_empty());
             let mut outcomes = acks.into_outcomes().into_iter();
             // Leases that are not distributed, or not taken by their client, are withdrawn on

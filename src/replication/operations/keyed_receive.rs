@@ -64,9 +64,7 @@ impl Operations {
         else {
             return Ok(None);
         };
-        let mut leased = self.query_leases(stream, reader, requester).await?;
-        // This attempt's own leases missed a majority, and are being withdrawn.
-        leased.retain(|attempt| attempt.requester != own_id);
+        let leased = self.query_leases(stream, reader, (requester, own_id)).await?;
         if leased.is_empty() {
             return Ok(None);
         }
@@ -182,16 +180,17 @@ impl Operations {
     }
 
     /// Queries a majority for a request's leases, and keeps the highest ballot for each message.
+    /// Ignores those of the attempt `own_id`, which missed a majority and are being withdrawn.
     async fn query_leases(
         &self,
         stream: &StreamRef,
         reader: SubscriptionId,
-        requester: RequesterId,
+        (requester, own_id): (RequesterId, RequesterId),
     ) -> Result<Vec<Attempt>, ReceiveError> {
         let mut leased: BTreeMap<Dot, Attempt> = BTreeMap::new();
         let merge = |response| {
             let Response::Leases(attempts) = response else { return false };
-            for attempt in attempts {
+            for attempt in attempts.into_iter().filter(|it| it.requester != own_id) {
                 let known = leased.entry(attempt.position.1).or_insert(attempt);
                 let first_received_ms =
                     earliest(known.first_received_ms, attempt.first_received_ms);

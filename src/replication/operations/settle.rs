@@ -27,6 +27,33 @@ pub enum SettleOutcome {
     Unknown,
 }
 
+/// What a round of settlements does.
+pub(super) enum Round {
+    /// The replicas only report how they would vote, and write nothing.
+    Check,
+    /// The replicas record the settlements, and these failure reasons.
+    Record(Reasons),
+    /// The replicas record acknowledgments that a receive is waiting for.
+    RecordWithReceive,
+}
+
+impl Round {
+    fn into_request(
+        self,
+        stream: &StreamRef,
+        reader: SubscriptionId,
+        items: Vec<SettleItem>,
+    ) -> QuorumRequest {
+        let (check_only, is_urgent, reasons) = match self {
+            Self::Check => (true, false, Reasons::new()),
+            Self::Record(reasons) => (false, false, reasons),
+            Self::RecordWithReceive => (false, true, Reasons::new()),
+        };
+        let op = SettleOp { header: stream.header(), reader, check_only, items, reasons };
+        QuorumRequest { is_urgent, ..QuorumRequest::new(Arc::new(Request::Settle(op))) }
+    }
+}
+
 /// Called during a round with a function that returns the outcome of an item by index, if it is
 /// already final.
 type EarlyOutcomes<'a> = dyn FnMut(&dyn Fn(usize) -> Option<SettleOutcome>) + Send + 'a;
@@ -119,10 +146,17 @@ impl Operations {
                     .unwrap_or_else(|| vec![SettleOutcome::Unknown; count]);
             }
             return self
-                .settle_round(stream, reader, request.items, Some(request.reasons), &mut |_| {})
+                .settle_round(
+                    stream,
+                    reader,
+                    request.items,
+                    Round::Record(request.reasons),
+                    &mut |_| {},
+                )
                 .await;
         }
-        let checked = self.settle_round(stream, reader, items.clone(), None, &mut |_| {}).await;
+        let checked =
+            self.settle_round(stream, reader, items.clone(), Round::Check, &mut |_| {}).await;
         let remaining: Vec<SettleItem> = items
             .iter()
             .zip(&checked)
@@ -130,7 +164,7 @@ impl Operations {
             .map(|(item, _)| *item)
             .collect();
         let settled =
-            self.settle_round(stream, reader, remaining, Some(reasons), &mut |_| {}).await;
+            self.settle_round(stream, reader, remaining, Round::Record(reasons), &mut |_| {}).await;
         let mut settled = settled.into_iter();
         let merge = |outcome| match outcome {
             SettleOutcome::Lost => SettleOutcome::Lost,
@@ -139,17 +173,16 @@ impl Operations {
         checked.into_iter().map(merge).collect()
     }
 
-    /// Runs one round on the replicas. If `reasons` is `None`, they only report how they would
-    /// vote, and write nothing.
+    /// Runs one round on the replicas.
     pub(super) async fn settle_round(
         self: &Arc<Self>,
         stream: &StreamRef,
         reader: SubscriptionId,
         items: Vec<SettleItem>,
-        reasons: Option<Reasons>,
+        round: Round,
         on_early: &mut EarlyOutcomes<'_>,
     ) -> Vec<SettleOutcome> {
-        let check_only = reasons.is_none();
+        let check_only = matches!(round, Round::Check);
         if items.is_empty() {
             return Vec::new();
         }
@@ -159,12 +192,10 @@ impl Operations {
         // the message is settled.
         let mut loss_reports = tallies.clone();
         let mut error = None;
-        let (header, reasons) = (stream.header(), reasons.unwrap_or_default());
-        let op = SettleOp { header, reader, check_only, items, reasons };
-        let request = Arc::new(Request::Settle(op));
-        let local = self.coordinator.local_vote(request.clone());
+        let request = round.into_request(stream, reader, items);
+        let local = self.coordinator.local_vote(request.request.clone());
         self.coordinator
-            .broadcast(stream, QuorumRequest::new(request), local, |node, response| {
+            .broadcast(stream, request, local, |node, response| {
                 for (i, tally) in tallies.iter_mut().enumerate() {
                     match &response {
                         Ok(Response::Settled(votes)) => match votes.get(i) {

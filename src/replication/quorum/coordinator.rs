@@ -80,12 +80,18 @@ pub(crate) struct QuorumRequest {
     pub(crate) fallback: Option<Arc<Request>>,
     /// Whether the caller waits for every replica. If so, no replica is a spare.
     pub(crate) needs_all: bool,
+    /// Whether the caller stops waiting for a replica as soon as it is found unresponsive. Otherwise
+    /// it waits long enough to learn that the call was never sent, which may turn an unknown outcome
+    /// into a definite one [R30].
+    pub(crate) is_urgent: bool,
 }
 
 impl QuorumRequest {
     /// Creates a request that has no fallback and needs only a majority.
     pub(crate) fn new(request: Arc<Request>) -> Self {
-        Self { request, fallback: None, needs_all: false }
+        // A lease can be requested again at once.
+        let is_urgent = matches!(*request, Request::Lease(_));
+        Self { request, fallback: None, needs_all: false, is_urgent }
     }
 }
 
@@ -242,7 +248,7 @@ impl Coordinator {
     pub(crate) async fn broadcast(
         &self,
         stream: &StreamRef,
-        QuorumRequest { request, fallback, needs_all }: QuorumRequest,
+        QuorumRequest { request, fallback, needs_all, is_urgent }: QuorumRequest,
         local: impl Future<Output = Result<VoterResponse, StoreFailed>> + Send + 'static,
         mut on_response: impl FnMut(NodeId, Result<Response, CallError>) -> bool + Send,
     ) {
@@ -268,10 +274,7 @@ impl Coordinator {
             return;
         }
         let (sender, receiver) = response_channel(min_responses(&stream.view));
-        // A lease can be requested again at once. For other requests, wait long enough to learn that
-        // the call was never sent, which may turn an unknown outcome into a definite one [R30].
-        let is_lease = matches!(*request, Request::Lease(_));
-        let patience = if is_lease { Duration::ZERO } else { PEER_UNRESPONSIVE_AFTER };
+        let patience = if is_urgent { Duration::ZERO } else { PEER_UNRESPONSIVE_AFTER };
         let spawn = self.deps.replica.spawn();
         let mut round = (!needs_all && Spares::is_eligible(&request))
             .then(|| self.spares.start_round(&replicas));

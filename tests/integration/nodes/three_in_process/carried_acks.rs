@@ -4,6 +4,7 @@ use super::*;
 use futures_util::future::join_all;
 use std::collections::BTreeSet;
 use tertulia_base::ids::RequesterId;
+use tertulia_net::health::HealthIssue;
 use tertulia_protocol::message::envelope::Content;
 use tertulia_protocol::op::SettleItem;
 use tertulia_replication::operations::receive::Delivery;
@@ -64,6 +65,27 @@ async fn g7_lost_lease_is_unknown_after_a_forwarded_receive_got_no_response() {
     assert_eq!(outcomes, [SettleOutcome::Done, SettleOutcome::Unknown]);
     let (outcomes, _) = cluster.ack_and_receive_at(replicas[2], acks).await;
     assert_eq!(outcomes, [SettleOutcome::Done, SettleOutcome::Lost]);
+}
+
+/// A lost lease needs the vote of every replica, and one of them is frozen.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn g19_undecided_ack_does_not_fail_receive_of_unordered_queue() {
+    let cluster = ReplicaCluster::start().await;
+    let [a, b, c] = cluster.replicas_and_others().0[..] else { panic!("expected three replicas") };
+    for text in ["one", "two"] {
+        cluster.send_at(a, grouped(text), true).await;
+    }
+    let held = cluster.receive_at(a, 1, LEASE_MS).await.unwrap().remove(0);
+    let foreign = SettleItem { requester: RequesterId([9; 16]), counter: 0, ..ack(&held) };
+    cluster.hold_between(a, c);
+    let detect_freeze = async {
+        cluster.wait_for_response_between(a, b).await;
+        cluster.health(a).set(HealthIssue::Unreachable(NodeId(c as u64)), true);
+    };
+    let ((outcomes, received), ()) =
+        tokio::join!(cluster.ack_and_receive_at(a, vec![foreign]), detect_freeze);
+    cluster.release_between(a, c);
+    assert_eq!((outcomes, received.map(|it| it.len())), (vec![SettleOutcome::Unknown], Ok(1)));
 }
 
 /// There are fewer messages than receives, so some of them run again.

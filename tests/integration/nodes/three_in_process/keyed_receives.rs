@@ -62,6 +62,24 @@ async fn h73_r62_attempts_on_two_dispatchers_return_same_lease() {
     assert_eq!(only_lease(first), only_lease(second));
 }
 
+/// The new dispatcher first grants the same message itself, under a higher ballot.
+#[tokio::test]
+async fn f26_retry_returns_lease_that_its_dispatcher_missed() {
+    let cluster = ReplicaCluster::start().await;
+    let [a, b, c] = cluster.replicas_and_others().0[..] else { panic!("expected three replicas") };
+    cluster.send("one", true).await;
+    cluster.disconnect(b);
+    let first = cluster.receive_keyed_at(a, 1, LEASE_MS).await;
+    cluster.reconnect(b).await;
+    cluster.disconnect(a);
+    let retried = cluster.receive_keyed_at(b, 1, LEASE_MS).await;
+    let delivery = retried.as_ref().unwrap()[0].clone();
+    assert_eq!(only_lease(retried), only_lease(first));
+    assert_eq!((delivery.lease.receive_count, delivery.lease.failure_count), (1, 0));
+    let ack = delivery.lease.to_settle_item(SettleAction::Ack);
+    assert_eq!(cluster.settle_at(c, ack, false).await, SettleOutcome::Done);
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f26_retry_that_cannot_read_its_message_leases_no_other() {
     let cluster = ReplicaCluster::start().await;
