@@ -143,7 +143,8 @@ impl Operations {
             duration_ms,
         };
         let leases: Vec<Lease> = leased.iter().map(lease).collect();
-        let extend = |lease: &Lease| lease.to_settle_item(SettleAction::Extend { duration_ms });
+        // The consumer may have got these leases from another attempt, and extended them [R21].
+        let extend = |lease: &Lease| lease.to_settle_item(SettleAction::Renew { duration_ms });
         let items = leases.iter().map(extend).collect();
         // Check first, because a replica that missed a settlement still lists the lease [F4].
         let outcomes = self.settle(stream, reader, items, true).await;

@@ -133,7 +133,9 @@ impl Operations {
         reasons: Reasons,
     ) -> Vec<SettleOutcome> {
         // A sole replica cannot split a vote, but should reject the same extensions [F59].
-        let is_extension = |it: &SettleItem| matches!(it.action, SettleAction::Extend { .. });
+        let is_extension = |it: &SettleItem| {
+            matches!(it.action, SettleAction::Extend { .. } | SettleAction::Renew { .. })
+        };
         if !is_late || (stream.view.replicas().len() == 1 && !items.iter().any(is_extension)) {
             let (operations, count) = (self.clone(), items.len());
             let request =

@@ -62,6 +62,20 @@ async fn h73_r62_attempts_on_two_dispatchers_return_same_lease() {
     assert_eq!(only_lease(first), only_lease(second));
 }
 
+#[tokio::test]
+async fn r21_late_attempt_does_not_shorten_extended_lease() {
+    let cluster = ReplicaCluster::start().await;
+    cluster.send("one", true).await;
+    let first = cluster.receive_keyed_at(0, 1, LEASE_MS).await;
+    let extend = SettleAction::Extend { duration_ms: 10 * LEASE_MS };
+    let extend = first.as_ref().unwrap()[0].lease.to_settle_item(extend);
+    assert_eq!(cluster.settle(extend, false).await, SettleOutcome::Done);
+    assert_eq!(only_lease(cluster.receive_keyed_at(1, 1, LEASE_MS).await), only_lease(first));
+    cluster.advance_time(Duration::from_millis(5 * LEASE_MS));
+    assert_eq!(cluster.receive(1, LEASE_MS).await.unwrap().len(), 0);
+    assert_eq!(cluster.leased_count(0).await, 1);
+}
+
 /// The new dispatcher first grants the same message itself, under a higher ballot.
 #[tokio::test]
 async fn f26_retry_returns_lease_that_its_dispatcher_missed() {
