@@ -77,3 +77,10 @@ def test_all_waiting_attempts_of_a_receive_return_its_message(nodes):
         polls = [start_long_poll(pool, node, "waiting", key="k") for node in nodes * 2]
         send(nodes[0], "waiting", "x")
         assert [[message["body"] for message in poll.result()] for poll in polls] == [["x"]] * 8
+
+
+def test_a_key_does_not_return_ready_messages_as_dead_letters(nodes):
+    call(nodes[0], 201, "PUT", "sides", {"lease_seconds": 600})
+    send(nodes[0], "sides", "ready")
+    assert len(receive(nodes[1], "sides", "key")) == 1
+    assert receive(nodes[2], "sides", "key", **{"from": "dead"}) == []

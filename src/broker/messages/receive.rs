@@ -183,8 +183,9 @@ impl Messaging {
         let mut permit = None;
         loop {
             let key = request.key.as_deref();
-            let wakeup =
-                listener.wakeup(key.map(|key| idempotent_requester_id(target, caller, key)));
+            let wakeup = listener.wakeup(
+                key.map(|key| idempotent_requester_id(target, caller, (key, request.from_dead))),
+            );
             let info = match cached.take() {
                 Some(info) => info,
                 None => self.authorize_consumer(caller, source).await?,
@@ -282,7 +283,8 @@ impl Messaging {
         let options = ReceiveOptions {
             reader: info.reader,
             holder: caller.name.to_string(),
-            requester: key.map(|key| idempotent_requester_id(target, caller, key)),
+            requester: key
+                .map(|key| idempotent_requester_id(target, caller, (key, request.from_dead))),
             from_dead: request.from_dead,
             max,
             max_per_group: usize::try_from(max_per_group).unwrap_or(1).max(1),
@@ -423,7 +425,7 @@ impl Messaging {
 fn idempotent_requester_id(
     (stream, reader): (Generation, SubscriptionId),
     caller: &Caller,
-    key: &str,
+    (key, from_dead): (&str, bool),
 ) -> RequesterId {
     let hash = Sha256::new()
         .chain_update(b"tertulia/1 receive")
@@ -431,6 +433,8 @@ fn idempotent_requester_id(
         .chain_update(reader.0)
         .chain_update(caller.user.0)
         .chain_update(key)
+        // A receive of dead letters must not return the ready messages that the key has leased.
+        .chain_update(if from_dead { "\0dead" } else { "" })
         .finalize();
     RequesterId(hash[..16].try_into().expect("the slice has 16 bytes"))
 }
@@ -813,7 +817,7 @@ mod tests {
         let mut caller = user(&broker(), "ana").await;
         caller.user.0 = [3; 16];
         let source = (Generation([1; 16]), SubscriptionId([2; 16]));
-        let id = idempotent_requester_id(source, &caller, "k");
+        let id = idempotent_requester_id(source, &caller, ("k", false));
         assert_eq!(u128::from_be_bytes(id.0), 0x2c90193ed7a3a976882a5747dfbbf09c);
     }
 }
