@@ -37,6 +37,7 @@ EXPECTED_REJECTIONS = {
         r"either start or start_at",
         r"header\.Idempotency-Key: an Idempotency-Key cannot be combined with auto_ack",
         r"max_per_group cannot exceed 1 with auto_ack",
+        r"wait_seconds: must be 0 or absent with settlements",
         r"El parámetro \w+ viene dos veces",
         r"Falta el parámetro \w+",
     ],
@@ -221,7 +222,7 @@ def is_early_close(error):
     connection without reading the body.
     """
     is_closed = error and error["value"]["type"] in ("SSLError", "ConnectionError")
-    return is_closed and error["phase"] == "coverage" and error["label"].endswith("/settlements")
+    return is_closed and error["phase"] == "coverage" and error["label"].endswith(("/settlements", "/leases"))
 
 
 @pytest.mark.parametrize("document", ["openapi.json", "mom/openapi.json"])

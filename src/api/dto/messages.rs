@@ -5,6 +5,7 @@ mod send;
 pub use send::{Durability, OutgoingMessage, SendRequest, SendResponse, SendResult};
 
 use super::non_null;
+use super::objects::non_null_object;
 use super::scalars::{Base64, Time, format_uuid};
 use super::settlements::{SettlementRequest, SettlementResponse};
 use super::validate::{Bound, Constraint, Validate, Violations, bound};
@@ -45,7 +46,7 @@ pub struct ReceiveRequest {
     /// Leases to settle before receiving, which saves a request. Such a receive does not wait, so
     /// `wait_seconds` must be 0 or absent. If it fails with the outcome `unknown`, the settlements
     /// may have been recorded, and it is safe to send them again.
-    #[serde(default, deserialize_with = "non_null")]
+    #[serde(default, deserialize_with = "non_null_object")]
     pub settlements: Option<SettlementRequest>,
 }
 
