@@ -101,6 +101,7 @@ def test_messages_are_pushed_signed_and_acknowledged(nodes, endpoint, kind):
     with pytest.raises(standardwebhooks.WebhookVerificationError):
         verify(first, new_webhook_secret())
     wait_for_value("the messages", lambda: call(nodes[2], 200, "GET", f"{source}/messages")["items"], [])
+    wait_for_value("the nodes that run it", lambda: sum(it.metrics("alice").get("tertulia_webhooks", 0) for it in nodes), 1)
 
     # An unchanged URL is not challenged again, and the secret is kept but not shown.
     view = call(nodes[1], 200, "PUT", push, {"url": url, "max_in_flight": 3})
@@ -220,7 +221,8 @@ def test_groups_stay_in_order_despite_failures(nodes, endpoint):
 
 def test_max_in_flight_limits_concurrent_requests(nodes, endpoint):
     may_respond = threading.Semaphore(0)
-    source = create(nodes, "queues", "limited")
+    # Another replica would run the webhook too, with a limit of its own, if the dispatcher stalled for a moment.
+    source = create(nodes, "queues", "limited", replicas=1)
     hook = Webhook(nodes, endpoint, source, lambda _: may_respond.acquire(timeout=300) and 200, max_in_flight=3, timeout_seconds=300)
     send(nodes[0], source, *"abcdef")
     for answered in range(3):
