@@ -247,6 +247,9 @@ def test_policies_hold_behind_a_backlog_through_a_failover_and_a_restart(nodes):
     for queue in (bulk, tenants):
         wait_for_value("the replicas are in sync",
                        lambda: {it["state"] for it in call(others[0], 200, "GET", queue)["stats"]["replicas"]}, {"in_sync"})
+        # The send skips a replica that is still reconnecting, and `in_sync` allows for some lag. A listing makes it catch up.
+        for node in nodes:
+            call(node, 200, "GET", f"{queue}/messages")
     for node in nodes:
         node.kill()
     run_concurrently(3, lambda index: nodes[index].start())
