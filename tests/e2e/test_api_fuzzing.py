@@ -188,6 +188,7 @@ class Findings:
         return min(matches, key=lambda o: o.path.count("{"), default=None)
 
     def add_scenario(self, phase, recorder):
+        writes = 0
         for case, exchange in recorder.get("interactions", {}).items():
             self.phases[phase] += 1
             operation = self.match_operation(exchange["request"])
@@ -195,9 +196,14 @@ class Findings:
                 self.called.add(operation.id)
                 if 200 <= (exchange.get("response") or {}).get("status_code", 0) < 300:
                     self.succeeded.add(operation.id)
+                    writes += operation.method != "GET"
             for check in recorder.get("checks", {}).get(case, []):
                 self.checks += 1
-                if check["status"] == "failure":
+                # Schemathesis knows only that a DELETE of the same path removes a resource. An API key has a second
+                # path and can be revoked with all others, and a message can be received or purged.
+                if check["status"] == "failure" and check["name"] == "ensure_resource_availability" and writes > 1:
+                    self.ignored["another request of the scenario may have removed the resource"] += 1
+                elif check["status"] == "failure":
                     self.add_failure(check, exchange, operation)
 
     def add_failure(self, check, exchange, operation):
