@@ -219,25 +219,28 @@ impl Load {
     /// Requests that a new node replace a lost one.
     pub async fn replace(&self, old_id: &str, new_id: &str) {
         let change = json!({ "kind": "replace", "node": old_id, "new_node": new_id });
-        let (status, change) =
-            self.call_ok(0, Method::POST, "cluster/layout/changes", change).await;
-        assert_eq!(status, 202, "{change}");
+        self.change_layout(0, change).await;
     }
 
-    /// Requests that a new node join the cluster. Retries on 503, because a member that has just
-    /// restarted may not be reachable yet.
+    /// Requests that a new node join the cluster.
     pub async fn join(&self, node_id: &str) {
-        let change = json!({ "kind": "join", "node": node_id });
+        self.change_layout(0, json!({ "kind": "join", "node": node_id })).await;
+    }
+
+    /// Requests a layout change. Retries on 503, because a member that has just restarted may not
+    /// be reachable yet. The outcome is also unknown if another member completes the proposal and
+    /// changes the layout again before `node` has learned that it won.
+    pub async fn change_layout(&self, node: usize, change: Value) {
         let is_accepted = async || {
             let (path, options) = ("cluster/layout/changes", (None, Duration::from_secs(40)));
-            match self.call(0, Method::POST, path, Some(change.clone()), options).await {
+            match self.call(node, Method::POST, path, Some(change.clone()), options).await {
                 Reply::Response(202, _) => true,
                 Reply::Response(503, _) => false,
                 Reply::Response(status, problem) => panic!("{status}: {problem}"),
-                Reply::NotSent | Reply::Lost => panic!("the first node did not respond"),
+                Reply::NotSent | Reply::Lost => panic!("node {node} did not respond"),
             }
         };
-        eventually("the join request is accepted", Duration::from_secs(60), is_accepted).await;
+        eventually("the layout change is accepted", Duration::from_secs(60), is_accepted).await;
     }
 
     fn line(&self, process: u64, op: Op, queue: &str, body: &str) -> Line {

@@ -221,7 +221,7 @@ async fn r4_f14_g17_node_restored_from_stale_backup_waits_for_replacement() {
         "the store must stay in place until the node is removed"
     );
     let change = json!({ "kind": "remove", "node": node_id });
-    load.call_ok(0, Method::POST, "cluster/layout/changes", change).await;
+    load.change_layout(0, change).await;
     eventually("the node is removed from the layout", TIMEOUT, async || {
         let options = (None, TIMEOUT);
         let reply = load.call(0, Method::GET, "cluster/layout", None, options).await;

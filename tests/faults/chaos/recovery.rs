@@ -95,7 +95,7 @@ async fn g17_last_surviving_member_recovers_as_single_node_cluster() {
         cluster.start(node).await;
         let node_id = cluster.wait_for_readyz(node, 503).await["node"].as_str().unwrap().to_owned();
         let change = json!({ "kind": "join", "node": node_id });
-        load.call_ok(last, Method::POST, "cluster/layout/changes", change).await;
+        load.change_layout(last, change).await;
         cluster.wait_for_readyz(node, 200).await;
     }
     eventually("all nodes have joined", TIMEOUT, async || {
