@@ -22,7 +22,7 @@ pub(super) struct Pipeline {
 }
 
 /// Returns how much an operation counts toward the limit. Its response grows with its messages.
-/// Only few sends may wait for earlier ones of their group, because their timeouts are running.
+/// A send that waits for its group has the full weight, because its timeout is already running.
 pub(super) fn weight(op: &Op, frame_bytes: usize, must_wait: bool) -> usize {
     if must_wait {
         return WEIGHT_MAX;

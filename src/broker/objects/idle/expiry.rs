@@ -184,7 +184,6 @@ impl Objects {
     }
 }
 
-/// Returns whether the queue or subscription delivers nothing for now.
 fn dead_letter_queue_key(source: &Record) -> Option<RecordKey> {
     let name = match source.queue() {
         Some(queue) => &queue.config.dead_letter_queue,
@@ -193,6 +192,7 @@ fn dead_letter_queue_key(source: &Record) -> Option<RecordKey> {
     optional_queue_key(name.as_deref())
 }
 
+/// Returns whether the queue or subscription delivers nothing for now.
 fn is_paused(record: &Record) -> bool {
     record.is_starting()
         || record.queue().is_some_and(|it| it.config.paused)
