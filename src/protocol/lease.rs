@@ -203,6 +203,34 @@ impl Attempt {
         rule_on(Rule::HandoffPreservesReleases) && is_released && (is_same || is_later)
     }
 
+    /// Returns this lease state with the deliveries and failures that only `other` has counted. The
+    /// replica that granted this lease may have missed them [F77].
+    #[must_use]
+    pub fn with_counts_of(self, other: &Self, now_ms: u64) -> Self {
+        // A redrive resets the failure count, and a release carries the counts of a majority.
+        let is_outdated = other.redrives != self.redrives || self.supersedes(other);
+        if is_outdated || !rule_on(Rule::HandoffPreservesCounts) {
+            return self;
+        }
+        let is_lease = |it: &Self| matches!(it.state, LeaseState::Leased { .. });
+        let (receives, failures) = if other.counter < self.counter {
+            let is_delivery = is_lease(&self) && !self.is_move;
+            (other.receive_count + u32::from(is_delivery), other.failures(now_ms))
+        } else {
+            // `other` may have counted the end of this lease, which `failures` would count again.
+            let has_seen_end = other.counter > self.counter || !is_lease(other);
+            let own_failure = u32::from(is_lease(&self) && has_seen_end);
+            (other.receive_count, other.failure_count.saturating_sub(own_failure))
+        };
+        let last_failure = other.last_failure(now_ms).filter(|it| it.number == failures);
+        Self {
+            receive_count: self.receive_count.max(receives),
+            failure_count: self.failure_count.max(failures),
+            failure: last_failure.filter(|_| failures > self.failure_count).or(self.failure),
+            ..self
+        }
+    }
+
     /// Returns whether a consumer's lease has expired in a way that counts as a failure.
     #[must_use]
     pub fn is_lease_expired(&self, now_ms: u64) -> bool {

@@ -412,9 +412,6 @@ impl Cluster {
         let is_running = |index: usize| *self.machines[index].process.borrow() == Process::Running;
         let may_lose_one_member = self.shared.may_lose_one_member.get();
         let may_corrupt = may_lose_one_member || self.machines.len() == 1;
-        if may_lose_one_member && fault.destroys_data() {
-            self.shared.may_have_lost_data.set(true);
-        }
         if let Some(ms) = fault.partial_failure_ms() {
             self.partial_failures.add(fault);
             clear_after(ms);

@@ -130,17 +130,6 @@ pub fn kinds(nodes: usize) -> Vec<&'static str> {
 }
 
 impl Fault {
-    /// Returns whether the fault makes one node lose or distrust stored data.
-    pub fn destroys_data(&self) -> bool {
-        matches!(
-            self,
-            Self::CorruptRow { .. }
-                | Self::FailReads { .. }
-                | Self::Wipe { .. }
-                | Self::Restore { .. }
-        )
-    }
-
     pub fn kind(&self) -> String {
         let value = serde_json::to_value(self).unwrap();
         value["kind"].as_str().unwrap().to_owned()

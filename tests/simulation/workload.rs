@@ -65,8 +65,6 @@ pub struct Shared {
     pub may_lose_one_member: Cell<bool>,
     /// Whether two members may lose their disks at the same time.
     pub may_lose_two_members: Cell<bool>,
-    /// Whether a fault may have made a replica copy its data from the others.
-    pub may_have_lost_data: Cell<bool>,
     /// The queues and topics that the cluster reported as at risk of data loss.
     pub lossy_streams: RefCell<BTreeSet<String>>,
     /// The number of corrupt streams, by node id.

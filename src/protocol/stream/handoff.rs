@@ -135,7 +135,11 @@ impl Stream {
             let Some(reader) = self.readers.get(&id) else { break };
             if reader.pending.contains(remote.position.1) {
                 let remote = reader.import_attempt(remote, now_ms);
+                let local = self.attempt(id, remote.position.1).copied();
                 self.merge_lease(id, remote, now_ms, &mut changes);
+                for source in local.iter().chain([&remote]) {
+                    self.merge_counts(id, source, now_ms, &mut changes);
+                }
             }
         }
         changes
@@ -210,16 +214,27 @@ impl Stream {
         if entry.displaced.as_ref().is_none_or(|previous| expiry(previous) < expiry(&remote)) {
             entry.displaced = Some(Box::new(remote));
         }
-        let (attempt, has_row, grant) = (entry.attempt, entry.has_row, entry.grant);
-        if let Some(requester) = grant
-            && let Some(row) = reader.grant_row(requester, reader.granted_attempts(requester))
-        {
-            changes.push(Change::PutGrant(id, requester, row));
-        }
-        if has_row {
-            changes.push(Change::PutAttempt(id, dot, attempt));
-        }
+        reader.rewrite_attempt(id, dot, changes);
         self.reindex(id, position, now_ms);
+    }
+
+    /// Raises the counts of a message's lease state to those of `source`. The state is updated in
+    /// place, so that a local grant can still be withdrawn.
+    fn merge_counts(
+        &mut self,
+        id: SubscriptionId,
+        source: &Attempt,
+        now_ms: u64,
+        changes: &mut Vec<Change>,
+    ) {
+        let dot = source.position.1;
+        let Some(current) = self.attempt(id, dot).copied() else { return };
+        let next = current.with_counts_of(source, now_ms);
+        let Some(reader) = self.readers.get_mut(&id).filter(|_| next != current) else { return };
+        reader.unindex(next.position);
+        reader.attempts.entry(dot).and_modify(|entry| entry.attempt = next);
+        reader.rewrite_attempt(id, dot, changes);
+        self.reindex(id, next.position, now_ms);
     }
 
     /// Defers messages that are leased or in backoff on another replica until they are due, but no
@@ -250,6 +265,21 @@ impl Stream {
                 reader.deferred.insert(position.1, deferral);
                 reader.index(position, payload, self.delivery_meta.get(&position.1), now_ms);
             }
+        }
+    }
+}
+
+impl Reader {
+    /// Writes the rows that hold a message's lease state after it was changed in place.
+    fn rewrite_attempt(&self, id: SubscriptionId, dot: Dot, changes: &mut Vec<Change>) {
+        let Some(entry) = self.attempts.get(&dot) else { return };
+        if let Some(requester) = entry.grant
+            && let Some(row) = self.grant_row(requester, self.granted_attempts(requester))
+        {
+            changes.push(Change::PutGrant(id, requester, row));
+        }
+        if entry.has_row {
+            changes.push(Change::PutAttempt(id, dot, entry.attempt));
         }
     }
 }

@@ -231,15 +231,19 @@ fn restore_attempt(undone: Attempt, displaced: Option<Box<Attempt>>, now_ms: u64
                 ..*previous
             }
         }
-        None => Attempt {
-            counter: 0,
-            requester: RequesterId([0; 16]),
-            receive_count: 0,
-            first_received_ms: 0,
-            state: LeaseState::Released { ready_ms: 0 },
-            is_move: false,
-            ..undone
-        },
+        None => {
+            // A lease that was copied from another replica may follow earlier deliveries [F77].
+            let receive_count = undone.receive_count.saturating_sub(u32::from(!undone.is_move));
+            Attempt {
+                counter: 0,
+                requester: RequesterId([0; 16]),
+                receive_count,
+                first_received_ms: if receive_count == 0 { 0 } else { undone.first_received_ms },
+                state: LeaseState::Released { ready_ms: 0 },
+                is_move: false,
+                ..undone
+            }
+        }
     }
 }
 

@@ -86,9 +86,7 @@ impl Worker {
             if is_waiting && self.session.has_accurate_clocks() {
                 self.record_violation("retried_early", id);
             }
-            // docs/guarantees.md allows a lower count after a replica has lost its data.
-            let is_exact = !self.session.0.shared.may_have_lost_data.get();
-            if has_failed && delivery.failure_count == 0 && is_exact {
+            if has_failed && delivery.failure_count == 0 {
                 self.record_violation("failures_reset", id);
             }
             self.session.0.shared.hit(sometimes::RETRIED, u64::from(has_failed));

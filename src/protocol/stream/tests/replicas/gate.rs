@@ -12,7 +12,9 @@ use super::limits::{
 use super::moves::h56_expired_lease_acked_after_move;
 use super::redrives::h28_repair_copies_active_lease;
 use super::retries::h74_replica_misses_retry;
-use super::withdrawals::h71_handoff_from_replica_that_missed_release;
+use super::withdrawals::{
+    h71_handoff_from_replica_that_missed_release, h108_handoff_from_replica_that_missed_failure,
+};
 use super::*;
 use crate::layout::bootstrap::{Bootstrap, BootstrapReport, BootstrapState, BootstrapStep};
 use crate::layout::view::{View, ViewId};
@@ -34,7 +36,7 @@ macro_rules! schedules {
     ($($rule:ident: $run:ident,)*) => { [$((Rule::$rule, stringify!($run), $run)),*] };
 }
 
-const SCHEDULES: [Schedule; 39] = schedules! {
+const SCHEDULES: [Schedule; 40] = schedules! {
     FencingTokensAreUnique: h25_late_withdrawal,
     ContextRequiresPayload: h13_context_without_payload,
     CorruptReplicasGiveNoEvidence: h14_repair_from_corrupt_replica,
@@ -64,6 +66,7 @@ const SCHEDULES: [Schedule; 39] = schedules! {
     DeliveredBatchesAreGapless: h82_only_end_of_batch_reaches_majority,
     EveryLeaseLocksItsGroup: h83_head_of_batch_is_released,
     HandoffPreservesReleases: h71_handoff_from_replica_that_missed_release,
+    HandoffPreservesCounts: h108_handoff_from_replica_that_missed_failure,
     OnlyHoldersRelease: h28_repair_copies_active_lease,
     KeyedIdsAreUniquePerSend: h39_key_reused_while_replica_offline,
     MovesInvalidateOldLeases: h56_expired_lease_acked_after_move,
@@ -599,7 +602,8 @@ fn docs_list_every_rule_and_schedule() {
     assert_eq!((rows.len(), SCHEDULES.len()), (Rule::REPLICA.len(), Rule::REPLICA.len()));
     for (rule, name, _) in SCHEDULES {
         let rule_cell = format!("| {} |", rule.id());
-        let failure_cell = format!("| H{} |", name[1..3].parse::<u8>().unwrap());
+        let failure_cell =
+            format!("| H{} |", name[1..name.find('_').unwrap()].parse::<u8>().unwrap());
         let is_row = |row: &&&str| {
             row.starts_with(&rule_cell)
                 && row.contains(&format!("`{name}`"))

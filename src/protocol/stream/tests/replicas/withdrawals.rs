@@ -153,6 +153,68 @@ pub(super) fn h71_handoff_from_replica_that_missed_release() {
     }
 }
 
+/// Returns a cluster in which only B knows that X's delivery was released as failed, or has expired.
+fn with_missed_failure(is_released: bool) -> (Cluster, Position) {
+    let (mut cluster, position) = with_one_message();
+    let x = request_lease(&mut cluster, position, 1, &[1]);
+    if is_released {
+        settle_on(&mut cluster, x, FAILED, &[1]);
+    }
+    cluster.now_ms += 2 * LEASE_MS;
+    (cluster, position)
+}
+
+/// Returns the receive count and the failure count on C.
+fn counts_of_c(cluster: &Cluster, position: Position) -> (u32, u32) {
+    let attempt = cluster.replicas[2].stream.attempt(Q, position.1).unwrap();
+    (attempt.receive_count, attempt.failures(cluster.now_ms))
+}
+
+/// A has missed a failure when it grants Y's request. C takes over the leases of A and B.
+pub(super) fn h108_handoff_from_replica_that_missed_failure() {
+    for is_released in [false, true] {
+        for sources in [&[0, 1][..], &[1, 0], &[0, 1, 0, 1]] {
+            let (mut cluster, position) = with_missed_failure(is_released);
+            request_lease(&mut cluster, position, 2, &[0]);
+            take_over_leases(&mut cluster, sources);
+            cluster.apply(Step::Restart { node: 2 });
+            let counts = counts_of_c(&cluster, position);
+            assert!(counts == (2, 1), "G3: the counts are {counts:?} after copying {sources:?}");
+        }
+    }
+}
+
+/// C has granted Y's request before it takes over the leases of B, and Y then withdraws.
+#[test]
+fn f77_copied_counts_survive_withdrawal_of_local_grant() {
+    for is_released in [false, true] {
+        let (mut cluster, position) = with_missed_failure(is_released);
+        let y = request_lease(&mut cluster, position, 2, &[2]);
+        take_over_leases(&mut cluster, &[1]);
+        cluster.apply(Step::Restart { node: 2 });
+        settle_on(&mut cluster, y, SettleAction::Withdraw, &[2]);
+        assert_eq!(counts_of_c(&cluster, position), (1, 1), "is_released: {is_released}");
+    }
+}
+
+/// X's lease has expired on B, but is still active on A when C takes over their leases.
+#[test]
+fn f77_failure_of_a_copied_lease_counts_once() {
+    for sources in [[0, 1], [1, 0]] {
+        let (mut cluster, position) = with_one_message();
+        request_lease(&mut cluster, position, 1, &[1]);
+        cluster.now_ms += LEASE_MS / 2;
+        request_lease(&mut cluster, position, 1, &[0]);
+        cluster.now_ms += LEASE_MS * 3 / 4;
+        let y = request_lease(&mut cluster, position, 2, &[1]);
+        settle_on(&mut cluster, y, SettleAction::Withdraw, &[1]);
+        take_over_leases(&mut cluster, &sources);
+        cluster.now_ms += 2 * LEASE_MS;
+        let failures = cluster.replicas[2].stream.failures(Q, position.1, cluster.now_ms);
+        assert_eq!(failures, (0, 1), "sources: {sources:?}");
+    }
+}
+
 /// A misses the release of X's lease, and also Y's lease, which may have been released as well.
 #[test]
 fn r60_later_lease_supersedes_copied_lease() {
