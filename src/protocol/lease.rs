@@ -212,16 +212,14 @@ impl Attempt {
         if is_outdated || !rule_on(Rule::HandoffPreservesCounts) {
             return self;
         }
-        let is_lease = |it: &Self| matches!(it.state, LeaseState::Leased { .. });
-        let (receives, failures) = if other.counter < self.counter {
-            let is_delivery = is_lease(&self) && !self.is_move;
-            (other.receive_count + u32::from(is_delivery), other.failures(now_ms))
-        } else {
-            // `other` may have counted the end of this lease, which `failures` would count again.
-            let has_seen_end = other.counter > self.counter || !is_lease(other);
-            let own_failure = u32::from(is_lease(&self) && has_seen_end);
-            (other.receive_count, other.failure_count.saturating_sub(own_failure))
-        };
+        let is_same = (self.requester, self.counter) == (other.requester, other.counter);
+        let may_know_lease = is_same || other.counter > self.counter;
+        let is_delivery = matches!(self.state, LeaseState::Leased { .. }) && !self.is_move;
+        let receives = other.receive_count + u32::from(is_delivery && !may_know_lease);
+        // If `other` has counted the end of this lease, its expiry would count a second time.
+        let may_know_end = may_know_lease && !(is_same && other.is_leased(now_ms));
+        let own_failure = u32::from(may_know_end && self.is_lease_expired(u64::MAX));
+        let failures = other.failures(now_ms).saturating_sub(own_failure);
         let last_failure = other.last_failure(now_ms).filter(|it| it.number == failures);
         Self {
             receive_count: self.receive_count.max(receives),

@@ -226,10 +226,8 @@ fn restore_attempt(undone: Attempt, displaced: Option<Box<Attempt>>, now_ms: u64
             // The lease expiry was counted as a failure when the undone grant started.
             // `Attempt::failures` now counts it again, so subtract it [F19].
             let expired_count = u32::from(previous.is_lease_expired(now_ms));
-            Attempt {
-                failure_count: undone.failure_count.saturating_sub(expired_count),
-                ..*previous
-            }
+            let failure_count = undone.failure_count.saturating_sub(expired_count);
+            Attempt { failure_count: failure_count.max(previous.failure_count), ..*previous }
         }
         None => {
             // A lease that was copied from another replica may follow earlier deliveries [F77].

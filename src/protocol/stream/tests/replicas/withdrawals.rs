@@ -184,6 +184,24 @@ pub(super) fn h108_handoff_from_replica_that_missed_failure() {
     }
 }
 
+/// A has missed X's lease, so it may allocate the same fencing token for a lease of its own.
+#[test]
+fn f77_counts_survive_a_competing_lease_of_any_token_and_purpose() {
+    for (counter, purpose) in
+        [1, 2].map(|it| [(it, Purpose::Deliver), (it, Purpose::Move)]).concat()
+    {
+        for sources in [[0, 1], [1, 0]] {
+            let (mut cluster, position) = with_missed_failure(true);
+            let y = request_lease(&mut cluster, position, 9, &[]);
+            cluster.lease_at(0, &LeaseOp { purpose, counter, ..lease_op(y) });
+            take_over_leases(&mut cluster, &sources);
+            settle_on(&mut cluster, SettleItem { counter, ..y }, SettleAction::Withdraw, &[2]);
+            let case = format!("{purpose:?} under token {counter}, sources: {sources:?}");
+            assert_eq!(counts_of_c(&cluster, position), (1, 1), "{case}");
+        }
+    }
+}
+
 /// C has granted Y's request before it takes over the leases of B, and Y then withdraws.
 #[test]
 fn f77_copied_counts_survive_withdrawal_of_local_grant() {
