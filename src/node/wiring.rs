@@ -50,7 +50,10 @@ pub(super) fn certificate_hosts(settings: &Settings) -> Vec<String> {
     let listen = settings.http.listen.ip();
     let advertised = settings.http.advertise.as_ref().map(|a| a.host.clone());
     let listen_host = (!listen.is_unspecified()).then(|| listen.to_string());
-    for host in [Some(hostname), listen_host, advertised].into_iter().flatten() {
+    let own_hosts = [Some(hostname), listen_host, advertised].into_iter().flatten();
+    // Behind a load balancer that passes TLS through, clients reach every node under the same name.
+    let shared_hosts = settings.http.ca_permitted_names.domains.iter().cloned();
+    for host in own_hosts.chain(shared_hosts) {
         // Skip a host name that is not valid in a certificate; clients could not use it anyway.
         let is_valid = rustls_pki_types::ServerName::try_from(host.as_str()).is_ok();
         if is_valid && settings.http.ca_permitted_names.contains(&host) && !hosts.contains(&host) {
