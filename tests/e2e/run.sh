@@ -12,12 +12,14 @@
 # latency or memory, and need an otherwise idle machine. E2E_WORKERS=0 runs the first pass serially, for `-s` or `--pdb`.
 #
 # Missing programs are installed with apt. Python and npm packages go under target/e2e. Needs Python 3.11 or newer.
+# Debian has no packages for Kubernetes and Helm, so micromamba installs those there too. Without micromamba, test_helm.py
+# runs only if they are on the PATH.
 set -euo pipefail
 here=$(realpath "$(dirname "$0")")
 root=$(realpath "$here/../..")
 tools=$root/target/e2e
 # HAProxy is in sbin, which is not on the PATH of an ordinary Debian user.
-PATH=$PATH:/usr/sbin
+PATH=$tools/kubernetes/bin:$PATH:/usr/sbin
 # Packages are installed without bytecode. Unless Python may cache it, every process compiles every module it imports.
 unset PYTHONDONTWRITEBYTECODE
 
@@ -51,10 +53,25 @@ install_packages() {
   fi
 }
 
+# Adds the Helm tests to the ignored ones if their programs are not available.
+install_kubernetes() {
+  local packages='etcd=3.4.16 kubernetes-server=1.34.3 kubernetes-helm=4.2.0' prefix=$tools/kubernetes
+  if command -v micromamba >/dev/null; then
+    if [ "$(cat "$prefix/.installed" 2>/dev/null)" != "$packages" ]; then
+      rm -rf "$prefix"
+      micromamba create -qy -p "$prefix" -c conda-forge $packages
+      echo "$packages" >"$prefix/.installed"
+    fi
+  elif ! type etcd kube-apiserver kube-controller-manager helm &>/dev/null; then
+    echo 'NOT CHECKED: the Helm chart, because neither micromamba nor the Kubernetes programs are installed'
+    args+=("--ignore=$here/test_helm.py")
+  fi
+}
+
 args=() markers= binary= paths=("$here")
 while [ $# -gt 0 ]; do
   case $1 in
-    --install-only) install_programs; install_packages; exit ;;
+    --install-only) install_programs; install_packages; install_kubernetes; exit ;;
     --binary) binary=${2:?--binary needs a path}; shift ;;
     --binary=*) binary=${1#*=} ;;
     -m) markers=${2:?-m needs an expression}; shift ;;
@@ -70,6 +87,7 @@ done
 
 install_programs
 install_packages
+install_kubernetes
 if [ -z "$binary" ]; then
   (cd "$root" && cargo build --release --locked)
   binary=${CARGO_TARGET_DIR:-$root/target}/release/tertulia
