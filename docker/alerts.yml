@@ -1,6 +1,6 @@
 # Alerting rules for one cluster, scraped under the job name `tertulia`. They do not require an API key.
 # A `critical` alert needs immediate attention, and a `warning` needs attention within a day.
-# See docs/monitoring.md, docs/scaling.md and docs/recovery.md for the procedures.
+# The `runbook` annotation is the path of the procedure in the Tertulia repository.
 
 groups:
   - name: tertulia
@@ -14,6 +14,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is down or not ready."
           next_step: Check the node's /readyz for the reason. If the node does not respond, check its log and restart it.
+          runbook: docs/alerts.md#tertulianodedown
 
       - alert: TertuliaQueuesUnderReplicated
         expr: max(tertulia_queues_under_replicated) > 0
@@ -22,6 +23,7 @@ groups:
         annotations:
           summary: "{{ $value }} queues and topics have an offline or lagging replica."
           next_step: Identify the node with `tertulia cluster status`, then restart or replace it. Do not stop any other node.
+          runbook: docs/alerts.md#tertuliaqueuesunderreplicated
 
       - alert: TertuliaRebalanceSlow
         expr: tertulia_replicas_pending > 0
@@ -30,6 +32,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has been copying replicas for an hour, with {{ $value }} queues and topics remaining."
           next_step: If the number is not decreasing, check the node's /v1/cluster/tasks for errors.
+          runbook: docs/alerts.md#tertuliarebalanceslow
 
       - alert: TertuliaDataCorruption
         expr: tertulia_metadata_corrupt > 0 or tertulia_streams_corrupt > 0 or tertulia_corrupt_messages > 0
@@ -37,6 +40,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has detected corrupt data on its disk."
           next_step: The node's log names the corrupt data, which a cluster repairs automatically. Check the disk, and replace it if it is failing.
+          runbook: docs/alerts.md#tertuliadatacorruption
 
       - alert: TertuliaInvariantViolation
         expr: tertulia_invariant_violations_total > 0
@@ -44,6 +48,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has failed an internal consistency check ({{ $labels.kind }})."
           next_step: This should never happen. Save the logs of all nodes, and report it as a bug.
+          runbook: docs/alerts.md#tertuliainvariantviolation
 
       # The prediction needs an hour of history, because a new node's disk fills quickly at first.
       - alert: TertuliaDiskSpaceLow
@@ -55,6 +60,7 @@ groups:
         annotations:
           summary: "The disk of {{ $labels.instance }} is nearly full, or is predicted to fill up within four hours."
           next_step: Find the growing queue and consume or purge its messages, or add disk space.
+          runbook: docs/alerts.md#tertuliadiskspacelow
 
       - alert: TertuliaDiskFull
         expr: tertulia_store_full == 1
@@ -62,6 +68,7 @@ groups:
         annotations:
           summary: "The disk of {{ $labels.instance }} is full, so the node cannot store new messages."
           next_step: Add disk space, or consume or purge messages. Both operations still work on a full disk.
+          runbook: docs/alerts.md#tertuliadiskfull
 
       - alert: TertuliaDiskStalled
         expr: tertulia_disk_stalled == 1
@@ -70,6 +77,7 @@ groups:
         annotations:
           summary: "The disk of {{ $labels.instance }} takes more than five seconds to complete a read or write."
           next_step: Check the volume that holds the data directory, and the kernel log. Do not stop any other node.
+          runbook: docs/alerts.md#tertuliadiskstalled
 
       - alert: TertuliaDiskSlow
         expr: tertulia_disk_slow == 1 unless tertulia_disk_stalled == 1
@@ -78,6 +86,7 @@ groups:
         annotations:
           summary: "The disk of {{ $labels.instance }} takes more than a second to complete a read or write."
           next_step: Check the load on the volume that holds the data directory, and whether it is being throttled.
+          runbook: docs/alerts.md#tertuliadiskslow
 
       # Discounts nodes that are down, as in a rolling restart. TertuliaNodeDown covers those.
       - alert: TertuliaPeersUnreachable
@@ -87,6 +96,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot reach {{ $value }} of the other members over TCP."
           next_step: Find the blocked direction with `tertulia cluster status`, and check the firewalls for the cluster port.
+          runbook: docs/alerts.md#tertuliapeersunreachable
 
       - alert: TertuliaLinkCongested
         expr: tertulia_peers_congested > 0
@@ -95,6 +105,7 @@ groups:
         annotations:
           summary: "Round trips from {{ $labels.instance }} to {{ $value }} of the other members take more than a second."
           next_step: Find the link with `tertulia cluster status`, and check its bandwidth and packet loss.
+          runbook: docs/alerts.md#tertulialinkcongested
 
       - alert: TertuliaGossipMissing
         expr: tertulia_gossip_isolated == 1
@@ -103,6 +114,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} reaches other members over TCP, but receives no gossip."
           next_step: Allow UDP on the cluster port in both directions, and verify it with `tertulia doctor` on that node.
+          runbook: docs/alerts.md#tertuliagossipmissing
 
       # One hour suits queues that are consumed promptly. The age counts from when a message first became due.
       - alert: TertuliaHighMessageAge
@@ -112,6 +124,7 @@ groups:
         annotations:
           summary: "A message that became due {{ $value | humanizeDuration }} ago has not been acknowledged yet."
           next_step: Find the queue in the dashboard, and check that its consumers are running and keeping up.
+          runbook: docs/alerts.md#tertuliahighmessageage
 
       # Counts only queues with more failures than removed messages, so occasional failures on a busy queue do not fire it.
       - alert: TertuliaConsumersFailing
@@ -121,6 +134,7 @@ groups:
         annotations:
           summary: "Most deliveries are failing in {{ $value }} queues and subscriptions."
           next_step: Find the queue with `tertulia queue list`, and read the errors with `tertulia browse QUEUE --state retrying`. Adding consumers will not help.
+          runbook: docs/alerts.md#tertuliaconsumersfailing
 
       # Compares against the earlier maximum, because the sum dips during a failover.
       - alert: TertuliaNewDeadLetters
@@ -132,6 +146,7 @@ groups:
         annotations:
           summary: "Messages were dead-lettered in the last ten minutes."
           next_step: Find the queue with `tertulia queue list`. Check the dead-letter reasons, fix the consumer, and redrive the messages.
+          runbook: docs/alerts.md#tertulianewdeadletters
 
       - alert: TertuliaScheduleTicksSkipped
         expr: sum(increase(tertulia_schedule_ticks_total{outcome="skipped"}[1h])) > 0
@@ -139,6 +154,7 @@ groups:
         annotations:
           summary: "A schedule could not send its message in the last hour."
           next_step: The nodes' logs name the schedule and the reason, such as a full queue or a sender who lost a permission.
+          runbook: docs/alerts.md#tertuliascheduleticksskipped
 
       - alert: TertuliaWebhookSuspended
         expr: sum(tertulia_webhooks_suspended) > 0
@@ -147,6 +163,7 @@ groups:
         annotations:
           summary: "A webhook is suspended, so its messages are not delivered."
           next_step: The nodes' logs name the queue or subscription and the reason, such as a deleted API key. Set the webhook again.
+          runbook: docs/alerts.md#tertuliawebhooksuspended
 
       - alert: TertuliaHighErrorRate
         expr: |
@@ -157,6 +174,7 @@ groups:
         annotations:
           summary: "{{ $value | humanizePercentage }} of requests to {{ $labels.instance }} are failing with a 5xx status."
           next_step: Check `tertulia cluster status` for offline nodes and full disks, then check the node's log.
+          runbook: docs/alerts.md#tertuliahigherrorrate
 
       - alert: TertuliaCertificateExpiringSoon
         expr: tertulia_certificate_expiry_timestamp_seconds - time() < 14 * 86400
@@ -165,6 +183,7 @@ groups:
         annotations:
           summary: "The certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}."
           next_step: Renew the files at http.certificate_file and http.key_file. The node reloads them without a restart.
+          runbook: docs/alerts.md#tertuliacertificateexpiringsoon
 
       - alert: TertuliaLogLinesDropped
         expr: increase(tertulia_log_lines_dropped_total[10m]) > 0
@@ -172,6 +191,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is dropping log lines."
           next_step: Check why the process that reads the node's standard error is blocked or slow. If tertulia_audit_records_dropped_total has increased, audit records were lost too.
+          runbook: docs/alerts.md#tertulialoglinesdropped
 
       - alert: TertuliaClockSkew
         expr: tertulia_clock_offset_seconds != 0
@@ -180,3 +200,4 @@ groups:
         annotations:
           summary: "The clock of {{ $labels.instance }} differs from cluster time by {{ $value | humanizeDuration }}."
           next_step: Check time synchronization (NTP) on all machines.
+          runbook: docs/alerts.md#tertuliaclockskew

@@ -8,8 +8,9 @@ import json
 import re
 
 import pytest
+import yaml
 
-from harness import wait_for_value
+from harness import ROOT, wait_for_value
 from harness.prometheus import DOCKER, Prometheus
 
 # The message counts to set up in each queue. All totals differ, so a query for the wrong state cannot pass by accident.
@@ -73,6 +74,14 @@ def check_counts(prometheus, panels, by_queue):
 
 def test_alert_rules_are_valid(sandbox):
     sandbox.check("promtool", ["promtool", "check", "rules", "alerts.yml"], timeout=60, cwd=DOCKER)
+
+
+def test_every_alert_has_a_runbook():
+    rules = [rule for group in yaml.safe_load((DOCKER / "alerts.yml").read_text())["groups"] for rule in group["rules"]]
+    sections = re.findall(r"(?m)^### (\w+)\n\n(\w+)\. ", (ROOT / "docs/alerts.md").read_text())
+    assert sorted(sections) == sorted((rule["alert"], rule["labels"]["severity"].title()) for rule in rules)
+    for rule in rules:
+        assert rule["annotations"]["runbook"] == f"docs/alerts.md#{rule['alert'].lower()}"
 
 
 @pytest.mark.parametrize(("alert", "metric", "healthy", "unhealthy"), [
