@@ -308,6 +308,11 @@ impl Rows {
         let result = catch_unwind(AssertUnwindSafe(guarded)).unwrap_or_else(|panic| {
             Err(ReadError::CorruptPage { table, reason: panic_message(&*panic) })
         });
+        // After a failed write, an error says nothing about the data. redb then rejects even reads of
+        // intact pages, and a sole replica would omit their messages from a listing [R7, G22].
+        if result.is_err() && self.journal.file.has_failed() {
+            return Err(ReadError::Closed);
+        }
         if matches!(result, Err(ReadError::Corrupt(_) | ReadError::CorruptPage { .. })) {
             self.record_corruption(table);
         }

@@ -218,6 +218,10 @@ impl GuardedFile {
         self.has_failed.store(true, Ordering::Release);
     }
 
+    pub(super) fn has_failed(&self) -> bool {
+        self.has_failed.load(Ordering::Acquire)
+    }
+
     pub(super) fn len(&self) -> io::Result<u64> {
         self.file.len()
     }
@@ -267,7 +271,7 @@ impl GuardedFile {
     }
 
     fn mutate(&self, work: impl FnOnce(&dyn BlockFile) -> io::Result<()>) -> io::Result<()> {
-        if self.has_failed.load(Ordering::Acquire) {
+        if self.has_failed() {
             return Err(io::Error::other("writes are disabled after an earlier disk error"));
         }
         work(&*self.file).inspect_err(|_| self.fail())

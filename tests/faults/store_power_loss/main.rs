@@ -305,6 +305,22 @@ async fn r7_failed_write_or_sync_stops_the_store() {
     }
 }
 
+/// A sole replica omits corrupt messages from a listing, but must not omit intact ones [G22].
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn r7_failed_store_does_not_report_rows_as_corrupt() {
+    let disk = FaultDisk::new();
+    let store = start(open(&disk).unwrap(), 0, 0);
+    let submit = |n: u8| submit(&store, WriteClass::Growth, vec![put(Table::Messages, &[n], &[n])]);
+    submit(1).unwrap().await.unwrap();
+    disk.fail_journal_reads(true);
+    let read = || store.get(Table::Messages, &[1]);
+    assert!(matches!(read(), Err(ReadError::Disk(_) | ReadError::Corrupt(_))), "{:?}", read());
+    disk.fail_writes(true);
+    assert_eq!(submit(2).unwrap().await, Err(StoreClosed));
+    assert!(matches!(read(), Err(ReadError::Closed)), "{:?}", read());
+    store.close().await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r9_full_disk_rejects_growth_but_accepts_settlements() {
     let disk = FaultDisk::new();
