@@ -32,7 +32,7 @@ macro_rules! rules {
 rules! {
     /// Rules that replicas enforce. Tests run a schedule of replica decisions with one of them
     /// disabled.
-    REPLICA: 40 = {
+    REPLICA: 41 = {
         /// Sequence numbers are allocated under the incarnation of the running process.
         DotsIncludeIncarnation = "R10",
         /// A vote covers the content of a message as well as its id.
@@ -109,6 +109,8 @@ rules! {
         HandoffPreservesReleases = "R60",
         /// A replica that takes over leases keeps the counts of the lease states that it discards.
         HandoffPreservesCounts = "F77",
+        /// Withdrawing a lease after a handoff does not make an earlier receipt valid again.
+        HandoffPreservesFences = "F79",
         /// A node that replaces a corrupt store never votes to bootstrap a new cluster.
         ReplacementsDoNotBootstrap = "R59",
         /// A keyed message is not garbage-collected while a replica is pulling it.

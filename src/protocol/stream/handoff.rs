@@ -3,6 +3,7 @@
 //! predecessor would have rejected [R49].
 
 use super::deadlines::inherit_change_time;
+use super::orphan_leases::restore_attempt;
 use super::reader::Reader;
 use super::scheduler::State;
 use super::{Deferral, Stream, SubscriptionSet, Summary};
@@ -135,11 +136,14 @@ impl Stream {
             let Some(reader) = self.readers.get(&id) else { break };
             if reader.pending.contains(remote.position.1) {
                 let remote = reader.import_attempt(remote, now_ms);
-                let local = self.attempt(id, remote.position.1).copied();
+                let entry = reader.attempts.get(&remote.position.1);
+                let local = entry.map(|entry| entry.attempt);
+                let displaced = entry.and_then(|entry| entry.displaced.as_deref().copied());
                 self.merge_lease(id, remote, now_ms, &mut changes);
                 for source in local.iter().chain([&remote]) {
                     self.merge_counts(id, source, now_ms, &mut changes);
                 }
+                self.merge_fence(id, &remote, [local, displaced], now_ms, &mut changes);
             }
         }
         changes
@@ -235,6 +239,37 @@ impl Stream {
         reader.attempts.entry(dot).and_modify(|entry| entry.attempt = next);
         reader.rewrite_attempt(id, dot, changes);
         self.reindex(id, next.position, now_ms);
+    }
+
+    /// Ensures that withdrawing the message's lease restores a state that rejects the receipts that
+    /// `remote` or one of the `replaced` local states rejected. If `remote` is that same lease, its
+    /// earlier states are unknown, so every earlier receipt is rejected [F79].
+    fn merge_fence(
+        &mut self,
+        id: SubscriptionId,
+        remote: &Attempt,
+        replaced: [Option<Attempt>; 2],
+        now_ms: u64,
+        changes: &mut Vec<Change>,
+    ) {
+        let dot = remote.position.1;
+        let Some(reader) = self.readers.get_mut(&id) else { return };
+        let Some(entry) = reader.attempts.get_mut(&dot) else { return };
+        let current = entry.attempt;
+        let is_other =
+            |it: &&Attempt| (it.requester, it.counter) != (current.requester, current.counter);
+        let others = replaced.iter().flatten().filter(is_other);
+        let counter = others.map(|it| it.counter).fold(remote.counter, u64::max);
+        let restored = restore_attempt(current, entry.displaced.clone(), now_ms);
+        // A competing lease that is still active must keep its receipt.
+        if matches!(current.state, LeaseState::Leased { .. })
+            && restored.counter < counter
+            && !restored.is_leased(now_ms)
+            && rule_on(Rule::HandoffPreservesFences)
+        {
+            entry.displaced = Some(Box::new(Attempt { counter, ..restored.without_holder() }));
+            reader.rewrite_attempt(id, dot, changes);
+        }
     }
 
     /// Defers messages that are leased or in backoff on another replica until they are due, but no

@@ -220,28 +220,34 @@ impl Stream {
 
 /// Returns the lease state that remains after a message's last grant is rolled back. Failures
 /// counted in the meantime are preserved.
-fn restore_attempt(undone: Attempt, displaced: Option<Box<Attempt>>, now_ms: u64) -> Attempt {
+pub(super) fn restore_attempt(
+    undone: Attempt,
+    displaced: Option<Box<Attempt>>,
+    now_ms: u64,
+) -> Attempt {
+    // A handoff may have added the deliveries that other replicas have counted [F77].
+    let receive_count = undone.receive_count.saturating_sub(u32::from(!undone.is_move));
     match displaced {
         Some(previous) => {
             // The lease expiry was counted as a failure when the undone grant started.
             // `Attempt::failures` now counts it again, so subtract it [F19].
             let expired_count = u32::from(previous.is_lease_expired(now_ms));
             let failure_count = undone.failure_count.saturating_sub(expired_count);
-            Attempt { failure_count: failure_count.max(previous.failure_count), ..*previous }
-        }
-        None => {
-            // A lease that was copied from another replica may follow earlier deliveries [F77].
-            let receive_count = undone.receive_count.saturating_sub(u32::from(!undone.is_move));
             Attempt {
-                counter: 0,
-                requester: RequesterId([0; 16]),
-                receive_count,
-                first_received_ms: if receive_count == 0 { 0 } else { undone.first_received_ms },
-                state: LeaseState::Released { ready_ms: 0 },
-                is_move: false,
-                ..undone
+                receive_count: receive_count.max(previous.receive_count),
+                failure_count: failure_count.max(previous.failure_count),
+                ..*previous
             }
         }
+        None => Attempt {
+            counter: 0,
+            requester: RequesterId([0; 16]),
+            receive_count,
+            first_received_ms: if receive_count == 0 { 0 } else { undone.first_received_ms },
+            state: LeaseState::Released { ready_ms: 0 },
+            is_move: false,
+            ..undone
+        },
     }
 }
 

@@ -14,6 +14,7 @@ use super::redrives::h28_repair_copies_active_lease;
 use super::retries::h74_replica_misses_retry;
 use super::withdrawals::{
     h71_handoff_from_replica_that_missed_release, h108_handoff_from_replica_that_missed_failure,
+    h110_lease_is_withdrawn_after_handoff,
 };
 use super::*;
 use crate::layout::bootstrap::{Bootstrap, BootstrapReport, BootstrapState, BootstrapStep};
@@ -36,7 +37,7 @@ macro_rules! schedules {
     ($($rule:ident: $run:ident,)*) => { [$((Rule::$rule, stringify!($run), $run)),*] };
 }
 
-const SCHEDULES: [Schedule; 40] = schedules! {
+const SCHEDULES: [Schedule; 41] = schedules! {
     FencingTokensAreUnique: h25_late_withdrawal,
     ContextRequiresPayload: h13_context_without_payload,
     CorruptReplicasGiveNoEvidence: h14_repair_from_corrupt_replica,
@@ -67,6 +68,7 @@ const SCHEDULES: [Schedule; 40] = schedules! {
     EveryLeaseLocksItsGroup: h83_head_of_batch_is_released,
     HandoffPreservesReleases: h71_handoff_from_replica_that_missed_release,
     HandoffPreservesCounts: h108_handoff_from_replica_that_missed_failure,
+    HandoffPreservesFences: h110_lease_is_withdrawn_after_handoff,
     OnlyHoldersRelease: h28_repair_copies_active_lease,
     KeyedIdsAreUniquePerSend: h39_key_reused_while_replica_offline,
     MovesInvalidateOldLeases: h56_expired_lease_acked_after_move,

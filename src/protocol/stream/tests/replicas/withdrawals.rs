@@ -202,6 +202,33 @@ fn f77_counts_survive_a_competing_lease_of_any_token_and_purpose() {
     }
 }
 
+/// A still has X's expired lease, while B has since recorded W's. Y is granted the message just
+/// before C takes over the leases, and withdraws afterwards.
+pub(super) fn h110_lease_is_withdrawn_after_handoff() {
+    for granting in [&[1][..], &[2], &[1, 2]] {
+        for (sources, should_restart) in [([0, 1], false), ([1, 0], false), ([1, 0], true)] {
+            let (mut cluster, position) = with_one_message();
+            let x = request_lease(&mut cluster, position, 1, &[0, 1]);
+            cluster.now_ms += 2 * LEASE_MS;
+            let w = request_lease(&mut cluster, position, 2, &[1]);
+            settle_on(&mut cluster, w, REQUEUE, &[1]);
+            let y = request_lease(&mut cluster, position, 3, &[]);
+            // The lease lasts longer on B, so C has to update its own grant.
+            for node in granting.iter().rev() {
+                cluster.lease_at(*node, &lease_op(y));
+                cluster.now_ms += 1;
+            }
+            take_over_leases(&mut cluster, &sources);
+            if should_restart {
+                cluster.apply(Step::Restart { node: 2 });
+            }
+            settle_on(&mut cluster, y, SettleAction::Withdraw, &[0, 1, 2]);
+            let votes = settle_on(&mut cluster, x, SettleAction::Ack, &[2]);
+            assert!(votes == 0, "G3: an old receipt is valid again: {granting:?}, {sources:?}");
+        }
+    }
+}
+
 /// C has granted Y's request before it takes over the leases of B, and Y then withdraws.
 #[test]
 fn f77_copied_counts_survive_withdrawal_of_local_grant() {
