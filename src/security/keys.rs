@@ -211,9 +211,17 @@ impl DataKey {
         Self::from_bytes(bytes)
     }
 
-    pub(super) fn from_bytes(bytes: Zeroizing<[u8; 32]>) -> Self {
+    /// Reverses [`Self::expose`].
+    #[must_use]
+    pub fn from_bytes(bytes: Zeroizing<[u8; 32]>) -> Self {
         let mac = MacKey::new(&subkey(&bytes, &[b"tertulia/1 content"]));
         Self(Arc::new(DataKeyInner { bytes, mac, subkeys: CipherCache::new() }))
+    }
+
+    /// Returns the raw key for a backup, which must not depend on the cluster secret.
+    #[must_use]
+    pub fn expose(&self) -> &[u8; 32] {
+        self.bytes()
     }
 
     /// Returns the raw key. Use it only to derive subkeys.

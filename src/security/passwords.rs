@@ -135,7 +135,7 @@ impl Passwords {
 
 /// Normalizes a password to Unicode NFC (RFC 8265), because keyboards encode `ñ` as either one or
 /// two code points.
-fn normalize(password: &str) -> Zeroizing<String> {
+pub(super) fn normalize(password: &str) -> Zeroizing<String> {
     // NFC at most triples the length. Reallocating would leave copies of the password in memory.
     let mut normalized = Zeroizing::new(String::with_capacity(3 * password.len()));
     normalized.extend(password.nfc());
