@@ -158,6 +158,9 @@ impl Operations {
                     names.as_ref(),
                 ))
             }
+            ForwardRequest::Export(target, options) => ForwardResult::Exported(
+                self.export_local(&self.resolve_target(target, deadline).await?, options).await?,
+            ),
             ForwardRequest::Backfill(target, backfill) => {
                 let stream = self.resolve_target(target, deadline).await?;
                 ForwardResult::Backfilled(self.backfill_reader(&stream, &backfill).await?)

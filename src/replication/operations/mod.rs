@@ -2,6 +2,7 @@
 //! one node, which calls a quorum of replicas.
 
 mod active_leases;
+pub mod backup;
 pub mod browse;
 pub mod carried_acks;
 pub mod cluster_stats;

@@ -1,5 +1,6 @@
 //! Wire format of the operations that are forwarded to another node.
 
+use super::backup::{ExportOptions, ExportPage};
 use super::browse::{BrowseOptions, BrowsePage, MessageSnapshot};
 use super::purge::RedriveResult;
 use super::receive::{Delivery, ReceiveError, ReceiveOptions};
@@ -60,6 +61,8 @@ pub enum ForwardRequest {
     NodeReport,
     /// Stop deliveries to the push consumer with this number, if it belongs to the user.
     CancelConsumer(u64, UserId, Option<NameLimits>),
+    /// Return a page of messages for a backup.
+    Export(StreamVersion, ExportOptions),
 }
 
 impl ForwardRequest {
@@ -68,6 +71,7 @@ impl ForwardRequest {
         match self {
             // A backfill scans all stored messages.
             Self::Backfill(..) => OPERATION_TIMEOUT,
+            Self::Export(..) => OPERATION_TIMEOUT / 2,
             _ => DISPATCH_TIMEOUT,
         }
     }
@@ -98,6 +102,7 @@ pub enum ForwardResult {
     NodeReport(super::node_reports::NodeReport),
     /// The flag is set if the user has such a consumer.
     ConsumerCancelled(bool),
+    Exported(ExportPage),
 }
 
 impl StreamRef {
