@@ -12,6 +12,7 @@
 
 pub mod access;
 pub mod audit;
+pub mod backup;
 #[cfg(test)]
 mod clock_step_tests;
 pub mod cluster;
@@ -64,6 +65,7 @@ pub use tertulia_security::{redact_tokens, sha256};
 use access::Access;
 use access::oidc::{TokenClaims, TokenVerifier};
 use audit::AuditTrail;
+use backup::Backups;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use cluster::{ClusterControl, ClusterDeps};
@@ -148,6 +150,8 @@ pub struct Broker {
     pub objects: Arc<Objects>,
     /// Sending, receiving and settling.
     pub messages: Arc<Messaging>,
+    /// Exports and imports of definitions and messages.
+    pub backups: Backups,
     /// Members and the layout.
     pub cluster: Arc<ClusterControl>,
     /// Queue and topic stats, both current and over the last hour.
@@ -165,6 +169,7 @@ impl Broker {
         let objects = Arc::new(Objects::new(deps, &records, &access));
         let memory = deps.memory.clone();
         let messages = Arc::new(Messaging::new(deps, &records, &access, &objects, &memory));
+        let backups = Backups::new(deps, &records, (&access, &objects, &messages));
         let cluster = Arc::new(ClusterControl::new(deps, &access));
         let stats = Arc::new(StatsCollector::new(deps, &access, &objects, &messages, &cluster));
         Self {
@@ -173,6 +178,7 @@ impl Broker {
             access,
             objects,
             messages,
+            backups,
             cluster,
             stats,
             memory,

@@ -27,7 +27,7 @@ STREAM_OPERATIONS = ["stream_messages", "stream_subscription_messages", "stream_
 # outcome depends on the broker's state. Maps each such reason to the patterns of its error messages.
 EXPECTED_REJECTIONS = {
     "cursors, receipts and etags must come from an earlier response": [
-        r"query\.cursor: cursor was not issued for this list",
+        r"cursor: cursor was not issued for this list",
         r"the receipt is not valid for this queue or subscription",
         r"`If-Match` does not match the current etag",
     ],
@@ -43,6 +43,10 @@ EXPECTED_REJECTIONS = {
     ],
     "cron expressions and time zones have no pattern": [r"cron: (use five fields|the [a-z ]+ field is invalid)", r"time_zone: unknown time zone"],
     "fields that are required only to create a schedule": [r"is required to create a schedule"],
+    "exported messages and definitions have no schema": [
+        r"messages\[\d+\]\.(order|sender|content|kept|deliveries|moved_id|\w+_at_ms)\b",
+        r"definitions\.(users|pattern_grants|api_keys|queues|topics|subscriptions|schedules)\b",
+    ],
     "constraints on the keys of a map": [r"is not a valid (attribute )?key; use 1 to 256"],
     "limits on tags, which include those that the queue already has": [
         r"a tag must have a key of 1 to 128 characters",

@@ -16,7 +16,7 @@ use tertulia_node::telemetry::names::METRICS;
 /// The modules of each crate, lowest layer first. A module may use only those listed before it.
 const MODULE_ORDER: &[(&str, &[&str])] = &[
     ("replication", &["replica", "quorum", "repair", "operations", "maintenance", "server"]),
-    ("broker", &["records", "access", "objects", "messages", "cluster", "stats"]),
+    ("broker", &["records", "access", "objects", "messages", "backup", "cluster", "stats"]),
 ];
 
 /// Crates whose decisions must not depend on hash table iteration order.

@@ -151,6 +151,11 @@ fn openapi_bounds_match_validation() {
     check::<settlements::ExtendItem>(&json!({ "receipt": "a", "lease_seconds": 1 }));
     check::<settlements::ReleaseItem>(&json!({ "receipt": "a" }));
     check::<grants::GrantRequest>(&json!({ "permissions": ["send"] }));
+    check::<backup::MessagesExportRequest>(&json!({ "kind": "queue", "name": "a" }));
+    let message = json!({ "order": [1, 0], "sender": "a", "sent_at_ms": 1, "content": {} });
+    check::<backup::MessagesImportRequest>(&json!({
+        "kind": "queue", "name": "a", "restore_id": "a", "first_index": 0, "messages": [message]
+    }));
     let (node, new_node) = ("5f0c1d2e3a4b5c6d", "8a1b2c3d4e5f6071");
     let replace = json!({ "kind": "replace", "node": node, "new_node": new_node });
     let set_weight = json!({ "kind": "set_weight", "node": node, "weight": 2 });
@@ -163,5 +168,5 @@ fn openapi_bounds_match_validation() {
 #[test]
 fn all_bounded_types_are_listed() {
     // `SettlementRequest` has constraints that span several lists, so it is tested separately.
-    assert_eq!(bounds().len(), 26);
+    assert_eq!(bounds().len(), 28);
 }

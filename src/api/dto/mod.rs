@@ -4,6 +4,7 @@
 //! document both read that table, so they cannot diverge.
 
 pub mod api_keys;
+pub mod backup;
 pub mod batch_item;
 pub mod browse;
 pub mod failures;
@@ -76,6 +77,8 @@ pub fn bounds() -> Vec<(String, &'static [Bound])> {
         entry::<settlements::ExtendItem>(),
         entry::<settlements::ReleaseItem>(),
         entry::<layout::LayoutChangeRequest>(),
+        entry::<backup::MessagesExportRequest>(),
+        entry::<backup::MessagesImportRequest>(),
     ]
 }
 

@@ -55,6 +55,7 @@ macro_rules! scalar {
         }
     };
 }
+pub(super) use scalar;
 
 /// The regular expression that a [`Pattern`] must match.
 const PATTERN_SYNTAX: &str = "^(\\*|[A-Za-z0-9][A-Za-z0-9._-]{0,127}\\*?)$";

@@ -2,6 +2,7 @@
 //! builds the response. Business rules live in the broker.
 
 pub mod api_keys;
+pub mod backup;
 pub mod browse;
 pub mod grants;
 pub mod messages;
@@ -40,7 +41,7 @@ pub type Resources = (
     (schedules::QueueScheduleRoutes, schedules::TopicScheduleRoutes, webhooks::WebhookRoutes),
     stats::StatsRoutes,
     EventRoutes,
-    operations::OperatorRoutes,
+    (operations::OperatorRoutes, backup::BackupRoutes),
 );
 
 pub const RESOURCES: Resources = (
@@ -59,5 +60,5 @@ pub const RESOURCES: Resources = (
     (schedules::QueueScheduleRoutes, schedules::TopicScheduleRoutes, webhooks::WebhookRoutes),
     stats::StatsRoutes,
     EventRoutes,
-    operations::OperatorRoutes,
+    (operations::OperatorRoutes, backup::BackupRoutes),
 );

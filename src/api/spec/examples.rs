@@ -24,6 +24,13 @@ pub fn request(operation: &str) -> Option<&'static str> {
         "change_layout" => {
             r#"{"kind": "replace", "node": "5f0c1d2e3a4b5c6d", "new_node": "8a1b2c3d4e5f6071"}"#
         }
+        "export_definitions" => r#"{"include_credentials": false}"#,
+        "import_definitions" => r#"{"definitions": {}, "dry_run": true}"#,
+        "export_messages" => r#"{"kind": "queue", "name": "orders"}"#,
+        "import_messages" => {
+            r#"{"kind": "queue", "name": "orders", "restore_id": "drill", "first_index": 0,
+            "messages": []}"#
+        }
         "create_api_key" => r#"{"name": "laptop"}"#,
         "put_queue" => "{}",
         "update_queue" => r#"{"lease_seconds": 60}"#,
@@ -291,6 +298,8 @@ fn message_or_status_response(schema: &str) -> Option<String> {
         "RedriveResult" => r#"{"moved_count": 2, "remaining_count": 0, "skipped_count": 0}"#,
         "RetryResult" => r#"{"retried_count": 2, "remaining_count": 0, "skipped_count": 0}"#,
         "RescheduleResult" => r#"{"id": "Xk2abcdefgh", "ready_at": "2026-01-02T03:05:05.678Z"}"#,
+        "DefinitionsExport" => r#"{"definitions": {}, "time_ms": 1767323045678}"#,
+        "MessagesExport" => r#"{"messages": []}"#,
         "Liveness" => r#"{"status": "live"}"#,
         "Readiness" => r#"{"ready": true}"#,
         "text/plain" => r#""tertulia_http_connections 1\n""#,

@@ -161,6 +161,7 @@ impl Operation {
             }
             _ if !self.has_body => Some(limits::PUBLIC_BODY_BYTES_MAX),
             _ if matches!(self.id, "send_messages" | "publish_messages") => None,
+            _ if self.id.starts_with("import_") => None,
             // A batch of releases may carry a stack trace for each message.
             _ if self.id.starts_with("settle_") => None,
             _ => Some(limits::CONTROL_BODY_BYTES_MAX),
@@ -245,6 +246,7 @@ pub const TAGS: &[(&str, &str)] = &[
     ),
     ("subscriptions", "Named consumers of a topic, each with its own position and filter."),
     ("stats", "Current message counts and rates, and their history for the last hour."),
+    ("backup", "Exports and imports, which `tertulia backup` and `tertulia definitions` use."),
     ("operations", "Health checks, metrics and cluster administration."),
 ];
 

@@ -23,7 +23,7 @@ const USERNAME_PREFIX: &str = "oidc.";
 const NOT_BEFORE_LEEWAY_MS: u64 = 30_000;
 /// How many bytes of an OIDC user's id identify the issuer and subject. The rest is random, so that
 /// a user who is deleted and returns does not inherit the old grants.
-const SUBJECT_HASH_BYTES: usize = 12;
+pub(crate) const SUBJECT_HASH_BYTES: usize = 12;
 
 /// Verifies the signature, issuer and audience of tokens. The broker checks their lifetime.
 pub trait TokenVerifier: Send + Sync {

@@ -54,7 +54,7 @@ pub struct QuotaChange(pub [Option<u64>; 4]);
 
 impl QuotaChange {
     /// Returns `quotas` with this change applied.
-    pub(super) fn apply_to(self, quotas: Quotas) -> Quotas {
+    pub(crate) fn apply_to(self, quotas: Quotas) -> Quotas {
         let [messages, bytes, queues, requests_per_second] = self.0;
         Quotas {
             messages: messages.unwrap_or(quotas.messages),

@@ -275,7 +275,11 @@ impl Messaging {
 }
 
 /// Derives the id of the link to a dead-letter queue. Every node derives the same id [F17].
-fn dead_letter_link(stream: Generation, reader: SubscriptionId, target: Generation) -> LinkId {
+pub(crate) fn dead_letter_link(
+    stream: Generation,
+    reader: SubscriptionId,
+    target: Generation,
+) -> LinkId {
     let hash = Sha256::new()
         .chain_update(b"tertulia/1 dead")
         .chain_update(stream.0)

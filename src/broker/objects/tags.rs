@@ -63,7 +63,7 @@ impl Objects {
 }
 
 /// Checks tags against the limits of one queue.
-pub(super) fn validate(tags: &Tags) -> BrokerResult<()> {
+pub(crate) fn validate(tags: &Tags) -> BrokerResult<()> {
     let reject = |code, message: String| Err(BrokerError::invalid("set", code, message));
     let bytes: usize = tags.iter().map(|(key, value)| key.len() + value.len()).sum();
     if tags.len() > TAGS_MAX || bytes > TAGS_BYTES_MAX {

@@ -147,6 +147,8 @@ pub const METRICS: &[Metric] = &[
         "Number of webhooks that this node would run if they were not suspended."),
     metric("tertulia_webhook_deliveries_total", Counter, Count, &["outcome"],
         "Total number of webhook deliveries that were processed, accepted, deferred, failed or throttled."),
+    metric("tertulia_backup_last_success_timestamp_seconds", Gauge, Seconds, &[],
+        "When the last backup that ended on this node was complete, as a Unix timestamp."),
     metric("tertulia_idle_expirations_total", Counter, Count, &["kind"],
         "Total number of queues and subscriptions that this node deleted because they were idle."),
     metric("tertulia_idle_renewals_total", Counter, Count, &[],

@@ -392,6 +392,9 @@ impl Fixture {
                 let cluster = self.call_ok("GET", "/v1/cluster", owner, Value::Null).await;
                 path = path.replace("{node}", cluster["node"].as_str().unwrap());
             }
+            "export_messages" | "import_messages" => {
+                body["name"] = json!(self.create_queue().await)
+            }
             "cancel_consumer" => path = path.replace("{consumer_id}", &self.open_stream().await),
             "delete_api_key" | "delete_user_api_key" => {
                 let (_, id) = self.create_key("owner", json!({ "name": "k" })).await;

@@ -1,10 +1,11 @@
 //! Scenarios that check their own invariants: key reuse, key races, moves, timers, listings, group
-//! order, replay, retries, scheduling, schedules, management and credentials.
+//! order, replay, retries, scheduling, schedules, backups, management and credentials.
 //!
 //! The checker in `common::check` identifies a message by its queue and body. These scenarios send
 //! the same body several times or move it between queues, so each keeps its own records and checks
 //! them after draining its queues.
 
+mod backups;
 mod credentials;
 mod idle;
 mod keys;
@@ -237,6 +238,7 @@ pub fn start(shared: &Rc<Shared>, seed: u64, nodes: usize) -> Vec<JoinHandle<()>
             spawn_local(keys::derive_from_content([36, 37].map(session))),
             spawn_local(move_tasks::run(session(35))),
             spawn_local(schedules::run([53, 54].map(session))),
+            spawn_local(backups::run([60, 61].map(session))),
         ]);
     }
     tasks

@@ -28,7 +28,7 @@ type Plaintext = (Format, Vec<u8>, Option<i32>, Option<i32>);
 
 impl ScheduledMessage {
     /// Encrypts the message for the schedule with this generation.
-    pub(super) fn encrypt(&self, key: &DataKey, schedule: Generation, rng: &dyn Rng) -> Vec<u8> {
+    pub(crate) fn encrypt(&self, key: &DataKey, schedule: Generation, rng: &dyn Rng) -> Vec<u8> {
         let plaintext: Plaintext =
             (Format::CURRENT, self.content.to_bytes(), self.delay_seconds, self.ttl_seconds);
         let bytes = postcard::to_stdvec(&plaintext).expect("plain data is always serializable");
@@ -36,7 +36,7 @@ impl ScheduledMessage {
     }
 
     /// Reverses [`Self::encrypt`].
-    pub(super) fn decrypt(key: &DataKey, schedule: Generation, bytes: &[u8]) -> BrokerResult<Self> {
+    pub(crate) fn decrypt(key: &DataKey, schedule: Generation, bytes: &[u8]) -> BrokerResult<Self> {
         let decode = |bytes: Vec<u8>| {
             let (format, content, delay_seconds, ttl_seconds): Plaintext =
                 postcard::from_bytes(&bytes).ok()?;
@@ -75,7 +75,7 @@ impl ScheduleChange {
     }
 
     /// Returns the timing and the message of a new schedule.
-    pub(super) fn create(&self) -> BrokerResult<(Timing, &ScheduledMessage)> {
+    pub(crate) fn create(&self) -> BrokerResult<(Timing, &ScheduledMessage)> {
         let required = |field| {
             BrokerError::invalid(field, "required", "is required to create a schedule; add it")
         };
@@ -90,7 +90,7 @@ impl ScheduleChange {
     }
 
     /// Applies the change to a timing, and validates the result.
-    pub(super) fn update(&self, current: &Timing) -> BrokerResult<Timing> {
+    pub(crate) fn update(&self, current: &Timing) -> BrokerResult<Timing> {
         let timing = Timing {
             cron: self.cron.as_ref().unwrap_or(&current.cron).clone(),
             time_zone: self.time_zone.as_ref().unwrap_or(&current.time_zone).clone(),

@@ -18,12 +18,12 @@ pub struct Endpoint {
 }
 
 impl Endpoint {
-    pub(super) fn encrypt(&self, key: &DataKey, revision: Generation, rng: &dyn Rng) -> Vec<u8> {
+    pub(crate) fn encrypt(&self, key: &DataKey, revision: Generation, rng: &dyn Rng) -> Vec<u8> {
         let plaintext = Zeroizing::new([self.secret.to_text().as_str(), &self.url].join(" "));
         encrypt_webhook(key, revision, plaintext.as_bytes(), rng)
     }
 
-    pub(super) fn decrypt(key: &DataKey, webhook: &Webhook) -> BrokerResult<Self> {
+    pub(crate) fn decrypt(key: &DataKey, webhook: &Webhook) -> BrokerResult<Self> {
         let decode = || {
             let bytes = Zeroizing::new(decrypt_webhook(key, webhook.revision, &webhook.endpoint)?);
             let (secret, url) = std::str::from_utf8(&bytes).ok()?.split_once(' ')?;

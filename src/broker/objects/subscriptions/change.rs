@@ -35,7 +35,7 @@ impl SubscriptionChange {
         caller.require_target_name(self.delivery.dead_letter_queue.as_deref())
     }
 
-    pub(super) fn validate(&self) -> BrokerResult<()> {
+    pub(crate) fn validate(&self) -> BrokerResult<()> {
         self.delivery.validate()?;
         self.check_idle(self.deliver_to.is_some())?;
         let mut violations = Vec::new();
@@ -54,7 +54,7 @@ impl SubscriptionChange {
 
     /// Rejects `idle_seconds` on a link. It cannot have consumers, so it would expire while it
     /// is delivering messages.
-    pub(super) fn check_idle(&self, is_link: bool) -> BrokerResult<()> {
+    pub(crate) fn check_idle(&self, is_link: bool) -> BrokerResult<()> {
         if is_link && self.delivery.idle_seconds.is_some_and(|seconds| seconds > 0) {
             let message = "`idle_seconds` cannot be combined with `deliver_to`; set it on the \
                            queue instead, whose expiry also deletes this subscription";
@@ -64,7 +64,7 @@ impl SubscriptionChange {
     }
 
     /// Rejects any change to an immutable setting.
-    pub(super) fn check_immutable(&self, subscription: &Subscription) -> BrokerResult<()> {
+    pub(crate) fn check_immutable(&self, subscription: &Subscription) -> BrokerResult<()> {
         match self.immutable_differences(subscription).first() {
             Some(Difference { field, .. }) => {
                 let message = format!(

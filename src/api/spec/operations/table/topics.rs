@@ -183,6 +183,28 @@ operations! {
         stats CreatorOrTopicOwner;
         [200 "The subscription's statistics history."] [NOT_OWNER, TOPIC_NOT_FOUND, SUBSCRIPTION_NOT_FOUND] "";
 
+    export_definitions POST "/v1/definitions/exports" backup Admin;
+        body [200 "A page of definitions."] [FORBIDDEN]
+        "Together, the pages contain everything that existed before the first request and still \
+        does. An OIDC token cannot export credentials.";
+    import_definitions POST "/v1/definitions/imports" backup Admin;
+        body [204 "The definitions are valid and, unless `dry_run` is set, were imported."]
+        [FORBIDDEN, QUOTA_EXCEEDED]
+        "Validates all definitions, then creates and updates them one by one. Nothing is deleted, \
+        and no quota applies. The request is idempotent but not atomic, so repeat it after an \
+        error. Send about 50 definitions at a time. An OIDC token cannot import definitions.";
+    export_messages POST "/v1/backup/exports" backup Admin;
+        body [200 "A page of messages."] [FORBIDDEN, QUEUE_NOT_FOUND, TOPIC_NOT_FOUND]
+        "Reads the unsettled messages of a queue, or those of a topic's subscriptions and the ones \
+        that the topic keeps. The messages are not changed.";
+    import_messages POST "/v1/backup/imports" backup Admin;
+        body [204 "The messages are durable."] [FORBIDDEN, QUEUE_NOT_FOUND, TOPIC_NOT_FOUND, QUOTA_EXCEEDED]
+        "Stores exported messages with their original senders, times and states. Of all limits, \
+        only `max_bytes` applies. The request is safe to repeat at any time.";
+    complete_backup POST "/v1/backup/completions" backup Admin;
+        [204 "The time was recorded."] [FORBIDDEN]
+        "Sets the metric `tertulia_backup_last_success_timestamp_seconds` on the responding node.";
+
     stream_events GET "/v1/events" operations AnyUser;
         [200 "A stream of server-sent events."] []
         "`event: stats` has the current totals of `get_stats_history` as a `StatsSample` in \

@@ -1,0 +1,176 @@
+//! Types for backups and definitions.
+
+use super::non_null;
+use super::objects::{Strict, objects};
+use super::scalars::scalar;
+use super::validate::{Bound, Constraint, Validate, Violations, bound};
+use poem_openapi::registry::{MetaSchema, MetaSchemaRef};
+use poem_openapi::types::{ParseError, ParseFromJSON, ParseResult, ToJSON, Type};
+use poem_openapi::{Enum, Object};
+use serde::{Deserialize, Deserializer, Serialize};
+use std::borrow::Cow;
+use tertulia_base::limits::KEY_CHARS_MAX;
+pub use tertulia_broker::backup::{Definitions, Message, PAGE_MESSAGES_MAX};
+use tertulia_broker::messages::schedules::ParentName;
+
+/// The largest integer that every JSON parser can represent.
+const INTEGER_MAX: i64 = (1 << 53) - 1;
+
+/// Returns the schema of an object in the format of a backup. That format is documented in one
+/// place, `docs/backup.md`, and clients need only pass it on.
+fn exported_schema() -> MetaSchema {
+    let any = MetaSchemaRef::Inline(Box::new(MetaSchema::ANY));
+    MetaSchema { additional_properties: Some(Box::new(any)), ..MetaSchema::new("object") }
+}
+
+#[derive(Serialize)]
+pub struct ExportedDefinitions(pub Definitions);
+scalar!(ExportedDefinitions, exported_schema());
+
+impl<'de> Deserialize<'de> for ExportedDefinitions {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        Strict::deserialize(deserializer).map(|it| Self(it.0))
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct ExportedMessage(pub Message);
+scalar!(ExportedMessage, exported_schema());
+
+/// Selects a page of definitions.
+#[derive(Debug, Default, Object, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct DefinitionsExportRequest {
+    /// Whether to include password hashes, API keys and webhooks. Default: false.
+    #[serde(default, deserialize_with = "non_null")]
+    pub include_credentials: Option<bool>,
+    /// The `next_cursor` of the previous page. Omit it for the first page.
+    #[serde(default, deserialize_with = "non_null")]
+    pub cursor: Option<String>,
+}
+
+impl Validate for DefinitionsExportRequest {
+    const IS_BODY_OPTIONAL: bool = true;
+
+    fn validate(&self, _: &mut Violations) {}
+}
+
+/// A page of definitions.
+#[derive(Object, Serialize)]
+pub struct DefinitionsExport {
+    /// Lists of `users`, `pattern_grants`, `api_keys`, `queues`, `topics`, `subscriptions` and
+    /// `schedules`, as the backup guide describes them. Empty lists are omitted.
+    pub definitions: ExportedDefinitions,
+    /// The cluster's time, in milliseconds since 1970.
+    pub time_ms: i64,
+    /// Pass this value as `cursor` to get the next page. Omitted on the last page.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub next_cursor: Option<String>,
+}
+
+/// Definitions to create or update.
+#[derive(Object, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct DefinitionsImportRequest {
+    /// The definitions, in the form in which they are exported.
+    pub definitions: ExportedDefinitions,
+    /// Whether to only validate the definitions. Default: false.
+    #[serde(default, deserialize_with = "non_null")]
+    pub dry_run: Option<bool>,
+}
+
+impl Validate for DefinitionsImportRequest {
+    fn validate(&self, _: &mut Violations) {}
+}
+
+/// Whether a name refers to a queue or to a topic.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Enum, Serialize, Deserialize)]
+#[oai(rename_all = "snake_case")]
+#[serde(rename_all = "snake_case")]
+pub enum StreamKind {
+    Queue,
+    Topic,
+}
+
+impl StreamKind {
+    #[must_use]
+    pub fn with_name(self, name: &str) -> ParentName<'_> {
+        match self {
+            Self::Queue => ParentName::Queue(name),
+            Self::Topic => ParentName::Topic(name),
+        }
+    }
+}
+
+/// Selects a page of the messages of a queue or topic.
+#[derive(Debug, Object, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct MessagesExportRequest {
+    /// Whether to read a queue or a topic.
+    pub kind: StreamKind,
+    /// The name of the queue or topic.
+    pub name: String,
+    /// Only include messages that may have been moved or redriven since this time, in milliseconds
+    /// since 1970. Default: all messages.
+    #[serde(default, deserialize_with = "non_null")]
+    pub moved_since_ms: Option<i64>,
+    /// The `next_cursor` of the previous page. Omit it for the first page.
+    #[serde(default, deserialize_with = "non_null")]
+    pub cursor: Option<String>,
+}
+
+impl Validate for MessagesExportRequest {
+    const BOUNDS: &'static [Bound] = &[
+        bound("name", Constraint::QueueName),
+        bound("moved_since_ms", Constraint::Number(0, INTEGER_MAX)),
+    ];
+
+    fn validate(&self, violations: &mut Violations) {
+        violations.check_text::<Self>("name", Some(&self.name));
+        violations.check_number::<Self>("moved_since_ms", self.moved_since_ms);
+    }
+}
+
+/// A page of messages.
+#[derive(Object, Serialize, Deserialize)]
+pub struct MessagesExport {
+    /// The messages, oldest first. A page may be empty even if it is not the last.
+    pub messages: Vec<ExportedMessage>,
+    /// Pass this value as `cursor` to get the next page. Omitted on the last page.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub next_cursor: Option<String>,
+}
+
+/// Messages to restore to a queue or topic.
+#[derive(Object, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct MessagesImportRequest {
+    /// Whether to write to a queue or a topic.
+    pub kind: StreamKind,
+    /// The name of the queue or topic.
+    pub name: String,
+    /// Identifies the backup. Each index is stored only once per id.
+    pub restore_id: String,
+    /// The index of the first message, among all that are restored to this queue or topic.
+    pub first_index: i64,
+    /// The messages, in the form in which they are exported.
+    #[serde(deserialize_with = "objects::<_, _, PAGE_MESSAGES_MAX>")]
+    pub messages: Vec<ExportedMessage>,
+}
+
+impl Validate for MessagesImportRequest {
+    const BOUNDS: &'static [Bound] = &[
+        bound("name", Constraint::QueueName),
+        bound("restore_id", Constraint::Text(1, KEY_CHARS_MAX)),
+        bound("first_index", Constraint::Number(0, INTEGER_MAX)),
+        bound("messages", Constraint::Items(0, PAGE_MESSAGES_MAX)),
+    ];
+
+    fn validate(&self, violations: &mut Violations) {
+        violations.check_text::<Self>("name", Some(&self.name));
+        violations.check_text::<Self>("restore_id", Some(&self.restore_id));
+        violations.check_number::<Self>("first_index", Some(self.first_index));
+        violations.check_count::<Self>("messages", self.messages.len());
+    }
+}

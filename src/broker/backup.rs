@@ -1,0 +1,127 @@
+//! Exports and imports definitions and messages, for backups and for declarative configuration.
+//!
+//! The exported form is logical. It refers to everything by name, and holds nothing that depends
+//! on node ids, generations or the cluster secret. Each request handles one page. The client decides
+//! in which order to read queues and topics, which the guarantee of a backup depends on [F78].
+
+mod definitions;
+mod export;
+mod import;
+mod messages;
+mod objects;
+mod transfer;
+mod users;
+
+pub use definitions::Definitions;
+pub use messages::Message;
+pub use transfer::{MessagePage, PAGE_MESSAGES_MAX};
+
+use crate::access::Access;
+use crate::cursors::Paginator;
+use crate::messages::Messaging;
+use crate::objects::Objects;
+use crate::records::Records;
+use crate::{BrokerDeps, BrokerError, BrokerResult, Caller, Outcome};
+use std::sync::Arc;
+use tertulia_base::env::{Clock, Rng};
+use tertulia_base::ids::Generation;
+use tertulia_base::limits::PROPOSAL_TIMEOUT;
+use tertulia_base::memory::Memory;
+use tertulia_metadata::{Catalog, Registers};
+use tertulia_protocol::record::{DeletionState, Record, RecordState, Value};
+use tertulia_security::{DataKey, Keys};
+
+/// The latest time that can be imported, in ms: the end of the year 9999.
+const TIME_MS_MAX: u64 = 253_402_300_799_999;
+
+/// Exports and imports on behalf of administrators.
+pub struct Backups {
+    records: Arc<Records>,
+    access: Arc<Access>,
+    objects: Arc<Objects>,
+    messages: Arc<Messaging>,
+    catalog: Arc<Catalog>,
+    registers: Arc<Registers>,
+    keys: Arc<Keys>,
+    clock: Arc<dyn Clock>,
+    rng: Arc<dyn Rng>,
+    memory: Memory,
+}
+
+impl Backups {
+    pub(super) fn new(
+        deps: &BrokerDeps,
+        records: &Arc<Records>,
+        (access, objects, messages): (&Arc<Access>, &Arc<Objects>, &Arc<Messaging>),
+    ) -> Self {
+        Self {
+            records: records.clone(),
+            access: access.clone(),
+            objects: objects.clone(),
+            messages: messages.clone(),
+            catalog: deps.registers.catalog().clone(),
+            registers: deps.registers.clone(),
+            keys: deps.keys.clone(),
+            clock: deps.clock.clone(),
+            rng: deps.rng.clone(),
+            memory: deps.memory.clone(),
+        }
+    }
+
+    /// Notes that the caller has written a complete backup, so that an alert can detect an old one.
+    ///
+    /// # Errors
+    /// `Forbidden`, `NotEnoughReplicas`.
+    pub async fn record_completion(&self, caller: &Caller) -> BrokerResult<()> {
+        self.access.confirm_admin(caller).await?;
+        let seconds = self.clock.wall_ms() / 1_000;
+        metrics::gauge!("tertulia_backup_last_success_timestamp_seconds").set(seconds as f64);
+        Ok(())
+    }
+
+    /// Waits until the catalog has every record that was decided before the call.
+    async fn sync_catalog(&self) -> BrokerResult<()> {
+        match self.registers.wait_for_sync(PROPOSAL_TIMEOUT).await {
+            true => Ok(()),
+            false => Err(BrokerError::NotEnoughReplicas { outcome: Outcome::NotStored }),
+        }
+    }
+
+    /// Decodes a cursor that is a field of the request's body.
+    fn decode_cursor(
+        &self,
+        paginator: Paginator<'_>,
+        cursor: Option<&str>,
+    ) -> BrokerResult<Option<Vec<u8>>> {
+        let message = "cursor was not issued for this list; omit it to start from the first page";
+        let decoded = paginator.decode_cursor(&self.keys, cursor);
+        decoded.map_err(|_| BrokerError::invalid("cursor", "cursor", message))
+    }
+
+    fn unwrap_key(&self, generation: Generation, wrapped: &[u8]) -> BrokerResult<DataKey> {
+        self.keys.unwrap(generation, wrapped).ok_or_else(|| {
+            tracing::error!(%generation, "failed to decrypt a key with the cluster secret");
+            BrokerError::Internal
+        })
+    }
+
+    /// Returns the data key of a queue or topic.
+    fn data_key(&self, record: &Record) -> BrokerResult<DataKey> {
+        self.unwrap_key(record.generation, record.wrapped_key().unwrap_or_default())
+    }
+}
+
+/// Fails for a queue or topic whose deletion may yet be canceled, because it has messages. A backup
+/// must not take it for deleted.
+fn require_decided(record: &Record) -> BrokerResult<()> {
+    let deletion = match &record.value {
+        Value::Queue(queue) => queue.deletion,
+        Value::Topic(topic) => topic.deletion,
+        _ => return Ok(()),
+    };
+    if record.state == RecordState::Sealed && deletion != DeletionState::Discard {
+        let reason = "a queue or topic is being checked for deletion; retry later";
+        return Err(BrokerError::Overloaded { reason });
+    }
+    Ok(())
+}

@@ -1,0 +1,283 @@
+//! Imports definitions. All of a request's definitions are validated first, and then each is
+//! written as a record of its own. An import is therefore not atomic, but it is idempotent.
+
+use super::Backups;
+use super::definitions::{Definitions, User};
+use crate::access::users::user_key;
+use crate::audit::safe_name;
+use crate::error::CHANGED_CONCURRENTLY;
+use crate::records::Step;
+use crate::{BrokerError, BrokerResult, Caller, FieldViolation, QuotaChange, UserPatch};
+use futures_util::future::join_all;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use tertulia_base::ids::{Generation, SubscriptionId, UserId};
+use tertulia_base::names::UserName;
+use tertulia_metadata::Draft;
+use tertulia_protocol::record::{Kind, Record, RecordKey, RecordState, Value};
+use tertulia_security::DataKey;
+
+/// The maximum number of invalid definitions that one response reports.
+const VIOLATIONS_MAX: usize = 20;
+/// The id of a deleted user, or of one that a dry run would create.
+pub(super) const NO_USER: UserId = UserId([0; 16]);
+
+/// A definition that maps to a record, or to a part of one.
+pub(super) trait Definition: Sync {
+    /// Returns the kind and the name, for errors and the audit log.
+    fn label(&self) -> (&'static str, String);
+
+    fn key(&self, import: &Import<'_>) -> BrokerResult<RecordKey>;
+
+    /// Returns the generation that the record of a credential must have. Others get a random one.
+    fn generation(&self) -> Option<Generation> {
+        None
+    }
+
+    /// Returns the value that the record should have, given its live value.
+    fn value(
+        &self,
+        import: &Import<'_>,
+        generation: Generation,
+        current: Option<&Value>,
+    ) -> BrokerResult<Value>;
+}
+
+/// The context of one request.
+pub(super) struct Import<'a> {
+    pub(super) backups: &'a Backups,
+    pub(super) caller: &'a Caller,
+    pub(super) now_ms: u64,
+    /// During validation, the users, queues and topics in the request. They count as existing.
+    declared: BTreeSet<RecordKey>,
+}
+
+pub(super) fn invalid(message: impl Into<String>) -> BrokerError {
+    BrokerError::invalid("", "invalid", message)
+}
+
+/// Returns the definitions by kind. Each kind refers only to earlier ones.
+fn in_order(definitions: &Definitions) -> [Vec<&dyn Definition>; 7] {
+    fn erase<T: Definition>(items: &[T]) -> Vec<&dyn Definition> {
+        items.iter().map(|it| it as &dyn Definition).collect()
+    }
+    let Definitions { users, pattern_grants, api_keys, queues, topics, subscriptions, schedules } =
+        definitions;
+    [
+        erase(users),
+        erase(pattern_grants),
+        erase(api_keys),
+        erase(queues),
+        erase(topics),
+        erase(subscriptions),
+        erase(schedules),
+    ]
+}
+
+impl Backups {
+    /// Creates and updates what `definitions` describes, or with `is_dry_run` only validates it.
+    /// Deletes nothing. No quota applies.
+    ///
+    /// # Errors
+    /// `Forbidden`, `TokenNotAllowed`, `Invalid`, `QuotaExceeded`, `Overloaded`,
+    /// `NotEnoughReplicas`.
+    pub async fn import_definitions(
+        &self,
+        caller: &Caller,
+        definitions: &Definitions,
+        is_dry_run: bool,
+    ) -> BrokerResult<()> {
+        self.access.confirm_admin(caller).await?;
+        caller.reject_token("import definitions")?;
+        let now_ms = self.clock.wall_ms();
+        let new_import = |declared| Import { backups: self, caller, now_ms, declared };
+        let users = definitions.users.iter().map(|it| (Kind::User, &it.name));
+        let queues = definitions.queues.iter().map(|it| (Kind::Queue, &it.name));
+        let topics = definitions.topics.iter().map(|it| (Kind::Topic, &it.name));
+        let declared = users.chain(queues).chain(topics);
+        let validation =
+            new_import(declared.map(|(kind, name)| RecordKey::new(kind, name.as_str())).collect());
+        if validation.validate(definitions).is_err() {
+            // This node may have missed a recent change [R41].
+            self.sync_catalog().await?;
+            validation.validate(definitions)?;
+        }
+        if is_dry_run {
+            caller.audit("validate_definitions", ("cluster", "definitions"), "");
+            return Ok(());
+        }
+        let import = new_import(BTreeSet::new());
+        for kind in in_order(definitions) {
+            let mut writes = Vec::new();
+            for definition in kind {
+                writes.push(import.write(definition));
+            }
+            // Concurrent writes share commits, but subscriptions would compete for their set.
+            for written in join_all(writes).await {
+                let (key, record) = written?;
+                self.objects.ensure_active(&key, record).await?;
+            }
+        }
+        // Grant roles before revoking any, so that an administrator remains.
+        let mut users: Vec<&User> = definitions.users.iter().collect();
+        users.sort_by_key(|it| (it.name == caller.name.as_str(), it.admin != Some(true)));
+        for user in users {
+            self.update_user(caller, user).await?;
+        }
+        Ok(())
+    }
+
+    /// Updates a user like any other request does, because that may revoke its credentials.
+    async fn update_user(&self, caller: &Caller, definition: &User) -> BrokerResult<()> {
+        let record = self.catalog.live(&RecordKey::new(Kind::User, definition.name.as_str()));
+        let Some(user) = record.as_ref().and_then(|it| it.user()) else { return Ok(()) };
+        let quotas = definition.quota_change();
+        let patch = UserPatch {
+            admin: definition.admin.filter(|it| *it != user.admin),
+            disabled: definition.disabled.filter(|it| *it != user.disabled),
+            quotas: (quotas.apply_to(user.quotas) != user.quotas).then_some(quotas),
+            ..UserPatch::default()
+        };
+        if patch.admin.is_none() && patch.disabled.is_none() && patch.quotas.is_none() {
+            return Ok(());
+        }
+        match self.access.update_user(caller, &definition.name, patch, None).await {
+            Err(BrokerError::UserNotFound) => Err(CHANGED_CONCURRENTLY),
+            result => result.map(drop),
+        }
+    }
+}
+
+impl User {
+    pub(super) fn quota_change(&self) -> QuotaChange {
+        let quotas = &self.quotas;
+        QuotaChange([quotas.messages, quotas.bytes, quotas.queues, quotas.requests_per_second])
+    }
+}
+
+impl Import<'_> {
+    fn validate(&self, definitions: &Definitions) -> BrokerResult<()> {
+        let mut violations = Vec::new();
+        for definition in in_order(definitions).into_iter().flatten() {
+            let step = |key| self.step(definition, self.backups.catalog.get(&key).as_ref());
+            match definition.key(self).and_then(step).map_err(|it| describe(definition, it)) {
+                Ok(_) => {}
+                Err(BrokerError::Invalid(more)) => violations.extend(more),
+                Err(error) => return Err(error),
+            }
+        }
+        violations.truncate(VIOLATIONS_MAX);
+        if violations.is_empty() { Ok(()) } else { Err(BrokerError::Invalid(violations)) }
+    }
+
+    fn step(
+        &self,
+        definition: &dyn Definition,
+        latest: Option<&Arc<Record>>,
+    ) -> BrokerResult<Step> {
+        let live = match latest {
+            Some(record) if record.state == RecordState::Sealed => {
+                return Err(CHANGED_CONCURRENTLY);
+            }
+            // A credential that this cluster has revoked stays revoked.
+            Some(record)
+                if record.state == RecordState::Free && definition.generation().is_some() =>
+            {
+                return Ok(Step::Keep(Arc::clone(record)));
+            }
+            latest => latest.filter(|it| it.state == RecordState::Live),
+        };
+        let generation = live.map(|it| it.generation).or_else(|| definition.generation());
+        let generation = generation.unwrap_or_else(|| Generation::random(&*self.backups.rng));
+        let mut value = definition.value(self, generation, live.map(|it| &it.value))?;
+        if let Some(record) = live.filter(|it| it.value == value) {
+            return Ok(Step::Keep(Arc::clone(record)));
+        }
+        match &mut value {
+            Value::User(it) => it.updated_ms = self.now_ms,
+            Value::Queue(it) => it.updated_ms = self.now_ms,
+            Value::Topic(it) => it.updated_ms = self.now_ms,
+            Value::Subscription(it) => it.updated_ms = self.now_ms,
+            Value::Schedule(it) => it.updated_ms = self.now_ms,
+            _ => {}
+        }
+        Ok(Step::Write(Draft { generation, state: RecordState::Live, value }))
+    }
+
+    /// Writes a record, and completes the change as the request that normally makes it would.
+    async fn write(&self, definition: &dyn Definition) -> BrokerResult<(RecordKey, Arc<Record>)> {
+        let Backups { records, objects, .. } = self.backups;
+        let key = definition.key(self).map_err(|it| describe(definition, it))?;
+        let mut is_update = false;
+        let rule = |latest: Option<&Arc<Record>>| {
+            let step = self.step(definition, latest).map_err(|it| describe(definition, it))?;
+            is_update = latest.is_some_and(|it| it.state == RecordState::Live);
+            if let Step::Write(_) = step {
+                let (kind, name) = definition.label();
+                let event = if is_update { "import_update" } else { "import_create" };
+                self.caller.audit(event, (kind, &name), "");
+            }
+            Ok(step)
+        };
+        let record = records.update(&key, rule).await?;
+        objects.apply_keep_setting(&record).await?;
+        if is_update && (record.schedule().is_some() || record.webhook().is_some()) {
+            records.wait_until_propagated(&key).await?;
+        }
+        let generation = record.generation;
+        let reader = match &record.value {
+            Value::Queue(_) => Some((generation, SubscriptionId::QUEUE)),
+            Value::Subscription(it) => {
+                Some((it.topic, SubscriptionId::from_generation(generation)))
+            }
+            _ => None,
+        };
+        if let Some((stream, reader)) = reader.filter(|_| is_update) {
+            objects.wake_consumers(stream, reader).await;
+        }
+        Ok((key, record))
+    }
+
+    /// Returns a live record, or `None` for one that the request will create.
+    fn find(&self, kind: &str, key: &RecordKey) -> BrokerResult<Option<Arc<Record>>> {
+        let record = self.backups.catalog.live(key);
+        if record.is_none() && !self.declared.contains(key) {
+            let name = String::from_utf8_lossy(&key.name);
+            return Err(invalid(format!(
+                "{kind} `{}` does not exist; define it",
+                safe_name(&name)
+            )));
+        }
+        Ok(record)
+    }
+
+    pub(super) fn user_id(&self, name: &str) -> BrokerResult<UserId> {
+        let name = UserName::parse(name).map_err(|error| invalid(error.to_string()))?;
+        let record = self.find("user", &user_key(&name))?;
+        Ok(record.and_then(|it| Some(it.user()?.id)).unwrap_or(NO_USER))
+    }
+
+    /// Returns the generation and the data key of a queue or topic.
+    pub(super) fn stream(&self, kind: Kind, name: &str) -> BrokerResult<(Generation, DataKey)> {
+        let kind_name = if kind == Kind::Topic { "topic" } else { "queue" };
+        match self.find(kind_name, &RecordKey::new(kind, name))? {
+            Some(record) => Ok((record.generation, self.backups.data_key(&record)?)),
+            None => Ok((Generation([0; 16]), DataKey::generate(&*self.backups.rng))),
+        }
+    }
+}
+
+/// Makes a validation error name its definition.
+fn describe(definition: &dyn Definition, error: BrokerError) -> BrokerError {
+    let BrokerError::Invalid(violations) = error else { return error };
+    let (kind, name) = definition.label();
+    let name = safe_name(&name);
+    let describe = |FieldViolation { field, message, code }| {
+        let message = match field.is_empty() || field.starts_with("path.") {
+            true => format!("{kind} `{name}`: {message}"),
+            false => format!("{kind} `{name}`: {field}: {message}"),
+        };
+        FieldViolation::new("definitions", code, message)
+    };
+    BrokerError::Invalid(violations.into_iter().map(describe).collect())
+}

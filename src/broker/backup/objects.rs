@@ -1,0 +1,405 @@
+//! Converts the definitions of queues, topics, subscriptions and schedules to records.
+
+use super::definitions::{self as exported, Grants, Permissions, Setting, Settings};
+use super::import::{Definition, Import, NO_USER, invalid};
+use super::messages::check_times;
+use crate::access::permissions::permission_name;
+use crate::audit::safe_name;
+use crate::error::CHANGED_CONCURRENTLY;
+use crate::messages::schedules::{ScheduleChange, ScheduledMessage};
+use crate::messages::webhooks::Endpoint;
+use crate::object::Object;
+use crate::objects::subscriptions::subscription_keys;
+use crate::objects::tags;
+use crate::{BrokerResult, DeliveryChange, QueueChange, SubscriptionChange, TopicChange};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
+use tertulia_base::ids::{ApiKeyId, Generation, UserId};
+use tertulia_base::limits;
+use tertulia_base::names::ScheduleName;
+use tertulia_protocol::record::{
+    CredentialId, DeletionState, Filter, Grant, Grantee, Kind, MoveTasks, Permission, Phase, Queue,
+    RecordKey, Schedule, Start, Subscription, Target, TaskCreator, Topic, Value, Webhook,
+};
+use tertulia_protocol::settings::{self, Change};
+use tertulia_security::{DataKey, WebhookSecret};
+
+pub(super) fn check_range<T: TryInto<u64>>(
+    what: &str,
+    value: T,
+    range: RangeInclusive<u64>,
+) -> BrokerResult<()> {
+    match value.try_into().is_ok_and(|value| range.contains(&value)) {
+        true => Ok(()),
+        false => Err(invalid(format!("{what} must be from {} to {}", range.start(), range.end()))),
+    }
+}
+
+pub(super) fn parse_permissions(
+    names: &Permissions,
+    all: &[Permission],
+) -> BrokerResult<BTreeSet<Permission>> {
+    let is_named = |it: &Permission| names.contains(permission_name(*it));
+    let permissions: BTreeSet<_> = all.iter().copied().filter(is_named).collect();
+    if permissions.len() < names.len().max(1) {
+        let all: Vec<_> = all.iter().map(|it| permission_name(*it)).collect();
+        return Err(invalid(format!("list one or more of the permissions {}", all.join(", "))));
+    }
+    Ok(permissions)
+}
+
+fn parse_settings<C: Change>(settings: &Settings) -> BrokerResult<C> {
+    let mut change = C::default();
+    for (name, value) in settings {
+        let value = match value.clone() {
+            Setting::Integer(value) => settings::Value::Integer(value),
+            Setting::Boolean(value) => settings::Value::Boolean(value),
+            Setting::Text(value) => settings::Value::Text(value),
+        };
+        let setting = C::SETTINGS.iter().find(|it| it.name == name);
+        if !setting.is_some_and(|it| change.set(it.tag, value)) {
+            let name = safe_name(name);
+            return Err(invalid(format!(
+                "the setting `{name}` is unknown or has an invalid value"
+            )));
+        }
+    }
+    change.validate()?;
+    Ok(change)
+}
+
+fn to_config<C: Change>(change: &C, current: Option<&C::Config>) -> BrokerResult<C::Config> {
+    Ok(current.map_or_else(|| change.create(), |config| change.update(config))?)
+}
+
+impl Import<'_> {
+    fn owner(&self, name: Option<&str>, current: Option<UserId>) -> BrokerResult<UserId> {
+        match (name.map(|name| self.user_id(name)).transpose()?, current) {
+            (Some(owner), Some(current)) if owner != current => {
+                Err(invalid("it exists with another owner; omit `owner`, or delete it first"))
+            }
+            (owner, current) => Ok(owner.or(current).unwrap_or(self.caller.user)),
+        }
+    }
+
+    /// Like [`Self::user_id`], but the empty name stands for a deleted user.
+    fn former_user_id(&self, name: &str) -> BrokerResult<UserId> {
+        if name.is_empty() { Ok(NO_USER) } else { self.user_id(name) }
+    }
+
+    pub(super) fn grantee(&self, name: &str) -> BrokerResult<Grantee> {
+        if name == "*" { Ok(Grantee::Everyone) } else { self.user_id(name).map(Grantee::User) }
+    }
+
+    /// Sets a grant, unless it already has these permissions.
+    pub(super) fn set_grant<K: Ord>(
+        &self,
+        grants: &mut BTreeMap<K, Grant>,
+        (key, grantee): (K, &str),
+        permissions: BTreeSet<Permission>,
+    ) {
+        if grants.get(&key).is_none_or(|it| it.permissions != permissions) {
+            let (granted_by, grantee_name) = (self.caller.name.to_string(), grantee.to_owned());
+            grants.insert(
+                key,
+                Grant { permissions, granted_by, granted_ms: self.now_ms, grantee_name },
+            );
+        }
+    }
+
+    fn with_grants<T: Object>(&self, mut object: T, grants: &Grants) -> BrokerResult<Value> {
+        for (name, permissions) in grants {
+            let permissions = parse_permissions(permissions, T::PERMISSIONS)?;
+            self.set_grant(object.grants_mut(), (self.grantee(name)?, name), permissions);
+        }
+        let count = object.grants().len();
+        check_range("the number of grants", count, 0..=limits::GRANTS_PER_OBJECT_MAX as u64)?;
+        Ok(object.into_value())
+    }
+
+    fn new_data_key(&self, generation: Generation) -> Vec<u8> {
+        let rng = &*self.backups.rng;
+        self.backups.keys.wrap(generation, &DataKey::generate(rng), rng)
+    }
+
+    /// The endpoint gets no challenge, so that a restore sends no request. Each delivery still checks
+    /// that the URL is allowed.
+    fn webhook(
+        &self,
+        definition: Option<&exported::Webhook>,
+        key: &DataKey,
+        current: Option<Box<Webhook>>,
+    ) -> BrokerResult<Option<Box<Webhook>>> {
+        let Some(definition) = definition else { return Ok(current) };
+        let exported::Webhook { url, secret, max_in_flight, timeout_seconds, creator, api_key } =
+            definition.clone();
+        let url_chars = url.chars().count();
+        check_range("the length of `url`", url_chars, 1..=limits::WEBHOOK_URL_CHARS_MAX as u64)?;
+        check_range("`max_in_flight`", max_in_flight, 1..=limits::WEBHOOK_IN_FLIGHT_MAX as u64)?;
+        let timeouts = 1..=limits::WEBHOOK_TIMEOUT_SECONDS_MAX as u64;
+        check_range("`timeout_seconds`", timeout_seconds, timeouts)?;
+        let secret = WebhookSecret::parse(&secret).ok_or_else(|| {
+            invalid("`secret` must be `whsec_` followed by 24 to 64 bytes in base64")
+        })?;
+        let credential = match api_key {
+            Some(id) => CredentialId::ApiKey(parse_api_key_id(&id)?),
+            None => CredentialId::Delegated,
+        };
+        let creator =
+            TaskCreator { user: self.former_user_id(&creator)?, user_name: creator, credential };
+        let (endpoint, rng) = (Endpoint { url, secret }, &*self.backups.rng);
+        if let Some(it) = &current
+            && (it.max_in_flight, it.timeout_seconds) == (max_in_flight, timeout_seconds)
+            && it.creator == creator
+            && Endpoint::decrypt(key, it)? == endpoint
+        {
+            return Ok(current);
+        }
+        let (revision, updated_ms) = (Generation::random(rng), self.now_ms);
+        let endpoint = endpoint.encrypt(key, revision, rng);
+        let webhook =
+            Webhook { revision, endpoint, max_in_flight, timeout_seconds, creator, updated_ms };
+        Ok(Some(Box::new(webhook)))
+    }
+}
+
+pub(super) fn parse_api_key_id(text: &str) -> BrokerResult<ApiKeyId> {
+    ApiKeyId::parse(text).ok_or_else(|| invalid("the id of the API key is malformed"))
+}
+
+impl Definition for exported::Queue {
+    fn label(&self) -> (&'static str, String) {
+        ("queue", self.name.clone())
+    }
+
+    fn key(&self, _: &Import<'_>) -> BrokerResult<RecordKey> {
+        Queue::key(&self.name)
+    }
+
+    fn value(
+        &self,
+        import: &Import<'_>,
+        id: Generation,
+        current: Option<&Value>,
+    ) -> BrokerResult<Value> {
+        let current = current.and_then(Queue::from_value);
+        let owner = import.owner(self.owner.as_deref(), current.map(|it| it.owner))?;
+        let change = parse_settings::<QueueChange>(&self.settings)?;
+        let config = to_config(&change, current.map(|it| &it.config))?;
+        // The dead-letter queue need not exist: it may be imported later, or have been deleted.
+        if config.dead_letter_queue.as_ref() == Some(&self.name) {
+            return Err(invalid("a queue cannot be its own dead-letter queue; choose another"));
+        }
+        let mut queue = current.cloned().unwrap_or_else(|| Queue {
+            owner,
+            config: config.clone(),
+            deletion: DeletionState::NotRequested,
+            data_key: import.new_data_key(id),
+            grants: BTreeMap::new(),
+            created_ms: import.now_ms,
+            updated_ms: import.now_ms,
+            purges: 0,
+            renewals: 0,
+            tags: BTreeMap::new(),
+            move_tasks: MoveTasks::default(),
+            webhook: None,
+        });
+        queue.config = config;
+        queue.tags.extend(self.tags.clone());
+        tags::validate(&queue.tags)?;
+        let key = import.backups.unwrap_key(id, &queue.data_key)?;
+        queue.webhook = import.webhook(self.webhook.as_ref(), &key, queue.webhook.take())?;
+        import.with_grants(queue, &self.grants)
+    }
+}
+
+impl Definition for exported::Topic {
+    fn label(&self) -> (&'static str, String) {
+        ("topic", self.name.clone())
+    }
+
+    fn key(&self, _: &Import<'_>) -> BrokerResult<RecordKey> {
+        Topic::key(&self.name)
+    }
+
+    fn value(
+        &self,
+        import: &Import<'_>,
+        id: Generation,
+        current: Option<&Value>,
+    ) -> BrokerResult<Value> {
+        let current = current.and_then(Topic::from_value);
+        let owner = import.owner(self.owner.as_deref(), current.map(|it| it.owner))?;
+        let change = parse_settings::<TopicChange>(&self.settings)?;
+        let config = to_config(&change, current.map(|it| &it.config))?;
+        let topic = current.cloned().unwrap_or_else(|| Topic {
+            owner,
+            config: settings::TopicConfig::default(),
+            deletion: DeletionState::NotRequested,
+            data_key: import.new_data_key(id),
+            grants: BTreeMap::new(),
+            created_ms: import.now_ms,
+            updated_ms: import.now_ms,
+            keep_epoch: 0,
+        });
+        let is_switched = (config.keep_seconds > 0) != (topic.config.keep_seconds > 0);
+        let keep_epoch = topic.keep_epoch + u64::from(is_switched);
+        import.with_grants(Topic { config, keep_epoch, ..topic }, &self.grants)
+    }
+}
+
+impl exported::Subscription {
+    fn to_change(&self) -> BrokerResult<SubscriptionChange> {
+        check_times([self.start_at_ms]).map_err(invalid)?;
+        let start = match (self.start.as_deref(), self.start_at_ms) {
+            (None, at_ms) => at_ms.map(Start::At),
+            (Some("new"), None) => Some(Start::New),
+            (Some("earliest"), None) => Some(Start::Earliest),
+            _ => {
+                return Err(invalid("`start` must be new or earliest, and excludes `start_at_ms`"));
+            }
+        };
+        let to_filter =
+            |exported::Filter { routing_key, attributes }| Filter { routing_key, attributes };
+        let change = SubscriptionChange {
+            delivery: parse_settings::<DeliveryChange>(&self.settings)?,
+            filter: self.filter.clone().map(to_filter),
+            start,
+            deliver_to: self.deliver_to.clone(),
+        };
+        change.validate().map(|()| change)
+    }
+}
+
+impl Definition for exported::Subscription {
+    fn label(&self) -> (&'static str, String) {
+        ("subscription", format!("{}/{}", self.topic, self.name))
+    }
+
+    fn key(&self, _: &Import<'_>) -> BrokerResult<RecordKey> {
+        subscription_keys(&self.topic, &self.name).map(|[_, key]| key)
+    }
+
+    fn value(
+        &self,
+        import: &Import<'_>,
+        _: Generation,
+        current: Option<&Value>,
+    ) -> BrokerResult<Value> {
+        let (change, (topic, key)) = (self.to_change()?, import.stream(Kind::Topic, &self.topic)?);
+        let to_target = |name: &String| {
+            let (generation, _) = import.stream(Kind::Queue, name)?;
+            BrokerResult::Ok(Target { name: name.clone(), generation })
+        };
+        let mut subscription = match current {
+            Some(Value::Subscription(it)) if it.topic == topic => {
+                import.owner(self.owner.as_deref(), Some(it.owner))?;
+                change.check_immutable(it)?;
+                change.check_idle(it.deliver_to.is_some())?;
+                Subscription { config: change.delivery.update(&it.config)?, ..it.clone() }
+            }
+            // It belongs to an earlier topic, and is about to be deleted.
+            Some(_) => return Err(CHANGED_CONCURRENTLY),
+            None => Subscription {
+                topic,
+                owner: import.owner(self.owner.as_deref(), None)?,
+                config: change.delivery.create()?,
+                filter: change.filter.unwrap_or_default(),
+                start: change.start.unwrap_or(Start::New),
+                deliver_to: self.deliver_to.as_ref().map(to_target).transpose()?,
+                phase: Phase::Starting,
+                renewals: 0,
+                created_ms: import.now_ms,
+                updated_ms: import.now_ms,
+                webhook: None,
+            },
+        };
+        if subscription.deliver_to.is_some() && self.webhook.is_some() {
+            return Err(invalid("`webhook` cannot be combined with `deliver_to`; remove one"));
+        }
+        subscription.webhook =
+            import.webhook(self.webhook.as_ref(), &key, subscription.webhook.take())?;
+        Ok(Value::Subscription(subscription))
+    }
+}
+
+impl exported::Schedule {
+    fn parent(&self) -> BrokerResult<(Kind, &str)> {
+        match (&self.queue, &self.topic) {
+            (Some(name), None) => Ok((Kind::Queue, name)),
+            (None, Some(name)) => Ok((Kind::Topic, name)),
+            _ => Err(invalid("either `queue` or `topic` is required")),
+        }
+    }
+
+    fn to_message(&self) -> BrokerResult<ScheduledMessage> {
+        let content = self.message.clone().parse().map_err(invalid)?;
+        let sizes = 0..=limits::SCHEDULE_MESSAGE_BYTES_MAX as u64;
+        check_range("the size of the message", content.size(), sizes)?;
+        let longest = limits::DELAY_SECONDS_MAX as u64;
+        check_range("`delay_seconds`", self.delay_seconds.unwrap_or(0), 0..=longest)?;
+        check_range("`ttl_seconds`", self.ttl_seconds.unwrap_or(1), 1..=longest)?;
+        Ok(ScheduledMessage {
+            content,
+            delay_seconds: self.delay_seconds,
+            ttl_seconds: self.ttl_seconds,
+        })
+    }
+}
+
+impl Definition for exported::Schedule {
+    fn label(&self) -> (&'static str, String) {
+        ("schedule", format!("{}/{}", self.parent().map_or("", |(_, name)| name), self.name))
+    }
+
+    fn key(&self, import: &Import<'_>) -> BrokerResult<RecordKey> {
+        ScheduleName::parse(&self.name).map_err(|error| invalid(error.to_string()))?;
+        let (kind, parent) = self.parent()?;
+        Ok(RecordKey::schedule(import.stream(kind, parent)?.0, &self.name))
+    }
+
+    fn value(
+        &self,
+        import: &Import<'_>,
+        id: Generation,
+        current: Option<&Value>,
+    ) -> BrokerResult<Value> {
+        let (kind, parent) = self.parent()?;
+        let ((stream, key), message) = (import.stream(kind, parent)?, self.to_message()?);
+        let change = ScheduleChange {
+            cron: Some(self.cron.clone()),
+            time_zone: self.time_zone.clone(),
+            catch_up_seconds: self.catch_up_seconds,
+            paused: self.paused,
+            message: Some(message.clone()),
+        };
+        let encrypt = || message.encrypt(&key, id, &*import.backups.rng);
+        let mut schedule = match current {
+            Some(Value::Schedule(it)) => it.clone(),
+            _ => Schedule {
+                parent: RecordKey::new(kind, parent),
+                stream,
+                sender: import.caller.user,
+                sender_name: import.caller.name.to_string(),
+                timing: change.create()?.0,
+                active_since_ms: import.now_ms,
+                message: encrypt(),
+                created_ms: import.now_ms,
+                updated_ms: import.now_ms,
+            },
+        };
+        let timing = change.update(&schedule.timing)?;
+        let catch_ups = limits::CATCH_UP_SECONDS_MIN.into()..=limits::CATCH_UP_SECONDS_MAX.into();
+        check_range("`catch_up_seconds`", timing.catch_up_seconds, catch_ups)?;
+        if timing != schedule.timing {
+            (schedule.timing, schedule.active_since_ms) = (timing, import.now_ms);
+        }
+        if ScheduledMessage::decrypt(&key, id, &schedule.message)? != message {
+            schedule.message = encrypt();
+        }
+        if let Some(name) = &self.sender {
+            (schedule.sender, schedule.sender_name) = (import.former_user_id(name)?, name.clone());
+        }
+        Ok(Value::Schedule(schedule))
+    }
+}

@@ -1,0 +1,153 @@
+//! Converts the definitions of users, pattern grants and API keys to records.
+
+use super::definitions as exported;
+use super::import::{Definition, Import, NO_USER, invalid};
+use super::messages::{check_times, parse_hex};
+use super::objects::{check_range, parse_api_key_id, parse_permissions};
+use crate::BrokerResult;
+use crate::access::oidc::{SUBJECT_HASH_BYTES, is_oidc_username};
+use crate::access::users::{parse_user_name, user_key};
+use crate::error::CHANGED_CONCURRENTLY;
+use std::collections::BTreeMap;
+use tertulia_base::ids::{ApiKeyId, Generation, UserId};
+use tertulia_base::limits;
+use tertulia_base::names::NamePattern;
+use tertulia_protocol::record::{ApiKey, Kind, NameLimits, Permission, RecordKey, User, Value};
+use tertulia_security::DataKey;
+use zeroize::Zeroizing;
+
+/// The hash of a user who has no password yet. No password matches it.
+const NO_PASSWORD: &str = "!";
+/// The maximum length of a password hash, and of an API key's name, in characters.
+const TEXT_CHARS_MAX: usize = 256;
+
+impl Definition for exported::User {
+    fn label(&self) -> (&'static str, String) {
+        ("user", self.name.clone())
+    }
+
+    fn key(&self, _: &Import<'_>) -> BrokerResult<RecordKey> {
+        Ok(user_key(&parse_user_name(&self.name)?))
+    }
+
+    /// An existing user keeps its credentials, and is updated in a later step.
+    fn value(
+        &self,
+        import: &Import<'_>,
+        _: Generation,
+        current: Option<&Value>,
+    ) -> BrokerResult<Value> {
+        for quota in self.quota_change().0.into_iter().flatten() {
+            check_range("a quota", quota, 0..=limits::QUOTA_MAX as u64)?;
+        }
+        let (is_oidc, is_admin) = (is_oidc_username(&self.name), self.admin == Some(true));
+        if is_oidc && (is_admin || self.password_hash.is_some()) {
+            return Err(invalid("an OIDC user has no password, and its role comes from its token"));
+        }
+        if let Some(current) = current {
+            return Ok(current.clone());
+        }
+        let mut user = User::new(UserId::random(&*import.backups.rng), import.now_ms);
+        if is_oidc {
+            let subject = self.oidc_subject.as_deref().unwrap_or_default();
+            let subject =
+                parse_hex::<SUBJECT_HASH_BYTES>("oidc_subject", subject).map_err(invalid)?;
+            if let Some((other, _)) = import.backups.catalog.user_by_id_prefix(&subject) {
+                return Err(invalid(format!(
+                    "user `{other}` has the same subject; delete that user"
+                )));
+            }
+            user.id.0[..SUBJECT_HASH_BYTES].copy_from_slice(&subject);
+        } else {
+            self.password_hash.as_deref().unwrap_or(NO_PASSWORD).clone_into(&mut user.password);
+            let length = user.password.len();
+            check_range("the length of `password_hash`", length, 1..=TEXT_CHARS_MAX as u64)?;
+            user.password_version = 1;
+        }
+        let quotas = self.quota_change().apply_to(user.quotas);
+        Ok(Value::User(User {
+            admin: is_admin,
+            disabled: self.disabled == Some(true),
+            quotas,
+            ..user
+        }))
+    }
+}
+
+impl Definition for exported::PatternGrant {
+    fn label(&self) -> (&'static str, String) {
+        ("pattern_grant", format!("{}/{}", self.owner, self.grantee))
+    }
+
+    fn key(&self, import: &Import<'_>) -> BrokerResult<RecordKey> {
+        import.user_id(&self.owner).map(|_| RecordKey::new(Kind::User, self.owner.as_str()))
+    }
+
+    fn value(
+        &self,
+        import: &Import<'_>,
+        _: Generation,
+        current: Option<&Value>,
+    ) -> BrokerResult<Value> {
+        let mut owner = match current {
+            Some(Value::User(user)) => user.clone(),
+            _ if import.user_id(&self.owner)? == NO_USER => User::new(NO_USER, import.now_ms),
+            _ => return Err(CHANGED_CONCURRENTLY),
+        };
+        let pattern = NamePattern::parse(&self.pattern).map_err(|it| invalid(it.to_string()))?;
+        let permissions = parse_permissions(&self.permissions, &Permission::ALL)?;
+        let grants = owner.pattern_grants.entry(import.grantee(&self.grantee)?).or_default();
+        import.set_grant(grants, (pattern, &self.grantee), permissions);
+        let count: usize = owner.pattern_grants.values().map(BTreeMap::len).sum();
+        let counts = 0..=limits::PATTERN_GRANTS_PER_USER_MAX as u64;
+        check_range("the number of the owner's pattern grants", count, counts)?;
+        Ok(Value::User(owner))
+    }
+}
+
+impl Definition for exported::ApiKey {
+    fn label(&self) -> (&'static str, String) {
+        ("api_key", self.id.clone())
+    }
+
+    fn key(&self, _: &Import<'_>) -> BrokerResult<RecordKey> {
+        Ok(RecordKey::new(Kind::ApiKey, parse_api_key_id(&self.id)?.0))
+    }
+
+    fn generation(&self) -> Option<Generation> {
+        ApiKeyId::parse(&self.id).map(|id| Generation(id.0))
+    }
+
+    /// An API key never changes.
+    fn value(
+        &self,
+        import: &Import<'_>,
+        id: Generation,
+        current: Option<&Value>,
+    ) -> BrokerResult<Value> {
+        if let Some(current) = current {
+            return Ok(current.clone());
+        }
+        let (backups, user) = (import.backups, import.user_id(&self.user)?);
+        let epoch =
+            backups.catalog.user_by_id(user).and_then(|(_, it)| Some(it.user()?.keys_epoch));
+        check_range("the length of `name`", self.name.chars().count(), 1..=TEXT_CHARS_MAX as u64)?;
+        check_times([Some(self.created_at_ms), self.expires_at_ms]).map_err(invalid)?;
+        let secret = parse_hex("signing_secret", &self.signing_secret).map_err(invalid)?;
+        let secret = DataKey::from_bytes(Zeroizing::new(secret));
+        let to_scopes = |names| parse_permissions(names, &Permission::ALL);
+        let to_limits = |exported::NameLimits { queues, topics }| NameLimits { queues, topics };
+        Ok(Value::ApiKey(ApiKey {
+            id: ApiKeyId(id.0),
+            user,
+            user_name: self.user.clone(),
+            name: self.name.clone(),
+            created_ms: self.created_at_ms,
+            expires_ms: self.expires_at_ms,
+            scopes: self.scopes.as_ref().map(to_scopes).transpose()?,
+            epoch: epoch.unwrap_or(0),
+            names: self.names.clone().map(to_limits),
+            signing_secret: backups.keys.wrap(id, &secret, &*backups.rng),
+        }))
+    }
+}
