@@ -6,6 +6,7 @@ pub(super) const ENDPOINT_VARIABLE: &str = "TERTULIA_ENDPOINT";
 pub(super) const CA_VARIABLE: &str = "TERTULIA_CA";
 pub(super) const TOKEN_VARIABLE: &str = "TERTULIA_TOKEN";
 pub(super) const PASSWORD_VARIABLE: &str = "TERTULIA_PASSWORD";
+pub(super) const PASSPHRASE_VARIABLE: &str = "TERTULIA_PASSPHRASE";
 pub(super) const PROFILE_VARIABLE: &str = "TERTULIA_PROFILE";
 pub(super) const WEBHOOK_SECRET_VARIABLE: &str = "TERTULIA_WEBHOOK_SECRET";
 pub(super) const BENCH_PASSWORD_VARIABLE: &str = "TERTULIA_BENCH_PASSWORD";
@@ -13,11 +14,12 @@ pub(super) const BENCH_TOKEN_VARIABLE: &str = "TERTULIA_BENCH_TOKEN";
 /// The prefix of the variables in which `consume` describes a message to its command.
 pub(super) const MESSAGE_PREFIX: &str = "TERTULIA_MESSAGE_";
 
-const CLIENT_VARIABLES: [&str; 8] = [
+const CLIENT_VARIABLES: [&str; 9] = [
     ENDPOINT_VARIABLE,
     CA_VARIABLE,
     TOKEN_VARIABLE,
     PASSWORD_VARIABLE,
+    PASSPHRASE_VARIABLE,
     PROFILE_VARIABLE,
     WEBHOOK_SECRET_VARIABLE,
     BENCH_PASSWORD_VARIABLE,

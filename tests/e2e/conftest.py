@@ -17,7 +17,8 @@ HERE = Path(__file__).parent
 LONGEST_FIRST = [
     "console", "test_api_fuzzing", "test_generated_clients", "sdk", "test_security", "test_guides", "sqs", "test_health",
     "test_helm", "test_hints", "test_schedules", "test_partial_failures", "test_rotation", "test_consume", "test_streams",
-    "test_swagger_ui", "test_webhooks", "test_expectations", "test_stats", "test_scheduling", "test_scripts", "test_problems",
+    "test_swagger_ui", "test_webhooks", "test_backup", "test_expectations", "test_stats", "test_scheduling", "test_scripts",
+    "test_problems",
 ]
 LOG_TAIL_LINES = 25
 CHROMIUM_FLAGS = [

@@ -96,6 +96,9 @@ DECLARED.update(
     + flags_in("cli/remote/consume/mod.rs", "--max-processing"))
 # `test_nodes_join_once_and_do_not_return_silently` in test_join.py follows this hint, because it has a drained node.
 DECLARED.add(Hint("cli/restart.rs", "--join"))
+# `test_h109_restore_has_every_message` in test_backup.py runs these commands.
+DECLARED.update(flags_in("cli/remote/backup/restore.rs", "--paused --topic"),
+                {Hint("api/spec/operations.rs", f"tertulia {name}") for name in ("backup", "definitions")})
 
 
 def test_every_hint_is_followed_by_a_test():

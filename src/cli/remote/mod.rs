@@ -7,6 +7,7 @@
 
 mod access;
 mod api_keys;
+mod backup;
 mod batches;
 mod broker;
 mod browse;
@@ -146,6 +147,14 @@ pub(super) enum RemoteCommand {
     ApiKey(RemoteSubcommand<api_keys::ApiKeyCommand>),
     /// List and revoke sessions
     Session(RemoteSubcommand<sessions::SessionCommand>),
+    /// Back up a running cluster, and restore it
+    #[command(after_help = "Examples:\n  tertulia backup create monday.backup\n  \
+                            tertulia backup restore monday.backup --passphrase-file passphrase.txt")]
+    Backup(RemoteSubcommand<backup::BackupCommand>),
+    /// Export and import users, queues, topics and their settings as JSON
+    #[command(after_help = "Examples:\n  tertulia definitions export > definitions.json\n  \
+                            tertulia definitions import definitions.json --dry-run")]
+    Definitions(RemoteSubcommand<backup::DefinitionsCommand>),
     /// Show the cluster status and manage members
     Cluster(RemoteSubcommand<cluster::ClusterCommand>),
 }
@@ -161,6 +170,12 @@ pub(super) fn run(command: RemoteCommand) -> Result<(), CliError> {
 
 fn last_received(access: &AccessFlags) -> last_received::LastReceived {
     last_received::LastReceived::for_profile(access.profile_path().ok().as_deref())
+}
+
+async fn run_user_command(args: RemoteSubcommand<users::UserCommand>) -> Result<(), CliError> {
+    let mut broker = RemoteBroker::new(args.access.resolve()?, args.access.output)?;
+    let request = args.command.into_request(&mut broker).await?;
+    request.execute(&mut broker).await.map(drop)
 }
 
 async fn dispatch(command: RemoteCommand) -> Result<(), CliError> {
@@ -201,17 +216,17 @@ async fn dispatch(command: RemoteCommand) -> Result<(), CliError> {
             }
             ClusterCommand::Recover(flags) => return recover::recover(&flags).await,
         },
-        RemoteCommand::User(args) => {
-            let mut broker = broker(&args.access)?;
-            let request = args.command.into_request(&mut broker).await?;
-            return request.execute(&mut broker).await.map(drop);
-        }
+        RemoteCommand::User(args) => return run_user_command(args).await,
         RemoteCommand::Queue(args) => return args.command.run(&mut broker(&args.access)?).await,
         RemoteCommand::Topic(args) => return args.command.run(&mut broker(&args.access)?).await,
         RemoteCommand::Subscription(args) => (args.command.into_request(), args.access),
         RemoteCommand::Schedule(args) => (args.command.into_request()?, args.access),
         RemoteCommand::Webhook(args) => (args.command.into_request()?, args.access),
         RemoteCommand::ApiKey(args) => return args.command.run(&args.access).await,
+        RemoteCommand::Backup(args) => return args.command.run(&args.access).await,
+        RemoteCommand::Definitions(args) => {
+            return args.command.run(&mut broker(&args.access)?).await;
+        }
         RemoteCommand::Session(args) => (args.command.into_request(), args.access),
         RemoteCommand::MoveTask(args) => (args.command.into_request(), args.access),
         RemoteCommand::Browse(args) => (args.flags.into_request(), args.access),

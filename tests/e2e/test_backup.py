@@ -1,0 +1,414 @@
+"""`tertulia backup` and `tertulia definitions` on real processes.
+
+The command connects through an `Interceptor`, which lets a test change the cluster between two of its requests.
+"""
+
+import base64
+import collections
+import contextlib
+import http.server
+import json
+import os
+import stat
+import subprocess
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from datetime import datetime, timedelta
+
+import pytest
+
+from harness import PASSWORD, Client, basic_auth, wait_for_value, wait_until
+from harness.endpoint import Endpoint
+from sqs.helpers import boto_client
+
+PASSPHRASE = "a long enough passphrase"
+TIMEOUT_SECONDS = 180
+DAY_SECONDS = 86_400
+# These sources do not change during the backup, so a restore must reproduce their listings.
+STABLE = ["queues/orders", "queues/bulk", "queues/frail", "queues/copied", "queues/hooked",
+          "topics/news/subscriptions/all", "topics/news/subscriptions/sports"]
+CONTENT_FIELDS = ["uuid", "body", "body_base64", "content_type", "attributes", "attribute_types", "sender", "sent_at", "group_id",
+                  "priority", "routing_key", "topic", "dedup_id"]
+# A replica that missed a delivery does not know these.
+STATE_FIELDS = ["state", "receive_count", "failure_count", "last_error"]
+
+
+class Interceptor(http.server.ThreadingHTTPServer):
+    """Forwards plain HTTP to a node. `hook(path, body, forward)` returns the response, or None to drop the connection."""
+
+    daemon_threads = True
+
+    def __init__(self, node, hook):
+        class Handler(http.server.BaseHTTPRequestHandler):
+            protocol_version = "HTTP/1.1"
+
+            def do_POST(self):
+                body = self.rfile.read(int(self.headers.get("content-length", 0)))
+                client = Client(node.port, node.ca_file, self.headers["authorization"], timeout=60)
+                response = hook(self.path, json.loads(body or "{}"), lambda: client.request(self.command, self.path, body or None))
+                self.close_connection = response is None
+                with contextlib.suppress(OSError):
+                    if response is not None:
+                        self.send_response(response.status)
+                        self.send_header("content-length", len(response.body))
+                        self.end_headers()
+                        self.wfile.write(response.body)
+
+            do_DELETE = do_POST
+
+            def log_message(self, *_):
+                pass
+
+        super().__init__(("127.0.0.1", 0), Handler)
+        self.url = f"http://127.0.0.1:{self.server_address[1]}"
+        threading.Thread(target=self.serve_forever, args=[0.1], daemon=True).start()
+        node.sandbox.cleanup.callback(self.server_close)
+        node.sandbox.cleanup.callback(self.shutdown)
+
+
+def command(node, *args, url=None, token=None, passphrase=PASSPHRASE):
+    env = {"TERTULIA_TOKEN": token or next(iter(node.tokens.values())), "TERTULIA_PASSPHRASE": passphrase,
+           "TERTULIA_ENDPOINT": url or node.url, "TERTULIA_CA": str(node.ca_file), "HOME": str(node.sandbox.directory)}
+    return subprocess.Popen([node.binary, *args], env=env, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
+
+
+def run(node, *args, code=0, **options):
+    __tracebackhide__ = True
+    with command(node, *args, **options) as process:
+        try:
+            output, _ = process.communicate(timeout=TIMEOUT_SECONDS)
+        finally:
+            process.kill()
+    assert process.returncode == code, output
+    return output
+
+
+def api(node, user="alice"):
+    client = node.client(user, timeout=60, retry_interval=0.2)
+    return lambda method, path, body=None: client.expect(range(200, 300), method, f"/v1/{path}", body)
+
+
+def send(call, target, messages):
+    for start in range(0, len(messages), 100):
+        assert call("POST", f"{target}/messages", {"messages": messages[start:start + 100]})["failed_count"] == 0
+
+
+def numbered(prefix, count, **fields):
+    return [{"body": f"{prefix}{number}"} | fields for number in range(count)]
+
+
+def listing(call, source):
+    items, cursor = [], ""
+    while cursor is not None:
+        page = call("GET", f"{source}/messages?limit=500&include=body{cursor}")
+        items += page["items"]
+        cursor = page.get("next_cursor") and f"&cursor={page['next_cursor']}"
+    return items
+
+
+def bodies(call, *sources):
+    return sorted(it["body"] for source in sources for it in listing(call, source))
+
+
+def describe(call, source, fields=CONTENT_FIELDS):
+    return [{field: it.get(field) for field in fields} | {"reason": it.get("dead_letter", {}).get("reason")}
+            for it in listing(call, source)]
+
+
+def fail(call, source, count, **release):
+    for _ in range(count):
+        receipt = call("POST", f"{source}/leases", {"wait_seconds": 20})["messages"][0]["receipt"]
+        call("POST", f"{source}/leases/{receipt}/releases", release)
+
+
+def move_all(call, source, to):
+    wait_until(f"{source} is empty", lambda: call("POST", f"queues/{source}/moves", {"to": to}) and not bodies(call, f"queues/{source}"))
+
+
+def create_definitions(alice, bob, endpoint):
+    alice("PUT", "queues/orders", {"ordering": "group", "lease_seconds": 3600})
+    alice("PATCH", "queues/orders/tags", {"set": {"team": "billing"}})
+    alice("PUT", "queues/orders/grants/bob", {"permissions": ["send"]})
+    alice("PUT", "users/alice/grants/bulk*/bob", {"permissions": ["browse"]})
+    for name in ("bulk", "copied", "held", "late", "a-dead", "left", "right", "busy"):
+        alice("PUT", f"queues/{name}", {"lease_seconds": 3600})
+    alice("PUT", "queues/frail", {"max_failures": 2, "lease_seconds": 3600})
+    alice("PUT", "queues/work", {"dead_letter_queue": "a-dead", "lease_seconds": 3600})
+    alice("PUT", "topics/news", {"keep_seconds": DAY_SECONDS})
+    subscriptions = {"all": {"lease_seconds": 3600}, "sports": {"filter": {"routing_key": "sports.#"}, "start": "earliest"},
+                     "copy": {"deliver_to": "copied"}, "hold": {"deliver_to": "held", "paused": True},
+                     "late": {"deliver_to": "late", "paused": True}}
+    for name, config in subscriptions.items():
+        alice("PUT", f"topics/news/subscriptions/{name}", config)
+    alice("PUT", "topics/news/subscriptions/pushed", {"filter": {"routing_key": "unused"}})
+    alice("PUT", "topics/news/subscriptions/pushed/push", {"url": endpoint.url("/pushed")})
+    alice("PUT", "topics/news/schedules/yearly", {"cron": "0 0 29 2 *", "message": {"body": "tick"}})
+    bob("PUT", "queues/hooked", {})
+    bob("PUT", "queues/hooked/schedules/yearly", {"cron": "0 0 29 2 *", "message": {"body": "tick"}})
+    return bob("PUT", "queues/hooked/push", {"url": endpoint.url("/hooked")})["secret"]
+
+
+def create_messages(alice, bob):
+    send(bob, "queues/orders", [it | {"group_id": f"g{number % 3}", "dedup_id": it["body"]} for number, it in enumerate(numbered("o", 30))])
+    send(alice, "queues/orders", [
+        {"body_base64": base64.b64encode(os.urandom(700_000)).decode(), "content_type": "image/png", "priority": 7},
+        {"body": "\x01é" * 2000, "attributes": {"n": "1.5"}, "attribute_types": {"n": "Number"}},
+        {"body": "later", "delay_seconds": DAY_SECONDS, "ttl_seconds": 2 * DAY_SECONDS}])
+    send(alice, "queues/bulk", numbered("b", 1_100))
+    send(alice, "queues/frail", numbered("f", 1))
+    fail(alice, "queues/frail", 2, outcome="failed", delay_seconds=0, reason="twice")
+    send(alice, "queues/frail", numbered("x", 3))
+    fail(alice, "queues/frail", 1, outcome="poison", reason="bad")
+    fail(alice, "queues/frail", 1, outcome="failed", delay_seconds=DAY_SECONDS, reason="later")
+    send(alice, "queues/work", numbered("w", 6))
+    send(alice, "queues/right", numbered("m", 5))
+    send(alice, "topics/news", numbered("s", 3, routing_key="sports.chess") + numbered("n", 3))
+    alice("POST", "topics/news/subscriptions/all/leases", {"max_messages": 2, "auto_ack": True})
+    fail(alice, "topics/news/subscriptions/all", 1, outcome="failed", delay_seconds=DAY_SECONDS, reason="busy")
+    fail(alice, "topics/news/subscriptions/sports", 1, outcome="poison")
+    wait_for_value("the linked queue", lambda: len(bodies(alice, "queues/copied")), 6)
+    alice("POST", "queues/copied/leases", {"max_messages": 2, "auto_ack": True})
+    # The messages no longer fit these limits.
+    alice("PATCH", "queues/orders", {"max_message_bytes": 10, "max_bytes": 1000})
+    alice("PATCH", "users/bob", {"quotas": {"queues": 1, "messages": 1}})
+
+
+def evade_backup(alice, moves):
+    """Returns a hook that moves messages out of each source just before it is read. It adds to the set `moves`."""
+    reads, is_read = collections.Counter(), collections.defaultdict(threading.Event)
+
+    def hook(path, body, forward):
+        name = body.get("name")
+        step = (name, reads[name])
+        if step == ("news", 0):
+            alice("PATCH", "topics/news/subscriptions/late", {"paused": False})
+            wait_for_value("the resumed link", lambda: len(bodies(alice, "queues/late")), 6)
+        elif step == ("work", 0) and not is_read["poisoned"].is_set():
+            is_read["poisoned"].set()
+            fail(alice, "queues/work", 4, outcome="poison")
+            wait_for_value("the dead letters", lambda: len(bodies(alice, "queues/work")), 2)
+        elif step in (("right", 0), ("left", 1)):
+            other = "left" if name == "right" else "right"
+            assert is_read[other, step[1]].wait(TIMEOUT_SECONDS)
+            move_all(alice, name, other)
+            moves.add(step)
+        response = forward()
+        if path == "/v1/backup/exports" and response.status == 200 and "next_cursor" not in response.json:
+            reads[name] += 1
+            is_read[step].set()
+        return response
+    return hook
+
+
+Saved = collections.namedtuple("Saved", "file definitions listings confirmed key webhook_secret endpoint")
+
+
+@pytest.fixture(scope="module")
+def saved(open_sandbox):
+    """A backup of three nodes, taken under load through one that has just missed every message."""
+    with open_sandbox() as sandbox:
+        endpoint = Endpoint(sandbox)
+        first, second, lagging = sandbox.cluster(**endpoint.settings).start().nodes
+        for user in ("alice", "bob"):
+            first.register(user, retry_interval=0.2)
+        alice, bob = api(second), api(second, "bob")
+        secret, key = create_definitions(alice, bob, endpoint), bob("POST", "api-keys", {"name": "worker"})
+        lagging.kill()
+        create_messages(alice, bob)
+        listings = {source: describe(alice, source) for source in STABLE}
+        confirmed, moves, stop = [], set(), threading.Event()
+
+        def load():
+            while not stop.wait(0.02):
+                send(alice, "queues/busy", [{"body": f"busy{len(confirmed)}"}])
+                confirmed.append(f"busy{len(confirmed)}")
+        file, url = sandbox.directory / "cluster.backup", Interceptor(lagging, evade_backup(alice, moves)).url
+        with ThreadPoolExecutor() as pool:
+            sender = pool.submit(load)
+            try:
+                lagging.start()
+                before = list(confirmed)
+                run(lagging, "backup", "create", file, url=url)
+            finally:
+                stop.set()
+            sender.result()
+        assert len(moves) == 2
+        assert lagging.metrics()["tertulia_backup_last_success_timestamp_seconds"] > 0
+        # The backup has this link as paused.
+        alice("PATCH", "topics/news/subscriptions/late", {"paused": True})
+        definitions = json.loads(run(second, "definitions", "export", "--with-credentials"))
+        for node in (first, second, lagging):
+            node.kill()
+            assert not any(it in node.log() for it in (secret, key["secret"], PASSPHRASE, "$scrypt$"))
+        yield Saved(file, definitions, listings, before, key, secret, endpoint)
+        assert sandbox.panics() == []
+
+
+def start_empty(sandbox, size, saved, admin="root"):
+    settings = saved.endpoint.settings
+    nodes = sandbox.cluster(size, **settings).start().nodes if size > 1 else [sandbox.node(**settings).start()]
+    nodes[0].register(admin, retry_interval=0.2)
+    return nodes
+
+
+def check_messages(call, saved):
+    for source, expected in saved.listings.items():
+        assert describe(call, source) == expected, source
+    assert bodies(call, "queues/left", "queues/right") == [f"m{number}" for number in range(5)]
+    assert bodies(call, "queues/work", "queues/a-dead") == [f"w{number}" for number in range(6)]
+    assert [it["state"] for it in listing(call, "queues/a-dead")] == ["dead"] * 4
+    assert len(bodies(call, "queues/late")) == 6
+    busy = bodies(call, "queues/busy")
+    assert set(saved.confirmed) <= set(busy) and len(set(busy)) == len(busy)
+
+
+@pytest.mark.parametrize("size", [1, 3, 5])
+def test_h109_restore_has_every_message(sandbox, saved, size):
+    nodes, calls = start_empty(sandbox, size, saved), len(saved.endpoint.connections)
+    report = json.loads(run(nodes[0], "backup", "restore", saved.file, "--output", "json"))
+    node = nodes[-1]
+    node.tokens["alice"] = node.log_in("alice", retry_interval=0.2)
+    alice = api(node)
+    check_messages(alice, saved)
+
+    assert "Attributes" in boto_client(node, saved.key, attempts=5).get_queue_attributes(
+        QueueUrl=f"{node.url}/000000000000/hooked", AttributeNames=["QueueArn"])
+    worker = node.bearer(saved.key["secret"], retry_interval=0.2)
+    worker.expect(201, "POST", "/v1/queues/hooked/messages", {"messages": [{"body": "pushed"}]})
+    assert alice("GET", "queues/hooked/push")["status"] == alice("GET", "queues/hooked/schedules/yearly")["status"] == "paused"
+    assert len(saved.endpoint.connections) == calls
+    delivered = len(saved.endpoint.deliveries)
+    for resume in report["resume_commands"]:
+        run(node, *resume.split()[1:])
+    assert saved.endpoint.wait_for("/hooked", delivered + 1)[-1].json["body"] == "pushed"
+    definitions = json.loads(run(node, "definitions", "export", "--with-credentials"))
+    definitions["users"] = [it for it in definitions["users"] if it["name"] != "root"]
+    assert definitions == saved.definitions
+
+    published = ["s0", "s1", "s2", "n0", "n1", "n2"]
+    for name, start in {"replay": {"start_at": "2020-01-01T00:00:00Z"}, "earliest": {"start": "earliest"}}.items():
+        alice("PUT", f"topics/news/subscriptions/{name}", start)
+        assert [it["body"] for it in listing(alice, f"topics/news/subscriptions/{name}")] == published
+    alice("PATCH", "topics/news/subscriptions/hold", {"paused": False})
+    wait_for_value("the link's backlog", lambda: bodies(alice, "queues/held"), sorted(published))
+    assert alice("POST", "queues/a-dead/redrives", {})["moved_count"] == 4
+    assert len(bodies(alice, "queues/work")) == 6
+    heads = alice("POST", "queues/orders/leases", {"max_messages": 10})["messages"]
+    assert {it["body"] for it in heads if "group_id" in it} <= {"o0", "o1", "o2"}
+    assert sandbox.panics() == []
+
+
+def test_delivery_state_is_restored(sandbox, node, client, tmp_path):
+    call, file = api(node), tmp_path / "backup"
+    sources = ["queues/q", "topics/t/subscriptions/s"]
+    call("PUT", "topics/t", {})
+    call("PUT", "queues/expiring", {"dead_letter_expired": True})
+    send(call, "queues/expiring", numbered("e", 1, ttl_seconds=1))
+    for source in sources:
+        call("PUT", source, {"max_failures": 2})
+        send(call, source.partition("/subscriptions")[0], numbered("f", 1))
+        fail(call, source, 2, outcome="failed", delay_seconds=0, reason="twice")
+        send(call, source.partition("/subscriptions")[0], numbered("x", 4, ttl_seconds=2 * DAY_SECONDS))
+        fail(call, source, 1, outcome="poison", reason="bad")
+        fail(call, source, 1, outcome="failed", delay_seconds=DAY_SECONDS, reason="later")
+        fail(call, source, 1, outcome="requeue")
+    send(call, "queues/q", numbered("d", 1, delay_seconds=DAY_SECONDS))
+    wait_for_value("the expired message", lambda: [it["reason"] for it in describe(call, "queues/expiring")], ["expired"])
+    run(node, "backup", "create", file)
+
+    target = sandbox.node().start()
+    target.register("alice")
+    run(target, "backup", "restore", file)
+    for source in [*sources, "queues/expiring"]:
+        expected = describe(call, source, ["uuid", *STATE_FIELDS])
+        wait_for_value(source, lambda: describe(api(target), source, ["uuid", *STATE_FIELDS]), expected)
+    due = [datetime.fromisoformat(listing(it, "queues/q")[-1]["ready_at"]) for it in (call, api(target))]
+    assert abs(due[0] - due[1]) < timedelta(minutes=1)
+
+
+def test_interrupted_restore_can_be_repeated(sandbox, saved):
+    [node] = start_empty(sandbox, 1, saved, admin="alice")
+    imports, is_stuck, is_killed = collections.Counter(), threading.Event(), threading.Event()
+
+    def hook(path, body, forward):
+        response = forward()
+        if path == "/v1/backup/imports":
+            imports[body["name"], body["first_index"]] += 1
+            # Lose a response, and later stall until the command is killed.
+            if body["name"] == "news" and imports["news", 0] == 1:
+                return None
+            if body["name"] == "orders":
+                is_stuck.set()
+                is_killed.wait(TIMEOUT_SECONDS)
+        return response
+    with command(node, "backup", "restore", saved.file, url=Interceptor(node, hook).url) as process:
+        is_stuck.wait(TIMEOUT_SECONDS)
+        process.kill()
+    is_killed.set()
+    assert api(node)("GET", "queues/orders")["config"]["paused"]
+    node.kill()
+    output = run(node.start(), "backup", "restore", saved.file)
+    assert "user alice already exists" in output and "user bob" not in output
+    check_messages(api(node), saved)
+    assert "already has queues or topics" in run(node, "backup", "restore", saved.file, code=1)
+
+
+def test_unusable_file_changes_nothing(sandbox, saved):
+    [node] = start_empty(sandbox, 1, saved)
+    data, file = saved.file.read_bytes(), sandbox.directory / "damaged"
+    assert stat.S_IMODE(saved.file.stat().st_mode) == 0o600 and list(saved.file.parent.glob("*.partial")) == []
+    assert b"billing" not in data and "is intact" in run(node, "backup", "verify", saved.file)
+    before = run(node, "definitions", "export")
+    assert "the passphrase is wrong" in run(node, "backup", "restore", saved.file, passphrase="another passphrase", code=1)
+    flipped = data[:-30] + bytes([data[-30] ^ 1]) + data[-29:]
+    for content, error in [(data[:-21], "truncated"), (flipped, "damaged"), (b"{}", "not a Tertulia backup")]:
+        file.write_bytes(content)
+        assert error in run(node, "backup", "restore", file, code=1)
+    assert run(node, "definitions", "export") == before
+
+
+def test_failed_backup_leaves_the_previous_file(node, client, tmp_path):
+    call, file = api(node), tmp_path / "backup"
+    file.write_text("previous")
+    for name in ("a", "b"):
+        call("PUT", f"queues/{name}", {})
+
+    def hook(path, body, forward):
+        if body.get("name") == "b":
+            call("PATCH", "queues/b", {"dead_letter_queue": "a"})
+        return forward()
+    assert "run the command again" in run(node, "backup", "create", file, url=Interceptor(node, hook).url, code=1)
+    scoped = call("POST", "api-keys", {"name": "scoped", "scopes": ["manage", "browse", "receive"]})["secret"]
+    assert "forbidden" in run(node, "backup", "create", file, token=scoped, code=1)
+    assert "too short" in run(node, "backup", "create", file, passphrase="short", code=1)
+    assert [it.read_text() for it in tmp_path.iterdir()] == ["previous"]
+
+
+def test_definitions_are_validated_compared_and_merged(node, client, saved, tmp_path):
+    call, file = api(node), tmp_path / "definitions.json"
+
+    def import_(definitions, *flags, code=0):
+        file.write_text(json.dumps({"version": 1} | definitions))
+        return run(node, "definitions", "import", file, *flags, code=code)
+    queues = [{"name": f"q{number:03}"} for number in range(210)]
+    document = saved.definitions | {"queues": saved.definitions["queues"] + queues}
+    assert "create subscription news/sports\n" in import_(document, "--dry-run")
+    invalid = import_(document | {"topics": [{"name": "news", "owner": "mallory"}, {"name": "t", "settings": {"replicas": 0}}]}, code=1)
+    assert "topic `news`: user `mallory` does not exist" in invalid and "topic `t`: replicas: must be" in invalid
+    assert call("GET", "queues")["items"] == []
+
+    import_(document)
+    assert import_(document).startswith("0 changed")
+    exported = run(node, "definitions", "export")
+    assert len(json.loads(exported)["queues"]) == len(document["queues"])
+    assert not any(it in exported for it in ("scrypt", "whsec_", "signing_secret", saved.endpoint.url()))
+
+    change = {"users": [{"name": "bob", "disabled": True}, {"name": "carol"}],
+              "queues": [{"name": "orders", "settings": {"lease_seconds": 5}, "grants": {"carol": ["browse"]}}]}
+    assert import_(change).splitlines() == [
+        "update user bob", "  disabled: false -> true", "create user carol", "update queue orders",
+        '  grants.carol: null -> ["browse"]', "  settings.lease_seconds: 3600 -> 5", "3 changed, 0 unchanged"]
+    assert [it["username"] for it in call("GET", "queues/orders/grants")["items"]] == ["bob", "carol"]
+    for user, password in [("bob", PASSWORD), ("carol", "!")]:
+        assert Client(node.port, node.ca_file, basic_auth(user, password)).request("GET", "/v1/users/me").status == 401
+    assert "cannot be changed" in import_({"queues": [{"name": "orders", "settings": {"ordering": "fair"}}]}, code=1)
