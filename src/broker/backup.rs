@@ -13,7 +13,7 @@ mod transfer;
 mod users;
 
 pub use definitions::Definitions;
-pub use messages::Message;
+pub use messages::{Content, Message};
 pub use transfer::{MessagePage, PAGE_MESSAGES_MAX};
 
 use crate::access::Access;

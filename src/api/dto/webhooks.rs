@@ -50,8 +50,12 @@ impl From<WebhookConfig> for WebhookRequest {
         Self {
             url: config.url,
             secret: config.secret.map(Into::into),
-            max_in_flight: config.max_in_flight.map_or(10, i32::unsigned_abs),
-            timeout_seconds: config.timeout_seconds.map_or(30, i32::unsigned_abs),
+            max_in_flight: config
+                .max_in_flight
+                .map_or(Self::DEFAULT_MAX_IN_FLIGHT, i32::unsigned_abs),
+            timeout_seconds: config
+                .timeout_seconds
+                .map_or(Self::DEFAULT_TIMEOUT_SECONDS, i32::unsigned_abs),
         }
     }
 }

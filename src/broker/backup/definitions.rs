@@ -4,6 +4,7 @@
 //! On import, an omitted field keeps its current value, and maps are merged.
 
 use super::messages::Content;
+use crate::messages::webhooks::WebhookRequest;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use tertulia_base::names::NamePattern;
@@ -39,6 +40,14 @@ pub(super) use exported;
 
 pub(super) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
+}
+
+fn default_max_in_flight() -> u32 {
+    WebhookRequest::DEFAULT_MAX_IN_FLIGHT
+}
+
+fn default_timeout_seconds() -> u32 {
+    WebhookRequest::DEFAULT_TIMEOUT_SECONDS
 }
 
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
@@ -154,11 +163,14 @@ exported! {
     pub struct Webhook {
         url: String,
         secret: String,
+        #[serde(default = "default_max_in_flight")]
         max_in_flight: u32,
+        #[serde(default = "default_timeout_seconds")]
         timeout_seconds: u32,
-        /// Empty if the user was deleted, which suspends the webhook.
-        creator: String,
         ..
+        /// Empty if the user was deleted, which suspends the webhook. The default is the user whose
+        /// import creates or changes the webhook.
+        creator: Option<String>,
         /// The id of the API key that set the webhook.
         api_key: Option<String>,
     }

@@ -316,7 +316,7 @@ impl Export<'_> {
             secret: secret.to_text().as_str().to_owned(),
             max_in_flight: *max_in_flight,
             timeout_seconds: *timeout_seconds,
-            creator: creator.unwrap_or_default(),
+            creator: Some(creator.unwrap_or_default()),
             api_key,
         }))
     }

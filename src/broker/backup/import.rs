@@ -56,6 +56,13 @@ pub(super) fn invalid(message: impl Into<String>) -> BrokerError {
     BrokerError::invalid("", "invalid", message)
 }
 
+/// Attributes a validation error to a field of the definition.
+pub(super) fn in_field(field: &str, error: BrokerError) -> BrokerError {
+    let BrokerError::Invalid(violations) = error else { return error };
+    let rename = |it| FieldViolation { field: field.to_owned(), ..it };
+    BrokerError::Invalid(violations.into_iter().map(rename).collect())
+}
+
 /// Returns the definitions by kind. Each kind refers only to earlier ones.
 fn in_order(definitions: &Definitions) -> [Vec<&dyn Definition>; 7] {
     fn erase<T: Definition>(items: &[T]) -> Vec<&dyn Definition> {
@@ -118,9 +125,9 @@ impl Backups {
                 self.objects.ensure_active(&key, record).await?;
             }
         }
-        // Grant roles before revoking any, so that an administrator remains.
+        // The caller comes last, so that its new quotas cannot affect the other updates.
         let mut users: Vec<&User> = definitions.users.iter().collect();
-        users.sort_by_key(|it| (it.name == caller.name.as_str(), it.admin != Some(true)));
+        users.sort_by_key(|it| it.name == caller.name.as_str());
         for user in users {
             self.update_user(caller, user).await?;
         }

@@ -1,7 +1,7 @@
 //! Converts the definitions of queues, topics, subscriptions and schedules to records.
 
 use super::definitions::{self as exported, Grants, Permissions, Setting, Settings};
-use super::import::{Definition, Import, NO_USER, invalid};
+use super::import::{Definition, Import, NO_USER, in_field, invalid};
 use super::messages::check_times;
 use crate::access::permissions::permission_name;
 use crate::audit::safe_name;
@@ -56,11 +56,13 @@ fn parse_settings<C: Change>(settings: &Settings) -> BrokerResult<C> {
             Setting::Boolean(value) => settings::Value::Boolean(value),
             Setting::Text(value) => settings::Value::Text(value),
         };
-        let setting = C::SETTINGS.iter().find(|it| it.name == name);
-        if !setting.is_some_and(|it| change.set(it.tag, value)) {
+        let Some(setting) = C::SETTINGS.iter().find(|it| it.name == name) else {
             let name = safe_name(name);
+            return Err(invalid(format!("the setting `{name}` is unknown; check the spelling")));
+        };
+        if !change.set(setting.tag, value) {
             return Err(invalid(format!(
-                "the setting `{name}` is unknown or has an invalid value"
+                "the setting `{name}` has an invalid value; check its type and range"
             )));
         }
     }
@@ -109,8 +111,10 @@ impl Import<'_> {
 
     fn with_grants<T: Object>(&self, mut object: T, grants: &Grants) -> BrokerResult<Value> {
         for (name, permissions) in grants {
-            let permissions = parse_permissions(permissions, T::PERMISSIONS)?;
-            self.set_grant(object.grants_mut(), (self.grantee(name)?, name), permissions);
+            let in_grant = |error| in_field(&format!("grants.{}", safe_name(name)), error);
+            let permissions = parse_permissions(permissions, T::PERMISSIONS).map_err(in_grant)?;
+            let grantee = self.grantee(name).map_err(in_grant)?;
+            self.set_grant(object.grants_mut(), (grantee, name), permissions);
         }
         let count = object.grants().len();
         check_range("the number of grants", count, 0..=limits::GRANTS_PER_OBJECT_MAX as u64)?;
@@ -145,16 +149,22 @@ impl Import<'_> {
             Some(id) => CredentialId::ApiKey(parse_api_key_id(&id)?),
             None => CredentialId::Delegated,
         };
-        let creator =
-            TaskCreator { user: self.former_user_id(&creator)?, user_name: creator, credential };
+        let creator = match creator {
+            Some(user_name) => {
+                Some(TaskCreator { user: self.former_user_id(&user_name)?, user_name, credential })
+            }
+            None if credential == CredentialId::Delegated => None,
+            None => return Err(invalid("`api_key` requires `creator`; add the key's user")),
+        };
         let (endpoint, rng) = (Endpoint { url, secret }, &*self.backups.rng);
         if let Some(it) = &current
             && (it.max_in_flight, it.timeout_seconds) == (max_in_flight, timeout_seconds)
-            && it.creator == creator
+            && creator.as_ref().is_none_or(|creator| it.creator == *creator)
             && Endpoint::decrypt(key, it)? == endpoint
         {
             return Ok(current);
         }
+        let creator = creator.unwrap_or_else(|| self.caller.to_webhook_creator());
         let (revision, updated_ms) = (Generation::random(rng), self.now_ms);
         let endpoint = endpoint.encrypt(key, revision, rng);
         let webhook =
@@ -206,7 +216,7 @@ impl Definition for exported::Queue {
         });
         queue.config = config;
         queue.tags.extend(self.tags.clone());
-        tags::validate(&queue.tags)?;
+        tags::validate(&queue.tags).map_err(|error| in_field("tags", error))?;
         let key = import.backups.unwrap_key(id, &queue.data_key)?;
         queue.webhook = import.webhook(self.webhook.as_ref(), &key, queue.webhook.take())?;
         import.with_grants(queue, &self.grants)
@@ -328,12 +338,26 @@ impl exported::Schedule {
         match (&self.queue, &self.topic) {
             (Some(name), None) => Ok((Kind::Queue, name)),
             (None, Some(name)) => Ok((Kind::Topic, name)),
-            _ => Err(invalid("either `queue` or `topic` is required")),
+            (None, None) => Err(invalid("either `queue` or `topic` is required")),
+            (Some(_), Some(_)) => Err(invalid("specify either `queue` or `topic`, not both")),
         }
     }
 
     fn to_message(&self) -> BrokerResult<ScheduledMessage> {
-        let content = self.message.clone().parse().map_err(invalid)?;
+        let message = &self.message;
+        let reserved = [
+            ("dedup_id", message.dedup_id.is_some()),
+            ("uuid", message.uuid.is_some()),
+            ("scheduled_at_ms", message.scheduled_at_ms.is_some()),
+            ("topic", message.topic.is_some()),
+            ("dead_letter", message.dead_letter.is_some()),
+            ("traceparent", message.traceparent.is_some()),
+            ("aws_trace_header", message.aws_trace_header.is_some()),
+        ];
+        if let Some((field, _)) = reserved.into_iter().find(|(_, is_set)| *is_set) {
+            return Err(invalid(format!("a schedule cannot set `message.{field}`; remove it")));
+        }
+        let content = message.clone().parse().map_err(invalid)?;
         let sizes = 0..=limits::SCHEDULE_MESSAGE_BYTES_MAX as u64;
         check_range("the size of the message", content.size(), sizes)?;
         let longest = limits::DELAY_SECONDS_MAX as u64;

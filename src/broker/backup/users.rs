@@ -8,6 +8,8 @@ use crate::BrokerResult;
 use crate::access::oidc::{SUBJECT_HASH_BYTES, is_oidc_username};
 use crate::access::users::{parse_user_name, user_key};
 use crate::error::CHANGED_CONCURRENTLY;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD_NO_PAD;
 use std::collections::BTreeMap;
 use tertulia_base::ids::{ApiKeyId, Generation, UserId};
 use tertulia_base::limits;
@@ -18,8 +20,26 @@ use zeroize::Zeroizing;
 
 /// The hash of a user who has no password yet. No password matches it.
 const NO_PASSWORD: &str = "!";
-/// The maximum length of a password hash, and of an API key's name, in characters.
+/// The maximum length of an API key's name, in characters.
 const TEXT_CHARS_MAX: usize = 256;
+
+/// Returns whether `text` is a scrypt hash in PHC format whose cost a login accepts: at most 512 MiB
+/// and four passes.
+fn is_usable_hash(text: &str) -> bool {
+    let check = || {
+        let (cost_log2, rest) = text.strip_prefix("$scrypt$ln=")?.split_once(",r=")?;
+        let (block_size, rest) = rest.split_once(",p=")?;
+        let (passes, rest) = rest.split_once('$')?;
+        let (salt, hash) = rest.split_once('$')?;
+        let number = |it: &str| it.parse::<u32>().ok().filter(|_| !it.starts_with(['0', '+']));
+        let length = |it: &str| STANDARD_NO_PAD.decode(it).ok().map(|bytes| bytes.len());
+        let blocks = 1u64.checked_shl(number(cost_log2)?)?;
+        let memory = blocks.checked_mul(128 * u64::from(number(block_size)?))?;
+        let is_complete = (8..=48).contains(&length(salt)?) && (10..=64).contains(&length(hash)?);
+        Some(is_complete && memory <= 512 << 20 && number(passes)? <= 4)
+    };
+    check() == Some(true)
+}
 
 impl Definition for exported::User {
     fn label(&self) -> (&'static str, String) {
@@ -44,6 +64,20 @@ impl Definition for exported::User {
         if is_oidc && (is_admin || self.password_hash.is_some()) {
             return Err(invalid("an OIDC user has no password, and its role comes from its token"));
         }
+        if self.password_hash.as_deref().is_some_and(|it| it != NO_PASSWORD && !is_usable_hash(it))
+        {
+            return Err(invalid(
+                "`password_hash` is not a usable scrypt hash; copy it from an export, or omit it",
+            ));
+        }
+        // This also ensures that an administrator who can log in remains.
+        let loses_access = self.admin == Some(false) || self.disabled == Some(true);
+        if loses_access && self.name == import.caller.name.as_str() {
+            return Err(invalid(
+                "an import cannot demote or disable the user who runs it; run it as another \
+                 administrator",
+            ));
+        }
         if let Some(current) = current {
             return Ok(current.clone());
         }
@@ -60,8 +94,6 @@ impl Definition for exported::User {
             user.id.0[..SUBJECT_HASH_BYTES].copy_from_slice(&subject);
         } else {
             self.password_hash.as_deref().unwrap_or(NO_PASSWORD).clone_into(&mut user.password);
-            let length = user.password.len();
-            check_range("the length of `password_hash`", length, 1..=TEXT_CHARS_MAX as u64)?;
             user.password_version = 1;
         }
         let quotas = self.quota_change().apply_to(user.quotas);

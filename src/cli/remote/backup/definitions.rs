@@ -56,6 +56,10 @@ fn read_file(path: &Path) -> anyhow::Result<Catalog> {
     let mut document: Value = serde_json::from_str(&text).context("it is not valid JSON")?;
     let version = document.as_object_mut().and_then(|it| it.remove("version"));
     ensure!(
+        version.as_ref().and_then(Value::as_u64) <= Some(VERSION),
+        "it has a newer format than version {VERSION}; upgrade Tertulia"
+    );
+    ensure!(
         version.is_some_and(|it| it == VERSION),
         "it must be an object with \"version\": {VERSION}"
     );
@@ -112,6 +116,10 @@ fn format_change(change: &Value) -> String {
     format!("{action} {kind} {name}\n{fields}")
 }
 
+fn is_same_but_for_creator(current: &Value, wanted: &Value) -> bool {
+    wanted["creator"].is_null() && differences("", current, wanted).is_empty()
+}
+
 /// Describes the fields that an import would change, without revealing credentials or messages.
 fn differences(prefix: &str, current: &Value, wanted: &Value) -> Vec<String> {
     let mut lines = Vec::new();
@@ -121,6 +129,8 @@ fn differences(prefix: &str, current: &Value, wanted: &Value) -> Vec<String> {
             // An existing user keeps these.
             "password_hash" | "oidc_subject" => {}
             _ if before == value => {}
+            // A webhook that is otherwise unchanged keeps its creator.
+            "webhook" if is_same_but_for_creator(before, value) => {}
             "webhook" | "message" => lines.push(format!("{path}: replaced")),
             "settings" | "grants" | "tags" | "quotas" => {
                 lines.extend(differences(&format!("{path}."), before, value));
