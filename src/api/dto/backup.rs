@@ -1,15 +1,19 @@
 //! Types for backups and definitions.
 
+use super::messages::OutgoingMessage;
 use super::non_null;
 use super::objects::{Strict, objects};
 use super::scalars::scalar;
 use super::validate::{Bound, Constraint, Validate, Violations, bound};
+use crate::trace::is_traceparent;
+use poem::http::Uri;
 use poem_openapi::registry::{MetaSchema, MetaSchemaRef};
 use poem_openapi::types::{ParseError, ParseFromJSON, ParseResult, ToJSON, Type};
 use poem_openapi::{Enum, Object};
 use serde::{Deserialize, Deserializer, Serialize};
 use std::borrow::Cow;
 use tertulia_base::limits::KEY_CHARS_MAX;
+use tertulia_broker::backup::Content;
 pub use tertulia_broker::backup::{Definitions, Message, PAGE_MESSAGES_MAX};
 use tertulia_broker::messages::schedules::ParentName;
 
@@ -21,6 +25,41 @@ const INTEGER_MAX: i64 = (1 << 53) - 1;
 fn exported_schema() -> MetaSchema {
     let any = MetaSchemaRef::Inline(Box::new(MetaSchema::ANY));
     MetaSchema { additional_properties: Some(Box::new(any)), ..MetaSchema::new("object") }
+}
+
+/// Applies the rules of a send to everything but the body, which the broker checks.
+fn check_content(violations: &mut Violations, field: &str, content: &Content) {
+    let message = OutgoingMessage {
+        body: Some(String::new()),
+        body_base64: None,
+        content_type: content.content_type.clone(),
+        attributes: Some(content.attributes.clone()),
+        attribute_types: Some(content.attribute_types.clone()),
+        routing_key: content.routing_key.clone(),
+        group_id: content.group_id.clone(),
+        priority: Some(content.priority.into()),
+        aws_trace_header: content.aws_trace_header.clone(),
+        // The broker may have derived it, so the limits of a send do not apply.
+        dedup_id: None,
+        delay_seconds: None,
+        deliver_at: None,
+        ttl_seconds: None,
+        traceparent: None,
+    };
+    violations.check_nested(field, Some(&message));
+    if !content.traceparent.as_deref().is_none_or(is_traceparent) {
+        violations.add(&format!("{field}.traceparent"), "is malformed; remove it", "pattern");
+    }
+}
+
+/// Checks only the form of a URL. Which hosts are allowed may differ from the exporting cluster.
+fn is_webhook_url(text: &str) -> bool {
+    let Ok(url) = text.parse::<Uri>() else { return false };
+    let Some(authority) = url.authority() else { return false };
+    let has_valid_port = authority.as_str() == authority.host() || url.port_u16() > Some(0);
+    url.scheme_str() == Some("https")
+        && has_valid_port
+        && !(authority.host().is_empty() || authority.as_str().contains('@') || text.contains('#'))
 }
 
 #[derive(Serialize)]
@@ -81,7 +120,25 @@ pub struct DefinitionsImportRequest {
 }
 
 impl Validate for DefinitionsImportRequest {
-    fn validate(&self, _: &mut Violations) {}
+    fn validate(&self, violations: &mut Violations) {
+        let Definitions { queues, subscriptions, schedules, .. } = &self.definitions.0;
+        // A name identifies a definition better than its index, which depends on the batch.
+        let path = |list: &str, name: &str, field: &str| {
+            let name: String = name.chars().take(KEY_CHARS_MAX).collect();
+            format!("definitions.{list}[{name:?}].{field}")
+        };
+        let queues = queues.iter().map(|it| ("queues", &it.name, &it.webhook));
+        let subscriptions = subscriptions.iter().map(|it| ("subscriptions", &it.name, &it.webhook));
+        for (list, name, webhook) in queues.chain(subscriptions) {
+            if webhook.as_ref().is_some_and(|it| !is_webhook_url(&it.url)) {
+                let message = "must be an https:// URL without credentials or a fragment";
+                violations.add(&path(list, name, "webhook.url"), message, "pattern");
+            }
+        }
+        for it in schedules {
+            check_content(violations, &path("schedules", &it.name, "message"), &it.message);
+        }
+    }
 }
 
 /// Whether a name refers to a queue or to a topic.
@@ -137,6 +194,10 @@ impl Validate for MessagesExportRequest {
 pub struct MessagesExport {
     /// The messages, oldest first. A page may be empty even if it is not the last.
     pub messages: Vec<ExportedMessage>,
+    /// The user who owns the queue or topic. It changes if another user recreates the name. Omitted
+    /// if the user was deleted.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub owner: Option<String>,
     /// Pass this value as `cursor` to get the next page. Omitted on the last page.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub next_cursor: Option<String>,
@@ -172,5 +233,8 @@ impl Validate for MessagesImportRequest {
         violations.check_text::<Self>("restore_id", Some(&self.restore_id));
         violations.check_number::<Self>("first_index", Some(self.first_index));
         violations.check_count::<Self>("messages", self.messages.len());
+        for (index, ExportedMessage(message)) in self.messages.iter().enumerate() {
+            check_content(violations, &format!("messages[{index}].content"), &message.content);
+        }
     }
 }

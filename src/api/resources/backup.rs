@@ -56,7 +56,7 @@ impl BackupRoutes {
         let future = backups.export_messages(&auth.caller, name, since_ms, cursor.as_deref());
         let page = Box::pin(future).await?;
         let messages = page.messages.into_iter().map(ExportedMessage).collect();
-        let export = MessagesExport { messages, next_cursor: page.next };
+        let export = MessagesExport { messages, owner: page.owner, next_cursor: page.next };
         Ok(JsonResponse::with_messages(export, page.bytes, Some(page.memory)))
     }
 

@@ -40,6 +40,8 @@ pub struct MessagePage {
     /// A page may be empty even if it is not the last.
     pub messages: Vec<Message>,
     pub next: Option<String>,
+    /// The name of the user who owns the queue or topic, unless that user was deleted.
+    pub owner: Option<String>,
     /// The total size of the messages.
     pub bytes: usize,
     /// The memory reservation for the messages. Hold it until they are encoded.
@@ -112,7 +114,10 @@ impl Backups {
             let cursor = postcard::to_stdvec(&(Some(next), until_ms));
             paginator.encode_cursor(&self.keys, &cursor.expect("a position is always serializable"))
         });
-        Ok(MessagePage { messages, next, bytes, memory })
+        let record = &target.record;
+        let owner = record.queue().map(|it| it.owner).or(record.topic().map(|it| it.owner));
+        let owner = owner.and_then(|id| self.access.user_name(id));
+        Ok(MessagePage { messages, next, owner, bytes, memory })
     }
 
     /// Stores exported messages, regardless of quotas and of `max_message_bytes`. The message at
