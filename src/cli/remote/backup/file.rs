@@ -11,11 +11,12 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::fmt;
 use std::fs::File;
+use std::io::Read as _;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use tertulia_api::dto::backup::{ExportedMessage, StreamKind};
 use tertulia_base::rng::{Rng, SystemRng};
-use tertulia_security::backup::{COST_LOG2, Reader, Writer};
+use tertulia_security::backup::{COST_LOG2, ReadError, Reader, Writer};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
@@ -93,6 +94,23 @@ impl Drop for Temporary {
     }
 }
 
+/// Returns the file that a new backup may create or replace, after following symbolic links.
+fn resolve_destination(path: &Path) -> anyhow::Result<PathBuf> {
+    const NOT_A_FILE: &str = "it is not a regular file; choose another name";
+    ensure!(path.as_os_str() != "-", "a backup cannot go to standard output; name a regular file");
+    if path.symlink_metadata().is_err() {
+        return Ok(path.to_owned());
+    }
+    let metadata = path.metadata().ok().filter(|it| it.is_file()).context(NOT_A_FILE)?;
+    // This is less than a header, so the reader checks only the file type.
+    let start = File::open(path)?.take(32);
+    ensure!(
+        metadata.len() == 0 || matches!(Reader::new(start, ""), Err(ReadError::Truncated)),
+        "it exists and is not a Tertulia backup; choose another name, or delete it first"
+    );
+    Ok(path.canonicalize()?)
+}
+
 /// A backup that is being written. It gets its name only when it is complete.
 pub(super) struct NewBackup {
     writer: Writer<File>,
@@ -110,17 +128,16 @@ impl NewBackup {
         passphrase: &str,
         started_at_ms: u64,
     ) -> anyhow::Result<Self> {
-        let is_replaceable = std::fs::metadata(path).ok().is_none_or(|it| it.is_file());
-        ensure!(is_replaceable, "{} is not a regular file; choose another name", path.display());
+        let context = || format!("cannot write {}", path.display());
+        let path = resolve_destination(path).with_context(context)?;
         let id = format!("{:016x}", (&SystemRng as &dyn Rng).u64());
         let temporary = path.with_added_extension(format!("{id}.partial"));
-        let context = || format!("cannot write {}", path.display());
         let file = File::options().write(true).create_new(true).mode(0o600).open(&temporary);
         let (file, temporary) = (file.with_context(context)?, Temporary(temporary));
         let writer = Writer::new(file, passphrase, COST_LOG2, &SystemRng).with_context(context)?;
         let written_by = env!("CARGO_PKG_VERSION").to_owned();
         let manifest = Manifest { format: FORMAT, id, started_at_ms, written_by };
-        let (path, progress) = (path.to_owned(), progress_bar(None));
+        let progress = progress_bar(None);
         let mut backup =
             Self { writer, temporary, path, manifest, messages: 0, bytes: 0, progress };
         backup.write(&Chunk::Manifest(backup.manifest.clone())).map(|()| backup)
