@@ -6,17 +6,57 @@
 use super::super::broker::RemoteBroker;
 use super::catalog::{Catalog, Kind};
 use super::file::{Backup, Chunk, verify};
-use super::{CONCURRENCY, post_json};
+use super::{CONCURRENCY, post, post_json};
 use crate::cli::exit::CliError;
 use crate::cli::process::print_stderr;
 use anyhow::anyhow;
+use bytes::Bytes;
 use futures_util::future::try_join_all;
 use hyper::Method;
 use serde_json::{Value, json};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::fmt;
 use std::path::Path;
+use std::time::Duration;
 use tertulia_api::dto::backup::{ExportedMessage, MessagesImportRequest, StreamKind};
+use tertulia_client::Call;
+
+const MARKER_PREFIX: &str = "tertulia-restore-";
+
+/// A request with messages of this queue or topic exceeded the node's limit, so a retry cannot help.
+#[derive(Debug)]
+struct TooLarge(String);
+
+impl fmt::Display for TooLarge {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "the messages of {} exceed the node's `http.max_body_bytes`; raise that setting, restart \
+             the node and repeat the restore",
+            self.0
+        )
+    }
+}
+
+/// Returns the queues that mark incomplete restores. Any user can create a queue with such a name,
+/// so only those of administrators count.
+pub(super) fn markers(catalog: &Catalog) -> impl Iterator<Item = &str> {
+    let is_marker = |(name, queue): &(&str, &Value)| {
+        let owner = queue["owner"].as_str().and_then(|it| catalog.get(Kind::User, it));
+        name.starts_with(MARKER_PREFIX) && owner.is_some_and(|it| it["admin"] == true)
+    };
+    catalog.of(Kind::Queue).filter(is_marker).map(|(name, _)| name)
+}
+
+async fn delete_marker(broker: &mut RemoteBroker, marker: &str) -> Result<(), CliError> {
+    let path = format!("/v1/queues/{marker}");
+    match broker.call(&Call::new(Method::DELETE, &path, Bytes::new()), true, Duration::ZERO).await {
+        // A concurrent restore of the same backup may have finished first.
+        Err(error) if error.code() != "queue-not-found" => Err(broker.explain(error).await),
+        _ => Ok(()),
+    }
+}
 
 /// Restores a backup. Returns the report as JSON and as text.
 pub(super) async fn restore(
@@ -24,15 +64,18 @@ pub(super) async fn restore(
     path: &Path,
     passphrase: &str,
 ) -> Result<(Value, String), CliError> {
+    if path.as_os_str() == "-" || path.metadata().is_ok_and(|it| !it.is_file()) {
+        let reason = "a restore reads the backup twice, so it needs a regular file; save it to one";
+        return Err(anyhow!("cannot read {}: {reason}", path.display()).into());
+    }
     // Fail for a missing role before the file is read, which can take minutes.
     let request = json!({ "definitions": {}, "dry_run": true });
     post_json(broker, "/v1/definitions/imports", &request).await?;
     let summary = verify(path, passphrase)?;
     let (existing, _) = Catalog::fetch(broker, true).await?;
-    let marker = format!("tertulia-restore-{}", summary.manifest.id);
+    let marker = format!("{MARKER_PREFIX}{}", summary.manifest.id);
     let mut streams = existing.of(Kind::Queue).chain(existing.of(Kind::Topic));
-    if let Some((name, _)) = streams.next().filter(|_| existing.get(Kind::Queue, &marker).is_none())
-    {
+    if let Some((name, _)) = streams.next().filter(|_| markers(&existing).all(|it| it != marker)) {
         return Err(anyhow!(
             "the cluster already has queues or topics, such as {name}; nothing was changed\n  \
              restore into a new cluster, or delete them first"
@@ -54,10 +97,13 @@ pub(super) async fn restore(
         while_loading(&catalog).import(broker).await?;
         load_messages(broker, backup, &catalog).await?;
         catalog.import(broker).await?;
-        broker.call_json(Method::DELETE, &format!("/v1/queues/{marker}"), None, true).await
+        delete_marker(broker, &marker).await
     };
     if let Err(CliError { code, error }) = result.await {
-        let context = "the restore is incomplete; run the same command again to complete it";
+        let context = match error.is::<TooLarge>() {
+            true => "the restore is incomplete",
+            false => "the restore is incomplete; run the same command again to complete it",
+        };
         return Err(CliError::new(code, error.context(context)));
     }
     let mut text = format!("restored {summary}\n");
@@ -165,7 +211,17 @@ async fn load_messages(
     let workers = (0..CONCURRENCY).map(|_| async move {
         let mut broker = broker.fork();
         while let Some(request) = next()? {
-            post_json(&mut broker, "/v1/backup/imports", &request).await?;
+            let Err(error) = post(&mut broker, "/v1/backup/imports", &request).await else {
+                continue;
+            };
+            if error.code() == "too-large" {
+                return Err(anyhow::Error::msg(TooLarge(request.name)).into());
+            }
+            let CliError { code, error } = broker.explain(error).await;
+            return Err(CliError::new(
+                code,
+                error.context(format!("cannot load {}", request.name)),
+            ));
         }
         Ok::<_, CliError>(())
     });
