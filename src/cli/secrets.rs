@@ -52,8 +52,17 @@ pub(super) fn prompt_new_password(prompt: &str, flag: &str) -> anyhow::Result<Ze
 /// Prompts for a password on the terminal, with echo turned off. `flag` is the alternative that
 /// reads it from a file.
 pub(super) fn prompt_password(prompt: &str, flag: &str) -> anyhow::Result<Zeroizing<String>> {
+    prompt_secret("password", prompt, flag)
+}
+
+/// Like [`prompt_password`]. Errors call the secret `noun`.
+pub(super) fn prompt_secret(
+    noun: &str,
+    prompt: &str,
+    flag: &str,
+) -> anyhow::Result<Zeroizing<String>> {
     let Ok(terminal) = File::options().read(true).write(true).open("/dev/tty") else {
-        bail!("cannot prompt for a password without a terminal; pass `{flag} FILE`");
+        bail!("cannot prompt for a {noun} without a terminal; pass `{flag} FILE`");
     };
     // Turn echo off before the prompt appears, or a script that responds immediately would expose
     // the password. This rules out the `rpassword` crate (8.0), which prompts first. If the user
@@ -68,7 +77,7 @@ pub(super) fn prompt_password(prompt: &str, flag: &str) -> anyhow::Result<Zeroiz
     let read = written.and_then(|()| BufReader::new(&terminal).read_line(&mut text));
     tcsetattr(&terminal, OptionalActions::Now, &original)?;
     if read? == 0 {
-        bail!("no password was entered");
+        bail!("no {noun} was entered");
     }
     Ok(trim_newline(&text))
 }

@@ -12,8 +12,8 @@ use super::access::{AccessFlags, Output};
 use super::broker::{RemoteBroker, RequestError};
 use crate::cli::env::PASSPHRASE_VARIABLE;
 use crate::cli::exit::CliError;
-use crate::cli::process::print;
-use crate::cli::secrets::{prompt_password, secret_from_file_or_env};
+use crate::cli::process::{print, print_stderr};
+use crate::cli::secrets::{prompt_secret, secret_from_file_or_env};
 use anyhow::{Context as _, ensure};
 use bytes::Bytes;
 use clap::{Args, Subcommand};
@@ -54,7 +54,7 @@ pub(super) struct BackupFlags {
 
 impl BackupFlags {
     fn passphrase(&self, is_new: bool) -> anyhow::Result<Zeroizing<String>> {
-        let prompt = |text| prompt_password(text, "--passphrase-file");
+        let prompt = |text| prompt_secret("passphrase", text, "--passphrase-file");
         let given = secret_from_file_or_env(self.passphrase_file.as_deref(), PASSPHRASE_VARIABLE)?;
         let needs_confirmation = is_new && given.is_none();
         let passphrase = given.map_or_else(|| prompt("Passphrase: "), Ok)?;
@@ -76,9 +76,14 @@ impl BackupCommand {
         let (report, text) = match self {
             Self::Create(flags) => {
                 let mut broker = broker()?;
-                let summary =
+                let (summary, warnings) =
                     create::create(&mut broker, &flags.file, &flags.passphrase(true)?).await?;
-                (summary.to_json(), format!("wrote {}: {summary}\n", flags.file.display()))
+                for warning in &warnings {
+                    print_stderr(&format!("warning: {warning}"));
+                }
+                let mut report = summary.to_json();
+                report["warnings"] = warnings.into_iter().collect();
+                (report, format!("wrote {}: {summary}\n", flags.file.display()))
             }
             Self::Verify(flags) => {
                 let summary = file::verify(&flags.file, &flags.passphrase(false)?)?;
