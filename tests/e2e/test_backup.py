@@ -12,6 +12,7 @@ import os
 import stat
 import subprocess
 import threading
+import types
 from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime, timedelta
 
@@ -54,7 +55,7 @@ class Interceptor(http.server.ThreadingHTTPServer):
                         self.end_headers()
                         self.wfile.write(response.body)
 
-            do_DELETE = do_POST
+            do_DELETE = do_GET = do_POST
 
             def log_message(self, *_):
                 pass
@@ -69,7 +70,8 @@ class Interceptor(http.server.ThreadingHTTPServer):
 def command(node, *args, url=None, token=None, passphrase=PASSPHRASE):
     env = {"TERTULIA_TOKEN": token or next(iter(node.tokens.values())), "TERTULIA_PASSPHRASE": passphrase,
            "TERTULIA_ENDPOINT": url or node.url, "TERTULIA_CA": str(node.ca_file), "HOME": str(node.sandbox.directory)}
-    return subprocess.Popen([node.binary, *args], env=env, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
+    return subprocess.Popen([os.path.abspath(node.binary), *args], env=env, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
+                            cwd=node.sandbox.directory, start_new_session=True)
 
 
 def run(node, *args, code=0, **options):
@@ -347,7 +349,13 @@ def test_interrupted_restore_can_be_repeated(sandbox, saved):
     is_killed.set()
     assert api(node)("GET", "queues/orders")["config"]["paused"]
     node.kill()
-    output = run(node.start(), "backup", "restore", saved.file)
+    assert "a restore into this cluster is incomplete" in run(node.start(), "backup", "create", "half.backup", code=1)
+
+    def delete_marker_twice(path, body, forward):
+        if path.startswith("/v1/queues/tertulia-restore-"):
+            forward()
+        return forward()
+    output = run(node, "backup", "restore", saved.file, url=Interceptor(node, delete_marker_twice).url)
     assert "user alice already exists" in output and "user bob" not in output
     check_messages(api(node), saved)
     assert "already has queues or topics" in run(node, "backup", "restore", saved.file, code=1)
@@ -364,24 +372,127 @@ def test_unusable_file_changes_nothing(sandbox, saved):
     for content, error in [(data[:-21], "truncated"), (flipped, "damaged"), (b"{}", "not a Tertulia backup")]:
         file.write_bytes(content)
         assert error in run(node, "backup", "restore", file, code=1)
+    os.mkfifo(sandbox.directory / "pipe")
+    assert "needs a regular file" in run(node, "backup", "restore", "pipe", code=1)
+    assert "for a passphrase" in run(node, "backup", "restore", saved.file, passphrase="", code=1)
     assert run(node, "definitions", "export") == before
 
 
-def test_failed_backup_leaves_the_previous_file(node, client, tmp_path):
-    call, file = api(node), tmp_path / "backup"
+def test_restore_names_the_body_limit(sandbox, saved):
+    node = sandbox.node(HTTP__MAX_BODY_BYTES=512 << 10).start()
+    node.register("root")
+    output = run(node, "backup", "restore", saved.file, code=1)
+    assert "orders exceed the node's `http.max_body_bytes`" in output and "same command" not in output
+
+
+def test_backup_replaces_only_backups(node, client, tmp_path):
+    call, file, link = api(node), tmp_path / "backup", tmp_path / "link"
     file.write_text("previous")
-    for name in ("a", "b"):
-        call("PUT", f"queues/{name}", {})
+    link.symlink_to(file)
+    (tmp_path / "null").symlink_to("/dev/null")
+    for path, error in [(file, "not a Tertulia backup"), (tmp_path / "null", "not a regular file"), ("-", "standard output")]:
+        assert error in run(node, "backup", "create", path, code=1)
+    assert file.read_text() == "previous"
+    file.write_text("")
+    run(node, "backup", "create", link)
+    previous = file.read_bytes()
+    call("PUT", "queues/q", {})
 
     def hook(path, body, forward):
-        if body.get("name") == "b":
-            call("PATCH", "queues/b", {"dead_letter_queue": "a"})
-        return forward()
-    assert "run the command again" in run(node, "backup", "create", file, url=Interceptor(node, hook).url, code=1)
+        return types.SimpleNamespace(status=400, body=b"") if body.get("name") == "q" else forward()
+    assert "cannot read q" in run(node, "backup", "create", link, url=Interceptor(node, hook).url, code=1)
     scoped = call("POST", "api-keys", {"name": "scoped", "scopes": ["manage", "browse", "receive"]})["secret"]
     assert "forbidden" in run(node, "backup", "create", file, token=scoped, code=1)
     assert "too short" in run(node, "backup", "create", file, passphrase="short", code=1)
-    assert [it.read_text() for it in tmp_path.iterdir()] == ["previous"]
+    assert link.is_symlink() and file.read_bytes() == previous != b"" and list(tmp_path.glob("*.partial")) == []
+
+
+def test_users_cannot_prevent_a_backup(sandbox, node, client, tmp_path):
+    node.register("bob")
+    alice, bob, file = api(node), api(node, "bob"), tmp_path / "backup"
+    for name in ("dead", "work", "taken", "tertulia-restore-0123456789abcdef"):
+        bob("PUT", f"queues/{name}", {})
+    bob("PUT", "queues/old", {"dead_letter_queue": "dead"})
+    # This makes the backup read `work` after `other`, which it later gets as its dead-letter queue.
+    bob("PUT", "queues/other", {"dead_letter_queue": "dead"})
+    bob("PATCH", "queues/old", {"dead_letter_queue": "work"})
+    send(bob, "queues/other", numbered("early", 1))
+    fail(bob, "queues/other", 1, outcome="poison")
+    wait_for_value("the dead letter", lambda: bodies(bob, "queues/other"), [])
+    send(bob, "queues/other", numbered("plain", 1))
+    send(bob, "queues/work", numbered("late", 1))
+    reads = collections.Counter()
+
+    def hook(path, body, forward):
+        name = body.get("name")
+        reads[name] += 1
+        if (name, reads[name]) == ("work", 1):
+            bob("PATCH", "queues/work", {"dead_letter_queue": "other"})
+            fail(bob, "queues/work", 1, outcome="poison")
+            wait_for_value("the dead letter", lambda: bodies(bob, "queues/work"), [])
+        elif (name, reads[name]) == ("taken", 1):
+            bob("DELETE", "queues/taken")
+            alice("PUT", "queues/taken", {})
+            send(alice, "queues/taken", numbered("private", 1))
+        elif (name, reads[name]) == ("old", 3):
+            bob("PATCH", "queues/old", {"dead_letter_queue": "dead"})
+        elif path == "/v1/cluster":
+            return types.SimpleNamespace(status=200, body=forward().body.replace(b'"corrupt":false', b'"corrupt":true'))
+        return forward()
+    output = run(node, "backup", "create", file, "--output", "json", url=Interceptor(node, hook).url)
+    corrupt, rerouted, replaced = json.loads(output.splitlines()[-1])["warnings"]
+    assert "reports corrupt data" in corrupt and f"warning: {corrupt}" in output
+    assert rerouted.startswith("queue old of bob got another dead-letter queue")
+    assert replaced.startswith("queue taken of bob was replaced")
+
+    target = sandbox.node().start()
+    target.register("alice")
+    run(target, "backup", "restore", file)
+    restored = [bodies(api(target), f"queues/{name}") for name in ("dead", "other", "taken")]
+    assert restored == [["early0"], ["late0", "plain0"], []]
+
+
+def test_import_rejects_what_the_api_rejects(node, client, tmp_path):
+    call, file = api(node), tmp_path / "definitions.json"
+    call("PUT", "queues/q", {})
+    webhook = {"url": "https://example.invalid/", "secret": "whsec_" + "A" * 32}
+
+    def import_(definitions, *flags, code=0):
+        file.write_text(json.dumps({"version": 1} | definitions))
+        return run(node, "definitions", "import", file, *flags, code=code)
+
+    def queue(**fields):
+        return {"queues": [{"name": "q"} | fields]}
+
+    def schedule(message, **fields):
+        return {"schedules": [{"queue": "q", "name": "s", "cron": "0 0 29 2 *", "message": {"body": "x"} | message} | fields]}
+    for definitions, error in [
+        (queue(webhook=webhook | {"url": "nonsense"}), "webhook.url"),
+        (queue(tags={"": ""}), "tags: "),
+        (queue(grants={"alice": ["sned"]}), "grants.alice: "),
+        (queue(settings={"lease_second": 1}), "is unknown"),
+        (queue(settings={"lease_seconds": "1"}), "has an invalid value"),
+        (schedule({"attributes": {str(number): "" for number in range(200)}}), "message.attributes"),
+        (schedule({"content_type": "a\r\nb: c"}), "message.content_type"),
+        (schedule({"dedup_id": "d"}), "message.dedup_id"),
+        (schedule({}, topic="t"), "not both"),
+        ({"users": [{"name": "carol", "password_hash": "plain"}]}, "not a usable scrypt hash"),
+        ({"users": [{"name": "carol", "password_hash": f"$scrypt$ln=40,r=8,p=3${'A' * 22}${'A' * 43}"}]}, "not a usable scrypt hash"),
+        ({"users": [{"name": "alice", "admin": False}]}, "cannot demote or disable"),
+        ({"users": [{"name": "alice", "disabled": True}, {"name": "carol", "admin": True}]}, "cannot demote or disable"),
+        ({"version": 2}, "upgrade"),
+    ]:
+        assert error in import_(definitions, "--dry-run", code=1)
+    message = {"order": [1, 0], "sender": "alice", "sent_at_ms": 1, "content": {"body": "x", "content_type": "a\r\nb: c"}}
+    request = {"kind": "queue", "name": "q", "restore_id": "r", "first_index": 0, "messages": [message]}
+    response = node.client("alice").request("POST", "/v1/backup/imports", request)
+    assert response.status == 422 and "messages[0].content.content_type" in response.text
+
+    valid = queue(webhook=webhook) | schedule({"group_id": "g"})
+    import_(valid)
+    assert import_(valid).startswith("0 changed")
+    exported = json.loads(run(node, "definitions", "export", "--with-credentials"))["queues"][0]["webhook"]
+    assert exported == webhook | {"max_in_flight": 10, "timeout_seconds": 30, "creator": "alice"}
 
 
 def test_definitions_are_validated_compared_and_merged(node, client, saved, tmp_path):
