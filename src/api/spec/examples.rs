@@ -186,9 +186,9 @@ const GRANT: &str = r#"{"username": "*", "permissions": ["send", "receive"], "gr
     "granted_at": "2026-01-02T03:04:05.678Z"}"#;
 
 const CLUSTER: &str = r#"{"cluster_id": "9c1f5a0b7e3d2846", "node": "5f0c1d2e3a4b5c6d",
-    "version": "0.1.0", "layout_version": 1, "healthy": true, "problems": [],
+    "version": "0.2.0", "layout_version": 1, "healthy": true, "problems": [],
     "members": [{"node": "5f0c1d2e3a4b5c6d", "address": "broker1.example.com:7420",
-    "zone": "zone-a", "state": "alive", "role": "member", "version": "0.1.0", "replica_count": 2,
+    "zone": "zone-a", "state": "alive", "role": "member", "version": "0.2.0", "replica_count": 2,
     "under_replicated": 0, "under_replicated_seconds": 0, "disk": "ok", "replicas_pending": 0,
     "disk_io": "ok", "unreachable_nodes": [],
     "clock_offset_seconds": 0, "corrupt": false, "scrub_remaining": 0,
