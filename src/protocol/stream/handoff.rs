@@ -11,8 +11,8 @@ use crate::crdt::dot::Dot;
 use crate::lease::{Attempt, LeaseState, merge_attempts};
 use crate::op::Change;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
-use tertulia_base::ids::SubscriptionId;
+use std::collections::{BTreeMap, BTreeSet};
+use tertulia_base::ids::{RequesterId, SubscriptionId};
 use tertulia_base::rules::{Rule, rule_on};
 
 /// The complete state that a new replica needs for a stream without pending messages. Encoded with
@@ -128,6 +128,7 @@ impl Stream {
         let Some(reader) = self.readers.get_mut(&id) else { return changes };
         reader.raise_floor(snapshot.max_counter, &mut changes);
         reader.forget_moves_up_to(snapshot.max_move_counter, &mut changes);
+        let mut changed = BTreeSet::new();
         for remote in &snapshot.attempts {
             let remote = Attempt {
                 position: self.local_position(remote.position),
@@ -139,21 +140,26 @@ impl Stream {
                 let entry = reader.attempts.get(&remote.position.1);
                 let local = entry.map(|entry| entry.attempt);
                 let displaced = entry.and_then(|entry| entry.displaced.as_deref().copied());
-                self.merge_lease(id, remote, now_ms, &mut changes);
+                self.merge_lease(id, remote, now_ms, &mut changed, &mut changes);
                 for source in local.iter().chain([&remote]) {
-                    self.merge_counts(id, source, now_ms, &mut changes);
+                    self.merge_counts(id, source, now_ms, &mut changed);
                 }
-                self.merge_fence(id, &remote, [local, displaced], now_ms, &mut changes);
+                self.merge_fence(id, &remote, [local, displaced], now_ms, &mut changed);
             }
+        }
+        if let Some(reader) = self.readers.get(&id) {
+            reader.rewrite_attempts(&changed, &mut changes);
         }
         changes
     }
 
+    /// Merges one lease state. A message whose state is updated in place is added to `changed`.
     fn merge_lease(
         &mut self,
         id: SubscriptionId,
         remote: Attempt,
         now_ms: u64,
+        changed: &mut BTreeSet<Dot>,
         changes: &mut Vec<Change>,
     ) {
         let dot = remote.position.1;
@@ -179,7 +185,8 @@ impl Stream {
             if is_stale {
                 self.put_attempt(id, current, now_ms, changes);
             }
-            self.merge_competing_lease(id, other, merge(Some(current), other), now_ms, changes);
+            self.merge_competing_lease(id, other, merge(Some(current), other), now_ms);
+            changed.insert(dot);
             return;
         }
         let Some(next) = merge(local, remote) else { return };
@@ -191,7 +198,7 @@ impl Stream {
         }
         // An active lease that competed with the replaced state still counts.
         if let Some(active) = displaced.filter(|it| it.is_leased(now_ms)) {
-            self.merge_lease(id, active, now_ms, changes);
+            self.merge_lease(id, active, now_ms, changed, changes);
         }
     }
 
@@ -204,7 +211,6 @@ impl Stream {
         remote: Attempt,
         next: Option<Attempt>,
         now_ms: u64,
-        changes: &mut Vec<Change>,
     ) {
         let (position, dot) = (remote.position, remote.position.1);
         let Some(reader) = self.readers.get_mut(&id) else { return };
@@ -218,7 +224,6 @@ impl Stream {
         if entry.displaced.as_ref().is_none_or(|previous| expiry(previous) < expiry(&remote)) {
             entry.displaced = Some(Box::new(remote));
         }
-        reader.rewrite_attempt(id, dot, changes);
         self.reindex(id, position, now_ms);
     }
 
@@ -229,7 +234,7 @@ impl Stream {
         id: SubscriptionId,
         source: &Attempt,
         now_ms: u64,
-        changes: &mut Vec<Change>,
+        changed: &mut BTreeSet<Dot>,
     ) {
         let dot = source.position.1;
         let Some(current) = self.attempt(id, dot).copied() else { return };
@@ -237,7 +242,7 @@ impl Stream {
         let Some(reader) = self.readers.get_mut(&id).filter(|_| next != current) else { return };
         reader.unindex(next.position);
         reader.attempts.entry(dot).and_modify(|entry| entry.attempt = next);
-        reader.rewrite_attempt(id, dot, changes);
+        changed.insert(dot);
         self.reindex(id, next.position, now_ms);
     }
 
@@ -250,7 +255,7 @@ impl Stream {
         remote: &Attempt,
         replaced: [Option<Attempt>; 2],
         now_ms: u64,
-        changes: &mut Vec<Change>,
+        changed: &mut BTreeSet<Dot>,
     ) {
         let dot = remote.position.1;
         let Some(reader) = self.readers.get_mut(&id) else { return };
@@ -268,7 +273,7 @@ impl Stream {
             && rule_on(Rule::HandoffPreservesFences)
         {
             entry.displaced = Some(Box::new(Attempt { counter, ..restored.without_holder() }));
-            reader.rewrite_attempt(id, dot, changes);
+            changed.insert(dot);
         }
     }
 
@@ -305,16 +310,27 @@ impl Stream {
 }
 
 impl Reader {
-    /// Writes the rows that hold a message's lease state after it was changed in place.
-    fn rewrite_attempt(&self, id: SubscriptionId, dot: Dot, changes: &mut Vec<Change>) {
-        let Some(entry) = self.attempts.get(&dot) else { return };
-        if let Some(requester) = entry.grant
-            && let Some(row) = self.grant_row(requester, self.granted_attempts(requester))
-        {
-            changes.push(Change::PutGrant(id, requester, row));
+    /// Writes the rows that hold the lease states of messages that were updated in place. Finding
+    /// the messages of a grant takes a scan of all leases, so all grants share one scan.
+    fn rewrite_attempts(&self, dots: &BTreeSet<Dot>, changes: &mut Vec<Change>) {
+        let mut grants = BTreeMap::<RequesterId, Vec<Attempt>>::new();
+        for (dot, entry) in dots.iter().filter_map(|dot| self.attempts.get_key_value(dot)) {
+            grants.extend(entry.grant.map(|requester| (requester, Vec::new())));
+            if entry.has_row {
+                changes.push(Change::PutAttempt(self.id, *dot, entry.attempt));
+            }
         }
-        if entry.has_row {
-            changes.push(Change::PutAttempt(id, dot, entry.attempt));
+        if grants.is_empty() {
+            return;
+        }
+        for entry in self.attempts.values() {
+            if let Some(attempts) = entry.grant.and_then(|requester| grants.get_mut(&requester)) {
+                attempts.push(entry.attempt);
+            }
+        }
+        for (requester, attempts) in grants {
+            let row = self.grant_row(requester, attempts);
+            changes.extend(row.map(|row| Change::PutGrant(self.id, requester, row)));
         }
     }
 }
@@ -340,7 +356,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
     use tertulia_base::hlc::Hlc;
-    use tertulia_base::ids::{Incarnation, NodeId, RequesterId};
+    use tertulia_base::ids::{Incarnation, NodeId};
 
     fn attempt(requester: u8, counter: u64, state: LeaseState) -> Attempt {
         let dot = Dot::Sequenced { node: NodeId(1), incarnation: Incarnation(1), seq: 1 };
