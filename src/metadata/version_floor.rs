@@ -8,7 +8,7 @@ use tertulia_protocol::register::Floor;
 use tertulia_store::{Row, RowOp, Store, Table};
 
 /// Key of the floor's row in [`Table::Node`].
-pub(super) const KEY: &[u8] = b"names-floor";
+pub(super) const KEY: &[u8] = b"version-floor";
 /// Version of the row format.
 const FORMAT: u8 = 1;
 

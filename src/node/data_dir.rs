@@ -12,8 +12,6 @@ use zeroize::Zeroizing;
 
 /// The name of the store's subdirectory.
 pub const STORE_DIR: &str = "store";
-/// The store file of earlier versions, which is no longer supported.
-const OLD_STORE_FILE: &str = "tertulia.redb";
 /// The CA certificate that clients trust.
 pub const CA_FILE: &str = "ca.pem";
 /// The generated cluster secret, used if none is configured.
@@ -35,11 +33,6 @@ pub enum DataDirError {
     /// The directory contains unrelated files.
     #[error("{0} is not empty and contains no Tertulia data; empty it or choose another data_dir")]
     Foreign(PathBuf),
-    /// The store was created by an earlier version.
-    #[error(
-        "{0} uses an unsupported pre-release store format; empty the data directory or choose another data_dir"
-    )]
-    OldFormat(PathBuf),
     /// The cluster secret is missing or invalid.
     #[error("{path}: {reason}")]
     Secret { path: PathBuf, reason: String },
@@ -69,9 +62,6 @@ pub(super) fn inspect(dir: &Path) -> Result<bool, DataDirError> {
         Err(error) => Err(io_error(dir)(error)),
         Ok(entries) => {
             let names: Vec<_> = entries.flatten().map(|entry| entry.file_name()).collect();
-            if names.iter().any(|name| name == OLD_STORE_FILE) {
-                return Err(DataDirError::OldFormat(dir.join(OLD_STORE_FILE)));
-            }
             // Also accept a directory left by an interrupted start, or provisioned with a config
             // file or secret.
             let known_files =
@@ -265,8 +255,6 @@ mod tests {
         prepare(&missing).unwrap();
         fs::write(missing.join(STORE_DIR).join("index.js"), "mine").unwrap();
         assert!(matches!(prepare(&missing), Err(DataDirError::Foreign(_))));
-        fs::write(missing.join(OLD_STORE_FILE), "").unwrap();
-        assert!(matches!(prepare(&missing), Err(DataDirError::OldFormat(_))));
         assert_eq!(fs::read_to_string(missing.join("notes.txt")).unwrap(), "mine");
     }
 

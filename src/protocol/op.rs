@@ -19,7 +19,7 @@ mod actions;
 pub use actions::{ReleaseOutcome, SettleAction};
 
 /// The outcome of a write [R30].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum QuorumOutcome {
     /// The write is durable on a majority.
     Done,

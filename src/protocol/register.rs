@@ -43,7 +43,7 @@ pub struct Accepted {
     pub record: Arc<Record>,
 }
 
-/// One acceptor's state for one register. It is persisted, so fields may only be appended.
+/// One acceptor's state for one register. It is persisted, so its fields must not change.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Acceptor {
     /// The highest promised ballot. Lower ballots are rejected.

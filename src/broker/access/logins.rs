@@ -16,12 +16,11 @@ use tertulia_base::shares::network_of;
 use tertulia_metadata::Registers;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// The result of a password check, broadcast to the other nodes. Encoded with postcard.
+/// A broadcast to the other nodes. Encoded with postcard.
 #[derive(Serialize, Deserialize)]
-struct LoginAttempt {
-    name: String,
-    network: IpAddr,
-    is_success: bool,
+enum Notice {
+    /// The result of a password check.
+    LoginAttempt { name: String, network: IpAddr, is_success: bool },
 }
 
 /// Cluster-wide login counts, based on the attempts that this node has seen or been told about.
@@ -147,7 +146,8 @@ impl LoginLimiter {
         });
         let remote_counts = counts.clone();
         registers.listen(move |bytes| {
-            if let Ok(LoginAttempt { name, network, is_success }) = postcard::from_bytes(bytes)
+            if let Ok(Notice::LoginAttempt { name, network, is_success }) =
+                postcard::from_bytes(bytes)
                 && let Ok(name) = UserName::parse(&name)
             {
                 remote_counts.add(&name, network, is_success);
@@ -232,7 +232,7 @@ impl LoginLimiter {
     fn record(&self, name: &UserName, address: IpAddr, is_success: bool) {
         let network = network_of(address);
         if self.counts.add(name, network, is_success) {
-            let attempt = LoginAttempt { name: name.to_string(), network, is_success };
+            let attempt = Notice::LoginAttempt { name: name.to_string(), network, is_success };
             self.registers.notify(
                 postcard::to_stdvec(&attempt).expect("a login attempt is always serializable"),
             );

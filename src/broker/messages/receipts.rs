@@ -18,7 +18,7 @@ use tertulia_security::ReceiptCipher;
 /// The approximate size of a receipt before encryption.
 const ENCODED_BYTES_HINT: usize = 160;
 
-/// The plaintext of a receipt. Only append fields, because receipts must stay valid across
+/// The plaintext of a receipt. Its fields must not change, because receipts stay valid across
 /// upgrades.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Receipt {

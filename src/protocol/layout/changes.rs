@@ -17,8 +17,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use tertulia_base::ids::NodeId;
 use tertulia_base::names::Zone;
 
-/// The purpose of a change. It is persisted, so variants may only be appended.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+/// The purpose of a change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ChangeKind {
     /// A new node replaces a member.
     Replace,

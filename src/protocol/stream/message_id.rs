@@ -2,7 +2,7 @@
 
 use super::Position;
 use crate::crdt::dot::Dot;
-use crate::fixed::encode;
+use crate::fixed::{Decode as _, encode};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde::{Deserialize, Serialize};
@@ -74,9 +74,10 @@ impl MessageId {
     fn decode_unchecked(text: &str) -> Option<Self> {
         let bytes = URL_SAFE_NO_PAD.decode(text).ok()?;
         let (id_bytes, _) = bytes.split_last_chunk::<CHECKSUM_BYTES>()?;
-        let id = match postcard::take_from_bytes::<Dot>(id_bytes).ok()? {
-            (dot @ Dot::Keyed(_), _) => Self::Keyed(dot),
-            (dot, rest) => Self::At((postcard::from_bytes::<Hlc>(rest).ok()?, dot)),
+        let mut input = id_bytes;
+        let id = match Dot::read_from(&mut input)? {
+            dot @ Dot::Keyed(_) => Self::Keyed(dot),
+            dot => Self::At((Hlc::read_from(&mut input)?, dot)),
         };
         // Accept only the canonical encoding, without trailing bytes or overlong integers.
         (id.to_bytes() == id_bytes).then_some(id)
