@@ -69,6 +69,7 @@ codes! {
     MOVE_TASK_RUNNING = "move-task-running", 409, "A move task is already running";
     DELIVERS_TO_QUEUE = "delivers-to-queue", 409, "The subscription delivers to a queue";
     LAYOUT_CHANGE_IN_PROGRESS = "layout-change-in-progress", 409, "Another layout change is in progress";
+    UPGRADE_BLOCKED = "upgrade-blocked", 409, "A member is offline or runs an older version";
     WOULD_LOSE_DATA = "would-lose-data", 409, "The operation could permanently lose messages";
     PRECONDITION_FAILED = "precondition-failed", 412, "The resource has changed since it was read";
     TOO_LARGE = "too-large", 413, "The request or a message is too large";

@@ -284,6 +284,7 @@ fn error_code(error: &BrokerError) -> Code {
         BrokerError::MoveTaskNotFound => codes::MOVE_TASK_NOT_FOUND,
         BrokerError::MoveTaskRunning => codes::MOVE_TASK_RUNNING,
         BrokerError::LayoutChangeInProgress => codes::LAYOUT_CHANGE_IN_PROGRESS,
+        BrokerError::UpgradeBlocked { .. } => codes::UPGRADE_BLOCKED,
         BrokerError::WouldLoseData(_) => codes::WOULD_LOSE_DATA,
         BrokerError::PreconditionFailed => codes::PRECONDITION_FAILED,
         BrokerError::TooLarge { .. } => codes::TOO_LARGE,

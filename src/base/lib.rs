@@ -15,6 +15,7 @@ pub mod connections;
 pub mod container;
 pub mod encode;
 pub mod env;
+pub mod format;
 pub mod hlc;
 pub mod ids;
 pub mod invariant;

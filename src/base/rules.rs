@@ -287,6 +287,15 @@ rules! {
         /// A secret is safe to remove only once no undecided vote needs it.
         UndecidedVotesNeedTheirSecret = "R65",
     }
+    /// Rules for raising the format level. A simulated cluster runs with and without the rule.
+    UPGRADES: 3 = {
+        /// The level is raised only after every member has confirmed that it supports it.
+        UpgradeRequiresAllMembers = "F80",
+        /// A connection carries a new level before any frame that may need it.
+        LevelPrecedesFrames = "F81",
+        /// The store persists a new level before any commit that may need it.
+        LevelPrecedesCommits = "R66",
+    }
     /// Rules that the store enforces. Tests open a store with one of them disabled.
     STORAGE: 1 = {
         /// At startup the store reads from the disk, not from pages that a failed fsync left in the

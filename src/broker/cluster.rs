@@ -10,6 +10,7 @@ pub(super) mod replacement;
 mod rewrap;
 pub(super) mod rollback;
 pub mod rotation;
+pub mod upgrade;
 
 use super::access::Access;
 use super::{BrokerDeps, BrokerResult, Caller, Page};
@@ -18,6 +19,7 @@ use rotation::Rotation;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tertulia_base::env::{Clock, Rng};
+use tertulia_base::format::FormatLevel;
 use tertulia_base::ids::NodeId;
 use tertulia_base::names::Zone;
 use tertulia_base::tasks::{TaskRegistry, TaskState};
@@ -32,6 +34,7 @@ use tertulia_replication::quorum::coordinator::Coordinator;
 use tertulia_replication::repair::Repairer;
 use tertulia_security::Keys;
 use tokio::sync::watch;
+use upgrade::PendingUpgrade;
 
 /// This node's identity and its sources of cluster information.
 #[derive(Clone)]
@@ -58,6 +61,8 @@ pub struct ClusterState {
     /// The node that reported this state.
     pub node: NodeId,
     pub layout_version: u64,
+    pub format_level: FormatLevel,
+    pub pending_upgrade: Option<PendingUpgrade>,
     /// Human-readable descriptions of the current problems.
     pub problems: Vec<String>,
     /// The nodes, ordered by id.
@@ -78,6 +83,8 @@ pub struct NodeState {
     pub role: NodeRole,
     /// The node's software version. Empty if unknown.
     pub version: String,
+    /// The highest format level that the software supports, or `None` if unknown.
+    pub format_level_max: Option<FormatLevel>,
     /// The number of queues and topics that the node replicates.
     pub replica_count: u64,
     /// How far the node may be behind on those queues and topics.
@@ -251,10 +258,13 @@ impl ClusterControl {
         if !self.registers.knows_layout() {
             problems.push("this node cannot reach enough members; check the network and start any offline nodes".to_owned());
         }
+        let format_level = self.coordinator.replica().store().format().current();
         ClusterState {
             cluster_id: format!("{:016x}", deps.initial_layout.id().hash),
             node: deps.node,
             layout_version: active.layout.version,
+            format_level,
+            pending_upgrade: PendingUpgrade::find(format_level, &members),
             problems,
             members,
             rotation: Rotation::from_reports(&self.secret_reports()),
@@ -307,6 +317,10 @@ impl ClusterControl {
                 || if_local(env!("CARGO_PKG_VERSION")),
                 |member| member.version.clone(),
             ),
+            format_level_max: match is_local {
+                true => Some(self.coordinator.replica().store().format().report().max),
+                false => gossiped.and_then(|member| member.format_level_max),
+            },
             replica_count,
             lag,
             under_replicated: if is_rpc_up { lag.streams } else { replica_count },

@@ -3,6 +3,7 @@
 
 use super::access::quotas::Quota;
 use super::cluster::layout::AtRisk;
+use tertulia_base::format::FormatLevel;
 use tertulia_base::ids::NodeId;
 use tertulia_protocol::settings::{Difference, Violation};
 
@@ -149,6 +150,9 @@ pub enum BrokerError {
         "another layout change is in progress or has just completed; check GET /v1/cluster/layout and retry"
     )]
     LayoutChangeInProgress,
+    /// Some members have not confirmed that they support a higher format level than `level`.
+    #[error("the format level remains {level}: {}", blockers.join("; "))]
+    UpgradeBlocked { level: FormatLevel, blockers: Vec<String> },
     /// A majority of the replicas of some queues and topics are on unreachable nodes.
     #[error(
         "the latest messages of {0} may be lost because most of their replicas are on unreachable \

@@ -6,7 +6,7 @@ pub(super) const FAILURE: u8 = 1;
 pub(super) const USAGE: u8 = 2;
 /// The configuration is invalid.
 pub(super) const CONFIGURATION: u8 = 3;
-/// The data directory is in use, or was created with another secret.
+/// The data directory is in use, was created with another secret, or needs a newer binary.
 pub(super) const DATA_DIR: u8 = 4;
 /// There was no message to receive.
 pub(super) const NO_MESSAGES: u8 = 5;

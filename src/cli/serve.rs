@@ -21,7 +21,7 @@ use tertulia_node::member_file::MemberFile;
 use tertulia_node::telemetry::{self, LineFormat};
 use tertulia_node::{Node, NodeDeps, StartError, data_dir};
 use tertulia_security::{ClientCa, ClusterSecret, Keys};
-use tertulia_store::{DiskOpenError, FileDisk, Store, StoreSettings};
+use tertulia_store::{DiskOpenError, FileDisk, OpenError, Store, StoreSettings};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 use zeroize::Zeroizing;
@@ -158,12 +158,17 @@ pub(super) fn compact(flags: &ServeFlags) -> Result<(), CliError> {
     print(format!("{}: {before} bytes before, {} after\n", path.display(), bytes()?))
 }
 
-/// Opens the store's files with an exclusive lock.
+/// Opens the store's files with an exclusive lock, and checks their format level.
 pub(super) fn open_disk(settings: &Settings) -> Result<FileDisk, CliError> {
-    FileDisk::open(settings.data_dir.join(data_dir::STORE_DIR)).map_err(|error| {
+    let disk = FileDisk::open(settings.data_dir.join(data_dir::STORE_DIR)).map_err(|error| {
         let code = if matches!(error, DiskOpenError::Locked { .. }) { DATA_DIR } else { FAILURE };
         CliError::new(code, error)
-    })
+    })?;
+    match Store::check_format(&disk, &settings.store) {
+        // Opening the store reports a failing disk.
+        Ok(()) | Err(OpenError::Disk(_)) => Ok(disk),
+        Err(error) => Err(CliError::new(DATA_DIR, error)),
+    }
 }
 
 /// Runs `tertulia serve`.
@@ -322,6 +327,7 @@ async fn run(mut settings: Settings, until_stdin_closes: bool) -> Result<(), Cli
             tracing::error!(reason, "restarting to repair the corrupt store");
             return Err(restart::restart());
         }
+        error = node.wait_for_unsupported_level() => return Err(CliError::new(DATA_DIR, error)),
         () = background => None,
         () = restart::maintain_member_file(&settings.data_dir, &node) => None,
     };
@@ -391,6 +397,7 @@ fn exit_code(error: &StartError) -> u8 {
     match error {
         StartError::WrongSecret { .. }
         | StartError::MissingSecret { .. }
+        | StartError::UnsupportedLevel(_)
         | StartError::SeedsMissing
         | StartError::JoinMissing { .. }
         | StartError::OtherCluster { .. }

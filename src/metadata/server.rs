@@ -20,7 +20,7 @@ pub(super) fn handler(client: Arc<AcceptorClient>) -> Handler {
         Box::pin(async move {
             let response = match postcard::from_bytes::<Request>(&body) {
                 Ok(request) => client.handle(request).await,
-                // The request is from a newer protocol version.
+                // The request is malformed.
                 Err(_) => Response::Rejected,
             };
             postcard::to_stdvec(&response).ok().map(Bytes::from)

@@ -134,6 +134,7 @@ impl TestCluster {
             replaces: None,
             health: Health::default(),
             secrets: Default::default(),
+            format_level_max: None,
             is_alive: true,
         };
         self.gossip.send_modify(|members| _ = members.insert(node, member));

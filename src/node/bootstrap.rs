@@ -125,7 +125,8 @@ impl Bootstrapper<'_> {
             if let BootstrapState::Active { layout, is_member } = self.bootstrap.state() {
                 return Ok((layout.clone(), *is_member));
             }
-            match self.bootstrap.process_round(&seeds.query_all().await) {
+            let round = seeds.query_all().await;
+            match self.bootstrap.process_round(&round) {
                 BootstrapStep::Vote(layout) => {
                     tracing::info!(
                         members = layout.members.len(),
@@ -135,6 +136,7 @@ impl Bootstrapper<'_> {
                     backoff = limits::BOOTSTRAP_BACKOFF_MIN;
                 }
                 BootstrapStep::Activate { layout, is_member } => {
+                    self.store.format().raise(self.bootstrap.format_level(&layout, &round))?;
                     self.persist_state(BootstrapState::Active { layout, is_member }).await?;
                 }
                 BootstrapStep::Wait(blockers) => {
@@ -156,7 +158,8 @@ impl Bootstrapper<'_> {
             self.store.admit(WriteClass::Reserve, row.bytes()).map_err(|e| unusable(&e))?;
         self.store.submit(admission, vec![row]).await.map_err(|e| unusable(&e))?;
         self.bootstrap.set_state(state);
-        self.report_tx.send_replace(self.bootstrap.report());
+        let format = self.store.format().report();
+        self.report_tx.send_replace(BootstrapReport { format, ..self.bootstrap.report() });
         Ok(())
     }
 

@@ -70,6 +70,9 @@ impl HealthMonitor {
         while !self.stopping.is_cancelled() {
             self.check_gossip();
             export_health(self.coordinator.health());
+            let format = self.coordinator.replica().store().format().report();
+            metrics::gauge!("tertulia_format_level").set(format.current.gauge_value());
+            metrics::gauge!("tertulia_format_level_max").set(format.max.gauge_value());
             export_issues(&self.broker.cluster.issues_of(self.node));
             let problems = self.broker.cluster.local_problems();
             if problems != last_problems {

@@ -275,6 +275,12 @@ impl Node {
         }
     }
 
+    /// Waits until a peer announces a format level that this binary does not support. The process
+    /// must then exit.
+    pub async fn wait_for_unsupported_level(&self) -> StartError {
+        self.store.format().unsupported().await.into()
+    }
+
     /// Returns whether the tables have corrupt pages, which the next start repairs.
     #[must_use]
     pub fn has_corrupt_pages(&self) -> bool {

@@ -239,6 +239,7 @@ pub async fn merge_stores(
                     .former_members
                     .contains(&other.node) =>
             {
+                node.store.format().raise(other.store.format().current())?;
                 let records = other.records.all_records();
                 merge_records(node.registers(), &records, &deleted, &mut report).await;
                 deletions.extend(

@@ -18,6 +18,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use tertulia_api::Readiness;
 use tertulia_base::env::{Rng, Spawn};
+use tertulia_base::format::FormatTracker;
 use tertulia_base::ids::{Incarnation, NodeId};
 use tertulia_base::tasks::TaskRegistry;
 use tertulia_metadata::{Catalog, Layouts, RECORDS_CALL};
@@ -49,6 +50,7 @@ pub(super) struct PeerNetwork {
     /// The active layout and this node's voting status.
     pub(super) layouts: Arc<Layouts>,
     pub(super) local: LocalIdentity,
+    format: FormatTracker,
     pub(super) endpoint: PeerEndpoint,
     pub(super) tls: Option<PeerTls>,
     /// The known peer addresses.
@@ -83,10 +85,8 @@ impl PeerNetwork {
         let is_single_node = stored.as_ref().is_some_and(|(_, layouts)| layouts.is_single_node());
         let env = (deps.net.clone(), deps.rng.clone());
         let endpoint = PeerEndpoint::open(env, settings, !is_single_node).await?;
-        let tls = match deps.uses_tls {
-            true => Some(PeerTls::new(keys, &settings.cluster.name, node, &*deps.rng)?),
-            false => None,
-        };
+        let build_tls = || PeerTls::new(keys, &settings.cluster.name, node, &*deps.rng);
+        let tls = deps.uses_tls.then(build_tls).transpose()?;
         let local = LocalIdentity { cluster: NO_CLUSTER, node, incarnation: startup.incarnation };
         let addresses = watch::channel(load_addresses(&startup.store)?).0;
         let dialer = Dialer {
@@ -95,12 +95,14 @@ impl PeerNetwork {
             addresses: addresses.subscribe(),
             tls: tls.clone(),
             local,
+            format: FormatTracker::default(),
         };
         let address_rx = addresses.subscribe();
         let mut seeds = Seeds::new(settings.other_seeds(), dialer, addresses);
         let server = PeerServer {
             tls: tls.clone(),
             local,
+            format: FormatTracker::default(),
             handlers: Arc::default(),
             non_member_handlers: Arc::default(),
             addresses: address_rx.clone(),
@@ -121,6 +123,7 @@ impl PeerNetwork {
         non_member_handlers.insert(JOIN_CALL, join_handler.clone().rpc_handler());
         let mut peers = Self {
             local: LocalIdentity { cluster: initial_layout.hash(), ..local },
+            format: startup.store.format().clone(),
             non_member_handlers,
             initial_layout,
             layouts,
@@ -192,6 +195,7 @@ impl PeerNetwork {
             http: wiring::client_address(settings, listener),
             zone: settings.cluster.zone,
             version: env!("CARGO_PKG_VERSION").to_owned(),
+            format_level_max: Some(self.format.report().max),
             layout: Some(self.initial_layout.id()),
             records: None,
             replaces: startup.replaces,
@@ -231,6 +235,7 @@ impl PeerNetwork {
             addresses: self.addresses.clone(),
             tls: self.tls.clone(),
             local,
+            format: self.format.clone(),
         });
         let (spawn, rng) = (spawn.clone(), deps.rng.clone());
         // Health is tracked only once the node has finished starting.
@@ -253,6 +258,7 @@ impl PeerNetwork {
         PeerServer {
             tls,
             local,
+            format: self.format.clone(),
             handlers: Arc::default(),
             non_member_handlers,
             addresses: self.addresses.clone(),
@@ -303,6 +309,7 @@ async fn resolve_layouts(
         state: startup.bootstrap_state.clone(),
         version: stored.as_ref().map_or(0, |(_, layouts)| layouts.current().layout.version),
         has_data: !startup.catalog.is_unused(),
+        format: startup.store.format().report(),
     });
     let handler = bootstrap::handler(move || report_rx.borrow().clone());
     let server = PeerServer {
@@ -383,12 +390,14 @@ fn build_non_member_handlers(
     let (seeds, layouts) = (settings.cluster.seeds.clone(), layouts.clone());
     let (layout, catalog): (InitialLayout, Arc<Catalog>) =
         (initial.clone(), startup.catalog.clone());
+    let format = startup.store.format().clone();
     let report = move || BootstrapReport {
         node,
         seeds: seeds.clone(),
         state: BootstrapState::Active { layout: layout.clone(), is_member: layouts.is_voter() },
         version: layouts.current().layout.version,
         has_data: !catalog.is_unused(),
+        format: format.report(),
     };
     Ok(BTreeMap::from([
         (BOOTSTRAP_CALL, bootstrap::handler(report)),

@@ -9,6 +9,7 @@ use crate::config::Settings;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
+use tertulia_base::format::FormatTracker;
 use tertulia_base::ids::NodeId;
 use tertulia_metadata::{Catalog, recovery};
 use tertulia_net::rpc::{Dialer, LocalIdentity, NO_CLUSTER};
@@ -230,6 +231,7 @@ impl SurvivorData {
         let tls = PeerTls::new(&keys, &settings.cluster.name, node, &*deps.rng);
         let addresses = watch::channel(BTreeMap::new()).0;
         let dialer = Dialer {
+            format: FormatTracker::default(),
             net: deps.net.clone(),
             spawn: deps.spawn.clone(),
             addresses: addresses.subscribe(),

@@ -243,6 +243,7 @@ mod tests {
             replaces: None,
             health: Health::default(),
             secrets: Default::default(),
+            format_level_max: None,
             is_alive: false,
         };
         let [local, offline, replaced] = [1, 2, 3].map(NodeId);

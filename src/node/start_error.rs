@@ -5,6 +5,7 @@ use super::identity::CorruptIdentity;
 use super::join::JoinError;
 use crate::config::SettingsError;
 use std::net::SocketAddr;
+use tertulia_base::format::UnsupportedLevel;
 use tertulia_base::ids::NodeId;
 use tertulia_broker::BrokerError;
 use tertulia_metadata::RegistersOpenError;
@@ -22,6 +23,9 @@ pub enum StartError {
     /// The store cannot be opened.
     #[error(transparent)]
     Store(#[from] OpenError),
+    /// The binary is too old for the cluster.
+    #[error("the cluster {0}")]
+    UnsupportedLevel(UnsupportedLevel),
     /// The store cannot be read or written.
     #[error("cannot use the store in the data directory: {0}")]
     UnusableStore(String),
@@ -133,6 +137,12 @@ pub enum StartError {
     /// Startup was cancelled; see [`super::Node::start_with_cancel`].
     #[error("shutdown was requested before startup completed")]
     Cancelled,
+}
+
+impl From<UnsupportedLevel> for StartError {
+    fn from(error: UnsupportedLevel) -> Self {
+        Self::UnsupportedLevel(error)
+    }
 }
 
 impl From<ReadError> for StartError {

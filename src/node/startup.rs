@@ -69,14 +69,12 @@ impl StartupState {
         };
         check_secret_and_name(&identity, settings, keys, &bootstrap_state, &catalog)?;
         identity.update_secrets(keys);
+        let was_waiting = bootstrap_state == BootstrapState::Waiting;
         let bootstrap_state = initial_state(bootstrap_state, identity.node, settings, deps)?;
         let mut rows = vec![identity.put(), identity::put_bootstrap_state(&bootstrap_state)];
         let data_loss =
             handle_corruption(identity.node, &open, &catalog, &bootstrap_state, &mut rows)?;
-        let last = match open.get(Table::Node, Stamp::KEY)? {
-            Some(row) => Some(Stamp::read(&row)?),
-            None => None,
-        };
+        let last = open.get(Table::Node, Stamp::KEY)?.as_ref().map(Stamp::read).transpose()?;
         // Also raise the incarnation to the wall time in seconds. With an increment alone, a
         // directory restored from a backup would reuse incarnations, and old receipts and ids would
         // match new messages.
@@ -99,6 +97,10 @@ impl StartupState {
         };
         let options = StoreOptions { reserve_bytes: settings.store.reserve_bytes, stamp };
         let store = open.start(&*deps.spawn, options, last.map_or(0, |stamp| stamp.commit));
+        if was_waiting && bootstrap_state != BootstrapState::Waiting {
+            // A new single-node cluster starts at the highest level.
+            store.format().raise(settings.store.format_level_max)?;
+        }
         let (is_fresh, corruption) = (last.is_none(), CorruptionTracker::open(&store)?);
         rows.extend(corruption.record_lost(&data_loss.streams));
         let startup = Self {

@@ -151,6 +151,9 @@ impl Operations {
                 ForwardResult::ClusterStats(self.dispatched_reader_stats().await)
             }
             ForwardRequest::NodeReport => ForwardResult::NodeReport(self.local_report()),
+            ForwardRequest::FormatReport => {
+                ForwardResult::FormatReport(self.local_format_report().await)
+            }
             ForwardRequest::CancelConsumer(number, user, names) => {
                 ForwardResult::ConsumerCancelled(self.cancel_local_consumer(
                     number,
@@ -177,7 +180,7 @@ pub fn forward_handler(operations: Arc<Operations>) -> Handler {
         Box::pin(async move {
             let result = match postcard::from_bytes::<ForwardRequest>(&body) {
                 Ok(operation) => operations.run_forwarded(operation, time_left).await,
-                // The request is from a newer protocol version and was not run.
+                // The request is malformed and was not run.
                 Err(_) => ForwardResult::Rejected(ReplicaError::Behind),
             };
             postcard::to_stdvec(&result).ok().map(Bytes::from)
@@ -193,7 +196,7 @@ pub fn repair_handler(replica: Arc<Replica>) -> Handler {
         Box::pin(async move {
             let response = match postcard::from_bytes::<RepairRequest>(&body) {
                 Ok(request) => replica.handle_repair(request).await,
-                // The request is from a newer protocol version.
+                // The request is malformed.
                 Err(_) => RepairResponse::Rejected,
             };
             postcard::to_stdvec(&response).ok().map(Bytes::from)
@@ -213,7 +216,7 @@ fn replica_handler(replica: Arc<Replica>, flush: Flush) -> Handler {
         let replica = replica.clone();
         Box::pin(async move {
             let Ok(request) = postcard::from_bytes::<Request>(&body) else {
-                // The request is from a newer protocol version. Reject it before writing anything.
+                // The request is malformed. Reject it before writing anything.
                 return Some(encode_reply(&replica.reject(ReplicaError::ViewChanged)));
             };
             let reply = replica.handle_with_flush(&request, flush).await.ok()?;

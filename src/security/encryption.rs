@@ -40,12 +40,13 @@ pub(super) struct SubkeyId {
 /// [`Content::to_bytes`], and `original` is set if the message is a keyed copy.
 #[must_use]
 pub fn encrypt_envelope(
+    format: Format,
     (key, generation): (&DataKey, Generation),
     (header, original): (Header, Option<Arc<Original>>),
     plaintext: &[u8],
     rng: &dyn Rng,
 ) -> Envelope {
-    let (format, nonce, ciphertext) = (Format::CURRENT, [0; NONCE_BYTES], Default::default());
+    let (nonce, ciphertext) = ([0; NONCE_BYTES], Default::default());
     let envelope = Envelope { format, header, nonce, ciphertext, original };
     let aad = envelope.associated_data(generation);
     let encrypted = encrypt_message(key, &envelope.header.dot, &aad, plaintext, rng);
@@ -450,7 +451,10 @@ mod tests {
         };
         let (fields, plaintext) =
             ((golden_header(), Some(Arc::new(original))), golden_content().to_bytes());
-        assert_eq!(encrypt_envelope(stream, fields, &plaintext, &ConstantRng), *stored.envelope);
+        assert_eq!(
+            encrypt_envelope(Format::V1, stream, fields, &plaintext, &ConstantRng),
+            *stored.envelope
+        );
     }
 
     #[test]

@@ -12,8 +12,6 @@ use super::record::{self, JournalRecord, PAGE_BYTES, StoreId};
 use serde::{Deserialize, Serialize};
 use std::io;
 
-/// Each half of the header page starts with this, followed by the store's id.
-const MAGIC: [u8; 16] = *b"tertulia journal";
 /// The maximum size of a short record. An fsync that allocates blocks takes twice as long, which is
 /// significant for records this small.
 const SHORT_RECORD_BYTES_MAX: usize = 16 << 10;
@@ -65,24 +63,9 @@ impl Journal {
         Ok(file.len()? <= PAGE_BYTES as u64)
     }
 
-    /// Initializes an unused file as the journal of a store, and syncs it.
-    pub(super) fn create(file: &GuardedFile, id: &StoreId) -> io::Result<()> {
-        let mut half = [MAGIC, *id].concat();
-        half.resize(PAGE_BYTES / 2, 0);
-        file.write(0, &half.repeat(2))?;
-        file.sync()
-    }
-
-    /// Opens the journal. Returns `None` if it belongs to a different store than the tables, or has
-    /// no valid header.
-    pub(super) fn open(file: GuardedFile, position: &JournalPosition) -> io::Result<Option<Self>> {
-        let (JournalPosition { id, segment_bytes, .. }, mut head) = (*position, [0; PAGE_BYTES]);
-        if file.len()? >= PAGE_BYTES as u64 {
-            file.read(0, &mut head)?;
-        }
-        let is_same_store =
-            head.chunks(PAGE_BYTES / 2).any(|half| half.starts_with(&[MAGIC, id].concat()));
-        Ok(is_same_store.then_some(Self { file, id, segment_bytes }))
+    /// Opens the journal. The caller has checked that its header has the id in `position`.
+    pub(super) fn new(file: GuardedFile, position: &JournalPosition) -> Self {
+        Self { file, id: position.id, segment_bytes: position.segment_bytes }
     }
 
     fn start_of(&self, segment: SegmentNumber) -> u64 {

@@ -21,6 +21,7 @@ mod checkpoint;
 mod codec;
 mod database;
 mod disk;
+mod header;
 mod journal;
 mod memtable;
 mod mirror;
@@ -66,6 +67,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tertulia_base::env::{Disk, Spawn};
+use tertulia_base::format::{FormatReport, FormatTracker};
 use thiserror::Error;
 use tokio::sync::{oneshot, watch};
 use writer::{StoreState, Submission, SweepStep, Writer, WriterCommand};
@@ -128,9 +130,9 @@ impl Table {
             Self::Sizes => "sizes",
             Self::Grants => "grants",
             Self::Attempts => "attempts",
-            Self::Pending => "open",
-            Self::DeliveryMeta => "marks",
-            Self::DedupKeys => "identities",
+            Self::Pending => "pending",
+            Self::DeliveryMeta => "delivery_meta",
+            Self::DedupKeys => "dedup_keys",
             Self::Acceptors => "acceptors",
         }
     }
@@ -230,6 +232,7 @@ pub type ScannedKey = (Vec<u8>, Option<usize>);
 pub struct OpenStore {
     rows: Rows,
     checkpointer: Checkpointer,
+    format: FormatReport,
 }
 
 impl OpenStore {
@@ -281,6 +284,7 @@ impl OpenStore {
         let query_free = Box::new(move || ballast.usable_bytes());
         let shared = Arc::new(StoreState {
             rows: self.rows,
+            format: FormatTracker::new(self.format),
             space: Arc::new(Space::new(query_free, options.reserve_bytes)),
             last_commit: AtomicU64::new(last_commit),
             last_external_commit: AtomicU64::new(last_commit),
@@ -310,8 +314,21 @@ impl Store {
     /// # Errors
     /// See [`OpenError`].
     pub fn open(disk: Arc<dyn Disk>, settings: &StoreSettings) -> Result<OpenStore, OpenError> {
-        let (rows, checkpointer) = open::open(&*disk, settings)?;
-        Ok(OpenStore { rows, checkpointer })
+        open::open(&*disk, settings)
+    }
+
+    /// Checks that this binary supports the store's format level, without writing anything.
+    ///
+    /// # Errors
+    /// Returns [`OpenError::UnsupportedLevel`], [`OpenError::PreRelease`] or [`OpenError::Disk`].
+    pub fn check_format(disk: &dyn Disk, settings: &StoreSettings) -> Result<(), OpenError> {
+        header::Header::read(&*disk.journal(), settings.format_level_max).map(drop)
+    }
+
+    /// Returns the node's format level. A raised level is durable after the next commit or barrier.
+    #[must_use]
+    pub fn format(&self) -> &FormatTracker {
+        &self.shared.format
     }
 
     /// Releases all unused disk space of a store that is not running. May block for a long time.
@@ -319,7 +336,7 @@ impl Store {
     /// # Errors
     /// See [`OpenError`].
     pub fn compact(disk: &dyn Disk, settings: &StoreSettings) -> Result<(), OpenError> {
-        let (rows, checkpointer) = open::open(disk, settings)?;
+        let OpenStore { rows, checkpointer, .. } = open::open(disk, settings)?;
         // Release the open segments too, because they have been fully applied.
         rows.journal.trim(checkpointer.closed_segments())?;
         rows.compact().and_then(|()| rows.close()).map_err(OpenError::Corrupt)?;

@@ -4,19 +4,22 @@ use super::checkpoint::{Checkpoint, Checkpointer};
 use super::codec::{self, VerifiedValue};
 use super::database::{Rows, begin_durable, definition, open_error, panic_message};
 use super::disk::GuardedFile;
+use super::header::Header;
 use super::journal::{Journal, Unapplied};
 use super::memtable::{RowValue, TableChanges};
 use super::mirror::{self, RowCopy};
 use super::paged_file::PagedFile;
 use super::rebuild;
+use super::record::PAGE_BYTES;
 use super::schema::{
-    DATA_LOSS_KEY, check_schema, ensure_tables, own_row, read_journal_rows, reset_if_uninitialized,
+    DATA_LOSS_KEY, ensure_tables, own_row, read_journal_rows, reset_if_uninitialized,
 };
-use super::{OpenError, Table};
+use super::{OpenError, OpenStore, Table};
 use crate::StoreSettings;
 use redb::{Database, ReadableDatabase, ReadableTable, ReadableTableMetadata};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use tertulia_base::env::Disk;
+use tertulia_base::format::FormatReport;
 
 /// Bytes that the ballast leaves free on a nearly full disk, for the small files that startup
 /// writes.
@@ -24,18 +27,18 @@ const STARTUP_HEADROOM_BYTES: u64 = 1 << 20;
 
 /// Opens the store, or creates one if the files are empty. On return, the journal is fully applied
 /// to the tables.
-pub(super) fn open(
-    disk: &dyn Disk,
-    settings: &StoreSettings,
-) -> Result<(Rows, Checkpointer), OpenError> {
+pub(super) fn open(disk: &dyn Disk, settings: &StoreSettings) -> Result<OpenStore, OpenError> {
     let [tables, journal] = GuardedFile::pair(disk, settings.reserve_bytes);
+    // After a failed fsync, the page cache may hold a level that is not on the disk [R56].
+    journal.sync_and_drop_cache(std::iter::once(0..PAGE_BYTES as u64))?;
+    Header::read(&*disk.journal(), settings.format_level_max)?;
     // The last checkpoint must be durable, because this process will overwrite the segments that it
     // freed.
     tables.sync_and_drop_cache(std::iter::once(0..tables.len()?))?;
     reset_if_uninitialized(&tables)?;
     let file = PagedFile::open(tables)?;
     let try_open = || {
-        catch_unwind(AssertUnwindSafe(|| open_tables(&file, journal.clone(), settings)))
+        catch_unwind(AssertUnwindSafe(|| open_tables(disk, &file, journal.clone(), settings)))
             .unwrap_or_else(|panic| Err(OpenError::Corrupt(panic_message(&*panic))))
     };
     let was_corruption_known = file.needs_rebuild();
@@ -47,10 +50,11 @@ pub(super) fn open(
 }
 
 fn open_tables(
+    disk: &dyn Disk,
     file: &PagedFile,
     journal: GuardedFile,
     settings: &StoreSettings,
-) -> Result<(Rows, Checkpointer), OpenError> {
+) -> Result<OpenStore, OpenError> {
     let mut builder = Database::builder();
     builder.set_cache_size(settings.cache_bytes);
     builder.set_repair_callback(|repair| {
@@ -58,12 +62,14 @@ fn open_tables(
         tracing::info!(percent, "scanning all tables after an interrupted compaction");
     });
     let database = builder.create_with_backend(file.clone()).map_err(open_error)?;
-    ensure_tables(&database, &journal, settings.segment_bytes)
-        .map_err(|error| schema_mismatch(&database).unwrap_or(error))?;
+    ensure_tables(&database, &journal, settings.segment_bytes)?;
     let (own_rows, was_corrupt) = repair_own_rows(&database)?;
     let (position, live) = read_journal_rows(&own_rows)?;
-    let journal = Journal::open(journal, &position)?
+    let header = Header::read(&*disk.journal(), settings.format_level_max)?
+        .filter(|header| header.id == position.id)
         .ok_or(OpenError::Incomplete("its journal is missing or belongs to another store"))?;
+    header.update(&journal)?;
+    let journal = Journal::new(journal, &position);
     // A node cannot start without these tables, so check them for corruption now.
     let is_readable =
         |table| rebuild::is_readable(&database, definition(table)).map_err(open_error);
@@ -81,14 +87,8 @@ fn open_tables(
     // The previous process may have exited between a checkpoint and its trim.
     checkpointer.trim(&rows.journal)?;
     rows.journal.file.ballast.refill(STARTUP_HEADROOM_BYTES);
-    Ok((rows, checkpointer))
-}
-
-/// Returns the error for a store with another schema version. Such a store may have different
-/// tables, which must not be reported as corruption.
-fn schema_mismatch(database: &Database) -> Option<OpenError> {
-    let error = check_schema(&read_own_rows(database, RowCopy::Table).ok()??).err()?;
-    matches!(error, OpenError::OlderSchema(_) | OpenError::NewerSchema { .. }).then_some(error)
+    let format = FormatReport { current: header.level, max: settings.format_level_max };
+    Ok(OpenStore { rows, checkpointer, format })
 }
 
 /// Applies the unapplied journal records to the tables.

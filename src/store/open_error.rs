@@ -1,26 +1,20 @@
 //! Errors when opening a store.
 
 use std::io;
+use tertulia_base::format::UnsupportedLevel;
 use thiserror::Error;
 
 /// The ways in which opening a store can fail.
 #[derive(Debug, Error)]
 pub enum OpenError {
     /// A newer release wrote the store.
-    #[error(
-        "the store has schema version {found}, but this release supports at most version {supported}; start the version that wrote it"
-    )]
-    NewerSchema {
-        /// The store's schema version.
-        found: u32,
-        /// The newest schema version that this release supports.
-        supported: u32,
-    },
+    #[error("the data directory {0}")]
+    UnsupportedLevel(UnsupportedLevel),
     /// A development build wrote the store, in a format that no release reads.
     #[error(
-        "the store has schema version {0}, written by an older development build; move or delete the data directory to start over"
+        "the store was written by a development build before version 0.2; move or delete the data directory to start over"
     )]
-    OlderSchema(u32),
+    PreRelease,
     /// The files are not a Tertulia store.
     #[error("not a Tertulia store ({0}); check that data_dir points to the right directory")]
     NotAStore(String),

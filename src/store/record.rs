@@ -53,7 +53,7 @@ fn section_sizes(changes: &Changes) -> (usize, usize) {
 }
 
 /// Returns the bytes that a message takes in a record: its index entry and its encoded payload.
-/// Segments' stored live bytes are sums of this, so changing it requires a new schema version.
+/// Segments' stored live bytes are sums of this, so changing it requires a new format level.
 pub(super) fn message_bytes(key: &[u8], payload_bytes: usize) -> u64 {
     (2 + 4 + key.len() + 4 + payload_bytes) as u64
 }

@@ -1,7 +1,8 @@
-//! Store creation, schema checks, and the rows that the store keeps about itself.
+//! Store creation, and the rows that the store keeps about itself.
 
 use super::database::{begin_durable, definition, open_error};
 use super::disk::GuardedFile;
+use super::header::Header;
 use super::journal::{Journal, JournalPosition, SegmentNumber};
 use super::memtable::{RowValue, TableChanges};
 use super::paged_file::HEADERS_BYTES;
@@ -10,12 +11,9 @@ use super::{OpenError, Table, mirror};
 use redb::{Database, ReadableDatabase, TableHandle};
 use std::collections::BTreeMap;
 use tertulia_base::encode::encode;
+use tertulia_base::format::FormatLevel;
 use tertulia_base::rng::{Rng, SystemRng};
 
-/// The key in `Table::Node` of the schema version, which is stored as four little-endian bytes.
-pub(super) const SCHEMA_KEY: &[u8] = b"schema_version";
-/// The schema version that this release reads and writes.
-const SCHEMA_VERSION: u32 = 16;
 /// The key of the [`JournalPosition`].
 const JOURNAL_KEY: &[u8] = b"journal";
 /// The key prefix of the rows that hold each closed segment's live bytes. The segment number
@@ -23,7 +21,7 @@ const JOURNAL_KEY: &[u8] = b"journal";
 const SEGMENT_KEY_PREFIX: &[u8] = b"segment/";
 /// The key of the data loss marker. The row lists the key ranges lost in corrupt pages, or is empty
 /// if a journal record was lost.
-pub(super) const DATA_LOSS_KEY: &[u8] = b"lost-write";
+pub(super) const DATA_LOSS_KEY: &[u8] = b"data-loss";
 /// The format tag of the store's own rows.
 const TAG: u8 = 1;
 
@@ -54,7 +52,6 @@ fn value_bytes(value: &Option<RowValue>) -> Option<&[u8]> {
 pub(super) fn read_journal_rows(
     own_rows: &TableChanges,
 ) -> Result<(JournalPosition, BTreeMap<SegmentNumber, u64>), OpenError> {
-    check_schema(own_rows)?;
     let malformed =
         || OpenError::Corrupt("its journal metadata is missing or malformed".to_owned());
     let position =
@@ -67,16 +64,6 @@ pub(super) fn read_journal_rows(
         Some((SegmentNumber::from_be_bytes(segment.try_into().ok()?), bytes))
     });
     position.zip(live.collect()).ok_or_else(malformed)
-}
-
-pub(super) fn check_schema(own_rows: &TableChanges) -> Result<(), OpenError> {
-    let version = own_rows.get(SCHEMA_KEY).and_then(|row| value_bytes(row)?.try_into().ok());
-    match version.map(u32::from_le_bytes) {
-        Some(SCHEMA_VERSION) => Ok(()),
-        None => Err(OpenError::NotAStore("it has no schema version".to_owned())),
-        Some(older) if older < SCHEMA_VERSION => Err(OpenError::OlderSchema(older)),
-        Some(found) => Err(OpenError::NewerSchema { found, supported: SCHEMA_VERSION }),
-    }
 }
 
 /// The maximum length of the file before redb's first commit.
@@ -109,7 +96,7 @@ pub(super) fn reset_if_uninitialized(file: &GuardedFile) -> Result<(), OpenError
     Ok(())
 }
 
-/// Creates all tables and the schema row in a new store. In an existing store, checks that all
+/// Creates all tables in a new store. In an existing store, checks that all
 /// tables exist, so that a corrupt table directory is not mistaken for empty tables.
 pub(super) fn ensure_tables(
     database: &Database,
@@ -127,7 +114,7 @@ pub(super) fn ensure_tables(
         // The id affects only the bytes on disk, so simulations do not need to seed it.
         let id = (&SystemRng as &dyn Rng).bytes();
         // Create the journal first. Until the tables exist, the next startup recreates both.
-        Journal::create(journal, &id)?;
+        Header { id, level: FormatLevel::FIRST }.create(journal)?;
         let segment_bytes = segment_bytes.next_multiple_of(PAGE_BYTES as u64);
         let position = JournalPosition { id, segment_bytes, next_record: 1, open: [0, 1] };
         return create_tables(database, &position).map_err(open_error);
@@ -142,13 +129,12 @@ pub(super) fn ensure_tables(
     }
 }
 
-/// Creates the tables, the schema row and the journal position in one transaction.
+/// Creates the tables and the journal position in one transaction.
 fn create_tables(database: &Database, position: &JournalPosition) -> Result<(), redb::Error> {
     let transaction = begin_durable(database)?;
     for table in Table::ALL {
         transaction.open_table(definition(table))?;
     }
-    let version = own_row(SCHEMA_KEY, SCHEMA_VERSION.to_le_bytes().to_vec());
-    mirror::put_rows(&transaction, &[version, position_row(position)].into())?;
+    mirror::put_rows(&transaction, &[position_row(position)].into())?;
     Ok(transaction.commit()?)
 }

@@ -1,5 +1,7 @@
 //! The configuration of a store.
 
+use tertulia_base::format::FormatLevel;
+
 /// The `store.*` settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoreSettings {
@@ -11,4 +13,6 @@ pub struct StoreSettings {
     /// `store.reserve_bytes`: sends are rejected when free disk space falls below this. At least 32
     /// MiB.
     pub reserve_bytes: u64,
+    /// The highest format level that the node supports. Only tests can change it.
+    pub format_level_max: FormatLevel,
 }

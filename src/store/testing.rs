@@ -2,10 +2,16 @@
 
 use super::{FileDisk, RowOp, Store, StoreOptions, StoreSettings, Table};
 use std::sync::Arc;
+use tertulia_base::format::FormatLevel;
 
 /// Returns test settings with segments so small that a few rows trigger a checkpoint.
 pub fn small_settings() -> StoreSettings {
-    StoreSettings { cache_bytes: 1 << 20, segment_bytes: 256 << 10, reserve_bytes: 0 }
+    StoreSettings {
+        cache_bytes: 1 << 20,
+        segment_bytes: 256 << 10,
+        reserve_bytes: 0,
+        format_level_max: FormatLevel::LATEST,
+    }
 }
 
 /// Starts a test store in temporary files that disappear with its last handle.

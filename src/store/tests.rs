@@ -184,21 +184,19 @@ async fn r7_panic_in_a_commit_fails_the_store() {
 }
 
 #[tokio::test]
-async fn schema_mismatch_is_rejected_with_a_remedy() {
-    for (schema, remedy) in
-        [(u32::MAX, "start the version that wrote it"), (6, "move or delete the data directory")]
-    {
-        let dir = TestDir::new();
-        let store = dir.start(0);
-        let (key, bytes) = (schema::SCHEMA_KEY.to_vec(), schema.to_le_bytes().to_vec());
-        submit(&store, vec![RowOp::Put { table: Table::Node, key, tag: 1, bytes }]).await.unwrap();
-        store.close().await;
-        let error = dir.open().err().unwrap().to_string();
-        assert!(
-            error.contains(&format!("schema version {schema}")) && error.contains(remedy),
-            "{error}"
-        );
+async fn pre_release_store_is_rejected_with_a_remedy() {
+    let dir = TestDir::new();
+    let store = dir.start(0);
+    submit(&store, vec![put(Table::Records, b"key", b"value")]).await.unwrap();
+    store.close().await;
+    let [_, path] = dir.files();
+    let mut journal = std::fs::read(&path).unwrap();
+    for level in [32, 2_048 + 32] {
+        journal[level..level + 6].fill(0);
     }
+    std::fs::write(path, journal).unwrap();
+    let error = dir.open().err().unwrap().to_string();
+    assert!(error.contains("move or delete the data directory"), "{error}");
 }
 
 #[tokio::test]

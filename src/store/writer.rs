@@ -7,6 +7,7 @@
 
 use super::checkpoint::{Checkpoint, Checkpointer};
 use super::database::{Rows, catch_panic};
+use super::header::Header;
 use super::journal::Appender;
 use super::memtable::{Changes, RowValue};
 use super::online_rebuild::RebuildJob;
@@ -21,6 +22,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tertulia_base::env::Spawn;
+use tertulia_base::format::FormatTracker;
 use tertulia_base::limits::{
     COMMIT_BYTES_MAX, COMMIT_ROWS_MAX, MEMTABLE_ROWS_MAX, SEGMENT_AGE_MAX,
 };
@@ -62,6 +64,7 @@ pub(super) enum WriterCommand {
 /// The state shared by the writer and the store's handles.
 pub(super) struct StoreState {
     pub(super) rows: Rows,
+    pub(super) format: FormatTracker,
     pub(super) space: Arc<Space>,
     /// The number of the last durable commit.
     pub(super) last_commit: AtomicU64,
@@ -150,6 +153,7 @@ pub(super) struct Writer {
     queue: QueueReceiver,
     stamp: Stamper,
     appender: Appender,
+    header: Header,
     segment: ActiveSegment,
     /// Receives the checkpointer back from the checkpoint thread once the last job has finished.
     checkpointer: oneshot::Receiver<Option<Checkpointer>>,
@@ -269,6 +273,7 @@ impl Writer {
         let (_stopped, stopped) = watch::channel(());
         let writer = Self {
             appender: Appender::new(shared.rows.journal.clone(), &checkpointer.position),
+            header: Header { id: checkpointer.position.id, level: shared.format.current() },
             segment: ActiveSegment::new(),
             checkpointer: ready_checkpointer(checkpointer),
             deferred: None,
@@ -371,6 +376,8 @@ impl Writer {
     /// Makes the batch durable and resolves its tickets. A batch of only barriers needs no commit,
     /// because everything before it is already durable.
     async fn write(&mut self, batch: &mut Batch) -> Result<(), String> {
+        let (file, level) = (&self.shared.rows.journal.file, self.shared.format.current());
+        self.header.raise(file, level).map_err(|error| error.to_string())?;
         let mut number = self.shared.last_commit.load(Ordering::Acquire);
         if batch.rows > 0 {
             number += 1;

@@ -10,6 +10,7 @@ use std::io;
 use std::ops::Range;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use tertulia_base::env::{BallastFile, BlockFile, Disk};
+use tertulia_base::format::FormatLevel;
 use tertulia_store::StoreSettings;
 
 const SECTOR_BYTES: usize = 512;
@@ -18,8 +19,12 @@ const BLOCK_BYTES: usize = 4096;
 pub const READ_ERROR: &str = "EIO on read";
 
 /// Settings for an in-memory store whose segments fill up after a few dozen commits.
-pub const SMALL_STORE: StoreSettings =
-    StoreSettings { cache_bytes: 1 << 20, segment_bytes: 256 << 10, reserve_bytes: 0 };
+pub const SMALL_STORE: StoreSettings = StoreSettings {
+    cache_bytes: 1 << 20,
+    segment_bytes: 256 << 10,
+    reserve_bytes: 0,
+    format_level_max: FormatLevel::LATEST,
+};
 
 /// Combines the tables file and the journal file into an image.
 pub fn join_image([tables, journal]: [&[u8]; 2]) -> Vec<u8> {

@@ -505,6 +505,7 @@ impl ReplicaCluster {
                 spawner.task(Box::pin(rpc::serve(
                     stream,
                     rpc::Class::Data,
+                    Default::default(),
                     handlers.clone(),
                     HealthTracker::default(),
                     spawner.clone(),
@@ -513,7 +514,8 @@ impl ReplicaCluster {
         }));
         for (_, member) in self.0.members.iter().enumerate().filter(|(from, _)| *from != node) {
             let stream = net.connect(addr).await.unwrap();
-            let client = rpc::PeerClient::new(stream, rpc::Class::Data, &**spawn);
+            let client =
+                rpc::PeerClient::new(stream, rpc::Class::Data, Default::default(), &**spawn);
             *member.links[node].peer.lock().unwrap() = Some(Arc::new(RemotePeer::new(client)));
         }
     }
@@ -1516,7 +1518,7 @@ fn store_request(op_header: OpHeader, dot: Dot) -> Request {
     let hlc = Hlc { wall_ms: SystemClock.wall_ms(), logical: 0, node: NodeId(0) };
     let header = Header::new((hlc, dot), UserId([1; 16]), [0; 32]);
     let envelope = Arc::new(Envelope {
-        format: Format::CURRENT,
+        format: Format::V1,
         header,
         nonce: [0; 12],
         ciphertext: vec![1].into(),

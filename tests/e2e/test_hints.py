@@ -77,7 +77,7 @@ def hints_in_source():
     for path in (ROOT / "src").rglob("*.rs"):
         file = str(path.relative_to(ROOT / "src"))
         # The commands in names.rs are completion scripts, and the journal's magic number only looks like one.
-        if "test" in file or file in ("cli/remote/names.rs", "store/journal.rs"):
+        if "test" in file or file in ("cli/remote/names.rs", "store/header.rs"):
             continue
         for is_help, literal, call in token.findall(path.read_text().split("#[cfg(test)]\nmod tests {")[0]):
             text = "" if is_help else re.sub(r"\\\n\s*", "", literal)
@@ -96,6 +96,8 @@ DECLARED.update(
     + flags_in("cli/remote/consume/mod.rs", "--max-processing"))
 # `test_nodes_join_once_and_do_not_return_silently` in test_join.py follows this hint, because it has a drained node.
 DECLARED.add(Hint("cli/restart.rs", "--join"))
+# `test_rolling_upgrade_and_rollback_under_load` in test_upgrade.py follows this hint.
+DECLARED.add(Hint("cli/remote/cluster.rs", "tertulia cluster upgrade"))
 # `test_h109_restore_has_every_message` in test_backup.py runs these commands.
 DECLARED.update(flags_in("cli/remote/backup/restore.rs", "--paused --topic"),
                 {Hint("api/spec/operations.rs", f"tertulia {name}") for name in ("backup", "definitions")})

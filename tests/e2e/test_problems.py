@@ -466,6 +466,7 @@ def check_users(client, alice, bob):
     client.problem("api-key-not-found", "DELETE", "/v1/api-keys/AAAA", auth=alice)
     for consumer_id in "AAAA", "5f" * 16:
         client.problem("consumer-not-found", "DELETE", f"/v1/consumers/{consumer_id}", auth=alice)
+    client.ok(200, "POST", "/v1/cluster/upgrade", auth=alice)
     client.problem("node-not-found", "GET", "/v1/cluster/nodes/0123456789abcdef/ok-to-stop", auth=alice)
     key = client.ok(201, "POST", "/v1/api-keys", {"name": "one"}, bob).json
     client.problem("session-not-found", "DELETE", "/v1/sessions/current",
@@ -1043,6 +1044,7 @@ def check_cluster_errors(client, nodes):
     eventually("removing the unreachable node would lose data",
                lambda: client.call("POST", changes, remove, zoe).code == "would-lose-data")
     client.problem("validation-failed", "POST", changes, {"kind": "drain", "node": ids[2]}, zoe, "node")
+    client.problem("upgrade-blocked", "POST", "/v1/cluster/upgrade", auth=zoe)
     send_signal(nodes[2], signal.SIGCONT)
     drain = {"kind": "drain", "node": ids[2]}
     eventually("the node is reachable again", lambda: client.call("POST", changes, drain, zoe).status == 202)

@@ -235,6 +235,8 @@ impl Cluster {
         settings.store.cache_bytes = 1 << 16;
         // Small segments cause many checkpoints per run.
         settings.store.segment_bytes = [64 << 10, 256 << 10][index % 2];
+        settings.store.format_level_max =
+            crate::upgrades::binary(&self.shared, index, self.machines[index].start_count.get());
         settings.cluster.zone = Zone::parse(&self.shared.zones.borrow()[index]).ok();
         let host = address(&self.machines[index].name);
         settings.http.advertise = Some(HostPort { host, port: HTTP_PORT });
@@ -296,6 +298,7 @@ impl Cluster {
                 tokio::task::spawn_local(monitor_internals(&node, self.shared.clone()));
                 let reason = tokio::select! {
                     reason = node.wait_for_fatal_error() => Some(reason.to_owned()),
+                    error = node.wait_for_unsupported_level() => Some(error.to_string()),
                     () = self.machines[index].shutdown.notified() => None,
                     () = self.track_membership(index, &node) => None,
                 };

@@ -45,6 +45,7 @@ mod spares;
 mod spawn;
 mod stall;
 mod topics;
+mod upgrades;
 mod workload;
 
 use cluster::{CLIENTS, Cluster};

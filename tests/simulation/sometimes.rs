@@ -19,6 +19,7 @@ pub const KEY_REUSED: &str = "a key was reused after its deduplication window";
 pub const TOMBSTONES_COLLECTED: &str = "tombstones were collected";
 pub const DISK_RESTORED: &str = "a disk was restored from an older backup";
 pub const STORE_REPLACED: &str = "a node that had set its store aside became a member again";
+pub const FORMAT_LEVEL_RAISED: &str = "the format level of a multi-node cluster was raised";
 pub const CORRUPT_MESSAGE_FOUND: &str = "a node detected a corrupt message";
 pub const CORRUPT_STREAM_REPAIRED: &str = "a replica with corrupt rows was repaired from its peers";
 pub const FULL_DISK_WRITE: &str = "a node tried to write to a completely full disk";
@@ -157,6 +158,7 @@ const POINTS: &[&str] = &[
     TOMBSTONES_COLLECTED,
     DISK_RESTORED,
     STORE_REPLACED,
+    FORMAT_LEVEL_RAISED,
     CORRUPT_MESSAGE_FOUND,
     CORRUPT_STREAM_REPAIRED,
     INCARNATIONS_RETIRED,

@@ -21,6 +21,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
+use tertulia_base::format::FormatLevel;
 use tertulia_node::config::Settings;
 use tertulia_security::Keys;
 
@@ -49,6 +50,8 @@ pub struct Shared {
     pub token: RefCell<String>,
     /// The list of secrets for the next start of each machine that does not use the default one.
     pub secrets: RefCell<BTreeMap<usize, String>>,
+    /// The highest format level of each machine whose binary a scenario has chosen.
+    pub binaries: RefCell<BTreeMap<usize, FormatLevel>>,
     /// The queue, key and body of each keyed send.
     pub keyed_sends: RefCell<Vec<(&'static str, String, String)>>,
     /// The hit count of each coverage point in `sometimes`.
@@ -507,6 +510,7 @@ pub async fn run_clients(shared: Rc<Shared>, seed: u64, nodes: usize, sizes: &'s
     tasks.extend(topics::spawn_clients(&shared, seed, nodes));
     tasks.extend(dead_letters::spawn_clients(&shared, seed, nodes));
     tasks.extend(persistence::spawn_clients(&shared, seed, nodes));
+    tasks.push(tokio::task::spawn_local(crate::upgrades::run_client(shared.clone(), seed, nodes)));
     let scenarios = crate::scenarios::start(&shared, seed, nodes);
     let operator = tokio::task::spawn_local(operator::run(shared.clone(), seed, nodes, sizes));
     for task in tasks {

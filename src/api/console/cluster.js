@@ -7,7 +7,7 @@ import { h, html, useState } from "./lib.js";
 import { isAdmin, state, useLoad } from "./state.js";
 import { enumLabel, formatNumber, t } from "./text.js";
 /** @import { ClusterView, LayoutChange, LayoutChangeKind, LayoutView, MemberView } from "tertulia-api" */
-/** @import { SecretRotation } from "tertulia-api" */
+/** @import { PendingUpgrade, SecretRotation } from "tertulia-api" */
 
 /**
  * A node's display name: its address if known, otherwise its id.
@@ -181,6 +181,25 @@ const rotationCard = (cluster, { phase, next_step: nextStep }) => card(
       (member.secret_ids.length ? countCell(member.old_secret_records, "caution") : "–") },
   ])}`);
 
+/** @param {string} level */
+const confirmUpgrade = (level) => showForm({
+  title: t("upgrade.raise"),
+  text: t("upgrade.warning", { level }),
+  confirm: t("upgrade.raise"),
+  danger: true,
+  run: async () => t("upgrade.done", { level: (await call("post", "/v1/cluster/upgrade", {})).format_level }),
+});
+
+/** @param {PendingUpgrade} upgrade */
+const upgradeCard = ({ format_level: level, waiting_for: nodes }) => card(
+  { title: t("upgrade"), lead: t("upgrade.lead") },
+  html`<div class="stack padded">
+    <p>${nodes.length > 0
+      ? t("upgrade.waiting", { level, nodes: nodes.map(nodeNameById).join(", ") })
+      : t("upgrade.ready", { level })}</p>
+    ${nodes.length === 0 && isAdmin() && html`<div>${button(t("upgrade.raise"), () => confirmUpgrade(level))}</div>`}
+  </div>`);
+
 /** @param {MemberView} member */
 const scrubCell = ({ scrubbed_at: at, scrub_remaining: n }) => html`
   ${at ? timestamp(at) : html`<span class="muted">–</span>`}
@@ -238,10 +257,12 @@ export function ClusterPage() {
         ${cluster.problems.map((problem) => html`<p lang="en">${problem}</p>`)}`)}
       ${layout?.change && changeProgressCard(layout.change)}
       ${cluster.secret_rotation && rotationCard(cluster, cluster.secret_rotation)}
+      ${cluster.pending_upgrade && upgradeCard(cluster.pending_upgrade)}
       ${membersCard(cluster, layout)}
       ${card({ title: t("details") }, propertyList([
         [t("id"), html`<code>${cluster.cluster_id}</code>`],
         [t("version"), cluster.version],
+        [t("formatLevel"), cluster.format_level],
         [t("cluster.layout"), formatNumber(cluster.layout_version)],
         [t("setting.replicas"), layout?.replicas],
       ]))}

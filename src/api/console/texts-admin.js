@@ -314,6 +314,23 @@ export const ADMIN_TEXTS = {
   "phase.copy": ["Copying data.", "Copiando datos."],
   "phase.joint": ["Switching to the new layout.", "Cambiando a la nueva distribución."],
   "phase.done": ["Done.", "Completado."],
+  formatLevel: ["Format level", "Nivel de formato"],
+  upgrade: ["Upgrade in progress", "Actualización en curso"],
+  "upgrade.lead": [
+    "Any node can be rolled back until the format level is raised.",
+    "Cualquier nodo puede volver a la versión anterior hasta que se suba el nivel de formato.",
+  ],
+  "upgrade.waiting": [
+    "Waiting for these nodes to run Tertulia {level} or later: {nodes}.",
+    "Falta que estos nodos ejecuten Tertulia {level} o posterior: {nodes}.",
+  ],
+  "upgrade.ready": ["All members support format level {level}.", "Todos los miembros admiten el nivel de formato {level}."],
+  "upgrade.raise": ["Raise format level", "Subir el nivel de formato"],
+  "upgrade.warning": [
+    "Versions before {level} will no longer start in this cluster. This cannot be undone.",
+    "Las versiones anteriores a {level} ya no arrancarán en este clúster. No se puede deshacer.",
+  ],
+  "upgrade.done": ["The format level is now {level}.", "El nivel de formato ahora es {level}."],
   rotation: ["Secret rotation in progress", "Rotación del secreto en curso"],
   "rotation.next": ["Next step", "Siguiente paso"],
   "rotation.secrets": ["Secret IDs", "ID de los secretos"],

@@ -435,6 +435,10 @@ export const COMMON_TEXTS = {
     "Another layout change must finish first.",
     "Primero debe terminar otro cambio de distribución.",
   ],
+  "problem.upgrade-blocked": [
+    "A member is offline or runs an older version.",
+    "Un miembro está desconectado o ejecuta una versión anterior.",
+  ],
   "problem.would-lose-data": ["Messages may be permanently lost.", "Podrían perderse mensajes de forma permanente."],
   "problem.precondition-failed": [
     "This resource changed while you were editing it. Close the dialog and try again.",

@@ -6,6 +6,7 @@ use poem_openapi::Object;
 use serde::Serialize;
 use tertulia_base::tasks::TaskState;
 use tertulia_broker::cluster::rotation::{Rotation, RotationPhase};
+use tertulia_broker::cluster::upgrade::Upgrade;
 use tertulia_broker::cluster::{self, HealthIssue};
 
 /// The result of a successful liveness check.
@@ -37,6 +38,12 @@ pub struct ClusterView {
     pub version: String,
     /// The version of the current layout, which defines the cluster membership.
     pub layout_version: i64,
+    /// The format in which the nodes store and exchange data, such as `0.2`. It is also the oldest
+    /// Tertulia version that can run in this cluster.
+    pub format_level: String,
+    /// A higher format level that at least one member supports. Omitted if there is none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub pending_upgrade: Option<PendingUpgrade>,
     /// Whether the cluster is healthy, which means that `problems` is empty.
     pub healthy: bool,
     /// Human-readable descriptions of the current problems.
@@ -47,6 +54,31 @@ pub struct ClusterView {
     /// one secret.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub secret_rotation: Option<SecretRotation>,
+}
+
+/// A format level that the cluster has not been raised to yet.
+#[derive(Debug, Object, Serialize)]
+pub struct PendingUpgrade {
+    /// The highest format level that any member supports.
+    pub format_level: String,
+    /// The ids of the members that are offline or run an older version. Once the list is empty,
+    /// `POST /v1/cluster/upgrade` can raise the level.
+    pub waiting_for: Vec<String>,
+}
+
+/// The result of raising the format level.
+#[derive(Debug, Object, Serialize)]
+pub struct UpgradeResult {
+    /// The format level that every member has now stored.
+    pub format_level: String,
+    /// The level before the request. It equals `format_level` if there was nothing to do.
+    pub previous_format_level: String,
+}
+
+impl From<Upgrade> for UpgradeResult {
+    fn from(Upgrade { previous, level }: Upgrade) -> Self {
+        Self { format_level: level.to_string(), previous_format_level: previous.to_string() }
+    }
 }
 
 /// The progress of a rotation of the cluster secret.
@@ -147,6 +179,11 @@ impl From<cluster::ClusterState> for ClusterView {
             node: state.node.to_string(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             layout_version: i64::try_from(state.layout_version).unwrap_or(i64::MAX),
+            format_level: state.format_level.to_string(),
+            pending_upgrade: state.pending_upgrade.map(|upgrade| PendingUpgrade {
+                format_level: upgrade.level.to_string(),
+                waiting_for: upgrade.waiting_for.iter().map(ToString::to_string).collect(),
+            }),
             healthy: state.problems.is_empty(),
             problems: state.problems,
             members: state.members.into_iter().map(Into::into).collect(),

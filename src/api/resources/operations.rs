@@ -5,7 +5,7 @@ use crate::body::{JsonBody, JsonResponse, MetricsResponse};
 use crate::context::RequestContext;
 use crate::dto::layout::{LayoutChange, LayoutChangeRequest, LayoutView};
 use crate::dto::ok_to_stop::StopCheck;
-use crate::dto::operations::{ClusterView, Liveness, Readiness, TaskPage, TaskView};
+use crate::dto::operations::{ClusterView, Liveness, Readiness, TaskPage, TaskView, UpgradeResult};
 use crate::params::Path;
 use crate::problem::Problem;
 use poem_openapi::OpenApi;
@@ -42,6 +42,12 @@ impl OperatorRoutes {
         } else {
             JsonResponse::accepted(change)
         })
+    }
+
+    /// Raise the cluster's format level
+    #[oai(path = "/v1/cluster/upgrade", method = "post", operation_id = "upgrade_cluster")]
+    async fn upgrade(&self, auth: Auth) -> Result<JsonResponse<UpgradeResult>, Problem> {
+        Ok(JsonResponse::ok(auth.app.broker.cluster.upgrade(&auth.caller).await?.into()))
     }
 
     /// Check whether a node can be stopped

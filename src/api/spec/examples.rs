@@ -186,7 +186,7 @@ const GRANT: &str = r#"{"username": "*", "permissions": ["send", "receive"], "gr
     "granted_at": "2026-01-02T03:04:05.678Z"}"#;
 
 const CLUSTER: &str = r#"{"cluster_id": "9c1f5a0b7e3d2846", "node": "5f0c1d2e3a4b5c6d",
-    "version": "0.2.0", "layout_version": 1, "healthy": true, "problems": [],
+    "version": "0.2.0", "layout_version": 1, "format_level": "0.2", "healthy": true, "problems": [],
     "members": [{"node": "5f0c1d2e3a4b5c6d", "address": "broker1.example.com:7420",
     "zone": "zone-a", "state": "alive", "role": "member", "version": "0.2.0", "replica_count": 2,
     "under_replicated": 0, "under_replicated_seconds": 0, "disk": "ok", "replicas_pending": 0,
@@ -211,6 +211,7 @@ const LAYOUT_CHANGE: &str = r#"{"version": 2, "kind": "replace", "node": "5f0c1d
     "phase": "copy", "slots_done": 0, "slots_total": 256, "waiting_for": [], "at_risk_count": 0,
     "at_risk": []}"#;
 
+const UPGRADE: &str = r#"{"format_level": "0.2", "previous_format_level": "0.2"}"#;
 const STOP_CHECK: &str = r#"{"node": "5f0c1d2e3a4b5c6d", "ok_to_stop": false,
     "unavailable_count": 1, "unavailable": ["queues/orders"], "problems": []}"#;
 
@@ -229,6 +230,7 @@ pub fn response(schema: &str) -> Option<String> {
         "FilterTestResult" => r#"{"subscriptions": ["sports"], "filter_matches": true}"#.to_owned(),
         "LayoutView" => LAYOUT.to_owned(),
         "LayoutChange" => LAYOUT_CHANGE.to_owned(),
+        "UpgradeResult" => UPGRADE.to_owned(),
         "StopCheck" => STOP_CHECK.to_owned(),
         "TaskPage" => page(TASK),
         "UserView" => USER.to_owned(),

@@ -451,7 +451,7 @@ fn map_invalid_change(command: LayoutCommand, error: InvalidChange) -> BrokerErr
     BrokerError::invalid(field, "invalid", error.to_string())
 }
 
-fn map_layout_error(error: &ChangeError) -> BrokerError {
+pub(super) fn map_layout_error(error: &ChangeError) -> BrokerError {
     let outcome = match error {
         ChangeError::Conflict(_) => return BrokerError::LayoutChangeInProgress,
         ChangeError::NotStored(reason) => return BrokerError::Overloaded { reason },

@@ -42,6 +42,8 @@ pub(super) enum ClusterCommand {
     Status,
     /// Check whether a node can be stopped now; exits with 1 if anything would be unavailable
     OkToStop(OkToStopFlags),
+    /// Raise the format level once all members run a new version; this cannot be undone
+    Upgrade,
     #[command(flatten)]
     Change(ChangeCommand),
     /// Recover a single-node cluster from one member after a majority is permanently lost
@@ -236,6 +238,33 @@ fn format_change(change: &Value) -> String {
     text
 }
 
+/// Returns the request of `tertulia cluster upgrade`.
+pub(super) fn upgrade_request() -> CliRequest {
+    let request = CliRequest::new(Method::POST, "/v1/cluster/upgrade".to_owned(), |_, result| {
+        let level = format_value(&result["format_level"]);
+        match format_value(&result["previous_format_level"]) {
+            previous if previous == level => format!("the format level is already {level}\n"),
+            previous => format!("raised the format level from {previous} to {level}\n"),
+        }
+    });
+    request.retryable(true)
+}
+
+/// Describes the cluster's format level, and what it takes to raise it.
+fn describe_format_level(cluster: &Value) -> String {
+    let pending = &cluster["pending_upgrade"];
+    let next = format_value(&pending["format_level"]);
+    let remark = match pending["waiting_for"].as_array().map(Vec::as_slice) {
+        None => String::new(),
+        Some([]) => format!("; run `tertulia cluster upgrade` to raise it to {next}"),
+        Some(nodes) => {
+            let nodes: Vec<String> = nodes.iter().map(format_value).collect();
+            format!("; waiting for {} to run Tertulia {next} or later", nodes.join(", "))
+        }
+    };
+    format!("\nFormat level: {}{remark}\n", format_value(&cluster["format_level"]))
+}
+
 /// Prepends the node's readiness error to `original`. `/readyz` still works when authentication is
 /// unavailable.
 async fn add_readiness_error(broker: &mut RemoteBroker, original: CliError) -> CliError {
@@ -300,6 +329,7 @@ pub(super) async fn status(broker: &mut RemoteBroker) -> Result<(), CliError> {
     let request = CliRequest::new(Method::GET, "/v1/cluster".to_owned(), |_, cluster| {
         let members = cluster["members"].as_array().map_or(&[][..], Vec::as_slice);
         format_table(MEMBER_COLUMNS, members)
+            + &describe_format_level(cluster)
             + &format_rotation(&cluster["secret_rotation"], members)
     });
     let cluster = match request.execute(broker).await {

@@ -26,6 +26,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use tertulia_base::env::{Clock, DatagramSocket, Spawn};
+use tertulia_base::format::FormatLevel;
 use tertulia_base::ids::{Incarnation, NodeId};
 use tertulia_base::limits;
 use tertulia_base::names::Zone;
@@ -38,6 +39,7 @@ const RPC_KEY: &str = "rpc";
 const HTTP_KEY: &str = "http";
 const ZONE_KEY: &str = "zone";
 const VERSION_KEY: &str = "version";
+const FORMAT_KEY: &str = "format";
 const LAYOUT_KEY: &str = "layout";
 const RECORDS_KEY: &str = "records";
 const REPLACES_KEY: &str = "replaces";
@@ -86,6 +88,8 @@ pub struct Member {
     pub zone: Option<Zone>,
     /// The software version.
     pub version: String,
+    /// The highest format level that the software supports, if it is known yet.
+    pub format_level_max: Option<FormatLevel>,
     /// The node's active layout, or `None` if the entry is missing or malformed.
     pub layout: Option<ViewId>,
     /// A recent digest of all the node's metadata records, or `None` if the entry is missing or
@@ -300,6 +304,7 @@ fn parse_member(id: &ChitchatId, state: &NodeState, is_alive: bool) -> Option<(N
         http: get_string(HTTP_KEY),
         zone: state.get(ZONE_KEY).and_then(|zone| Zone::parse(zone).ok()),
         version: get_string(VERSION_KEY),
+        format_level_max: state.get(FORMAT_KEY).and_then(FormatLevel::parse),
         layout: state.get(LAYOUT_KEY).and_then(parse_layout),
         records: state.get(RECORDS_KEY).and_then(|hex| u64::from_str_radix(hex, 16).ok()),
         replaces: state.get(REPLACES_KEY).and_then(NodeId::parse),
@@ -360,6 +365,7 @@ fn gossip_entries(local: &Member) -> Vec<(String, String)> {
         (HTTP_KEY, Some(local.http.clone())),
         (ZONE_KEY, local.zone.map(|zone| zone.to_string())),
         (VERSION_KEY, Some(local.version.clone())),
+        (FORMAT_KEY, local.format_level_max.map(|level| level.to_string())),
         (LAYOUT_KEY, layout),
         (RECORDS_KEY, local.records.map(to_hex)),
         (REPLACES_KEY, local.replaces.map(|node| node.to_string())),

@@ -70,6 +70,7 @@ async fn start(
         replaces: None,
         health: Health::default(),
         secrets: SecretReport::default(),
+        format_level_max: Some(FormatLevel::LATEST),
         is_alive: true,
     };
     let records = Arc::new(AtomicU64::new(node.0));
@@ -178,13 +179,14 @@ fn r38_gossip_state_is_small() {
         replaces: None,
         health: Health::default(),
         secrets: SecretReport::new(vec![tertulia_security::SecretId(u32::MAX)], &[]),
+        format_level_max: Some(FormatLevel::LATEST),
         is_alive: true,
     };
     let entries = gossip_entries(&typical);
     let keys: Vec<&str> = entries.iter().map(|(key, _)| key.as_str()).collect();
     assert_eq!(
         keys,
-        ["rpc", "http", "zone", "version", "layout", "records", "health", "secrets"],
+        ["rpc", "http", "zone", "version", "format", "layout", "records", "health", "secrets"],
         "at most 16 keys are allowed"
     );
     assert_size(

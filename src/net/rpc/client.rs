@@ -14,6 +14,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tertulia_base::env::{ByteStream, Spawn};
+use tertulia_base::format::FormatTracker;
 use tertulia_base::limits;
 use tokio::sync::{Notify, Semaphore, mpsc, oneshot, watch};
 use tokio::time::Instant;
@@ -128,8 +129,13 @@ impl Drop for ConnectionGuard {
 impl PeerClient {
     /// Creates a client for one class of calls on a connected stream.
     #[must_use]
-    pub fn new(stream: Box<dyn ByteStream>, class: Class, spawn: &dyn Spawn) -> Self {
-        let (sink, frames) = Framed::new(stream, FrameCodec::new()).split();
+    pub fn new(
+        stream: Box<dyn ByteStream>,
+        class: Class,
+        format: FormatTracker,
+        spawn: &dyn Spawn,
+    ) -> Self {
+        let (sink, frames) = Framed::new(stream, FrameCodec::new(format)).split();
         let (outbox, outbox_rx) = mpsc::channel::<Frame>(OUTBOX_CAPACITY);
         let connection = Arc::new(Connection {
             in_flight: Mutex::new(Some(InFlightCalls::default())),
@@ -328,6 +334,7 @@ async fn receive_frames(
                 connection.peer_state.send_modify(|state| state.issues = issues);
                 continue;
             }
+            Incoming::Frame(Frame::FormatLevel(_)) => continue,
             Incoming::Frame(Frame::Call { .. } | Frame::Cancel { .. }) => return,
         }
         if connection.peer_state.borrow().is_stalled && connection.set_stalled(false) {

@@ -87,11 +87,16 @@ fn connect() -> (PeerClient, Freezer, Arc<AtomicUsize>) {
     tokio::spawn(serve(
         server,
         Class::Data,
+        Default::default(),
         handlers,
         HealthTracker::default(),
         Arc::new(SystemSpawn),
     ));
-    (PeerClient::new(Box::new(client_stream), Class::Data, &SystemSpawn), freezer, calls_started)
+    (
+        PeerClient::new(Box::new(client_stream), Class::Data, Default::default(), &SystemSpawn),
+        freezer,
+        calls_started,
+    )
 }
 
 async fn call(client: &PeerClient, deadline: Duration) -> Result<Bytes, RpcError> {

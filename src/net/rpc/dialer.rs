@@ -1,7 +1,7 @@
 //! Outbound connections to other nodes: address lookup, connection, TLS and the RPC handshake.
 
 use super::dial_failures::{is_secret_mismatch, secret_hint};
-use super::handshake::{Handshake, HandshakeError, LocalIdentity};
+use super::handshake::{Handshake, HandshakeError, LocalIdentity, connection_format};
 use super::{Class, PeerClient};
 use futures_util::future::BoxFuture;
 use std::collections::BTreeMap;
@@ -9,6 +9,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use tertulia_base::env::{ByteStream, Net, Spawn};
+use tertulia_base::format::FormatTracker;
 use tertulia_base::ids::{Incarnation, NodeId};
 use tertulia_base::limits;
 use tertulia_security::{PeerTls, node_id_of};
@@ -69,6 +70,8 @@ pub struct Dialer {
     pub tls: Option<PeerTls>,
     /// The identity that this node sends in handshakes.
     pub local: LocalIdentity,
+    /// This node's format level.
+    pub format: FormatTracker,
 }
 
 impl Dialer {
@@ -109,7 +112,8 @@ impl Dialer {
             self.local.initiate_handshake(&mut stream, class, expected.or(cert_node)).await;
         let peer = handshake.map_err(|error| DialError::Handshake { addr, error })?;
         tracing::debug!(node = %peer.node, incarnation = peer.incarnation.0, ?class, %addr, "connected to peer");
-        Ok((PeerClient::new(stream, class, &*self.spawn), peer))
+        let format = connection_format(self.local.cluster, &self.format);
+        Ok((PeerClient::new(stream, class, format, &*self.spawn), peer))
     }
 
     /// Connects to `addr` to find out which node is listening there. Finishes in bounded time.

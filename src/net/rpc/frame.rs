@@ -3,7 +3,9 @@
 use bytes::{BufMut as _, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 use std::io;
+use tertulia_base::format::{FormatLevel, FormatTracker};
 use tertulia_base::limits::FRAME_BYTES_MAX;
+use tertulia_base::rules::{Rule, rule_on};
 use tokio_util::codec::{Decoder, Encoder, LengthDelimitedCodec};
 
 /// Maximum size of a frame without its body, with all varints at their longest.
@@ -50,6 +52,8 @@ pub enum Frame<Body = Bytes> {
         /// The encoded set of the server's [`HealthIssue`](crate::health::HealthIssue)s.
         issues: Body,
     },
+    /// The following frames may need this level. A connection starts at [`FormatLevel::FIRST`].
+    FormatLevel(FormatLevel),
 }
 
 impl Frame {
@@ -59,7 +63,10 @@ impl Frame {
             Self::Call { body, .. }
             | Self::Response { body: Ok(body), .. }
             | Self::Health { issues: body } => body.len(),
-            Self::Response { body: Err(_), .. } | Self::Cancel { .. } | Self::Heartbeat { .. } => 0,
+            Self::Response { body: Err(_), .. }
+            | Self::Cancel { .. }
+            | Self::Heartbeat { .. }
+            | Self::FormatLevel(_) => 0,
         };
         out.reserve(body_len + HEADER_BYTES_MAX);
         postcard::to_io(self, out.writer())
@@ -79,6 +86,7 @@ impl Frame {
             Frame::Response { id, body } => Self::Response { id, body: body.map(slice) },
             Frame::Heartbeat { at_ms, round_trip_ms } => Self::Heartbeat { at_ms, round_trip_ms },
             Frame::Health { issues } => Self::Health { issues: slice(issues) },
+            Frame::FormatLevel(level) => Self::FormatLevel(level),
         })
     }
 }
@@ -92,17 +100,20 @@ pub(super) enum Incoming {
 }
 
 /// A codec for length-prefixed frames. It copies a body only once, directly into the stream's
-/// buffer.
+/// buffer. It also announces this node's format level, and adopts the peer's [F81].
 pub(super) struct FrameCodec {
     frames: LengthDelimitedCodec,
     /// The number of buffered bytes that were already reported as [`Incoming::Partial`].
     partial_len: usize,
+    format: FormatTracker,
+    /// The last level that was sent to the peer.
+    announced: FormatLevel,
 }
 
 impl FrameCodec {
-    pub(super) fn new() -> Self {
+    pub(super) fn new(format: FormatTracker) -> Self {
         let frames = LengthDelimitedCodec::builder().max_frame_length(FRAME_BYTES_MAX).new_codec();
-        Self { frames, partial_len: 0 }
+        Self { frames, partial_len: 0, format, announced: FormatLevel::FIRST }
     }
 }
 
@@ -110,6 +121,11 @@ impl Encoder<Frame> for FrameCodec {
     type Error = io::Error;
 
     fn encode(&mut self, frame: Frame, out: &mut BytesMut) -> io::Result<()> {
+        let level = self.format.current();
+        if level > self.announced && rule_on(Rule::LevelPrecedesFrames) {
+            self.announced = level;
+            self.encode(Frame::FormatLevel(level), out)?;
+        }
         let start = out.len();
         out.put_u32(0);
         let header_end = out.len();
@@ -135,6 +151,9 @@ impl Decoder for FrameCodec {
         };
         self.partial_len = 0;
         let frame = Frame::decode(&frame.freeze()).ok_or(io::ErrorKind::InvalidData)?;
+        if let Frame::FormatLevel(level) = frame {
+            self.format.raise(level).map_err(io::Error::other)?;
+        }
         Ok(Some(Incoming::Frame(frame)))
     }
 }
@@ -160,6 +179,7 @@ pub enum CallRejection {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+    use tertulia_base::format::FormatReport;
 
     #[test]
     fn frames_match_golden_bytes() {
@@ -174,7 +194,7 @@ mod tests {
         let heartbeat = Frame::Heartbeat { at_ms: 5, round_trip_ms: Some(6) };
         let health = Frame::Health { issues: Bytes::from_static(&[1, 2]) };
         let frames = [call, Frame::Cancel { id: 1 }, response, heartbeat, health];
-        let (mut codec, mut bytes) = (FrameCodec::new(), BytesMut::new());
+        let (mut codec, mut bytes) = (FrameCodec::new(FormatTracker::default()), BytesMut::new());
         for frame in &frames {
             codec.encode(frame.clone(), &mut bytes).unwrap();
         }
@@ -192,10 +212,27 @@ mod tests {
     }
 
     #[test]
+    fn raised_level_is_announced_once_before_the_next_frame() {
+        let next = FormatLevel { major: 99, minor: 1 };
+        let codec = |max| {
+            FrameCodec::new(FormatTracker::new(FormatReport { max, ..FormatReport::default() }))
+        };
+        let (mut sender, mut bytes) = (codec(next), BytesMut::new());
+        sender.format.raise(next).unwrap();
+        (1..=2).for_each(|id| sender.encode(Frame::Cancel { id }, &mut bytes).unwrap());
+        assert_eq!(bytes[..], [0, 0, 0, 3, 5, 99, 1, 0, 0, 0, 2, 1, 1, 0, 0, 0, 2, 1, 2]);
+        for max in [FormatLevel::FIRST, next] {
+            let mut receiver = codec(max);
+            assert_eq!(receiver.decode(&mut bytes.clone()).is_ok(), max == next);
+            assert_eq!(receiver.format.current(), max);
+        }
+    }
+
+    #[test]
     fn oversized_frame_is_not_written() {
         let frame = Frame::Response { id: 1, body: Ok(vec![0; FRAME_BYTES_MAX].into()) };
         let mut bytes = BytesMut::from(&b"earlier frames"[..]);
-        assert!(FrameCodec::new().encode(frame, &mut bytes).is_err());
+        assert!(FrameCodec::new(FormatTracker::default()).encode(frame, &mut bytes).is_err());
         assert_eq!(&bytes[..], b"earlier frames");
     }
 }

@@ -1,30 +1,25 @@
-//! The handshake at the start of each connection, in which both sides exchange their node id,
-//! cluster id and supported protocol versions. The client sends first.
+//! The handshake at the start of each connection, in which both sides exchange their node id and
+//! cluster id. The client sends first. The handshake is the same at every format level.
 
 use super::Class;
 use serde::{Deserialize, Serialize};
 use std::io;
 use tertulia_base::env::ByteStream;
+use tertulia_base::format::FormatTracker;
 use tertulia_base::ids::{Incarnation, NodeId};
 use tertulia_base::limits;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-/// The minimum and maximum protocol version that this release supports.
-const PROTOCOL_VERSIONS: (u16, u16) = (23, 23);
 /// The first bytes of a handshake.
 const MAGIC: [u8; 4] = *b"TTLA";
 /// The cluster id of a node that has not joined a cluster yet. Such a node may only open `Control`
 /// connections, to query the bootstrap state of other nodes.
 pub const NO_CLUSTER: [u8; 32] = [0; 32];
 
-/// The handshake message that each side sends. Only append new fields: older releases ignore
-/// trailing bytes.
+/// The handshake message that each side sends. Trailing bytes are ignored, so a later release can
+/// send a second message after it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Handshake {
-    /// The oldest protocol version that the sender supports.
-    pub min_version: u16,
-    /// The newest protocol version that the sender supports.
-    pub max_version: u16,
     /// The hash of the cluster's initial layout, or [`NO_CLUSTER`].
     pub cluster: [u8; 32],
     pub node: NodeId,
@@ -56,16 +51,6 @@ pub enum HandshakeError {
     /// The peer does not speak this protocol.
     #[error("the peer sent a malformed handshake")]
     Malformed,
-    /// The two nodes have no protocol version in common.
-    #[error(
-        "the peer supports protocol versions {min_version} to {max_version}, but this node supports none of them"
-    )]
-    VersionMismatch {
-        /// The oldest version that the peer supports.
-        min_version: u16,
-        /// The newest version that the peer supports.
-        max_version: u16,
-    },
     #[error("the peer has not joined a cluster yet")]
     NoCluster,
     /// This node does not know its cluster id yet, so it cannot serve members.
@@ -95,8 +80,7 @@ pub enum HandshakeError {
 impl LocalIdentity {
     fn handshake(&self, class: Class, target: Option<NodeId>) -> Handshake {
         let Self { cluster, node, incarnation } = *self;
-        let (min_version, max_version) = PROTOCOL_VERSIONS;
-        Handshake { min_version, max_version, cluster, node, incarnation, class, target }
+        Handshake { cluster, node, incarnation, class, target }
     }
 
     /// Performs the client side of the handshake. If `expected` is set, the peer must be that node.
@@ -157,10 +141,7 @@ impl LocalIdentity {
     }
 
     fn validate(&self, peer: &Handshake, expected: Option<NodeId>) -> Result<(), HandshakeError> {
-        let Handshake { min_version, max_version, node: actual, .. } = *peer;
-        if min_version > PROTOCOL_VERSIONS.1 || max_version < PROTOCOL_VERSIONS.0 {
-            return Err(HandshakeError::VersionMismatch { min_version, max_version });
-        }
+        let actual = peer.node;
         if let Some(expected) = expected
             && expected != actual
         {
@@ -171,6 +152,12 @@ impl LocalIdentity {
         }
         Ok(())
     }
+}
+
+/// Returns the format level for a connection whose client has sent this cluster id. A client without
+/// one may belong to any cluster, so its connection stays at the first level and raises neither node.
+pub(super) fn connection_format(cluster: [u8; 32], node: &FormatTracker) -> FormatTracker {
+    if cluster == NO_CLUSTER { FormatTracker::default() } else { node.clone() }
 }
 
 async fn with_timeout(

@@ -79,16 +79,7 @@ async fn identity_mismatch_is_rejected() {
 }
 
 #[tokio::test]
-async fn unsupported_versions_and_garbage_are_rejected() {
-    let (mut a, mut b) = duplex(4_096);
-    let newer =
-        Handshake { min_version: 200, max_version: 201, ..CLIENT.handshake(Class::Data, None) };
-    a.write_all(&encode(&newer)).await.unwrap();
-    let result = SERVER.accept_handshake(&mut b, None).await;
-    assert!(matches!(
-        result,
-        Err(HandshakeError::VersionMismatch { min_version: 200, max_version: 201 })
-    ));
+async fn garbage_is_rejected() {
     let huge = [&MAGIC[..], &[0xff; 4]].concat();
     for noise in [b"GET / HTTP/1.1\r\n\r\n".to_vec(), huge] {
         let (mut a, mut b) = duplex(4_096);
@@ -117,7 +108,7 @@ async fn silent_peer_times_out() {
 #[test]
 fn handshake_matches_golden_bytes() {
     let bytes = encode(&CLIENT.handshake(Class::Data, None));
-    let golden = [&b"TTLA"[..], &[0, 0, 0, 38, 23, 23], &[7; 32], &[1, 3, 1, 0]].concat();
+    let golden = [&b"TTLA"[..], &[0, 0, 0, 36], &[7; 32], &[1, 3, 1, 0]].concat();
     assert_eq!(bytes, golden);
 }
 

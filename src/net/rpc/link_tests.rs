@@ -67,6 +67,7 @@ impl Dial for FakeDialer {
                     let server = serve(
                         Box::new(server_stream),
                         class,
+                        Default::default(),
                         handlers,
                         HealthTracker::default(),
                         Arc::new(SystemSpawn),
@@ -74,7 +75,7 @@ impl Dial for FakeDialer {
                     SystemSpawn.task(Box::pin(server));
                 }
             }
-            Ok(PeerClient::new(Box::new(client_stream), class, &SystemSpawn))
+            Ok(PeerClient::new(Box::new(client_stream), class, Default::default(), &SystemSpawn))
         })
     }
 

@@ -2,7 +2,7 @@
 //! serves calls.
 
 use super::dial_failures::{is_hangup, is_secret_mismatch, secret_hint};
-use super::handshake::{Handshake, HandshakeError, LocalIdentity, NO_CLUSTER};
+use super::handshake::{Handshake, HandshakeError, LocalIdentity, NO_CLUSTER, connection_format};
 use super::{Class, ClientPool, Handler, PeerAddress, serve};
 use std::collections::BTreeMap;
 use std::io;
@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tertulia_base::connections::{ConnectionPermit, Connections};
 use tertulia_base::env::{ByteStream, Listener, Spawn};
+use tertulia_base::format::FormatTracker;
 use tertulia_base::ids::{Incarnation, NodeId};
 use tertulia_base::limits;
 use tertulia_security::{PeerTls, node_id_of};
@@ -24,6 +25,8 @@ pub struct PeerServer {
     pub tls: Option<PeerTls>,
     /// The identity that this node sends in handshakes.
     pub local: LocalIdentity,
+    /// This node's format level.
+    pub format: FormatTracker,
     /// The call handlers, by kind.
     pub handlers: Arc<BTreeMap<u16, Handler>>,
     /// The handlers for calls from nodes that have not joined a cluster yet.
@@ -172,8 +175,9 @@ impl ServerState {
                 };
                 let health = self.server.clients.as_ref().map(|it| it.health().clone());
                 let spawn = self.server.spawn.clone();
+                let format = connection_format(peer.cluster, &self.server.format);
                 let connection =
-                    serve(stream, peer.class, handlers, health.unwrap_or_default(), spawn);
+                    serve(stream, peer.class, format, handlers, health.unwrap_or_default(), spawn);
                 tokio::select! {
                     () = connection => {}
                     () = guard.replaced.cancelled() => {}
@@ -315,6 +319,7 @@ mod tests {
         let server = PeerServer {
             tls: None,
             local: identity(1),
+            format: FormatTracker::default(),
             handlers,
             non_member_handlers,
             addresses,
@@ -357,7 +362,7 @@ mod tests {
             let result = identity(2)
                 .initiate_handshake(&mut stream, Class::Data, Some(NodeId(target)))
                 .await;
-            result.map(|_| PeerClient::new(stream, Class::Data, &SystemSpawn))
+            result.map(|_| PeerClient::new(stream, Class::Data, Default::default(), &SystemSpawn))
         };
         let call = async |client: &PeerClient| {
             client.call(1, Bytes::from_static(b"hello"), Duration::from_secs(5)).await.is_ok()

@@ -70,8 +70,15 @@ impl Network {
         tokio::spawn(self.clone().relay(from_client, to_server));
         tokio::spawn(self.clone().relay(from_server, to_client));
         let health = HealthTracker::default();
-        tokio::spawn(serve(Box::new(server), class, handlers(), health, Arc::new(SystemSpawn)));
-        PeerClient::new(Box::new(client), class, &SystemSpawn)
+        tokio::spawn(serve(
+            Box::new(server),
+            class,
+            Default::default(),
+            handlers(),
+            health,
+            Arc::new(SystemSpawn),
+        ));
+        PeerClient::new(Box::new(client), class, Default::default(), &SystemSpawn)
     }
 
     async fn relay(self, mut from: ReadHalf<DuplexStream>, mut to: WriteHalf<DuplexStream>) {
@@ -183,9 +190,16 @@ impl Dial for Peer {
             }
             let (client, server) = tokio::io::duplex(CHUNK_BYTES);
             let health = self.health.clone();
-            let server = serve(Box::new(server), class, handlers(), health, Arc::new(SystemSpawn));
+            let server = serve(
+                Box::new(server),
+                class,
+                Default::default(),
+                handlers(),
+                health,
+                Arc::new(SystemSpawn),
+            );
             tokio::spawn(self.stopped.clone().run_until_cancelled_owned(server));
-            Ok(PeerClient::new(Box::new(client), class, &SystemSpawn))
+            Ok(PeerClient::new(Box::new(client), class, Default::default(), &SystemSpawn))
         })
     }
 

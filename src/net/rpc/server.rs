@@ -13,6 +13,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tertulia_base::encode::encode;
 use tertulia_base::env::{ByteStream, Spawn};
+use tertulia_base::format::FormatTracker;
 use tertulia_base::limits;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::Instant;
@@ -31,11 +32,12 @@ type RunningCalls = Arc<Mutex<BTreeMap<u64, CancellationToken>>>;
 pub async fn serve(
     stream: Box<dyn ByteStream>,
     class: Class,
+    format: FormatTracker,
     handlers: Arc<BTreeMap<u16, Handler>>,
     health: HealthTracker,
     spawn: Arc<dyn Spawn>,
 ) {
-    let (sink, mut frames) = Framed::new(stream, FrameCodec::new()).split();
+    let (sink, mut frames) = Framed::new(stream, FrameCodec::new(format)).split();
     let (outbox, outbox_rx) = mpsc::channel::<Frame>(class.calls_max());
     let jobs = Jobs::new(class, outbox.clone());
     let write_task = jobs.cancel.clone().run_until_cancelled_owned(write_frames(sink, outbox_rx));
@@ -81,6 +83,7 @@ pub async fn serve(
             }
             Incoming::Frame(Frame::Cancel { id }) => jobs.cancel(id),
             Incoming::Frame(Frame::Heartbeat { at_ms, .. }) => heartbeats.record_echo(at_ms),
+            Incoming::Frame(Frame::FormatLevel(_)) => {}
             // Any other frame is a protocol violation.
             Incoming::Frame(Frame::Response { .. } | Frame::Health { .. }) => break,
         }

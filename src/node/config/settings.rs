@@ -10,6 +10,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 use tertulia_api::MetricsAccess;
+use tertulia_base::format::FormatLevel;
 use tertulia_base::limits;
 use tertulia_base::names::UserName;
 use tertulia_broker::RegistrationPolicy;
@@ -198,6 +199,7 @@ impl Default for Settings {
             },
             webhooks: None,
             store: StoreSettings {
+                format_level_max: FormatLevel::supported(),
                 cache_bytes: limits::CACHE_BYTES,
                 segment_bytes: limits::SEGMENT_BYTES,
                 reserve_bytes: limits::DISK_RESERVE_BYTES,
@@ -458,6 +460,7 @@ fn check_store(raw: &RawStore) -> Result<StoreSettings, InvalidSetting> {
     let min = 2 * limits::COMMIT_BYTES_MAX as u64;
     let max = usize::MAX >> 1;
     Ok(StoreSettings {
+        format_level_max: FormatLevel::supported(),
         cache_bytes: check_byte_range("store.cache_bytes", raw.cache_bytes, 1 << 20, max)?,
         segment_bytes: check_range("store.segment_bytes", raw.segment_bytes, 1 << 20, 64 << 20)?,
         reserve_bytes: check_range("store.reserve_bytes", raw.reserve_bytes, min, u64::MAX >> 1)?,

@@ -14,6 +14,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tertulia_base::clock::SystemClock;
 use tertulia_base::env::{ByteStream, Listener, Net, Rng, SystemNet, SystemSpawn};
+use tertulia_base::format::FormatTracker;
 use tertulia_base::ids::{Incarnation, NodeId};
 use tertulia_base::rng::SystemRng;
 use tertulia_net::membership::{PingReply, ping};
@@ -109,6 +110,7 @@ impl Prober<'_> {
         })?;
         let net = Arc::new(ObservedNet::default());
         let dialer = Dialer {
+            format: FormatTracker::default(),
             net: net.clone(),
             spawn: Arc::new(SystemSpawn),
             addresses: watch::Sender::default().subscribe(),
@@ -191,13 +193,6 @@ fn diagnose(error: &DialError, is_connected: bool) -> TcpFailure {
             "the peer has a different secret or cluster name".to_owned(),
             "use the same secret and cluster.name on every node",
         ),
-        _ if matches!(
-            error,
-            DialError::Handshake { error: HandshakeError::VersionMismatch { .. }, .. }
-        ) =>
-        {
-            (error.to_string(), "run the same version of Tertulia on every node")
-        }
         _ => (
             format!("not a cluster port ({error})"),
             "use the port of the peer's cluster.listen, which by default follows its HTTP port, \

@@ -14,7 +14,7 @@ use tertulia_net::rpc::{Dialer, Handler};
 /// RPC kind with which a non-member asks to become a member.
 pub(crate) const JOIN_CALL: u16 = 102;
 
-/// A node's request to become a member. Fields may only be appended.
+/// A node's request to become a member. It is the same at every format level.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct JoinRequest {
     pub(super) node: NodeId,

@@ -21,6 +21,7 @@ use contact::Contact;
 use std::sync::Arc;
 use tertulia_api::Readiness;
 use tertulia_base::env::Rng;
+use tertulia_base::format::FormatLevel;
 use tertulia_base::limits;
 use tertulia_net::rpc::Dialer;
 use tertulia_protocol::layout::bootstrap::{BootstrapReport, BootstrapState};
@@ -50,7 +51,8 @@ impl<'a> JoinStartup<'a> {
     /// # Errors
     /// Returns [`StartError::Join`] if the settings are wrong, or [`StartError::UnusableStore`].
     pub(super) async fn adopt_cluster(&self) -> Result<InitialLayout, StartError> {
-        let layout = self.wait_for_cluster().await?;
+        let (layout, level) = self.wait_for_cluster().await?;
+        self.startup.store.format().raise(level)?;
         let state = BootstrapState::Active { layout: layout.clone(), is_member: false };
         self.startup.put(vec![identity::put_bootstrap_state(&state)]).await?;
         Ok(layout)
@@ -79,7 +81,7 @@ impl<'a> JoinStartup<'a> {
             false => self.query_cluster().await,
         };
         match remote {
-            Ok(remote) if remote == *initial => Ok(()),
+            Ok((remote, _)) if remote == *initial => Ok(()),
             Ok(_) if is_single_node && self.startup.catalog.is_unused() => {
                 Err(StartError::UnusedStore { reason: "cluster.join points to another cluster" })
             }
@@ -92,7 +94,7 @@ impl<'a> JoinStartup<'a> {
     }
 
     /// Repeats [`Self::query_cluster`] while it fails with a transient error.
-    async fn wait_for_cluster(&self) -> Result<InitialLayout, JoinError> {
+    async fn wait_for_cluster(&self) -> Result<(InitialLayout, FormatLevel), JoinError> {
         let mut backoff = limits::BOOTSTRAP_BACKOFF_MIN;
         loop {
             let reason = match self.query_cluster().await {
@@ -109,12 +111,12 @@ impl<'a> JoinStartup<'a> {
         }
     }
 
-    /// Returns the initial layout of the contact's cluster.
-    async fn query_cluster(&self) -> Result<InitialLayout, JoinError> {
+    /// Returns the initial layout and the format level of the contact's cluster.
+    async fn query_cluster(&self) -> Result<(InitialLayout, FormatLevel), JoinError> {
         let report: BootstrapReport =
             self.contact.call(BOOTSTRAP_CALL, &(), limits::BOOTSTRAP_CALL_TIMEOUT).await?;
         match report.state {
-            BootstrapState::Active { layout, .. } => Ok(layout),
+            BootstrapState::Active { layout, .. } => Ok((layout, report.format.current)),
             _ => Err(JoinError::NoCluster { address: self.contact.address.clone() }),
         }
     }

@@ -12,6 +12,7 @@ use super::members::InitialLayout;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use tertulia_base::format::{FormatLevel, FormatReport};
 use tertulia_base::ids::NodeId;
 use tertulia_base::rules::{Rule, rule_on};
 
@@ -39,7 +40,7 @@ impl BootstrapState {
     }
 }
 
-/// The bootstrap state that a node advertises to its peers. Fields may only be appended.
+/// The bootstrap state that a node advertises to its peers. It is the same at every format level.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BootstrapReport {
     pub node: NodeId,
@@ -50,6 +51,7 @@ pub struct BootstrapReport {
     pub version: u64,
     /// Whether the node knows of any user, queue or topic.
     pub has_data: bool,
+    pub format: FormatReport,
 }
 
 /// What a single-node cluster concludes from the responses of its seeds.
@@ -201,9 +203,10 @@ pub struct Bootstrap {
     state: BootstrapState,
     version: u64,
     has_data: bool,
+    format: FormatReport,
     /// The nodes known to have voted for the same layout as this node. Votes never change, so old
-    /// responses count too.
-    votes: BTreeSet<NodeId>,
+    /// responses count too. Each has the highest format level that it supports.
+    votes: BTreeMap<NodeId, FormatLevel>,
     replaces: Option<NodeId>,
 }
 
@@ -211,14 +214,15 @@ impl Bootstrap {
     /// Creates the state machine from a node's persisted state. See [`BootstrapReport`].
     #[must_use]
     pub fn new(report: BootstrapReport) -> Self {
-        let BootstrapReport { node, seeds, state, version, has_data } = report;
+        let BootstrapReport { node, seeds, state, version, has_data, format } = report;
         Self {
             node,
             seeds,
             state,
             version,
             has_data,
-            votes: BTreeSet::from([node]),
+            format,
+            votes: BTreeMap::from([(node, format.max)]),
             replaces: None,
         }
     }
@@ -240,7 +244,19 @@ impl Bootstrap {
             state,
             version: self.version,
             has_data: self.has_data,
+            format: self.format,
         }
+    }
+
+    /// Returns the format level with which to activate `layout` after `round`: that of the nodes that
+    /// are already active, or else the highest one that all initial members support.
+    #[must_use]
+    pub fn format_level(&self, layout: &InitialLayout, round: &BootstrapRound) -> FormatLevel {
+        let active = round.values().flatten().filter(|peer| {
+            matches!(&peer.state, BootstrapState::Active { layout: other, .. } if other == layout)
+        });
+        let level = active.map(|peer| peer.format.current).max();
+        level.unwrap_or_else(|| self.votes.values().copied().fold(self.format.max, Ord::min))
     }
 
     /// Evaluates a round for a single-node cluster. An empty cluster that no other node has joined
@@ -372,7 +388,7 @@ impl Bootstrap {
                 }
                 Ok(peer) => match &peer.state {
                     BootstrapState::Voted(vote) if *vote == layout => {
-                        self.votes.insert(peer.node);
+                        self.votes.insert(peer.node, peer.format.max);
                     }
                     BootstrapState::Voted(_) => blockers.push(conflicting_vote(seed)),
                     BootstrapState::Waiting => {
@@ -384,7 +400,7 @@ impl Bootstrap {
                 },
             }
         }
-        let missing = layout.members.difference(&self.votes).next().copied();
+        let missing = layout.members.iter().find(|node| !self.votes.contains_key(node)).copied();
         match missing {
             None => BootstrapStep::Activate { layout, is_member: true },
             Some(node) if blockers.is_empty() => {

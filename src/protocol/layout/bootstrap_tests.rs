@@ -9,7 +9,7 @@ const HOSTS: usize = 5;
 
 /// Returns the report of a node that has no users, queues or topics.
 fn report(node: NodeId, seeds: BTreeSet<String>, state: BootstrapState) -> BootstrapReport {
-    BootstrapReport { node, seeds, state, version: 0, has_data: false }
+    BootstrapReport { node, seeds, state, version: 0, has_data: false, format: Default::default() }
 }
 
 /// A node at an address. Only its durable state survives a crash.

@@ -12,6 +12,7 @@ use crate::failure::{FailureKind, LastError};
 use crate::fixed::{Decode, encode, fixed_enum, fixed_newtypes, fixed_struct};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
+use tertulia_base::format::FormatLevel;
 use tertulia_base::ids::Generation;
 
 /// The typical encoded size of a [`Content`] in bytes, excluding [`Content::memory_size`].
@@ -21,11 +22,21 @@ const CONTENT_BYTES: usize = 96;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Format {
     V1,
+    /// The format of [`FormatLevel::TEST`]. Its rows have the time of arrival at the end.
+    #[cfg(feature = "checks")]
+    Test,
 }
 
 impl Format {
-    /// The format of new messages.
-    pub const CURRENT: Self = Self::V1;
+    /// Returns the format of new messages at a format level.
+    #[must_use]
+    pub fn for_level(level: FormatLevel) -> Self {
+        match level {
+            #[cfg(feature = "checks")]
+            FormatLevel::TEST => Self::Test,
+            _ => Self::V1,
+        }
+    }
 }
 
 /// The reason why a stored message cannot be decoded.
@@ -40,7 +51,10 @@ pub enum DecodeError {
     Malformed,
 }
 
+#[cfg(not(feature = "checks"))]
 fixed_enum!(Encode + Decode for Format { 1 => V1 });
+#[cfg(feature = "checks")]
+fixed_enum!(Encode + Decode for Format { 1 => V1, 99 => Test });
 
 // The encodings of format 1.
 fixed_struct!(Encode + Decode for Header {
@@ -65,13 +79,10 @@ fixed_enum!(Encode + Decode for FailureKind {
 fixed_newtypes!(GroupHash, Reason);
 
 impl Content {
-    /// Returns the plaintext in [`Format::CURRENT`]. Attributes are sorted, so equal contents have
-    /// equal bytes.
+    /// Returns the plaintext. Attributes are sorted, so equal contents have equal bytes.
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
-        match Format::CURRENT {
-            Format::V1 => encode(&[self], self.memory_size() + CONTENT_BYTES),
-        }
+        encode(&[self], self.memory_size() + CONTENT_BYTES)
     }
 
     /// Decodes the plaintext of an envelope in the given format.
@@ -79,6 +90,8 @@ impl Content {
     pub fn from_bytes(format: Format, mut bytes: &[u8]) -> Option<Self> {
         match format {
             Format::V1 => Self::read_from(&mut bytes),
+            #[cfg(feature = "checks")]
+            Format::Test => Self::read_from(&mut bytes),
         }
     }
 
@@ -88,9 +101,7 @@ impl Content {
     #[must_use]
     pub fn dedup_bytes<'a>(&self, bytes: &'a [u8]) -> &'a [u8] {
         let traces = encode(&[&self.traceparent, &self.aws_trace_header], CONTENT_BYTES);
-        match Format::CURRENT {
-            Format::V1 => &bytes[..bytes.len() - traces.len()],
-        }
+        &bytes[..bytes.len() - traces.len()]
     }
 
     /// Returns the bytes that identify the content of a link's copy, in every format. They omit the
@@ -142,9 +153,7 @@ impl Envelope {
     pub fn associated_data(&self, generation: Generation) -> Vec<u8> {
         let Self { format, header, nonce: _, ciphertext, original } = self;
         let capacity = self.size_hint() - ciphertext.len();
-        match format {
-            Format::V1 => encode(&[format, &generation, header, original], capacity),
-        }
+        encode(&[format, &generation, header, original], capacity)
     }
 }
 
@@ -159,6 +168,11 @@ impl StoredMessage {
                 &[format, received_ms, header, nonce, ciphertext, original],
                 envelope.size_hint(),
             ),
+            #[cfg(feature = "checks")]
+            Format::Test => encode(
+                &[format, header, nonce, ciphertext, original, received_ms],
+                envelope.size_hint(),
+            ),
         }
     }
 
@@ -168,20 +182,28 @@ impl StoredMessage {
     /// See [`DecodeError`].
     pub fn from_bytes(mut bytes: &[u8]) -> Result<Self, DecodeError> {
         let first = *bytes.first().ok_or(DecodeError::Malformed)?;
-        match Format::read_from(&mut bytes).ok_or(DecodeError::UnknownFormat(first))? {
-            Format::V1 => Self::read_v1(&mut bytes).ok_or(DecodeError::Malformed),
-        }
+        let format = Format::read_from(&mut bytes).ok_or(DecodeError::UnknownFormat(first))?;
+        Self::read(format, &mut bytes).ok_or(DecodeError::Malformed)
     }
 
-    fn read_v1(input: &mut &[u8]) -> Option<Self> {
-        let received_ms = Decode::read_from(input)?;
-        let envelope = Envelope {
-            format: Format::V1,
-            header: Decode::read_from(input)?,
-            nonce: Decode::read_from(input)?,
-            ciphertext: Decode::read_from(input)?,
-            original: Decode::read_from(input)?,
+    fn read(format: Format, input: &mut &[u8]) -> Option<Self> {
+        let envelope = |input: &mut &[u8]| {
+            Some(Arc::new(Envelope {
+                format,
+                header: Decode::read_from(input)?,
+                nonce: Decode::read_from(input)?,
+                ciphertext: Decode::read_from(input)?,
+                original: Decode::read_from(input)?,
+            }))
         };
-        Some(Self { received_ms, envelope: Arc::new(envelope) })
+        Some(match format {
+            Format::V1 => {
+                Self { received_ms: Decode::read_from(input)?, envelope: envelope(input)? }
+            }
+            #[cfg(feature = "checks")]
+            Format::Test => {
+                Self { envelope: envelope(input)?, received_ms: Decode::read_from(input)? }
+            }
+        })
     }
 }

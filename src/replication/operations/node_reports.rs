@@ -1,5 +1,6 @@
 //! Asks each member whether it can vote right now. Gossip and heartbeats lag behind a failure, so
-//! they cannot tell whether it is safe to stop another node.
+//! they cannot tell whether it is safe to stop another node. The same applies to the format levels
+//! that members support.
 
 use super::Operations;
 use super::wire::{ForwardRequest, ForwardResult};
@@ -7,6 +8,7 @@ use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
+use tertulia_base::format::FormatReport;
 use tertulia_base::ids::{Generation, NodeId};
 use tertulia_net::health::HealthIssue;
 use tertulia_protocol::layout::view::ViewId;
@@ -65,6 +67,30 @@ impl Operations {
     pub async fn node_reports(&self, nodes: &BTreeSet<NodeId>) -> BTreeMap<NodeId, NodeReport> {
         let queries: Vec<_> = nodes.iter().map(|node| self.report_of(*node)).collect();
         join_all(queries).await.into_iter().flatten().collect()
+    }
+
+    /// Returns this node's format levels once the current one is durable, or `None` if its disk fails
+    /// or stalls.
+    pub(crate) async fn local_format_report(&self) -> Option<FormatReport> {
+        let store = self.replica.store();
+        let report = store.format().report();
+        tokio::time::timeout(REPORT_TIMEOUT, store.barrier()).await.ok()?.ok().map(|_| report)
+    }
+
+    /// Like [`Self::node_reports`], but returns the nodes' format levels.
+    pub async fn format_reports(&self, nodes: &BTreeSet<NodeId>) -> BTreeMap<NodeId, FormatReport> {
+        let queries: Vec<_> = nodes.iter().map(|node| self.format_report_of(*node)).collect();
+        join_all(queries).await.into_iter().flatten().collect()
+    }
+
+    async fn format_report_of(&self, node: NodeId) -> Option<(NodeId, FormatReport)> {
+        if node == self.replica.node() {
+            return Some((node, self.local_format_report().await?));
+        }
+        match self.forward(node, ForwardRequest::FormatReport, REPORT_TIMEOUT).await {
+            Ok(ForwardResult::FormatReport(report)) => Some((node, report?)),
+            _ => None,
+        }
     }
 
     async fn report_of(&self, node: NodeId) -> Option<(NodeId, NodeReport)> {

@@ -21,6 +21,7 @@ use tertulia_base::ids::{SubscriptionId, UserId};
 use tertulia_base::rules::{Rule, rule_on};
 use tertulia_protocol::crdt::dot::{DedupKey, DedupWindow, KeyedId};
 use tertulia_protocol::message::envelope::{Content, Envelope, Header, Original};
+use tertulia_protocol::message::format::Format;
 use tertulia_protocol::op::{ReplicaError, StoreVote};
 use tertulia_protocol::quorum::is_quorum;
 use tertulia_protocol::stream::{MessageId, StreamKind};
@@ -408,7 +409,8 @@ impl Operations {
         plaintext: &[u8],
     ) -> Arc<Envelope> {
         let (key, rng) = ((&stream.key, stream.generation), self.coordinator.rng());
-        Arc::new(encrypt_envelope(key, (header, original), plaintext, rng))
+        let format = Format::for_level(self.replica.store().format().current());
+        Arc::new(encrypt_envelope(format, key, (header, original), plaintext, rng))
     }
 }
 

@@ -12,6 +12,7 @@ use crate::quorum::coordinator::StreamRef;
 use crate::replica::stream_cell::Side;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
+use tertulia_base::format::FormatReport;
 use tertulia_base::ids::{Generation, RequesterId, SubscriptionId, UserId};
 use tertulia_base::limits::OPERATION_TIMEOUT;
 use tertulia_protocol::op::{ReplicaError, SettleItem};
@@ -63,6 +64,8 @@ pub enum ForwardRequest {
     CancelConsumer(u64, UserId, Option<NameLimits>),
     /// Return a page of messages for a backup.
     Export(StreamVersion, ExportOptions),
+    /// Returns the node's format levels, once the current one is durable.
+    FormatReport,
 }
 
 impl ForwardRequest {
@@ -103,6 +106,8 @@ pub enum ForwardResult {
     /// The flag is set if the user has such a consumer.
     ConsumerCancelled(bool),
     Exported(ExportPage),
+    /// `None` if the node's disk has failed or stalled.
+    FormatReport(Option<FormatReport>),
 }
 
 impl StreamRef {

@@ -382,7 +382,7 @@ mod tests {
         );
         let header = Header::new(position, UserId([0; 16]), [0; 32]);
         let envelopes = vec![Arc::new(Envelope {
-            format: Format::CURRENT,
+            format: Format::V1,
             header,
             nonce: [0; 12],
             ciphertext: Bytes::new(),

@@ -8,6 +8,7 @@ mod eventually;
 #[path = "../../common/fault_disk.rs"]
 mod fault_disk;
 mod faulty_disks;
+mod format_level;
 mod reclaim;
 mod segments;
 

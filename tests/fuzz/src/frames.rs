@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tertulia_base::env::SystemSpawn;
+use tertulia_base::format::FormatLevel;
 use tertulia_net::health::HealthTracker;
 use tertulia_net::rpc::{Class, Frame, Handler, serve};
 use tokio::io::AsyncWriteExt as _;
@@ -37,7 +38,10 @@ fn parse_calls(mut input: &[u8]) -> Vec<(u16, Bytes)> {
         match Frame::decode(&Bytes::copy_from_slice(frame)) {
             Some(Frame::Call { kind, body, .. }) => calls.push((kind, body)),
             Some(Frame::Cancel { .. } | Frame::Heartbeat { .. }) => {}
-            Some(Frame::Response { .. } | Frame::Health { .. }) | None => break,
+            Some(Frame::FormatLevel(level)) if level <= FormatLevel::LATEST => {}
+            Some(Frame::Response { .. } | Frame::Health { .. } | Frame::FormatLevel(_)) | None => {
+                break;
+            }
         }
         input = rest;
     }
@@ -80,8 +84,15 @@ fn check_connection(input: &[u8]) {
         let (mut client, server) = tokio::io::duplex(input.len().max(1));
         client.write_all(input).await.unwrap();
         client.shutdown().await.unwrap();
-        serve(Box::new(server), CLASS, handlers, HealthTracker::default(), Arc::new(SystemSpawn))
-            .await;
+        serve(
+            Box::new(server),
+            CLASS,
+            Default::default(),
+            handlers,
+            HealthTracker::default(),
+            Arc::new(SystemSpawn),
+        )
+        .await;
     });
     drop(runtime);
     assert_eq!(in_flight.load(Ordering::SeqCst), 0, "a call outlived its connection");

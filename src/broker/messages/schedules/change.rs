@@ -30,7 +30,7 @@ impl ScheduledMessage {
     /// Encrypts the message for the schedule with this generation.
     pub(crate) fn encrypt(&self, key: &DataKey, schedule: Generation, rng: &dyn Rng) -> Vec<u8> {
         let plaintext: Plaintext =
-            (Format::CURRENT, self.content.to_bytes(), self.delay_seconds, self.ttl_seconds);
+            (Format::V1, self.content.to_bytes(), self.delay_seconds, self.ttl_seconds);
         let bytes = postcard::to_stdvec(&plaintext).expect("plain data is always serializable");
         encrypt_schedule(key, schedule, &bytes, rng)
     }

@@ -58,7 +58,7 @@ pub(super) fn keyed_envelope(key: u8, content: u8, wall_ms: u64) -> Arc<Envelope
 
 pub(super) fn envelope_with(header: Header) -> Arc<Envelope> {
     Arc::new(Envelope {
-        format: Format::CURRENT,
+        format: Format::V1,
         header,
         nonce: [0; 12],
         ciphertext: Bytes::from_static(b"sealed"),

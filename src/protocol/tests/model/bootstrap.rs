@@ -82,7 +82,14 @@ fn report(node: Node) -> BootstrapReport {
 
 fn report_with_state(node: Node, bootstrap_state: BootstrapState) -> BootstrapReport {
     let (node, seeds) = (NodeId(node.id.into()), seeds(node.seeds));
-    BootstrapReport { node, seeds, state: bootstrap_state, version: 0, has_data: false }
+    BootstrapReport {
+        node,
+        seeds,
+        state: bootstrap_state,
+        version: 0,
+        has_data: false,
+        format: Default::default(),
+    }
 }
 
 /// Returns a node's state after a round in which only the addresses in `reachable` responded.

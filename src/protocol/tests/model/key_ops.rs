@@ -87,7 +87,7 @@ fn message(send: SendId) -> Arc<Envelope> {
     let header = Header::new(position(send), UserId([0; 16]), [content; 32]);
     let header = Header { dedup: Some(window(send)), ..header };
     Arc::new(Envelope {
-        format: Format::CURRENT,
+        format: Format::V1,
         header,
         nonce: [0; 12],
         ciphertext: vec![content].into(),

@@ -134,7 +134,7 @@ fn empty_stream(is_grouped: bool) -> Stream {
 pub(crate) fn message(position: Position, content: u8) -> Arc<Envelope> {
     let header = Header::new(position, UserId([0; 16]), [content; 32]);
     Arc::new(Envelope {
-        format: Format::CURRENT,
+        format: Format::V1,
         header,
         nonce: [0; 12],
         ciphertext: vec![content].into(),

@@ -230,6 +230,12 @@ operations! {
         merged into that change, so members that were lost together can be removed together. A \
         request that cannot be merged is rejected. Repeating a request has no effect. To cancel a \
         pending request, send the opposite one, such as `drain` for a `join`.";
+    upgrade_cluster POST "/v1/cluster/upgrade" operations Admin;
+        [200 "Every member has stored the format level."] [FORBIDDEN, UPGRADE_BLOCKED]
+        "Completes an upgrade after every node has been restarted with the new version. This \
+        cannot be undone: versions older than the new level no longer start. Every member, \
+        including an excluded one, must confirm its support within 2 seconds. Repeating the \
+        request has no effect.";
     check_ok_to_stop GET "/v1/cluster/nodes/{node}/ok-to-stop" operations Admin;
         [200 "The result of the check, whether positive or negative."] [FORBIDDEN, NODE_NOT_FOUND]
         "Reports what would be unavailable while the node is stopped: everything that it \

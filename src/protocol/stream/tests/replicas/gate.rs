@@ -552,6 +552,7 @@ fn h29_dispatcher_lacks_oldest_message() {
 fn h57_all_stores_corrupt() {
     let seeds = ["a:1", "b:1", "c:1"].map(str::to_owned);
     let empty_report = |node| BootstrapReport {
+        format: Default::default(),
         node: NodeId(node),
         seeds: seeds.clone().into(),
         state: BootstrapState::Waiting,

@@ -1,0 +1,77 @@
+//! Raises the cluster's format level once every member runs a binary that supports it.
+
+use super::layout::map_layout_error;
+use super::{ClusterControl, NodeLiveness, NodeRole, NodeState, node_label};
+use crate::error::Outcome;
+use crate::{BrokerError, BrokerResult, Caller};
+use tertulia_base::format::FormatLevel;
+use tertulia_base::ids::NodeId;
+use tertulia_base::rules::{Rule, rule_on};
+use tertulia_protocol::record::RecordKey;
+
+/// A format level above the cluster's that at least one member supports.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PendingUpgrade {
+    pub level: FormatLevel,
+    /// The members that are offline or run an older binary.
+    pub waiting_for: Vec<NodeId>,
+}
+
+impl PendingUpgrade {
+    pub(super) fn find(current: FormatLevel, nodes: &[NodeState]) -> Option<Self> {
+        let members = || nodes.iter().filter(|it| it.role != NodeRole::NonMember);
+        let level = members().filter_map(|it| it.format_level_max).max()?;
+        let blocking = members()
+            .filter(|it| it.liveness == NodeLiveness::Dead || it.format_level_max < Some(level));
+        (level > current).then(|| Self { level, waiting_for: blocking.map(|it| it.node).collect() })
+    }
+}
+
+/// The format level before and after an upgrade. They are equal if there was nothing to do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Upgrade {
+    pub previous: FormatLevel,
+    pub level: FormatLevel,
+}
+
+impl ClusterControl {
+    /// Raises the format level to the highest one that any member supports, and waits until every
+    /// member has persisted it. Requires an administrator. Repeating a request has no effect.
+    ///
+    /// # Errors
+    /// `Forbidden`, `UpgradeBlocked`, `NotEnoughReplicas`.
+    pub async fn upgrade(&self, caller: &Caller) -> BrokerResult<Upgrade> {
+        self.access.confirm_admin(caller).await?;
+        self.registers.confirm(&RecordKey::layout()).await.map_err(|it| map_layout_error(&it))?;
+        let members = self.coordinator.layouts().current().layout.participants();
+        // This node has to support the level too, even if it is not a member.
+        let nodes = members.into_iter().chain([self.cluster.node]).collect();
+        let format = self.coordinator.replica().store().format();
+        // Gossip may predate a rollback, so query each member.
+        let reports = self.operations.format_reports(&nodes).await;
+        let previous = format.current();
+        let level = reports.values().map(|it| it.max).fold(previous, Ord::max);
+        let blocker = |node: &NodeId| {
+            let reason = match reports.get(node) {
+                Some(report) if report.max >= level => return None,
+                Some(_) => format!("needs Tertulia {level} or later"),
+                None if !rule_on(Rule::UpgradeRequiresAllMembers) => return None,
+                None => "is unreachable, so start it, or remove it if it is lost".to_owned(),
+            };
+            let gossip = self.cluster.members.borrow();
+            let label = node_label(*node, gossip.get(node).map_or("", |it| &it.http));
+            Some(format!("node {label} {reason}"))
+        };
+        let blockers: Vec<String> = nodes.iter().filter_map(blocker).collect();
+        if !blockers.is_empty() {
+            return Err(BrokerError::UpgradeBlocked { level: previous, blockers });
+        }
+        format.raise(level).expect("this node has reported that it supports the level");
+        caller.audit("upgrade_cluster", ("format_level", &level.to_string()), "");
+        // These calls carry the new level, and a node persists its level before it responds.
+        if self.operations.format_reports(&nodes).await.len() < nodes.len() {
+            return Err(BrokerError::NotEnoughReplicas { outcome: Outcome::Unknown });
+        }
+        Ok(Upgrade { previous, level })
+    }
+}

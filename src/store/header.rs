@@ -1,0 +1,85 @@
+//! The first page of the journal, which holds the store's id and format level. It is checked before
+//! anything else is read or written, so a binary that is too old leaves the store untouched.
+//!
+//! Each half of the page is a copy: `[magic][store id][major][minor][crc32c, little endian]`. This
+//! layout is the same at every format level.
+
+use super::OpenError;
+use super::disk::GuardedFile;
+use super::record::{PAGE_BYTES, StoreId};
+use std::io;
+use tertulia_base::env::BlockFile;
+use tertulia_base::format::FormatLevel;
+use tertulia_base::rules::{Rule, rule_on};
+
+const MAGIC: [u8; 16] = *b"tertulia journal";
+const COPY_OFFSETS: [usize; 2] = [0, PAGE_BYTES / 2];
+const COPY_BYTES: usize = 38;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Header {
+    pub(super) id: StoreId,
+    pub(super) level: FormatLevel,
+}
+
+impl Header {
+    fn encode(&self) -> Vec<u8> {
+        let mut bytes = [&MAGIC[..], &self.id, &[self.level.major, self.level.minor]].concat();
+        bytes.extend(crc32c::crc32c(&bytes).to_le_bytes());
+        bytes
+    }
+
+    fn decode(bytes: &[u8]) -> Option<Self> {
+        let (&id, rest) = bytes.strip_prefix(&MAGIC)?.split_first_chunk()?;
+        let &[major, minor] = rest.first_chunk()?;
+        Some(Self { id, level: FormatLevel { major, minor } }).filter(|it| it.encode() == bytes)
+    }
+
+    /// Reads the intact copy with the highest level. Returns `None` if there is none.
+    pub(super) fn read(file: &dyn BlockFile, max: FormatLevel) -> Result<Option<Self>, OpenError> {
+        let (len, mut page) = (file.len()?, [0; PAGE_BYTES]);
+        if len >= PAGE_BYTES as u64 {
+            file.read(0, &mut page)?;
+        }
+        let copies = COPY_OFFSETS.map(|offset| &page[offset..offset + COPY_BYTES]);
+        let lacks_level = |copy: &&[u8]| copy.starts_with(&MAGIC) && copy.ends_with(&[0; 6]);
+        if len > PAGE_BYTES as u64 && copies.iter().all(lacks_level) {
+            return Err(OpenError::PreRelease);
+        }
+        let header = copies.into_iter().filter_map(Self::decode).max_by_key(|it| it.level);
+        header.map_or(Ok(()), |it| it.level.check(max)).map_err(OpenError::UnsupportedLevel)?;
+        Ok(header)
+    }
+
+    /// Writes the page of a new journal, and syncs it.
+    pub(super) fn create(&self, file: &GuardedFile) -> io::Result<()> {
+        let mut half = self.encode();
+        half.resize(PAGE_BYTES / 2, 0);
+        file.write(0, &half.repeat(2))?;
+        file.sync()
+    }
+
+    /// Persists `level` if it is higher than the stored one [R66].
+    pub(super) fn raise(&mut self, file: &GuardedFile, level: FormatLevel) -> io::Result<()> {
+        if level > self.level && rule_on(Rule::LevelPrecedesCommits) {
+            self.level = level;
+            self.update(file)?;
+            tracing::info!(format_level = %level, "raised the format level");
+        }
+        Ok(())
+    }
+
+    /// Rewrites the copies that differ from this header. They are synced one at a time, so that a
+    /// power loss leaves one of them intact.
+    pub(super) fn update(&self, file: &GuardedFile) -> io::Result<()> {
+        let (bytes, mut stored) = (self.encode(), [0; COPY_BYTES]);
+        for offset in COPY_OFFSETS {
+            file.read(offset as u64, &mut stored)?;
+            if bytes != stored {
+                file.write(offset as u64, &bytes)?;
+                file.sync()?;
+            }
+        }
+        Ok(())
+    }
+}
