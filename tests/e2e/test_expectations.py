@@ -98,8 +98,14 @@ def run_on_terminal(node, script, typed=""):
     controller, terminal = pty.openpty()
     os.write(controller, typed.encode())
     code = run_shell(node, f"export TERM=xterm; {script}", stdin=terminal, stderr=terminal).returncode
-    os.write(terminal, b".")
-    return code, os.read(controller, 1 << 16).decode()
+    # The kernel passes the output on asynchronously, so one read may return only a part of it.
+    os.write(terminal, b"\0")
+    output = b""
+    while not output.endswith(b"\0"):
+        output += os.read(controller, 1 << 16)
+    os.close(terminal)
+    os.close(controller)
+    return code, output[:-1].decode()
 
 
 def test_any_user_can_subscribe_to_a_legacy_topic(node):
@@ -429,7 +435,8 @@ def test_lines_are_sent_in_batches(node, queue):
     assert (result.returncode, sorted(re.findall(r"line (\d)", result.stderr)), queue.stats()["ready"]) == (1, ["2", "3"], 5002)
     file = node.sandbox.directory / "lines"
     _, output = run_on_terminal(node, f"seq 300 >{file}; tertulia send {queue.name} --lines --file {file}")
-    assert "#] 300 stored" in output, output
+    # Redraws are rate-limited and batch sizes vary, so no particular count is certain to appear.
+    assert re.search(r"\[[# ]{30}\] [1-9]\d* stored", output), output
 
 
 def test_sending_many_lines_as_one_message_prints_a_hint(node, queue):
