@@ -92,14 +92,17 @@ class Release:
         self.tertulia("login", "admin", *self.login_options)
 
     def wait_for_members(self, count):
-        """Waits until exactly the first `count` pods are members, and checks that the messages are still there."""
+        """Waits until exactly the first `count` pods are members, and checks that the messages are still there.
+
+        A pod can be ready before it has reached every peer, and before the layout has its zone, so this waits for both.
+        """
         def has_members():
             # The command prints the status even if it fails because the cluster is unhealthy.
             status = json.loads(self.pod(0).exec("cluster", "status", "--output", "json").stdout or "{}")
             members = [member for member in status.get("members", []) if member["role"] != "non_member"]
             self.members = sorted(members, key=lambda member: member.get("address") or "")
-            roles = [((member.get("address") or "").partition(".")[0], member["role"]) for member in self.members]
-            return roles == [(f"{self.name}-{ordinal}", "member") for ordinal in range(count)]
+            found = [((it.get("address") or "").partition(".")[0], it["role"], it["state"], it["zone"]) for it in self.members]
+            return found == [(f"{self.name}-{ordinal}", "member", "alive", ZONES[ordinal % len(ZONES)]) for ordinal in range(count)]
         self.kubernetes.wait_until(lambda: f"{count} members: {self.members}", has_members)
 
         # Browsing reads one replica, which may still be catching up.
@@ -175,7 +178,6 @@ def test_install(release):
     release.wait_for_rollout()
     release.set_up()
     release.wait_for_members(3)
-    assert [member["zone"] for member in release.members] == ZONES
 
 
 @pytest.mark.parametrize("host", ["tertulia", f"tertulia.{DOMAIN}", f"tertulia-1.tertulia-peers.{DOMAIN}"])
@@ -228,6 +230,7 @@ def test_scaling_down_requires_a_drain(kubernetes, release):
     release.wait_for_rollout()
     for ordinal in (3, 4):
         kubernetes.delete(f"{CORE}/persistentvolumeclaims/data-tertulia-{ordinal}")
+    kubernetes.wait_until("the claims are gone", lambda: len(kubernetes.get(f"{CORE}/persistentvolumeclaims")["items"]) == 3)
     kubernetes.wait_until("the cluster is healthy", lambda: release.pod(0).exec("cluster", "status").returncode == 0)
 
 
