@@ -169,35 +169,44 @@ def create_messages(alice, bob):
     fail(alice, "topics/news/subscriptions/all", 1, outcome="failed", delay_seconds=DAY_SECONDS, reason="busy")
     fail(alice, "topics/news/subscriptions/sports", 1, outcome="poison")
     wait_for_value("the linked queue", lambda: len(bodies(alice, "queues/copied")), 6)
+    wait_for_value("the link's backlog", lambda: sum(map(alice("GET", "topics/news/subscriptions/copy")["stats"].get, ["ready", "leased"])), 0)
     alice("POST", "queues/copied/leases", {"max_messages": 2, "auto_ack": True})
     # The messages no longer fit these limits.
     alice("PATCH", "queues/orders", {"max_message_bytes": 10, "max_bytes": 1000})
     alice("PATCH", "users/bob", {"quotas": {"queues": 1, "messages": 1}})
 
 
-def evade_backup(alice, moves):
+def evade_backup(nodes, moves):
     """Returns a hook that moves messages out of each source just before it is read. It adds to the set `moves`."""
-    reads, is_read = collections.Counter(), collections.defaultdict(threading.Event)
+    alice, passes, locks, prepared, read = api(nodes[1]), {}, {}, set(), set()
 
-    def hook(path, body, forward):
-        name = body.get("name")
-        step = (name, reads[name])
+    def prepare(step):
+        name, number = step
         if step == ("news", 0):
             alice("PATCH", "topics/news/subscriptions/late", {"paused": False})
             wait_for_value("the resumed link", lambda: len(bodies(alice, "queues/late")), 6)
-        elif step == ("work", 0) and not is_read["poisoned"].is_set():
-            is_read["poisoned"].set()
+        elif step == ("work", 0):
             fail(alice, "queues/work", 4, outcome="poison")
-            wait_for_value("the dead letters", lambda: len(bodies(alice, "queues/work")), 2)
+            # Until a majority has removed them, the backup may have them in both queues.
+            wait_for_value("the dead letters", lambda: {len(bodies(api(it), "queues/work")) for it in nodes}, {2})
         elif step in (("right", 0), ("left", 1)):
             other = "left" if name == "right" else "right"
-            assert is_read[other, step[1]].wait(TIMEOUT_SECONDS)
+            wait_until(f"{other} has been read", lambda: (other, number) in read, TIMEOUT_SECONDS)
             move_all(alice, name, other)
             moves.add(step)
+        prepared.add(step)
+
+    def hook(path, body, forward):
+        if path != "/v1/backup/exports":
+            return forward()
+        # The command repeats a request that times out, so counting requests would not identify the pass.
+        step = (body["name"], passes.setdefault(body.get("moved_since_ms"), len(passes)))
+        with locks.setdefault(step, threading.Lock()):
+            if step not in prepared:
+                prepare(step)
         response = forward()
-        if path == "/v1/backup/exports" and response.status == 200 and "next_cursor" not in response.json:
-            reads[name] += 1
-            is_read[step].set()
+        if response.status == 200 and "next_cursor" not in response.json:
+            read.add(step)
         return response
     return hook
 
@@ -222,9 +231,11 @@ def saved(open_sandbox):
 
         def load():
             while not stop.wait(0.02):
-                send(alice, "queues/busy", [{"body": f"busy{len(confirmed)}"}])
-                confirmed.append(f"busy{len(confirmed)}")
-        file, url = sandbox.directory / "cluster.backup", Interceptor(lagging, evade_backup(alice, moves)).url
+                # Without a key, a retry after a 503 could store the message twice.
+                body = f"busy{len(confirmed)}"
+                send(alice, "queues/busy", [{"body": body, "dedup_id": body}])
+                confirmed.append(body)
+        file, url = sandbox.directory / "cluster.backup", Interceptor(lagging, evade_backup([first, second, lagging], moves)).url
         with ThreadPoolExecutor() as pool:
             sender = pool.submit(load)
             try:
@@ -293,7 +304,8 @@ def test_h109_restore_has_every_message(sandbox, saved, size):
         assert [it["body"] for it in listing(alice, f"topics/news/subscriptions/{name}")] == published
     alice("PATCH", "topics/news/subscriptions/hold", {"paused": False})
     wait_for_value("the link's backlog", lambda: bodies(alice, "queues/held"), sorted(published))
-    assert alice("POST", "queues/a-dead/redrives", {})["moved_count"] == 4
+    # The count in the response omits what an attempt that ended with a 503 has moved.
+    wait_until("the dead letters are redriven", lambda: alice("POST", "queues/a-dead/redrives", {}) and not bodies(alice, "queues/a-dead"))
     assert len(bodies(alice, "queues/work")) == 6
     heads = alice("POST", "queues/orders/leases", {"max_messages": 10})["messages"]
     assert {it["body"] for it in heads if "group_id" in it} <= {"o0", "o1", "o2"}
