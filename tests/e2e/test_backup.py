@@ -20,6 +20,7 @@ import pytest
 
 from harness import PASSWORD, Client, basic_auth, wait_for_value, wait_until
 from harness.endpoint import Endpoint
+from harness.tokens import TokenIssuer
 from sqs.helpers import boto_client
 
 PASSPHRASE = "a long enough passphrase"
@@ -338,6 +339,49 @@ def test_delivery_state_is_restored(sandbox, node, client, tmp_path):
         wait_for_value(source, lambda: describe(api(target), source, ["uuid", *STATE_FIELDS]), expected)
     due = [datetime.fromisoformat(listing(it, "queues/q")[-1]["ready_at"]) for it in (call, api(target))]
     assert abs(due[0] - due[1]) < timedelta(minutes=1)
+
+
+def test_oidc_user_stays_bound_to_its_subject(sandbox):
+    issuer = TokenIssuer(sandbox)
+    source, target = (sandbox.node(**issuer.settings).start() for _ in range(2))
+    for node in source, target:
+        node.register("alice")
+        node.wait_for_metric("tertulia_oidc_keys", 1)
+    source.tokens["carol"] = issuer.sign("1", "carol")
+    api(source, "carol")("PUT", "queues/q", {})
+    send(api(source, "carol"), "queues/q", numbered("c", 1))
+    run(source, "backup", "create", "backup")
+    run(target, "backup", "restore", "backup")
+
+    target.bearer(issuer.sign("2", "carol")).expect(401, "GET", "/v1/users/me")
+    target.tokens["carol"] = issuer.sign("1", "renamed")
+    carol = api(target, "carol")
+    assert carol("GET", "users/me")["username"] == carol("GET", "queues/q")["owner"] == "oidc.carol"
+    assert [(it["body"], it["sender"]) for it in listing(carol, "queues/q")] == [("c0", "oidc.carol")]
+
+
+def test_running_move_task_loses_nothing_and_is_not_restored(sandbox, node, client):
+    call, messages = api(node), numbered("m", 600)
+    call("PUT", "queues/from", {})
+    # The backup reads a queue before its dead-letter queue, so the task moves messages into a queue that has been read.
+    call("PUT", "queues/to", {"dead_letter_queue": "from"})
+    send(call, "queues/from", messages)
+    call("POST", "queues/from/move-tasks", {"to": "to", "max_messages_per_second": 2})
+
+    def hook(path, body, forward):
+        if body.get("name") == "from" and not body.keys() & {"moved_since_ms", "cursor"}:
+            moved = len(bodies(call, "queues/to"))
+            wait_until("the task moves more than one batch", lambda: len(bodies(call, "queues/to")) > moved + 2)
+        return forward()
+    run(node, "backup", "create", "backup", url=Interceptor(node, hook).url)
+    assert call("GET", "queues/from/move-tasks")["items"][0]["state"] == "running"
+
+    target = sandbox.node().start()
+    target.register("alice")
+    run(target, "backup", "restore", "backup")
+    # A message that was moved during the backup may be in both queues.
+    assert set(bodies(api(target), "queues/from", "queues/to")) == {it["body"] for it in messages}
+    assert api(target)("GET", "queues/from/move-tasks")["items"] == []
 
 
 def test_interrupted_restore_can_be_repeated(sandbox, saved):
