@@ -176,6 +176,15 @@ groups:
           next_step: Check `tertulia cluster status` for offline nodes and full disks, then check the node's log.
           runbook: docs/alerts.md#tertuliahigherrorrate
 
+      # A node forgets the metric when it restarts, hence the range. A cluster that is never backed up does not fire this.
+      - alert: TertuliaBackupStale
+        expr: time() - max(max_over_time(tertulia_backup_last_success_timestamp_seconds[14d])) > 26 * 3600
+        labels: { severity: warning }
+        annotations:
+          summary: "The last successful backup was {{ $value | humanizeDuration }} ago."
+          next_step: Check the output of the job that runs `tertulia backup create`, and run it again.
+          runbook: docs/alerts.md#tertuliabackupstale
+
       - alert: TertuliaCertificateExpiringSoon
         expr: tertulia_certificate_expiry_timestamp_seconds - time() < 14 * 86400
         for: 15m

@@ -22,6 +22,7 @@ QUEUES = {
 # Alerts that can legitimately trigger during the test. Disk usage depends on the machine, and the dead letters above
 # count as new if a scrape happens while they are being created.
 IGNORED_ALERTS = {"TertuliaDiskSpaceLow", "TertuliaNewDeadLetters"}
+BACKUP_METRIC = "tertulia_backup_last_success_timestamp_seconds"
 
 
 wait_for = functools.partial(wait_for_value, timeout=30, interval=0.3)
@@ -94,13 +95,23 @@ def test_every_alert_has_a_runbook():
 ])
 def test_alert_fires_once_its_condition_has_lasted(sandbox, alert, metric, healthy, unhealthy):
     """The metric is healthy for 20 simulated minutes, then unhealthy for 10."""
+    check_alert(sandbox, alert, metric, f"{healthy}+0x20 {unhealthy}+0x10", "1m", {"20m": 0, "21m": 0, "30m": 1})
+
+
+def test_stale_backup_alert_survives_a_restart(sandbox):
+    """Backups end in hours 30 and 60. The node restarts in between, and forgets the first."""
+    values = f"_x30 {30 * 3600} _x29 {60 * 3600}"
+    check_alert(sandbox, "TertuliaBackupStale", BACKUP_METRIC, values, "1h", {"29h": 0, "56h": 0, "57h": 1, "60h": 0})
+
+
+def check_alert(sandbox, alert, metric, values, interval, firing_counts):
     query = f'count(ALERTS{{alertname="{alert}", alertstate="firing"}}) or vector(0)'
     checks = [{"expr": query, "eval_time": time, "exp_samples": [{"labels": "{}", "value": count}]}
-              for time, count in [("20m", 0), ("21m", 0), ("30m", 1)]]
-    series = {"series": metric + '{instance="a"}', "values": f"{healthy}+0x20 {unhealthy}+0x10"}
-    test = {"interval": "1m", "input_series": [series], "promql_expr_test": checks}
+              for time, count in firing_counts.items()]
+    series = {"series": metric + '{instance="a"}', "values": values}
+    test = {"interval": interval, "input_series": [series], "promql_expr_test": checks}
     path = sandbox.directory / "test.json"
-    path.write_text(json.dumps({"rule_files": [str(DOCKER / "alerts.yml")], "tests": [test]}))
+    path.write_text(json.dumps({"rule_files": [str(DOCKER / "alerts.yml")], "evaluation_interval": interval, "tests": [test]}))
     sandbox.check("promtool", ["promtool", "test", "rules", str(path)], timeout=60)
 
 
@@ -129,6 +140,7 @@ def test_dashboard_and_alerts_reflect_the_cluster(cluster, prometheus):
 
     wait_for("failing rules", lambda: [it["name"] for it in rules() if it["health"] != "ok"], [])
     assert rules()
+    post(admin, "backup/completions", {}, 204)
     names = set(re.findall(r"tertulia_\w+", " ".join(queries + [it["query"] for it in rules()])))
     wait_for("unknown metrics", lambda: names - set(prometheus.get("label/__name__/values")), set())
     assert names
