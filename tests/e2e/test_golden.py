@@ -1,0 +1,151 @@
+"""Opens the data directories and the backup of every release in tests/golden.
+
+Leases, sessions and retention all have upper limits, so no stored data lasts forever. The nodes therefore run as if their
+machine had rebooted a minute after the files were written. Needs a C compiler, and a binary that is dynamically linked to glibc.
+"""
+
+import json
+import shutil
+import subprocess
+import time
+import tomllib
+import uuid
+from datetime import datetime, timezone
+from unittest import mock
+
+import pytest
+
+from harness import ROOT, Client, basic_auth, wait_for_value, wait_until
+from harness.client import tls_context
+from harness.golden import GOLDEN, VERSIONS, api, definitions, differences, listing, run, without
+from sqs.helpers import boto_client
+
+X509_V_FLAG_NO_CHECK_TIME = 0x200000
+TIMEOUT_SECONDS = 90
+CORRUPTION_METRICS = ("tertulia_metadata_corrupt", "tertulia_streams_corrupt", "tertulia_corrupt_messages",
+                      "tertulia_invariant_violations_total")
+# docs/backup.md lists what a restore does not keep.
+NOT_RESTORED = {"id", "leased_by"}
+
+
+def unpack(sandbox, version, name):
+    subprocess.run(["tar", "-xf", GOLDEN / version / f"{name}.tar.xz"], cwd=sandbox.directory, check=True)
+    return json.loads((sandbox.directory / "expected.json").read_text())
+
+
+def start(sandbox, nodes, expected):
+    library, boot_id = sandbox.directory / "reboot.so", sandbox.directory / "boot_id"
+    subprocess.run(["cc", "-shared", "-fPIC", "-o", library, GOLDEN / "reboot.c", "-ldl"], check=True)
+    boot_id.write_text("another boot")
+    offset = expected["killed_at"] + 60 - int(time.time())
+    for node in nodes:
+        node.extra_env = {"LD_PRELOAD": str(library), "BOOT_ID_FILE": str(boot_id), "CLOCK_OFFSET_SECONDS": str(offset)}
+        node.settings |= {"HTTP__PLAIN_FROM": "127.0.0.1", "STORE__SCRUB_INTERVAL_SECONDS": 1}
+        node.spawn()
+    for node in nodes:
+        node.announced_url("/v1")
+        # The node's certificate is valid by the node's clock.
+        tls_context(node.ca_file).verify_flags |= X509_V_FLAG_NO_CHECK_TIME
+        node.wait_until_ready().wait_for_metric("tertulia_oidc_keys", 1)
+
+
+def check_responses(call, responses):
+    assert list(differences(responses, {path: call("GET", path) for path in responses})) == []
+
+
+def check_credentials(node, expected):
+    assert api(node, expected["oidc_token"])("GET", "users/me")["username"] == "oidc.carol"
+    for name, tenant in expected["tenants"].items():
+        Client(node.port, node.ca_file, basic_auth(name, expected["password"]), retry_interval=0.2).expect(200, "GET", "/v1/users/me")
+        api(node, tenant["key"]["secret"])("GET", listing(f"queues/{name}"))
+        node.bearer(tenant["revoked_key"], retry_interval=0.2).expect(401, "GET", "/v1/users/me")
+        sqs = boto_client(node, tenant["key"], endpoint=f"http://127.0.0.1:{node.port}", attempts=5)
+        with mock.patch("botocore.auth.get_current_datetime", lambda: datetime.fromtimestamp(expected["killed_at"], timezone.utc)):
+            assert sqs.get_queue_url(QueueName=name)["QueueUrl"].endswith(name)
+
+
+def bodies(call, source):
+    return [it.get("body") for it in call("GET", listing(source))["items"]]
+
+
+def check_new_writes(call, name):
+    """A new message must come after the old ones of its group, and a new subscription must get the kept messages."""
+    queue, subscriptions = f"queues/{name}-ordered", f"topics/{name}/subscriptions"
+    call("POST", f"{queue}/messages", {"messages": [{"body": "third", "group_id": "g"}]})
+    for body in "first", "second", "third":
+        request = {"wait_seconds": 30, "max_messages": 10, "lease_seconds": 600}
+        [message] = call("POST", f"{queue}/leases", request, {"idempotency-key": str(uuid.uuid4())})["messages"]
+        assert message["body"] == body
+        call("DELETE", f"{queue}/leases/{message['receipt']}")
+    call("PUT", f"{subscriptions}/new", {"start_at": "2020-01-01T00:00:00Z"})
+    assert bodies(call, f"{subscriptions}/new") == bodies(call, f"{subscriptions}/replay")
+
+
+def check_no_corruption(nodes):
+    for node in nodes:
+        wait_until("a scrub pass is complete", lambda: node.metric_sum("tertulia_scrub_last_pass_timestamp_seconds"), TIMEOUT_SECONDS)
+        assert node.metric_sum(CORRUPTION_METRICS) == 0
+        # A cluster repairs what a node cannot read, which would hide it from the other checks.
+        assert "corrupt" not in node.log() and list(node.data_dir.glob("store.*")) == []
+    assert nodes[0].sandbox.panics() == []
+
+
+def test_current_version_has_golden_files():
+    version = tomllib.loads((ROOT / "Cargo.toml").read_text())["workspace"]["package"]["version"]
+    assert version.split(".")[:2] in [it.split(".")[:2] for it in VERSIONS], "run tests/golden/create.py BINARY"
+
+
+@pytest.mark.parametrize("deployment", ["single", "cluster"])
+@pytest.mark.parametrize("version", VERSIONS)
+def test_data_directories_are_readable(sandbox, version, deployment):
+    expected = unpack(sandbox, version, deployment)
+    size, settings, token = expected["size"], expected["settings"], expected["admin_session"]
+    nodes = sandbox.cluster(size, **settings).nodes if size > 1 else [sandbox.node(**settings)]
+    for node in nodes:
+        # Clients keep the CA certificate that the release gave them.
+        node.ca_file = shutil.copy(node.ca_file, sandbox.directory)
+    start(sandbox, nodes, expected)
+    for node in nodes:
+        check_responses(api(node, token), expected["responses"])
+    node, admin = nodes[-1], api(nodes[-1], token)
+    assert list(differences(expected["definitions"], definitions(node, token))) == []
+    check_credentials(node, expected)
+
+    for name, tenant in expected["tenants"].items():
+        call = api(node, tenant["session"])
+        for source, lease in tenant["leases"].items():
+            before, path = bodies(call, source), f"{source}/leases/{lease['receipt']}"
+            assert call("PATCH", path, {"lease_seconds": 600})["fencing_token"] == lease["fencing_token"]
+            call("DELETE", path)
+            resent = call("POST", f"{source.partition('/subscriptions')[0]}/messages", {"messages": [expected["keyed_message"]]})
+            assert resent["results"][0]["status"] == "duplicate"
+            wait_for_value(source, lambda: bodies(call, source), [it for it in before if it != lease["body"]])
+        check_new_writes(call, name)
+
+    wait_until("the move task continues", lambda: len(bodies(admin, "queues/move-to")) >= 4, TIMEOUT_SECONDS)
+    assert len({*bodies(admin, "queues/move-from"), *bodies(admin, "queues/move-to")}) == 100
+    check_no_corruption(nodes)
+
+
+@pytest.mark.parametrize("version", VERSIONS)
+def test_backup_is_restorable(sandbox, version):
+    expected = unpack(sandbox, version, "cluster")
+    node = sandbox.node(**without({"SECRET"}, expected["settings"]), DATA_DIR=sandbox.directory / "empty")
+    start(sandbox, [node], expected)
+    node.register("root")
+    token = node.tokens["root"]
+    report = json.loads(run(node, token, "backup", "restore", GOLDEN / version / "cluster.backup", "--output", "json"))
+    for command in report["resume_commands"]:
+        run(node, token, *command.split()[1:])
+
+    restored = definitions(node, token)
+    restored["users"] = [it for it in restored["users"] if it["name"] != "root"]
+    assert list(differences(expected["definitions"], restored)) == []
+    listings = {path: without(NOT_RESTORED, page) for path, page in expected["responses"].items() if "/messages?" in path}
+    for message in (it for page in listings.values() for it in page["items"] if it["state"] == "leased"):
+        message["state"] = "ready"
+    check_responses(api(node, token), listings)
+    check_credentials(node, expected)
+    for name in expected["tenants"]:
+        check_new_writes(api(node, token), name)
+    check_no_corruption([node])
