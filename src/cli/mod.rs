@@ -10,6 +10,7 @@ mod dev;
 mod doctor;
 mod env;
 mod exit;
+mod health;
 mod join_file;
 mod process;
 mod recover;
@@ -28,6 +29,7 @@ use process::print;
 use serve::ServeFlags;
 use std::ffi::OsString;
 use std::io::ErrorKind;
+use std::path::PathBuf;
 
 #[derive(Debug, Parser)]
 #[command(name = "tertulia", version, about = ABOUT, after_help = EXIT_CODES, args_conflicts_with_subcommands = true)]
@@ -61,11 +63,19 @@ enum Command {
         yaml: bool,
     },
     /// Print the CA certificate for clients of this node
-    Ca(ServeFlags),
+    Ca {
+        /// Write the certificate to this file instead
+        #[arg(long, value_name = "FILE")]
+        out: Option<PathBuf>,
+        #[command(flatten)]
+        flags: ServeFlags,
+    },
     /// Reclaim unused disk space in the store of a stopped node
     Compact(ServeFlags),
     /// Check a node's configuration, machine and peers, and suggest fixes
     Doctor(ServeFlags),
+    /// Check whether the node on this machine is ready
+    Health(ServeFlags),
     /// Run a local multi-node cluster for development
     Dev(dev::DevFlags),
     #[command(flatten)]
@@ -91,9 +101,10 @@ pub fn run() -> u8 {
         Some(Command::Openapi { yaml }) => {
             print(if yaml { tertulia_api::spec::yaml() } else { tertulia_api::spec::json() })
         }
-        Some(Command::Ca(flags)) => serve::ca(&flags),
+        Some(Command::Ca { out, flags }) => serve::ca(&flags, out.as_deref()),
         Some(Command::Compact(flags)) => serve::compact(&flags),
         Some(Command::Doctor(flags)) => doctor::doctor(&flags),
+        Some(Command::Health(flags)) => health::health(&flags),
         Some(Command::Dev(flags)) => dev::dev(&flags),
         Some(Command::Remote(command)) => remote::run(*command),
         Some(Command::Bench(flags)) => bench::bench(&flags),

@@ -8,8 +8,9 @@ use super::{join_file, restart, shutdown, systemd};
 use anyhow::{Context as _, anyhow};
 use clap::Args;
 use rustix::process::{Resource, Rlimit};
-use std::io::ErrorKind;
-use std::path::PathBuf;
+use std::fs::File;
+use std::io::{ErrorKind, Write as _};
+use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -128,7 +129,7 @@ pub(super) fn load_secret(settings: &Settings) -> Result<ClusterSecret, CliError
 }
 
 /// Runs `tertulia ca`.
-pub(super) fn ca(flags: &ServeFlags) -> Result<(), CliError> {
+pub(super) fn ca(flags: &ServeFlags, out: Option<&Path>) -> Result<(), CliError> {
     let settings = load_settings(flags)?;
     let path = settings.data_dir.join(data_dir::SECRET_FILE);
     let has_external_secret =
@@ -142,7 +143,10 @@ pub(super) fn ca(flags: &ServeFlags) -> Result<(), CliError> {
         return Err(CliError::new(FAILURE, hint));
     }
     let keys = Keys::derive(&load_secret(&settings)?, &settings.cluster.name);
-    print(ClientCa::derive(&keys, &settings.cluster.name, &settings.http.ca_permitted_names).pem())
+    let ca = ClientCa::derive(&keys, &settings.cluster.name, &settings.http.ca_permitted_names);
+    let Some(out) = out else { return print(ca.pem()) };
+    let written = File::create(out).and_then(|mut file| file.write_all(ca.pem().as_bytes()));
+    Ok(written.with_context(|| out.display().to_string())?)
 }
 
 /// Runs `tertulia compact`.

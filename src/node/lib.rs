@@ -27,6 +27,7 @@ mod oidc;
 mod outbound;
 mod peers;
 mod ports;
+pub mod probe;
 pub mod recovery;
 mod seeds;
 mod start_error;
