@@ -1,8 +1,8 @@
-//! The first page of the journal, which holds the store's id and format level. It is checked before
+//! The header of the journal, which holds the store's id and format level. It is checked before
 //! anything else is read or written, so a binary that is too old leaves the store untouched.
 //!
-//! Each half of the page is a copy: `[magic][store id][major][minor][crc32c, little endian]`. This
-//! layout is the same at every format level.
+//! Each of its two pages starts with a copy: `[magic][store id][major][minor][crc32c, little
+//! endian]`. This layout is the same at every format level.
 
 use super::OpenError;
 use super::disk::GuardedFile;
@@ -13,7 +13,8 @@ use tertulia_base::format::FormatLevel;
 use tertulia_base::rules::{Rule, rule_on};
 
 const MAGIC: [u8; 16] = *b"tertulia journal";
-const COPY_OFFSETS: [usize; 2] = [0, PAGE_BYTES / 2];
+pub(super) const HEADER_BYTES: u64 = 2 * PAGE_BYTES as u64;
+const COPY_OFFSETS: [usize; 2] = [0, PAGE_BYTES];
 const COPY_BYTES: usize = 38;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,25 +38,25 @@ impl Header {
 
     /// Reads the intact copy with the highest level. Returns `None` if there is none.
     pub(super) fn read(file: &dyn BlockFile, max: FormatLevel) -> Result<Option<Self>, OpenError> {
-        let (len, mut page) = (file.len()?, [0; PAGE_BYTES]);
-        if len >= PAGE_BYTES as u64 {
-            file.read(0, &mut page)?;
+        let (len, mut pages) = (file.len()?, [0; HEADER_BYTES as usize]);
+        if len >= HEADER_BYTES {
+            file.read(0, &mut pages)?;
         }
-        let copies = COPY_OFFSETS.map(|offset| &page[offset..offset + COPY_BYTES]);
-        let lacks_level = |copy: &&[u8]| copy.starts_with(&MAGIC) && copy.ends_with(&[0; 6]);
-        if len > PAGE_BYTES as u64 && copies.iter().all(lacks_level) {
+        let copies = COPY_OFFSETS.map(|offset| &pages[offset..offset + COPY_BYTES]);
+        let header = copies.into_iter().filter_map(Self::decode).max_by_key(|it| it.level);
+        let lacks_level = copies[0].starts_with(&MAGIC) && copies[0].ends_with(&[0; 6]);
+        if header.is_none() && lacks_level && len > HEADER_BYTES {
             return Err(OpenError::PreRelease);
         }
-        let header = copies.into_iter().filter_map(Self::decode).max_by_key(|it| it.level);
         header.map_or(Ok(()), |it| it.level.check(max)).map_err(OpenError::UnsupportedLevel)?;
         Ok(header)
     }
 
-    /// Writes the page of a new journal, and syncs it.
+    /// Writes the header of a new journal, and syncs it.
     pub(super) fn create(&self, file: &GuardedFile) -> io::Result<()> {
-        let mut half = self.encode();
-        half.resize(PAGE_BYTES / 2, 0);
-        file.write(0, &half.repeat(2))?;
+        let mut page = self.encode();
+        page.resize(PAGE_BYTES, 0);
+        file.write(0, &page.repeat(2))?;
         file.sync()
     }
 

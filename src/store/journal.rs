@@ -1,12 +1,13 @@
 //! The journal. Each commit is one record, made durable by one write and one fsync.
 //!
-//! The file consists of a header page that identifies the store, followed by fixed-size segments.
+//! The file consists of a header that identifies the store, followed by fixed-size segments.
 //! Records fill a segment from its start and are numbered consecutively. The tables store the
 //! number of the first unapplied record and the two segments that can contain unapplied records, so
 //! startup reads only those two. All other segments hold only payloads, or are free.
 
 use super::codec::Extent;
 use super::disk::GuardedFile;
+use super::header::HEADER_BYTES;
 use super::memtable::{Changes, merge_into};
 use super::record::{self, JournalRecord, PAGE_BYTES, StoreId};
 use serde::{Deserialize, Serialize};
@@ -60,7 +61,7 @@ pub(super) struct Journal {
 impl Journal {
     /// Returns whether the file is too short to hold a record.
     pub(super) fn is_unused(file: &GuardedFile) -> io::Result<bool> {
-        Ok(file.len()? <= PAGE_BYTES as u64)
+        Ok(file.len()? <= HEADER_BYTES)
     }
 
     /// Opens the journal. The caller has checked that its header has the id in `position`.
@@ -69,11 +70,11 @@ impl Journal {
     }
 
     fn start_of(&self, segment: SegmentNumber) -> u64 {
-        PAGE_BYTES as u64 + u64::from(segment) * self.segment_bytes
+        HEADER_BYTES + u64::from(segment) * self.segment_bytes
     }
 
     pub(super) fn segment_of(&self, extent: Extent) -> SegmentNumber {
-        (extent.offset.saturating_sub(PAGE_BYTES as u64) / self.segment_bytes) as SegmentNumber
+        (extent.offset.saturating_sub(HEADER_BYTES) / self.segment_bytes) as SegmentNumber
     }
 
     /// Reads an encoded payload without verifying it. A payload that extends past the end of the
@@ -171,7 +172,7 @@ impl Journal {
             free_start = start + self.segment_bytes;
         }
         // Keep one page after the header, so that a used journal is never mistaken for a new one.
-        let end = free_start.max(2 * PAGE_BYTES as u64);
+        let end = free_start.max(HEADER_BYTES + PAGE_BYTES as u64);
         if self.file.len()? > end { self.file.set_len(end) } else { Ok(()) }
     }
 }

@@ -4,13 +4,12 @@ use super::checkpoint::{Checkpoint, Checkpointer};
 use super::codec::{self, VerifiedValue};
 use super::database::{Rows, begin_durable, definition, open_error, panic_message};
 use super::disk::GuardedFile;
-use super::header::Header;
+use super::header::{HEADER_BYTES, Header};
 use super::journal::{Journal, Unapplied};
 use super::memtable::{RowValue, TableChanges};
 use super::mirror::{self, RowCopy};
 use super::paged_file::PagedFile;
 use super::rebuild;
-use super::record::PAGE_BYTES;
 use super::schema::{
     DATA_LOSS_KEY, ensure_tables, own_row, read_journal_rows, reset_if_uninitialized,
 };
@@ -30,7 +29,7 @@ const STARTUP_HEADROOM_BYTES: u64 = 1 << 20;
 pub(super) fn open(disk: &dyn Disk, settings: &StoreSettings) -> Result<OpenStore, OpenError> {
     let [tables, journal] = GuardedFile::pair(disk, settings.reserve_bytes);
     // After a failed fsync, the page cache may hold a level that is not on the disk [R56].
-    journal.sync_and_drop_cache(std::iter::once(0..PAGE_BYTES as u64))?;
+    journal.sync_and_drop_cache(std::iter::once(0..HEADER_BYTES))?;
     Header::read(&*disk.journal(), settings.format_level_max)?;
     // The last checkpoint must be durable, because this process will overwrite the segments that it
     // freed.

@@ -191,7 +191,7 @@ async fn pre_release_store_is_rejected_with_a_remedy() {
     store.close().await;
     let [_, path] = dir.files();
     let mut journal = std::fs::read(&path).unwrap();
-    for level in [32, 2_048 + 32] {
+    for level in [32, 4_096 + 32] {
         journal[level..level + 6].fill(0);
     }
     std::fs::write(path, journal).unwrap();

@@ -51,7 +51,7 @@ async fn corrupt_copy_of_the_level_is_ignored_and_repaired() {
     store.close().await;
     let image = disk.image();
     let journal = split_image(&image)[1];
-    for offset in (0..38).chain(2_048..2_086) {
+    for offset in (0..38).chain(4_096..4_134) {
         let disk = FaultDisk::with_image(image.clone());
         disk.flip(image.len() - journal.len() + offset, 99);
         assert_ne!(split_image(&disk.image())[1][offset], journal[offset]);

@@ -64,7 +64,7 @@ async fn short_lived_messages_use_three_segments_and_skip_the_tables() {
     for n in 1..1_000 {
         commit(&store, [message(n), removal(n - 1)]).await;
         // The third holds the messages that were still present when their segment was closed.
-        assert!(disk.journal_bytes() <= 3 * SEGMENT_BYTES + 4_096);
+        assert!(disk.journal_bytes() <= 3 * SEGMENT_BYTES + 8_192);
     }
     store.close().await;
     assert!(!contains(split_image(&disk.image())[0], b"<message "));
@@ -122,7 +122,7 @@ async fn r9_free_segments_are_released_despite_power_loss() {
     for seed in 0..20 {
         let restarted = disk.power_loss(seed);
         drop(open(&restarted).unwrap());
-        assert!(restarted.journal_bytes() <= 2 * SEGMENT_BYTES + 4_096, "seed {seed}");
+        assert!(restarted.journal_bytes() <= 2 * SEGMENT_BYTES + 8_192, "seed {seed}");
     }
 }
 
