@@ -151,7 +151,7 @@ pub enum BrokerError {
     )]
     LayoutChangeInProgress,
     /// Some members have not confirmed that they support a higher format level than `level`.
-    #[error("the format level remains {level}: {}", blockers.join("; "))]
+    #[error("the format level is {level}, and not every member can confirm an upgrade: {}", blockers.join("; "))]
     UpgradeBlocked { level: FormatLevel, blockers: Vec<String> },
     /// A majority of the replicas of some queues and topics are on unreachable nodes.
     #[error(

@@ -32,7 +32,7 @@ use tokio_util::sync::CancellationToken;
 /// Open to non-members, because a node does not act as a member until it has the response.
 pub(super) const STARTS_CALL: u16 = 101;
 
-/// A node's query or report about its own start. Fields may only be added at the end.
+/// A node's query or report about its own start. It is the same at every format level.
 #[derive(Debug, Serialize, Deserialize)]
 struct StartRequest {
     node: NodeId,

@@ -3,7 +3,7 @@
 use super::deps::NodeDeps;
 use super::identity::{self, NodeIdentity, Stamp};
 use super::start_error::StartError;
-use super::store_init::{check_secret_and_name, handle_corruption, initial_state};
+use super::store_init::{check_secret_and_name, handle_corruption, initial_level, initial_state};
 use crate::config::Settings;
 use std::sync::Arc;
 use tertulia_base::clock::ServiceClock;
@@ -63,14 +63,14 @@ impl StartupState {
             Some(row) => NodeIdentity::read(&row)?,
             None => NodeIdentity::new(NodeId((*deps.rng).u64()), keys, &settings.cluster.name),
         };
-        let bootstrap_state = match open.get(Table::Node, identity::BOOTSTRAP_STATE_KEY)? {
+        let stored_state = match open.get(Table::Node, identity::BOOTSTRAP_STATE_KEY)? {
             Some(row) => identity::read_bootstrap_state(&row)?,
             None => BootstrapState::Waiting,
         };
-        check_secret_and_name(&identity, settings, keys, &bootstrap_state, &catalog)?;
+        check_secret_and_name(&identity, settings, keys, &stored_state, &catalog)?;
         identity.update_secrets(keys);
-        let was_waiting = bootstrap_state == BootstrapState::Waiting;
-        let bootstrap_state = initial_state(bootstrap_state, identity.node, settings, deps)?;
+        let bootstrap_state = initial_state(stored_state.clone(), identity.node, settings, deps)?;
+        let level = initial_level(open.format(), &stored_state, &bootstrap_state)?;
         let mut rows = vec![identity.put(), identity::put_bootstrap_state(&bootstrap_state)];
         let data_loss =
             handle_corruption(identity.node, &open, &catalog, &bootstrap_state, &mut rows)?;
@@ -97,10 +97,7 @@ impl StartupState {
         };
         let options = StoreOptions { reserve_bytes: settings.store.reserve_bytes, stamp };
         let store = open.start(&*deps.spawn, options, last.map_or(0, |stamp| stamp.commit));
-        if was_waiting && bootstrap_state != BootstrapState::Waiting {
-            // A new single-node cluster starts at the highest level.
-            store.format().raise(settings.store.format_level_max)?;
-        }
+        store.format().raise(level)?;
         let (is_fresh, corruption) = (last.is_none(), CorruptionTracker::open(&store)?);
         rows.extend(corruption.record_lost(&data_loss.streams));
         let startup = Self {

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tertulia_api::Readiness;
 use tertulia_base::env::blocking;
+use tertulia_base::format::{FormatLevel, FormatReport};
 use tertulia_base::ids::{Generation, NodeId};
 use tertulia_metadata::Catalog;
 use tertulia_protocol::layout::bootstrap::BootstrapState;
@@ -115,6 +116,24 @@ pub(super) fn initial_state(
     }
 }
 
+/// Returns the format level to start with, given the stored and the initial bootstrap state.
+pub(super) fn initial_level(
+    format: FormatReport,
+    stored: &BootstrapState,
+    initial: &BootstrapState,
+) -> Result<FormatLevel, StartError> {
+    match (stored, initial) {
+        // A new single-node cluster starts at the highest level.
+        (BootstrapState::Waiting, BootstrapState::Active { .. }) => Ok(format.max),
+        // The level is persisted before the bootstrap state. If the node now found another cluster,
+        // it would raise that cluster's level.
+        (BootstrapState::Waiting, _) if format.current > FormatLevel::FIRST => {
+            Err(StartError::UnusedStore { reason: "the first start was interrupted" })
+        }
+        _ => Ok(format.current),
+    }
+}
+
 /// Follow-up work for corruption found while opening the store.
 #[derive(Default)]
 pub(super) struct DataLoss {
@@ -193,4 +212,17 @@ fn affected_streams(catalog: &Catalog, ranges: Option<&[LostRange]>) -> Vec<Gene
         ranges.is_none_or(|ranges| ranges.iter().any(overlaps))
     });
     streams
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn level_of_an_interrupted_first_start_is_not_carried_into_a_cluster() {
+        let next = FormatLevel { major: 99, minor: 0 };
+        let (format, state) = (FormatReport { current: next, max: next }, BootstrapState::Waiting);
+        let result = initial_level(format, &state, &state);
+        assert!(matches!(result, Err(StartError::UnusedStore { .. })));
+    }
 }

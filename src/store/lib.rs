@@ -236,6 +236,12 @@ pub struct OpenStore {
 }
 
 impl OpenStore {
+    /// Returns the store's format level, and the highest one that this binary supports.
+    #[must_use]
+    pub fn format(&self) -> FormatReport {
+        self.format
+    }
+
     /// See [`Store::get`].
     ///
     /// # Errors

@@ -4,7 +4,8 @@ use super::fault_disk::{FaultDisk, SMALL_STORE, join_image, split_image};
 use std::ops::Bound;
 use std::path::Path;
 use std::sync::Arc;
-use tertulia_store::{FileDisk, Row, Store, Table};
+use tertulia_base::format::FormatLevel;
+use tertulia_store::{FileDisk, Row, Store, StoreSettings, Table};
 
 /// Maximum number of rows per table that are candidates for corruption.
 const ROWS_MAX: usize = 1_000;
@@ -27,7 +28,8 @@ pub fn write_store(dir: &Path, image: &[u8]) {
 /// cannot be opened.
 pub fn stored_rows(image: &[u8], table: Table) -> Vec<Vec<u8>> {
     let copy = Arc::new(FaultDisk::with_image(image.to_vec()));
-    let Ok(store) = Store::open(copy, &SMALL_STORE) else { return Vec::new() };
+    let settings = StoreSettings { format_level_max: FormatLevel::TEST, ..SMALL_STORE };
+    let Ok(store) = Store::open(copy, &settings) else { return Vec::new() };
     let rows = store.scan(table, Bound::Unbounded, Bound::Unbounded, ROWS_MAX);
     let encode_intact = |(key, row): (Vec<u8>, Result<Row, _>)| Some(encode_row(&key, &row.ok()?));
     rows.unwrap_or_default().into_iter().filter_map(encode_intact).collect()

@@ -324,7 +324,10 @@ export const ADMIN_TEXTS = {
     "Waiting for these nodes to run Tertulia {level} or later: {nodes}.",
     "Falta que estos nodos ejecuten Tertulia {level} o posterior: {nodes}.",
   ],
-  "upgrade.ready": ["All members support format level {level}.", "Todos los miembros admiten el nivel de formato {level}."],
+  "upgrade.ready": [
+    "All members support format level {level}.",
+    "Todos los miembros admiten el nivel de formato {level}.",
+  ],
   "upgrade.raise": ["Raise format level", "Subir el nivel de formato"],
   "upgrade.warning": [
     "Versions before {level} will no longer start in this cluster. This cannot be undone.",

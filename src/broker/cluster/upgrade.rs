@@ -45,12 +45,13 @@ impl ClusterControl {
         self.registers.confirm(&RecordKey::layout()).await.map_err(|it| map_layout_error(&it))?;
         let members = self.coordinator.layouts().current().layout.participants();
         // This node has to support the level too, even if it is not a member.
-        let nodes = members.into_iter().chain([self.cluster.node]).collect();
+        let nodes = members.iter().copied().chain([self.cluster.node]).collect();
         let format = self.coordinator.replica().store().format();
         // Gossip may predate a rollback, so query each member.
         let reports = self.operations.format_reports(&nodes).await;
         let previous = format.current();
-        let level = reports.values().map(|it| it.max).fold(previous, Ord::max);
+        let level =
+            members.iter().filter_map(|node| Some(reports.get(node)?.max)).fold(previous, Ord::max);
         let blocker = |node: &NodeId| {
             let reason = match reports.get(node) {
                 Some(report) if report.max >= level => return None,
