@@ -55,7 +55,7 @@ services:
     environment:
       TERTULIA_SECRET: ${TERTULIA_SECRET}
       TERTULIA_HTTP__CA_PERMITTED_NAMES: node-1,node-2,node-3
-    entrypoint: ["sh", "-c", "tertulia ca > /trust/ca.pem"]
+    command: ["ca", "--out", "/trust/ca.pem"]
     healthcheck: { disable: true }
     volumes: ["trust:/trust"]
 

@@ -25,7 +25,7 @@ unset PYTHONDONTWRITEBYTECODE
 
 install_programs() {
   local entry missing=() sudo=()
-  for entry in cc:build-essential chromium curl haproxy ip:iproute2 javac:default-jdk-headless jq npm openssl \
+  for entry in buildah cc:build-essential chromium curl haproxy ip:iproute2 javac:default-jdk-headless jq npm openssl \
     php:php-cli pkill:procps promtool:prometheus; do
     command -v "${entry%:*}" >/dev/null || missing+=("${entry#*:}")
   done

@@ -1,0 +1,58 @@
+# Builds the artifacts of a version tag, and attaches them to a draft release. See CONTRIBUTING.md.
+name: Release
+
+on:
+  push:
+    tags: ["v[0-9]*"]
+
+permissions:
+  contents: read
+
+jobs:
+  build:
+    strategy:
+      matrix:
+        # Each architecture builds natively, because Debian's cross-compilation glibc gets no security updates.
+        include:
+          - { arch: amd64, runner: ubuntu-24.04 }
+          - { arch: arm64, runner: ubuntu-24.04-arm }
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 90
+    container:
+      image: rust:1.95-bookworm
+      # Buildah creates namespaces.
+      options: --privileged
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - name: Check that the tag matches the version
+        run: grep -Fx "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
+      - name: Install the tools, and update the C library and the CA certificates
+        run: |
+          apt-get update -q
+          apt-get install -qy --no-install-recommends buildah ca-certificates libc6-dev npm python3-pip
+      - run: docker/release.sh ${{ matrix.arch }}
+      - uses: actions/upload-artifact@v4
+        with:
+          name: ${{ matrix.arch }}
+          path: target/artifacts
+
+  draft:
+    needs: build
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    permissions:
+      contents: write
+    steps:
+      - uses: actions/download-artifact@v4
+      - name: Merge the architectures
+        working-directory: amd64
+        run: |
+          mv ../arm64/*arm64* .
+          grep arm64 ../arm64/SHA256SUMS >>SHA256SUMS
+          sha256sum --check SHA256SUMS
+      - run: gh release create "$GITHUB_REF_NAME" --draft --verify-tag --notes 'See CHANGELOG.md.' amd64/*
+        env:
+          GH_TOKEN: ${{ github.token }}
+          GH_REPO: ${{ github.repository }}
