@@ -154,5 +154,6 @@ for arch in "${!binaries[@]}"; do
 done
 build_clients
 cd "$out"
+chmod 644 tertulia*
 sha256sum tertulia* >SHA256SUMS
 du -h --apparent-size "$out"/*

@@ -107,10 +107,12 @@ def root(sandbox, bare_system):
 
 def chroot(sandbox, root, arch, user, variables):
     """Returns the prefix for commands that run in `root`. They share a private network, so the default ports are free."""
-    (root / "proc").mkdir(exist_ok=True)
+    run("install", "-d", "-m", "755", root, root / "dev", root / "etc", root / "proc")
     (root / "etc/hosts").write_text("127.0.0.1 localhost\n")
-    run("chmod", "a+rX", root, root / "etc", root / "etc/hosts")
-    holder = hold_namespaces(sandbox, "namespaces", ["ip link set lo up", f"mount --rbind /proc {root}/proc"])
+    (root / "etc/hosts").chmod(0o644)
+    # A static binary reads these devices instead of calling getrandom.
+    devices = [f"touch {root}{device}; mount --bind {device} {root}{device}" for device in ("/dev/random", "/dev/urandom")]
+    holder = hold_namespaces(sandbox, "namespaces", ["ip link set lo up", f"mount --rbind /proc {root}/proc", *devices])
     prefix = ["nsenter", f"--target={holder.pid}", "--net", "--mount", "env", "HOME=/tmp", "XDG_CONFIG_HOME=/tmp", *variables,
               shutil.which("unshare"), f"--root={root}", "--wd=/tmp", f"--setuid={user}", f"--setgid={user}"]
     if arch == HOST:
@@ -214,7 +216,7 @@ def run_in_podman(sandbox, image):
     # These options let Podman work without systemd, and inside another container.
     podman = ["podman", f"--root={sandbox.directory}/storage", f"--runroot={sandbox.directory}/run", "--storage-driver=vfs",
               f"--tmpdir={sandbox.directory}/tmp", "--runtime=runc", "--cgroup-manager=cgroupfs", "--events-backend=none"]
-    run(*podman, "load", "--input", image.archive)
+    run("sh", "-c", 'zcat "$0" | "$@" load', image.archive, *podman)
     sandbox.cleanup.callback(attempt, *podman, "rm", "--force", "--volumes", "node")
     run(*podman, "run", "--detach", "--name=node", "--network=none", "--ulimit=nofile=4096", "--ulimit=nproc=4096",
         "--read-only", "--cap-drop=ALL", "--security-opt=no-new-privileges", f"--env=TERTULIA_SECRET={new_secret()}", image.tag)
