@@ -13,6 +13,7 @@ import threading
 
 import pytest
 
+from console.helpers import ApiClient, ConsoleTab
 from harness import NETWORK_ERRORS, wait_until
 
 pytestmark = pytest.mark.timeout(900)
@@ -175,6 +176,19 @@ def test_single_node_can_be_rolled_back_after_a_crash(sandbox, old, new):
         install(node, binary).start()
     messages = node.admin.expect(200, "POST", f"{LIVE}/leases", {"max_messages": 10})["messages"]
     assert [it["body"] for it in messages] == ["0", "1", "2", "3"]
+
+
+def test_console_raises_the_level(pytestconfig, browser, node_modules, sandbox, old, new):
+    node = install(sandbox.node(), old).start()
+    node.stop()
+    api = ApiClient(install(node, new).start(), "alice", register=True)
+    tab = ConsoleTab(browser, node, pytestconfig.option, (node_modules / "axe-core/axe.min.js").read_text(), [])
+    with contextlib.closing(tab.context):
+        tab.use_session(api, "cluster", "Cluster")
+        tab.audit("cluster-upgrade")
+        tab.open_dialog("Raise format level")
+        tab.submit("Raise format level", f"The format level is now {NEW_LEVEL}.")
+        tab.assert_no_errors()
 
 
 @pytest.mark.parametrize("has_old_member", [False, True])
