@@ -28,7 +28,7 @@ from harness.tokens import TokenIssuer  # noqa: E402
 PORTS = range(6_100, 7_000)
 DAY_SECONDS = 86_400
 LEASE_SECONDS = 43_200
-# These depend on the time of the request or on the node, or are text for people.
+# These depend on the time of the request or on the node, or are human-readable text.
 VOLATILE_FIELDS = {"stats", "usage", "explanation", "status_detail", "next_at", "ready_at", "lease_expires_at",
                    "first_received_at", "dead_lettered_at"}
 CONTENT = {"body": "un café", "content_type": "text/x-order", "attributes": {"size": "1.5", "to": "go"},
