@@ -167,6 +167,17 @@ def test_health_warnings(tab, api):
     tab.audit("overview-unhealthy")
 
 
+def test_blocked_upgrade(tab, api):
+    """A member fails after the page has offered an upgrade. That needs a second binary, so the responses are mocked."""
+    cluster = api("GET", "cluster") | {"pending_upgrade": {"format_level": "99.0", "waiting_for": []}}
+    problem = {"code": "upgrade-blocked", "detail": "a node is unreachable"}
+    tab.page.route("**/v1/cluster", lambda route: route.fulfill(json=cluster))
+    tab.page.route("**/v1/cluster/upgrade", lambda route: route.fulfill(status=409, json=problem))
+    tab.use_session(api, "cluster", "Cluster")
+    tab.open_dialog("Raise format level")
+    tab.submit_expecting_error("Raise format level", "A member is offline or runs an older version.")
+
+
 def test_rate_limit(tab, api):
     """Loading a page takes several concurrent requests, which exceeds this user's rate limit."""
     throttled = ApiClient(api.node, "throttled", register=True)
