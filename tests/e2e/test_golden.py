@@ -17,6 +17,7 @@ import pytest
 
 from harness import ROOT, Client, basic_auth, wait_for_value, wait_until
 from harness.client import tls_context
+from harness.faults import reboot
 from harness.golden import GOLDEN, VERSIONS, api, definitions, differences, listing, run, without
 from sqs.helpers import boto_client
 
@@ -34,12 +35,8 @@ def unpack(sandbox, version, name):
 
 
 def start(sandbox, nodes, expected):
-    library, boot_id = sandbox.directory / "reboot.so", sandbox.directory / "boot_id"
-    subprocess.run(["cc", "-shared", "-fPIC", "-o", library, GOLDEN / "reboot.c", "-ldl"], check=True)
-    boot_id.write_text("another boot")
-    offset = expected["killed_at"] + 60 - int(time.time())
+    reboot(nodes, expected["killed_at"] + 60 - int(time.time()))
     for node in nodes:
-        node.extra_env = {"LD_PRELOAD": str(library), "BOOT_ID_FILE": str(boot_id), "CLOCK_OFFSET_SECONDS": str(offset)}
         node.settings |= {"HTTP__PLAIN_FROM": "127.0.0.1", "STORE__SCRUB_INTERVAL_SECONDS": 1}
         node.spawn()
     for node in nodes:

@@ -11,7 +11,7 @@ import time
 import pytest
 
 from harness import Response, run_concurrently, wait_for_value, wait_until
-from harness.faults import Faults
+from harness.faults import Faults, reboot
 
 
 class Source:
@@ -164,6 +164,20 @@ def test_group_order_is_preserved_through_links_and_subscriptions(client):
     assert [message["body"] for message in direct.receive()] == ["0"]
 
 
+def test_group_order_is_preserved_through_link_to_full_queue(client):
+    topic, queue = Source(client, "topics/feed"), Source(client, "queues/ordered", ordering="group", max_bytes=6000)
+    Source(client, "topics/feed/subscriptions/link", deliver_to="ordered")
+    bodies, received = [str(number).ljust(1000) for number in range(14)], []
+    for body in bodies[:10]:
+        topic.send(body, group_id="g")
+    assert len(queue.states()) < 10
+    # A new message must not take the free space ahead of those that wait in the subscription.
+    for body in bodies[10:]:
+        received += queue.consume(1)
+        topic.send(body, group_id="g")
+    assert received + queue.consume(10) == bodies
+
+
 def test_delay_and_ttl_survive_cluster_growth(sandbox):
     cluster = sandbox.cluster()
     client = cluster.start_first_node().register("alice")
@@ -181,11 +195,11 @@ def test_delay_and_ttl_survive_cluster_growth(sandbox):
 
 
 def test_conflicting_sends_have_one_winner_and_restarted_node_lists_all_winners(cluster):
-    queue = Source(cluster.nodes[0].client("alice"), "queues/race")
+    queue = Source(cluster.nodes[0].client("alice"), "queues/race", ordering="group")
 
     def race(nodes, key):
         def send(number):
-            body = {"messages": [{"body": str(number), "dedup_id": key}]}
+            body = {"messages": [{"body": str(number), "dedup_id": key, "group_id": "g"}]}
             return nodes[number].client("alice").request("POST", f"{queue.path}/messages", body).status
 
         assert sorted(run_concurrently(len(nodes), send)) == [201] + [422] * (len(nodes) - 1)
@@ -195,8 +209,13 @@ def test_conflicting_sends_have_one_winner_and_restarted_node_lists_all_winners(
     cluster.nodes[2].stop()
     for number in range(10):
         race(cluster.nodes[:2], f"two-{number}")
+    # The group must advance past the races while the third node is still down.
+    queue.send("later", group_id="g")
+    assert queue.consume(21)[-1] == "later"
+    for number in range(10):
+        race(cluster.nodes[:2], f"missed-{number}")
     restarted = cluster.nodes[2].start().client("alice")
-    assert len(restarted.expect(200, "GET", f"{queue.path}/messages")["items"]) == 20
+    assert len(restarted.expect(200, "GET", f"{queue.path}/messages")["items"]) == 10
 
 
 def test_move_by_id_preserves_group_order(client):
@@ -261,7 +280,8 @@ def test_move_through_lagging_node_neither_revives_nor_deletes_messages(sandbox)
     assert sorted(target.consume(len(target.states()))) in (["new"], ["new", "old"])
 
 
-def test_reused_key_survives_longer_window_and_return_of_offline_node(cluster):
+@pytest.mark.parametrize("change", ["longer window", "reboot"])
+def test_reused_key_survives_return_of_offline_node(cluster, change):
     first, second, offline = cluster.nodes
     queue = Source(first.client("alice", retry_interval=0.1), "queues/jobs", dedup_window_seconds=1)
     [settled] = queue.send("job", dedup_id="job")
@@ -274,7 +294,10 @@ def test_reused_key_survives_longer_window_and_return_of_offline_node(cluster):
     time.sleep(1.1)
     [reused] = queue.send("job", dedup_id="job")
     assert reused["status"] == "stored"
-    queue.call(200, "PATCH", body={"dedup_window_seconds": 600})
+    if change == "reboot":
+        reboot([offline])
+    else:
+        queue.call(200, "PATCH", body={"dedup_window_seconds": 600})
     offline.start()
     # Without the second node, each listing makes one of the others merge the state of its peer.
     second.kill()

@@ -5,16 +5,20 @@
  *   hung_sync       fsync and fdatasync block
  *   slow_sync       fsync and fdatasync take 1.5 s
  *   hung_read       pread blocks
+ *   bad_INODE_PAGE  pread fails with EIO on that 4 KiB page, and so does a partial write. Writing the whole page ends the fault.
  *   drop_udp_PORT   datagrams to PORT are discarded
  *
  * If FAULT_PORT_OFFSET is set, it is added to the port of every outgoing TCP connection.
  */
 #define _GNU_SOURCE
 #include <dlfcn.h>
+#include <dirent.h>
+#include <errno.h>
 #include <netinet/in.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <sys/socket.h>
+#include <sys/stat.h>
 #include <unistd.h>
 
 #define REAL(name) ((__typeof__(&name))dlsym(RTLD_NEXT, #name))
@@ -41,6 +45,24 @@ static int is_ipv4(int fd, int expected_type, const struct sockaddr *address) {
            type == expected_type;
 }
 
+static int hits_bad_page(int fd, off64_t start, off64_t end, int is_write) {
+    DIR *faults = opendir(getenv("FAULT_DIR"));
+    if (!faults) return 0;
+    int is_hit = 0;
+    for (struct dirent *fault; (fault = readdir(faults));) {
+        struct stat file;
+        unsigned long inode;
+        long page;
+        if (sscanf(fault->d_name, "bad_%lu_%ld", &inode, &page) != 2 || fstat(fd, &file) || file.st_ino != inode) continue;
+        off64_t from = page * 4096, to = from + 4096;
+        if (is_write && start <= from && to <= end) unlinkat(dirfd(faults), fault->d_name, 0);
+        else if (start < to && from < end) is_hit = 1;
+    }
+    closedir(faults);
+    if (is_hit) errno = EIO;
+    return is_hit;
+}
+
 int fsync(int fd) {
     delay_sync();
     return REAL(fsync)(fd);
@@ -53,7 +75,11 @@ int fdatasync(int fd) {
 
 ssize_t pread64(int fd, void *data, size_t size, off64_t offset) {
     block_while("hung_read");
-    return REAL(pread64)(fd, data, size, offset);
+    return hits_bad_page(fd, offset, offset + size, 0) ? -1 : REAL(pread64)(fd, data, size, offset);
+}
+
+ssize_t pwrite64(int fd, const void *data, size_t size, off64_t offset) {
+    return hits_bad_page(fd, offset, offset + size, 1) ? -1 : REAL(pwrite64)(fd, data, size, offset);
 }
 
 ssize_t sendto(int fd, const void *data, size_t size, int flags, __CONST_SOCKADDR_ARG to, socklen_t to_size) {

@@ -7,6 +7,21 @@ from pathlib import Path
 from .proxy import Proxy
 
 
+def compile_library(sandbox, name):
+    library = sandbox.directory / f"{name}.so"
+    subprocess.run(["cc", "-shared", "-fPIC", "-o", library, Path(__file__).with_name(f"{name}.c"), "-ldl"], check=True)
+    return library
+
+
+def reboot(nodes, clock_offset_seconds=0):
+    """Makes stopped nodes see a rebooted machine when they start."""
+    sandbox = nodes[0].sandbox
+    library, boot_id = compile_library(sandbox, "reboot"), sandbox.directory / "boot_id"
+    boot_id.write_text("another boot")
+    for node in nodes:
+        node.extra_env = {"LD_PRELOAD": str(library), "BOOT_ID_FILE": str(boot_id), "CLOCK_OFFSET_SECONDS": str(clock_offset_seconds)}
+
+
 class Faults:
     """Controls the faults of `nodes`. Create it before they start.
 
@@ -16,8 +31,7 @@ class Faults:
     def __init__(self, nodes, proxied=False):
         sandbox = nodes[0].sandbox
         self.nodes, self.proxies, self._directory = list(nodes), {}, sandbox.directory / "faults"
-        library = sandbox.directory / "faults.so"
-        subprocess.run(["cc", "-shared", "-fPIC", "-o", library, Path(__file__).with_name("faults.c"), "-ldl"], check=True)
+        library = compile_library(sandbox, "faults")
         # The proxies listen on the unused ports in the range of their target.
         for offset, source in enumerate(nodes, start=2):
             (self._directory / source.name).mkdir(parents=True)
@@ -30,6 +44,13 @@ class Faults:
     def inject(self, node, fault):
         """Activates one of the faults that faults.c lists."""
         (self._directory / node.name / fault).touch()
+
+    def add_bad_page(self, node, file, page):
+        """Makes a 4 KiB page of a file in the store unreadable until the node overwrites it."""
+        self.inject(node, f"bad_{(node.data_dir / 'store' / file).stat().st_ino}_{page}")
+
+    def has_bad_page(self, node):
+        return any((self._directory / node.name).glob("bad_*"))
 
     def freeze(self, node):
         node.freeze()

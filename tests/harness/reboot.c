@@ -1,4 +1,4 @@
-/* Makes a process see a machine that has rebooted at another time. test_golden.py loads it through LD_PRELOAD.
+/* Makes a process see a machine that has rebooted at another time. faults.py loads it through LD_PRELOAD.
  *
  *   CLOCK_OFFSET_SECONDS   is added to the wall clock
  *   BOOT_ID_FILE           replaces the kernel's boot id. Within one boot, a node counts its downtime toward leases.
