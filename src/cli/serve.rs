@@ -170,7 +170,7 @@ pub(super) fn open_disk(settings: &Settings) -> Result<FileDisk, CliError> {
     })?;
     match Store::check_format(&disk, &settings.store) {
         // Opening the store reports a failing disk.
-        Ok(()) | Err(OpenError::Disk(_)) => Ok(disk),
+        Ok(()) | Err(OpenError::Disk(_) | OpenError::Unreadable(_)) => Ok(disk),
         Err(error) => Err(CliError::new(DATA_DIR, error)),
     }
 }

@@ -171,8 +171,12 @@ impl StartError {
     pub fn is_data_loss(&self) -> bool {
         matches!(
             self,
-            Self::Store(OpenError::Corrupt(_) | OpenError::Incomplete(_) | OpenError::NotAStore(_))
-                | Self::CorruptStore(_)
+            Self::Store(
+                OpenError::Corrupt(_)
+                    | OpenError::Incomplete(_)
+                    | OpenError::NotAStore(_)
+                    | OpenError::Unreadable(_)
+            ) | Self::CorruptStore(_)
                 | Self::Records(_)
                 | Self::StaleData { .. }
         )

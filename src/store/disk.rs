@@ -2,6 +2,7 @@
 //! accesses any disk.
 
 use super::ballast::Ballast;
+use super::record::PAGE_BYTES;
 use rustix::fs::{Advice, FallocateFlags};
 use std::fs::{DirBuilder, File, OpenOptions, TryLockError};
 use std::io;
@@ -186,6 +187,14 @@ impl BlockFile for SystemFile {
     }
 }
 
+/// Data counts as unreadable after this many consecutive failed reads.
+const READ_ATTEMPTS: usize = 3;
+
+/// Retries a failed read, so that a transient error does not start a repair.
+pub(super) fn retry_read<T>(mut read: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+    (1..READ_ATTEMPTS).fold(read(), |result, _| result.or_else(|_| read()))
+}
+
 /// One of the store's two files. After an error in either file, both reject all writes [R7]: the
 /// tables must not reference data that the journal may have lost, and the journal must not
 /// overwrite data that the tables may still need.
@@ -231,7 +240,34 @@ impl GuardedFile {
     }
 
     pub(super) fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        self.mutate(|file| self.ballast.retry_on_full(bytes.len(), || file.write(offset, bytes)))
+        self.mutate(|_| self.write_unguarded(offset, bytes))
+    }
+
+    /// Writes to part of a page, and to the same part of the next page, which is its copy. The kernel
+    /// reads a page before it changes part of it, so the write fails on a bad sector. In that case,
+    /// the whole page is rewritten from its copy.
+    pub(super) fn write_mirrored(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        let in_page = offset % PAGE_BYTES as u64;
+        let (first, second) = (offset - in_page, offset - in_page + PAGE_BYTES as u64);
+        for (start, copy) in [(first, second), (second, first)] {
+            self.mutate(|file| {
+                let Err(error) = self.write_unguarded(start + in_page, bytes) else {
+                    return Ok(());
+                };
+                let mut page = [0; PAGE_BYTES];
+                if file.read(start, &mut page).is_ok() || file.read(copy, &mut page).is_err() {
+                    return Err(error);
+                }
+                tracing::warn!(%error, offset = start, "rewriting an unreadable page from its copy");
+                page[in_page as usize..][..bytes.len()].copy_from_slice(bytes);
+                self.write_unguarded(start, &page)
+            })?;
+        }
+        Ok(())
+    }
+
+    fn write_unguarded(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        self.ballast.retry_on_full(bytes.len(), || self.file.write(offset, bytes))
     }
 
     pub(super) fn set_len(&self, len: u64) -> io::Result<()> {

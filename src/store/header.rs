@@ -5,7 +5,7 @@
 //! endian]`. This layout is the same at every format level.
 
 use super::OpenError;
-use super::disk::GuardedFile;
+use super::disk::{GuardedFile, retry_read};
 use super::record::{PAGE_BYTES, StoreId};
 use std::io;
 use tertulia_base::env::BlockFile;
@@ -14,7 +14,7 @@ use tertulia_base::rules::{Rule, rule_on};
 
 const MAGIC: [u8; 16] = *b"tertulia journal";
 pub(super) const HEADER_BYTES: u64 = 2 * PAGE_BYTES as u64;
-const COPY_OFFSETS: [usize; 2] = [0, PAGE_BYTES];
+const COPY_OFFSETS: [u64; 2] = [0, PAGE_BYTES as u64];
 const COPY_BYTES: usize = 38;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,6 +30,12 @@ impl Header {
         bytes
     }
 
+    fn encode_page(&self) -> Vec<u8> {
+        let mut page = self.encode();
+        page.resize(PAGE_BYTES, 0);
+        page
+    }
+
     fn decode(bytes: &[u8]) -> Option<Self> {
         let (&id, rest) = bytes.strip_prefix(&MAGIC)?.split_first_chunk()?;
         let &[major, minor] = rest.first_chunk()?;
@@ -38,12 +44,18 @@ impl Header {
 
     /// Reads the intact copy with the highest level. Returns `None` if there is none.
     pub(super) fn read(file: &dyn BlockFile, max: FormatLevel) -> Result<Option<Self>, OpenError> {
-        let (len, mut pages) = (file.len()?, [0; HEADER_BYTES as usize]);
-        if len >= HEADER_BYTES {
-            file.read(0, &mut pages)?;
+        let len = file.len()?;
+        if len < HEADER_BYTES {
+            return Ok(None);
         }
-        let copies = COPY_OFFSETS.map(|offset| &pages[offset..offset + COPY_BYTES]);
-        let header = copies.into_iter().filter_map(Self::decode).max_by_key(|it| it.level);
+        let (mut copies, mut read_error) = ([[0; COPY_BYTES]; 2], None);
+        for (offset, copy) in COPY_OFFSETS.into_iter().zip(&mut copies) {
+            read_error = retry_read(|| file.read(offset, copy)).err().or(read_error);
+        }
+        let header = copies.iter().filter_map(|it| Self::decode(it)).max_by_key(|it| it.level);
+        if let (None, Some(error)) = (header, read_error) {
+            return Err(OpenError::Unreadable(error));
+        }
         let lacks_level = copies[0].starts_with(&MAGIC) && copies[0].ends_with(&[0; 6]);
         if header.is_none() && lacks_level && len > HEADER_BYTES {
             return Err(OpenError::PreRelease);
@@ -54,9 +66,7 @@ impl Header {
 
     /// Writes the header of a new journal, and syncs it.
     pub(super) fn create(&self, file: &GuardedFile) -> io::Result<()> {
-        let mut page = self.encode();
-        page.resize(PAGE_BYTES, 0);
-        file.write(0, &page.repeat(2))?;
+        file.write(0, &self.encode_page().repeat(2))?;
         file.sync()
     }
 
@@ -70,14 +80,19 @@ impl Header {
         Ok(())
     }
 
-    /// Rewrites the copies that differ from this header. They are synced one at a time, so that a
-    /// power loss leaves one of them intact.
+    /// Rewrites the copies that are unreadable or differ from this header. They are synced one at a
+    /// time, so that a power loss leaves one of them intact.
     pub(super) fn update(&self, file: &GuardedFile) -> io::Result<()> {
-        let (bytes, mut stored) = (self.encode(), [0; COPY_BYTES]);
+        let mut bytes = [0; COPY_BYTES];
         for offset in COPY_OFFSETS {
-            file.read(offset as u64, &mut stored)?;
-            if bytes != stored {
-                file.write(offset as u64, &bytes)?;
+            let result = retry_read(|| file.read(offset, &mut bytes));
+            let stored = result.ok().and_then(|()| Self::decode(&bytes));
+            if stored.is_none() {
+                tracing::warn!(offset, "a copy of the journal's header is corrupt; rewriting it");
+            }
+            if stored != Some(*self) {
+                // To write part of a page, the kernel would have to read the bad sector first.
+                file.write(offset, &self.encode_page())?;
                 file.sync()?;
             }
         }

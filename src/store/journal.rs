@@ -5,8 +5,9 @@
 //! number of the first unapplied record and the two segments that can contain unapplied records, so
 //! startup reads only those two. All other segments hold only payloads, or are free.
 
+use super::OpenError;
 use super::codec::Extent;
-use super::disk::GuardedFile;
+use super::disk::{GuardedFile, retry_read};
 use super::header::HEADER_BYTES;
 use super::memtable::{Changes, merge_into};
 use super::record::{self, JournalRecord, PAGE_BYTES, StoreId};
@@ -128,12 +129,15 @@ impl Journal {
     }
 
     /// Reads the records that have not been applied to the tables.
-    pub(super) fn replay(&self, position: &JournalPosition) -> io::Result<Unapplied> {
+    pub(super) fn replay(&self, position: &JournalPosition) -> Result<Unapplied, OpenError> {
         // New records are written only to the open segments.
         let starts = position.open.map(|segment| self.start_of(segment));
         self.file.sync_and_drop_cache(starts.map(|start| start..start + self.segment_bytes))?;
-        let mut records = self.records(position.open[0], position.next_record)?;
-        records.extend(self.records(position.open[1], position.next_record)?);
+        let mut records = Vec::new();
+        for segment in position.open {
+            let read = || self.records(segment, position.next_record);
+            records.extend(retry_read(read).map_err(OpenError::Unreadable)?);
+        }
         let last = records.iter().map(|record| record.number).max();
         let mut unapplied = Unapplied { next_record: position.next_record, ..Unapplied::default() };
         for JournalRecord { number, changes, is_intact, .. } in records {

@@ -326,7 +326,8 @@ impl Store {
     /// Checks that this binary supports the store's format level, without writing anything.
     ///
     /// # Errors
-    /// Returns [`OpenError::UnsupportedLevel`], [`OpenError::PreRelease`] or [`OpenError::Disk`].
+    /// Returns [`OpenError::UnsupportedLevel`], [`OpenError::PreRelease`], [`OpenError::Unreadable`]
+    /// or [`OpenError::Disk`].
     pub fn check_format(disk: &dyn Disk, settings: &StoreSettings) -> Result<(), OpenError> {
         header::Header::read(&*disk.journal(), settings.format_level_max).map(drop)
     }

@@ -127,6 +127,12 @@ impl Store {
         CacheCheck::More { bytes: blocks * BLOCK_BYTES, next }
     }
 
+    /// Verifies both copies of the journal's header in the background, and rewrites any that is
+    /// corrupt. Does nothing if the store has stopped.
+    pub fn repair_header(&self) {
+        let _ = self.queue.send(WriterCommand::RepairHeader, Flush::Now);
+    }
+
     /// Reads all tables to determine what a rebuild would lose. May block for a long time.
     ///
     /// # Errors

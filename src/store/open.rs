@@ -79,7 +79,7 @@ fn open_tables(
     }
     let rows = Rows::new(database, file.clone(), journal, was_corrupt || needs_rebuild);
     let mut checkpointer = Checkpointer::new(position, live);
-    replay_journal(&rows, &mut checkpointer).map_err(open_error)?;
+    replay_journal(&rows, &mut checkpointer)?;
     if needs_rebuild {
         file.set_needs_rebuild(false)?;
     }
@@ -91,7 +91,7 @@ fn open_tables(
 }
 
 /// Applies the unapplied journal records to the tables.
-fn replay_journal(rows: &Rows, checkpointer: &mut Checkpointer) -> Result<(), redb::Error> {
+fn replay_journal(rows: &Rows, checkpointer: &mut Checkpointer) -> Result<(), OpenError> {
     let Unapplied { mut changes, next_record, has_lost_records } =
         rows.journal.replay(&checkpointer.position)?;
     let records = next_record - checkpointer.position.next_record;
@@ -108,7 +108,7 @@ fn replay_journal(rows: &Rows, checkpointer: &mut Checkpointer) -> Result<(), re
         tracing::error!("a journal record is corrupt; the writes in it are lost");
         changes.entry(Table::Node).or_default().extend([own_row(DATA_LOSS_KEY, Vec::new())]);
     }
-    checkpointer.run(rows, &changes, Checkpoint::Replay { next_record })
+    checkpointer.run(rows, &changes, Checkpoint::Replay { next_record }).map_err(open_error)
 }
 
 /// Reads one copy of the node's own rows. A corrupt row is returned without a value. Returns `None`

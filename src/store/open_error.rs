@@ -28,6 +28,11 @@ pub enum OpenError {
         "the store is corrupt ({0}); restore a backup, or move it aside and start with an empty store"
     )]
     Corrupt(String),
+    /// The disk keeps returning errors for data without which the store cannot open.
+    #[error(
+        "part of the store is unreadable ({0}); check the disk, then restore a backup or copy the data directory with ddrescue"
+    )]
+    Unreadable(io::Error),
     #[error("disk I/O failed: {0}; check the kernel log and remount the file system")]
     Disk(#[from] io::Error),
 }

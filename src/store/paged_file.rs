@@ -13,7 +13,7 @@
 //! operation, including reads of intact pages.
 
 use super::OpenError;
-use super::disk::GuardedFile;
+use super::disk::{GuardedFile, retry_read};
 use super::page_checksum::{CHECKSUM_BYTES, PageChecksum};
 use super::page_map::PageMap;
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,8 +33,6 @@ const GROUP_BLOCKS: u64 = BLOCK_BYTES / CHECKSUM_BYTES as u64;
 const REDB_HEADER_BYTES: usize = 496;
 /// Size of an encoded [`Header`]: one sector.
 const HEADER_BYTES: usize = 512;
-/// A page counts as corrupt after this many consecutive failed reads.
-const READ_ATTEMPTS: usize = 3;
 
 /// The panic payload for a read of a corrupt page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
@@ -171,11 +169,13 @@ impl PagedFile {
     pub(super) fn open(file: GuardedFile) -> Result<Self, OpenError> {
         let mut header = Header { redb: [0; REDB_HEADER_BYTES], len: 0, needs_rebuild: false };
         if file.len()? > 0 {
+            let read =
+                |copy| retry_read(|| Header::read(&file, copy)).map_err(OpenError::Unreadable);
             // The copies differ only after a crash before their sync, and then either one is valid.
-            header = match Header::read(&file, 0) {
+            header = match read(0) {
                 Ok(Some(header)) => header,
                 first => {
-                    let second = Header::read(&file, 1)?;
+                    let second = read(1)?;
                     let second = if second.is_some() { second } else { first? };
                     let reason = "tables.redb has no valid header: it is corrupt, or was written by an older build or another program";
                     let second = second.ok_or_else(|| OpenError::NotAStore(reason.to_owned()))?;
@@ -234,8 +234,7 @@ impl PagedFile {
     fn update_header(&self, update: impl FnOnce(&mut Header)) -> io::Result<()> {
         let mut header = lock(&self.header);
         update(&mut header);
-        let sector = header.encode();
-        (0..COPIES).try_for_each(|copy| self.file.write(copy * BLOCK_BYTES, &sector))
+        self.file.write_mirrored(0, &header.encode())
     }
 
     fn read_verified(&self, offset: u64, page: &mut [u8]) -> io::Result<()> {
@@ -282,11 +281,7 @@ impl PagedFile {
         if lock(&self.pages).corrupt.contains(&offset) {
             return Err(corrupt_page);
         }
-        let mut result = self.read_verified(offset, page);
-        for _ in 1..READ_ATTEMPTS {
-            result = result.or_else(|_| self.read_verified(offset, page));
-        }
-        let Err(error) = result else { return Ok(()) };
+        let Err(error) = retry_read(|| self.read_verified(offset, page)) else { return Ok(()) };
         tracing::error!(%error, "{corrupt_page}");
         let mut pages = lock(&self.pages);
         pages.corrupt_count += usize::from(pages.corrupt.insert(offset));
@@ -327,8 +322,7 @@ impl PagedFile {
             }
         }
         for (file_offset, run) in runs {
-            (0..COPIES)
-                .try_for_each(|copy| self.file.write(file_offset + copy * BLOCK_BYTES, &run))?;
+            self.file.write_mirrored(file_offset, &run)?;
         }
         pages.unwritten.clear();
         Ok(())

@@ -57,6 +57,7 @@ pub(super) enum WriterCommand {
     /// Starts a checkpoint after the current batch if the active segment removes a message.
     CheckpointRemovals,
     Reclaim(ReclaimStep),
+    RepairHeader,
     /// Stops accepting commands, commits the pending submissions and closes the files.
     Close,
 }
@@ -343,10 +344,9 @@ impl Writer {
 
     fn handle_command(&mut self, command: WriterCommand) -> Option<Submission> {
         match command {
-            WriterCommand::Submit(submission) => Some(submission),
+            WriterCommand::Submit(submission) => return Some(submission),
             WriterCommand::Sweep(step) => {
                 self.enqueue_job(move |shared, checkpointer| shared.sweep(checkpointer, step));
-                None
             }
             WriterCommand::Rebuild(job) => {
                 self.enqueue_job(move |shared, checkpointer| {
@@ -355,22 +355,22 @@ impl Writer {
                         .ok()
                         .map(|()| checkpointer)
                 });
-                None
             }
             WriterCommand::CheckpointRemovals => {
                 self.segment.is_space_wanted = self.segment.frees_space;
-                None
             }
             WriterCommand::Reclaim(step) => {
                 let is_busy = std::mem::take(&mut self.is_busy);
                 self.enqueue_job(move |shared, it| step.run(shared, it, is_busy));
-                None
             }
-            WriterCommand::Close => {
-                self.queue.close();
-                None
+            WriterCommand::RepairHeader => {
+                if let Err(error) = self.header.update(&self.shared.rows.journal.file) {
+                    self.shared.fail(&error.to_string());
+                }
             }
+            WriterCommand::Close => self.queue.close(),
         }
+        None
     }
 
     /// Makes the batch durable and resolves its tickets. A batch of only barriers needs no commit,

@@ -7,6 +7,7 @@ import time
 import pytest
 
 from harness import wait_until
+from harness.faults import Faults
 
 PAGE_SIZE = 4096
 
@@ -28,6 +29,15 @@ def restore_older_store(node):
     shutil.copytree(store, copy, ignore=shutil.ignore_patterns("ballast"))
     node.start().stop()
     shutil.copytree(copy, store, dirs_exist_ok=True)
+
+
+def break_journal_sector(node):
+    """Makes a page of an open segment unreadable. In a small store, that is the first or the last one."""
+    node.kill()
+    faults = Faults([node])
+    for page in (2, (node.data_dir / "store/journal").stat().st_size // PAGE_SIZE - 1):
+        faults.add_bad_page(node, "journal", page)
+    return faults
 
 
 def zero_message_page(node, position):
@@ -77,7 +87,7 @@ def wait_for_member_file(node):
                       and (node.data_dir / "member").read_text().split()[0])
 
 
-@pytest.mark.parametrize("break_store", [destroy_store, restore_older_store])
+@pytest.mark.parametrize("break_store", [destroy_store, restore_older_store, break_journal_sector])
 def test_member_with_unusable_store_is_replaced_automatically(cluster, break_store):
     healthy, other, victim = cluster.nodes
     client, bodies = healthy.client("alice"), [str(number) for number in range(20)]
@@ -140,6 +150,47 @@ def test_single_node_with_corrupt_vote_can_grow(sandbox):
     client.expect(200, "PATCH", path, {"lease_seconds": 60})
     received = client.expect(200, "POST", f"{path}/leases", {"wait_seconds": 15})
     assert [message["body"] for message in received["messages"]] == ["kept"]
+
+
+def send_one(node):
+    client = node.client("alice")
+    client.expect(201, "PUT", "/v1/queues/orders", {})
+    client.expect(201, "POST", "/v1/queues/orders/messages", {"messages": [{"body": "kept"}]})
+
+
+def check_message_is_kept(node):
+    assert [it["body"] for it in node.client("alice").expect(200, "GET", "/v1/queues/orders/messages")["items"]] == ["kept"]
+
+
+# The headers of both files, and the first block of checksums.
+@pytest.mark.parametrize("file, first_page", [("journal", 0), ("tables.redb", 0), ("tables.redb", 2)])
+def test_bad_sector_is_rewritten_from_its_copy(node, client, file, first_page):
+    send_one(node)
+    node.stop()
+    faults = Faults([node])
+    # Each start depends on the copy that the previous one rewrote.
+    for copy in (0, 1, 0):
+        faults.add_bad_page(node, file, first_page + copy)
+        check_message_is_kept(node.start())
+        node.stop()
+        assert not faults.has_bad_page(node)
+
+
+def test_single_node_keeps_unreadable_journal(node, client):
+    send_one(node)
+    faults = break_journal_sector(node)
+    assert node.spawn().process.wait(60) != 0
+    assert "part of the store is unreadable" in node.log()
+    faults.clear()
+    check_message_is_kept(node.start())
+
+
+def test_scrubber_repairs_journal_header(sandbox):
+    node = sandbox.node(STORE__SCRUB_INTERVAL_SECONDS=1)
+    faults = Faults([node])
+    node.start()
+    faults.add_bad_page(node, "journal", 1)
+    wait_until("the page is rewritten", lambda: not faults.has_bad_page(node))
 
 
 def test_last_scrub_time_is_reported_and_survives_restart(sandbox):

@@ -76,6 +76,7 @@ impl Repairer {
         let mut streams = replica.catalog().streams();
         streams.retain(|stream| replica.check_replica(*stream).is_ok());
         replica.corruption().set_scrub_remaining(streams.len());
+        replica.store().repair_header();
         for table in [Table::Node, Table::Records, Table::Acceptors] {
             self.scrub_table(table, settings).await;
         }

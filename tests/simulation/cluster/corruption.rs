@@ -53,10 +53,10 @@ impl Cluster {
         }
     }
 
-    /// Handles a node that cannot start because of a bad sector in an open journal segment. The
-    /// operator replaces the node. If the run cannot afford to lose it, the sector becomes readable
-    /// again instead. A single-node cluster needs neither, because the simulation only corrupts
-    /// rows that the node stores twice.
+    /// Handles a node that cannot start because of a bad sector in an open journal segment. Like
+    /// `tertulia serve`, it sets the store aside. If the run cannot afford to lose the node, the
+    /// sector becomes readable again instead. A single-node cluster needs neither, because the
+    /// simulation only corrupts rows that the node stores twice.
     pub(super) fn handle_unreadable_store(&self, index: usize, reason: &str) {
         let has_failed_to_start = self.machines[index].up_since_ms.get().is_none();
         if !has_failed_to_start || !reason.contains(READ_ERROR) || self.machines.len() == 1 {
