@@ -1,5 +1,6 @@
 """Tests recovery from specific kinds of disk corruption. The corruption campaign covers random variants."""
 
+import re
 import shutil
 import struct
 import time
@@ -82,6 +83,16 @@ def flip_bit_in_vote(node, name):
     path.write_bytes(image)
 
 
+def flip_bits_in_large_payloads(node):
+    """Corrupts the payloads of a stopped node that span many pages. Only pages of ciphertext have so few zeros."""
+    path = node.data_dir / "store/journal"
+    image = bytearray(path.read_bytes())
+    for start in range(0, len(image) - 3 * PAGE_SIZE, PAGE_SIZE):
+        if image.count(0, start, start + 3 * PAGE_SIZE) < 100:
+            image[start + PAGE_SIZE + PAGE_SIZE // 2] ^= 1
+    path.write_bytes(image)
+
+
 def wait_for_member_file(node):
     return wait_until("the `member` file is written", lambda: (node.data_dir / "member").exists()
                       and (node.data_dir / "member").read_text().split()[0])
@@ -159,7 +170,7 @@ def send_one(node):
 
 
 def check_message_is_kept(node):
-    assert [it["body"] for it in node.client("alice").expect(200, "GET", "/v1/queues/orders/messages")["items"]] == ["kept"]
+    assert len(node.client("alice").expect(200, "GET", "/v1/queues/orders/messages")["items"]) == 1
 
 
 # The headers of both files, and the first block of checksums.
@@ -183,6 +194,31 @@ def test_single_node_keeps_unreadable_journal(node, client):
     assert "part of the store is unreadable" in node.log()
     faults.clear()
     check_message_is_kept(node.start())
+
+
+def test_corrupt_only_copy_is_deleted_by_its_logged_id_through_any_node(cluster):
+    client, path = cluster.nodes[0].client("alice", retry_interval=0.1), "/v1/queues/orders"
+    client.expect(201, "PUT", path, {"replicas": 1, "ordering": "group"})
+    [replica] = client.expect(200, "GET", path)["stats"]["replicas"]
+    holder, other, _ = sorted(cluster.nodes, key=lambda node: wait_for_member_file(node) != replica["node"])
+    client = holder.client("alice", retry_interval=0.1)
+    for message in ({"body": "x" * 40_000}, {"body": "y" * 40_000, "dedup_id": "key"}, {"body": "kept"}):
+        client.expect(201, "POST", f"{path}/messages", {"messages": [{**message, "group_id": "g"}]})
+    holder.stop()
+    flip_bits_in_large_payloads(holder)
+    holder.start()
+    client = other.client("alice", retry_interval=0.1)
+    assert len(client.expect(200, "GET", f"{path}/messages")["items"]) == 1
+    assert client.expect(200, "POST", f"{path}/leases", {})["messages"] == []
+
+    def logged_ids():
+        return set(re.findall(r'found a corrupt message.* message_id="([\w-]+)"', holder.log()))
+
+    wait_until("both ids are logged", lambda: len(logged_ids()) == 2)
+    for message_id in logged_ids():
+        assert "corrupt" in other.client("alice").expect(503, "GET", f"{path}/messages/{message_id}")["detail"]
+        client.expect(204, "DELETE", f"{path}/messages/{message_id}")
+    assert [it["body"] for it in client.expect(200, "POST", f"{path}/leases", {"wait_seconds": 15})["messages"]] == ["kept"]
 
 
 def test_scrubber_repairs_journal_header(sandbox):

@@ -58,8 +58,8 @@ impl Messaging {
                       consume or purge messages, or add disk space",
             },
             op::ReplicaError::Overloaded => BrokerError::Overloaded {
-                reason: "a node that stores this queue or topic has too many pending writes; \
-                      retry later",
+                reason: "the replicas of this queue or topic are busy or unreachable; retry \
+                      later, and check the cluster status if this persists",
             },
             op::ReplicaError::ContentConflict => BrokerError::IdempotencyMismatch { key: None },
             op::ReplicaError::Full => {
@@ -87,8 +87,8 @@ impl Messaging {
                 reason: "a replica of this queue or topic is still catching up; retry later",
             },
             op::ReplicaError::Corrupt => BrokerError::Overloaded {
-                reason: "the queue or topic is corrupt on this node's disk and no other replica is \
-                      reachable; retry when another replica is back online",
+                reason: "the data is corrupt on disk and no intact copy is reachable; retry when \
+                      all replicas are online, and check their logs if this persists",
             },
             op::ReplicaError::Stopping => BrokerError::Overloaded {
                 reason: "the node is shutting down; retry on another node",

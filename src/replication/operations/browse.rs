@@ -400,7 +400,9 @@ impl Operations {
             // an intact copy.
             let is_unsettled =
                 replica.decide(&cell, reader, |state, _| state.is_pending(reader, position.1));
-            return if is_unsettled { Err(ReplicaError::Behind) } else { Ok(None) };
+            let is_only_copy = is_read && stream.view.replicas().len() == 1;
+            let error = if is_only_copy { ReplicaError::Corrupt } else { ReplicaError::Behind };
+            return if is_unsettled { Err(error) } else { Ok(None) };
         };
         let expires_at_ms = cell.decide(|state| state.expires_at_ms(reader, &stored, retention_ms));
         let mut messages = vec![status.into_snapshot(&stored, content, now_ms, expires_at_ms)];

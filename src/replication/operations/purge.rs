@@ -7,7 +7,8 @@ use crate::quorum::coordinator::{CATCH_UP_DELAY, StreamRef};
 use crate::quorum::routing::Route;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
-use tertulia_base::ids::{RequesterId, SubscriptionId};
+use tertulia_base::hlc::Hlc;
+use tertulia_base::ids::{NodeId, RequesterId, SubscriptionId};
 use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::op::{
     QuorumOutcome, ReplicaError, Request, Response, SettleAction, SettleItem, SubscriptionOp,
@@ -35,8 +36,15 @@ impl Operations {
             let cell = self.replica.cell(stream.generation).await?;
             return self.locate(&cell, stream, reader, id).await;
         }
-        let message = self.find(stream, reader, id, u64::MAX).await?;
-        Ok(message.map(|message| message.position))
+        match self.find(stream, reader, id, u64::MAX).await {
+            // A message whose only copy is corrupt blocks its group until it is removed.
+            Err(ReplicaError::Corrupt) if stream.view.replicas().len() == 1 => Ok(Some(match id {
+                MessageId::At(position) => position,
+                // The replica substitutes its own timestamp for a keyed message.
+                MessageId::Keyed(dot) => (Hlc { wall_ms: 0, logical: 0, node: NodeId(0) }, dot),
+            })),
+            found => Ok(found?.map(|message| message.position)),
+        }
     }
 
     /// Removes one message, even if it is leased [R32].

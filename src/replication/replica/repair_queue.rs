@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::{Arc, Mutex as Lock, PoisonError};
 use tertulia_base::ids::{Generation, NodeId};
-use tertulia_protocol::stream::Position;
+use tertulia_protocol::stream::{MessageId, Position};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -131,7 +131,8 @@ impl Replica {
         if cell.decide(|stream| stream.mark_corrupt(position)) {
             self.repair_queue().mark_changed(cell.generation);
             let name = super::settings::name(self.catalog(), cell.generation);
-            tracing::error!(name, stream = %cell.generation, internal_id = %position.1,
+            let message_id = MessageId::from_position(position).to_text(cell.generation);
+            tracing::error!(name, stream = %cell.generation, message_id,
                 "found a corrupt message on this disk");
         }
     }
