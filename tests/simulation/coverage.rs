@@ -1,4 +1,4 @@
-//! Checks that every API operation that makes a change or lists messages has a simulated client.
+//! Checks that every `/v1` operation that makes a change or lists messages has a simulated client.
 
 use crate::cluster::{CLIENTS, Cluster};
 use crate::workload::{self, Shared};
