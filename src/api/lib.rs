@@ -121,6 +121,12 @@ pub struct ApiState {
     pacer: pacing::Pacer,
 }
 
+/// Builds the routes, the OpenAPI documents and the console, which takes longer than opening most
+/// stores. Call it on another thread during startup. Otherwise the first [`endpoint`] call does it.
+pub fn prepare_routes() {
+    HandlerTable::shared();
+}
+
 /// Builds the endpoint that serves the whole API. The endpoint converts every error to a response,
 /// so it never returns `Err`.
 #[must_use]

@@ -293,6 +293,7 @@ async fn run(mut settings: Settings, until_stdin_closes: bool) -> Result<(), Cli
     };
     shutdown::enforce_deadline(&settings.shutdown).map_err(fail)?;
     let parent_exited = stdin_closed(until_stdin_closes);
+    SystemSpawn.dedicated("api-routes", Box::pin(async { tertulia_api::prepare_routes() }));
     let mut deps = build_deps(&settings)?;
     if let Some(member) = MemberFile::awaiting_replacement(&settings.data_dir) {
         // The configuration of an existing member may list no seeds, so add its former peers.
