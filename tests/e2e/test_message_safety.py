@@ -194,28 +194,35 @@ def test_delay_and_ttl_survive_cluster_growth(sandbox):
         assert [message["body"] for message in queue.receive()] == ["delayed"]
 
 
+def race(queue, nodes, key, **fields):
+    """Sends a different body under one key through each node, and checks that exactly one send wins."""
+    def send(number):
+        body = {"messages": [{"body": str(number), "dedup_id": key, **fields}]}
+        return nodes[number].client("alice").request("POST", f"{queue.path}/messages", body).status
+
+    assert sorted(run_concurrently(len(nodes), send)) == [201] + [422] * (len(nodes) - 1)
+
+
 def test_conflicting_sends_have_one_winner_and_restarted_node_lists_all_winners(cluster):
-    queue = Source(cluster.nodes[0].client("alice"), "queues/race", ordering="group")
-
-    def race(nodes, key):
-        def send(number):
-            body = {"messages": [{"body": str(number), "dedup_id": key, "group_id": "g"}]}
-            return nodes[number].client("alice").request("POST", f"{queue.path}/messages", body).status
-
-        assert sorted(run_concurrently(len(nodes), send)) == [201] + [422] * (len(nodes) - 1)
-
+    queue = Source(cluster.nodes[0].client("alice"), "queues/race")
     for number in range(10):
-        race(cluster.nodes, f"all-{number}")
+        race(queue, cluster.nodes, f"all-{number}")
     cluster.nodes[2].stop()
     for number in range(10):
-        race(cluster.nodes[:2], f"two-{number}")
-    # The group must advance past the races while the third node is still down.
+        race(queue, cluster.nodes[:2], f"two-{number}")
+    restarted = cluster.nodes[2].start().client("alice")
+    assert len(restarted.expect(200, "GET", f"{queue.path}/messages")["items"]) == 20
+
+
+def test_conflicting_sends_do_not_stall_their_group_while_a_node_is_down(cluster):
+    queue = Source(cluster.nodes[0].client("alice"), "queues/race", ordering="group")
+    for number in range(10):
+        race(queue, cluster.nodes, f"all-{number}", group_id="g")
+    cluster.nodes[2].stop()
+    for number in range(10):
+        race(queue, cluster.nodes[:2], f"two-{number}", group_id="g")
     queue.send("later", group_id="g")
     assert queue.consume(21)[-1] == "later"
-    for number in range(10):
-        race(cluster.nodes[:2], f"missed-{number}")
-    restarted = cluster.nodes[2].start().client("alice")
-    assert len(restarted.expect(200, "GET", f"{queue.path}/messages")["items"]) == 10
 
 
 def test_move_by_id_preserves_group_order(client):
