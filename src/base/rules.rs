@@ -226,12 +226,14 @@ rules! {
         SuspectsAreDeliveredAlone = "R61",
     }
     /// Rules for receives. A simulated cluster runs with and without the rule.
-    RECEIVES: 3 = {
+    RECEIVES: 4 = {
         /// A lease of 0 seconds starts as an ordinary lease, which is shortened once a majority has
         /// granted it.
         ZeroLeasesStartProvisional = "F52",
         /// An expired lease cannot be extended if its group has a limit.
         LimitedLeasesAreNotRevived = "F59",
+        /// Another lease on a settled message delays an ack only while it could still be delivered.
+        UndeliverableLeasesDoNotBlockAcks = "F82",
         /// A message that is skipped because of a lease on other replicas counts as in flight.
         SkippedMessagesCountAsInFlight = "F56",
     }

@@ -369,9 +369,13 @@ pub fn decide_settle(
     let is_ack = matches!(item.action, SettleAction::Ack | SettleAction::Remove);
     if is_settled {
         // A settled message is never granted again, so an ack counts no matter which lease settled
-        // it. The exception is another active lease on this replica, whose holder may be about to
-        // receive the message [F4].
-        let is_other_lease = |last: &Attempt| last.is_leased(now_ms) && !last.matches(item);
+        // it. The exception is a later lease on this replica, whose holder may be about to receive
+        // the message [F4]. Any other lease has ended, or never had a majority [F82].
+        let is_later = |last: &Attempt| {
+            last.counter > item.counter || !rule_on(Rule::UndeliverableLeasesDoNotBlockAcks)
+        };
+        let is_other_lease =
+            |last: &Attempt| last.is_leased(now_ms) && !last.matches(item) && is_later(last);
         return match item.action {
             SettleAction::Ack
                 if rule_on(Rule::AckRequiresCurrentLease) && last.is_some_and(is_other_lease) =>

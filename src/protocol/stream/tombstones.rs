@@ -6,15 +6,18 @@ use crate::crdt::dot::Dot;
 use crate::lease::{Attempt, LeaseState};
 use crate::op::{Change, SettleItem};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use tertulia_base::limits::MOVE_TOMBSTONES_MAX;
+use tertulia_base::limits::{MOVE_TOMBSTONES_MAX, OPERATION_TIMEOUT, PREFETCH_AGE_MS_MAX};
 use tertulia_base::rules::{Rule, rule_on};
 
 /// How long the tombstone of a moved message is retained, in ms.
 const TOMBSTONE_TTL_MS: u64 = 3_600_000;
+/// The time that a running node allows from a grant to its delivery, in ms: a receive, and then a
+/// wait in the prefetch buffer of a push consumer.
+const DELIVERY_MS_MAX: u64 = OPERATION_TIMEOUT.as_secs() * 1_000 + PREFETCH_AGE_MS_MAX;
 
 /// Leases that were still active when another replica reported their messages as settled. The lease
-/// holder may still receive the message, so this replica rejects acks under other leases until the
-/// lease expires [F4]. Not persisted.
+/// holder may still receive the message, so this replica abstains on acks under earlier leases [F4],
+/// for at most [`DELIVERY_MS_MAX`] [F82]. Not persisted.
 #[derive(Debug, Default)]
 pub(super) struct SettledLeases {
     by_expiry: BTreeSet<(u64, Dot)>,
@@ -23,7 +26,7 @@ pub(super) struct SettledLeases {
 
 impl SettledLeases {
     /// Records a lease if it is still active, and removes expired ones.
-    pub(super) fn insert(&mut self, attempt: Attempt, now_ms: u64) {
+    pub(super) fn insert(&mut self, mut attempt: Attempt, now_ms: u64) {
         while let Some((until_ms, dot)) = self.by_expiry.first().copied()
             && until_ms <= now_ms
         {
@@ -34,6 +37,11 @@ impl SettledLeases {
             LeaseState::Leased { until_ms } if until_ms > now_ms => until_ms,
             _ => return,
         };
+        if rule_on(Rule::UndeliverableLeasesDoNotBlockAcks) {
+            // The entry outlasts this, because it also identifies the message's last lease.
+            let until_ms = until_ms.min(now_ms.saturating_add(DELIVERY_MS_MAX));
+            attempt.state = LeaseState::Leased { until_ms };
+        }
         let dot = attempt.position.1;
         if let Some((old_until_ms, _)) = self.by_dot.insert(dot, (until_ms, attempt)) {
             self.by_expiry.remove(&(old_until_ms, dot));

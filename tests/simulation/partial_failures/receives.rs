@@ -1,7 +1,7 @@
 //! Tests receives whose dispatcher fails.
 
 use super::{MONITOR_INTERVAL, WARM_UP, check_rule, set_latency};
-use crate::directed::{self, Script, TestResult, UNTIL_HEALED_MS, slow_tests};
+use crate::directed::{self, Script, TestResult, UNTIL_HEALED_MS, eventually, slow_tests};
 use crate::faults::Fault;
 use futures_util::future::join_all;
 use hyper::Method;
@@ -28,6 +28,8 @@ slow_tests! {
     g26_rate_limit_survives_failover: directed::run(3, MONITOR_INTERVAL, poll_at_rate_limit);
     keyed_receive_with_an_ack_takes_one_round_trip:
         directed::run(3, MONITOR_INTERVAL, ack_and_receive_over_slow_links);
+    h114_orphaned_grants_do_not_block_acks:
+        check_rule(3, ack_beside_orphans, Rule::UndeliverableLeasesDoNotBlockAcks, "G19");
 }
 
 /// Creates the queue and stores the messages on all replicas. Returns those, dispatcher first.
@@ -195,5 +197,30 @@ async fn ack_and_receive_over_slow_links(script: Rc<Script>) -> TestResult {
         assert_eq!(response["settlements"]["results"][0]["status"], "done");
         held = response["messages"][0].clone();
     }
+    Ok(())
+}
+
+/// A grants two leases that reach no other replica, and crashes. B leases both messages under one
+/// token, and C stops before A can rule out its grants.
+async fn ack_beside_orphans(script: Rc<Script>) -> TestResult {
+    let messages = json!(vec![json!({ "body": "m" }); 2]);
+    let [a, b, c] = prepare(&script, json!({ "lease_seconds": 600 }), messages).await?;
+    cut_off(&script, a).await;
+    let receives = join_all([0; 2].map(|_| lease(&script, a, json!({}))));
+    let crash = async {
+        sleep(Duration::from_millis(60)).await;
+        script.inject(vec![Fault::Kill { node: a, down_ms: UNTIL_HEALED_MS }]).await;
+    };
+    let (failed, ()) = tokio::join!(receives, crash);
+    assert!(failed.iter().all(Result::is_err), "{failed:?}");
+    let held = lease(&script, b, json!({ "max_messages": 2 })).await?;
+    assert_eq!(held.len(), 2);
+    keep_only_down(&script, c).await;
+    for message in held {
+        let path = format!("{QUEUE}/leases/{}", message["receipt"].as_str().unwrap());
+        let ack = async || script.call(b, Method::DELETE, &path, None, None).await;
+        eventually(Duration::from_secs(30), ack).await.map_err(|error| format!("G19: {error}"))?;
+    }
+    assert!(lease(&script, a, json!({})).await?.is_empty());
     Ok(())
 }

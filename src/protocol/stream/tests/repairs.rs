@@ -54,6 +54,7 @@ fn f4_message_settled_by_repair_accepts_only_active_holders_ack() {
     let (_, changes) = b.stream.store(&store_op(vec![envelope(dot, 1)]), LIMITS, 0, true).unwrap();
     b.commit(changes);
     let first = a.receive(1, 1_000, 0)[0];
+    b.stream.raise_counter(Q, first.counter);
     let second = b.receive(1, 1_000, 500)[0];
     assert_eq!(a.settle(first, SettleAction::Ack, 900), SettleVote::Accepted);
     let changes = b.stream.merge_settlements(&a.stream.summary(900), 900);

@@ -328,3 +328,22 @@ fn r49_withdrawal_of_copied_grant_keeps_competing_lease() {
         assert_eq!(vote, LeaseVote::AlreadyLeased, "should_restart: {should_restart}");
     }
 }
+
+/// Only A has granted Y's request, while X has a lease granted by B and C. C is offline when X
+/// acknowledges, and A learns of that from B.
+#[test]
+fn f82_orphaned_grant_delays_ack_only_while_it_could_be_delivered() {
+    for (counter, expected_votes) in [(4, [1, 1, 1]), (5, [1, 1, 1]), (6, [0, 0, 1])] {
+        let (mut cluster, position) = with_one_message();
+        let y = request_lease(&mut cluster, position, 9, &[]);
+        cluster.lease_at(0, &LeaseOp { counter, duration_ms: 3_600_000, ..lease_op(y) });
+        let x = request_lease(&mut cluster, position, 5, &[1, 2]);
+        assert_eq!(settle_on(&mut cluster, x, SettleAction::Ack, &[0, 1]), 1);
+        cluster.repair(0, 1);
+        let votes = [0, 19_999, 1].map(|step_ms| {
+            cluster.now_ms += step_ms;
+            settle_on(&mut cluster, x, SettleAction::Ack, &[0])
+        });
+        assert_eq!(votes, expected_votes, "the orphan has the token {counter}");
+    }
+}
