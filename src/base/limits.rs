@@ -131,7 +131,7 @@ pub const SSE_IN_FLIGHT_MAX: i32 = 100;
 /// Default limit on unsettled messages per event stream.
 pub const SSE_IN_FLIGHT_DEFAULT: i32 = 10;
 /// Maximum number of messages prefetched (leased in advance) for a consumer.
-pub const PREFETCH_MESSAGES_MAX: usize = 16;
+pub const PREFETCH_MESSAGES_MAX: usize = 100;
 /// Maximum total size of the bodies prefetched for a consumer. One message is always allowed.
 pub const PREFETCH_BYTES_MAX: usize = 256 << 10;
 /// A prefetched message is released after this long, or after half of its lease if that is shorter.
