@@ -1,5 +1,6 @@
 //! The external dependencies of a node, bundled so that tests can replace them.
 
+use crate::cpu_usage::CpuUsage;
 use std::sync::Arc;
 use tertulia_api::Readiness;
 use tertulia_base::clock::SystemClock;
@@ -31,6 +32,8 @@ pub struct NodeDeps {
     pub password_cost_log2: u8,
     /// How the process's memory budget is divided.
     pub memory: MemoryPlan,
+    /// Returns the recent CPU utilization, from 0 to 1.
+    pub cpu_utilization: Arc<dyn Fn() -> f64 + Send + Sync>,
     /// Renders the metrics.
     pub metrics: Arc<dyn Fn() -> String + Send + Sync>,
     /// Whether client and peer connections use TLS. Only simulations disable it.
@@ -60,6 +63,7 @@ impl NodeDeps {
         secret: ClusterSecret,
         metrics: Arc<dyn Fn() -> String + Send + Sync>,
     ) -> Self {
+        let cpu_usage = CpuUsage::default();
         Self {
             net: Arc::new(SystemNet),
             disk,
@@ -70,6 +74,7 @@ impl NodeDeps {
             admin_password: None,
             password_cost_log2: PASSWORD_COST_LOG2,
             memory: MemoryPlan::for_limit(container::memory_limit()),
+            cpu_utilization: Arc::new(move || cpu_usage.utilization()),
             metrics,
             uses_tls: true,
             replaces: None,

@@ -11,6 +11,7 @@
 mod bootstrap;
 mod certificate;
 pub mod config;
+mod cpu_usage;
 pub mod data_dir;
 pub mod deps;
 mod disk_monitor;

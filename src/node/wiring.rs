@@ -104,6 +104,7 @@ pub(super) fn assemble(
     let webhook_client = start_webhook_client((deps, &listener, clock.clone()), settings, &peers)?;
     let (registers, replication) =
         connect_replication((deps, &listener, clock), peers, replica, keys.clone(), reporter)?;
+    enable_send_throttle(&replication, deps, settings);
     let token_verifier = start_oidc(deps, settings, &listener)?;
     let broker = Arc::new(Broker::new(&BrokerDeps {
         registers: registers.clone(),
@@ -149,6 +150,12 @@ pub(super) fn assemble(
         tasks,
         server: listener.server,
     })
+}
+
+fn enable_send_throttle(replication: &Replication, deps: &NodeDeps, settings: &Settings) {
+    let (utilization, percent) = (deps.cpu_utilization.clone(), settings.send_throttle_cpu_percent);
+    let is_saturated = move || percent < 100 && utilization() * 100.0 >= percent as f64;
+    replication.operations.set_saturation_probe(Box::new(is_saturated));
 }
 
 /// Starts fetching the identity provider's keys, if one is configured.

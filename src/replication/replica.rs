@@ -18,6 +18,7 @@ pub mod repair_queue;
 pub mod routes;
 pub(super) mod rows;
 pub mod scan;
+pub(super) mod send_throttle;
 pub mod settings;
 pub mod slot_digests;
 pub(super) mod store;

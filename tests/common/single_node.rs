@@ -73,6 +73,7 @@ pub async fn start(disk: &FaultDisk, clock: &Arc<ManualClock>) -> Node {
         secret,
         admin_password: None,
         password_cost_log2: 4,
+        cpu_utilization: Arc::new(|| 0.0),
         metrics: Arc::new(String::new),
         memory: tertulia_base::memory::MemoryPlan::for_limit(None),
         replaces: None,

@@ -209,6 +209,7 @@ impl Cluster {
             },
             admin_password: None,
             password_cost_log2: 1,
+            cpu_utilization: Arc::new(|| 1.0),
             metrics: Arc::new(String::new),
             memory: tertulia_base::memory::MemoryPlan::for_limit(None),
             // `aws-lc` takes its entropy from the kernel, and a handshake costs more than the rest

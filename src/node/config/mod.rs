@@ -9,6 +9,7 @@ mod cluster;
 mod oidc;
 mod settings;
 mod sources;
+mod store;
 mod webhooks;
 
 pub use cluster::ClusterSettings;
@@ -19,8 +20,8 @@ pub use settings::{
     Settings, ShutdownSettings,
 };
 pub use sources::{
-    DEFAULTS, Overrides, RawAuth, RawCluster, RawHttp, RawLog, RawSettings, RawShutdown, RawStore,
-    SECRET_VARIABLE, known_keys,
+    DEFAULTS, Overrides, RawAuth, RawCluster, RawHttp, RawLog, RawSendThrottle, RawSettings,
+    RawShutdown, RawStore, SECRET_VARIABLE, known_keys,
 };
 pub use webhooks::{RawWebhooks, WebhookSettings};
 

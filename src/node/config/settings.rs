@@ -2,7 +2,8 @@
 
 use super::cluster::{self, ClusterSettings};
 use super::oidc::{self, OidcSettings};
-use super::sources::{RawAuth, RawHttp, RawLog, RawSettings, RawStore};
+use super::sources::{RawAuth, RawHttp, RawLog, RawSettings};
+use super::store::{check_scrub, check_store};
 use super::webhooks::{self, WebhookSettings};
 use ipnet::IpNet;
 use std::fmt;
@@ -33,6 +34,8 @@ pub struct Settings {
     pub store: StoreSettings,
     /// The `store.scrub_*` settings.
     pub scrub: ScrubSettings,
+    /// `send_throttle.cpu_percent`: from 0 to 100, of which 100 disables throttling.
+    pub send_throttle_cpu_percent: u64,
     pub shutdown: ShutdownSettings,
     pub log: LogSettings,
 }
@@ -205,6 +208,7 @@ impl Default for Settings {
                 reserve_bytes: limits::DISK_RESERVE_BYTES,
             },
             scrub: ScrubSettings::default(),
+            send_throttle_cpu_percent: 70,
             shutdown: ShutdownSettings { delay: None, grace: Duration::from_secs(10) },
             log: LogSettings { format: LogFormat::Text, level: "info".to_owned() },
         }
@@ -258,6 +262,12 @@ impl Settings {
             webhooks: webhooks::check(&raw.webhooks)?,
             store: check_store(&raw.store)?,
             scrub: check_scrub(&raw.store)?,
+            send_throttle_cpu_percent: check_range(
+                "send_throttle.cpu_percent",
+                raw.send_throttle.cpu_percent,
+                0,
+                100,
+            )?,
             shutdown: ShutdownSettings { delay, grace },
             log: check_log(&raw.log)?,
         })
@@ -276,7 +286,7 @@ pub(super) fn check_range(
     invalid(key, format!("{value} is out of range"), format!("use a value from {min} to {max}"))
 }
 
-fn check_byte_range(
+pub(super) fn check_byte_range(
     key: &'static str,
     value: u64,
     min: u64,
@@ -452,27 +462,6 @@ fn check_auth(raw: &RawAuth) -> Result<AuthSettings, InvalidSetting> {
         }
     };
     Ok(AuthSettings { registration, first_admin, oidc: oidc::check(&raw.oidc)? })
-}
-
-fn check_store(raw: &RawStore) -> Result<StoreSettings, InvalidSetting> {
-    // The reserve must fit two full commits, so that messages can still be settled when only the
-    // reserve is left [R9].
-    let min = 2 * limits::COMMIT_BYTES_MAX as u64;
-    let max = usize::MAX >> 1;
-    Ok(StoreSettings {
-        format_level_max: FormatLevel::supported(),
-        cache_bytes: check_byte_range("store.cache_bytes", raw.cache_bytes, 1 << 20, max)?,
-        segment_bytes: check_range("store.segment_bytes", raw.segment_bytes, 1 << 20, 64 << 20)?,
-        reserve_bytes: check_range("store.reserve_bytes", raw.reserve_bytes, min, u64::MAX >> 1)?,
-    })
-}
-
-fn check_scrub(raw: &RawStore) -> Result<ScrubSettings, InvalidSetting> {
-    let seconds =
-        check_range("store.scrub_interval_seconds", raw.scrub_interval_seconds, 1, 365 * 86_400)?;
-    let rate =
-        check_range("store.scrub_bytes_per_second", raw.scrub_bytes_per_second, 1 << 16, 1 << 40)?;
-    Ok(ScrubSettings { interval: Duration::from_secs(seconds), bytes_per_second: rate })
 }
 
 fn check_log(raw: &RawLog) -> Result<LogSettings, InvalidSetting> {

@@ -72,6 +72,7 @@ const KEYS: &[(&str, ValueType)] = &[
     ("store.reserve_bytes", ValueType::Number),
     ("store.scrub_interval_seconds", ValueType::Number),
     ("store.scrub_bytes_per_second", ValueType::Number),
+    ("send_throttle.cpu_percent", ValueType::Number),
     ("shutdown.delay_seconds", ValueType::Number),
     ("shutdown.grace_seconds", ValueType::Number),
     ("log.format", ValueType::String),
@@ -108,6 +109,7 @@ raw! {
         auth: RawAuth,
         webhooks: RawWebhooks,
         store: RawStore,
+        send_throttle: RawSendThrottle,
         shutdown: RawShutdown,
         log: RawLog,
     }
@@ -157,6 +159,12 @@ raw! {
         reserve_bytes: u64,
         scrub_interval_seconds: u64,
         scrub_bytes_per_second: u64,
+    }
+}
+raw! {
+    /// The `send_throttle.*` settings before validation.
+    RawSendThrottle {
+        cpu_percent: u64,
     }
 }
 raw! {

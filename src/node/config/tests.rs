@@ -296,6 +296,7 @@ fn invalid_values_report_key_and_fix() {
         ("store.cache_bytes = 1", "store.cache_bytes", "1048576 to"),
         ("store.scrub_interval_seconds = 0", "store.scrub_interval_seconds", "1 to 31536000"),
         ("store.scrub_bytes_per_second = 0", "store.scrub_bytes_per_second", "65536 to"),
+        ("send_throttle.cpu_percent = 101", "send_throttle.cpu_percent", "0 to 100"),
         ("store.segment_bytes = 1", "store.segment_bytes", "1048576 to 67108864"),
         ("store.reserve_bytes = 1", "store.reserve_bytes", "33554432 to"),
         ("shutdown.delay_seconds = 3601", "shutdown.delay_seconds", "0 to 3600"),

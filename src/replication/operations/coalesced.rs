@@ -67,7 +67,7 @@ impl CoalescedSend {
     /// Returns the stream under the current layout, which may have changed while the send was
     /// queued. A node that is no longer a replica keeps the old view, which its local replica then
     /// rejects.
-    fn current_stream(&self) -> Cow<'_, StreamRef> {
+    pub(super) fn current_stream(&self) -> Cow<'_, StreamRef> {
         let coordinator = &self.operations.coordinator;
         let current = Some(coordinator.with_current_view(&self.stream));
         current.filter(|it| coordinator.is_replica(it)).unwrap_or(Cow::Borrowed(&self.stream))

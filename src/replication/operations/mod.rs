@@ -29,6 +29,7 @@ pub mod stats;
 mod store_rounds;
 mod store_votes;
 pub mod subscribe;
+pub mod throttling;
 pub mod wait;
 pub mod wire;
 pub(super) mod withdraw;
@@ -55,6 +56,7 @@ pub struct Operations {
     stats_cache: cluster_stats::StatsCache,
     send_ids: send_ids::SendIdBudget,
     readiness_probe: OnceLock<node_reports::ReadinessProbe>,
+    saturation_probe: OnceLock<throttling::SaturationProbe>,
     consumer_canceller: OnceLock<consumers::ConsumerCanceller>,
 }
 
@@ -71,6 +73,7 @@ impl Operations {
             stats_cache: cluster_stats::StatsCache::default(),
             send_ids: send_ids::SendIdBudget::default(),
             readiness_probe: OnceLock::new(),
+            saturation_probe: OnceLock::new(),
             consumer_canceller: OnceLock::new(),
         })
     }

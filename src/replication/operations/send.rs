@@ -191,11 +191,13 @@ impl Operations {
         if !self.accepts_send_ids(stream, &messages) {
             return vec![StoreOutcome::NotStored(ReplicaError::TooManyKeys); count];
         }
+        self.throttle(stream, &messages).await;
         let send =
             CoalescedSend { operations, stream: stream.clone(), sender: sender.clone(), messages };
         // A tick that is out of time would fail all sends that it is coalesced with.
         let has_tick = send.messages.iter().any(|it| matches!(it.dedup, Some(Dedup::Tick(_))));
         if all_replicas || has_tick || self.is_near_size_limit(stream) || !is_small(&send) {
+            let stream = &*send.current_stream();
             // Boxed so that this large future does not increase the size of every send's future.
             return Box::pin(self.store_unbatched(stream, sender, &send.messages, all_replicas))
                 .await;

@@ -79,8 +79,18 @@ impl Replica {
                     stream.allocate_counter(op.reader, self.next_counter(stream, op.reader));
             }
             let (votes, changes) = stream.lease(op, now_ms, wall_ms)?;
-            if votes.iter().any(|vote| matches!(vote, LeaseVote::Granted { .. })) {
+            let granted = votes.iter().filter(|it| matches!(it, LeaseVote::Granted { .. })).count();
+            if granted > 0 {
                 cell.keyed_receives.notify_granted(op.requester);
+                // One slow subscription must not slow down a topic, so only queues are throttled.
+                // One with a rate limit is meant to have a backlog.
+                if op.purpose == Purpose::Deliver
+                    && op.reader == SubscriptionId::QUEUE
+                    && stream.rate_allowance(op.reader, now_ms) == usize::MAX
+                {
+                    let ready = stream.counts(op.reader).ready;
+                    cell.send_throttle.record_deliveries(granted as u64, ready);
+                }
             }
             Ok((self.submit(admission, cell.generation, stream, changes), votes))
         })

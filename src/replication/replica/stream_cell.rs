@@ -5,6 +5,7 @@ use super::compaction::CompactionSchedule;
 use super::keyed_receives::KeyedReceives;
 use super::missing::MissingMessages;
 use super::routes::Routes;
+use super::send_throttle::SendThrottle;
 use serde::{Deserialize, Serialize};
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
@@ -188,7 +189,7 @@ impl Side {
     pub const ALL: [Self; 2] = [Self::Ready, Self::Dead];
 
     /// Returns whether a reader may have a message on this side, in memory or on disk.
-    fn may_have_messages(self, stream: &Stream, id: SubscriptionId) -> bool {
+    pub(crate) fn may_have_messages(self, stream: &Stream, id: SubscriptionId) -> bool {
         match self {
             Self::Ready => {
                 stream.has_ready(id)
@@ -241,6 +242,7 @@ pub struct StreamCell {
     maintenance_queue: Arc<MaintenanceQueue>,
     notifiers: Mutex<BTreeMap<(SubscriptionId, Side), Arc<Notifier>>>,
     pub(crate) keyed_receives: KeyedReceives,
+    pub(crate) send_throttle: SendThrottle,
     /// When the last successful comparison with a read quorum started. Locked while a comparison
     /// runs.
     pub(crate) confirmed_at: tokio::sync::Mutex<Option<tokio::time::Instant>>,
@@ -296,6 +298,7 @@ impl StreamCell {
             maintenance_queue,
             notifiers,
             keyed_receives: KeyedReceives::default(),
+            send_throttle: SendThrottle::default(),
             confirmed_at: tokio::sync::Mutex::default(),
             subscriptions_confirmed_at: tokio::sync::Mutex::default(),
             leases_fetched_at: tokio::sync::Mutex::default(),

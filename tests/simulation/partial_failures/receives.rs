@@ -6,6 +6,7 @@ use crate::faults::Fault;
 use futures_util::future::join_all;
 use hyper::Method;
 use serde_json::{Value, json};
+use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 use tertulia_base::rules::Rule;
@@ -28,6 +29,7 @@ slow_tests! {
     g26_rate_limit_survives_failover: directed::run(3, MONITOR_INTERVAL, poll_at_rate_limit);
     keyed_receive_with_an_ack_takes_one_round_trip:
         directed::run(3, MONITOR_INTERVAL, ack_and_receive_over_slow_links);
+    sends_wait_for_consumers_on_every_node: directed::run(3, MONITOR_INTERVAL, outrun_consumer);
     h114_orphaned_grants_do_not_block_acks:
         check_rule(3, ack_beside_orphans, Rule::UndeliverableLeasesDoNotBlockAcks, "G19");
 }
@@ -222,5 +224,32 @@ async fn ack_beside_orphans(script: Rc<Script>) -> TestResult {
         eventually(Duration::from_secs(30), ack).await.map_err(|error| format!("G19: {error}"))?;
     }
     assert!(lease(&script, a, json!({})).await?.is_empty());
+    Ok(())
+}
+
+/// A producer on each node sends as fast as the only consumer receives. Simulated nodes always
+/// report a saturated CPU.
+async fn outrun_consumer(script: Rc<Script>) -> TestResult {
+    let batch = json!(vec![json!({ "body": "m" }); 40]);
+    let nodes = prepare(&script, json!({}), batch.clone()).await?;
+    let (sent, received) = (Cell::new(40), Cell::new(0));
+    let produce = async |node| {
+        let mut batches = 0;
+        while received.get() < 8_000 {
+            send(&script, node, batch.clone()).await.unwrap();
+            sent.update(|it| it + 40);
+            batches += 1;
+        }
+        batches
+    };
+    let consume = async {
+        while received.get() < 8_000 {
+            let leased = lease(&script, nodes[0], json!({ "max_messages": 40 })).await.unwrap();
+            received.update(|it| it + leased.len());
+        }
+    };
+    let (batches, ()) = tokio::join!(join_all(nodes.map(produce)), consume);
+    assert!(sent.get() < 10_000, "{sent:?} messages were sent and {received:?} received");
+    assert!(batches.iter().all(|it| *it >= 20), "a producer was starved: {batches:?}");
     Ok(())
 }

@@ -1,0 +1,42 @@
+//! Decides which sends are subject to their queue's throttle. See `replica::send_throttle`.
+
+use super::Operations;
+use super::send::{Dedup, NewMessage};
+use crate::quorum::coordinator::StreamRef;
+use crate::replica::stream_cell::Side;
+use tertulia_base::ids::SubscriptionId;
+use tertulia_protocol::stream::Stream;
+
+/// Returns whether the node's CPU is saturated.
+pub type SaturationProbe = Box<dyn Fn() -> bool + Send + Sync>;
+
+/// Returns whether a client is adding the message to the end of the backlog.
+fn can_wait(message: &NewMessage) -> bool {
+    message.content.priority == 0
+        && message.delay_ms == 0
+        && !matches!(message.dedup, Some(Dedup::Copy(..) | Dedup::Tick(_)))
+}
+
+/// Returns the number of ready messages, or 0 if they all wait for their groups.
+fn backlog(stream: &mut Stream) -> u64 {
+    let reader = SubscriptionId::QUEUE;
+    if Side::Ready.may_have_messages(stream, reader) { stream.counts(reader).ready } else { 0 }
+}
+
+impl Operations {
+    /// Enables the throttling of sends. Only the first call has an effect.
+    pub fn set_saturation_probe(&self, probe: SaturationProbe) {
+        let _ = self.saturation_probe.set(probe);
+    }
+
+    /// Waits for the queue's consumers, if they are falling behind and the CPU is saturated.
+    pub(super) async fn throttle(&self, stream: &StreamRef, messages: &[NewMessage]) {
+        if let Some(is_saturated) = self.saturation_probe.get()
+            && messages.iter().all(can_wait)
+            && let Some(cell) = self.replica.loaded_cell(stream.generation)
+        {
+            let timeout = stream.deadline.remaining() / 4;
+            cell.send_throttle.admit(timeout, is_saturated, || cell.inspect(backlog)).await;
+        }
+    }
+}

@@ -1,0 +1,240 @@
+//! Makes sends wait for a queue's consumers while the CPU is saturated.
+//!
+//! Requests share the CPU evenly, but a delivery costs more than a send. Producers would therefore
+//! outrun consumers that could keep up, and the backlog would make each message more expensive.
+//!
+//! A send waits while the number of ready messages is above a limit. The limit starts at the current
+//! backlog, and falls by one for every two deliveries. Each replica votes on all sends and leases, so
+//! the nodes need no coordination.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use tokio::sync::Notify;
+use tokio::time::{Instant, timeout_at};
+
+/// The period over which the rates are measured.
+const WINDOW: Duration = Duration::from_millis(200);
+/// Sends do not wait for consumers below this rate. A queue has to absorb what they cannot process.
+const DELIVERIES_PER_SECOND_MIN: u64 = 500;
+/// Nor do sends wait if they outnumber the deliveries by more than this factor.
+const SENDS_PER_DELIVERY_MAX: u64 = 10;
+/// The limit stops falling at the deliveries of this many ms, or at [`BACKLOG_MIN`] messages.
+const BACKLOG_MS: u64 = 20;
+const BACKLOG_MIN: u64 = 64;
+/// The longest wait of a send.
+const WAIT_MAX: Duration = Duration::from_millis(200);
+/// A send stops waiting after this long without a delivery. The consumers may be waiting for it.
+const IDLE_MAX: Duration = Duration::from_millis(50);
+
+/// The throttle of one queue.
+#[derive(Default)]
+pub(crate) struct SendThrottle {
+    /// `None` until the first delivery.
+    window: Mutex<Option<Window>>,
+    /// Notified when deliveries have brought the backlog down to the limit.
+    caught_up: Notify,
+}
+
+struct Window {
+    started_at: Instant,
+    ready_at_start: u64,
+    deliveries: u64,
+    last_delivery_at: Instant,
+    /// The value at which `limit` stops falling.
+    target: u64,
+    /// `None` if the consumers were too slow in the previous window.
+    limit: Option<u64>,
+}
+
+impl Window {
+    fn new(now: Instant, ready: u64) -> Self {
+        Self {
+            started_at: now,
+            ready_at_start: ready,
+            deliveries: 0,
+            last_delivery_at: now,
+            target: BACKLOG_MIN,
+            limit: None,
+        }
+    }
+
+    fn next(&self, now: Instant, ready: u64) -> Self {
+        let elapsed_ms = u64::try_from((now - self.started_at).as_millis()).unwrap_or(u64::MAX);
+        let per_second = self.deliveries * 1_000 / elapsed_ms;
+        let sends = (ready + self.deliveries).saturating_sub(self.ready_at_start);
+        let can_keep_up = per_second >= DELIVERIES_PER_SECOND_MIN
+            && sends <= self.deliveries * SENDS_PER_DELIVERY_MAX;
+        let target = (per_second * BACKLOG_MS / 1_000).max(BACKLOG_MIN);
+        // The limit follows a backlog that it does not control, for example when delayed messages
+        // become due.
+        let (lowest, highest) = (ready.saturating_sub(self.deliveries), ready + target);
+        let limit = self.limit.unwrap_or(ready).clamp(lowest, highest).max(target);
+        Self { target, limit: can_keep_up.then_some(limit), ..Self::new(now, ready) }
+    }
+}
+
+impl SendThrottle {
+    fn window(&self) -> MutexGuard<'_, Option<Window>> {
+        self.window.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Records that `count` messages were leased to a consumer, which left `ready` messages.
+    pub(super) fn record_deliveries(&self, count: u64, ready: u64) {
+        let (mut guard, now) = (self.window(), Instant::now());
+        let window = guard.get_or_insert_with(|| Window::new(now, ready + count));
+        let pairs = (window.deliveries % 2 + count) >> 1;
+        window.limit = window.limit.map(|limit| limit.saturating_sub(pairs).max(window.target));
+        (window.deliveries, window.last_delivery_at) = (window.deliveries + count, now);
+        if now - window.started_at >= WINDOW {
+            *window = window.next(now, ready);
+        }
+        if window.limit.is_none_or(|limit| ready <= limit) {
+            self.caught_up.notify_waiters();
+        }
+    }
+
+    /// Returns the limit on ready messages and the time of the last delivery, if a limit applies.
+    fn limit(&self) -> Option<(u64, Instant)> {
+        let limit = self.window().as_ref().and_then(|it| Some((it.limit?, it.last_delivery_at)));
+        limit.filter(|(_, last_delivery_at)| last_delivery_at.elapsed() < WINDOW)
+    }
+
+    /// Accepts the current backlog, so that later sends do not have to make up for it.
+    fn raise_limit(&self, ready: u64) {
+        if let Some(Window { limit: Some(limit), .. }) = &mut *self.window() {
+            *limit = ready.max(*limit);
+        }
+    }
+
+    /// Waits until a send may proceed, for at most `timeout`. `ready` returns the current backlog.
+    pub(crate) async fn admit(
+        &self,
+        timeout: Duration,
+        is_saturated: impl FnOnce() -> bool,
+        ready: impl Fn() -> u64,
+    ) {
+        let exceeded_limit = || self.limit().filter(|(limit, _)| ready() > *limit);
+        if self.limit().is_none() {
+            return;
+        }
+        if !is_saturated() {
+            return self.raise_limit(ready());
+        }
+        if exceeded_limit().is_none() {
+            return;
+        }
+        metrics::counter!("tertulia_sends_throttled_total").increment(1);
+        let started_at = Instant::now();
+        let deadline = started_at + timeout.min(WAIT_MAX);
+        loop {
+            let caught_up = self.caught_up.notified();
+            let Some((_, last_delivery_at)) = exceeded_limit() else { return };
+            let until = deadline.min(started_at.max(last_delivery_at) + IDLE_MAX);
+            if until <= Instant::now() {
+                return;
+            }
+            let _ = timeout_at(until, caught_up).await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::cell::Cell;
+    use tokio::time::sleep;
+
+    const TICK: Duration = Duration::from_millis(10);
+
+    /// A producer and a consumer, which each handle one batch per tick.
+    #[derive(Clone, Copy)]
+    struct Load {
+        backlog: u64,
+        send_batch: u64,
+        receive_batch: u64,
+        receives: usize,
+        is_saturated: bool,
+    }
+
+    const LOAD: Load =
+        Load { backlog: 0, send_batch: 60, receive_batch: 20, receives: 999, is_saturated: true };
+
+    /// Runs a load for 10 seconds. Returns the messages sent, the final backlog and the longest wait.
+    async fn run(load: Load) -> (u64, u64, Duration) {
+        let (throttle, ready) = (SendThrottle::default(), Cell::new(load.backlog));
+        let (mut sent, mut longest_wait) = (0, Duration::ZERO);
+        let end = Instant::now() + 1_000 * TICK;
+        let producer = async {
+            while Instant::now() < end {
+                let started_at = Instant::now();
+                throttle.admit(Duration::MAX, || load.is_saturated, || ready.get()).await;
+                longest_wait = longest_wait.max(started_at.elapsed());
+                ready.update(|it| it + load.send_batch);
+                sent += load.send_batch;
+                sleep(TICK).await;
+            }
+        };
+        let consumer = async {
+            for _ in 0..load.receives {
+                sleep(TICK).await;
+                let count = load.receive_batch.min(ready.get());
+                ready.update(|it| it - count);
+                throttle.record_deliveries(count, ready.get());
+            }
+        };
+        tokio::join!(producer, consumer);
+        (sent, ready.get(), longest_wait)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn backlog_stays_small_and_consumers_stay_busy() {
+        let (sent, backlog, _) = run(LOAD).await;
+        assert!(backlog < 200, "{backlog}");
+        assert_eq!(sent - backlog, 999 * 20);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn sends_get_half_the_delivery_rate_while_a_backlog_drains() {
+        let (sent, ..) = run(Load { backlog: 1_000_000, ..LOAD }).await;
+        assert!((10_000..12_000).contains(&sent), "{sent}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn sends_do_not_wait_without_benefit() {
+        for (case, load) in [
+            ("idle CPU", Load { is_saturated: false, ..LOAD }),
+            ("no consumer", Load { receives: 0, ..LOAD }),
+            ("slow consumer", Load { send_batch: 10, receive_batch: 4, ..LOAD }),
+            ("bulk load", Load { send_batch: 250, ..LOAD }),
+            ("light load", Load { send_batch: 5, ..LOAD }),
+        ] {
+            assert_eq!(run(load).await.2, Duration::ZERO, "{case}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn sends_resume_when_the_consumer_stops() {
+        let (sent, _, longest_wait) = run(Load { receives: 100, ..LOAD }).await;
+        assert!(sent > 870 * 60 && longest_wait < WAIT_MAX, "{sent}, {longest_wait:?}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn wait_is_bounded_although_deliveries_continue() {
+        for (timeout, expected) in [(Duration::MAX, WAIT_MAX), (5 * TICK, 5 * TICK)] {
+            let throttle = SendThrottle::default();
+            let consumer = async {
+                for _ in 0..100 {
+                    throttle.record_deliveries(20, 5_000);
+                    sleep(TICK).await;
+                }
+            };
+            let producer = async {
+                sleep(2 * WINDOW).await;
+                let started_at = Instant::now();
+                throttle.admit(timeout, || true, || 5_000).await;
+                assert_eq!(started_at.elapsed(), expected);
+            };
+            tokio::join!(producer, consumer);
+        }
+    }
+}
