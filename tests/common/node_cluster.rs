@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 use tertulia_base::clock::{Clock, SystemClock};
+use tertulia_base::env::{Spawn, SystemSpawn};
 use tertulia_base::ids::NodeId;
 use tertulia_base::rng::SystemRng;
 use tertulia_node::config::Settings;
@@ -63,6 +64,7 @@ pub struct Cluster {
     /// Number of ports assigned so far.
     ports_used: AtomicUsize,
     secret: String,
+    spawn: Arc<dyn Spawn>,
 }
 
 /// The default number of nodes.
@@ -76,6 +78,11 @@ impl Cluster {
 
     /// Bootstraps a cluster of `count` nodes.
     pub async fn with_nodes(count: usize) -> Self {
+        Self::with_spawn(count, Arc::new(SystemSpawn)).await
+    }
+
+    /// Bootstraps a cluster of `count` nodes that run their tasks with `spawn`.
+    pub async fn with_spawn(count: usize, spawn: Arc<dyn Spawn>) -> Self {
         let ports = Ports::reserve();
         let mut cluster = Self {
             disks: (0..count).map(|_| FaultDisk::new()).collect(),
@@ -84,6 +91,7 @@ impl Cluster {
             ids: Vec::new(),
             peers: (0..count).map(|index| ports.address(index)).collect(),
             ports,
+            spawn,
             ports_used: count.into(),
             secret: ClusterSecret::generate(&SystemRng).to_base64().to_string(),
         };
@@ -121,6 +129,7 @@ impl Cluster {
     ) -> Result<Node, StartError> {
         let deps = NodeDeps {
             clock,
+            spawn: self.spawn.clone(),
             password_cost_log2: 4,
             ..NodeDeps::system(Arc::new(disk.clone()), self.secret(), Arc::new(String::new))
         };
