@@ -110,8 +110,9 @@ def measure(binary, flags, seconds):
 
 def table(options):
     for load in options.loads.split(","):
-        rounds = [[measure(binary, LOADS[load], options.seconds) for binary in options.binaries]
-                  for _ in range(options.rounds)]
+        # Every second round runs in reverse, so that no binary always follows the same one.
+        steps = itertools.islice(itertools.cycle([1, -1]), options.rounds)
+        rounds = [[measure(binary, LOADS[load], options.seconds) for binary in options.binaries[::step]][::step] for step in steps]
         medians = [{name: statistics.median(run[name] for run in runs) for name in runs[0]} for runs in zip(*rounds)]
         for binary, results in zip(options.binaries, medians):
             ratio = lambda name: f" ({results[name] / medians[0][name]:.2f})" if results is not medians[0] else ""
