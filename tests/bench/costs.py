@@ -153,13 +153,20 @@ def latency(options):
         probe("repair", "messages repaired")
         first.admin.expect(204, "DELETE", "/v1/queues/backlog")
         probe("deletion", "segments freed")
-        # One fifth of each segment remains in use, so every checkpoint then moves the payloads of two segments.
+        # One fifth of each segment remains in use, so the deletion makes the node compact them.
         for queue in ("deleted", "retained"):
             first.admin.expect(201, "PUT", f"/v1/queues/{queue}", {})
         fill(options.backlog * 2, ["retained"] + ["deleted"] * 4)
         first.admin.expect(204, "DELETE", "/v1/queues/deleted")
-        probe("sparse deletion", "checkpoints")
         probe("compaction", "segments freed")
+        # With this interval, the node scrubs the retained messages almost continuously, at the default rate.
+        third.stop()
+        third.settings["STORE__SCRUB_INTERVAL_SECONDS"] = 1
+        third.start()
+        started = time.time()
+        probe("scrub")
+        last_pass = third.metrics()["tertulia_scrub_last_pass_timestamp_seconds"]
+        assert last_pass > started, "no scrub finished during the probe: increase --seconds or reduce --backlog"
 
 
 def background_work(node):
