@@ -226,7 +226,9 @@ rules! {
         SuspectsAreDeliveredAlone = "R61",
     }
     /// Rules for receives. A simulated cluster runs with and without the rule.
-    RECEIVES: 4 = {
+    RECEIVES: 5 = {
+        /// Each keyed receive of a coalesced batch gets its own grant.
+        KeyedReceivesAreNotMerged = "F83",
         /// A lease of 0 seconds starts as an ordinary lease, which is shortened once a majority has
         /// granted it.
         ZeroLeasesStartProvisional = "F52",

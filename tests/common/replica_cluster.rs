@@ -1156,7 +1156,7 @@ impl ReplicaCluster {
             && operations.activate_subscriptions_on_all(&stream, &set).await.is_ok()
     }
 
-    async fn receive_as(
+    pub async fn receive_as(
         &self,
         node: usize,
         (reader, requester): (SubscriptionId, Option<RequesterId>),

@@ -230,7 +230,7 @@ pub const METRICS: &[Metric] = &[
     metric("tertulia_gossip_rejected_total", Counter, Count, &[],
         "Total number of gossip datagrams dropped because they were unauthenticated, replayed, corrupt or malformed."),
     metric("tertulia_requests_coalesced_total", Counter, Count, &[],
-        "Total number of sends, receives and settlements coalesced into the quorum round of an earlier request."),
+        "Total number of sends, receives and settlements coalesced into the batch of an earlier request."),
     metric("tertulia_sends_throttled_total", Counter, Count, &[],
         "Total number of sends that waited for the queue's consumers because the CPU was saturated."),
     metric("tertulia_deferred_syncs_forced_total", Counter, Count, &[],

@@ -8,12 +8,14 @@ use super::send::{NewMessage, Sender, StoreOutcome};
 use super::settle::{Round, SettleOutcome};
 use super::store_votes::EarlyOutcomes;
 use crate::quorum::coordinator::StreamRef;
+use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, join_all};
 use std::borrow::Cow;
 use std::ops::Range;
 use std::sync::Arc;
 use tertulia_base::ids::{Generation, SubscriptionId};
 use tertulia_base::limits::INLINE_WORK_BYTES_MAX;
+use tertulia_base::rules::{Rule, rule_on};
 use tertulia_protocol::op::{Reasons, ReplicaError, SettleItem};
 use tokio::sync::oneshot;
 
@@ -73,13 +75,13 @@ impl CoalescedSend {
         current.filter(|it| coordinator.is_replica(it)).unwrap_or(Cow::Borrowed(&self.stream))
     }
 
-    /// Stores all sends as one batch. Returns `None` if there is only one send, or if this replica
-    /// accepts none of the messages.
+    /// Stores all sends as one batch. Returns `None` if there are several, and this replica accepts
+    /// none of their messages.
     async fn store_all(
         sends: &[Self],
         on_early: &mut EarlyOutcomes<'_>,
     ) -> Option<Vec<StoreOutcome>> {
-        let [first, _, ..] = sends else { return None };
+        let [first, _, ..] = sends else { return Some(sends.first()?.store_separately().await) };
         let mut messages = Vec::with_capacity(sends.len());
         for send in sends {
             messages.extend(send.messages.iter().map(|message| (&send.sender, message)));
@@ -193,8 +195,11 @@ impl Coalesce for CoalescedSettlement {
     }
 }
 
-/// A receive without an idempotency key, running on the client's node. Several are merged into one
+/// A receive, running on the client's node. Several without an idempotency key are merged into one
 /// receive, whose messages are then distributed among them.
+///
+/// A keyed receive needs its own grant to find its leases again [F83]. Those of a batch only start
+/// together, which lets them share socket writes, calls to the replicas and commits.
 pub(super) struct CoalescedReceive {
     pub(super) operations: Arc<Operations>,
     pub(super) stream: StreamRef,
@@ -202,16 +207,32 @@ pub(super) struct CoalescedReceive {
     pub(super) acks: Vec<SettleItem>,
 }
 
+impl CoalescedReceive {
+    /// Runs a keyed receive until it finishes or its client leaves.
+    async fn run_keyed((receive, mut reply): QueuedRequest<Self>) {
+        let Self { operations, stream, options, acks } = receive;
+        let mut acks = CarriedAcks::new(acks);
+        let received = tokio::select! {
+            biased;
+            () = reply.closed() => return,
+            received = operations.receive_unbatched(&stream, &options, &mut acks) => received,
+        };
+        let _ = reply.send((Some(received), acks.into_outcomes()));
+    }
+}
+
 impl Coalesce for CoalescedReceive {
-    /// All options except the message count, because a lease has a single holder and duration.
-    type Lane = (Generation, ReceiveOptions);
+    /// All options except the message count and the key, because a lease has a single holder and
+    /// duration. The flag is set for keyed receives.
+    type Lane = (Generation, ReceiveOptions, bool);
     /// The messages, and the outcomes of the acknowledgments. `None` means that the batch got fewer
     /// messages than requested and none was left for this receive. More may be available, so the
     /// receive retries before it returns an empty result [R26].
     type Outcome = (Option<Result<LeasedBatch, ReceiveError>>, Vec<SettleOutcome>);
 
     fn lane(&self) -> Self::Lane {
-        (self.stream.generation, ReceiveOptions { max: 0, ..self.options.clone() })
+        let options = ReceiveOptions { max: 0, requester: None, ..self.options.clone() };
+        (self.stream.generation, options, self.options.requester.is_some())
     }
 
     fn stream(&mut self) -> &mut StreamRef {
@@ -227,6 +248,11 @@ impl Coalesce for CoalescedReceive {
     }
 
     fn run(mut batch: Vec<QueuedRequest<Self>>) -> BoxFuture<'static, ()> {
+        if batch.first().is_some_and(|(it, _)| it.options.requester.is_some())
+            && rule_on(Rule::KeyedReceivesAreNotMerged)
+        {
+            return Box::pin(join_all(batch.into_iter().map(Self::run_keyed)).map(drop));
+        }
         Box::pin(async move {
             // The first request has the deadline of the batch, even if its client has left.
             let Some(stream) = batch.first().map(|(it, _)| it.stream.clone()) else { return };
@@ -294,9 +320,8 @@ impl Operations {
         options: &ReceiveOptions,
         acks: &mut CarriedAcks,
     ) -> Result<LeasedBatch, ReceiveError> {
-        // A keyed receive needs its own id to find its leases again [F26], and the messages of a
-        // group must not be distributed among several clients.
-        let can_share = options.requester.is_none() && options.max_per_group <= 1;
+        // The messages of a group must not be distributed among several clients.
+        let can_share = options.max_per_group <= 1;
         let mut unsent = acks.items.clone();
         for _ in 0..if can_share { UNSERVED_BATCHES_MAX } else { 0 } {
             let (operations, stream, options) = (self.clone(), stream.clone(), options.clone());

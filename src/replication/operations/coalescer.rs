@@ -1,4 +1,5 @@
-//! Coalesces concurrent requests on one stream into a single decision and quorum round.
+//! Coalesces concurrent requests on one stream into a single decision and quorum round, or into
+//! simultaneous rounds if they cannot share a decision.
 //!
 //! A round costs several times as much CPU time as a request. Two requests of a lane may still run
 //! immediately and alone, so a light load never waits. Further requests queue up, and a task runs
@@ -43,8 +44,8 @@ pub(super) trait Coalesce: Sized + Send + 'static {
     fn size(&self) -> (usize, usize);
     /// Returns the outcome for a request whose deadline passed before it started.
     fn timeout_outcome(&self) -> Self::Outcome;
-    /// Runs a batch under the view and deadline of its first request, and sends each request its
-    /// outcome.
+    /// Runs a batch, and sends each request its outcome. A shared round uses the view and deadline
+    /// of the first request.
     fn run(batch: Vec<QueuedRequest<Self>>) -> BoxFuture<'static, ()>;
 }
 

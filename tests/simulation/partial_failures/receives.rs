@@ -7,6 +7,7 @@ use futures_util::future::join_all;
 use hyper::Method;
 use serde_json::{Value, json};
 use std::cell::Cell;
+use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 use tertulia_base::rules::Rule;
@@ -32,6 +33,8 @@ slow_tests! {
     sends_wait_for_consumers_on_every_node: directed::run(3, MONITOR_INTERVAL, outrun_consumer);
     h114_orphaned_grants_do_not_block_acks:
         check_rule(3, ack_beside_orphans, Rule::UndeliverableLeasesDoNotBlockAcks, "G19");
+    h115_coalesced_receives_keep_their_keys:
+        check_rule(3, retry_coalesced_receives, Rule::KeyedReceivesAreNotMerged, "F26");
 }
 
 /// Creates the queue and stores the messages on all replicas. Returns those, dispatcher first.
@@ -224,6 +227,27 @@ async fn ack_beside_orphans(script: Rc<Script>) -> TestResult {
         eventually(Duration::from_secs(30), ack).await.map_err(|error| format!("G19: {error}"))?;
     }
     assert!(lease(&script, a, json!({})).await?.is_empty());
+    Ok(())
+}
+
+/// Keyed receives arrive at C together, and are retried through B after the dispatcher has crashed.
+async fn retry_coalesced_receives(script: Rc<Script>) -> TestResult {
+    let messages: Vec<_> = (0..40).map(|n| json!({ "body": n.to_string() })).collect();
+    let [a, b, c] = prepare(&script, json!({ "lease_seconds": 600 }), json!(messages)).await?;
+    let path = format!("{QUEUE}/leases");
+    let receive = &async |node, key: String| {
+        let response = script.call(node, Method::POST, &path, Some(&key), Some(json!({}))).await;
+        response.map(|it| it["messages"][0]["body"].as_str().map(str::to_owned))
+    };
+    let receive_all = |node| join_all((0..20).map(move |key: u32| receive(node, key.to_string())));
+    let first = receive_all(c).await;
+    keep_only_down(&script, a).await;
+    let retried = receive_all(b).await;
+    if first != retried {
+        return Err(format!("F26: received {first:?}, but the retries got {retried:?}"));
+    }
+    assert_eq!(first.iter().flatten().flatten().collect::<BTreeSet<_>>().len(), 20);
+    assert_eq!(lease(&script, b, json!({ "max_messages": 100 })).await?.len(), 20);
     Ok(())
 }
 
