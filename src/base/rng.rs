@@ -33,7 +33,7 @@ impl dyn Rng + '_ {
     }
 }
 
-/// The number of bytes fetched from the operating system per call. Each message consumes 28 random
+/// The number of bytes fetched from the operating system per call. Each message consumes 60 random
 /// bytes.
 const BLOCK_BYTES: usize = 512;
 

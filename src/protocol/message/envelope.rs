@@ -218,6 +218,8 @@ pub struct Header {
     /// The deduplication window, if the message was sent with a deduplication key.
     pub dedup: Option<DedupWindow>,
     /// A keyed hash of the plaintext content and the sender, which identifies the content [F2].
+    /// A send without a key is encrypted only once and equals no other send, so it has random bytes
+    /// instead, which cost much less.
     pub content_mac: [u8; 32],
     /// The time from [`Self::entered_ms`] until the message is due, in ms.
     pub delay_ms: u64,

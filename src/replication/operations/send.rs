@@ -327,6 +327,9 @@ impl Operations {
         let plaintexts: Vec<Vec<u8>> = messages.iter().map(|m| m.content.to_bytes()).collect();
         let bytes = plaintexts.iter().map(|p| p.len() + ROW_BYTES).sum();
         let mac = |((sender, message), plaintext): (&(&Sender, &NewMessage), &Vec<u8>)| {
+            if message.dedup.is_none() {
+                return self.coordinator.rng().bytes();
+            }
             let content = message.content.dedup_bytes(plaintext);
             send_mac(&stream.key, content, sender.id, &message.requested_times)
         };

@@ -4,7 +4,7 @@ use super::*;
 use futures_util::FutureExt as _;
 use futures_util::future::{Either, join_all, select};
 use std::collections::BTreeSet;
-use tertulia_base::ids::RequesterId;
+use tertulia_base::ids::{RequesterId, SubscriptionId};
 use tertulia_protocol::op::{ReplicaError, SettleItem};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -136,4 +136,34 @@ async fn r26_receive_left_out_of_batch_does_not_return_empty() {
     }
     let deliveries = join_all((0..14).map(|_| cluster.receive(1, LEASE_MS))).await;
     assert_eq!(deliveries.into_iter().map(|it| it.unwrap().len()).collect::<Vec<_>>(), [1; 14]);
+}
+
+/// The third receive has to queue behind the other two, and its client leaves before it starts.
+#[tokio::test]
+async fn r25_abandoned_keyed_receive_does_not_start() {
+    let cluster = ReplicaCluster::start().await;
+    for _ in 0..4 {
+        cluster.send("one", true).await;
+    }
+    let receive = |key| {
+        let reader = (SubscriptionId::QUEUE, Some(RequesterId([key; 16])));
+        Box::pin(cluster.receive_as(1, reader, 1, LEASE_MS))
+    };
+    let mut receives = Vec::from([1, 2, 3, 4].map(receive));
+    assert!(receives.iter_mut().all(|it| it.now_or_never().is_none()));
+    drop(receives.remove(2));
+    let tokens = join_all(receives).await.into_iter().map(|it| it.unwrap()[0].lease.counter);
+    let last = cluster.receive(4, LEASE_MS).await.unwrap();
+    // A receive that had started would have used up a fencing token.
+    let last_tokens: Vec<_> = last.iter().map(|it| it.lease.counter).collect();
+    assert_eq!(last_tokens, [tokens.min().unwrap() + 3]);
+}
+
+/// A replica compares this field to detect an id that was used for two sends.
+#[tokio::test]
+async fn r11_sends_without_keys_have_distinct_content_macs() {
+    let cluster = ReplicaCluster::start().await;
+    join_all([0; 5].map(|_| cluster.send("same", true))).await;
+    let deliveries = cluster.receive(5, LEASE_MS).await.unwrap();
+    assert_eq!(deliveries.iter().map(|it| it.header.content_mac).collect::<BTreeSet<_>>().len(), 5);
 }
