@@ -428,8 +428,8 @@ pub const COMPARE_STREAMS_MAX: usize = 1_024;
 pub const COMPARE_SLOTS_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum number of stream digests in one response. One full slot is always allowed.
 pub const SLOT_STREAMS_MAX: usize = 65_536;
-/// Maximum number of messages in one pull response.
-pub const PULL_MESSAGES_MAX: usize = 512;
+/// Maximum number of messages in one pull response. Client requests can wait behind one response.
+pub const PULL_MESSAGES_MAX: usize = 128;
 /// Maximum number of messages in a batch of coalesced sends, receives or settlements. Metric
 /// `tertulia_requests_coalesced_total`.
 pub const COALESCED_MESSAGES_MAX: usize = 256;

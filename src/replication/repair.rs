@@ -34,7 +34,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tertulia_base::ids::{NodeId, SubscriptionId};
-use tertulia_base::limits::PULL_BYTES_MAX;
+use tertulia_base::limits::{PULL_BYTES_MAX, PULL_MESSAGES_MAX};
 use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::crdt::dot::{Dot, KeyedId};
 use tertulia_protocol::op::{Change, ReplicaError};
@@ -47,7 +47,7 @@ pub use wire::{RepairRequest, RepairResponse};
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of keyed message summaries per response.
 const KEYED_SUMMARIES_MAX: usize = 2_048;
-/// Maximum number of keyed messages requested per call.
+/// Maximum number of keyed messages that a call may request, or that wait to be pulled.
 const PULL_IDS_MAX: usize = 2_048;
 /// Maximum number of lease states per response.
 pub(super) const ATTEMPTS_MAX: usize = 1_024;
@@ -248,7 +248,7 @@ impl Repairer {
         while !remaining.is_empty() {
             drop(self.replica.admit(WriteClass::Growth, PULL_BYTES_MAX)?);
             let _pulling = self.lag.start_pull();
-            let batch = &remaining[..remaining.len().min(PULL_IDS_MAX)];
+            let batch = &remaining[..remaining.len().min(PULL_MESSAGES_MAX)];
             let request = RepairRequest::PullKeyed(stream.generation, batch.to_vec());
             let RepairResponse::Messages(messages, next) = self.call_peer(peer, request).await?
             else {
