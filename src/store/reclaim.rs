@@ -36,9 +36,9 @@ pub(super) struct ReclaimStep {
 }
 
 impl ReclaimStep {
-    /// Evacuates one segment, and compacts the tables if this is the last step. `is_busy` means
-    /// that a segment has filled up since the previous step. On an error, fails the store and
-    /// returns `None`.
+    /// Evacuates up to one segment, and compacts the tables if this is the last step. `is_busy`
+    /// means that a segment has filled up since the previous step. On an error, fails the store
+    /// and returns `None`.
     pub(super) fn run(
         self,
         shared: &StoreState,
@@ -49,7 +49,11 @@ impl ReclaimStep {
         space.refresh(Duration::ZERO);
         // Leave a segment for concurrent commits.
         let room_bytes = space.free_bytes().saturating_sub(rows.journal.segment_bytes);
-        let messages = checkpointer.select_for_reclaim(rows, room_bytes);
+        // Under load, checkpoints bound the unused space, and a partly empty segment is usually
+        // about to be consumed.
+        let should_evacuate = !is_busy || space.is_nearly_full();
+        let messages =
+            if should_evacuate { checkpointer.select_for_reclaim(rows, room_bytes) } else { None };
         let has_more = messages.is_some() && !is_busy;
         if let Some(messages) = messages.filter(|messages| !messages.is_empty()) {
             let changes = Changes::from([(Table::Messages, messages)]);
@@ -115,8 +119,8 @@ impl Store {
     /// there is nothing to release.
     ///
     /// Waits for `pause` between steps. If a segment has filled up since the previous step, it
-    /// stops after one step and leaves the rest to the next call, so that it does not compete with
-    /// heavy traffic.
+    /// leaves the segments to the next call, so that it does not compete with heavy traffic. On a
+    /// nearly full disk, it still evacuates one.
     ///
     /// # Errors
     /// Returns [`StoreClosed`] if the store stops first.

@@ -369,6 +369,28 @@ async fn reclaim_releases_segments_that_a_remainder_is_spread_over() {
 }
 
 #[tokio::test]
+async fn reclaim_copies_nothing_under_load() {
+    let dir = TestDir::new();
+    let store = dir.start(0);
+    let key = |n: u32| n.to_be_bytes();
+    for first in (0..1_000).step_by(50) {
+        let message = |n| put(Table::Messages, &key(n), &[7; 1_000]);
+        submit(&store, (first..first + 50).map(message).collect()).await.unwrap();
+    }
+    let removals = (0..400).step_by(2).map(|n| delete(Table::Messages, &key(n)));
+    submit(&store, removals.collect()).await.unwrap();
+    let copied_records = || {
+        let journal = &store.shared.rows.journal;
+        let records = (0..16).flat_map(|segment| journal.records(segment, 0).unwrap());
+        records.filter(|record| record.number == 0).count()
+    };
+    store.reclaim(Duration::ZERO).await.unwrap();
+    assert_eq!(copied_records(), 0);
+    store.reclaim(Duration::ZERO).await.unwrap();
+    assert!(copied_records() > 0);
+}
+
+#[tokio::test]
 async fn reclaim_shrinks_the_tables_once_they_are_small() {
     let dir = TestDir::new();
     let store = dir.start(0);
