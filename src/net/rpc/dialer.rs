@@ -2,7 +2,7 @@
 
 use super::dial_failures::{is_secret_mismatch, secret_hint};
 use super::handshake::{Handshake, HandshakeError, LocalIdentity, connection_format};
-use super::{Class, PeerClient};
+use super::{Class, PeerClient, buffered};
 use futures_util::future::BoxFuture;
 use std::collections::BTreeMap;
 use std::io;
@@ -81,7 +81,7 @@ impl Dialer {
         let stream = self.net.connect(addr).await?;
         let Some(tls) = &self.tls else { return Ok((stream, None)) };
         let connector = tokio_rustls::TlsConnector::from(tls.client_config());
-        let stream = connector.connect(PeerTls::host(), stream).await?;
+        let stream = connector.connect(PeerTls::host(), buffered(stream)).await?;
         let cert = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
         let no_node_id = || io::Error::other("the peer certificate contains no node id");
         let cert_node = cert.and_then(node_id_of).ok_or_else(no_node_id)?;

@@ -212,7 +212,7 @@ impl ServerState {
             None => (stream, None),
             Some(tls) => {
                 let acceptor = tokio_rustls::TlsAcceptor::from(tls.server_config());
-                let tls_handshake = acceptor.accept(stream);
+                let tls_handshake = acceptor.accept(super::buffered(stream));
                 let elapsed = |elapsed: tokio::time::error::Elapsed| io::Error::from(elapsed);
                 let tls_stream = tokio::time::timeout(limits::PEER_CONNECT_TIMEOUT, tls_handshake)
                     .await

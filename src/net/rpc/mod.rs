@@ -54,6 +54,7 @@ use futures_util::{Sink, SinkExt as _};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 use tertulia_base::limits;
+use tokio::io::{AsyncRead, BufReader};
 use tokio::sync::mpsc;
 
 /// The traffic class of a call. Each class has its own connection and concurrency limit, so that no
@@ -130,6 +131,11 @@ pub enum RpcError {
     /// The peer rejected the call.
     #[error(transparent)]
     Rejected(#[from] CallRejection),
+}
+
+/// Buffers the socket of a TLS connection. rustls alone makes a system call for every 4 KiB.
+fn buffered<S: AsyncRead>(socket: S) -> BufReader<S> {
+    BufReader::with_capacity(32 << 10, socket)
 }
 
 /// Writes frames until all senders are dropped or the connection breaks. Frames that are ready
