@@ -17,7 +17,8 @@ pub struct MatchedPath {
 /// A path template and its operations.
 struct Template {
     path: &'static str,
-    has_parameters: bool,
+    /// The text before, between and after the parameters.
+    literals: Vec<&'static str>,
     operations: Vec<&'static Operation>,
 }
 
@@ -34,13 +35,13 @@ static TEMPLATES: LazyLock<Vec<Vec<Template>>> = LazyLock::new(|| {
             let operations = OPERATIONS.iter().filter(|op| op.path == path).collect();
             by_segments[index].push(Template {
                 path,
-                has_parameters: path.contains('{'),
+                literals: path.split(['{', '}']).step_by(2).collect(),
                 operations,
             });
         }
     }
     for templates in &mut by_segments {
-        templates.sort_by_key(|template| template.has_parameters);
+        templates.sort_by_key(|template| template.literals.len() > 1);
     }
     by_segments
 });
@@ -49,15 +50,15 @@ fn segment_count(path: &str) -> usize {
     path.bytes().filter(|byte| *byte == b'/').count()
 }
 
-/// Returns whether `path` matches `template`. Both must have the same number of segments.
+/// Returns whether `path` matches `template`. A parameter matches one non-empty segment.
 fn matches_template(template: &Template, path: &str) -> bool {
-    if !template.has_parameters {
-        return template.path == path;
-    }
-    let mut pairs = template.path.split('/').zip(path.split('/'));
-    pairs.all(|(expected, actual)| {
-        expected == actual || (expected.starts_with('{') && !actual.is_empty())
-    })
+    let Some((first, others)) = template.literals.split_first() else { return false };
+    let Some(rest) = path.strip_prefix(first) else { return false };
+    let rest = others.iter().try_fold(rest, |rest, literal| {
+        let end = rest.bytes().position(|byte| byte == b'/').unwrap_or(rest.len());
+        rest[end..].strip_prefix(literal).filter(|_| end > 0)
+    });
+    rest == Some("")
 }
 
 /// Returns the route that matches a request. A HEAD request is routed like a GET request.
@@ -126,6 +127,8 @@ mod tests {
         assert_eq!(id("DELETE", "/v1/queues/a/leases/xyz"), Some("ack_message"));
         assert_eq!(id("HEAD", "/livez"), Some("get_liveness"));
         assert!(route("GET", "/v1/queues/").is_none());
+        assert!(route("POST", "/v1/queues//messages").is_none());
+        assert!(route("POST", "/v1/queues/a/messagesx").is_none());
         assert!(route("GET", "/v2").is_none());
         assert_eq!(route("PUT", "/v1/queues/a/leases/r").unwrap().template.matches('{').count(), 2);
         assert_eq!(allowed_methods("/v1/queues/{queue}"), "DELETE, GET, HEAD, PATCH, PUT");
