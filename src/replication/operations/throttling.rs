@@ -40,3 +40,24 @@ impl Operations {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tertulia_protocol::crdt::dot::{DedupKey, DedupWindow};
+    use tertulia_protocol::message::envelope::{Body, Content};
+
+    #[test]
+    fn urgent_delayed_and_scheduled_messages_do_not_wait() {
+        let plain = || NewMessage::new(Content::new(Body::Text(String::new())));
+        let key = DedupKey([1; 16]);
+        let messages = [
+            plain(),
+            NewMessage { dedup: Some(Dedup::Key(key)), ..plain() },
+            NewMessage::new(Content { priority: 1, ..plain().content }),
+            NewMessage { delay_ms: 1, ..plain() },
+            NewMessage { dedup: Some(Dedup::Tick(DedupWindow::new(key, 0, 1))), ..plain() },
+        ];
+        assert_eq!(messages.each_ref().map(can_wait), [true, true, false, false, false]);
+    }
+}

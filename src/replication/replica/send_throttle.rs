@@ -219,6 +219,21 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn sends_do_not_make_up_for_a_backlog_from_before_saturation() {
+        let throttle = SendThrottle::default();
+        for _ in 0..30 {
+            throttle.record_deliveries(20, 0);
+            sleep(TICK).await;
+        }
+        let started_at = Instant::now();
+        throttle.admit(TICK, || false, || 5_000).await;
+        throttle.admit(TICK, || true, || 5_000).await;
+        assert_eq!(started_at.elapsed(), Duration::ZERO);
+        throttle.admit(TICK, || true, || 5_001).await;
+        assert_eq!(started_at.elapsed(), TICK);
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn wait_is_bounded_although_deliveries_continue() {
         for (timeout, expected) in [(Duration::MAX, WAIT_MAX), (5 * TICK, 5 * TICK)] {
             let throttle = SendThrottle::default();
