@@ -4,8 +4,8 @@
 #   docker/profile-guided.sh        builds target/profile-guided/tertulia in about 45 minutes on two cores
 #
 # Run this on an idle machine. On a busy one, the training load is too low to produce a useful profile.
-# Requires Linux, Python 3, and an llvm-profdata that matches the LLVM version in `rustc -vV`. Put it on the PATH, or
-# install it with `rustup component add llvm-tools`.
+# Requires Linux, Python 3 with venv and pip, and an llvm-profdata that matches the LLVM version in `rustc -vV`.
+# Put it on the PATH, or install it with `rustup component add llvm-tools`.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 host=$(rustc -vV | sed -n 's/^host: //p')
@@ -23,7 +23,8 @@ build() { RUSTFLAGS=$1 cargo build --locked --profile dist --target "$host" --ta
 
 build "-Cprofile-generate=$work/runs"
 rm -rf "$work/runs"
-python3 tests/bench/costs.py train "$binary"
+# Code that never runs here is optimized for size, so the load includes HTTP/2, WebSockets and keys.
+python3 tests/bench/compare.py "$binary" --without-rabbitmq --parts throughput --rounds 1 --output "$work/training"
 llvm-profdata merge --output "$work/merged.profdata" "$work/runs"
 build "-Cprofile-use=$work/merged.profdata"
 cp "$binary" "$work/tertulia"

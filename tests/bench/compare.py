@@ -108,6 +108,10 @@ def throughput(options, results):
                     runs[name, *flags] = run_load(broker, flags, broker.fastest_endpoints, options)
                 record(results, key, name, runs[name, *flags])
             yield
+        # A binary that is instrumented for profiling writes its profile only if it exits cleanly.
+        for name in options.binaries:
+            for node in brokers[name].cluster.nodes:
+                node.stop(timeout=60)
 
 
 def failover(options, results):

@@ -3,8 +3,6 @@
 
     tests/bench/costs.py table BINARY [BINARY ...] [--rounds N] [--loads NAME,NAME]
         Runs each load with `tertulia bench`, alternating between the binaries. Prints medians and ratios to the first binary.
-    tests/bench/costs.py train BINARY
-        Runs the same loads without measuring them, for docker/profile-guided.sh.
     tests/bench/costs.py latency BINARY [--seconds N] [--backlog N]
         Measures send latency at 100 messages/s while another queue's backlog is checkpointed, repaired, deleted and compacted.
     tests/bench/costs.py chart BINARY FILE.svg
@@ -42,8 +40,6 @@ def running_cluster(binary):
         cluster = sandbox.cluster().start()
         cluster.nodes[0].register("alice").expect(201, "PUT", "/v1/queues/q", {})
         yield cluster
-        # An instrumented binary writes its profile only if it exits cleanly.
-        run_concurrently(len(cluster.nodes), lambda n: cluster.nodes[n].stop(timeout=60))
 
 
 def cpu_seconds(cluster):
@@ -118,12 +114,6 @@ def table(options):
             ratio = lambda name: f" ({results[name] / medians[0][name]:.2f})" if results is not medians[0] else ""
             print(f"{load:<15} {binary}: " + ", ".join(f"{value:.4g} {name}{ratio(name)}" for name, value in results.items()),
                   flush=True)
-
-
-def train(options):
-    for flags in LOADS.values():
-        with running_cluster(options.binary) as cluster:
-            print(f"{flags}: {run_bench(cluster, flags, 10)['sent']} messages", flush=True)
 
 
 def latency(options):
@@ -262,7 +252,6 @@ def main():
     for run, arguments in {
         table: {"binaries": {"nargs": "+"}, "--rounds": {"type": int, "default": 5},
                 "--seconds": {"type": int, "default": 5}, "--loads": {"default": ",".join(LOADS)}},
-        train: {"binary": {}},
         latency: {"binary": {}, "--seconds": {"type": int, "default": 20}, "--backlog": {"type": int, "default": 100_000}},
         chart: {"binary": {}, "file": {"type": Path}},
         soak: {"binary": {}, "--minutes": {"type": int, "default": 60}, "--backlog": {"type": int, "default": 5_000_000}},
