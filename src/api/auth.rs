@@ -67,18 +67,18 @@ impl<'a> FromRequest<'a> for OptionalAuth {
 }
 
 /// The contents of an `Authorization` header.
-enum Credentials {
+enum Credentials<'a> {
     Basic { name: String, password: Zeroizing<String> },
-    Bearer(Zeroizing<String>),
+    Bearer(&'a str),
 }
 
 /// Parses an `Authorization` header. Returns `None` if the scheme is unsupported or the value is
 /// malformed.
-fn parse(header: &str) -> Option<Credentials> {
+fn parse(header: &str) -> Option<Credentials<'_>> {
     let (scheme, rest) = header.split_once(' ')?;
     let rest = rest.trim();
     if scheme.eq_ignore_ascii_case("bearer") && !rest.is_empty() {
-        return Some(Credentials::Bearer(Zeroizing::new(rest.to_owned())));
+        return Some(Credentials::Bearer(rest));
     }
     if scheme.eq_ignore_ascii_case("basic") {
         let bytes = Zeroizing::new(STANDARD.decode(rest).ok()?);
@@ -142,7 +142,7 @@ pub(super) async fn authenticate_header(
         _ => None,
     };
     let result = match credentials {
-        Some(Credentials::Bearer(token)) => authenticate_token(&token, ctx).await,
+        Some(Credentials::Bearer(token)) => authenticate_token(token, ctx).await,
         Some(Credentials::Basic { name, password }) => {
             ctx.app.broker.access.authenticate_basic(&name, &password, ctx.origin()).await
         }
@@ -177,8 +177,8 @@ mod tests {
 
     #[test]
     fn parses_basic_and_bearer_headers() {
-        assert!(matches!(parse("Bearer tts_x"), Some(Credentials::Bearer(t)) if *t == "tts_x"));
-        assert!(matches!(parse("bEARER  x "), Some(Credentials::Bearer(t)) if *t == "x"));
+        assert!(matches!(parse("Bearer tts_x"), Some(Credentials::Bearer(t)) if t == "tts_x"));
+        assert!(matches!(parse("bEARER  x "), Some(Credentials::Bearer(t)) if t == "x"));
         let basic = format!("Basic {}", STANDARD.encode("alice:pass:word"));
         let Some(Credentials::Basic { name, password }) = parse(&basic) else {
             panic!("expected Basic credentials")

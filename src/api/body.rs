@@ -234,11 +234,14 @@ impl<T: Serialize + Send> IntoResponse for JsonResponse<T> {
         let mut body = Vec::with_capacity(self.payload_bytes + RESPONSE_METADATA_BYTES);
         run_cpu_bound(self.payload_bytes, || {
             serde_json::to_writer(&mut body, &self.value).expect("response types always serialize");
-            if body.len() > RESPONSE_OVERHEAD_BYTES {
+            if body.capacity() > RESPONSE_OVERHEAD_BYTES {
                 body.shrink_to_fit();
             }
         });
-        let mut response = Response::builder().status(self.status).content_type(JSON).body(body);
+        let mut response = Response::builder().status(self.status).body(body);
+        // Leave room for the headers that the middleware adds.
+        response.headers_mut().reserve(8);
+        response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(JSON));
         if let Some(etag) = self.etag.and_then(|etag| HeaderValue::try_from(etag).ok()) {
             response.headers_mut().insert(ETAG, etag);
         }

@@ -1,7 +1,7 @@
 //! Fast serialization for values that are written to disk or the network thousands of times per
 //! second.
 
-use postcard::ser_flavors::Flavor;
+use postcard::ser_flavors::{Flavor, Size};
 use serde::Serialize;
 
 /// Serializes `value` with postcard into a buffer preallocated to `capacity` bytes, which may be an
@@ -13,6 +13,13 @@ use serde::Serialize;
 pub fn encode<T: Serialize + ?Sized>(value: &T, capacity: usize) -> Vec<u8> {
     postcard::serialize_with_flavor(value, OutputBuffer(Vec::with_capacity(capacity)))
         .expect("all sequences have a known length")
+}
+
+/// Like [`encode`], for a value of unknown size. Measuring it first is cheaper than moving its
+/// payloads each time that the buffer grows.
+#[must_use]
+pub fn encode_exact<T: Serialize + ?Sized>(value: &T) -> Vec<u8> {
+    encode(value, postcard::serialize_with_flavor(value, Size::default()).unwrap_or(0))
 }
 
 /// The output buffer of [`encode`]. It copies payloads in bulk, whereas `postcard::to_extend`

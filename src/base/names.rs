@@ -3,6 +3,7 @@
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::fmt;
+use std::sync::Arc;
 
 /// The pattern that every name must match, as published in the OpenAPI document.
 pub const NAME_PATTERN: &str = "^[A-Za-z0-9][A-Za-z0-9._-]{0,127}$";
@@ -41,7 +42,7 @@ macro_rules! name {
     ($(#[$doc:meta])* $name:ident, $reserved:expr) => {
         $(#[$doc])*
         #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-        pub struct $name(String);
+        pub struct $name(Arc<str>);
 
         impl $name {
             /// Parses and validates a name.
@@ -53,7 +54,7 @@ macro_rules! name {
                 if $reserved.contains(&text) {
                     return Err(NameError::Reserved);
                 }
-                Ok(Self(text.to_owned()))
+                Ok(Self(text.into()))
             }
 
             #[must_use]

@@ -150,9 +150,8 @@ impl Catalog {
     #[must_use]
     pub fn user_by_id(&self, id: UserId) -> Option<(UserName, Arc<Record>)> {
         let index = self.read();
-        let name = index.users.get(&id)?;
-        let key = RecordKey::new(Kind::User, name.as_str());
-        let record = index.records.get(&key)?;
+        let (name, key) = index.users.get(&id)?;
+        let record = index.records.get(key)?;
         Some((name.clone(), Arc::clone(record.value())))
     }
 
@@ -191,6 +190,13 @@ impl Catalog {
         let index = self.read();
         let key = index.streams.get(&generation)?;
         Some((key.clone(), Arc::clone(index.records.get(key)?.value())))
+    }
+
+    /// Like [`Self::stream_by_generation`], but without the key, so it does not allocate.
+    #[must_use]
+    pub fn stream_record(&self, generation: Generation) -> Option<Arc<Record>> {
+        let index = self.read();
+        Some(Arc::clone(index.records.get(index.streams.get(&generation)?)?.value()))
     }
 
     /// Returns whether the catalog can be discarded safely: it has no user, queue or topic, and no
@@ -443,7 +449,7 @@ impl Catalog {
     #[must_use]
     pub fn admins(&self) -> Vec<UserName> {
         let index = self.read();
-        index.admins.iter().filter_map(|id| index.users.get(id).cloned()).collect()
+        index.admins.iter().filter_map(|id| Some(index.users.get(id)?.0.clone())).collect()
     }
 
     /// Returns the records that are being deleted.

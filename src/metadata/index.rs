@@ -22,7 +22,7 @@ pub(super) struct Index {
     /// The record keys and digests that are used to compare catalogs with other nodes.
     pub(super) buckets: Buckets,
     /// Live users.
-    pub(super) users: BTreeMap<UserId, UserName>,
+    pub(super) users: BTreeMap<UserId, (UserName, RecordKey)>,
     /// Live users that are administrators and not disabled.
     pub(super) admins: BTreeSet<UserId>,
     /// Live and sealed queues and topics. A sealed one still has data until its name is free.
@@ -172,7 +172,7 @@ impl Index {
         match &record.value {
             Value::User(user) => {
                 if let Some(name) = user_name(key) {
-                    self.users.insert(user.id, name);
+                    self.users.insert(user.id, (name, key.clone()));
                 }
                 self.restore_credential_expiry(user.id);
                 if user.admin && !user.disabled {

@@ -117,7 +117,7 @@ pub(super) fn is_data_deleted(store: &Store, catalog: &Catalog, key: &RecordKey)
         // be gone first.
         Kind::SubscriptionSet => {
             let topic = <[u8; 16]>::try_from(&key.name[..]).map(Generation);
-            topic.is_ok_and(|topic| catalog.stream_by_generation(topic).is_none())
+            topic.is_ok_and(|topic| catalog.stream_record(topic).is_none())
         }
         _ => true,
     }

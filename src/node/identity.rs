@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use tertulia_base::clock::ServiceStamp;
+use tertulia_base::encode::encode_exact;
 use tertulia_base::hlc::Hlc;
 use tertulia_base::ids::{Incarnation, NodeId};
 use tertulia_protocol::layout::bootstrap::BootstrapState;
@@ -180,7 +181,7 @@ pub fn read_addresses(row: Option<Row>) -> Result<BTreeMap<NodeId, SocketAddr>, 
 }
 
 fn put(key: &[u8], row: &impl Serialize) -> RowOp {
-    let bytes = postcard::to_stdvec(row).expect("serializing a row cannot fail");
+    let bytes = encode_exact(row);
     RowOp::Put { table: Table::Node, key: key.to_vec(), tag: FORMAT, bytes }
 }
 

@@ -3,6 +3,7 @@
 
 use super::op::QuorumOutcome;
 use crate::layout::view::View;
+use smallvec::SmallVec;
 use std::collections::BTreeSet;
 use tertulia_base::ids::NodeId;
 use tertulia_base::rules::{Rule, rule_on};
@@ -52,15 +53,16 @@ enum Vote {
 #[derive(Clone, Debug)]
 pub struct Tally {
     view: View,
-    /// At most one entry per replica. A `Vec` suffices because there are only a few replicas.
-    votes: Vec<(NodeId, Vote)>,
+    /// At most one entry per replica. Each message of a batch has a tally, so the usual three are
+    /// stored inline.
+    votes: SmallVec<[(NodeId, Vote); 3]>,
 }
 
 impl Tally {
     /// Creates an empty tally.
     #[must_use]
     pub fn new(view: View) -> Self {
-        Self { view, votes: Vec::new() }
+        Self { view, votes: SmallVec::new() }
     }
 
     fn record(&mut self, voter: NodeId, vote: Vote) {

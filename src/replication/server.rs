@@ -13,7 +13,7 @@ use super::replica::Replica;
 use bytes::Bytes;
 use std::sync::Arc;
 use std::time::Duration;
-use tertulia_base::encode::encode;
+use tertulia_base::encode::{encode, encode_exact};
 use tertulia_base::ids::RequesterId;
 use tertulia_base::limits::WATCH_TIMEOUT;
 use tertulia_base::rules::{Rule, rule_on};
@@ -183,7 +183,7 @@ pub fn forward_handler(operations: Arc<Operations>) -> Handler {
                 // The request is malformed and was not run.
                 Err(_) => ForwardResult::Rejected(ReplicaError::Behind),
             };
-            postcard::to_stdvec(&result).ok().map(Bytes::from)
+            Some(encode_exact(&result).into())
         })
     })
 }
@@ -199,7 +199,7 @@ pub fn repair_handler(replica: Arc<Replica>) -> Handler {
                 // The request is malformed.
                 Err(_) => RepairResponse::Rejected,
             };
-            postcard::to_stdvec(&response).ok().map(Bytes::from)
+            Some(encode_exact(&response).into())
         })
     })
 }

@@ -42,11 +42,17 @@ fn checksum(tag: u8, key: &[u8], bytes: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c_append(crc, key), bytes)
 }
 
+/// Returns the bytes that precede a value.
+pub(super) fn header(key: &[u8], tag: u8, bytes: &[u8]) -> [u8; HEADER_BYTES] {
+    let mut header = [tag; HEADER_BYTES];
+    header[1..].copy_from_slice(&checksum(tag, key, bytes).to_le_bytes());
+    header
+}
+
 /// Encodes a value into `out`, which must be `HEADER_BYTES` longer than `bytes`.
 pub(super) fn encode_into(out: &mut [u8], key: &[u8], tag: u8, bytes: &[u8]) {
-    let (header, body) = out.split_at_mut(HEADER_BYTES);
-    header[0] = tag;
-    header[1..].copy_from_slice(&checksum(tag, key, bytes).to_le_bytes());
+    let (head, body) = out.split_at_mut(HEADER_BYTES);
+    head.copy_from_slice(&header(key, tag, bytes));
     body.copy_from_slice(bytes);
 }
 

@@ -68,46 +68,45 @@ pub(super) fn size(changes: &Changes) -> usize {
 /// with pointers into the record.
 pub(super) fn encode(id: &StoreId, number: u64, changes: &mut Changes, offset: u64) -> Vec<u8> {
     let (index_end, payload_bytes) = section_sizes(changes);
-    let mut record = vec![0; (index_end + payload_bytes).next_multiple_of(PAGE_BYTES)];
-    let mut head = Vec::with_capacity(index_end);
-    let put_len = |head: &mut Vec<u8>, len: usize| head.extend((len as u32).to_le_bytes());
-    head.extend(id);
-    head.extend(number.to_le_bytes());
-    put_len(&mut head, index_end - HEADER_BYTES);
-    put_len(&mut head, payload_bytes);
-    let mut payload_offset = index_end;
-    for (table, rows) in changes {
+    let size = (index_end + payload_bytes).next_multiple_of(PAGE_BYTES);
+    let mut record = Vec::with_capacity(size);
+    let put_len = |record: &mut Vec<u8>, len: usize| record.extend((len as u32).to_le_bytes());
+    record.extend([0; 4]);
+    record.extend(id);
+    record.extend(number.to_le_bytes());
+    put_len(&mut record, index_end - HEADER_BYTES);
+    put_len(&mut record, payload_bytes);
+    for (table, rows) in &*changes {
         for (key, value) in rows {
-            head.push(table.number());
-            put_len(&mut head, key.len());
-            head.extend(key);
+            record.push(table.number());
+            put_len(&mut record, key.len());
+            record.extend(key);
             match value {
-                Some(RowValue::Inline(tag, bytes)) if *table == Table::Messages => {
-                    let len = codec::HEADER_BYTES + bytes.len();
-                    head.push(VALUE_IN_PAYLOADS);
-                    put_len(&mut head, len);
-                    codec::encode_into(
-                        &mut record[payload_offset..payload_offset + len],
-                        key,
-                        *tag,
-                        bytes,
-                    );
-                    let extent = Extent { offset: offset + payload_offset as u64, len: len as u32 };
-                    (*value, payload_offset) =
-                        (Some(RowValue::InJournal(extent)), payload_offset + len);
+                Some(RowValue::Inline(_, bytes)) if *table == Table::Messages => {
+                    record.push(VALUE_IN_PAYLOADS);
+                    put_len(&mut record, codec::HEADER_BYTES + bytes.len());
                 }
                 Some(RowValue::Inline(tag, bytes)) => {
-                    head.extend([VALUE_IN_INDEX, *tag]);
-                    put_len(&mut head, bytes.len());
-                    head.extend(&*bytes);
+                    record.extend([VALUE_IN_INDEX, *tag]);
+                    put_len(&mut record, bytes.len());
+                    record.extend(bytes);
                 }
                 Some(RowValue::InJournal(_)) => unreachable!("a commit is encoded only once"),
-                None => head.push(ROW_REMOVED),
+                None => record.push(ROW_REMOVED),
             }
         }
     }
-    record[..4].copy_from_slice(&crc32c::crc32c(&head).to_le_bytes());
-    record[4..index_end].copy_from_slice(&head);
+    let checksum = crc32c::crc32c(&record[4..]);
+    record[..4].copy_from_slice(&checksum.to_le_bytes());
+    for (key, value) in changes.get_mut(&Table::Messages).into_iter().flatten() {
+        let Some(RowValue::Inline(tag, bytes)) = &*value else { continue };
+        let len = (codec::HEADER_BYTES + bytes.len()) as u32;
+        let extent = Extent { offset: offset + record.len() as u64, len };
+        record.extend(codec::header(key, *tag, bytes));
+        record.extend(bytes);
+        *value = Some(RowValue::InJournal(extent));
+    }
+    record.resize(size, 0);
     record
 }
 

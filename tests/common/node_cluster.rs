@@ -65,6 +65,7 @@ pub struct Cluster {
     ports_used: AtomicUsize,
     secret: String,
     spawn: Arc<dyn Spawn>,
+    segment_bytes: u64,
 }
 
 /// The default number of nodes.
@@ -78,11 +79,11 @@ impl Cluster {
 
     /// Bootstraps a cluster of `count` nodes.
     pub async fn with_nodes(count: usize) -> Self {
-        Self::with_spawn(count, Arc::new(SystemSpawn)).await
+        Self::with_options(count, Arc::new(SystemSpawn), SMALL_STORE.segment_bytes).await
     }
 
     /// Bootstraps a cluster of `count` nodes that run their tasks with `spawn`.
-    pub async fn with_spawn(count: usize, spawn: Arc<dyn Spawn>) -> Self {
+    pub async fn with_options(count: usize, spawn: Arc<dyn Spawn>, segment_bytes: u64) -> Self {
         let ports = Ports::reserve();
         let mut cluster = Self {
             disks: (0..count).map(|_| FaultDisk::new()).collect(),
@@ -92,6 +93,7 @@ impl Cluster {
             peers: (0..count).map(|index| ports.address(index)).collect(),
             ports,
             spawn,
+            segment_bytes,
             ports_used: count.into(),
             secret: ClusterSecret::generate(&SystemRng).to_base64().to_string(),
         };
@@ -137,7 +139,7 @@ impl Cluster {
             .ports
             .address(index.unwrap_or_else(|| self.ports_used.fetch_add(1, Ordering::SeqCst)));
         let mut settings = Settings::default();
-        settings.store.segment_bytes = SMALL_STORE.segment_bytes;
+        settings.store.segment_bytes = self.segment_bytes;
         settings.http.listen = ANY_PORT;
         settings.http.plain_from = vec!["127.0.0.0/8".parse().unwrap()];
         settings.cluster.listen = Some(addr);

@@ -15,6 +15,7 @@ use serde_json::{Value, json};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use tertulia_base::env::Spawn;
+use tertulia_base::limits::SEGMENT_BYTES;
 use tokio::runtime::{Builder, Runtime};
 
 const SAMPLES: usize = 24;
@@ -23,12 +24,12 @@ const SAMPLES: usize = 24;
 type Cost = [u64; 2];
 
 /// The messages per request, the body size, and the budgets for a send and for a delivery with its
-/// acknowledgment. The first row has about 10% of slack. The others have more, because their
-/// requests overlap more background work on a busy machine.
+/// acknowledgment. The first row has about 10% of slack, and the second has more because it overlaps
+/// more background work. One more copy of the body would exceed the last row.
 const BUDGETS: [(usize, usize, [Cost; 2]); 3] = [
-    (1, 1_024, [[300, 137_000], [415, 150_000]]),
-    (100, 1_024, [[106, 66_000], [42, 43_000]]),
-    (1, 65_536, [[650, 2_400_000], [500, 440_000]]),
+    (1, 1_024, [[255, 128_000], [350, 148_000]]),
+    (100, 1_024, [[40, 54_000], [37, 41_000]]),
+    (1, 65_536, [[335, 2_015_000], [360, 440_000]]),
 ];
 
 struct SingleThread;
@@ -78,7 +79,7 @@ impl Client {
     }
 
     /// Returns the cost of a send and of a delivery. Gossip, repair and checkpoints add to some
-    /// samples, so this takes the lower quartile.
+    /// samples, so this takes the fourth lowest.
     fn measure(&self, batch: usize, body_bytes: usize) -> [Cost; 2] {
         let send = json!({ "messages": vec![json!({ "body": "x".repeat(body_bytes) }); batch] });
         let mut receive = json!({ "max_messages": batch });
@@ -91,10 +92,9 @@ impl Client {
             receive["settlements"] = json!({ "ack": receipts });
             [send_cost, delivery_cost]
         });
-        let quartile = |mut values: [u64; SAMPLES]| *values.select_nth_unstable(SAMPLES / 4).1;
-        [0, 1].map(|step| {
-            [0, 1].map(|unit| quartile(samples.map(|it| it[step][unit])) / batch as u64)
-        })
+        let typical = |mut values: [u64; SAMPLES]| *values.select_nth_unstable(3).1;
+        [0, 1]
+            .map(|step| [0, 1].map(|unit| typical(samples.map(|it| it[step][unit])) / batch as u64))
     }
 }
 
@@ -102,7 +102,9 @@ impl Client {
 fn allocations_per_message_stay_within_budget() {
     let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
     let node_runtime = Builder::new_current_thread().enable_all().build().unwrap();
-    let cluster = node_runtime.block_on(Cluster::with_spawn(NODE_COUNT, Arc::new(SingleThread)));
+    // With small segments, most samples would include a checkpoint.
+    let cluster = Cluster::with_options(NODE_COUNT, Arc::new(SingleThread), SEGMENT_BYTES);
+    let cluster = node_runtime.block_on(cluster);
     let mut client = Client {
         node_runtime,
         client_runtime: Runtime::new().unwrap(),

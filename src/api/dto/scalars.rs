@@ -157,7 +157,8 @@ impl<'de> Deserialize<'de> for Base64 {
 /// Returns the text form of a UUID.
 #[must_use]
 pub fn format_uuid(bytes: [u8; 16]) -> String {
-    let hex = base16ct::lower::encode_string(&bytes);
+    let mut buffer = [0; 32];
+    let hex = base16ct::lower::encode_str(&bytes, &mut buffer).expect("each byte has two digits");
     [&hex[..8], &hex[8..12], &hex[12..16], &hex[16..20], &hex[20..]].join("-")
 }
 

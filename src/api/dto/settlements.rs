@@ -223,7 +223,7 @@ impl SettlementRequest {
     /// first, then extensions, then releases. Errors name each field after `prefix`.
     #[must_use]
     pub fn into_items(self, prefix: &str) -> Vec<(ReceiptPosition, Result<Settlement, Problem>)> {
-        let mut items = Vec::new();
+        let mut items = Vec::with_capacity(self.ack.as_ref().map_or(0, Vec::len));
         for (index, item) in self.ack.into_iter().flatten().enumerate() {
             let parsed = item.into_string(format_args!("{prefix}ack[{index}]"));
             let receipt = parsed.as_ref().ok().cloned().unwrap_or_default();

@@ -20,6 +20,9 @@ use std::time::Duration;
 use tertulia_base::limits;
 use tertulia_broker::{self as broker, Source};
 
+/// The typical size in a response of a message's metadata, plus the result of one settlement.
+const DELIVERY_METADATA_BYTES: usize = 1_024;
+
 /// Handlers for `/queues/{queue}/messages` and `/queues/{queue}/leases`.
 pub struct MessageRoutes;
 
@@ -152,7 +155,8 @@ fn receive_response(
     messages: Vec<broker::ReceivedMessage>,
     settlements: Option<SettlementResponse>,
 ) -> JsonResponse<ReceiveResponse> {
-    let bytes = messages.iter().map(|message| message.content.size()).sum();
+    let bytes =
+        messages.iter().map(|message| message.content.size() + DELIVERY_METADATA_BYTES).sum();
     let memory = messages.first().and_then(|message| message.memory.clone());
     let messages = messages.into_iter().map(ReceivedMessage::from).collect();
     JsonResponse::with_messages(ReceiveResponse { messages, settlements }, bytes, memory)

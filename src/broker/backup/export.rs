@@ -118,7 +118,7 @@ impl Export<'_> {
     }
 
     fn live_stream(&self, generation: Generation) -> Option<Arc<Record>> {
-        let (_, record) = self.backups.catalog.stream_by_generation(generation)?;
+        let record = self.backups.catalog.stream_record(generation)?;
         (record.state == RecordState::Live).then_some(record)
     }
 

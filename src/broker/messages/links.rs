@@ -88,7 +88,7 @@ impl Messaging {
         if is_inactive {
             return None;
         }
-        let (_, queue_record) = self.catalog.stream_by_generation(target.generation)?;
+        let queue_record = self.catalog.stream_record(target.generation)?;
         let queue = Queue::from_value(&queue_record.value)
             .filter(|_| queue_record.state == RecordState::Live)?;
         Some(Link {

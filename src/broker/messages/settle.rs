@@ -221,7 +221,7 @@ impl Messaging {
         }
         let started_ms = self.clock.boottime_ms();
         let now_ms = self.clock.wall_ms();
-        let (mut on_time, mut late) = (Vec::new(), Vec::new());
+        let (mut on_time, mut late) = (Vec::with_capacity(receipts.len()), Vec::new());
         for (i, receipt) in receipts.iter().enumerate() {
             if let Ok(receipt) = receipt {
                 let item = to_settle_item(receipt, settlements[i].action, info.retention_ms);
@@ -373,6 +373,11 @@ fn check_batch(settlements: &[Settlement]) -> BrokerResult<()> {
 }
 
 fn count_settlement(action: Action, outcome: SettleOutcome) {
+    if (action, outcome) == (Action::Ack, SettleOutcome::Done) {
+        // Literal labels are neither allocated nor hashed on each call.
+        return metrics::counter!("tertulia_settlements_total", "action" => "ack", "outcome" => "done")
+            .increment(1);
+    }
     let action = match action {
         Action::Ack => "ack",
         Action::Extend { .. } => "extend",

@@ -126,7 +126,7 @@ impl Messaging {
 
     /// Returns the quotas of a queue's owner if they limit messages or bytes.
     pub(super) fn owner_storage_quotas(&self, queue: &StreamRef) -> Option<UserQuotas> {
-        let (_, record) = self.catalog.stream_by_generation(queue.generation)?;
+        let record = self.catalog.stream_record(queue.generation)?;
         self.storage_quotas(record.queue()?.owner)
     }
 

@@ -38,6 +38,13 @@ impl IntervalSet {
 
     /// Adds a number and returns whether it was new.
     pub fn insert(&mut self, n: u64) -> bool {
+        // Most numbers arrive in order.
+        if let Some(mut last) = self.intervals.last_entry()
+            && last.get().checked_add(1) == Some(n)
+        {
+            last.insert(n);
+            return true;
+        }
         if self.contains(n) {
             return false;
         }

@@ -55,7 +55,7 @@ impl Stream {
         if !self.has_reader(op.reader) {
             return Err(ReplicaError::NoReader);
         }
-        let mut changes = Vec::new();
+        let mut changes = Vec::with_capacity(op.items.len() + 2);
         let mut votes: Vec<SettleVote> = Vec::with_capacity(op.items.len());
         let (id, reasons) = (op.reader, &op.reasons);
         let is_repair = false;

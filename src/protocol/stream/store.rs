@@ -7,6 +7,7 @@ use crate::crdt::dot::{Dot, Origin};
 use crate::message::envelope::{Envelope, Header, StoredMessage};
 use crate::op::{Change, ReplicaError, SealScope, StoreOp, StoreVote};
 use crate::time::Moment;
+use smallvec::{SmallVec, smallvec};
 use std::sync::Arc;
 use tertulia_base::hlc::Hlc;
 use tertulia_base::ids::{Incarnation, NodeId, SubscriptionId};
@@ -259,9 +260,9 @@ impl Stream {
         &self,
         envelope: &Envelope,
         pending: &[SubscriptionId],
-    ) -> Vec<SubscriptionId> {
+    ) -> SmallVec<[SubscriptionId; 1]> {
         match self.kind {
-            StreamKind::Queue => vec![SubscriptionId::QUEUE],
+            StreamKind::Queue => smallvec![SubscriptionId::QUEUE],
             StreamKind::Topic => {
                 let matched = &envelope.header.matched;
                 let backfilled = pending.iter().filter(|id| !matched.contains(id));

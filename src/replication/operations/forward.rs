@@ -13,11 +13,11 @@ use super::send_ids::RETRY_WINDOW_MS;
 use super::wire::{DISPATCH_TIMEOUT, FORWARD_CALL, ForwardRequest, ForwardResult};
 use super::withdraw::WithdrawGuard;
 use crate::quorum::coordinator::StreamRef;
-
 use crate::quorum::peers::CallError;
 use std::sync::Arc;
 use std::time::Duration;
 use tertulia_base::clock::Clock;
+use tertulia_base::encode::encode_exact;
 use tertulia_base::ids::NodeId;
 use tertulia_base::limits::PEER_UNRESPONSIVE_AFTER;
 use tertulia_base::rules::{Rule, rule_on};
@@ -31,7 +31,7 @@ impl Operations {
         timeout: Duration,
     ) -> Result<ForwardResult, CallError> {
         let peer = self.coordinator.peers().get(node).ok_or(CallError::NotSent)?;
-        let body = postcard::to_stdvec(&operation).map_err(|_| CallError::NotSent)?;
+        let body = encode_exact(&operation);
         let result = peer.call_raw(FORWARD_CALL, body.into(), timeout).await?;
         postcard::from_bytes(&result).map_err(|_| CallError::Lost)
     }

@@ -187,7 +187,7 @@ impl Coordinator {
     /// such record or the key cannot be unwrapped.
     #[must_use]
     pub fn find_stream(&self, generation: Generation) -> Option<StreamRef> {
-        let (_, record) = self.deps.replica.catalog().stream_by_generation(generation)?;
+        let record = self.deps.replica.catalog().stream_record(generation)?;
         let (key, replicas) = match &record.value {
             Value::Queue(queue) => (&queue.data_key, queue.config.replicas),
             Value::Topic(topic) => (&topic.data_key, topic.config.replicas),
@@ -201,7 +201,7 @@ impl Coordinator {
     /// stream whose secret this node lacks for a deleted one.
     #[must_use]
     pub fn has_record(&self, generation: Generation) -> bool {
-        self.deps.replica.catalog().stream_by_generation(generation).is_some()
+        self.deps.replica.catalog().stream_record(generation).is_some()
     }
 
     /// Returns the stream with its view under the active layout. The deadline is unchanged.

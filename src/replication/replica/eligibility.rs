@@ -6,7 +6,6 @@
 use super::Replica;
 use super::settings;
 use super::stream_cell::StreamCell;
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use tertulia_base::ids::{Generation, NodeId};
 use tertulia_base::rules::{Rule, rule_on};
@@ -66,15 +65,13 @@ impl Replica {
             Dot::Sequenced { node, .. } => Some(node),
             Dot::Keyed(_) | Dot::Derived { .. } => None,
         };
-        // All messages of a batch are sequenced by the same node.
-        let origins: BTreeSet<NodeId> = op.envelopes.iter().filter_map(origin).collect();
         let layout = self.deps.layouts.current();
         let view = self.view_in(&layout, op.header.stream);
         let is_replica = |node: NodeId| match &view {
             Some(view) => view.contains(node),
             None => layout.layout.is_member(node),
         };
-        let are_replicas = origins.into_iter().all(is_replica);
+        let are_replicas = op.envelopes.iter().filter_map(origin).all(is_replica);
         if are_replicas { Ok(()) } else { Err(ReplicaError::NotMember) }
     }
 

@@ -249,7 +249,6 @@ pub fn delete(table: Table, key: Vec<u8>) -> RowOp {
 
 /// Converts the changes of a decision to row operations.
 pub fn row_ops(generation: Generation, stream: &Stream, changes: Vec<Change>) -> Vec<RowOp> {
-    let empty = Vec::new();
     // A commit that stores or deletes a message also updates its size [R13].
     let size_row = |change: &Change| match change {
         Change::PutMessage((_, dot), _) | Change::DeleteMessage((_, dot)) => {
@@ -257,7 +256,8 @@ pub fn row_ops(generation: Generation, stream: &Stream, changes: Vec<Change>) ->
         }
         _ => None,
     };
-    let sizes: BTreeSet<Dot> = changes.iter().filter_map(size_row).collect();
+    let mut sizes = BTreeSet::new();
+    sizes.extend(changes.iter().filter_map(size_row));
     let size_op = |dot| {
         let key = sizes_key(generation, dot);
         match stream.sizes().encode_row(dot) {
@@ -274,7 +274,7 @@ pub fn row_ops(generation: Generation, stream: &Stream, changes: Vec<Change>) ->
             delete(Table::Messages, message_key(generation, position))
         }
         Change::PutPending(reader, position) => {
-            let (key, bytes) = (unsettled_key(generation, reader, position), empty.clone());
+            let (key, bytes) = (unsettled_key(generation, reader, position), Vec::new());
             RowOp::Put { table: Table::Pending, key, tag: TAG, bytes }
         }
         Change::DeletePending(reader, position) => {

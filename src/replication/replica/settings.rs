@@ -63,7 +63,7 @@ fn bounds(dedup_window_seconds: i32, max_bytes: i64) -> StoreLimits {
 
 /// Returns the owner of a stream. Streams without a record share an id that belongs to no user.
 pub(super) fn owner(catalog: &Catalog, generation: Generation) -> UserId {
-    match catalog.stream_by_generation(generation).as_ref().map(|(_, record)| &record.value) {
+    match catalog.stream_record(generation).as_ref().map(|record| &record.value) {
         Some(Value::Queue(queue)) => queue.owner,
         Some(Value::Topic(topic)) => topic.owner,
         _ => UserId([0; 16]),
@@ -75,7 +75,7 @@ pub(crate) fn kind_and_bounds(
     catalog: &Catalog,
     generation: Generation,
 ) -> Option<(StreamKind, StoreLimits)> {
-    let Some((_, record)) = catalog.stream_by_generation(generation) else {
+    let Some(record) = catalog.stream_record(generation) else {
         // A stream that was deleted long ago also has no record, and must not be recreated [R40].
         return (!rule_on(Rule::DropUnknownStreams)).then(|| (StreamKind::Queue, bounds(0, 0)));
     };
@@ -110,7 +110,7 @@ pub(crate) fn subscriptions(catalog: &Catalog, topic: Generation) -> Option<Subs
 
 /// Returns whether a queue or topic is being deleted along with its messages.
 pub(crate) fn is_discarded(catalog: &Catalog, generation: Generation) -> bool {
-    let Some((_, record)) = catalog.stream_by_generation(generation) else { return true };
+    let Some(record) = catalog.stream_record(generation) else { return true };
     let deletion = match &record.value {
         Value::Queue(queue) => queue.deletion,
         Value::Topic(topic) => topic.deletion,
@@ -127,7 +127,7 @@ pub(crate) fn should_dead_letter_expired(catalog: &Catalog, generation: Generati
 
 /// Returns the configured number of replicas of a stream, or `None` if it has no record.
 pub(crate) fn replication_factor(catalog: &Catalog, generation: Generation) -> Option<usize> {
-    let (_, record) = catalog.stream_by_generation(generation)?;
+    let record = catalog.stream_record(generation)?;
     let replicas = match &record.value {
         Value::Queue(queue) => queue.config.replicas,
         Value::Topic(topic) => topic.config.replicas,
@@ -143,7 +143,7 @@ pub fn reader_rules(
     generation: Generation,
     id: SubscriptionId,
 ) -> DeliveryRules {
-    let Some((_, stream)) = catalog.stream_by_generation(generation) else { return FALLBACK_RULES };
+    let Some(stream) = catalog.stream_record(generation) else { return FALLBACK_RULES };
     match &stream.value {
         Value::Queue(queue) => queue_rules(&queue.config),
         Value::Topic(topic) if id == SubscriptionId::HISTORY => match topic.config.keep_seconds {

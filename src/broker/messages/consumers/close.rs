@@ -110,7 +110,7 @@ impl Messaging {
         for _ in 0..RELEASE_ATTEMPTS {
             // Permissions are not checked, so that leases are released even if the caller lost
             // access. If the stream was deleted, there is nothing to release.
-            let Some((_, record)) = self.catalog.stream_by_generation(generation) else { return };
+            let Some(record) = self.catalog.stream_record(generation) else { return };
             if record.state != RecordState::Live {
                 return;
             }

@@ -19,7 +19,7 @@ impl Objects {
     /// Wakes the deletion task if a draining queue appears to be empty. Called after messages are
     /// settled.
     pub(crate) fn notify_if_drained(&self, stream: Generation) {
-        let Some((_, record)) = self.catalog.stream_by_generation(stream) else { return };
+        let Some(record) = self.catalog.stream_record(stream) else { return };
         let is_draining =
             record.queue().is_some_and(|queue| queue.deletion == DeletionState::Drain);
         if is_draining && self.coordinator.replica().loaded_message_count(stream) == Some(0) {
@@ -123,7 +123,7 @@ impl Objects {
     /// Deletes the schedules that the deletion of their queue or topic missed.
     async fn delete_orphaned_schedules(&self) -> BrokerResult<()> {
         let mut streams = self.catalog.scheduled_streams();
-        streams.retain(|stream| self.catalog.stream_by_generation(*stream).is_none());
+        streams.retain(|stream| self.catalog.stream_record(*stream).is_none());
         for stream in streams {
             let schedules = self.catalog.schedules_of(stream);
             if let Some(schedule) = schedules.first().and_then(|(_, record)| record.schedule())

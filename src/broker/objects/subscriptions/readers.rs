@@ -25,7 +25,7 @@ impl Objects {
     /// or being deleted.
     pub(crate) fn topic_stream(&self, subscription: &Record) -> Option<(Arc<Record>, StreamRef)> {
         let Value::Subscription(value) = &subscription.value else { return None };
-        let (_, record) = self.catalog.stream_by_generation(value.topic)?;
+        let record = self.catalog.stream_record(value.topic)?;
         let topic =
             Topic::from_value(&record.value).filter(|_| record.state == RecordState::Live)?;
         let stream = self.stream_ref(&record, topic).ok()?;
@@ -64,7 +64,7 @@ impl Objects {
         let Value::Subscription(value) = &sealed.value else { return Ok(()) };
         let name = record_name(key);
         let topic_key = RecordKey::new(Kind::Topic, name.split_once('/').map_or("", |it| it.0));
-        if self.catalog.stream_by_generation(value.topic).is_none() {
+        if self.catalog.stream_record(value.topic).is_none() {
             self.records.confirm(&topic_key).await?;
         }
         if let Some((_, stream)) = self.topic_stream(sealed) {
@@ -156,7 +156,7 @@ impl Objects {
                 Some(_) => return Err(BrokerError::TopicNotFound),
                 // The register was freed with its topic, and its tombstone was
                 // garbage-collected [F28].
-                None if self.catalog.stream_by_generation(topic).is_none() => {
+                None if self.catalog.stream_record(topic).is_none() => {
                     return Err(BrokerError::TopicNotFound);
                 }
                 None => SubscriptionSet::default(),

@@ -29,7 +29,7 @@ impl Objects {
             );
         }
         let target = subscription.deliver_to.as_ref()?;
-        let Some((_, record)) = self.catalog.stream_by_generation(target.generation) else {
+        let Some(record) = self.catalog.stream_record(target.generation) else {
             return Some(
                 "the subscription's target queue was deleted; \
                  recreate the subscription with an existing queue",
