@@ -235,14 +235,20 @@ async fn retry_coalesced_receives(script: Rc<Script>) -> TestResult {
     let messages: Vec<_> = (0..40).map(|n| json!({ "body": n.to_string() })).collect();
     let [a, b, c] = prepare(&script, json!({ "lease_seconds": 600 }), json!(messages)).await?;
     let path = format!("{QUEUE}/leases");
-    let receive = &async |node, key: String| {
+    let receive = async |node, key: String| {
         let response = script.call(node, Method::POST, &path, Some(&key), Some(json!({}))).await;
         response.map(|it| it["messages"][0]["body"].as_str().map(str::to_owned))
     };
-    let receive_all = |node| join_all((0..20).map(move |key: u32| receive(node, key.to_string())));
-    let first = receive_all(c).await;
+    set_latency(&script, Duration::from_millis(20)).await;
+    sleep(3 * WARM_UP).await;
+    let keys = (0..20).map(|key: u32| key.to_string());
+    let first = join_all(keys.clone().map(|key| receive(c, key))).await;
     keep_only_down(&script, a).await;
-    let retried = receive_all(b).await;
+    // One at a time, so that the retries cannot form the same batches again.
+    let mut retried = Vec::new();
+    for key in keys {
+        retried.push(receive(b, key).await);
+    }
     if first != retried {
         return Err(format!("F26: received {first:?}, but the retries got {retried:?}"));
     }
