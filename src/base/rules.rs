@@ -124,7 +124,7 @@ rules! {
     }
     /// Rules that coordinators enforce. Tests disable one of them in a process that runs complete
     /// replicas.
-    COORDINATION: 31 = {
+    COORDINATION: 32 = {
         /// A coordinator stores a tick only during the tick's deduplication window.
         TicksAreStoredInTheirWindow = "F61",
         /// A vote counts only if it comes from the node that the request was sent to.
@@ -170,6 +170,8 @@ rules! {
         KeyedReceiveIsIdempotent = "F26",
         /// A dispatcher runs the attempts of a keyed receive one at a time.
         KeyedReceivesAreSerialized = "F43",
+        /// A deletion by id needs a majority even if the coordinator has settled the message.
+        DeletionsRequireMajority = "F84",
         /// A replica grants leases to only one attempt of a keyed receive at a time.
         OneAttemptHoldsLeases = "R62",
         /// A receive delivers no message of a group while an acknowledgment that it carries may have

@@ -9,9 +9,11 @@ use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use tertulia_base::hlc::Hlc;
 use tertulia_base::ids::{NodeId, RequesterId, SubscriptionId};
+use tertulia_base::rules::{Rule, rule_on};
 use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::op::{
-    QuorumOutcome, ReplicaError, Request, Response, SettleAction, SettleItem, SubscriptionOp,
+    QuorumOutcome, Reasons, ReplicaError, Request, Response, SettleAction, SettleItem, SettleOp,
+    SettleVote, SubscriptionOp,
 };
 use tertulia_protocol::quorum::Tally;
 use tertulia_protocol::stream::{MessageId, Position};
@@ -38,11 +40,7 @@ impl Operations {
         }
         match self.find(stream, reader, id, u64::MAX).await {
             // A message whose only copy is corrupt blocks its group until it is removed.
-            Err(ReplicaError::Corrupt) if stream.view.replicas().len() == 1 => Ok(Some(match id {
-                MessageId::At(position) => position,
-                // The replica substitutes its own timestamp for a keyed message.
-                MessageId::Keyed(dot) => (Hlc { wall_ms: 0, logical: 0, node: NodeId(0) }, dot),
-            })),
+            Err(ReplicaError::Corrupt) if stream.view.replicas().len() == 1 => Ok(None),
             found => Ok(found?.map(|message| message.position)),
         }
     }
@@ -56,11 +54,45 @@ impl Operations {
     ) -> SettleOutcome {
         let position = match self.locate_anywhere(stream, reader, id).await {
             Ok(Some(position)) => position,
-            // The message was already settled or never existed, so there is nothing to do.
+            Ok(None) if rule_on(Rule::DeletionsRequireMajority) => {
+                return Box::pin(self.remove_unlocated(stream, reader, id)).await;
+            }
             Ok(None) => return SettleOutcome::Done,
             Err(error) => return SettleOutcome::Rejected(error),
         };
         self.settle_unleased(stream, reader, position, SettleAction::Remove).await
+    }
+
+    /// Removes a message that was not found. It may be settled on only one replica, for example by
+    /// an earlier attempt, and the others could then still deliver it [F84].
+    async fn remove_unlocated(
+        self: &Arc<Self>,
+        stream: &StreamRef,
+        reader: SubscriptionId,
+        id: MessageId,
+    ) -> SettleOutcome {
+        let position = match id {
+            MessageId::At(position) => match self.quorum_context(stream).await {
+                Some(seen) if seen.contains(position.1) => position,
+                // The sequence number may not have been allocated, so it must not be recorded [R14].
+                Some(_) => return SettleOutcome::Done,
+                None => return SettleOutcome::Rejected(ReplicaError::Overloaded),
+            },
+            // Each replica substitutes its own timestamp for a keyed message.
+            MessageId::Keyed(dot) => (Hlc { wall_ms: 0, logical: 0, node: NodeId(0) }, dot),
+        };
+        let outcome = self.settle_unleased(stream, reader, position, SettleAction::Remove).await;
+        if outcome != SettleOutcome::Unknown {
+            return outcome;
+        }
+        // A replica abstains on a keyed message that it does not know. If a majority does so, the
+        // message was never confirmed, or was settled everywhere and then forgotten [F1].
+        let items = vec![unleased_item(position, SettleAction::Remove)];
+        let (header, reasons) = (stream.header(), Reasons::new());
+        let check = Request::Settle(SettleOp { header, reader, check_only: true, items, reasons });
+        let abstains = |response| response == Response::Settled(vec![SettleVote::Abstained]);
+        let (tally, _) = self.coordinator.poll(stream, check, abstains).await;
+        if tally.has_quorum() { SettleOutcome::Done } else { outcome }
     }
 
     /// Makes the dead message at `position` ready again.

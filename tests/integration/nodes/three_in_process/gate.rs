@@ -3,7 +3,7 @@
 use crate::common::gate::{Mutant, assert_caught, assert_documented};
 use tertulia_base::rules::Rule;
 
-const MUTANTS: [Mutant; 33] = [
+const MUTANTS: [Mutant; 34] = [
     (Rule::TicksAreStoredInTheirWindow, "failover::h92_f61_tick_is_stored_only_in_its_window"),
     (Rule::OnlyReplicasVote, "r1_node_responding_in_place_of_member_has_no_vote"),
     (
@@ -58,6 +58,7 @@ const MUTANTS: [Mutant; 33] = [
         Rule::KeyedReceivesAreSerialized,
         "keyed_receives::f43_overlapping_attempts_return_same_lease",
     ),
+    (Rule::DeletionsRequireMajority, "purges::h116_f84_repeated_deletion_reaches_a_majority"),
     (
         Rule::OneAttemptHoldsLeases,
         "keyed_receives::h73_r62_attempts_on_two_dispatchers_return_same_lease",

@@ -1,10 +1,7 @@
 //! Tests purges, which remove the messages that a majority has seen while other operations
 //! continue.
 
-use super::id_of;
-use super::{ReplicaCluster, eventually, keyed};
-use std::time::Duration;
-use tertulia_replication::operations::settle::SettleOutcome;
+use super::*;
 
 /// A message is settled and garbage-collected after the purge has listed it. The purge can no
 /// longer settle it, and must not wait for that.
@@ -48,4 +45,46 @@ async fn r30_purge_applied_by_one_replica_is_not_reported_as_rejected() {
     cluster.reconnect(2).await;
     cluster.disconnect(1);
     assert_eq!(cluster.purge_subscription_at(0, reader).await, Ok(None));
+}
+
+/// The first attempt removes the message from one replica only, which also coordinates the retry.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn h116_f84_repeated_deletion_reaches_a_majority() {
+    for message in [NewMessage::new(content("one")), keyed("k", "one")] {
+        let cluster = ReplicaCluster::start().await;
+        let id = id_of(&cluster.send_at(0, message, true).await);
+        cluster.disconnect(0);
+        assert_eq!(cluster.remove_at(0, id).await, SettleOutcome::Unknown);
+        cluster.reconnect(0).await;
+        assert_eq!(cluster.remove_at(0, id).await, SettleOutcome::Done);
+        cluster.disconnect(0);
+        assert!(cluster.receive_at(1, 1, LEASE_MS).await.unwrap().is_empty());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn f84_deletion_of_unknown_message_succeeds_and_records_nothing() {
+    let cluster = ReplicaCluster::start().await;
+    let StoreOutcome::Done { hlc, .. } = cluster.send("one", true).await else { panic!() };
+    let unallocated = Dot::Sequenced { node: hlc.node, incarnation: Incarnation(1), seq: 99 };
+    for dot in [unallocated, Dot::Keyed(unallocated.moved_id(Generation([1; 16]), 0))] {
+        let id = MessageId::from_position((hlc, dot));
+        assert_eq!(cluster.remove_at(0, id).await, SettleOutcome::Done);
+        assert!(!cluster.is_known(0, dot).await);
+    }
+}
+
+/// Node 0 has settled the message and node 1 never got it, but nodes 1 and 2 could still lease it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn f84_replica_that_missed_keyed_message_does_not_confirm_its_deletion() {
+    let cluster = ReplicaCluster::start().await;
+    cluster.disconnect(1);
+    let id = id_of(&cluster.send_at(0, keyed("k", "one"), false).await);
+    cluster.disconnect(2);
+    assert_eq!(cluster.remove_at(0, id).await, SettleOutcome::Unknown);
+    cluster.reconnect(1).await;
+    cluster.disconnect(2);
+    assert_eq!(cluster.remove_at(0, id).await, SettleOutcome::Unknown);
+    cluster.catch_up(1, 0).await;
+    assert_eq!(cluster.remove_at(0, id).await, SettleOutcome::Done);
 }
