@@ -4,6 +4,7 @@ import re
 import shutil
 import struct
 import time
+from collections import namedtuple
 
 import pytest
 
@@ -11,6 +12,7 @@ from harness import wait_until
 from harness.faults import Faults
 
 PAGE_SIZE = 4096
+Row = namedtuple("Row", "key value key_offset value_offset")
 
 
 def members(node):
@@ -41,6 +43,10 @@ def break_journal_sector(node):
     return faults
 
 
+def has_timestamp(key, offset):
+    return abs(int.from_bytes(key[offset:offset + 8], "big") / 1000 - time.time()) < 3600
+
+
 def zero_message_page(node, position):
     """Zeroes all copies of the page holding the message at `position` (0 to 1) in a stopped node's only queue."""
     path, pages = node.data_dir / "store/tables.redb", {}
@@ -50,15 +56,16 @@ def zero_message_page(node, position):
         kind, count = struct.unpack_from("<BxH", image, page)
         key = bytes(image[page + 4 + 8 * count:][:32])
         # A message key starts with the queue id, followed by the timestamp in milliseconds.
-        if kind == 1 and abs(int.from_bytes(key[16:24], "big") / 1000 - time.time()) < 3600:
+        if kind == 1 and has_timestamp(key, 16):
             pages.setdefault(key, []).append(page)
     for page in pages[sorted(pages)[int(position * len(pages))]]:
         image[page:page + PAGE_SIZE] = bytes(PAGE_SIZE)
     path.write_bytes(image)
 
 
-def leaf_rows(image):
-    """Yields the key and the range of the value of each row in a redb file, including rows in stale pages."""
+def leaf_rows(node):
+    """Yields each row in a stopped node's redb file, including rows in stale pages."""
+    image = (node.data_dir / "store/tables.redb").read_bytes()
     for page in range(0, len(image), PAGE_SIZE):
         kind, count = struct.unpack_from("<BxH", image, page)
         if kind != 1 or 4 + 8 * count > PAGE_SIZE:
@@ -66,21 +73,27 @@ def leaf_rows(image):
         ends = [page + end for end in (4 + 8 * count, *struct.unpack_from(f"<{2 * count}I", image, page + 4))]
         if ends == sorted(ends) and ends[-1] <= len(image):
             for row in range(count):
-                yield image[ends[row]:ends[row + 1]], range(ends[count + row], ends[count + row + 1])
+                key, value = (image[ends[index]:ends[index + 1]] for index in (row, count + row))
+                yield Row(key, value, ends[row], ends[count + row])
+
+
+def flip_bits(node, offsets):
+    """Flips the lowest bit at each offset in a stopped node's redb file. Stale pages may hold more copies of a row."""
+    assert offsets, "the row to corrupt was not found"
+    path = node.data_dir / "store/tables.redb"
+    image = bytearray(path.read_bytes())
+    for offset in offsets:
+        image[offset] ^= 1
+    path.write_bytes(image)
 
 
 def flip_bit_in_vote(node, name):
     """Flips a bit in all copies of a stopped node's vote on the metadata record of the queue `name`."""
-    path = node.data_dir / "store/tables.redb"
-    image = bytearray(path.read_bytes())
     # The record and the vote have the same key. The vote is longer, because it contains the record.
-    values = [value for key, value in leaf_rows(image) if key[1:] == name.encode()]
-    sizes = {len(value) for value in values}
+    rows = [row for row in leaf_rows(node) if row.key[1:] == name.encode()]
+    sizes = {len(row.value) for row in rows}
     assert len(sizes) >= 2, "the record and its vote were not found"
-    for value in values:
-        if len(value) == max(sizes):
-            image[value[len(value) // 2]] ^= 1
-    path.write_bytes(image)
+    flip_bits(node, [row.value_offset + len(row.value) // 2 for row in rows if len(row.value) == max(sizes)])
 
 
 def flip_bits_in_large_payloads(node):
@@ -98,6 +111,11 @@ def wait_for_member_file(node):
                       and (node.data_dir / "member").read_text().split()[0])
 
 
+def wait_for_replacement(healthy, old_id):
+    wait_until("the replacement is complete", lambda: len(members(healthy)) == 3 and all(
+        member["role"] == "member" and member["node"] != old_id for member in members(healthy)), timeout=120)
+
+
 @pytest.mark.parametrize("break_store", [destroy_store, restore_older_store, break_journal_sector])
 def test_member_with_unusable_store_is_replaced_automatically(cluster, break_store):
     healthy, other, victim = cluster.nodes
@@ -108,11 +126,92 @@ def test_member_with_unusable_store_is_replaced_automatically(cluster, break_sto
     break_store(victim)
     victim.spawn().wait_until_ready(timeout=120)
     assert (victim.data_dir / f"store.corrupt-{old_id}").is_dir()
-    wait_until("the replacement is complete", lambda: len(members(healthy)) == 3 and all(
-        member["role"] == "member" and member["node"] != old_id for member in members(healthy)), timeout=120)
+    wait_for_replacement(healthy, old_id)
     other.kill()
     received = victim.client("alice").expect(200, "POST", "/v1/queues/orders/leases", {"max_messages": 100, "wait_seconds": 15})
     assert sorted(message["body"] for message in received["messages"]) == sorted(bodies)
+
+
+def call(node, status, method, path, body=None):
+    return node.client("alice", retry_interval=0.1).expect(status, method, path, body)
+
+
+def send_to_all_replicas(node, path, bodies):
+    node.admin.expect(201, "POST", f"{path}/messages?durability=all", {"messages": [{"body": body} for body in bodies]})
+
+
+def check_delivery(node, path, bodies):
+    """Leases messages for an hour, checks that they have exactly these bodies, and returns them."""
+    received, request = [], {"max_messages": 100, "wait_seconds": 15, "lease_seconds": 3600}
+    while len(received) < len(bodies) and (batch := call(node, 200, "POST", f"{path}/leases", request)["messages"]):
+        received += batch
+    assert sorted(message["body"] for message in received) == sorted(bodies)
+    return received
+
+
+def wait_for_rebuild(node, table):
+    wait_until(f"the corruption in {table} is detected", lambda: re.search(f"rebuilt a table.* table={table}", node.log()))
+
+
+def test_flipped_bit_in_table_root_loses_no_message(cluster):
+    healthy, _, victim = cluster.nodes
+    paths, bodies = [f"/v1/queues/q{number}" for number in range(3)], [str(number) for number in range(100)]
+    for path in paths:
+        call(healthy, range(200, 202), "PUT", path, {})
+        send_to_all_replicas(healthy, path, bodies)
+    old_id = wait_for_member_file(victim)
+    victim.stop()
+    # In redb's directory of tables, the tenth byte of an entry says whether the table has a root page.
+    flip_bits(victim, [row.value_offset + 9 for row in leaf_rows(victim) if row.key == b"sizes" and row.value[9] == 1])
+    victim.spawn().wait_until_ready(timeout=120)
+    assert (victim.data_dir / f"store.corrupt-{old_id}").is_dir(), "the corruption was not detected"
+    wait_for_replacement(healthy, old_id)
+    victim.kill()
+    for path in paths:
+        check_delivery(healthy, path, bodies)
+
+
+def test_flipped_bit_in_open_key_loses_no_message(cluster):
+    healthy, _, victim = cluster.nodes
+    topic, path, bodies = "/v1/topics/news", "/v1/topics/news/subscriptions/reader", [str(number) for number in range(10)]
+    for resource in (topic, path):
+        call(healthy, range(200, 202), "PUT", resource, {})
+    send_to_all_replicas(healthy, topic, bodies)
+    victim.stop()
+    # The key of an unsettled message starts with the topic id, the subscription id and the timestamp.
+    rows = [row for row in leaf_rows(victim) if has_timestamp(row.key, 32)]
+    keys = sorted({row.key for row in rows})
+    assert len(keys) == len(bodies)
+    flip_bits(victim, [row.key_offset + 7 for row in rows if row.key == keys[5]])
+    wait_for_rebuild(victim.start(), "Pending")
+    wait_until("the topic is repaired", lambda: victim.metrics("alice")["tertulia_streams_corrupt"] == 0, timeout=120)
+    assert len(call(victim, 200, "GET", f"{path}/messages")["items"]) == len(bodies)
+    victim.kill()
+    check_delivery(healthy, path, bodies)
+
+
+def test_flipped_bit_in_lease_key_causes_no_second_lease(cluster):
+    (victim, healthy, lagging), path = cluster.nodes, "/v1/queues/orders"
+    call(victim, range(200, 202), "PUT", path, {})
+    send_to_all_replicas(victim, path, ["leased"])
+    lagging.kill()
+    [message] = check_delivery(victim, path, ["leased"])
+    victim.stop()
+    healthy.kill()
+    # The key of a lease consists of the queue id, the reader id and the request id.
+    rows = list(leaf_rows(victim))
+    queue_ids = {row.key[:16] for row in rows if has_timestamp(row.key, 16)}
+    flip_bits(victim, [row.key_offset + 7 for row in rows if len(row.key) == 48 and row.key[:16] in queue_ids])
+    victim.spawn()
+    lagging.start()
+    wait_for_rebuild(victim.wait_until_ready(), "Grants")
+    # The only intact copy of the lease is offline, so the queue is unavailable (G19).
+    for node in (lagging, victim):
+        node.client("alice").expect(503, "POST", f"{path}/leases", {})
+    healthy.start()
+    call(healthy, range(200, 202), "POST", f"{path}/messages", {"messages": [{"body": "next", "dedup_id": "next"}]})
+    check_delivery(lagging, path, ["next"])
+    call(lagging, 204, "DELETE", f"{path}/leases/{message['receipt']}")
 
 
 def test_cluster_does_not_bootstrap_again_when_all_stores_are_unusable(cluster):
