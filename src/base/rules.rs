@@ -124,7 +124,7 @@ rules! {
     }
     /// Rules that coordinators enforce. Tests disable one of them in a process that runs complete
     /// replicas.
-    COORDINATION: 32 = {
+    COORDINATION: 36 = {
         /// A coordinator stores a tick only during the tick's deduplication window.
         TicksAreStoredInTheirWindow = "F61",
         /// A vote counts only if it comes from the node that the request was sent to.
@@ -172,6 +172,14 @@ rules! {
         KeyedReceivesAreSerialized = "F43",
         /// A deletion by id needs a majority even if the coordinator has settled the message.
         DeletionsRequireMajority = "F84",
+        /// A redrive is complete only once a majority has no dead letter left.
+        RedrivesRequireMajority = "F85",
+        /// A move reads a message's schedule from a majority after leasing the message.
+        MovesUseLatestSchedule = "F86",
+        /// Listings and lookups merge the lease states of a majority.
+        ReadsMergeLeaseStates = "F87",
+        /// A key counts as taken only if its window is still open on a majority.
+        WindowsRequireMajority = "F88",
         /// A replica grants leases to only one attempt of a keyed receive at a time.
         OneAttemptHoldsLeases = "R62",
         /// A receive delivers no message of a group while an acknowledgment that it carries may have

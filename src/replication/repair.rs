@@ -12,6 +12,7 @@ pub(super) mod drop_moved;
 pub(super) mod handoff;
 pub(super) mod key_conflicts;
 pub(super) mod lag;
+mod majority_reads;
 pub(super) mod pull;
 mod resync;
 mod salvage;

@@ -935,6 +935,11 @@ impl ReplicaCluster {
         .unwrap()
     }
 
+    /// Returns a node's operations, and a stream reference with which the node runs them itself.
+    pub fn operations_at(&self, node: usize) -> (&Arc<Operations>, StreamRef) {
+        (&self.0.members[node].operations, self.forwarded_stream_ref(node))
+    }
+
     /// Removes a message, with `node` as the coordinator.
     pub async fn remove_at(&self, node: usize, id: MessageId) -> SettleOutcome {
         let Member { operations, stream, .. } = &self.0.members[node];

@@ -196,6 +196,6 @@ impl Messaging {
         let to = &route.to;
         let items =
             snapshots.iter().map(|snapshot| (snapshot, to, route.prepare_copy(snapshot))).collect();
-        self.move_batch(&route.from, items, skips, report).await
+        self.move_batch(&route.from, items, true, skips, report).await
     }
 }

@@ -204,13 +204,14 @@ impl Messaging {
                     )
                     .await?;
                 }
-                Some(snapshot) if snapshot.dead_letter.is_some() => {
-                    let group = snapshot.content.group;
+                // An earlier attempt may have redriven the message on only one replica [F85].
+                Some(snapshot) if snapshot.was_dead_lettered => {
+                    let (group, is_dead) = (snapshot.content.group, snapshot.dead_letter.is_some());
                     let is_blocked = group.as_ref().is_some_and(|it| skips.groups.contains(it));
-                    let outcome = match snapshot.state == MessageState::Dead && !is_blocked {
+                    let outcome = match snapshot.state != MessageState::Leased && !is_blocked {
                         true => {
                             self.operations
-                                .redrive_at(&from.stream, from.reader, snapshot.position)
+                                .redrive_at(&from.stream, from.reader, snapshot.position, is_dead)
                                 .await
                         }
                         false => SettleOutcome::Lost,
@@ -222,7 +223,9 @@ impl Messaging {
                             report.remaining += 1
                         }
                     }
-                    skips.groups.extend(group.filter(|_| outcome != SettleOutcome::Done));
+                    let is_redriven = outcome == SettleOutcome::Done
+                        || (outcome == SettleOutcome::Lost && !is_dead);
+                    skips.groups.extend(group.filter(|_| !is_redriven));
                 }
                 _ => report.skipped += 1,
             }
@@ -288,7 +291,7 @@ impl Messaging {
                     Some(NewMessage { only_subscription, ..copy_for_move(from, snapshot, to) }),
                 ));
             }
-            self.move_batch(from, moves, skips, report).await?;
+            self.move_batch(from, moves, false, skips, report).await?;
             messages = rest;
         }
     }

@@ -118,6 +118,7 @@ impl Messaging {
         &self,
         from: &SourceInfo,
         items: Vec<(&MessageSnapshot, &SourceInfo, Option<NewMessage>)>,
+        keeps_delays: bool,
         skips: &mut Skips,
         report: &mut RedriveReport,
     ) -> BrokerResult<()> {
@@ -139,6 +140,7 @@ impl Messaging {
                 target: to.stream.clone(),
                 sender,
                 copy,
+                delay_ms_max: keeps_delays.then_some(to.retention_ms),
             });
             targets.push((snapshot, to));
         }

@@ -233,8 +233,9 @@ impl Stream {
             if self.deny_list.pulls.contains_key(id) && rule_on(Rule::PulledKeysAreNotRetired) {
                 return false;
             }
-            let is_needed = if self.dedup_keys.contains(*id) {
-                self.sizes.contains(Dot::Keyed(*id))
+            let is_needed = if let Some(entry) = self.dedup_keys.get(*id) {
+                // A window that ends too late on this replica must be repaired first [F88].
+                self.sizes.contains(Dot::Keyed(*id)) || !entry.window.is_expired(wall_ms)
             } else {
                 self.deny_list.insert(*id, now_ms);
                 // Repair can drop the loser of a key conflict only while the winner is still known.

@@ -48,7 +48,7 @@ impl MessageStatus {
     }
 
     /// Returns `None` for a message that users no longer see.
-    fn new(state: MessageState, failures: u32, is_import: bool) -> Option<Self> {
+    pub(super) fn new(state: MessageState, failures: u32, is_import: bool) -> Option<Self> {
         Some(match state {
             MessageState::Settled | MessageState::Expired => return None,
             MessageState::Ready | MessageState::Blocked if is_import => Self::Dead,
@@ -315,9 +315,7 @@ impl Stream {
         position: Position,
         now_ms: u64,
     ) -> Option<MessageStatus> {
-        let is_import = self.readers.get(&id)?.tally.imports.contains(position.1);
-        let (_, failures) = self.failures(id, position.1, now_ms);
-        MessageStatus::new(self.message_state(id, position, now_ms), failures, is_import)
+        self.merged_state(id, position, &[], now_ms).status
     }
 
     /// Returns a reader's depth as of the last [`Stream::wake`].

@@ -336,8 +336,14 @@ impl Reader {
 }
 
 impl LeaseSnapshot {
+    /// Returns the lease state of a message.
+    #[must_use]
+    pub fn attempt(&self, dot: Dot) -> Option<&Attempt> {
+        self.attempts.get(self.attempts.binary_search_by_key(&dot, |it| it.position.1).ok()?)
+    }
+
     /// Translates the times in a lease state to this replica's clock.
-    fn to_local_clock(&self, remote: &Attempt, now_ms: u64) -> Attempt {
+    pub(super) fn to_local_clock(&self, remote: &Attempt, now_ms: u64) -> Attempt {
         let shift = |at_ms: u64| match at_ms.checked_sub(self.now_ms) {
             Some(remaining_ms) => now_ms.saturating_add(remaining_ms),
             None => now_ms.saturating_sub(self.now_ms - at_ms),

@@ -73,6 +73,14 @@ pub enum KeyOccupant {
 pub type KeyOccupants = BTreeMap<NodeId, KeyOccupant>;
 
 impl Conflict {
+    /// Returns a conflict that names no message. Its occupant is [`KeyOccupant::Vacant`] if the key
+    /// is free during `window`.
+    #[must_use]
+    pub fn probe(window: DedupWindow) -> Self {
+        let none = KeyedId([0; 16]);
+        Self { local: none, remote: none, window, fallback: Resolution::KeepLocal }
+    }
+
     /// Chooses a resolution according to the table in the module documentation.
     #[must_use]
     pub fn resolve(&self, view: &View, occupants: &KeyOccupants) -> Resolution {

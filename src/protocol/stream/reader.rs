@@ -246,58 +246,6 @@ impl Reader {
         [lease_expiry, ttl_expiry, token, self.delays.next_due_ms()].into_iter().flatten().min()
     }
 
-    /// Returns the state of a message at `now_ms`, even if [`super::Stream::wake`] has not run
-    /// since the state changed.
-    pub(super) fn message_state(
-        &self,
-        position: Position,
-        meta: Option<&DeliveryMeta>,
-        now_ms: u64,
-    ) -> MessageState {
-        let dot = position.1;
-        if !self.pending.contains(dot) {
-            return MessageState::Settled;
-        }
-        let attempt = self.attempts.get(&dot).map(|entry| &entry.attempt);
-        if attempt.is_some_and(|it| it.is_leased(now_ms)) {
-            return MessageState::Leased;
-        }
-        let expires_at_ms = self.ttl_deadline_ms(dot, meta);
-        if expires_at_ms.is_some_and(|expires_at_ms| expires_at_ms <= now_ms)
-            && !attempt.is_some_and(Attempt::was_dead_lettered)
-        {
-            return MessageState::Expired;
-        }
-        if attempt.is_some_and(|it| it.is_dead(now_ms)) {
-            return MessageState::Dead;
-        }
-        if attempt.is_some_and(|it| self.rules.is_exhausted(it.failures(now_ms))) {
-            return MessageState::Failed;
-        }
-        if self.due_ms(dot, meta) > now_ms {
-            return MessageState::Delayed;
-        }
-        if self.is_blocked(position, meta, now_ms) {
-            MessageState::Blocked
-        } else {
-            MessageState::Ready
-        }
-    }
-
-    /// Returns a message's due time, in ms on the service clock, or 0 if it was never delayed.
-    pub(super) fn due_ms(&self, dot: Dot, meta: Option<&DeliveryMeta>) -> u64 {
-        let attempt = self.attempts.get(&dot).map(|entry| &entry.attempt);
-        let delay = match attempt.and_then(|it| Some((it, it.last_change()?, it.schedule?))) {
-            Some((attempt, ..)) if attempt.was_dead_lettered() => None,
-            Some((_, rescheduled, schedule)) => Some((rescheduled, schedule.delay_ms)),
-            None => meta.map(|meta| (meta.enqueued_at, meta.delay_ms)),
-        };
-        let delay = delay.filter(|(_, delay_ms)| *delay_ms > 0);
-        let delayed_until_ms =
-            delay.map_or(0, |(start, delay_ms)| start.deadline_ms(delay_ms, self.offset));
-        delayed_until_ms.max(attempt.map_or(0, |it| it.due_ms(&self.rules)))
-    }
-
     /// Returns a message's class in the scheduler, or `None` if it belongs in the window.
     pub(super) fn class(&self, meta: Option<&DeliveryMeta>) -> Option<Class> {
         let group = meta?.group.filter(|_| self.rules.ordering == Ordering::Fair);

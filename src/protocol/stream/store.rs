@@ -115,6 +115,7 @@ impl Stream {
                 return Err(ReplicaError::Behind);
             }
             self.check_incarnation(header.dot)?;
+            self.check_window(header)?;
             if !self.is_known(header.dot) && self.key_conflict_vote(header).is_none() {
                 bytes += envelope.ciphertext.len() as u64;
                 keyed_count += usize::from(header.dot.key().is_some());
@@ -127,6 +128,19 @@ impl Stream {
             return Err(ReplicaError::TooManyKeys);
         }
         Ok(())
+    }
+
+    /// Rejects a new send that its coordinator mistook for a retry. That node knows only a later
+    /// attempt of the earlier send, so its window ends too late until repair shortens it [F88].
+    fn check_window(&self, header: &Header) -> Result<(), ReplicaError> {
+        let entry = header.dot.key().and_then(|id| self.dedup_keys.get(id));
+        let is_new_send = entry.zip(header.dedup).is_some_and(|(entry, window)| {
+            (entry.window.until_ms..window.until_ms).contains(&header.sent_ms)
+        });
+        match is_new_send && rule_on(Rule::WindowsRequireMajority) {
+            true => Err(ReplicaError::Behind),
+            false => Ok(()),
+        }
     }
 
     /// Rejects a dot from an incarnation older than the node's latest known one. The request

@@ -9,19 +9,23 @@ use crate::replica::scan;
 use crate::replica::stream_cell::StreamCell;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
+use std::time::Duration;
 use tertulia_base::env::blocking;
 use tertulia_base::ids::{Generation, SubscriptionId};
+use tertulia_base::rules::{Rule, rule_on};
 use tertulia_protocol::failure::LastError;
 use tertulia_protocol::lease::{Attempt, DeadLetterRecord, LeaseState};
 use tertulia_protocol::message::envelope::{Content, Header, StoredMessage};
 use tertulia_protocol::op::{ReplicaError, SettleItem};
-use tertulia_protocol::stream::{self, MessageId, MessageState, Position};
+use tertulia_protocol::stream::{self, LeaseSnapshot, MessageId, MessageState, Position};
 
 /// Number of positions per disk scan.
 const POSITIONS_PER_SCAN: usize = 512;
 /// Maximum number of scans per request. A search for rare messages in a long queue stops at this
 /// limit and returns a cursor.
 const SCANS_MAX: usize = 64;
+/// A search also returns a cursor once it has waited this long for other replicas.
+const PEER_WAIT_MAX: Duration = Duration::from_millis(500);
 
 /// Selects the messages to browse.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
@@ -95,26 +99,30 @@ fn read_statuses(
     cell: &StreamCell,
     reader: SubscriptionId,
     positions: &[Position],
+    peers: &[LeaseSnapshot],
     now_ms: u64,
 ) -> Vec<MessageStatus> {
     cell.decide(|state| {
         let status_of = |position: &Position| {
             let dot = position.1;
-            let status = state.message_state(reader, *position, now_ms);
-            let attempt = state.attempt(reader, dot);
+            let merged = state.merged_state(reader, *position, peers, now_ms);
+            let (status, attempt) = (merged.state, merged.attempt.as_ref());
             let lease_expires_at_ms = attempt.and_then(|a| match a.state {
                 LeaseState::Leased { until_ms } if status == MessageState::Leased => Some(until_ms),
                 _ => None,
             });
             let holder = lease_expires_at_ms
+                .filter(|_| {
+                    state.attempt(reader, dot).map(|a| a.counter) == attempt.map(|a| a.counter)
+                })
                 .and_then(|_| state.lease_holder(reader, dot).map(str::to_owned));
             MessageStatus {
                 position: *position,
                 state: status,
-                status: state.status(reader, *position, now_ms),
+                status: merged.status,
                 counts: attempt.map_or((0, 0), |a| (a.receive_count, a.failures(now_ms))),
                 lease_expires_at_ms,
-                due_ms: (status == MessageState::Delayed).then(|| state.due_ms(reader, dot)),
+                due_ms: merged.due_ms,
                 holder,
                 dead_letter: attempt.and_then(|a| a.dead_letter),
                 was_dead_lettered: attempt.is_some_and(Attempt::was_dead_lettered),
@@ -271,19 +279,22 @@ impl Operations {
         }
         let mut after = options.after;
         let mut found: Vec<MessageStatus> = Vec::new();
-        let mut is_end = false;
+        let (mut is_end, mut waited) = (false, Duration::ZERO);
         for _ in 0..SCANS_MAX {
-            let (positions, next) =
+            let (mut positions, next) =
                 self.scan_positions(stream, reader, after, POSITIONS_PER_SCAN).await?;
-            let now_ms = replica.service_clock().now_ms();
-            let mut statuses = read_statuses(cell, reader, &positions, now_ms);
-            cell.decide(|state| {
-                statuses.retain(|it| is_unfiltered || state.may_be_dead_letter(it.position.1))
-            });
             is_end = next.is_none();
             after = positions.last().copied().or(after);
+            cell.decide(|state| {
+                positions.retain(|it| is_unfiltered || state.may_be_dead_letter(it.1))
+            });
+            let started_at = tokio::time::Instant::now();
+            let peers = self.peer_lease_states(stream, reader, &positions).await?;
+            waited += started_at.elapsed();
+            let now_ms = replica.service_clock().now_ms();
+            let statuses = read_statuses(cell, reader, &positions, &peers, now_ms);
             found.extend(statuses.into_iter().filter(|status| status.matches(options.state)));
-            if is_end || found.len() > options.limit {
+            if is_end || found.len() > options.limit || waited > PEER_WAIT_MAX {
                 break;
             }
         }
@@ -301,6 +312,21 @@ impl Operations {
         let mut page = decrypting.await?;
         self.add_last_errors(cell, stream, reader, &mut page.items).await;
         Ok(page)
+    }
+
+    /// Reads the lease states of messages from enough peers to form a majority [F87].
+    async fn peer_lease_states(
+        &self,
+        stream: &StreamRef,
+        reader: SubscriptionId,
+        positions: &[Position],
+    ) -> Result<Vec<LeaseSnapshot>, ReplicaError> {
+        if stream.view.replicas().len() == 1 || !rule_on(Rule::ReadsMergeLeaseStates) {
+            return Ok(Vec::new());
+        }
+        let mut states = self.repairer.read_lease_states(stream, reader, positions).await?;
+        states.remove(&self.replica.node());
+        Ok(states.into_values().collect())
     }
 
     async fn decrypt_page(
@@ -360,7 +386,8 @@ impl Operations {
     /// Returns one message, or `None` if it does not exist.
     ///
     /// # Errors
-    /// Returns [`ReplicaError`] if the stream is deleted or unreadable.
+    /// Returns [`ReplicaError`] if the stream is deleted or unreadable, or too few replicas
+    /// respond.
     pub async fn find(
         &self,
         stream: &StreamRef,
@@ -381,9 +408,10 @@ impl Operations {
         let Some(position) = self.locate(&cell, stream, reader, id).await? else {
             return Ok(None);
         };
+        let peers = self.peer_lease_states(stream, reader, &[position]).await?;
         let (mut payloads, permit) = self.read_with_permit(stream, vec![position], 1).await;
         let now_ms = replica.service_clock().now_ms();
-        let status = read_statuses(&cell, reader, &[position], now_ms).pop();
+        let status = read_statuses(&cell, reader, &[position], &peers, now_ms).pop();
         let is_read = !payloads.is_empty();
         let decrypted = match payloads.pop() {
             Some(Payload::Found(stored)) => {

@@ -13,8 +13,10 @@ use futures_util::future::join_all;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
+use tertulia_base::clock::Clock as _;
 use tertulia_base::ids::SubscriptionId;
 use tertulia_base::rules::{Rule, rule_on};
+use tertulia_protocol::lease::Attempt;
 use tertulia_protocol::op::{ReplicaError, SettleAction, SettleItem};
 use tertulia_protocol::stream::Position;
 use tokio::sync::oneshot;
@@ -30,6 +32,24 @@ pub struct Move {
     /// The sender of the original message.
     pub sender: Sender,
     pub copy: NewMessage,
+    /// The longest delay that the target accepts, in ms, or `None` if the copy is never delayed.
+    pub delay_ms_max: Option<u64>,
+}
+
+impl Move {
+    /// Applies a reschedule or dead-lettering that may have happened since the copy was built
+    /// [F86]. `now_ms` is the cluster time.
+    fn update_deadlines(&mut self, latest: &Attempt, now_ms: u64) {
+        if latest.was_dead_lettered() {
+            self.copy.ttl_ms = 0;
+        } else if let Some(schedule) = latest.schedule.filter(|_| self.delay_ms_max.is_some()) {
+            let left_ms = schedule.delay_ms.saturating_sub(now_ms.saturating_sub(schedule.from_ms));
+            // Otherwise the delay may be the backoff of a delivery that followed the reschedule.
+            if left_ms > 0 || latest.receive_count == 0 {
+                self.copy.delay_ms = left_ms;
+            }
+        }
+    }
 }
 
 /// The outcome of moving one message.
@@ -37,8 +57,8 @@ pub struct Move {
 pub enum MoveOutcome {
     /// The message is in the target and no longer in the source.
     Done,
-    /// The message was leased or no longer exists, or an earlier message in its group was not
-    /// moved.
+    /// The message was leased or no longer exists, its delay is too long for the target, or an
+    /// earlier message in its group was not moved.
     Skipped,
     /// The target rejected the copy, or the request ran out of time. The message stays in the
     /// source.
@@ -72,15 +92,15 @@ impl Operations {
         result.await.ok()
     }
 
-    /// Moves messages out of a queue. Messages in the same group move sequentially, and all others
-    /// concurrently. Returns one outcome per message, in order.
+    /// Moves up to 1,024 messages out of a queue. Messages in the same group move sequentially, and
+    /// all others concurrently. Returns one outcome per message, in order.
     ///
     /// # Errors
     /// Returns the source's [`ReplicaError`]. No message was moved in that case.
     pub async fn move_all(
         self: &Arc<Self>,
         source: &StreamRef,
-        moves: Vec<Move>,
+        mut moves: Vec<Move>,
     ) -> Result<Vec<MoveOutcome>, ReplicaError> {
         if moves.is_empty() {
             return Ok(Vec::new());
@@ -90,6 +110,9 @@ impl Operations {
             let positions = moves.iter().map(|it| it.position).collect();
             let leases =
                 operations.lease_for_move(&source, SubscriptionId::QUEUE, positions).await?;
+            if rule_on(Rule::MovesUseLatestSchedule) {
+                operations.update_copies(&source, &leases, &mut moves).await?;
+            }
             let mut leases: BTreeMap<_, _> =
                 leases.into_iter().map(|it| (it.position.1, it)).collect();
             let mut lanes: BTreeMap<Result<String, usize>, Vec<_>> = BTreeMap::new();
@@ -106,6 +129,38 @@ impl Operations {
         moving.await.unwrap_or_else(|| Ok(vec![MoveOutcome::Unknown; count]))
     }
 
+    /// Updates the deadlines of the copies, which cannot change again while the originals are leased.
+    /// Withdraws the leases if no majority responds.
+    async fn update_copies(
+        self: &Arc<Self>,
+        source: &StreamRef,
+        leases: &[SettleItem],
+        moves: &mut [Move],
+    ) -> Result<(), ReplicaError> {
+        let positions: Vec<_> = leases.iter().map(|it| it.position).collect();
+        let reading = self.repairer.read_lease_states(source, SubscriptionId::QUEUE, &positions);
+        let Ok(states) = reading.await else {
+            self.withdraw_unused(source, leases.to_vec()).await;
+            return Err(ReplicaError::Overloaded);
+        };
+        for entry in moves {
+            let attempts = states.values().filter_map(|it| it.attempt(entry.position.1));
+            if let Some(latest) = attempts.max_by_key(|it| it.dead_letter_state()) {
+                entry.update_deadlines(latest, self.coordinator.clock().wall_ms());
+            }
+        }
+        Ok(())
+    }
+
+    /// Withdraws leases and waits for the result, so that the messages are available to the client's
+    /// next request.
+    async fn withdraw_unused(self: &Arc<Self>, source: &StreamRef, mut leases: Vec<SettleItem>) {
+        if !leases.is_empty() {
+            leases.iter_mut().for_each(|lease| lease.action = SettleAction::Withdraw);
+            self.settle(&source.with_new_deadline(), SubscriptionId::QUEUE, leases, false).await;
+        }
+    }
+
     /// Moves messages in order until one fails or the time is up [F46], and withdraws the remaining
     /// leases. The first message is always tried, so that every request makes progress.
     async fn move_in_order(
@@ -115,7 +170,8 @@ impl Operations {
     ) -> Vec<(usize, MoveOutcome)> {
         let (mut outcomes, mut unused) = (Vec::<(usize, MoveOutcome)>::new(), Vec::new());
         for (i, entry, lease) in lane {
-            let may_move = outcomes.last().is_none_or(|(_, last)| *last == MoveOutcome::Done);
+            let may_move = outcomes.last().is_none_or(|(_, last)| *last == MoveOutcome::Done)
+                && entry.delay_ms_max.is_none_or(|max| entry.copy.delay_ms <= max);
             let is_late = !outcomes.is_empty()
                 && source.deadline.remaining() < RESERVED_TIME
                 && rule_on(Rule::MovesStopBetweenMessages);
@@ -124,15 +180,10 @@ impl Operations {
                 Some(lease) => Box::pin(self.copy_and_ack(source, entry, lease)).await,
                 None => MoveOutcome::Skipped,
             };
-            let unused_lease = lease.filter(|_| outcome != MoveOutcome::Done);
-            unused
-                .extend(unused_lease.map(|it| SettleItem { action: SettleAction::Withdraw, ..it }));
+            unused.extend(lease.filter(|_| outcome != MoveOutcome::Done));
             outcomes.push((i, outcome));
         }
-        // Wait for the withdrawal, so that the messages are available to the client's next request.
-        if !unused.is_empty() {
-            self.settle(&source.with_new_deadline(), SubscriptionId::QUEUE, unused, false).await;
-        }
+        self.withdraw_unused(source, unused).await;
         outcomes
     }
 

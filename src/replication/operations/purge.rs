@@ -5,6 +5,7 @@ use super::settle::SettleOutcome;
 use super::wire::{ForwardRequest, ForwardResult};
 use crate::quorum::coordinator::{CATCH_UP_DELAY, StreamRef};
 use crate::quorum::routing::Route;
+use crate::replica::stream_cell::StreamCell;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use tertulia_base::hlc::Hlc;
@@ -17,13 +18,17 @@ use tertulia_protocol::op::{
 };
 use tertulia_protocol::quorum::Tally;
 use tertulia_protocol::stream::{MessageId, Position};
+use tokio::time::Instant;
+
+/// How often a redrive catches up with replicas that report other dead letters.
+const REDRIVE_RETRIES_MAX: usize = 3;
 
 /// The result of a redrive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RedriveResult {
     /// Number of messages that are ready again.
     pub moved: u64,
-    /// Number of dead messages that remain.
+    /// Number of dead messages that remain. It is 0 only if a majority agrees [F85].
     pub remaining: u64,
 }
 
@@ -60,7 +65,7 @@ impl Operations {
             Ok(None) => return SettleOutcome::Done,
             Err(error) => return SettleOutcome::Rejected(error),
         };
-        self.settle_unleased(stream, reader, position, SettleAction::Remove).await
+        self.remove_at(stream, reader, position).await
     }
 
     /// Removes a message that was not found. It may be settled on only one replica, for example by
@@ -81,7 +86,7 @@ impl Operations {
             // Each replica substitutes its own timestamp for a keyed message.
             MessageId::Keyed(dot) => (Hlc { wall_ms: 0, logical: 0, node: NodeId(0) }, dot),
         };
-        let outcome = self.settle_unleased(stream, reader, position, SettleAction::Remove).await;
+        let outcome = self.remove_at(stream, reader, position).await;
         if outcome != SettleOutcome::Unknown {
             return outcome;
         }
@@ -95,24 +100,26 @@ impl Operations {
         if tally.has_quorum() { SettleOutcome::Done } else { outcome }
     }
 
-    /// Makes the dead message at `position` ready again.
+    /// Makes the dead message at `position` ready again. Unless the caller has seen that it `is_dead`,
+    /// a majority is queried first, so that a lagging replica does not make the outcome unknown.
     pub async fn redrive_at(
         self: &Arc<Self>,
         stream: &StreamRef,
         reader: SubscriptionId,
         position: Position,
+        is_dead: bool,
     ) -> SettleOutcome {
-        self.settle_unleased(stream, reader, position, SettleAction::Redrive).await
+        let items = vec![unleased_item(position, SettleAction::Redrive)];
+        self.settle(stream, reader, items, !is_dead).await.pop().unwrap_or(SettleOutcome::Unknown)
     }
 
-    async fn settle_unleased(
+    async fn remove_at(
         self: &Arc<Self>,
         stream: &StreamRef,
         reader: SubscriptionId,
         position: Position,
-        action: SettleAction,
     ) -> SettleOutcome {
-        let items = vec![unleased_item(position, action)];
+        let items = vec![unleased_item(position, SettleAction::Remove)];
         self.settle(stream, reader, items, false).await.pop().unwrap_or(SettleOutcome::Unknown)
     }
 
@@ -240,13 +247,40 @@ impl Operations {
                 Err(error) => return Err(error),
             }
         }
-        let replica = &self.replica;
-        let cell = replica.cell(stream.generation).await?;
+        let cell = self.replica.cell(stream.generation).await?;
+        let mut retries = 0;
+        loop {
+            let result = self.redrive_local((stream, &cell), reader, max).await?;
+            if result.remaining > 0
+                || !rule_on(Rule::RedrivesRequireMajority)
+                || self.repairer.confirm_no_dead_letters((stream, &cell), reader).await
+            {
+                return Ok(result);
+            }
+            if result.moved > 0
+                || retries == REDRIVE_RETRIES_MAX
+                || !self.repairer.sync_with_quorum(stream, Instant::now()).await
+            {
+                return Ok(RedriveResult { remaining: 1, ..result });
+            }
+            // If the other replicas are the ones that lag, they catch up through repair.
+            tokio::time::sleep(CATCH_UP_DELAY).await;
+            retries += 1;
+        }
+    }
+
+    /// Redrives the dead letters that this replica knows of.
+    async fn redrive_local(
+        self: &Arc<Self>,
+        (stream, cell): (&StreamRef, &Arc<StreamCell>),
+        reader: SubscriptionId,
+        max: usize,
+    ) -> Result<RedriveResult, ReplicaError> {
         // Messages that failed too often are displayed as dead before they are dead-lettered, so
         // dead-letter them now.
         let mut dead_lettered = 0;
         loop {
-            match self.dead_letter_exhausted_messages(&cell, stream, reader).await? {
+            match self.dead_letter_exhausted_messages(cell, stream, reader).await? {
                 0 => break,
                 count => dead_lettered += count,
             }
@@ -258,7 +292,7 @@ impl Operations {
         // Exclude messages that are still waiting to be dead-lettered, because they cannot be
         // redriven yet.
         let oldest = || {
-            replica.decide(&cell, reader, |state, _| {
+            self.replica.decide(cell, reader, |state, _| {
                 (state.dead_positions(reader, None, max), state.counts(reader).dead)
             })
         };

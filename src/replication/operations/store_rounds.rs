@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tertulia_base::rules::{Rule, rule_on};
-use tertulia_protocol::crdt::dot::KeyedId;
+use tertulia_protocol::crdt::dot::{DedupWindow, KeyedId};
 use tertulia_protocol::message::envelope::Envelope;
 use tertulia_protocol::op::{ReplicaError, Request, Response, StoreOp, StoreVote, VoterResponse};
 use tertulia_protocol::quorum::Tally;
@@ -67,6 +67,11 @@ impl Operations {
     ) -> Vec<StoreOutcome> {
         let is_accepted = |i: &usize| !matches!(votes[*i], StoreVote::KeyInUse { .. });
         let accepted: Vec<usize> = (0..votes.len()).filter(is_accepted).collect();
+        let conflict = |(vote, envelope): (&StoreVote, &Arc<Envelope>)| match vote {
+            StoreVote::KeyInUse { by, .. } => Some((*by, envelope.header.dedup?)),
+            _ => None,
+        };
+        let conflicts = votes.iter().zip(&op.envelopes).filter_map(conflict).collect();
         op.envelopes = accepted.iter().map(|i| op.envelopes[*i].clone()).collect();
         let keyed = |it: &Arc<Envelope>| it.header.dedup.and(it.header.dot.key());
         let ids: Vec<Option<KeyedId>> = op.envelopes.iter().map(keyed).collect();
@@ -94,7 +99,7 @@ impl Operations {
                 .cloned()
         });
         let (winners, mut stored) =
-            (self.await_conflicts(stream, &votes).await, stored.into_iter());
+            (self.await_conflicts(stream, conflicts).await, stored.into_iter());
         // A message that only a minority stores may still be lost, so it vouches for no other [F53].
         let has_won = |id| winners.contains(&id) || !rule_on(Rule::DuplicatesRequireMajority);
         let outcome = |vote: &StoreVote| match *vote {
@@ -138,22 +143,28 @@ impl Operations {
         }
     }
 
-    /// Waits for a majority to store the conflicting messages named in the local votes, because
-    /// they may still be in flight. Returns those that reached a majority in time.
-    async fn await_conflicts(&self, stream: &StreamRef, votes: &[StoreVote]) -> BTreeSet<KeyedId> {
-        let conflict = |vote: &StoreVote| match vote {
-            StoreVote::KeyInUse { by, .. } => Some(*by),
-            _ => None,
-        };
-        let (mut conflicts, mut winners): (Vec<KeyedId>, _) =
-            (votes.iter().filter_map(conflict).collect(), BTreeSet::new());
+    /// Waits for a majority to store conflicting messages, because they may still be in flight. Each
+    /// is paired with the window of the send that it blocks. Returns those that reached a majority
+    /// in time, and that block the send there too.
+    async fn await_conflicts(
+        &self,
+        stream: &StreamRef,
+        mut conflicts: BTreeMap<KeyedId, DedupWindow>,
+    ) -> BTreeSet<KeyedId> {
+        let mut winners = BTreeSet::new();
         let waiting = async {
             for backoff_ms in CONFLICT_BACKOFF_MS {
                 if backoff_ms > 0 {
                     tokio::time::sleep(Duration::from_millis(backoff_ms)).await;
                 }
-                winners.extend(self.repairer.stored_on_majority(stream, &conflicts).await);
-                conflicts.retain(|id| !winners.contains(id));
+                let ids: Vec<KeyedId> = conflicts.keys().copied().collect();
+                let mut confirmed = self.repairer.stored_on_majority(stream, &ids).await;
+                if !confirmed.is_empty() && rule_on(Rule::WindowsRequireMajority) {
+                    let taken = self.repairer.keys_taken_on_majority(stream, &conflicts).await;
+                    confirmed.retain(|id| taken.contains(id));
+                }
+                winners.extend(confirmed);
+                conflicts.retain(|id, _| !winners.contains(id));
                 if conflicts.is_empty() {
                     break;
                 }

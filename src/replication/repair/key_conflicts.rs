@@ -7,12 +7,14 @@ use crate::replica::rows::ROW_BYTES;
 use crate::replica::stream_cell::StreamCell;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tertulia_base::ids::NodeId;
-use tertulia_protocol::crdt::dot::KeyedId;
+use tertulia_protocol::crdt::dot::{DedupWindow, KeyedId};
 use tertulia_protocol::quorum::is_quorum;
-use tertulia_protocol::stream::{KeyOccupants, KeyedSummary, Resolution, Stream};
+use tertulia_protocol::stream::{
+    Conflict, KeyOccupant, KeyOccupants, KeyedSummary, Resolution, Stream,
+};
 use tertulia_store::WriteClass;
 
 /// The approximate number of rows that change when a message is dropped.
@@ -27,11 +29,7 @@ impl Repairer {
         request: &'a RepairRequest,
     ) -> FuturesUnordered<impl Future<Output = Option<(NodeId, RepairResponse)>>> {
         let query = move |node| async move {
-            let response = match node == self.replica.node() {
-                true => self.replica.handle_repair(request.clone()).await,
-                false => self.call_peer(node, request.clone()).await.ok()?,
-            };
-            Some((node, response))
+            Some((node, self.call_replica(node, request.clone()).await?))
         };
         stream.view.replicas().into_iter().map(query).collect()
     }
@@ -43,15 +41,45 @@ impl Repairer {
         stream: &StreamRef,
         ids: &[KeyedId],
     ) -> BTreeSet<KeyedId> {
+        let request = RepairRequest::Holds(stream.generation, ids.to_vec());
+        self.confirm_on_majority(stream, ids, request).await
+    }
+
+    /// Returns the messages whose keys are taken on a majority during the window that each is paired
+    /// with [F88].
+    pub(crate) async fn keys_taken_on_majority(
+        &self,
+        stream: &StreamRef,
+        windows: &BTreeMap<KeyedId, DedupWindow>,
+    ) -> BTreeSet<KeyedId> {
+        let (ids, probes): (Vec<_>, _) =
+            windows.iter().map(|(id, window)| (*id, Conflict::probe(*window))).unzip();
+        let request = RepairRequest::Conflicts(stream.generation, probes);
+        self.confirm_on_majority(stream, &ids, request).await
+    }
+
+    /// Sends a request that has one item for each of `ids`, and returns the ids that a majority
+    /// confirms.
+    async fn confirm_on_majority(
+        &self,
+        stream: &StreamRef,
+        ids: &[KeyedId],
+        request: RepairRequest,
+    ) -> BTreeSet<KeyedId> {
         // A topic with many links must not use up all concurrent repair calls.
         let _permit = self.majority_checks.acquire().await;
         let mut holders = vec![BTreeSet::new(); ids.len()];
-        let request = RepairRequest::Holds(stream.generation, ids.to_vec());
         let mut responses = self.query_all(stream, &request);
         // Stop once the responding replicas agree, so that a replica that is down causes no delay.
         while !holders.iter().all(|nodes| is_quorum(&stream.view, nodes)) {
-            let Some(response) = responses.next().await else { break };
-            let Some((node, RepairResponse::Settled(held))) = response else { continue };
+            let (node, held) = match responses.next().await {
+                Some(Some((node, RepairResponse::Settled(held)))) => (node, held),
+                Some(Some((node, RepairResponse::Holdings(occupants)))) => {
+                    (node, occupants.iter().map(|it| *it != KeyOccupant::Vacant).collect())
+                }
+                Some(_) => continue,
+                None => break,
+            };
             for (nodes, is_held) in holders.iter_mut().zip(held) {
                 nodes.extend(is_held.then_some(node));
             }

@@ -199,6 +199,19 @@ impl Repairer {
         tokio::time::timeout(OPERATION_TIMEOUT, round).await.unwrap_or(false)
     }
 
+    /// Sends a request to a replica, which may be this one. Returns `None` if a peer does not respond
+    /// or has no vote.
+    pub(super) async fn call_replica(
+        &self,
+        node: NodeId,
+        request: RepairRequest,
+    ) -> Option<RepairResponse> {
+        match node == self.replica.node() {
+            true => Some(self.replica.handle_repair(request).await),
+            false => self.call_peer(node, request).await.ok(),
+        }
+    }
+
     /// Sends a request to every replica of a stream, including this one. Returns `None` unless all
     /// of them respond.
     pub(crate) async fn query_all_strict(
@@ -206,15 +219,9 @@ impl Repairer {
         stream: &StreamRef,
         request: RepairRequest,
     ) -> Option<Vec<(NodeId, RepairResponse)>> {
-        let (replica, request) = (&self.replica, &request);
-        let query = |node| async move {
-            let request = request.clone();
-            let response = match node == replica.node() {
-                true => replica.handle_repair(request).await,
-                false => self.call_peer(node, request).await.ok()?,
-            };
-            Some((node, response))
-        };
+        let request = &request;
+        let query =
+            |node| async move { Some((node, self.call_replica(node, request.clone()).await?)) };
         let responses = join_all(stream.view.replicas().into_iter().map(query)).await;
         responses.into_iter().collect()
     }

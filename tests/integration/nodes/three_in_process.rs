@@ -15,6 +15,7 @@ mod key_conflicts;
 mod keyed_receives;
 mod lag;
 mod membership;
+mod moves;
 mod offline;
 mod purges;
 mod read_errors;

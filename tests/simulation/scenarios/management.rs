@@ -7,7 +7,7 @@ use crate::common::reply::Reply;
 use crate::sometimes;
 use crate::workload::DRAIN_TIMEOUT;
 use hyper::Method;
-use serde_json::json;
+use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
 const QUEUE: &str = "queues/managed";
@@ -222,7 +222,7 @@ impl Manager {
         let request = if is_by_id { json!({ "message_ids": [id] }) } else { json!({}) };
         // The response gives only a count. It shows which messages were redriven only if no other
         // message can be dead.
-        let mut is_exact = true;
+        let (mut is_exact, dead) = (true, ids.clone());
         if is_by_id {
             ids = vec![id];
         } else {
@@ -232,16 +232,26 @@ impl Manager {
             (is_exact, ids) = (candidates == ids, candidates);
         }
         let path = format!("{}/redrives", self.source);
-        let reply = self.session.call(Method::POST, &path, Some(request)).await;
-        let is_done = is_exact
-            && matches!(&reply, Reply::Response(200, result) if result["moved_count"] == ids.len());
-        if !is_by_id && !matches!(reply, Reply::Response(200, _) | Reply::NotSent) {
-            self.redriving_until_ms = now_ms() + IN_FLIGHT_MAX_MS;
+        let mut result = Value::Null;
+        // Repeat a failed request, because the first attempt may have reached only one replica.
+        for _ in 0..2 {
+            match self.session.call(Method::POST, &path, Some(request.clone())).await {
+                Reply::Response(200, body) => {
+                    result = body;
+                    break;
+                }
+                Reply::NotSent => {}
+                _ if is_by_id => {}
+                _ => self.redriving_until_ms = now_ms() + IN_FLIGHT_MAX_MS,
+            }
         }
+        let is_done = is_exact && result["moved_count"] == ids.len();
+        let is_complete = !is_by_id && result["remaining_count"] == 0;
         let point = if is_by_id { sometimes::REDRIVEN_BY_ID } else { sometimes::REDRIVEN };
         self.session.0.shared.hit(point, u64::from(is_done));
         for id in ids {
-            self.set_state(&id, if is_done { State::Live } else { State::Unknown });
+            let is_live = is_done || (is_complete && dead.contains(&id));
+            self.set_state(&id, if is_live { State::Live } else { State::Unknown });
         }
     }
 

@@ -40,13 +40,17 @@ async fn dead_letter_while_offline(cluster: &ReplicaCluster) -> MessageId {
     cluster.disconnect(2);
     let id = id_of(&cluster.send("poison", false).await);
     cluster.advance_time(DAY);
+    poison(cluster).await;
+    id
+}
+
+async fn poison(cluster: &ReplicaCluster) {
     let lease = cluster.receive_at(0, 1, LEASE_MS).await.unwrap()[0].lease;
     let action = SettleAction::Release { outcome: ReleaseOutcome::Poison, delay_ms: None };
     assert_eq!(
         cluster.settle_at(0, lease.to_settle_item(action), false).await,
         SettleOutcome::Done
     );
-    id
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -55,6 +59,8 @@ async fn r29_one_repair_round_copies_message_and_dead_letter_state() {
     let id = dead_letter_while_offline(&cluster).await;
     cluster.reconnect(2).await;
     cluster.catch_up(2, 0).await;
+    let digests = cluster.digests().await;
+    assert_eq!(digests[2], digests[0]);
     assert_eq!(cluster.find_at(2, id).await.unwrap().state, MessageState::Dead);
 }
 
@@ -73,4 +79,60 @@ async fn g21_repaired_dead_letter_keeps_retention_start() {
     let until_ms = cell.decide(|it| it.retained_until_ms(SubscriptionId::QUEUE, dot, 3 * DAY_MS));
     let remaining_ms = until_ms.unwrap().saturating_sub(replica.service_clock().now_ms());
     assert!(remaining_ms.abs_diff(2 * DAY_MS) < 60_000, "{remaining_ms} ms remaining");
+}
+
+/// Dead-letters a message that all replicas store, while node 2 is offline.
+async fn miss_dead_lettering() -> (ReplicaCluster, MessageId) {
+    let cluster = ReplicaCluster::start().await;
+    let id = id_of(&cluster.send("poison", true).await);
+    cluster.disconnect(2);
+    poison(&cluster).await;
+    cluster.reconnect(2).await;
+    (cluster, id)
+}
+
+/// Runs a redrive on node 2, and returns the numbers of redriven and remaining messages.
+async fn redrive(cluster: &ReplicaCluster) -> (u64, u64) {
+    let (operations, stream) = cluster.operations_at(2);
+    let result = operations.redrive(&stream, SubscriptionId::QUEUE, 10).await.unwrap();
+    (result.moved, result.remaining)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn h117_f85_redrive_on_one_replica_is_not_complete() {
+    let (cluster, _) = miss_dead_lettering().await;
+    cluster.catch_up(2, 0).await;
+    cluster.disconnect(2);
+    assert_eq!(redrive(&cluster).await, (0, 1));
+    cluster.reconnect(2).await;
+    assert_eq!(redrive(&cluster).await, (0, 1), "the message is still dead on a majority");
+    cluster.catch_up(0, 2).await;
+    assert_eq!(redrive(&cluster).await, (0, 0));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn f85_replica_redrives_a_dead_letter_that_it_missed() {
+    let (cluster, _) = miss_dead_lettering().await;
+    assert_eq!(redrive(&cluster).await, (1, 0));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn f85_repeated_redrive_by_id_reaches_a_majority() {
+    let (cluster, id) = miss_dead_lettering().await;
+    cluster.catch_up(2, 0).await;
+    let position = cluster.find_at(2, id).await.unwrap().position;
+    let (operations, stream) = cluster.operations_at(2);
+    let redrive =
+        |is_dead| operations.redrive_at(&stream, SubscriptionId::QUEUE, position, is_dead);
+    cluster.disconnect(2);
+    assert_eq!(redrive(true).await, SettleOutcome::Unknown);
+    cluster.reconnect(2).await;
+    assert_eq!(redrive(false).await, SettleOutcome::Done);
+    assert_eq!(redrive(false).await, SettleOutcome::Lost);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn h119_f87_lookup_sees_a_dead_lettering_that_its_replica_missed() {
+    let (cluster, id) = miss_dead_lettering().await;
+    assert_eq!(cluster.find_at(2, id).await.unwrap().state, MessageState::Dead);
 }

@@ -3,7 +3,7 @@
 use crate::common::gate::{Mutant, assert_caught, assert_documented};
 use tertulia_base::rules::Rule;
 
-const MUTANTS: [Mutant; 34] = [
+const MUTANTS: [Mutant; 38] = [
     (Rule::TicksAreStoredInTheirWindow, "failover::h92_f61_tick_is_stored_only_in_its_window"),
     (Rule::OnlyReplicasVote, "r1_node_responding_in_place_of_member_has_no_vote"),
     (
@@ -59,6 +59,16 @@ const MUTANTS: [Mutant; 34] = [
         "keyed_receives::f43_overlapping_attempts_return_same_lease",
     ),
     (Rule::DeletionsRequireMajority, "purges::h116_f84_repeated_deletion_reaches_a_majority"),
+    (
+        Rule::RedrivesRequireMajority,
+        "dead_letters::h117_f85_redrive_on_one_replica_is_not_complete",
+    ),
+    (Rule::MovesUseLatestSchedule, "moves::h118_f86_move_keeps_the_latest_schedule"),
+    (
+        Rule::ReadsMergeLeaseStates,
+        "dead_letters::h119_f87_lookup_sees_a_dead_lettering_that_its_replica_missed",
+    ),
+    (Rule::WindowsRequireMajority, "key_conflicts::h120_f88_retry_does_not_extend_the_window"),
     (
         Rule::OneAttemptHoldsLeases,
         "keyed_receives::h73_r62_attempts_on_two_dispatchers_return_same_lease",

@@ -225,3 +225,30 @@ async fn h63_f33_restarted_node_waits_for_cluster_time() {
     clock.observe(peer, clock.wall_ms(), &(now_ms..=now_ms));
     id_of(&cluster.send_at(dispatcher, keyed("k", "one"), false).await);
 }
+
+/// Node 2 stores only the retry of a send, so its window ends 500 s later than that of the others.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn h120_f88_retry_does_not_extend_the_window() {
+    for (body, ignores_mismatch) in [("one", false), ("two", false), ("two", true)] {
+        let cluster = ReplicaCluster::with_dedup_window(3, 1_000).await;
+        // Both attempts must fall into one period to get the same id.
+        cluster.advance_time(Duration::from_millis(
+            1_010_000 - cluster.clock(0).wall_ms() % 1_000_000,
+        ));
+        cluster.disconnect(2);
+        let first = id_of(&cluster.send_at(0, keyed("k", "one"), false).await);
+        cluster.reconnect(2).await;
+        cluster.advance_time(Duration::from_secs(500));
+        assert_eq!(id_of(&cluster.coordinate_at(2, keyed("k", "one")).await), first);
+        cluster.advance_time(Duration::from_secs(600));
+
+        let reuse =
+            || cluster.coordinate_at(2, NewMessage { ignores_mismatch, ..keyed("k", body) });
+        let outcome = reuse().await;
+        let retryable = [StoreOutcome::Unknown, StoreOutcome::NotStored(ReplicaError::Behind)];
+        assert!(retryable.contains(&outcome), "{body}: {outcome:?}");
+        cluster.catch_up(2, 0).await;
+        assert_ne!(id_of(&reuse().await), first);
+        assert_eq!(cluster.count(2).await, 2);
+    }
+}

@@ -1,7 +1,8 @@
-//! Tests retries when the replicas disagree about a backoff.
+//! Tests retries and reads when the replicas disagree about a lease or a backoff.
 
-use super::{LEASE_MS, ReplicaCluster};
+use super::{Duration, LEASE_MS, NewMessage, ReplicaCluster, content, id_of};
 use tertulia_protocol::op::{ReleaseOutcome, SettleAction};
+use tertulia_protocol::stream::MessageStatus;
 use tertulia_replication::operations::settle::SettleOutcome;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -20,4 +21,34 @@ async fn f44_replica_that_missed_the_failure_retries_the_message() {
     assert_eq!(cluster.retry_at(2, now_ms).await, 0, "a repeated retry should find nothing");
     let again = cluster.receive_at(2, 1, LEASE_MS).await.unwrap()[0].lease.to_settle_item(action);
     assert_eq!((again.position, again.failure_count), (item.position, 1));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn f87_listing_has_a_message_whose_ttl_ends_during_a_missed_lease() {
+    let cluster = ReplicaCluster::start().await;
+    let message = NewMessage { ttl_ms: LEASE_MS, ..NewMessage::new(content("one")) };
+    let id = id_of(&cluster.send_at(0, message, true).await);
+    cluster.disconnect(2);
+    assert_eq!(cluster.receive_at(0, 1, 3 * LEASE_MS).await.unwrap().len(), 1);
+    cluster.reconnect(2).await;
+    for status in [Some(MessageStatus::Leased), None] {
+        cluster.advance_time(Duration::from_millis(2 * LEASE_MS));
+        assert_eq!(cluster.browse_at(2).await, Ok(usize::from(status.is_some())));
+        assert_eq!(cluster.find_at(2, id).await.unwrap().status, status);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn f87_all_replicas_report_a_release_that_one_of_them_missed() {
+    let cluster = ReplicaCluster::start().await;
+    let id = id_of(&cluster.send("failing", true).await);
+    let lease = cluster.receive_at(2, 1, LEASE_MS).await.unwrap()[0].lease;
+    cluster.disconnect(2);
+    let action = SettleAction::Release { outcome: ReleaseOutcome::Failed, delay_ms: Some(600_000) };
+    assert_eq!(cluster.settle(lease.to_settle_item(action), false).await, SettleOutcome::Done);
+    cluster.reconnect(2).await;
+    cluster.disconnect(1);
+    for node in [0, 2] {
+        assert_eq!(cluster.find_at(node, id).await.unwrap().status, Some(MessageStatus::Retrying));
+    }
 }

@@ -123,7 +123,7 @@ operations! {
         dead-letter queue, its dead letters return to their source queue or subscription with new \
         ids, which requires `receive` on this queue and permission to send to the source. Repeat \
         the request until `remaining_count` is 0. To limit the rate, adjust `max_messages` and the delay between \
-        requests.";
+        requests. As with a move, a failure can leave a returned message in both queues.";
     move_messages POST "/v1/queues/{queue}/moves" queues QueuePermission("manage");
         body [200 "The number of messages moved."]
         [FORBIDDEN, QUEUE_NOT_FOUND, MESSAGE_NOT_FOUND, DRAINING, QUOTA_EXCEEDED]
@@ -134,7 +134,8 @@ operations! {
         if its size or delay exceeds the destination's limits, or if an earlier message in its \
         group was skipped. Each message is leased, copied and acknowledged, so a consumer cannot \
         receive it during the move. It ends up in both queues only if a failure interrupts the \
-        move after the copy. Repeat the request until `remaining_count` is 0.";
+        move after the copy. Repeat the request until `remaining_count` is 0. After a failed request, \
+        its messages may be skipped for about 30 seconds, because they are still leased.";
     start_move_task POST "/v1/queues/{queue}/move-tasks" queues QueuePermission("manage");
         body [201 "The new task."] [FORBIDDEN, QUEUE_NOT_FOUND, DRAINING, MOVE_TASK_RUNNING]
         "Moves the messages that are now in the queue in the background, like repeated requests to \
