@@ -171,6 +171,18 @@ def test_flipped_bit_in_table_root_loses_no_message(cluster):
         check_delivery(healthy, path, bodies)
 
 
+def test_zeroed_message_page_loses_no_message(cluster):
+    (healthy, _, victim), path = cluster.nodes, "/v1/queues/orders"
+    bodies = [str(number) for number in range(800)]
+    call(healthy, range(200, 202), "PUT", path, {})
+    for start in range(0, len(bodies), 100):
+        send_to_all_replicas(healthy, path, bodies[start:start + 100])
+    victim.stop()
+    zero_message_page(victim, 7 / 8)
+    wait_for_rebuild(victim.start(), "Messages")
+    check_delivery(victim, path, bodies)
+
+
 def test_flipped_bit_in_open_key_loses_no_message(cluster):
     healthy, _, victim = cluster.nodes
     topic, path, bodies = "/v1/topics/news", "/v1/topics/news/subscriptions/reader", [str(number) for number in range(10)]
