@@ -50,8 +50,8 @@ impl Cluster {
     }
 }
 
-/// C misses both the settlement of the first message and the second send, and later reports the
-/// first message as settled.
+/// A and B forget the first message. C misses the second send, and later reports the first message
+/// as settled.
 pub(super) fn h39_key_reused_while_replica_offline() {
     let mut cluster = Cluster::new();
     let first = keyed_envelope(7, 1, cluster.now_ms);
@@ -59,6 +59,7 @@ pub(super) fn h39_key_reused_while_replica_offline() {
     cluster.deliver(&first, 0b111);
     cluster.settle(0, 0, 0b111);
     cluster.now_ms += 2 * LIMITS.dedup_window_ms;
+    (0..2).for_each(|node| cluster.retire_keys(node));
     let second = keyed_envelope(7, 1, cluster.now_ms);
     assert!(cluster.try_store(&second, 0b011));
     cluster.repair_all();
