@@ -1,6 +1,6 @@
 //! Operations on the messages that share one idempotency key.
 
-use super::streams::{Operation, READER, TICK_MS, lease, settle, store};
+use super::streams::{Operation, READER, TICK_MS, lease, settle, try_store};
 use super::three_node_view;
 use std::sync::Arc;
 use tertulia_base::hlc::Hlc;
@@ -64,6 +64,8 @@ pub(crate) enum KeyOp {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Response {
     pub is_accepted: bool,
+    /// Whether the replica returned an error, which is not a vote [F88].
+    pub has_failed: bool,
     pub was_known: bool,
     pub lease: Lease,
     pub inventory: Inventory,
@@ -166,7 +168,9 @@ impl Operation for KeyOp {
         let mut response = Response::default();
         match self {
             Self::Store(send) => {
-                let vote = store(stream, message(send), now_ms);
+                let Some(vote) = try_store(stream, message(send), now_ms) else {
+                    return Response { has_failed: true, ..response };
+                };
                 response.is_accepted = !matches!(vote, StoreVote::KeyInUse { .. });
                 response.was_known = matches!(vote, StoreVote::Known(_) | StoreVote::Contested(_));
             }

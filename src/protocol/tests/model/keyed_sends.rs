@@ -109,7 +109,7 @@ impl KeyedSends {
             return None;
         }
         let vote = self.run(world, node, KeyOp::Store(self.sends[coordinator as usize]));
-        if has_response || node == coordinator {
+        if !vote.has_failed && (has_response || node == coordinator) {
             let votes = &mut world.votes[coordinator as usize];
             votes.accepted |= u8::from(vote.is_accepted) << node;
             votes.conflicted |= u8::from(!vote.is_accepted) << node;

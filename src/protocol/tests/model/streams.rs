@@ -143,9 +143,18 @@ pub(crate) fn message(position: Position, content: u8) -> Arc<Envelope> {
 }
 
 pub(crate) fn store(stream: &mut Stream, message: Arc<Envelope>, now_ms: u64) -> StoreVote {
+    try_store(stream, message, now_ms).unwrap()
+}
+
+/// Returns `None` if the replica rejects the request instead of voting.
+pub(crate) fn try_store(
+    stream: &mut Stream,
+    message: Arc<Envelope>,
+    now_ms: u64,
+) -> Option<StoreVote> {
     let limits = StoreLimits { dedup_window_ms: TICK_MS, bytes_max: 0, keys_max: 9 };
     let op = StoreOp { header: HEADER, envelopes: vec![message], closed: DotSet::new() };
-    stream.store(&op, limits, now_ms, false).unwrap().0[0]
+    stream.store(&op, limits, now_ms, false).ok().map(|(votes, _)| votes[0])
 }
 
 /// Marks the dots in `closed` as seen, although their messages never arrived [F16].
