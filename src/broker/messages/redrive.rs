@@ -97,20 +97,18 @@ impl Messaging {
         // this queue then goes straight back to its origin, and is not redriven twice.
         let scan_result = self.move_oldest_to_origin(caller, from, max, report).await;
         let moves_left = max.saturating_sub(report.moved as usize);
-        if moves_left > 0 && scan_result.is_ok() {
+        // Even with no moves left, only a majority can confirm that nothing remains [F85].
+        if scan_result.is_ok() {
             let request = self.operations.redrive(&from.stream, from.reader, moves_left);
             let in_place = self.translate_result(&from.address, request.await).await?;
             report.moved += saturating_i64(in_place.moved);
             report.remaining = saturating_i64(in_place.remaining);
         }
-        if moves_left == 0 || scan_result != Ok(true) {
+        if scan_result != Ok(true) {
             let stats_query = self.operations.stats(&from.stream, from.reader);
             let stats = self.translate_result(&from.address, stats_query.await).await?;
-            let depth = stats.stats.depth;
             // Do not subtract the skipped messages, which may have been acknowledged meanwhile.
-            let remaining =
-                if scan_result == Ok(true) { depth.dead_in_place } else { depth.total().max(1) };
-            report.remaining = saturating_i64(remaining);
+            report.remaining = saturating_i64(stats.stats.depth.total().max(1));
         }
         scan_result.map(drop)
     }
@@ -166,14 +164,10 @@ impl Messaging {
             let (from, id) = self.resolve_message(caller, source, Permission::Manage, text).await?;
             let position = match id {
                 MessageId::At(position) => Some(position),
-                // A keyed id does not contain the position, so look it up. Keep only the position,
-                // because all payloads together may not fit in memory.
+                // A keyed id does not contain the position, so look it up.
                 MessageId::Keyed(_) => {
-                    let lookup =
-                        self.operations.find(&from.stream, from.reader, id, from.retention_ms);
-                    self.translate_result(&from.address, lookup.await)
-                        .await?
-                        .map(|snapshot| snapshot.position)
+                    let lookup = self.operations.locate_anywhere(&from.stream, from.reader, id);
+                    self.translate_result(&from.address, lookup.await).await?
                 }
             };
             positions.push((position, text));

@@ -8,6 +8,7 @@ use crate::quorum::routing::Route;
 use crate::replica::stream_cell::StreamCell;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
+use std::time::Duration;
 use tertulia_base::hlc::Hlc;
 use tertulia_base::ids::{NodeId, RequesterId, SubscriptionId};
 use tertulia_base::rules::{Rule, rule_on};
@@ -33,7 +34,11 @@ pub struct RedriveResult {
 }
 
 impl Operations {
-    async fn locate_anywhere(
+    /// Returns the position of a message, which may be settled by now. This node need not be a replica.
+    ///
+    /// # Errors
+    /// Returns [`ReplicaError`] if the stream is deleted or unreadable, or too few replicas respond.
+    pub async fn locate_anywhere(
         &self,
         stream: &StreamRef,
         reader: SubscriptionId,
@@ -264,7 +269,8 @@ impl Operations {
                 return Ok(RedriveResult { remaining: 1, ..result });
             }
             // If the other replicas are the ones that lag, they catch up through repair.
-            tokio::time::sleep(CATCH_UP_DELAY).await;
+            let jitter_ms = self.coordinator.rng().below(CATCH_UP_DELAY.as_millis() as u64 / 4);
+            tokio::time::sleep(CATCH_UP_DELAY + Duration::from_millis(jitter_ms)).await;
             retries += 1;
         }
     }
