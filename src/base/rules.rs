@@ -124,7 +124,7 @@ rules! {
     }
     /// Rules that coordinators enforce. Tests disable one of them in a process that runs complete
     /// replicas.
-    COORDINATION: 36 = {
+    COORDINATION: 38 = {
         /// A coordinator stores a tick only during the tick's deduplication window.
         TicksAreStoredInTheirWindow = "F61",
         /// A vote counts only if it comes from the node that the request was sent to.
@@ -180,6 +180,10 @@ rules! {
         ReadsMergeLeaseStates = "F87",
         /// A key counts as taken only if its window is still open on a majority.
         WindowsRequireMajority = "F88",
+        /// The delay and the TTL of a keyed message count from its first attempt on every replica.
+        DeadlinesStartAtFirstAttempt = "F89",
+        /// A lookup by id merges the settlements of a majority.
+        LookupsMergeSettlements = "F90",
         /// A replica grants leases to only one attempt of a keyed receive at a time.
         OneAttemptHoldsLeases = "R62",
         /// A receive delivers no message of a group while an acknowledgment that it carries may have

@@ -193,6 +193,9 @@ impl Repairer {
             after = Some(last.id);
             let is_end = summaries.len() < KEYED_SUMMARIES_MAX;
             self.resolve_conflicts(stream, cell, &summaries).await?;
+            let earlier = cell.decide(|state| state.earlier_attempts(&summaries));
+            let pulled = self.pull_keyed_messages(stream, cell, peer, &earlier).await;
+            defer_rejection(pulled, &mut deferred_error)?;
             let size = (WriteClass::Reserve, summaries.len() * ROW_BYTES);
             let missing = self
                 .replica

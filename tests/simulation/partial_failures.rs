@@ -3,6 +3,7 @@
 //! other nodes. Time is simulated, so the limits on latency do not depend on the machine.
 
 mod idle;
+mod lagging;
 mod load;
 mod receives;
 mod replay;

@@ -306,18 +306,6 @@ pub(super) fn first_due_ms(
 }
 
 impl Stream {
-    /// Returns the state that users see for a message at `now_ms`, or `None` if it is settled or
-    /// expired.
-    #[must_use]
-    pub fn status(
-        &self,
-        id: SubscriptionId,
-        position: Position,
-        now_ms: u64,
-    ) -> Option<MessageStatus> {
-        self.merged_state(id, position, &[], now_ms).status
-    }
-
     /// Returns a reader's depth as of the last [`Stream::wake`].
     pub fn depth(&mut self, id: SubscriptionId) -> Depth {
         self.readers.get_mut(&id).map(Reader::depth).unwrap_or_default()

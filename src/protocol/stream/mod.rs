@@ -13,6 +13,7 @@ mod deadlines;
 mod dedup;
 mod delay_queue;
 mod depth;
+mod first_attempts;
 mod gaps;
 mod groups;
 mod handoff;

@@ -268,25 +268,36 @@ impl Stream {
         else {
             return false;
         };
-        self.corrupt.remove(&corrupt);
         let message =
             StoredMessage { received_ms: enqueued_at.service_ms, envelope: envelope.clone() };
         self.restore_delivery_meta(corrupt, &message, now_ms, changes);
+        self.replace_payload(corrupt, &message, now_ms, changes);
+        true
+    }
+
+    /// Overwrites the row of a stored message, and indexes the message again.
+    pub(super) fn replace_payload(
+        &mut self,
+        position @ (_, dot): Position,
+        message: &StoredMessage,
+        now_ms: u64,
+        changes: &mut Vec<Change>,
+    ) {
+        self.corrupt.remove(&position);
         let row = message.to_bytes();
         let old_size = u64::from(self.sizes.get(dot));
         self.sizes.insert(dot, row.len());
         for reader in self.readers.values_mut().filter(|reader| reader.pending.contains(dot)) {
             reader.bytes = reader.bytes - old_size + row.len() as u64;
         }
-        changes.push(Change::PutMessage(corrupt, row));
-        // The request that detected the corruption had picked the message, so put it back.
+        changes.push(Change::PutMessage(position, row));
+        // A request that detected corruption had picked the message, so put it back.
         for id in self.pending_readers(dot) {
             if let Some(reader) = self.readers.get_mut(&id) {
-                reader.picked_dead.remove(&corrupt);
+                reader.picked_dead.remove(&position);
             }
-            self.reindex(id, corrupt, now_ms);
+            self.reindex(id, position, now_ms);
         }
-        true
     }
 
     /// Marks a stored message as corrupt. Returns `true` if it was not marked before.

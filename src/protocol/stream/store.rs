@@ -80,7 +80,7 @@ impl Stream {
     ) -> Result<(Vec<StoreVote>, Vec<Change>), ReplicaError> {
         self.check_writable(op.header.record_version)?;
 
-        self.validate_store(op, limits)?;
+        self.validate_store(op, limits, now_ms)?;
         let mut changes = Vec::with_capacity(op.envelopes.len() + 1);
         let mut votes = Vec::with_capacity(op.envelopes.len());
         for envelope in &op.envelopes {
@@ -100,7 +100,12 @@ impl Stream {
     }
 
     /// Validates the whole batch before anything is changed.
-    fn validate_store(&self, op: &StoreOp, limits: StoreLimits) -> Result<(), ReplicaError> {
+    fn validate_store(
+        &self,
+        op: &StoreOp,
+        limits: StoreLimits,
+        now_ms: u64,
+    ) -> Result<(), ReplicaError> {
         let (mut keyed_count, mut bytes) = (0, 0);
         for envelope in &op.envelopes {
             let header = &envelope.header;
@@ -115,7 +120,7 @@ impl Stream {
                 return Err(ReplicaError::Behind);
             }
             self.check_incarnation(header.dot)?;
-            self.check_window(header)?;
+            self.check_window(header, now_ms)?;
             if !self.is_known(header.dot) && self.key_conflict_vote(header).is_none() {
                 bytes += envelope.ciphertext.len() as u64;
                 keyed_count += usize::from(header.dot.key().is_some());
@@ -132,10 +137,12 @@ impl Stream {
 
     /// Rejects a new send that its coordinator mistook for a retry. That node knows only a later
     /// attempt of the earlier send, so its window ends too late until repair shortens it [F88].
-    fn check_window(&self, header: &Header) -> Result<(), ReplicaError> {
+    fn check_window(&self, header: &Header, now_ms: u64) -> Result<(), ReplicaError> {
         let entry = header.dot.key().and_then(|id| self.dedup_keys.get(id));
         let is_new_send = entry.zip(header.dedup).is_some_and(|(entry, window)| {
-            (entry.window.until_ms..window.until_ms).contains(&header.sent_ms)
+            // A retry may have the send time of an earlier attempt [F89].
+            let wall_ms = self.offset.wall_ms(now_ms).max(header.sent_ms);
+            entry.window.until_ms < window.until_ms && entry.window.until_ms <= wall_ms
         });
         match is_new_send && rule_on(Rule::WindowsRequireMajority) {
             true => Err(ReplicaError::Behind),
@@ -226,6 +233,7 @@ impl Stream {
         let enqueued_at =
             Moment::from_replica(header.entered_ms(), retained_from_ms, now_ms, self.offset);
         if self.needs_newer_subscriptions(envelope)
+            || self.replace_retry(envelope, now_ms, changes)
             || self.restore_corrupt_message(envelope, enqueued_at, now_ms, changes)
             || self.is_known(header.dot)
         {

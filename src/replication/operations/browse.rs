@@ -408,6 +408,15 @@ impl Operations {
         let Some(position) = self.locate(&cell, stream, reader, id).await? else {
             return Ok(None);
         };
+        let may_lag = stream.view.replicas().len() > 1 && rule_on(Rule::LookupsMergeSettlements);
+        let is_current =
+            !may_lag || self.repairer.sync_settlement(stream, reader, position.1).await;
+        if !replica.decide(&cell, reader, |state, _| state.is_pending(reader, position.1)) {
+            return Ok(None);
+        }
+        if !is_current {
+            return Err(ReplicaError::Behind);
+        }
         let peers = self.peer_lease_states(stream, reader, &[position]).await?;
         let (mut payloads, permit) = self.read_with_permit(stream, vec![position], 1).await;
         let now_ms = replica.service_clock().now_ms();

@@ -386,13 +386,13 @@ impl Operations {
         stream: &StreamRef,
         (sender, message): (&Sender, &NewMessage),
         content_mac: [u8; 32],
-        Assignment { position, sent_ms, dedup }: Assignment,
+        Assignment { position, sent_ms, dedup, first_attempt }: Assignment,
     ) -> (Header, Option<Arc<Original>>) {
         let header = Header {
             sender_name: sender.name.clone(),
-            sent_ms,
+            sent_ms: first_attempt.map_or(sent_ms, |it| it.enqueued_at.wall_ms),
             dedup,
-            delay_ms: message.delay_ms,
+            delay_ms: first_attempt.map_or(message.delay_ms, |it| it.delay_ms),
             ttl_ms: message.ttl_ms,
             group: group_hash(&stream.key, &message.content),
             priority: message.content.priority,

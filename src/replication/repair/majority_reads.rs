@@ -1,14 +1,15 @@
-//! Reads leases, schedules and dead letters from a majority. A single replica may have missed a
-//! change, or may have one that no other replica has.
+//! Reads leases, schedules, settlements and dead letters from a majority. A single replica may have
+//! missed a change, or may have one that no other replica has.
 
 use super::{ATTEMPTS_MAX, RepairError, RepairRequest, RepairResponse, Repairer};
 use crate::quorum::coordinator::StreamRef;
 use crate::replica::stream_cell::StreamCell;
 use futures_util::StreamExt as _;
-use futures_util::future::join;
+use futures_util::future::{join, try_join};
 use futures_util::stream::FuturesUnordered;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use tertulia_base::ids::{Incarnation, LinkId, NodeId, SubscriptionId};
 use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::crdt::dot::Dot;
@@ -69,6 +70,35 @@ impl Repairer {
         };
         let states = timeout(stream.deadline.remaining(), Box::pin(round)).await;
         states.ok().flatten().ok_or(ReplicaError::Behind)
+    }
+
+    /// Settles a message locally if a majority has settled it [F90]. Returns whether a majority
+    /// responded. While the message is pending, this is much cheaper than comparing the whole stream.
+    pub(crate) async fn sync_settlement(
+        &self,
+        stream: &StreamRef,
+        reader: SubscriptionId,
+        dot: Dot,
+    ) -> bool {
+        let (started_at, differs) = (Instant::now(), &AtomicBool::new(false));
+        let query = |peer| async move {
+            let state = RepairRequest::NotPending(stream.generation, reader, vec![dot]);
+            // The response to this request reports the peer's layout version [F27].
+            let layout = RepairRequest::SubscriptionsVersion(stream.generation);
+            let (state, _) =
+                try_join(self.call_peer(peer, state), self.call_peer(peer, layout)).await?;
+            // The peer has either settled the message or never stored it.
+            if !matches!(state, RepairResponse::Settled(not_pending) if not_pending == [false]) {
+                differs.store(true, Ordering::Relaxed);
+            }
+            Ok(true)
+        };
+        let sync = async {
+            self.query_quorum(stream, &Mutex::new(None), started_at, query).await
+                && (!differs.load(Ordering::Relaxed)
+                    || self.sync_with_quorum(stream, started_at).await)
+        };
+        timeout(stream.deadline.remaining(), Box::pin(sync)).await.unwrap_or(false)
     }
 
     /// Returns whether a majority agrees with this replica that no dead letter is left to

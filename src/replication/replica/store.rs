@@ -13,7 +13,7 @@ use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::crdt::dot::{DedupKey, DedupWindow, Dot, KeyedId};
 use tertulia_protocol::message::envelope::Envelope;
 use tertulia_protocol::op::{OpHeader, ReplicaError, Response, StoreOp, StoreVote, VoterResponse};
-use tertulia_protocol::stream::Position;
+use tertulia_protocol::stream::{DeliveryMeta, Position};
 use tertulia_store::{Admission, Flush, Ticket, WriteClass};
 
 /// How a new message gets its id.
@@ -40,6 +40,8 @@ pub struct Assignment {
     pub sent_ms: u64,
     /// The deduplication window, if the message has a key.
     pub dedup: Option<DedupWindow>,
+    /// The deadlines of the first attempt, if this is a retry and the message has any [F89].
+    pub first_attempt: Option<DeliveryMeta>,
 }
 
 impl Replica {
@@ -96,7 +98,11 @@ impl Replica {
                         keyed(*window, content_mac)
                     }
                 };
-                envelopes.push(encrypt(i, Assignment { position, sent_ms, dedup }));
+                let first_attempt = dedup
+                    .and(position.1.key())
+                    .and_then(|id| stream.keyed_deadlines(id))
+                    .filter(|it| it.applies_to_retry_at(sent_ms));
+                envelopes.push(encrypt(i, Assignment { position, sent_ms, dedup, first_attempt }));
             }
             let op = StoreOp { header, envelopes, closed: DotSet::new() };
             let (votes, changes) = stream.store(&op, bounds, now_ms, cache_payloads)?;

@@ -13,7 +13,7 @@ use std::time::Duration;
 use tertulia_base::rules::Rule;
 use tokio::time::{Instant, sleep};
 
-const QUEUE: &str = "/queues/q";
+pub(super) const QUEUE: &str = "/queues/q";
 
 slow_tests! {
     h84_interrupted_zero_second_lease_is_not_a_failure:
@@ -38,14 +38,18 @@ slow_tests! {
 }
 
 /// Creates the queue and stores the messages on all replicas. Returns those, dispatcher first.
-async fn prepare(script: &Script, settings: Value, messages: Value) -> TestResult<[usize; 3]> {
+pub(super) async fn prepare(
+    script: &Script,
+    settings: Value,
+    messages: Value,
+) -> TestResult<[usize; 3]> {
     script.put(0, QUEUE, settings).await?;
     send(script, 0, messages).await?;
     sleep(WARM_UP).await;
     Ok(script.replicas(QUEUE).await?.try_into().unwrap())
 }
 
-async fn send(script: &Script, node: usize, messages: Value) -> TestResult<Value> {
+pub(super) async fn send(script: &Script, node: usize, messages: Value) -> TestResult<Value> {
     script.post(node, &format!("{QUEUE}/messages"), json!({ "messages": messages })).await
 }
 
@@ -59,13 +63,13 @@ fn bodies(messages: &[Value]) -> Vec<&str> {
     messages.iter().map(|it| it["body"].as_str().unwrap()).collect()
 }
 
-async fn lease(script: &Script, node: usize, request: Value) -> TestResult<Vec<Value>> {
+pub(super) async fn lease(script: &Script, node: usize, request: Value) -> TestResult<Vec<Value>> {
     let response = script.post(node, &format!("{QUEUE}/leases"), request).await?;
     Ok(response["messages"].as_array().unwrap().clone())
 }
 
 /// Clears all faults and then kills `node`.
-async fn keep_only_down(script: &Script, node: usize) {
+pub(super) async fn keep_only_down(script: &Script, node: usize) {
     script.heal().await;
     script.inject(vec![Fault::Kill { node, down_ms: UNTIL_HEALED_MS }]).await;
     sleep(5 * WARM_UP).await;

@@ -1,11 +1,11 @@
 //! Checks long delays and TTLs that outlast reboots and layout changes. Also checks rescheduling,
-//! deletion by id, and listings.
+//! repeated sends, deletion and lookup by id, and listings.
 
 use super::{Delivery, Session, TOLERANCE_MS, now_ms, send_result, text};
 use crate::common::reply::Reply;
 use crate::sometimes;
 use hyper::Method;
-use serde_json::json;
+use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
 const QUEUE: &str = "queues/timers";
@@ -15,6 +15,7 @@ const NEVER: u64 = u64::MAX / 2;
 #[derive(Debug)]
 struct Timer {
     id: String,
+    message: Value,
     sent_ms: u64,
     /// The earliest and latest time at which it may become due.
     due_ms: (u64, u64),
@@ -53,7 +54,7 @@ fn violated_invariants(
     listings: &[Listing],
     has_accurate_clocks: bool,
 ) -> Vec<&'static str> {
-    let Timer { id, sent_ms, due_ms, expires_ms, deleted_ms } = timer;
+    let Timer { id, sent_ms, due_ms, expires_ms, deleted_ms, .. } = timer;
     let first_ms = deliveries.iter().map(|it| it.returned_ms).min().unwrap_or(NEVER);
     let last_ms = deliveries.iter().map(|it| it.started_ms).max().unwrap_or(0);
     let has_ttl = expires_ms.0 < NEVER;
@@ -73,6 +74,10 @@ fn violated_invariants(
     let invariants = [
         ("timer_lost", deliveries.is_empty() && !has_ttl && deleted_ms.0 == NEVER),
         ("delivered_after_delete", last_ms > deleted_ms.1),
+        (
+            "listed_after_delete",
+            listings.iter().any(|it| it.0 > deleted_ms.1 && it.2.contains_key(id)),
+        ),
         ("listing_incomplete", listings.iter().any(is_missing)),
         ("due_early", has_accurate_clocks && first_ms + TOLERANCE_MS < due_ms.0),
         ("due_late", has_accurate_clocks && listings.iter().any(is_overdue)),
@@ -90,14 +95,14 @@ async fn manage_timers(session: &mut Session) -> Vec<Timer> {
     while session.is_running() {
         session.0.pause(900).await;
         let chosen = session.random_below(timers.len().max(1) as u64) as usize;
-        match (session.random_below(6), timers.get_mut(chosen)) {
+        match (session.random_below(7), timers.get_mut(chosen)) {
             (0 | 1, Some(timer)) => reschedule(session, timer).await,
-            (2, Some(timer)) => {
-                timer.deleted_ms.0 = timer.deleted_ms.0.min(now_ms());
-                let path = format!("{QUEUE}/messages/{}", timer.id);
-                if let Reply::Response(204, _) = session.call(Method::DELETE, &path, None).await {
-                    timer.deleted_ms.1 = timer.deleted_ms.1.min(now_ms());
-                }
+            (2, Some(timer)) => delete(session, timer).await,
+            // A duplicate must not change the deadlines. With wrong clocks, it may be a new message.
+            (3, Some(timer))
+                if timer.message["dedup_id"].is_string() && session.has_accurate_clocks() =>
+            {
+                session.send(QUEUE, timer.message.clone()).await;
             }
             _ => timers.extend(send(session).await),
         }
@@ -113,12 +118,23 @@ async fn send(session: &mut Session) -> Option<Timer> {
     if session.random_below(2) == 0 {
         message["dedup_id"] = json!(started_ms.to_string());
     }
-    let id = text(&send_result(&session.send(QUEUE, message).await)?["id"]);
+    let id = text(&send_result(&session.send(QUEUE, message.clone()).await)?["id"]);
     let (sent_ms, never) = (now_ms(), (NEVER, NEVER));
     let deadline = (started_ms + seconds * 1_000, sent_ms + seconds * 1_000);
     let (due_ms, expires_ms) =
         if is_delayed { (deadline, never) } else { ((0, sent_ms), deadline) };
-    Some(Timer { id, sent_ms, due_ms, expires_ms, deleted_ms: never })
+    Some(Timer { id, message, sent_ms, due_ms, expires_ms, deleted_ms: never })
+}
+
+async fn delete(session: &mut Session, timer: &mut Timer) {
+    timer.deleted_ms.0 = timer.deleted_ms.0.min(now_ms());
+    let path = format!("{QUEUE}/messages/{}", timer.id);
+    if let Reply::Response(204, _) = session.call(Method::DELETE, &path, None).await {
+        timer.deleted_ms.1 = timer.deleted_ms.1.min(now_ms());
+        if let Reply::Response(200, _) = session.call(Method::GET, &path, None).await {
+            session.record_violation(format!("found_after_delete: {timer:?}"));
+        }
+    }
 }
 
 async fn reschedule(session: &mut Session, timer: &mut Timer) {

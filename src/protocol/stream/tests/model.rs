@@ -462,7 +462,10 @@ impl ModelTest {
         let (mut messages, mut due_times) = ([0; 5], Vec::new());
         for message in &self.model {
             let (hlc, dot) = message.position;
-            let Some(status) = stream.status(Q, message.position, self.now) else { continue };
+            let Some(status) = stream.merged_state(Q, message.position, &[], self.now).status
+            else {
+                continue;
+            };
             messages[status as usize] += 1;
             let has_age = match status {
                 MessageStatus::Ready | MessageStatus::Retrying => true,

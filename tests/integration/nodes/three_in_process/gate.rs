@@ -3,7 +3,7 @@
 use crate::common::gate::{Mutant, assert_caught, assert_documented};
 use tertulia_base::rules::Rule;
 
-const MUTANTS: [Mutant; 38] = [
+const MUTANTS: [Mutant; 40] = [
     (Rule::TicksAreStoredInTheirWindow, "failover::h92_f61_tick_is_stored_only_in_its_window"),
     (Rule::OnlyReplicasVote, "r1_node_responding_in_place_of_member_has_no_vote"),
     (
@@ -69,6 +69,8 @@ const MUTANTS: [Mutant; 38] = [
         "dead_letters::h119_f87_lookup_sees_a_dead_lettering_that_its_replica_missed",
     ),
     (Rule::WindowsRequireMajority, "key_conflicts::h120_f88_retry_does_not_extend_the_window"),
+    (Rule::DeadlinesStartAtFirstAttempt, "key_conflicts::h121_f89_retry_keeps_the_deadlines"),
+    (Rule::LookupsMergeSettlements, "retries::h122_f90_lookup_omits_a_message_whose_ack_it_missed"),
     (
         Rule::OneAttemptHoldsLeases,
         "keyed_receives::h73_r62_attempts_on_two_dispatchers_return_same_lease",

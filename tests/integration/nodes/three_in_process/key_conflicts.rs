@@ -6,6 +6,7 @@ use std::time::Duration;
 use tertulia_base::clock::Clock;
 use tertulia_base::ids::NodeId;
 use tertulia_protocol::op::{ReplicaError, SettleAction};
+use tertulia_protocol::stream::{MessageId, MessageState};
 use tertulia_replication::operations::send::{NewMessage, StoreOutcome};
 use tertulia_replication::operations::settle::SettleOutcome;
 
@@ -226,24 +227,80 @@ async fn h63_f33_restarted_node_waits_for_cluster_time() {
     id_of(&cluster.send_at(dispatcher, keyed("k", "one"), false).await);
 }
 
-/// Node 2 stores only the retry of a send, so its window ends 500 s later than that of the others.
+/// Starts a cluster whose deduplication window is 1,000 s. Attempts get the same id only if they fall
+/// into one period of that length.
+async fn start_in_new_period() -> ReplicaCluster {
+    let cluster = ReplicaCluster::with_dedup_window(3, 1_000).await;
+    cluster.advance_time(Duration::from_millis(1_010_000 - cluster.clock(0).wall_ms() % 1_000_000));
+    cluster
+}
+
+/// Node 2 misses a send, and stores its retry 500 s later.
+async fn miss_first_attempt(
+    [first, retry]: [NewMessage; 2],
+    coordinator: usize,
+) -> (ReplicaCluster, MessageId) {
+    let cluster = start_in_new_period().await;
+    cluster.disconnect(2);
+    let id = id_of(&cluster.send_at(0, first, false).await);
+    cluster.reconnect(2).await;
+    cluster.disconnect(1);
+    cluster.advance_time(Duration::from_secs(500));
+    assert_eq!(id_of(&cluster.coordinate_at(coordinator, retry).await), id);
+    cluster.reconnect(1).await;
+    (cluster, id)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn h121_f89_retry_keeps_the_deadlines() {
+    // With `deliver_at`, the retry has a shorter delay.
+    for (coordinator, retry_delay_ms) in [(0, 800_000), (0, 300_000), (2, 800_000), (2, 300_000)] {
+        let attempt = |delay_ms| NewMessage { delay_ms, ttl_ms: 900_000, ..keyed("k", "one") };
+        let (cluster, id) =
+            miss_first_attempt([800_000, retry_delay_ms].map(attempt), coordinator).await;
+        if coordinator == 2 {
+            cluster.catch_up(2, 0).await;
+        }
+        for (seconds, expected) in
+            [(250, MessageState::Delayed), (100, MessageState::Ready), (100, MessageState::Expired)]
+        {
+            cluster.advance_time(Duration::from_secs(seconds));
+            let found = cluster.find_at(2, id).await.unwrap();
+            assert_eq!(found.state, expected, "retried through node {coordinator}");
+            // Repair, links and backups read the deadlines from the stored header.
+            assert_eq!(found.header, cluster.find_at(0, id).await.unwrap().header);
+        }
+    }
+}
+
+/// Only node 2 stores the first attempt, which expires before the retry.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn f89_expired_attempt_does_not_expire_a_confirmed_retry() {
+    for coordinator in [0, 2] {
+        let cluster = start_in_new_period().await;
+        let message = NewMessage { ttl_ms: 300_000, ..keyed("k", "one") };
+        cluster.disconnect(2);
+        assert_eq!(cluster.coordinate_at(2, message.clone()).await, StoreOutcome::Unknown);
+        cluster.reconnect(2).await;
+        cluster.disconnect(1);
+        cluster.advance_time(Duration::from_secs(500));
+        let id = id_of(&cluster.coordinate_at(coordinator, message).await);
+        cluster.catch_up(0, 2).await;
+        assert_eq!(cluster.find_at(0, id).await.unwrap().state, MessageState::Ready);
+    }
+}
+
+/// The window of node 2 ends 500 s later than that of the others.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn h120_f88_retry_does_not_extend_the_window() {
-    for (body, ignores_mismatch) in [("one", false), ("two", false), ("two", true)] {
-        let cluster = ReplicaCluster::with_dedup_window(3, 1_000).await;
-        // Both attempts must fall into one period to get the same id.
-        cluster.advance_time(Duration::from_millis(
-            1_010_000 - cluster.clock(0).wall_ms() % 1_000_000,
-        ));
-        cluster.disconnect(2);
-        let first = id_of(&cluster.send_at(0, keyed("k", "one"), false).await);
-        cluster.reconnect(2).await;
-        cluster.advance_time(Duration::from_secs(500));
-        assert_eq!(id_of(&cluster.coordinate_at(2, keyed("k", "one")).await), first);
+    for (body, ignores_mismatch, ttl_ms) in
+        [("one", false, 0), ("one", false, 9_000_000), ("two", false, 0), ("two", true, 0)]
+    {
+        let message = |body| NewMessage { ttl_ms, ..keyed("k", body) };
+        let (cluster, first) = miss_first_attempt(["one"; 2].map(message), 2).await;
         cluster.advance_time(Duration::from_secs(600));
 
-        let reuse =
-            || cluster.coordinate_at(2, NewMessage { ignores_mismatch, ..keyed("k", body) });
+        let reuse = || cluster.coordinate_at(2, NewMessage { ignores_mismatch, ..message(body) });
         let outcome = reuse().await;
         let retryable = [StoreOutcome::Unknown, StoreOutcome::NotStored(ReplicaError::Behind)];
         assert!(retryable.contains(&outcome), "{body}: {outcome:?}");

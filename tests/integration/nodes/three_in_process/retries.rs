@@ -1,6 +1,6 @@
 //! Tests retries and reads when the replicas disagree about a lease or a backoff.
 
-use super::{Duration, LEASE_MS, NewMessage, ReplicaCluster, content, id_of};
+use super::{Duration, LEASE_MS, NewMessage, ReplicaCluster, content, id_of, keyed};
 use tertulia_protocol::op::{ReleaseOutcome, SettleAction};
 use tertulia_protocol::stream::MessageStatus;
 use tertulia_replication::operations::settle::SettleOutcome;
@@ -50,5 +50,19 @@ async fn f87_all_replicas_report_a_release_that_one_of_them_missed() {
     cluster.disconnect(1);
     for node in [0, 2] {
         assert_eq!(cluster.find_at(node, id).await.unwrap().status, Some(MessageStatus::Retrying));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn h122_f90_lookup_omits_a_message_whose_ack_it_missed() {
+    for message in [NewMessage::new(content("plain")), keyed("k", "keyed")] {
+        let cluster = ReplicaCluster::start().await;
+        let id = id_of(&cluster.send_at(0, message, true).await);
+        cluster.disconnect(2);
+        let lease = cluster.receive_at(0, 1, LEASE_MS).await.unwrap()[0].lease;
+        let ack = lease.to_settle_item(SettleAction::Ack);
+        assert_eq!(cluster.settle(ack, false).await, SettleOutcome::Done);
+        cluster.reconnect(2).await;
+        assert!(cluster.find_at(2, id).await.is_none());
     }
 }

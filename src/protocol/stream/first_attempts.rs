@@ -1,0 +1,80 @@
+//! A replica that misses a keyed send may store its retry instead. The delay and the TTL must still
+//! count from the first attempt [F89].
+
+use super::reader::DeliveryMeta;
+use super::{KeyedSummary, Stream};
+use crate::crdt::dot::{Dot, KeyedId};
+use crate::message::envelope::{Envelope, StoredMessage};
+use crate::op::Change;
+use std::sync::Arc;
+use tertulia_base::rules::{Rule, rule_on};
+
+impl DeliveryMeta {
+    /// Returns whether a retry at the cluster time `sent_ms` gets the deadlines of this attempt. An
+    /// expired attempt may never have reached a majority, and must not expire a confirmed retry.
+    #[must_use]
+    pub fn applies_to_retry_at(&self, sent_ms: u64) -> bool {
+        let age_ms = sent_ms.saturating_sub(self.enqueued_at.wall_ms);
+        age_ms > 0 && (self.ttl_ms == 0 || age_ms < self.ttl_ms)
+    }
+}
+
+impl Stream {
+    /// Returns the delivery metadata of a keyed message, if it is pending and has a delay or a TTL.
+    #[must_use]
+    pub fn keyed_deadlines(&self, id: KeyedId) -> Option<DeliveryMeta> {
+        let meta = *self.delivery_meta.get(&Dot::Keyed(id))?;
+        let applies = (meta.delay_ms > 0 || meta.ttl_ms > 0) && self.is_keyed_id_pending(id);
+        (applies && rule_on(Rule::DeadlinesStartAtFirstAttempt)).then_some(meta)
+    }
+
+    /// Returns the messages with deadlines of which another replica has an earlier attempt. Pull them
+    /// before merging `summaries`, which makes the attempts indistinguishable.
+    #[must_use]
+    pub fn earlier_attempts(&self, summaries: &[KeyedSummary]) -> Vec<KeyedId> {
+        let is_earlier = |KeyedSummary { id, entry, pending, .. }: &&KeyedSummary| {
+            !pending.is_empty()
+                && entry.original.is_none()
+                && self.keyed_deadlines(*id).is_some()
+                && self
+                    .dedup_keys
+                    .get(*id)
+                    .is_some_and(|it| entry.window.from_ms < it.window.from_ms)
+        };
+        summaries.iter().filter(is_earlier).map(|summary| summary.id).collect()
+    }
+
+    /// Replaces a stored retry if `envelope` is an earlier attempt, and returns whether it did. The
+    /// message keeps its position, its lease state and the start of its retention.
+    pub(super) fn replace_retry(
+        &mut self,
+        envelope: &Arc<Envelope>,
+        now_ms: u64,
+        changes: &mut Vec<Change>,
+    ) -> bool {
+        let (header, dot) = (&envelope.header, envelope.header.dot);
+        let retry = header.dedup.and(dot.key()).and_then(|id| self.keyed_deadlines(id));
+        let Some(retry) = retry else { return false };
+        let message =
+            StoredMessage { received_ms: retry.enqueued_at.service_ms, envelope: envelope.clone() };
+        let first = DeliveryMeta {
+            enqueued_at: message.entered_at(),
+            delay_ms: header.delay_ms,
+            ttl_ms: header.ttl_ms,
+            ..retry
+        };
+        if !first.applies_to_retry_at(retry.enqueued_at.wall_ms) {
+            return false;
+        }
+        self.delivery_meta.insert(dot, first);
+        changes.push(Change::PutDeliveryMeta(dot, first));
+        let position = (retry.hlc, dot);
+        for reader in self.readers.values_mut().filter(|reader| reader.pending.contains(dot)) {
+            reader.unindex(position);
+            reader.stop_ttl_timer(dot, Some(&retry));
+            reader.start_ttl_timer(dot, &first);
+        }
+        self.replace_payload(position, &message, now_ms, changes);
+        true
+    }
+}

@@ -1,0 +1,185 @@
+//! Tests requests that reach a replica before it has learned of a change.
+
+use super::receives::{QUEUE, cut_off, keep_only_down, lease, prepare, send};
+use super::{WARM_UP, check_rule};
+use crate::clock::wall_ms;
+use crate::directed::{Script, TestResult, UNTIL_HEALED_MS, slow_tests};
+use crate::faults::Fault;
+use hyper::Method;
+use serde_json::{Value, json};
+use std::rc::Rc;
+use std::time::Duration;
+use tertulia_base::rules::Rule;
+use tokio::time::{Instant, sleep, sleep_until};
+
+const TARGET: &str = "/queues/target";
+/// How often a test races with repair, which runs about once a second.
+const ROUNDS: usize = 5;
+
+slow_tests! {
+    h117_redrive_at_its_limit_counts_missed_dead_letters:
+        check_rule(3, redrive_up_to_limit, Rule::RedrivesRequireMajority, "nothing remains");
+    h118_move_keeps_a_concurrent_reschedule:
+        check_rule(3, reschedule_during_move, Rule::MovesUseLatestSchedule, "undid");
+    h119_listing_shows_a_missed_lease:
+        check_rule(3, read_behind_cut_link, Rule::ReadsMergeLeaseStates, "not leased");
+    h120_key_is_free_after_the_first_window:
+        check_rule(3, reuse_key_between_windows, Rule::WindowsRequireMajority, "duplicate");
+    h121_delay_counts_from_the_first_attempt:
+        check_rule(3, retry_on_other_replicas, Rule::DeadlinesStartAtFirstAttempt, "still delayed");
+    h122_lookup_omits_a_deleted_message:
+        check_rule(3, read_behind_cut_link, Rule::LookupsMergeSettlements, "after its deletion");
+}
+
+/// Creates an empty queue and returns its replicas, dispatcher first.
+async fn create(script: &Script, settings: Value) -> TestResult<[usize; 3]> {
+    let replicas = prepare(script, settings, json!([{ "body": "warm-up" }])).await?;
+    script.receive(0, QUEUE).await?;
+    Ok(replicas)
+}
+
+/// Sends a message and returns its path.
+async fn send_one(script: &Script, node: usize, message: Value) -> TestResult<String> {
+    let response = send(script, node, json!([message])).await?;
+    Ok(format!("{QUEUE}/messages/{}", response["results"][0]["id"].as_str().unwrap()))
+}
+
+async fn cut_link(script: &Script, from: usize, to: usize) {
+    script
+        .inject(vec![Fault::Partition { from, to, is_one_way: false, ms: UNTIL_HEALED_MS }])
+        .await;
+}
+
+/// Waits for the start of a deduplication period, within which all attempts get the same id.
+async fn wait_for_period(window: Duration) -> Instant {
+    let window_ms = window.as_millis() as u64;
+    sleep(Duration::from_millis(window_ms - wall_ms() % window_ms) + WARM_UP).await;
+    Instant::now()
+}
+
+async fn poison(script: &Script, node: usize, queue: &str, delivery: &Value) -> TestResult<Value> {
+    let path = format!("{queue}/leases/{}/releases", delivery["receipt"].as_str().unwrap());
+    script.post(node, &path, json!({ "outcome": "poison" })).await
+}
+
+/// The queue has a dead letter from another queue, which uses up `max_messages`. The dispatcher
+/// misses the dead-lettering of a second message.
+async fn redrive_up_to_limit(script: Rc<Script>) -> TestResult {
+    let [a, b, c] = create(&script, json!({})).await?;
+    script.put(c, TARGET, json!({ "dead_letter_queue": "q" })).await?;
+    script.post(c, &format!("{TARGET}/messages"), json!({ "messages": [{ "body": "m" }] })).await?;
+    for _ in 0..ROUNDS {
+        let path = send_one(&script, c, json!({ "body": "own" })).await?;
+        let own = lease(&script, c, json!({})).await?;
+        let other = script.post(c, &format!("{TARGET}/leases"), json!({})).await?;
+        poison(&script, c, TARGET, &other["messages"][0]).await?;
+        sleep(3 * WARM_UP).await;
+        cut_link(&script, a, b).await;
+        poison(&script, b, QUEUE, &own[0]).await?;
+        let report =
+            script.post(c, &format!("{QUEUE}/redrives"), json!({ "max_messages": 1 })).await?;
+        assert_eq!(report["moved_count"], 1);
+        if report["remaining_count"] == 0 {
+            return Err(format!("a message is dead, but nothing remains: {report}"));
+        }
+        script.call(c, Method::DELETE, &path, None, None).await?;
+        script.heal().await;
+        sleep(5 * WARM_UP).await;
+    }
+    Ok(())
+}
+
+/// B is far from the other replicas, so a reschedule fits between any two steps of its move.
+async fn reschedule_during_move(script: Rc<Script>) -> TestResult {
+    let [a, b, c] = create(&script, json!({})).await?;
+    script.put(a, TARGET, json!({})).await?;
+    let latency = Duration::from_millis(50);
+    for (from, to) in [a, c].map(|peer| (format!("n{b}"), format!("n{peer}"))) {
+        script.apply(move |_, sim| sim.set_link_latency(from.as_str(), to.as_str(), latency)).await;
+    }
+    let moves = format!("{QUEUE}/moves");
+    for step in 0..16 {
+        let path = send_one(&script, a, json!({ "body": "m", "delay_seconds": 600 })).await?;
+        sleep(WARM_UP).await;
+        let reschedule = async {
+            sleep(latency * step / 2).await;
+            script.call(a, Method::PATCH, &path, None, Some(json!({ "delay_seconds": 0 }))).await
+        };
+        let move_all = || script.post(b, &moves, json!({ "to": "target" }));
+        let (rescheduled, _) = tokio::join!(reschedule, move_all());
+        // The first move skips the message if the reschedule has leased it.
+        move_all().await?;
+        if script.receive(a, TARGET).await?.is_empty() && rescheduled.is_ok() {
+            return Err(format!("the move undid a reschedule at step {step}"));
+        }
+    }
+    Ok(())
+}
+
+/// B misses the leases and deletions that A coordinates, but can reach C.
+async fn read_behind_cut_link(script: Rc<Script>) -> TestResult {
+    let [a, b, c] = create(&script, json!({})).await?;
+    cut_link(&script, a, b).await;
+    for _ in 0..ROUNDS {
+        let path = send_one(&script, c, json!({ "body": "m" })).await?;
+        assert_eq!(lease(&script, a, json!({})).await?.len(), 1);
+        let page = script.get(b, &format!("{QUEUE}/messages")).await?;
+        if page["items"][0]["state"] != "leased" {
+            return Err(format!("the message is not leased: {page}"));
+        }
+        script.call(a, Method::DELETE, &path, None, None).await?;
+        match script.get(b, &path).await {
+            Ok(message) => return Err(format!("found after its deletion: {message}")),
+            Err(error) => assert!(error.contains("message-not-found"), "{error}"),
+        }
+    }
+    Ok(())
+}
+
+/// A stores only a retry, and coordinates the next use of the key before it can repair its window.
+async fn reuse_key_between_windows(script: Rc<Script>) -> TestResult {
+    let window = Duration::from_secs(3);
+    let [a, b, c] = create(&script, json!({ "dedup_window_seconds": window.as_secs() })).await?;
+    let started_at = wait_for_period(window).await;
+    let send_at = async |elapsed, node| {
+        sleep_until(started_at + elapsed).await;
+        send(&script, node, json!([{ "body": "m", "dedup_id": "k" }])).await
+    };
+    script.inject([b, c].map(|to| Fault::Hold { from: a, to, ms: UNTIL_HEALED_MS }).to_vec()).await;
+    // A send with such a short window does not fail over, so B must already know that A is stalled.
+    lease(&script, b, json!({})).await?;
+    send_at(Duration::ZERO, b).await?;
+    let reused_after = window + WARM_UP;
+    let heal = async {
+        sleep_until(started_at + reused_after + WARM_UP / 20).await;
+        script.heal().await;
+    };
+    match tokio::join!(send_at(window / 2, a), send_at(reused_after, a), heal) {
+        (_, Ok(reuse), ()) if reuse["results"][0]["status"] == "duplicate" => {
+            Err(format!("the key is still taken: {reuse}"))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Only A stores the first attempt. B and C store the retry, and must deliver it on time without A.
+async fn retry_on_other_replicas(script: Rc<Script>) -> TestResult {
+    let [a, b, _] = create(&script, json!({ "dedup_window_seconds": 30 })).await?;
+    let started_at = wait_for_period(30 * WARM_UP).await;
+    let message = json!({ "body": "m", "dedup_id": "k", "delay_seconds": 45 });
+    cut_off(&script, a).await;
+    assert!(send_one(&script, a, message.clone()).await.is_err());
+    sleep_until(started_at + 12 * WARM_UP).await;
+    send_one(&script, b, message).await?;
+    script.heal().await;
+    sleep(15 * WARM_UP).await;
+    // The corrected deadline must survive a restart.
+    keep_only_down(&script, b).await;
+    keep_only_down(&script, a).await;
+    sleep_until(started_at + 43 * WARM_UP).await;
+    assert!(lease(&script, b, json!({})).await?.is_empty(), "the message is early");
+    match lease(&script, b, json!({ "wait_seconds": 4 })).await?.len() {
+        1 => Ok(()),
+        _ => Err("the message is still delayed".to_owned()),
+    }
+}
