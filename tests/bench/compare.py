@@ -65,6 +65,13 @@ def running(name, size, options, results):
         yield broker
 
 
+@contextlib.contextmanager
+def running_all(size, options, results):
+    """Runs a cluster of every broker, so that their measurements can alternate."""
+    with contextlib.ExitStack() as clusters:
+        yield {name: clusters.enter_context(running(name, size, options, results)) for name in broker_names(options)}
+
+
 def repeated(flag, values):
     return [argument for value in values for argument in (flag, str(value))]
 
@@ -97,8 +104,7 @@ def record(results, row, name, run):
 
 def throughput(options, results):
     """Starts each cluster once. While one is measured, the others are idle."""
-    with contextlib.ExitStack() as clusters:
-        brokers = {name: clusters.enter_context(running(name, 3, options, results)) for name in broker_names(options)}
+    with running_all(3, options, results) as brokers:
         for round_number in range(options.rounds):
             runs, order = {}, list(brokers.items())[::-1 if round_number % 2 else 1]
             for key, (name, broker) in itertools.product(options.workloads, order):
@@ -130,14 +136,13 @@ def failover(options, results):
 
 
 def scaling(options, results):
-    """Runs one cluster at a time."""
+    """Starts a cluster of each size for each broker. While one is measured, the others of that size are idle."""
     for size in options.nodes:
-        for name in broker_names(options):
-            with running(name, int(size), options, results) as broker:
+        with running_all(int(size), options, results) as brokers:
+            for _, (name, broker) in itertools.product(range(options.scaling_rounds), brokers.items()):
+                wait_until_idle(brokers.values())
                 flags = broker.flags(workloads.scaling(int(size)))
-                for _ in range(options.scaling_rounds):
-                    wait_until_idle([broker])
-                    record(results, size, name, run_load(broker, flags, broker.endpoints, options))
+                record(results, size, name, run_load(broker, flags, broker.endpoints, options))
         yield
 
 
@@ -161,8 +166,8 @@ def parse_options():
     add_list("--faults", FAULTS)
     add_list("--nodes", ["1", "3", "5", "9"])
     add("--rounds", type=int, default=5, help="runs of each workload (default: 5)")
-    add("--failover-rounds", type=int, default=1, help="runs of each fault (default: 1)")
-    add("--scaling-rounds", type=int, default=1, help="runs for each cluster size (default: 1)")
+    add("--failover-rounds", type=int, default=5, help="runs of each fault (default: 5)")
+    add("--scaling-rounds", type=int, default=5, help="runs for each cluster size (default: 5)")
     add("--seconds", type=float, default=3, help="the duration of a measurement (default: 3)")
     add("--warm-up", type=float, default=1, help="the minimum warm-up in seconds (default: 1)")
     add("--drain", action="store_true", help="receive the messages of send-only workloads instead of counting them")
