@@ -34,7 +34,6 @@ impl Stream {
     pub fn earlier_attempts(&self, summaries: &[KeyedSummary]) -> Vec<KeyedId> {
         let is_earlier = |KeyedSummary { id, entry, pending, .. }: &&KeyedSummary| {
             !pending.is_empty()
-                && entry.original.is_none()
                 && self.keyed_deadlines(*id).is_some()
                 && self
                     .dedup_keys
@@ -53,7 +52,10 @@ impl Stream {
         changes: &mut Vec<Change>,
     ) -> bool {
         let (header, dot) = (&envelope.header, envelope.header.dot);
-        let retry = header.dedup.and(dot.key()).and_then(|id| self.keyed_deadlines(id));
+        // A link may have copied the retry. The copy of a move keeps its own deadlines, because the
+        // message may have been rescheduled between two attempts to move it [F86].
+        let is_move = header.dedup.is_none() && header.hop == 0;
+        let retry = dot.key().filter(|_| !is_move).and_then(|id| self.keyed_deadlines(id));
         let Some(retry) = retry else { return false };
         let message =
             StoredMessage { received_ms: retry.enqueued_at.service_ms, envelope: envelope.clone() };

@@ -273,6 +273,23 @@ async fn h121_f89_retry_keeps_the_deadlines() {
     }
 }
 
+/// Node 2 also misses the link's copy, and forwards the retry before repair has run.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn f89_forwarded_retry_keeps_the_ttl() {
+    let message = NewMessage { ttl_ms: 900_000, ..keyed("k", "one") };
+    let (cluster, _) = miss_first_attempt([message.clone(), message], 2).await;
+    cluster.disconnect(2);
+    assert_eq!(cluster.forward_matching_at(0, |_| true).await, Ok(1));
+    cluster.reconnect(2).await;
+    cluster.advance_time(Duration::from_secs(100));
+    assert_eq!(cluster.forward_matching_at(2, |_| true).await, Ok(1));
+    cluster.catch_up(2, 0).await;
+    for (seconds, expected) in [(250, 1), (100, 0)] {
+        cluster.advance_time(Duration::from_secs(seconds));
+        assert_eq!(cluster.browse_at(2).await, Ok(expected));
+    }
+}
+
 /// Only node 2 stores the first attempt, which expires before the retry.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn f89_expired_attempt_does_not_expire_a_confirmed_retry() {
