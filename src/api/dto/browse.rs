@@ -263,7 +263,8 @@ impl Validate for MoveRequest {
 /// The result of a redrive or a move.
 #[derive(Debug, Object, Serialize)]
 pub struct RedriveResult {
-    /// The number of messages redriven or moved.
+    /// The number of messages redriven or moved. It counts only confirmed changes, so it can be
+    /// too low after a node failure.
     pub moved_count: i64,
     /// The number of messages left to process. Repeat the request until this is 0. It may include
     /// skipped messages, but drops to 0 once only those are left.
