@@ -122,7 +122,11 @@ impl Repairer {
             if agrees { Ok(true) } else { Err(RepairError::Rejected(ReplicaError::Behind)) }
         };
         let last_success = Mutex::new(None);
-        let round = self.query_quorum(stream, &last_success, Instant::now(), query);
+        // This replica is part of the majority, so its state must be durable too.
+        let round = async {
+            self.query_quorum(stream, &last_success, Instant::now(), query).await
+                && self.replica.store().barrier().await.is_ok()
+        };
         // If one peer disagrees and the other hangs, the caller needs time for another attempt.
         timeout(stream.deadline.remaining() / 2, round).await.unwrap_or(false)
     }

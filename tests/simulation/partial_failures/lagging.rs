@@ -19,6 +19,8 @@ const ROUNDS: usize = 5;
 slow_tests! {
     h117_redrive_at_its_limit_counts_missed_dead_letters:
         check_rule(3, redrive_up_to_limit, Rule::RedrivesRequireMajority, "nothing remains");
+    h124_redrive_is_not_complete_after_a_failed_sync:
+        check_rule(1, redrive_on_failing_disk, Rule::RedrivesRequireMajority, "nothing remains");
     h118_move_keeps_a_concurrent_reschedule:
         check_rule(3, reschedule_during_move, Rule::MovesUseLatestSchedule, "undid");
     h119_listing_shows_a_missed_lease:
@@ -85,6 +87,22 @@ async fn redrive_up_to_limit(script: Rc<Script>) -> TestResult {
         script.call(c, Method::DELETE, &path, None, None).await?;
         script.heal().await;
         sleep(5 * WARM_UP).await;
+    }
+    Ok(())
+}
+
+/// A single node redrives a message in memory, and then fails to sync the change.
+async fn redrive_on_failing_disk(script: Rc<Script>) -> TestResult {
+    script.put(0, QUEUE, json!({})).await?;
+    for tear_seed in 0..20 {
+        send_one(&script, 0, json!({ "body": "m" })).await?;
+        poison(&script, 0, QUEUE, &lease(&script, 0, json!({})).await?[0]).await?;
+        script.inject(vec![Fault::FailSync { node: 0, tear_seed, down_ms: 100 }]).await;
+        let report = script.post(0, &format!("{QUEUE}/redrives"), json!({})).await;
+        if report.is_ok_and(|it| it["remaining_count"] == 0) {
+            return Err("the redrive is not durable, but nothing remains".to_owned());
+        }
+        sleep(3 * WARM_UP).await;
     }
     Ok(())
 }
