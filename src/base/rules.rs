@@ -124,7 +124,7 @@ rules! {
     }
     /// Rules that coordinators enforce. Tests disable one of them in a process that runs complete
     /// replicas.
-    COORDINATION: 38 = {
+    COORDINATION: 39 = {
         /// A coordinator stores a tick only during the tick's deduplication window.
         TicksAreStoredInTheirWindow = "F61",
         /// A vote counts only if it comes from the node that the request was sent to.
@@ -202,6 +202,8 @@ rules! {
         DropUnknownStreams = "R40",
         /// A replica pulls the messages that it has missed before it backfills a subscription.
         BackfillsPullFirst = "F70",
+        /// A backfill waits until a corrupt message has been restored from another replica.
+        BackfillsWaitForRepair = "F91",
         /// A request that is in flight when its stream is deleted writes nothing.
         DeletedStreamsAreNotWritten = "F73",
     }

@@ -813,7 +813,7 @@ impl ReplicaCluster {
     /// Truncates all rows of a node's table to half their length, and returns their number.
     async fn corrupt_table(&self, node: usize, table: Table) -> usize {
         let store = self.0.members[node].replica.store();
-        let rows = store.scan(table, Bound::Unbounded, Bound::Unbounded, 100).unwrap();
+        let rows = store.scan(table, Bound::Unbounded, Bound::Unbounded, 1_000).unwrap();
         let truncate = |(key, row): ScannedRow| {
             let Row { tag, bytes } = row.unwrap();
             let bytes = bytes[..bytes.len() / 2].to_vec();

@@ -194,13 +194,6 @@ impl Operations {
         let is_in_range = |header: &Header| {
             replay_from_ms.is_none_or(|from_ms| header.sent_ms >= from_ms && is_kept(header.dot))
         };
-        // A corrupt message is recorded, so that repair can fetch it from a reachable replica
-        // before the next attempt. If it is still corrupt then, it is skipped.
-        let has_single_replica = stream.view.replicas().len() == 1;
-        let is_newly_corrupt = |position: &Position| {
-            !has_single_replica
-                && cell.decide(|s| s.is_present(position.1) && !s.is_corrupt(*position))
-        };
         let (mut matching, mut read_count, mut has_corrupt) = (Vec::new(), 0, false);
         for (position, payload) in positions.iter().zip(payloads) {
             let decrypted = match payload {
@@ -218,15 +211,17 @@ impl Operations {
                         && stored.envelope.header.matched.contains(id) => {}
                 Some((stored, _)) if !is_in_range(&stored.envelope.header) => {}
                 Some((_, content)) => matching.extend(is_match(&content).then_some(*position)),
-                None if is_newly_corrupt(position) => {
+                // The message is corrupt, unless it has just been settled.
+                None => {
                     self.replica.mark_message_corrupt(cell, *position);
-                    has_corrupt = true;
+                    has_corrupt |= cell.decide(|state| state.is_corrupt(*position));
                 }
-                None => {}
             }
             read_count += 1;
         }
-        if has_corrupt {
+        // Fail until repair has restored the message [F91]. A sole replica cannot restore it.
+        if has_corrupt && stream.view.replicas().len() > 1 && rule_on(Rule::BackfillsWaitForRepair)
+        {
             return Err(ReplicaError::Overloaded);
         }
         Ok((matching, read_count))

@@ -1,11 +1,12 @@
-//! Tests a replay whose backfill takes longer than a request.
+//! Tests replays whose backfill needs more than one request.
 
-use super::{MONITOR_INTERVAL, WARM_UP, set_latency};
+use super::{MONITOR_INTERVAL, WARM_UP, check_rule, set_latency};
 use crate::directed::{self, Script, TestResult, eventually, slow_tests};
 use crate::faults::Fault;
 use serde_json::json;
 use std::rc::Rc;
 use std::time::Duration;
+use tertulia_base::rules::Rule;
 use tokio::time::sleep;
 
 const TOPIC: &str = "/topics/feed";
@@ -14,6 +15,32 @@ const MESSAGES: u64 = 6_000;
 
 slow_tests! {
     g30_long_replay_outlasts_its_request_and_its_node: directed::run(3, MONITOR_INTERVAL, replay_slowly);
+    h123_replay_includes_a_message_that_is_corrupt_on_one_replica:
+        check_rule(3, replay_corrupt_message, Rule::BackfillsWaitForRepair, "incomplete");
+}
+
+/// Flips a bit in a message while its node is down, and then replays the topic through that node.
+async fn replay_corrupt_message(script: Rc<Script>) -> TestResult {
+    const COUNT: usize = 64;
+    script.put(0, TOPIC, json!({ "keep_seconds": 3_600 })).await?;
+    // The bodies fill several journal segments, so the first one is not read at startup.
+    let request = json!({ "messages": [{ "body": "x".repeat(4_096) }] });
+    for _ in 0..COUNT {
+        script.post(0, &format!("{TOPIC}/messages"), request.clone()).await?;
+    }
+    sleep(2 * WARM_UP).await;
+    // Unlike the dispatcher, this replica does not read the oldest message to check its expiry.
+    let live = format!("{TOPIC}/subscriptions/live");
+    script.put(0, &live, json!({})).await?;
+    let node = script.replicas(&live).await?[2];
+    script.inject(vec![Fault::Kill { node, down_ms: 500 }]).await;
+    script.apply(move |cluster, _| cluster.corrupt_first_message(node)).await;
+    let config = json!({ "start_at": "1970-01-01T00:00:00Z" });
+    eventually(30 * WARM_UP, async || script.put(node, REPLAY, config.clone()).await).await?;
+    match script.receive(node, REPLAY).await?.len() {
+        COUNT => Ok(()),
+        count => Err(format!("the replay is incomplete: {count} of {COUNT} messages")),
+    }
 }
 
 /// The client gives up after the first request, and the node that served it is killed.

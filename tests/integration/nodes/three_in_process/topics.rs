@@ -54,6 +54,26 @@ async fn h101_f70_replay_includes_message_that_its_coordinator_missed() {
     assert!(!cluster.replay_at(0, OLD).await);
 }
 
+/// The last message is in the second batch, at which a backfill resumes without pulling again.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn h123_f91_replay_waits_for_corrupt_message() {
+    const COUNT: usize = 201;
+    let cluster = ReplicaCluster::with_topic().await;
+    cluster.activate_subscriptions_at(0, 1, &[SubscriptionId::HISTORY]).await;
+    futures_util::future::join_all((0..COUNT).map(|_| cluster.send("m", true))).await;
+    cluster.corrupt_messages(0).await;
+    for attempt in 1..=3 {
+        assert!(!cluster.replay_at(0, NEW).await, "attempt {attempt} skipped a message");
+    }
+    cluster.catch_up(0, 1).await;
+    assert!(cluster.replay_at(0, NEW).await);
+    let mut count = 0;
+    for _ in 0..3 {
+        count += cluster.receive_as(1, (NEW, None), 100, 60_000).await.unwrap().len();
+    }
+    assert_eq!(count, COUNT);
+}
+
 /// The lost rows must neither shorten the history nor bring back an acknowledged message.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn g30_history_survives_salvage() {
