@@ -46,8 +46,8 @@ impl DotSet {
         }
     }
 
-    /// Removes a dot and returns whether it was present. Contexts never shrink, so this is only for
-    /// sets that track stored messages.
+    /// Removes a dot and returns whether it was present. A context loses a dot only if no other
+    /// replica has seen it [F92].
     pub fn remove(&mut self, dot: Dot) -> bool {
         match (dot.origin(), dot) {
             (Some((origin, seq)), _) => {

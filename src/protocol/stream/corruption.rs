@@ -1,7 +1,7 @@
 //! Tracks corrupt messages, and resets the context of a replica that has lost rows [R13].
 
 use super::settle::SettleContext;
-use super::{DeliveryMeta, Position, Stream, StreamMeta};
+use super::{DeliveryMeta, Position, Stream, StreamMeta, push_unique};
 use crate::crdt::context::DotSet;
 use crate::crdt::dot::Dot;
 use crate::message::envelope::StoredMessage;
@@ -65,20 +65,32 @@ impl Stream {
         }
     }
 
-    /// Settles the messages in `lost` that are still corrupt, for all readers, and returns their
-    /// number. `lost` must contain only messages that no other replica has pending. Each one was
-    /// therefore either settled already, or stored only on this replica and never acknowledged to
-    /// its sender.
+    /// Drops the messages in `lost` that are still corrupt, and returns their number. `lost` must
+    /// contain only messages that no other replica knows, and that were therefore never confirmed.
     pub fn discard_corrupt_messages(&mut self, lost: &DotSet, now_ms: u64) -> (usize, Vec<Change>) {
         let mut changes = Vec::new();
-        let lost: Vec<_> =
-            self.corrupt.iter().filter(|(_, dot)| lost.contains(*dot)).copied().collect();
+        // The sweep after a purge must finish before a message is forgotten.
+        let is_lost = |(_, dot): &Position| {
+            lost.contains(*dot) && !self.readers.values().any(|it| it.purged.contains(*dot))
+        };
+        let lost: Vec<_> = self.corrupt_positions().filter(is_lost).collect();
         for position in &lost {
             for id in self.pending_readers(position.1) {
                 self.settle_message(
                     *position,
                     &mut SettleContext::for_repair(id, now_ms, &mut changes),
                 );
+            }
+            // Keyed sends and link copies are retried under the same dot. If it stayed known, the
+            // retry would be confirmed without being stored [F92].
+            match position.1 {
+                Dot::Sequenced { .. } => {}
+                _ if !rule_on(Rule::DiscardedMessagesAreForgotten) => {}
+                Dot::Keyed(id) => changes.extend(self.discard(id, now_ms)),
+                Dot::Derived { .. } => {
+                    self.context.remove(position.1);
+                    push_unique(&mut changes, Change::PutMeta);
+                }
             }
         }
         (lost.len(), changes)

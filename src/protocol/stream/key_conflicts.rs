@@ -221,8 +221,8 @@ impl Stream {
         is_admitted
     }
 
-    /// Drops a message that lost a key conflict. It is not recorded as settled, because a retry
-    /// that found it would be reported as a duplicate.
+    /// Drops a message that lost a key conflict or is unrecoverable. It is not recorded as settled,
+    /// because a retry that found it would be reported as a duplicate.
     pub fn discard(&mut self, id: KeyedId, now_ms: u64) -> Vec<Change> {
         let mut changes = Vec::new();
         let Some(entry) = self.dedup_keys.get(id) else { return changes };

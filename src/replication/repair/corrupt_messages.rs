@@ -1,14 +1,16 @@
 //! Discards corrupt messages that no other replica has [R13].
 
 use super::Repairer;
-use super::{RepairRequest, RepairResponse};
+use super::{RepairError, RepairRequest, RepairResponse};
 use crate::quorum::coordinator::StreamRef;
 use crate::replica::rows::ROW_BYTES;
 use crate::replica::stream_cell::StreamCell;
 use std::sync::Arc;
 use tertulia_base::ids::NodeId;
+use tertulia_base::limits::OPERATION_TIMEOUT;
 use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::crdt::dot::{Dot, KeyedId};
+use tertulia_protocol::op::ReplicaError;
 use tertulia_store::WriteClass;
 
 /// Maximum number of messages checked per call.
@@ -48,6 +50,10 @@ impl Repairer {
         for node in peers {
             let Some(unsettled) = self.unsettled_on(node, cell, &candidates).await else { return };
             lost.subtract(&unsettled);
+            // A message that the peer has settled must not be forgotten [F92].
+            if lost.is_empty() || !self.merge_settlements_from(stream, node).await {
+                return;
+            }
         }
         let size = (WriteClass::Reserve, 16 * ROW_BYTES);
         let discarded = replica.apply_repair(cell, size, |state, now_ms| {
@@ -57,6 +63,12 @@ impl Repairer {
             tracing::warn!(discarded, stream = %cell.generation,
                 "discarded corrupt messages because no other replica can restore them");
         }
+    }
+
+    /// Returns whether a peer's settlements were merged, which a full disk does not prevent.
+    async fn merge_settlements_from(&self, stream: &StreamRef, peer: NodeId) -> bool {
+        let result = tokio::time::timeout(OPERATION_TIMEOUT, self.catch_up(stream, peer)).await;
+        matches!(result, Ok(Ok(()) | Err(RepairError::Rejected(ReplicaError::DiskFull))))
     }
 
     /// Reads corrupt messages again, and restores those whose read error was transient.

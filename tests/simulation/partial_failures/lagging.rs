@@ -31,6 +31,8 @@ slow_tests! {
         check_rule(3, retry_on_other_replicas, Rule::DeadlinesStartAtFirstAttempt, "still delayed");
     h122_lookup_omits_a_deleted_message:
         check_rule(3, read_behind_cut_link, Rule::LookupsMergeSettlements, "after its deletion");
+    h125_retry_replaces_a_discarded_message:
+        check_rule(3, retry_corrupt_send, Rule::DiscardedMessagesAreForgotten, "not delivered");
 }
 
 /// Creates an empty queue and returns its replicas, dispatcher first.
@@ -105,6 +107,24 @@ async fn redrive_on_failing_disk(script: Rc<Script>) -> TestResult {
         sleep(3 * WARM_UP).await;
     }
     Ok(())
+}
+
+/// A keyed send reaches only A, where it becomes corrupt and is discarded before its retry.
+async fn retry_corrupt_send(script: Rc<Script>) -> TestResult {
+    let [a, b, c] = create(&script, json!({})).await?;
+    let messages = json!([{ "body": "x".repeat(4_096), "dedup_id": "k" }]);
+    cut_link(&script, a, b).await;
+    cut_link(&script, a, c).await;
+    assert!(send(&script, a, messages.clone()).await.is_err());
+    sleep(10 * WARM_UP).await;
+    script.apply(move |cluster, _| cluster.corrupt_first_message(a)).await;
+    script.heal().await;
+    sleep(40 * WARM_UP).await;
+    let response = send(&script, b, messages).await?;
+    match script.receive(b, QUEUE).await?.len() {
+        1 => Ok(()),
+        _ => Err(format!("the retry was confirmed but not delivered: {response}")),
+    }
 }
 
 /// B is far from the other replicas, so a reschedule fits between any two steps of its move.

@@ -3,7 +3,7 @@
 use crate::common::gate::{Mutant, assert_caught, assert_documented};
 use tertulia_base::rules::Rule;
 
-const MUTANTS: [Mutant; 41] = [
+const MUTANTS: [Mutant; 42] = [
     (Rule::TicksAreStoredInTheirWindow, "failover::h92_f61_tick_is_stored_only_in_its_window"),
     (Rule::OnlyReplicasVote, "r1_node_responding_in_place_of_member_has_no_vote"),
     (
@@ -93,6 +93,7 @@ const MUTANTS: [Mutant; 41] = [
         "topics::h101_f70_replay_includes_message_that_its_coordinator_missed",
     ),
     (Rule::BackfillsWaitForRepair, "topics::h123_f91_replay_waits_for_corrupt_message"),
+    (Rule::DiscardedMessagesAreForgotten, "sequences::h125_f92_discarded_copy_is_forwarded_again"),
     (Rule::StaleRecordsAreNotUsed, "records::f20_node_does_not_use_record_older_than_request"),
     (Rule::DropUnknownStreams, "records::r40_h49_stream_without_record_stores_nothing"),
     (Rule::DeletedStreamsAreNotWritten, "records::h104_f73_deleted_stream_is_not_written_again"),

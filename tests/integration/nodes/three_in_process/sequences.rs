@@ -1,6 +1,6 @@
 //! Tests message sequence numbers.
 
-use super::{LEASE_MS, ReplicaCluster, content, eventually};
+use super::{LEASE_MS, ReplicaCluster, content, eventually, keyed};
 use std::time::Duration;
 use tertulia_base::ids::{Incarnation, NodeId};
 use tertulia_protocol::crdt::dot::Dot;
@@ -65,6 +65,42 @@ async fn r13_corrupt_message_without_other_copies_is_dropped() {
     cluster.start_repair();
     let is_dropped = async || cluster.count(dispatcher).await == 0;
     eventually("the message is dropped", Duration::from_secs(60), is_dropped).await;
+}
+
+/// Corrupts the message that node 0 stored while it was disconnected, and waits until it is
+/// discarded. `confirmed` is the number of other messages.
+async fn discard_only_copy(cluster: &ReplicaCluster, confirmed: u64) {
+    let timeout = Duration::from_secs(60);
+    let is_stored = async || cluster.count(0).await > confirmed;
+    eventually("the message is stored", timeout, is_stored).await;
+    cluster.components(0).0.store().barrier().await.unwrap();
+    cluster.corrupt_messages(0).await;
+    cluster.reconnect(0).await;
+    cluster.start_repair();
+    eventually("the message is discarded", timeout, async || !is_stored().await).await;
+    cluster.catch_up(1, 0).await;
+    cluster.catch_up(2, 0).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn h125_f92_discarded_copy_is_forwarded_again() {
+    let cluster = ReplicaCluster::start().await;
+    cluster.send("one", true).await;
+    cluster.disconnect(0);
+    assert!(cluster.forward_at(0).await.is_err());
+    discard_only_copy(&cluster, 1).await;
+    assert_eq!(cluster.forward_at(1).await, Ok(1));
+    assert_eq!(cluster.receive_at(1, 10, LEASE_MS).await.unwrap().len(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn f92_retry_of_discarded_keyed_send_is_stored() {
+    let cluster = ReplicaCluster::start().await;
+    cluster.disconnect(0);
+    assert_eq!(cluster.coordinate_at(0, keyed("k", "one")).await, StoreOutcome::Unknown);
+    discard_only_copy(&cluster, 0).await;
+    assert!(matches!(cluster.send_at(1, keyed("k", "one"), true).await, StoreOutcome::Done { .. }));
+    assert_eq!(cluster.receive_at(1, 10, LEASE_MS).await.unwrap().len(), 1);
 }
 
 /// [R13] Regression test for a bug found by the simulation. A dead letter that was corrupt on its
