@@ -81,11 +81,12 @@ impl LastLease {
     }
 
     /// Returns the state that remains after two consecutive grants are withdrawn. A replica
-    /// remembers only one previous grant, so it has no lease to restore. Failures still count, and
-    /// a dead letter stays dead.
+    /// remembers only one previous grant, so it has no lease to restore. Earlier deliveries and
+    /// failures still count, and a dead letter stays dead.
     fn reset(self) -> Self {
         let lease = SettleItem { counter: 0, ..self.lease };
-        Self { lease, receive_count: 0, state: LeaseState::FreeFrom(0), is_extended: false, ..self }
+        let receive_count = self.receive_count - 1;
+        Self { lease, receive_count, state: LeaseState::FreeFrom(0), is_extended: false, ..self }
     }
 }
 
@@ -485,6 +486,26 @@ impl ModelTest {
     }
 }
 
+fn check_steps(steps: Vec<Step>) {
+    let replica = TestReplica::with_rules(StreamKind::Queue, RULES);
+    let mut test =
+        ModelTest { replica, model: Vec::new(), items: Vec::new(), now: 0, incarnation: 1 };
+    for step in steps {
+        test.apply(step);
+        test.compare();
+    }
+}
+
+#[test]
+fn first_delivery_still_counts_after_two_later_ones_are_withdrawn() {
+    let mut steps = vec![Step::Send { delay_ms: 0, ttl_ms: 0 }];
+    for _ in 0..3 {
+        steps.extend([Step::Wait(2_000), Step::Receive { max: 1, duration_ms: 1 }]);
+    }
+    steps.extend([2, 1].map(|index| Step::Settle { index, action: SettleAction::Withdraw }));
+    check_steps(steps);
+}
+
 /// Returns a config that first replays the failing cases saved next to this file.
 fn with_regressions() -> ProptestConfig {
     let persistence = FileFailurePersistence::WithSource("regressions");
@@ -504,12 +525,7 @@ proptest! {
         if let Some(index) = purge_at.filter(|index| *index < steps.len()) {
             steps.insert(index, Step::Purge);
         }
-        let replica = TestReplica::with_rules(StreamKind::Queue, RULES);
-        let mut test = ModelTest { replica, model: Vec::new(), items: Vec::new(), now: 0, incarnation: 1 };
-        for step in steps {
-            test.apply(step);
-            test.compare();
-        }
+        check_steps(steps);
     }
 
     /// The backoff doubles with each failure up to its maximum, and jitter adds at most 10%. No
