@@ -3,6 +3,8 @@
 
     tests/bench/costs.py table BINARY [BINARY ...] [--rounds N] [--loads NAME,NAME]
         Runs each load with `tertulia bench`, alternating between the binaries. Prints medians and ratios to the first binary.
+    tests/bench/costs.py restart BINARY [BINARY ...] [--rounds N] [--backlog N]
+        Kills a node that holds a backlog and times its restart, alternating between the binaries. Prints medians and ratios.
     tests/bench/costs.py latency BINARY [--seconds N] [--backlog N]
         Measures send latency at 100 messages/s while another queue's backlog is checkpointed, repaired, deleted and compacted.
     tests/bench/costs.py chart BINARY FILE.svg
@@ -104,16 +106,38 @@ def measure(binary, flags, seconds):
             "p50 ms": report["send_p50_ms"], "p99 ms": report["send_p99_ms"]}
 
 
+def compare(label, options, measure_binary):
+    """Calls `measure_binary(binary)` in alternation, and prints the median of each value that it returns."""
+    # Every second round runs in reverse, so that no binary always follows the same one.
+    steps = itertools.islice(itertools.cycle([1, -1]), options.rounds)
+    rounds = [[measure_binary(binary) for binary in options.binaries[::step]][::step] for step in steps]
+    medians = [{name: statistics.median(run[name] for run in runs) for name in runs[0]} for runs in zip(*rounds)]
+    for binary, results in zip(options.binaries, medians):
+        ratio = lambda name: f" ({results[name] / medians[0][name]:.2f})" if results is not medians[0] else ""
+        print(f"{label:<15} {binary}: " + ", ".join(f"{value:.4g} {name}{ratio(name)}" for name, value in results.items()),
+              flush=True)
+
+
 def table(options):
     for load in options.loads.split(","):
-        # Every second round runs in reverse, so that no binary always follows the same one.
-        steps = itertools.islice(itertools.cycle([1, -1]), options.rounds)
-        rounds = [[measure(binary, LOADS[load], options.seconds) for binary in options.binaries[::step]][::step] for step in steps]
-        medians = [{name: statistics.median(run[name] for run in runs) for name in runs[0]} for runs in zip(*rounds)]
-        for binary, results in zip(options.binaries, medians):
-            ratio = lambda name: f" ({results[name] / medians[0][name]:.2f})" if results is not medians[0] else ""
-            print(f"{load:<15} {binary}: " + ", ".join(f"{value:.4g} {name}{ratio(name)}" for name, value in results.items()),
-                  flush=True)
+        compare(load, options, lambda binary: measure(binary, LOADS[load], options.seconds))
+
+
+def restart(options):
+    def time_restart(binary):
+        node = clusters[binary].nodes[0]
+        node.kill()
+        started = time.monotonic()
+        node.spawn().wait_until_ready(interval=0.005)
+        ready = time.monotonic()
+        assert node.client("alice").expect(200, "POST", "/v1/queues/q/leases", {"wait_seconds": 20, "auto_ack": True})["messages"]
+        return {"ms until ready": (ready - started) * 1000, "ms until the first delivery": (time.monotonic() - started) * 1000}
+    batch = {"messages": [{"body": "x" * MESSAGE_BYTES}] * 100}
+    with contextlib.ExitStack() as stack:
+        clusters = {binary: stack.enter_context(running_cluster(binary)) for binary in options.binaries}
+        for cluster in clusters.values():
+            for_each(cluster, lambda call, _: call("POST", "q/messages", batch), range(options.backlog // 100), clients=6)
+        compare("restart", options, time_restart)
 
 
 def latency(options):
@@ -252,6 +276,8 @@ def main():
     for run, arguments in {
         table: {"binaries": {"nargs": "+"}, "--rounds": {"type": int, "default": 5},
                 "--seconds": {"type": int, "default": 5}, "--loads": {"default": ",".join(LOADS)}},
+        restart: {"binaries": {"nargs": "+"}, "--rounds": {"type": int, "default": 15},
+                  "--backlog": {"type": int, "default": 1_000_000}},
         latency: {"binary": {}, "--seconds": {"type": int, "default": 20}, "--backlog": {"type": int, "default": 100_000}},
         chart: {"binary": {}, "file": {"type": Path}},
         soak: {"binary": {}, "--minutes": {"type": int, "default": 60}, "--backlog": {"type": int, "default": 5_000_000}},
