@@ -3,8 +3,8 @@
 
     tests/bench/costs.py table BINARY [BINARY ...] [--rounds N] [--loads NAME,NAME]
         Runs each load with `tertulia bench`, alternating between the binaries. Prints medians and ratios to the first binary.
-    tests/bench/costs.py restart BINARY [BINARY ...] [--rounds N] [--backlog N]
-        Kills a node that holds a backlog and times its restart, alternating between the binaries. Prints medians and ratios.
+    tests/bench/costs.py backlog BINARY [BINARY ...] [--rounds N] [--backlog N]
+        Fills a queue, then measures its throughput and the restart time of a killed node. Compares the binaries as `table` does.
     tests/bench/costs.py latency BINARY [--seconds N] [--backlog N]
         Measures send latency at 100 messages/s while another queue's backlog is checkpointed, repaired, deleted and compacted.
     tests/bench/costs.py chart BINARY FILE.svg
@@ -123,21 +123,33 @@ def table(options):
         compare(load, options, lambda binary: measure(binary, LOADS[load], options.seconds))
 
 
-def restart(options):
-    def time_restart(binary):
-        node = clusters[binary].nodes[0]
-        node.kill()
-        started = time.monotonic()
-        node.spawn().wait_until_ready(interval=0.005)
-        ready = time.monotonic()
-        assert node.client("alice").expect(200, "POST", "/v1/queues/q/leases", {"wait_seconds": 20, "auto_ack": True})["messages"]
-        return {"ms until ready": (ready - started) * 1000, "ms until the first delivery": (time.monotonic() - started) * 1000}
+def measure_throughput(cluster):
+    """Sends to `q`, then consumes as many messages, so that the backlog keeps its size."""
+    single, batched = (run_bench(cluster, LOADS[load], 1) for load in ("sends", "batches"))
+    batches, counts, started = (single["sent"] + batched["sent"]) // 100, [], time.monotonic()
+    # `tertulia bench` does not acknowledge messages from earlier runs.
+    for_each(cluster, lambda call, _: counts.append(consume(call, "q", 100)), range(batches), clients=6)
+    return {"sent/s": single["sends_per_second"], "sent/s in batches": batched["sends_per_second"],
+            "consumed/s": sum(counts) / (time.monotonic() - started)}
+
+
+def measure_restart(node):
+    node.kill()
+    started = time.monotonic()
+    node.spawn().wait_until_ready(interval=0.005)
+    ready = time.monotonic()
+    assert node.client("alice").expect(200, "POST", "/v1/queues/q/leases", {"wait_seconds": 20, "auto_ack": True})["messages"]
+    return {"ms until ready": (ready - started) * 1000, "ms until the first delivery": (time.monotonic() - started) * 1000}
+
+
+def backlog(options):
     batch = {"messages": [{"body": "x" * MESSAGE_BYTES}] * 100}
     with contextlib.ExitStack() as stack:
         clusters = {binary: stack.enter_context(running_cluster(binary)) for binary in options.binaries}
         for cluster in clusters.values():
             for_each(cluster, lambda call, _: call("POST", "q/messages", batch), range(options.backlog // 100), clients=6)
-        compare("restart", options, time_restart)
+        compare("throughput", options, lambda binary: measure_throughput(clusters[binary]))
+        compare("restart", options, lambda binary: measure_restart(clusters[binary].nodes[0]))
 
 
 def latency(options):
@@ -276,7 +288,7 @@ def main():
     for run, arguments in {
         table: {"binaries": {"nargs": "+"}, "--rounds": {"type": int, "default": 5},
                 "--seconds": {"type": int, "default": 5}, "--loads": {"default": ",".join(LOADS)}},
-        restart: {"binaries": {"nargs": "+"}, "--rounds": {"type": int, "default": 15},
+        backlog: {"binaries": {"nargs": "+"}, "--rounds": {"type": int, "default": 15},
                   "--backlog": {"type": int, "default": 1_000_000}},
         latency: {"binary": {}, "--seconds": {"type": int, "default": 20}, "--backlog": {"type": int, "default": 100_000}},
         chart: {"binary": {}, "file": {"type": Path}},
