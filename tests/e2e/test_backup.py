@@ -5,8 +5,6 @@ The command connects through an `Interceptor`, which lets a test change the clus
 
 import base64
 import collections
-import contextlib
-import http.server
 import json
 import os
 import stat
@@ -20,6 +18,7 @@ import pytest
 
 from harness import PASSWORD, Client, basic_auth, wait_for_value, wait_until
 from harness.endpoint import Endpoint
+from harness.proxy import Interceptor
 from harness.tokens import TokenIssuer
 from sqs.helpers import boto_client
 
@@ -33,39 +32,6 @@ CONTENT_FIELDS = ["uuid", "body", "body_base64", "content_type", "attributes", "
                   "priority", "routing_key", "topic", "dedup_id"]
 # A replica that missed a delivery does not know these.
 STATE_FIELDS = ["state", "receive_count", "failure_count", "last_error"]
-
-
-class Interceptor(http.server.ThreadingHTTPServer):
-    """Forwards plain HTTP to a node. `hook(path, body, forward)` returns the response, or None to drop the connection."""
-
-    daemon_threads = True
-
-    def __init__(self, node, hook):
-        class Handler(http.server.BaseHTTPRequestHandler):
-            protocol_version = "HTTP/1.1"
-
-            def do_POST(self):
-                body = self.rfile.read(int(self.headers.get("content-length", 0)))
-                client = Client(node.port, node.ca_file, self.headers["authorization"], timeout=60)
-                response = hook(self.path, json.loads(body or "{}"), lambda: client.request(self.command, self.path, body or None))
-                self.close_connection = response is None
-                with contextlib.suppress(OSError):
-                    if response is not None:
-                        self.send_response(response.status)
-                        self.send_header("content-length", len(response.body))
-                        self.end_headers()
-                        self.wfile.write(response.body)
-
-            do_DELETE = do_GET = do_POST
-
-            def log_message(self, *_):
-                pass
-
-        super().__init__(("127.0.0.1", 0), Handler)
-        self.url = f"http://127.0.0.1:{self.server_address[1]}"
-        threading.Thread(target=self.serve_forever, args=[0.1], daemon=True).start()
-        node.sandbox.cleanup.callback(self.server_close)
-        node.sandbox.cleanup.callback(self.shutdown)
 
 
 def command(node, *args, url=None, token=None, passphrase=PASSPHRASE):

@@ -1,9 +1,13 @@
-"""A TCP proxy that can block, delay or throttle its connections."""
+"""Proxies that block, delay or throttle TCP connections, or intercept HTTP requests."""
 
 import asyncio
 import contextlib
+import http.server
+import json
 import socket
 import threading
+
+from .client import Client
 
 
 class Proxy:
@@ -68,3 +72,36 @@ class Proxy:
         await self._unblocked.wait()
         await asyncio.sleep(self.delay)
         writer.close()
+
+
+class Interceptor(http.server.ThreadingHTTPServer):
+    """Forwards plain HTTP to a node. `hook(path, body, forward)` returns the response, or None to drop the connection."""
+
+    daemon_threads = True
+
+    def __init__(self, node, hook):
+        class Handler(http.server.BaseHTTPRequestHandler):
+            protocol_version = "HTTP/1.1"
+
+            def do_POST(self):
+                body = self.rfile.read(int(self.headers.get("content-length", 0)))
+                client = Client(node.port, node.ca_file, self.headers["authorization"], timeout=60)
+                response = hook(self.path, json.loads(body or "{}"), lambda: client.request(self.command, self.path, body or None))
+                self.close_connection = response is None
+                with contextlib.suppress(OSError):
+                    if response is not None:
+                        self.send_response(response.status)
+                        self.send_header("content-length", len(response.body))
+                        self.end_headers()
+                        self.wfile.write(response.body)
+
+            do_DELETE = do_GET = do_POST
+
+            def log_message(self, *_):
+                pass
+
+        super().__init__(("127.0.0.1", 0), Handler)
+        self.url = f"http://127.0.0.1:{self.server_address[1]}"
+        threading.Thread(target=self.serve_forever, args=[0.1], daemon=True).start()
+        node.sandbox.cleanup.callback(self.server_close)
+        node.sandbox.cleanup.callback(self.shutdown)
