@@ -14,10 +14,14 @@ const NAME_CHARS_MAX: usize = 200;
 impl Problem {
     /// Names the objects in the request's `path`, which matches `template`.
     #[must_use]
-    pub(super) fn with_path_names(self, template: &str, path: &str) -> Self {
+    pub(super) fn with_path_names(mut self, template: &str, path: &str) -> Self {
         // The path of a pattern grant names two users, and an error could concern either.
         if template.ends_with("{grantee}") {
             return self;
+        }
+        // The path names the source of a move or redrive, but only its destination can be full.
+        if self.status == 429 && (template.ends_with("/moves") || template.ends_with("/redrives")) {
+            self.detail = self.detail.replace("this queue or topic", "the destination");
         }
         let segments = template.split('/').zip(path.split('/'));
         let objects = segments.filter_map(|(parameter, segment)| {
