@@ -4,14 +4,18 @@ The simulation checks the same invariants under random faults. These tests repro
 """
 
 import contextlib
+import json
 import shutil
+import subprocess
 import threading
 import time
+import types
 
 import pytest
 
 from harness import Response, run_concurrently, wait_for_value, wait_until
 from harness.faults import Faults, reboot
+from harness.proxy import Interceptor
 
 
 class Source:
@@ -137,6 +141,29 @@ def test_redrive_finds_dead_letters_behind_ordinary_messages(client):
     wait_until("the dead letters have arrived", lambda: [dead.call(200, "GET")["stats"][it] for it in ("ready", "dead")] == [700, 2])
     assert dead.call(200, "POST", "/redrives", {}) == {"moved_count": 2, "remaining_count": 0, "skipped_count": 0}
     assert sorted(queue.consume(2)) == ["keyed", "numbered"]
+
+
+def test_redrive_command_continues_after_interrupted_request(node, client):
+    dead, queue = Source(client, "queues/dead"), Source(client, "queues/jobs", dead_letter_queue="dead")
+    queue.send(*["x" * 1000] * 10)
+    for message in queue.receive():
+        queue.poison(message)
+    wait_until("the dead letters have arrived", lambda: dead.call(200, "GET")["stats"]["dead"] == 10 and not queue.states())
+    queue.call(200, "PATCH", body={"max_bytes": 3000})
+
+    def hook(_path, _body, forward):
+        """Makes room, and reports the lower bound that the broker returns if it also fails to count the rest."""
+        queue.receive(auto_ack=True)
+        result = json.loads(forward().body)
+        result["remaining_count"] = min(result["remaining_count"], 1)
+        return types.SimpleNamespace(status=200, body=json.dumps(result).encode())
+    moved = dead.call(200, "POST", "/redrives", {})["moved_count"]
+    for path, body in (("/redrives", {}), ("/moves", {"to": "jobs"})):
+        assert "3000 bytes in the destination" in dead.call(429, "POST", path, body)["detail"]
+    env = {"TERTULIA_TOKEN": node.tokens["alice"], "TERTULIA_ENDPOINT": Interceptor(node, hook).url,
+           "HOME": str(node.sandbox.directory)}
+    output = subprocess.check_output([node.binary, "redrive", "dead"], env=env, text=True, timeout=120)
+    assert output == f"{10 - moved} dead letters redriven, 0 remaining\n"
 
 
 def test_rescheduling_preserves_message_id_and_position(client):

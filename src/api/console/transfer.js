@@ -27,15 +27,16 @@ async function transfer(sendBatch, ids, rateLimit, stop, onProgress) {
   const startedAt = performance.now();
   let [moved, skipped, total] = [0, 0, ids?.length ?? Infinity];
   for (let offset = 0; !stop.aborted; offset += batchSize) {
-    const body = ids
-      ? { message_ids: ids.slice(offset, offset + batchSize) }
-      : { max_messages: Math.min(batchSize, total - moved) };
+    const size = Math.min(batchSize, total - moved);
+    const body = ids ? { message_ids: ids.slice(offset, offset + batchSize) } : { max_messages: size };
     const result = await sendBatch(body);
     moved += result.moved_count;
     skipped = result.skipped_count + (ids ? skipped : 0);
+    // A request that an error interrupts reports 1, however many messages remain.
+    const wasInterrupted = result.remaining_count === 1 && result.moved_count < size;
     // Never raise the total, or newly arriving messages could keep the loop running forever.
-    if (!ids) total = Math.min(total, moved + result.remaining_count);
-    onProgress({ moved, skipped, total });
+    if (!ids && !wasInterrupted) total = Math.min(total, moved + result.remaining_count);
+    onProgress({ moved, skipped, total: total === Infinity ? moved + 1 : total });
     if (ids ? offset + batchSize >= ids.length : moved >= total || result.moved_count === 0) return;
     await sleep(startedAt + (moved * 1000) / rateLimit - performance.now(), stop);
   }

@@ -267,7 +267,8 @@ pub struct RedriveResult {
     /// too low after a node failure.
     pub moved_count: i64,
     /// The number of messages left to process. Repeat the request until this is 0. It may include
-    /// skipped messages, but drops to 0 once only those are left.
+    /// skipped messages, but drops to 0 once only those are left. If an error interrupted the
+    /// request, it is only a lower bound.
     pub remaining_count: i64,
     /// The number of messages skipped. A redrive skips a dead letter if it is leased, if its source
     /// queue or subscription no longer exists, or if you lack permission to send to the source. It

@@ -66,12 +66,17 @@ impl BatchOperation {
             } else {
                 (position, skipped) = (done, count("skipped_count"));
                 remaining = count("remaining_count");
+                // A request that an error interrupts reports 1, however many messages remain.
+                let was_interrupted = remaining == 1 && count(self.count_field) < size;
                 // Never raise the total, or messages that fail again would keep the loop running.
-                total = total.min(done + remaining);
+                if !was_interrupted {
+                    total = total.min(done + remaining);
+                }
             }
-            bar.set_length(total);
+            let length = if total == u64::MAX { position + remaining } else { total };
+            bar.set_length(length);
             bar.set_position(position);
-            bar.set_message(format!("{position} of {total}"));
+            bar.set_message(format!("{position} of {length}"));
         }
         let mut totals = json!({ "remaining_count": remaining, "skipped_count": skipped });
         totals[self.count_field] = json!(done);

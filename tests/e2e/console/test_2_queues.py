@@ -163,7 +163,14 @@ def test_move_and_delete(admin_tab, api):
     admin_tab.select_message("spare 9")
     admin_tab.open_dialog("Delete 1 selected")
     admin_tab.submit("Delete", "1 message deleted.")
-    api("PUT", "queues/bin", {})
+    api("PUT", "queues/bin", {"max_bytes": 2000})
+
+    def remove_limit(route):
+        """The full destination interrupts the first request, which must not end the move."""
+        response = route.fetch()
+        api("PATCH", "queues/bin", {"max_bytes": 0})
+        route.fulfill(response=response)
+    admin_tab.page.route("**/moves", remove_limit, times=1)
     admin_tab.open_dialog("Move all", {"Destination queue": "bin"})
     run_transfer(admin_tab, "Move", "117 messages moved.")
     api.wait_for_stats("queues/bin", ready=117)
