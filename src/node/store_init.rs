@@ -174,11 +174,12 @@ pub(super) fn handle_corruption(
         if !has_data_loss {
             return Ok(DataLoss::default());
         }
-        tracing::error!(
-            "disk corruption caused data loss, and there is no other node to restore the data from"
-        );
         rows.push(clear_data_loss());
         let streams = affected_streams(catalog, ranges.as_deref());
+        tracing::error!(
+            affected_queues_and_topics = streams.len(),
+            "disk corruption may have caused data loss, and there is no other node to restore from"
+        );
         return Ok(DataLoss { has_data_loss: false, streams });
     }
     // The lost ranges identify the affected streams only if they contain nothing but stream rows
