@@ -369,6 +369,7 @@ async fn disconnect_cancels_a_receive_but_not_a_write() {
     }
 }
 
+#[cfg(feature = "checks")]
 #[tokio::test]
 #[should_panic(expected = "`get_queue` returned `draining`")]
 async fn undocumented_error_code_panics() {
