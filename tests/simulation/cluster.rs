@@ -24,6 +24,7 @@ use tertulia_node::config::{HostPort, Settings};
 use tertulia_node::recovery::SurvivorData;
 use tertulia_node::{MemberState, Node, NodeDeps, StartError};
 use tertulia_security::ClusterSecret;
+use tertulia_store::Table;
 use tokio::sync::Notify;
 use turmoil::Sim;
 
@@ -84,8 +85,8 @@ struct Machine {
     /// Whether the next start must recover the node as a single-node cluster, because all other
     /// disks are lost.
     must_recover: Cell<bool>,
-    /// The row selector and the corruption to apply to the disk before the next process starts.
-    pending_corruption: Cell<Option<(u64, Corruption)>>,
+    /// The table, row selector and corruption to apply before the next process starts.
+    pending_corruption: Cell<Option<(Table, u64, Corruption)>>,
     /// Set while the disk is failing: the seed that decides which unsynced writes survive the exit,
     /// and the downtime in ms.
     disk_failure: Cell<Option<(u64, u64)>>,
@@ -323,6 +324,13 @@ impl Cluster {
                 self.machines[index].is_store_unusable.set(true);
                 error.to_string()
             }
+            // Without the table directory, the node cannot even read its own identity.
+            Err(error)
+                if error.is_data_loss() && self.machines[index].disk.borrow().has_corrupt_root =>
+            {
+                self.machines[index].is_store_unusable.set(true);
+                error.to_string()
+            }
             // A corrupt row must never prevent a node from starting, regardless of how its last
             // process exited.
             Err(error) if error.to_string().contains("corrupt") => panic!("{name}: {error}"),
@@ -474,12 +482,10 @@ impl Cluster {
             Fault::CorruptRow { node, selector, corruption, is_offline: true }
                 if may_corrupt && is_running(node) =>
             {
-                self.machines[node].pending_corruption.set(Some((selector, corruption)));
-                self.shared.restarting.borrow_mut().insert(node);
-                self.machines[node].shutdown.notify_waiters();
+                self.restart_with_corruption(node, self.table_for(selector), selector, corruption);
             }
             Fault::CorruptRow { node, selector, corruption, .. } if may_lose_one_member => {
-                self.corrupt_row(node, selector, corruption)
+                self.corrupt_row(node, self.table_for(selector), selector, corruption)
             }
             Fault::FailReads { node, count } if may_lose_one_member => self.fail_reads(node, count),
             Fault::ClockStep { node, by_ms } if self.may_skew_clock(node) => {
@@ -598,8 +604,8 @@ impl Cluster {
             match (process, machine.pending_power_loss.get()) {
                 (Process::Down(until_ms), _) if until_ms <= now_ms => {
                     machine.disk.borrow_mut().take_backup(now_ms);
-                    if let Some((selector, corruption)) = machine.pending_corruption.take() {
-                        self.corrupt_row(index, selector, corruption);
+                    if let Some((table, selector, corruption)) = machine.pending_corruption.take() {
+                        self.corrupt_row(index, table, selector, corruption);
                     }
                     if machine.disk.borrow().current().has_lost_writes() {
                         self.shared.hit(sometimes::STALE_PAGE_CACHE, 1);

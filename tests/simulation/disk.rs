@@ -1,10 +1,13 @@
 //! A node's simulated disk, which persists across restarts, and its latency. Each process gets its
 //! own `FaultDisk`, so that a dead process cannot write.
 
+mod leaves;
+
 use crate::common::fault_disk::{FaultDisk, Xorshift, split_image};
 use crate::common::rows::{find_row_offsets, stored_rows};
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::sync::Mutex;
 use std::time::Duration;
 use tertulia_store::Table;
@@ -62,6 +65,29 @@ pub enum Corruption {
     ZeroedPage,
     /// Reads of the row fail with EIO until it is overwritten.
     BadSector,
+    /// A bit flips in the row's key.
+    FlippedKey,
+    /// A bit flips in the header of the row's page, which has the row count and the offsets.
+    FlippedHeader,
+    /// A bit flips in the pointer to the root page of the row's table.
+    FlippedRoot,
+}
+
+impl Corruption {
+    /// The kinds that change how rows are found, but leave their values intact.
+    pub const STRUCTURAL: [Self; 3] = [Self::FlippedKey, Self::FlippedHeader, Self::FlippedRoot];
+
+    /// Returns the byte ranges that this kind targets, given offsets within the copies of a row.
+    fn targets(self, image: &[u8], table: Table, offsets: &[usize]) -> Vec<Range<usize>> {
+        let is_row = |entry: &leaves::Entry| offsets.iter().any(|it| entry.value.contains(it));
+        let entries = || leaves::entries(image).into_iter().filter(is_row);
+        match self {
+            Self::FlippedKey => entries().map(|entry| entry.key).collect(),
+            Self::FlippedHeader => entries().map(|entry| entry.header).collect(),
+            Self::FlippedRoot => leaves::root_pointers(image, table),
+            _ => offsets.iter().map(|offset| *offset..offset + 1).collect(),
+        }
+    }
 }
 
 /// One machine's disk.
@@ -71,6 +97,8 @@ pub struct SimDisk {
     /// Whether a node has run on this disk. Until then, there is nothing to back up.
     has_data: bool,
     backups: VecDeque<Backup>,
+    /// Whether this disk or one of its backups may have a corrupt table directory.
+    pub has_corrupt_root: bool,
 }
 
 /// The durable contents of the disk at `at_ms`.
@@ -117,7 +145,7 @@ pub fn select_table(selector: u64) -> Table {
 impl SimDisk {
     pub fn new() -> Self {
         let (current, backups) = (FaultDisk::new(), VecDeque::new());
-        Self { current, has_data: false, backups }
+        Self { current, has_data: false, backups, has_corrupt_root: false }
     }
 
     /// Records that a node has started on this disk.
@@ -157,29 +185,33 @@ impl SimDisk {
         }
         // Never zero a block of the journal. At the end of the journal it would look like a torn
         // write, and the guarantees do not cover that case.
-        let excluded_journal: &[u8] =
-            if corruption == Corruption::ZeroedPage { split_image(&image)[1] } else { &[] };
-        let image = &image[..image.len() - excluded_journal.len()];
+        let is_page_fault = !matches!(corruption, Corruption::FlippedBit | Corruption::BadSector);
+        let excluded_journal: &[u8] = if is_page_fault { split_image(&image)[1] } else { &[] };
+        let searched = &image[..image.len() - excluded_journal.len()];
         // A recent row may exist only in the journal. In that case, try the next row.
         let candidates = rows.iter().cycle().skip(selector as usize % rows.len().max(1));
         for row in candidates.take(rows.len().min(CANDIDATE_ROWS_MAX)) {
-            let (byte, mask) = ((selector >> 20) as usize % row.len(), 1 << (selector >> 56 & 7));
-            let mut offsets: Vec<usize> =
-                find_row_offsets(image, row).into_iter().map(|offset| offset + byte).collect();
-            // Payloads stay in the journal, so zero the page that points to this one instead.
+            let (byte, mask) = ((selector >> 20) as usize, 1 << (selector >> 56 & 7));
+            let mut offsets = find_row_offsets(searched, row);
+            offsets.iter_mut().for_each(|offset| *offset += byte % row.len());
+            // Payloads stay in the journal, so corrupt the page that points to this one instead.
             for offset in find_row_offsets(excluded_journal, row) {
                 let (offset, len) = (offset as u64, row.len() as u32);
                 let pointer = [&offset.to_le_bytes()[..], &len.to_le_bytes()[..]].concat();
-                offsets.extend(find_row_offsets(image, &pointer));
+                offsets.extend(find_row_offsets(searched, &pointer));
             }
-            for &offset in &offsets {
+            let targets = corruption.targets(&image, table, &offsets);
+            for offset in targets.iter().map(|range| range.start + byte % range.len().max(1)) {
                 match corruption {
-                    Corruption::FlippedBit => self.current.flip(offset, mask),
                     Corruption::ZeroedPage => self.current.zero_block(offset),
                     Corruption::BadSector => self.current.fail_reads_at(offset),
+                    // The lowest bit makes the table look empty, or selects the adjacent page.
+                    Corruption::FlippedRoot => self.current.flip(offset, 1),
+                    _ => self.current.flip(offset, mask),
                 }
             }
-            if !offsets.is_empty() {
+            if !targets.is_empty() {
+                self.has_corrupt_root |= corruption == Corruption::FlippedRoot;
                 return Some(table);
             }
         }

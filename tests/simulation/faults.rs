@@ -247,6 +247,7 @@ pub fn generate(seed: u64, nodes: usize, until_ms: u64) -> Schedule {
         }
         if schedule.len() >= 3 {
             schedule.extend(partial_failure(seed, nodes, until_ms));
+            schedule.extend(structural_corruption(seed, nodes, until_ms));
             schedule.sort_by_key(|(at_ms, _)| *at_ms);
             return schedule;
         }
@@ -275,6 +276,30 @@ fn partial_failure(seed: u64, nodes: usize, until_ms: u64) -> Option<(u64, Fault
     Some((at_ms, fault))
 }
 
+/// Returns bit flips in keys, page headers and table roots for one seed in sixteen, or for every
+/// seed with several nodes if `SIM_STRUCTURAL=1`. It does not affect the seed's other faults.
+fn structural_corruption(seed: u64, nodes: usize, until_ms: u64) -> Schedule {
+    const INTERVAL_MS: u64 = 4_000;
+    let is_enabled = matches!(seed % 32, 17 | 29) || crate::env_number("SIM_STRUCTURAL").is_some();
+    if nodes < 3 || !is_enabled {
+        return Schedule::new();
+    }
+    let (mut rng, node) = (Xorshift::new(seed ^ 0xb7_4ee5), victim(seed, nodes));
+    let fault = |start_ms| {
+        let corruption = Corruption::STRUCTURAL[rng.below(3) as usize];
+        let (selector, is_offline) = (rng.next(), rng.below(3) > 0);
+        let at_ms = start_ms + rng.below(INTERVAL_MS);
+        (at_ms, Fault::CorruptRow { node, selector, corruption, is_offline })
+    };
+    (FIRST_FAULT_MS..=until_ms - INTERVAL_MS).step_by(INTERVAL_MS as usize).map(fault).collect()
+}
+
+/// Returns the machine that all faults which destroy a single disk hit throughout a run. Node 0 is
+/// never chosen, except in a single-node cluster.
+fn victim(seed: u64, nodes: usize) -> usize {
+    (1 + (seed / 4) as usize % (nodes - 1).max(1)) % nodes
+}
+
 fn random_fault(kind: &str, rng: &mut Xorshift, seed: u64, nodes: usize) -> Fault {
     let node = rng.below(nodes as u64) as usize;
     let down_ms = 20 + rng.below(3_000);
@@ -282,9 +307,7 @@ fn random_fault(kind: &str, rng: &mut Xorshift, seed: u64, nodes: usize) -> Faul
     let tear_seed = rng.next();
     // One end of a link is a node. The other end may be the clients' machine.
     let to = (node + 1 + rng.below(nodes as u64) as usize) % (nodes + 1);
-    // All faults that destroy a single disk hit the same machine throughout a run. Node 0 is never
-    // chosen, except in a single-node cluster.
-    let victim = (1 + (seed / 4) as usize % (nodes - 1).max(1)) % nodes;
+    let victim = victim(seed, nodes);
     let (from, to) = if rng.below(2) == 0 { (node, to) } else { (to, node) };
     match kind {
         "kill" => Fault::Kill { node, down_ms },

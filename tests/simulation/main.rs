@@ -28,6 +28,7 @@ mod disk;
 mod endpoint;
 mod faults;
 mod joins;
+mod latent_corruption;
 mod log;
 mod names;
 mod net;

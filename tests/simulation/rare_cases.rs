@@ -63,14 +63,7 @@ async fn read_deleted_queues(script: Rc<Script>) -> TestResult {
 /// Flips a bit in a message while its node is down, and then browses the queue through that node.
 async fn browse_corrupt_message(script: Rc<Script>) -> TestResult {
     const NODE: usize = 2;
-    script.put(0, "/queues/q", json!({})).await?;
-    // The bodies fill several journal segments, so the first one is not read at startup.
-    let bodies: Vec<String> = (0..64).map(|n| format!("{n:04}").repeat(1_024)).collect();
-    for batch in bodies.chunks(4) {
-        let messages: Vec<Value> = batch.iter().map(|body| json!({ "body": body })).collect();
-        script.post(NODE, "/queues/q/messages", json!({ "messages": messages })).await?;
-    }
-    sleep(2 * SECOND).await;
+    let bodies = crate::latent_corruption::fill_journal(&script, NODE).await?;
     script.inject(vec![Fault::Kill { node: NODE, down_ms: 500 }]).await;
     script.apply(|cluster, _| cluster.corrupt_first_message(NODE)).await;
     let browse = async || script.get(NODE, "/queues/q/messages?limit=100&include=body").await;

@@ -28,6 +28,9 @@ pub const STALE_PAGE_CACHE: &str =
 pub const READ_FAILED: &str = "a read failed with a transient error";
 pub const BAD_SECTOR_READ: &str = "a read hit a bad sector";
 pub const PAGE_ZEROED: &str = "an entire page was zeroed";
+pub const KEY_FLIPPED: &str = "a bit flipped in a row's key";
+pub const PAGE_HEADER_FLIPPED: &str = "a bit flipped in a page header";
+pub const TABLE_ROOT_FLIPPED: &str = "a bit flipped in a table's root pointer";
 const CORRUPT_ROW_POINTS: [(Table, &str); 11] = [
     (Table::Node, "a row of the node table was corrupted"),
     (Table::Records, "a metadata record was corrupted"),
@@ -146,6 +149,9 @@ const POINTS: &[&str] = &[
     READ_FAILED,
     BAD_SECTOR_READ,
     PAGE_ZEROED,
+    KEY_FLIPPED,
+    PAGE_HEADER_FLIPPED,
+    TABLE_ROOT_FLIPPED,
     DEAD_LETTER_MOVED,
     SEND_DEDUPLICATED,
     DEAD_LETTER_RECEIVED,

@@ -8,19 +8,41 @@ use crate::sometimes;
 use tertulia_store::Table;
 
 impl Cluster {
-    /// Corrupts a row on a machine's disk. A single node stores metadata twice but messages only
+    /// Selects the table that a fault corrupts. A single node stores metadata twice but messages only
     /// once, so it loses nothing as long as a run corrupts just one metadata table.
-    pub(super) fn corrupt_row(&self, index: usize, selector: u64, corruption: Corruption) {
-        let table = match self.machines.len() {
+    pub(super) fn table_for(&self, selector: u64) -> Table {
+        match self.machines.len() {
             1 => METADATA_TABLES[(self.seed / 4) as usize % METADATA_TABLES.len()],
             _ => select_table(selector),
-        };
+        }
+    }
+
+    /// Shuts a node down gracefully, and corrupts a row before it starts again.
+    pub fn restart_with_corruption(
+        &self,
+        index: usize,
+        table: Table,
+        selector: u64,
+        kind: Corruption,
+    ) {
+        self.machines[index].pending_corruption.set(Some((table, selector, kind)));
+        self.shared.restarting.borrow_mut().insert(index);
+        self.machines[index].shutdown.notify_waiters();
+    }
+
+    pub(super) fn corrupt_row(&self, index: usize, table: Table, selector: u64, kind: Corruption) {
         if let Some(table) =
-            self.machines[index].disk.borrow_mut().corrupt_row(table, selector, corruption)
+            self.machines[index].disk.borrow_mut().corrupt_row(table, selector, kind)
         {
             self.shared.hit(sometimes::point_for_corrupt_row(table), 1);
-            self.shared
-                .hit(sometimes::PAGE_ZEROED, u64::from(corruption == Corruption::ZeroedPage));
+            let point = match kind {
+                Corruption::ZeroedPage => sometimes::PAGE_ZEROED,
+                Corruption::FlippedKey => sometimes::KEY_FLIPPED,
+                Corruption::FlippedHeader => sometimes::PAGE_HEADER_FLIPPED,
+                Corruption::FlippedRoot => sometimes::TABLE_ROOT_FLIPPED,
+                Corruption::FlippedBit | Corruption::BadSector => return,
+            };
+            self.shared.hit(point, 1);
         }
     }
 
