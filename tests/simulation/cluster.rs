@@ -368,7 +368,7 @@ impl Cluster {
 
     /// Stops the process on a machine. Detaches the disk first, so that the dying process cannot
     /// write to it.
-    fn stop(&self, sim: &mut Sim<'_>, index: usize, kind: StopKind, down_ms: u64) {
+    pub fn stop(&self, sim: &mut Sim<'_>, index: usize, kind: StopKind, down_ms: u64) {
         let machine = &self.machines[index];
         let now_ms = sim.elapsed().as_millis() as u64;
         self.log(sim, &format!("{} stopped: {kind:?}, down for {down_ms} ms", machine.name));

@@ -17,6 +17,7 @@ use turmoil::Sim;
 
 const SEED: u64 = 1;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const LAYOUT_TIMEOUT: Duration = Duration::from_secs(40);
 /// The duration of a fault that lasts until the cluster is healed.
 pub const UNTIL_HEALED_MS: u64 = u32::MAX as u64;
 
@@ -95,6 +96,17 @@ impl Script {
             view["stats"]["replicas"].as_array().ok_or(format!("no replicas: {view}"))?;
         let find = |it: &Value| (0..self.nodes).find(|node| it["node"] == self.node_id(*node));
         Ok(replicas.iter().filter_map(find).collect())
+    }
+
+    /// Waits until node 0 has a layout with `count` members and no change in progress.
+    pub async fn wait_for_members(&self, count: usize) -> TestResult {
+        eventually(LAYOUT_TIMEOUT, async || {
+            let layout = self.get(0, "/cluster/layout").await?;
+            let is_done =
+                layout["members"].as_array().unwrap().len() == count && layout["change"].is_null();
+            is_done.then_some(()).ok_or(format!("expected {count} members: {layout}"))
+        })
+        .await
     }
 
     /// Receives with `auto_ack`, waiting for up to a second, and returns the message bodies.

@@ -32,16 +32,6 @@ async fn corrupt(script: &Script, table: Table, byte: u64, corruption: Corruptio
     eventually(TIMEOUT, check).await.map_err(|error| format!("not reached {error}"))
 }
 
-async fn wait_for_members(script: &Script, count: usize) -> TestResult {
-    eventually(TIMEOUT, async || {
-        let layout = script.get(0, "/cluster/layout").await?;
-        let is_done =
-            layout["members"].as_array().unwrap().len() == count && layout["change"].is_null();
-        is_done.then_some(()).ok_or(format!("expected {count} members: {layout}"))
-    })
-    .await
-}
-
 /// Nodes 0 and 1 store a lease. Node 0 then forms a majority with node 2, which missed the lease.
 async fn corrupt_lease_key(script: Rc<Script>) -> TestResult {
     script.put(0, QUEUE, json!({})).await?;
@@ -84,7 +74,7 @@ async fn drain_to_corrupt_node(script: Rc<Script>) -> TestResult {
         let drain = json!({ "kind": "drain", "node": script.node_id(node) });
         let request = async || script.post(0, "/cluster/layout/changes", drain.clone()).await;
         eventually(TIMEOUT, request).await?;
-        wait_for_members(&script, node).await?;
+        script.wait_for_members(node).await?;
         script.inject(vec![Fault::Kill { node, down_ms: UNTIL_HEALED_MS }]).await;
     }
     let delivered = eventually(TIMEOUT, async || script.receive(0, QUEUE).await).await?;
@@ -97,7 +87,7 @@ async fn grow(script: Rc<Script>) -> TestResult {
     script.post(0, MESSAGES, json!({ "messages": [{ "body": "kept" }] })).await?;
     corrupt(&script, Table::Acceptors, 20, Corruption::FlippedBit).await?;
     script.heal().await;
-    wait_for_members(&script, 3).await?;
+    script.wait_for_members(3).await?;
     assert_eq!(script.receive(0, QUEUE).await?, ["kept"]);
     Ok(())
 }

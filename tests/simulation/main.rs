@@ -30,6 +30,7 @@ mod faults;
 mod joins;
 mod latent_corruption;
 mod log;
+mod message_safety;
 mod names;
 mod net;
 mod ok_to_stop;
