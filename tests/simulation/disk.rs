@@ -185,8 +185,8 @@ impl SimDisk {
         }
         // Never zero a block of the journal. At the end of the journal it would look like a torn
         // write, and the guarantees do not cover that case.
-        let is_page_fault = !matches!(corruption, Corruption::FlippedBit | Corruption::BadSector);
-        let excluded_journal: &[u8] = if is_page_fault { split_image(&image)[1] } else { &[] };
+        let skips_journal = !matches!(corruption, Corruption::FlippedBit | Corruption::BadSector);
+        let excluded_journal: &[u8] = if skips_journal { split_image(&image)[1] } else { &[] };
         let searched = &image[..image.len() - excluded_journal.len()];
         // A recent row may exist only in the journal. In that case, try the next row.
         let candidates = rows.iter().cycle().skip(selector as usize % rows.len().max(1));
