@@ -3,17 +3,18 @@
 //! A request that requires authentication is charged to its user. It is charged to the anonymous
 //! pool only while authentication has to wait.
 
-use super::auth::authenticate_header;
-use super::context::RequestContext;
-use super::legacy;
-use super::problem::{self, Problem};
-use crate::httpd::inbox::Inbox;
 use poem::{Request, Response};
 use std::pin::pin;
 use std::task::Poll;
-use tertulia_base::limits::{REQUEST_OVERHEAD_BYTES, RESPONSE_OVERHEAD_BYTES};
+use tertulia_base::limits::RESPONSE_OVERHEAD_BYTES;
 use tertulia_base::memory::{Account, MemoryFull, Reservation, attach_reservation};
-use tertulia_broker::{BrokerError, Caller};
+use tertulia_broker::Caller;
+use tertulia_dto::problem::{self, Problem};
+use tertulia_request::auth::authenticate_header;
+use tertulia_request::body::EventStream;
+use tertulia_request::context::RequestContext;
+use tertulia_request::memory::charge_request;
+use tertulia_rest::legacy;
 use tokio::time::Instant;
 
 /// Selects the request's memory account and reserves memory for the request.
@@ -60,35 +61,6 @@ async fn authenticate(request: &Request, ctx: &RequestContext) -> Result<Caller,
     caller.ok_or_else(problem::no_credentials)
 }
 
-/// Returns the size of the request target and headers in bytes. Admission charges twice this amount
-/// because a decoded copy of the query is also stored.
-fn head_bytes(request: &Request) -> usize {
-    /// The overhead of one header map entry, in addition to its name and value.
-    const FIELD_OVERHEAD_BYTES: usize = 64;
-    let target = request.uri().path_and_query().map_or(0, |target| target.as_str().len());
-    let fields = request.headers().iter();
-    target
-        + fields
-            .map(|(name, value)| name.as_str().len() + value.len() + FIELD_OVERHEAD_BYTES)
-            .sum::<usize>()
-}
-
-/// Charges a request's head to `account`, and also the part of its body that arrives before it is
-/// read. Only HTTP/2 receives such data: HTTP/1.1 leaves it in the socket.
-pub(super) fn charge_request(request: &Request, account: &Account) -> Result<Reservation, Problem> {
-    let bytes = REQUEST_OVERHEAD_BYTES + 2 * head_bytes(request);
-    let reservation = account.reserve(bytes).map_err(memory_full_problem)?;
-    if let Some(inbox) = request.data::<Inbox>() {
-        inbox.charge_to(account);
-    }
-    Ok(reservation)
-}
-
-pub(super) fn memory_full_problem(error: MemoryFull) -> Problem {
-    metrics::counter!("tertulia_http_rejected_total", "reason" => "memory_full").increment(1);
-    BrokerError::from(error).into()
-}
-
 /// Charges a response to an account until the client has read it. `reservation` is the request's
 /// reservation, or `None` if the request was not admitted.
 ///
@@ -100,7 +72,7 @@ pub(super) async fn charge_response(
     reservation: Option<Reservation>,
     ctx: &RequestContext,
 ) -> Result<(), MemoryFull> {
-    if response.content_type() == Some(super::body::EventStream::CONTENT_TYPE) {
+    if response.content_type() == Some(EventStream::CONTENT_TYPE) {
         // Each event is charged separately.
         return Ok(());
     }
@@ -111,7 +83,7 @@ pub(super) async fn charge_response(
     }
     // Static files share one buffer across all responses.
     let is_static_file =
-        ctx.operation.is_none() && ctx.mom.is_none() && ctx.sqs.is_none() && response.is_success();
+        ctx.operation.is_none() && ctx.mom.is_none() && ctx.aws.is_none() && response.is_success();
     let required_bytes = RESPONSE_OVERHEAD_BYTES + if is_static_file { 0 } else { bytes.len() };
     let reservation = match reservation {
         Some(mut reservation) => {

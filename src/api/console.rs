@@ -3,10 +3,10 @@
 //! The console is an ordinary client of `/v1`: it has no dedicated API routes or session type.
 
 use super::file::StaticFile;
-use crate::dto::settings::SCHEMAS;
 use poem::http::HeaderValue;
 use poem::{Route, get};
 use serde_json::{Value, json};
+use tertulia_dto::settings::SCHEMAS;
 use tertulia_protocol::settings::{Kind, Setting};
 
 /// Allows only the console's own files and requests to this node, and forbids framing.

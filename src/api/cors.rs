@@ -1,10 +1,6 @@
 //! Cross-origin resource sharing (CORS). Scripts on other web pages may call the API only from the
 //! origins listed in `http.cors_origins`.
 
-use super::context::RequestContext;
-use super::problem::Problem;
-use super::spec::routes::{self, MatchedPath};
-use super::{WEBSOCKET_PATH, codes, site};
 use poem::http::header::{
     ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS, ACCESS_CONTROL_ALLOW_ORIGIN,
     ACCESS_CONTROL_EXPOSE_HEADERS, ACCESS_CONTROL_MAX_AGE, ACCESS_CONTROL_REQUEST_METHOD,
@@ -12,6 +8,12 @@ use poem::http::header::{
 };
 use poem::http::{Method, StatusCode};
 use poem::{Request, Response};
+use tertulia_dto::codes;
+use tertulia_dto::problem::Problem;
+use tertulia_request::context::RequestContext;
+use tertulia_request::routes::WEBSOCKET_PATH;
+use tertulia_request::routes::{self, MatchedPath};
+use tertulia_request::site;
 
 /// The request headers that a script may send.
 const ALLOWED_HEADERS: &str = "authorization, baggage, content-type, idempotency-key, \

@@ -1,10 +1,8 @@
 //! Dispatches a request to the handler of its entry in the operations table. The path has already
 //! been matched, so poem-openapi only defines the handlers and its router is bypassed.
 
-use super::spec::operations::{OPERATIONS, Operation};
-use super::spec::routes::MatchedPath;
-use super::{WEBSOCKET_PATH, console, docs, legacy, push, resources};
-use futures_util::future::{BoxFuture, FutureExt as _};
+use super::{console, docs};
+use futures_util::future::FutureExt as _;
 use poem::endpoint::{BoxEndpoint, DynEndpoint, make};
 use poem::error::MethodNotAllowedError;
 use poem::http::Method;
@@ -12,9 +10,12 @@ use poem::{EndpointExt as _, Request, Response, Route, get};
 use poem_openapi::OpenApi as _;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::LazyLock;
-
-/// A running handler. The future is `'static`, so it can continue after the client disconnects.
-pub(super) type HandlerFuture = BoxFuture<'static, poem::Result<Response>>;
+use tertulia_dataplane::push;
+use tertulia_request::operations::{OPERATIONS, Operation};
+use tertulia_request::routes::MatchedPath;
+use tertulia_request::routes::WEBSOCKET_PATH;
+use tertulia_request::running_handler::HandlerFuture;
+use tertulia_rest::{legacy, resources};
 
 /// The table of all handlers. Handlers are stateless: each request carries a reference to its
 /// node's state.

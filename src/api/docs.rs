@@ -5,7 +5,6 @@
 mod display;
 
 use super::file::StaticFile;
-use super::{legacy, spec};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use poem::http::StatusCode;
@@ -14,6 +13,7 @@ use poem::{Endpoint, Response, Route, endpoint::make_sync, get};
 use poem_openapi::OpenApiService;
 use sha2::{Digest as _, Sha256};
 use std::sync::LazyLock;
+use tertulia_rest::{legacy, spec};
 
 /// Overrides for Swagger UI's stylesheet. They keep each operation id on the same line as its path,
 /// and stop inline code from overlapping.

@@ -1,12 +1,15 @@
 #![allow(clippy::unwrap_used)]
 use super::*;
-use crate::httpd::head_error::HeadError;
 use poem::http::{Method, StatusCode};
 use poem::{Endpoint as _, Request, Response};
 use serde_json::Value;
 use tertulia_base::clock::SystemClock;
 use tertulia_base::limits;
 use tertulia_base::rng::SystemRng;
+use tertulia_dto::problem;
+use tertulia_httpd::head_error::HeadError;
+use tertulia_request::routes::WEBSOCKET_PATH;
+use tertulia_request::{context, legacy, operations};
 use tokio::sync::oneshot;
 
 /// Creates a broker for tests that do not exercise it.
@@ -125,7 +128,7 @@ async fn request_id_is_echoed_or_generated() {
 #[tokio::test]
 async fn anonymous_requests_are_rejected_before_the_body_is_read() {
     let endpoint = endpoint(api_deps(Readiness::Ready));
-    for op in spec::operations::OPERATIONS.iter().filter(|op| !op.access.is_public()) {
+    for op in operations::OPERATIONS.iter().filter(|op| !op.access.is_public()) {
         let path = op.path.replace(['{', '}'], "");
         let method = Method::from_bytes(op.method.as_bytes()).unwrap();
         let reply = call(&endpoint, build_request(method, &path, "text/plain", "{")).await;
@@ -427,7 +430,7 @@ async fn too_many_query_parameters_are_rejected() {
 async fn cross_origin_requests_are_rejected_on_every_route() {
     let endpoint =
         with_handler(|_| async { panic!("a cross-origin request reached the handler") }).await;
-    let api_routes = spec::operations::OPERATIONS.iter().filter(|op| op.is_versioned());
+    let api_routes = operations::OPERATIONS.iter().filter(|op| op.is_versioned());
     let api_routes = api_routes.map(|op| (op.method, op.path.replace(['{', '}'], "")));
     let mom_routes = legacy::MOM_OPERATIONS.iter().map(|op| (op.method, op.path.to_owned()));
     let cross_origin_headers = [

@@ -1,58 +1,33 @@
-//! The REST API: routes, request validation, error responses, the OpenAPI document, the console,
-//! and the HTTP server ([`httpd`]).
+//! The endpoint of the client port: the middleware, the console and the API documentation, in front
+//! of the REST and AWS handlers.
 //!
 //! This crate only translates between HTTP and the broker crate. It must not know about replication
 //! or storage.
 //!
-//! [`httpd`] accepts a connection and calls [`endpoint`]. A request passes through `middleware`
-//! (deadline, headers, `audit`), `admission` (authentication, memory quota) and `dispatch`. It then
-//! reaches a handler in [`resources`], which parses its [`params`] and [`body`]. Every error
-//! becomes a [`problem`]. [`spec`] builds the OpenAPI document from the handlers. Requests for the
-//! SQS API pass through the same middleware, and then through [`sqs`].
+//! [`tertulia_httpd`] accepts a connection and calls [`endpoint`]. A request passes through
+//! `middleware` (deadline, headers, audit), `admission` (authentication, memory quota) and
+//! `dispatch`. It then reaches a handler in [`tertulia_dataplane`] or [`tertulia_rest`]. Requests
+//! from AWS clients pass through the same middleware, and then go to [`tertulia_aws`].
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 // A problem is built only once per failed request, so boxing it would gain nothing.
 #![allow(clippy::result_large_err)]
 
 mod admission;
-mod audit;
-pub mod auth;
-pub mod body;
-mod client_address;
-pub mod codes;
 mod console;
-pub mod context;
 mod cors;
 mod dispatch;
 mod docs;
-pub mod dto;
-mod exposition;
 mod file;
-pub mod httpd;
-pub mod legacy;
-mod lenient;
 mod middleware;
 mod pacing;
-pub mod params;
-mod parsers;
-pub mod problem;
-mod problem_names;
-pub mod push;
-pub mod readiness;
-pub mod resources;
-mod running_handler;
-mod site;
-pub mod spec;
-pub mod sqs;
 mod startup;
-mod trace;
 
-pub use readiness::Readiness;
 pub use startup::StartupEndpoint;
-pub use trace::is_traceparent;
+pub use tertulia_request::readiness::Readiness;
+pub use tertulia_request::state::MetricsAccess;
+pub use tertulia_rest::spec;
 
-use crate::httpd::body::{BodyOptions, BodyReader};
-use crate::httpd::in_flight::RequestSlots;
 use dispatch::HandlerTable;
 use ipnet::IpNet;
 use poem::EndpointExt as _;
@@ -61,18 +36,12 @@ use std::sync::Arc;
 use tertulia_base::env::{Clock, Rng, Spawn};
 use tertulia_base::ids::NodeId;
 use tertulia_broker::Broker;
+use tertulia_httpd::body::{BodyOptions, BodyReader};
+use tertulia_httpd::in_flight::RequestSlots;
+use tertulia_request::parsers::ParserPool;
+use tertulia_request::push_slots::PushSlots;
+use tertulia_request::state::ApiState;
 use tokio::sync::watch;
-
-/// Specifies which clients can read the metrics without credentials.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum MetricsAccess {
-    /// Every client.
-    All,
-    /// Clients on the node's own machine.
-    Local,
-    /// No client: credentials are always required.
-    Authenticated,
-}
 
 /// The dependencies and settings of the API.
 pub struct ApiDeps {
@@ -96,31 +65,6 @@ pub struct ApiDeps {
     pub spawn: Arc<dyn Spawn>,
 }
 
-/// The state shared by all requests.
-pub struct ApiState {
-    pub broker: Arc<Broker>,
-    /// This node's id, which is included in error responses.
-    pub node: String,
-    /// Whether this node accepts requests.
-    pub ready: watch::Receiver<Readiness>,
-    /// Renders the metrics in the Prometheus text format.
-    pub metrics: Arc<dyn Fn() -> String + Send + Sync>,
-    pub metrics_access: MetricsAccess,
-    /// Generates request ids.
-    pub rng: Arc<dyn Rng>,
-    pub clock: Arc<dyn Clock>,
-    /// The maximum size of a request body.
-    pub max_body_bytes: usize,
-    /// The origins that may make cross-origin requests.
-    pub cors_origins: Vec<String>,
-    /// The proxies whose `X-Forwarded-For` header is trusted.
-    pub trusted_proxies: Vec<IpNet>,
-    /// Limits the number of open event streams and WebSockets.
-    pub push_slots: push::PushSlots,
-    parsers: parsers::ParserPool,
-    pacer: pacing::Pacer,
-}
-
 /// Builds the routes, the OpenAPI documents and the console, which takes longer than opening most
 /// stores. Call it on another thread during startup. Otherwise the first [`endpoint`] call does it.
 pub fn prepare_routes() {
@@ -138,7 +82,6 @@ pub fn endpoint(deps: ApiDeps) -> BoxEndpoint<'static> {
 /// Wraps `handlers` in the middleware.
 fn endpoint_with(deps: ApiDeps, handlers: middleware::Dispatch) -> BoxEndpoint<'static> {
     let options = BodyOptions { body_bytes_max: deps.max_body_bytes, ..BodyOptions::default() };
-    let (bodies, spawn) = (BodyReader::new(options, deps.spawn.clone()), deps.spawn.clone());
     let memory = deps.broker.memory.clone();
     let app = ApiState {
         broker: deps.broker,
@@ -154,23 +97,18 @@ fn endpoint_with(deps: ApiDeps, handlers: middleware::Dispatch) -> BoxEndpoint<'
         max_body_bytes: deps.max_body_bytes,
         cors_origins: deps.cors_origins,
         trusted_proxies: deps.trusted_proxies,
-        push_slots: push::PushSlots::default(),
-        parsers: parsers::ParserPool::new(deps.spawn),
-        pacer: pacing::Pacer::default(),
-    };
-    middleware::ApiEndpoint {
-        app: Arc::new(app),
-        bodies,
+        push_slots: PushSlots::default(),
+        parsers: ParserPool::new(deps.spawn.clone()),
+        bodies: BodyReader::new(options, deps.spawn.clone()),
         slots: RequestSlots::default(),
-        handlers,
-        spawn,
-    }
-    .boxed()
+        spawn: deps.spawn,
+    };
+    middleware::ApiEndpoint { app: Arc::new(app), handlers, pacer: pacing::Pacer::default() }
+        .boxed()
 }
 
-/// The WebSocket path, which is not in the OpenAPI document because OpenAPI cannot describe it.
-const WEBSOCKET_PATH: &str = "/v1/connect";
-
+#[cfg(test)]
+mod legacy_tests;
 #[cfg(test)]
 #[path = "endpoint_tests.rs"]
 mod tests;

@@ -6,23 +6,8 @@
 //! request into another future.
 
 use super::admission;
-use super::audit::{self, RequestAudit};
-use super::client_address::client_address;
-use super::codes;
-use super::context::{RequestContext, RequestInfo, ResponseDeadline};
 use super::cors;
-use super::dispatch::HandlerFuture;
-use super::legacy::{self, MomCall};
-use super::problem::{self, Problem};
-use super::running_handler::RunningHandler;
-use super::spec::operations::Operation;
-use super::spec::routes::{self, MatchedPath};
-use super::sqs::{self, SqsRequest};
-use super::{ApiState, Readiness, site, spec};
-use crate::httpd::body::{BodyReader, discard};
-use crate::httpd::head_error::HeadError;
-use crate::httpd::in_flight::RequestSlots;
-use crate::httpd::upgrade::ConnectionTasks;
+use super::pacing::{self, Pacer};
 use futures_util::FutureExt;
 use poem::http::header::{
     ALLOW, AUTHORIZATION, CACHE_CONTROL, CONNECTION, CONTENT_LENGTH, COOKIE, EXPECT, HeaderName,
@@ -36,11 +21,33 @@ use std::any::Any;
 use std::net::{IpAddr, Ipv4Addr};
 use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, OnceLock};
-use tertulia_base::env::{Rng, Spawn};
+use tertulia_aws::sqs::{self};
+use tertulia_base::env::Rng;
 use tertulia_base::ids::RequesterId;
 use tertulia_base::limits::{OPERATION_TIMEOUT, PARAMETERS_MAX};
 use tertulia_base::memory::{Account, Reservation};
 use tertulia_broker::error::Outcome;
+use tertulia_dto::codes;
+use tertulia_dto::problem::{self, Problem};
+use tertulia_httpd::body::discard;
+use tertulia_httpd::head_error::HeadError;
+use tertulia_httpd::upgrade::ConnectionTasks;
+use tertulia_httpd::uri::percent_decode;
+use tertulia_request::audit::{self, RequestAudit};
+use tertulia_request::aws::AwsRequest;
+use tertulia_request::client_address::client_address;
+use tertulia_request::context::{RequestContext, RequestInfo, ResponseDeadline};
+use tertulia_request::legacy::MomCall;
+use tertulia_request::memory::memory_full_problem;
+use tertulia_request::operations::Operation;
+use tertulia_request::readiness::Readiness;
+use tertulia_request::routes::{self, MatchedPath};
+use tertulia_request::running_handler::HandlerFuture;
+use tertulia_request::running_handler::RunningHandler;
+use tertulia_request::site;
+use tertulia_request::state::ApiState;
+use tertulia_rest::legacy::{self};
+use tertulia_rest::spec;
 use tokio::time::Instant;
 
 pub const X_REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
@@ -55,10 +62,8 @@ pub(super) type Dispatch = Box<dyn Fn(Request, Option<MatchedPath>) -> HandlerFu
 /// The endpoint that serves the whole API.
 pub(super) struct ApiEndpoint {
     pub(super) app: Arc<ApiState>,
-    pub(super) bodies: BodyReader,
-    pub(super) slots: RequestSlots,
     pub(super) handlers: Dispatch,
-    pub(super) spawn: Arc<dyn Spawn>,
+    pub(super) pacer: Pacer,
 }
 
 impl Endpoint for ApiEndpoint {
@@ -67,13 +72,13 @@ impl Endpoint for ApiEndpoint {
     async fn call(&self, mut request: Request) -> poem::Result<Response> {
         let started = Instant::now();
         let method = request.method().clone();
-        let sqs = SqsRequest::recognize(&request);
-        let route = match sqs {
+        let aws = sqs::recognize(&request);
+        let route = match aws {
             Some(_) => None,
             None => routes::route(method.as_str(), request.uri().path()),
         };
         let origin = cors::allowed_origin(&self.app.cors_origins, &request);
-        let ctx = RequestContext(Arc::new(self.request_info(&request, route, sqs)));
+        let ctx = RequestContext(Arc::new(self.request_info(&request, route, aws)));
         request.set_data(ctx.clone());
         let _audit = RequestAudit::start(&ctx, route, request.uri());
         // HSTS on localhost would make browsers require HTTPS on all of its ports.
@@ -86,7 +91,7 @@ impl Endpoint for ApiEndpoint {
             None => self.handle(&mut request, &ctx, route, &mut reserved).await,
         };
         if let Err(error) = admission::charge_response(&mut response, reserved, &ctx).await {
-            response = respond_checked(admission::memory_full_problem(error), &ctx, route);
+            response = respond_checked(memory_full_problem(error), &ctx, route);
             let _ = admission::charge_response(&mut response, None, &ctx).await;
         }
         // Some clients send their password only after a Basic challenge. Browsers are not
@@ -113,10 +118,10 @@ impl ApiEndpoint {
         &self,
         request: &Request,
         route: Option<MatchedPath>,
-        sqs: Option<SqsRequest>,
+        aws: Option<AwsRequest>,
     ) -> RequestInfo {
         let should_parse =
-            sqs.is_none() && request.uri().query().is_some() && !has_too_many_parameters(request);
+            aws.is_none() && request.uri().query().is_some() && !has_too_many_parameters(request);
         let query = should_parse.then(|| request.params().unwrap_or_default());
         let peer = match request.remote_addr().0 {
             Addr::SocketAddr(address) => address.ip(),
@@ -134,9 +139,9 @@ impl ApiEndpoint {
             request_id,
             operation: route.and_then(|route| route.operation),
             mom,
-            sqs,
+            aws,
             query: query.unwrap_or_default(),
-            traceparent: super::trace::parse_traceparent(request),
+            traceparent: tertulia_request::trace::parse_traceparent(request),
             address,
             is_local: site::is_local_only(request, &self.app.trusted_proxies),
             admitted: OnceLock::new(),
@@ -161,7 +166,7 @@ impl ApiEndpoint {
             return close_if_body_unread(respond_checked(problem, ctx, route), request);
         }
         let (mut account, mut claim) = (None, None);
-        if ctx.sqs.is_some() {
+        if ctx.aws.is_some() {
             match Box::pin(sqs::admit(request, ctx)).await {
                 Ok(admitted) => (claim, *reserved) = (Some(admitted.0), Some(admitted.1)),
                 Err(error) => return discard_body(sqs::reject(&error, ctx), request),
@@ -179,13 +184,12 @@ impl ApiEndpoint {
         let work = async {
             let running = match claim {
                 Some(claim) => {
-                    match Box::pin(sqs::start_handler(self, request, (ctx, claim), reserved)).await
-                    {
+                    match Box::pin(sqs::start_handler(request, ctx, claim, reserved)).await {
                         Ok(running) => running,
                         Err(error) => return Ok(sqs::reject(&error, ctx)),
                     }
                 }
-                None => self.start_handler(request, (ctx, route), account).await?,
+                None => self.start_handler(request, ctx, route, account).await?,
             };
             tokio::select! {
                 biased;
@@ -214,18 +218,20 @@ impl ApiEndpoint {
 
     /// Reads the body, acquires a slot and starts the handler. The body is read first so that a
     /// slow client does not occupy a slot. Probes have no account and need no slot.
-    async fn start_handler(
+    async fn start_handler<'a>(
         &self,
         request: &mut Request,
-        (ctx, route): (&RequestContext, Option<MatchedPath>),
+        ctx: &'a RequestContext,
+        route: Option<MatchedPath>,
         account: Option<Account>,
-    ) -> poem::Result<RunningHandler<'_>> {
-        let body = self.bodies.buffer_body(request, account.as_ref(), ctx.body_bytes_max()).await?;
-        super::pacing::wait(ctx, route).await?;
-        let slot = self.slots.acquire(request, account.as_ref())?;
+    ) -> poem::Result<RunningHandler<'a>> {
+        let body =
+            self.app.bodies.buffer_body(request, account.as_ref(), ctx.body_bytes_max()).await?;
+        pacing::wait(&self.pacer, ctx, route).await?;
+        let slot = self.app.slots.acquire(request, account.as_ref())?;
         ctx.deadline.set(OPERATION_TIMEOUT);
         let future = (self.handlers)(std::mem::take(request), route);
-        Ok(RunningHandler::new((future, slot, body), ctx, &*self.spawn))
+        Ok(RunningHandler::new((future, slot, body), ctx))
     }
 }
 
@@ -239,7 +245,7 @@ fn check_request(
         return Some(problem::from_head_error(*error));
     }
     // SQS has its own limits. Browsers do not sign requests by themselves, so the origin is moot.
-    if ctx.sqs.is_some() {
+    if ctx.aws.is_some() {
         return None;
     }
     if has_too_many_parameters(request) {
@@ -270,8 +276,7 @@ pub(super) fn request_id(rng: &dyn Rng, request: &Request) -> String {
 
 /// Returns a problem if the path has an empty segment or one that does not decode to UTF-8.
 fn check_path(path: &str, route: Option<MatchedPath>) -> Option<Problem> {
-    let invalid_index =
-        path.split('/').position(|segment| routes::percent_decode(segment).is_none());
+    let invalid_index = path.split('/').position(|segment| percent_decode(segment).is_none());
     if invalid_index.is_none() && !path.contains("//") {
         return None;
     }
@@ -369,7 +374,7 @@ fn respond_checked(problem: Problem, ctx: &RequestContext, route: Option<Matched
 
 /// Converts a problem to the response for this request.
 fn respond(mut problem: Problem, ctx: &RequestContext, route: Option<MatchedPath>) -> Response {
-    if ctx.sqs.is_some() {
+    if ctx.aws.is_some() {
         return sqs::reject(&problem.into(), ctx);
     }
     audit::set_problem(&ctx.audit, &problem);
@@ -396,7 +401,7 @@ fn check_response_status(
     route: Option<MatchedPath>,
 ) -> Response {
     let status = response.status();
-    if ctx.mom.is_some() || ctx.sqs.is_some() {
+    if ctx.mom.is_some() || ctx.aws.is_some() {
         return response;
     }
     if status.is_client_error() || status.is_server_error() {
@@ -447,7 +452,7 @@ fn record_request(
     started: Instant,
 ) {
     let route = route.map_or(UNMATCHED_ROUTE, |route| route.template);
-    let route = ctx.sqs.as_ref().map_or(route, SqsRequest::label);
+    let route = ctx.aws.as_ref().map_or(route, AwsRequest::label);
     let elapsed = started.elapsed();
     let method = method_label(method);
     let status = status.as_u16();

@@ -1,17 +1,17 @@
 //! Paces the public routes whose responses cost far more than their requests: the console, the API
 //! documents and the metrics. A request of 40 bytes can ask for more than a megabyte.
 
-use super::codes;
-use super::context::RequestContext;
-use super::problem::Problem;
-use super::spec::operations::EXTRA_PATHS;
-use super::spec::routes::MatchedPath;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use tertulia_base::limits::{PACED_BURST, PACED_INTERVAL, PACED_WAIT_MAX};
 use tertulia_base::shares::network_of;
+use tertulia_dto::codes;
+use tertulia_dto::problem::Problem;
+use tertulia_request::context::RequestContext;
+use tertulia_request::operations::EXTRA_PATHS;
+use tertulia_request::routes::MatchedPath;
 use tokio::time::Instant;
 
 /// Spaces the requests of each address, using the generic cell rate algorithm (ITU-T I.371).
@@ -49,15 +49,22 @@ impl Pacer {
 ///
 /// # Errors
 /// Returns 503 if the client's address has too many requests waiting.
-pub(super) async fn wait(ctx: &RequestContext, route: Option<MatchedPath>) -> Result<(), Problem> {
+pub(super) async fn wait(
+    pacer: &Pacer,
+    ctx: &RequestContext,
+    route: Option<MatchedPath>,
+) -> Result<(), Problem> {
     let is_paced = route.is_some_and(|route| match route.operation {
         Some(operation) => operation.id == "get_metrics",
-        None => route.template != super::WEBSOCKET_PATH && EXTRA_PATHS.contains(&route.template),
+        None => {
+            route.template != tertulia_request::routes::WEBSOCKET_PATH
+                && EXTRA_PATHS.contains(&route.template)
+        }
     });
     if !is_paced {
         return Ok(());
     }
-    let Some(delay) = ctx.app.pacer.book(ctx.address, Instant::now()) else {
+    let Some(delay) = pacer.book(ctx.address, Instant::now()) else {
         metrics::counter!("tertulia_http_rejected_total", "reason" => "too_many_requests")
             .increment(1);
         let detail = "too many requests for pages and metrics from your address; retry later";

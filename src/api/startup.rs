@@ -1,13 +1,7 @@
 //! Serves clients while the node is starting, and reports what startup is waiting for. Once the API
 //! is available, forwards all requests to it.
 
-use super::exposition::allows_anonymous;
 use super::middleware::{X_REQUEST_ID, request_id};
-use super::problem::Problem;
-use super::sqs::SqsRequest;
-use super::{Readiness, codes};
-use crate::MetricsAccess;
-use crate::httpd::App;
 use futures_util::future::BoxFuture;
 use ipnet::IpNet;
 use poem::endpoint::DynEndpoint;
@@ -15,8 +9,15 @@ use poem::http::Version;
 use poem::http::header::{CACHE_CONTROL, CONNECTION, HeaderValue};
 use poem::{Request, Response};
 use std::sync::{Arc, OnceLock};
+use tertulia_aws::sqs;
 use tertulia_base::env::Rng;
 use tertulia_base::ids::NodeId;
+use tertulia_dto::codes;
+use tertulia_dto::problem::Problem;
+use tertulia_httpd::App;
+use tertulia_request::readiness::Readiness;
+use tertulia_request::state::MetricsAccess;
+use tertulia_rest::exposition::allows_anonymous;
 use tokio::sync::watch;
 
 /// An endpoint that stands in for the API during startup.
@@ -62,8 +63,10 @@ impl StartupEndpoint {
                     .content_type("text/plain; version=0.0.4; charset=utf-8")
                     .body((self.metrics)())
             }
-            _ => match SqsRequest::recognize(request) {
-                Some(sqs) => sqs.protocol.error_response(&self.problem(&id).into(), &id),
+            _ => match sqs::recognize(request) {
+                Some(aws) => {
+                    sqs::dispatch::error_response(aws.protocol, &self.problem(&id).into(), &id)
+                }
                 None => self.problem(&id).to_response(),
             },
         };

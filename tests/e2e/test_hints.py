@@ -100,7 +100,7 @@ DECLARED.add(Hint("cli/restart.rs", "--join"))
 DECLARED.add(Hint("cli/remote/cluster.rs", "tertulia cluster upgrade"))
 # `test_h109_restore_has_every_message` in test_backup.py runs these commands.
 DECLARED.update(flags_in("cli/remote/backup/restore.rs", "--paused --topic"),
-                {Hint("api/spec/operations.rs", f"tertulia {name}") for name in ("backup", "definitions")})
+                {Hint("request/operations.rs", f"tertulia {name}") for name in ("backup", "definitions")})
 
 
 def test_every_hint_is_followed_by_a_test():
@@ -266,8 +266,8 @@ def test_revoking_a_pattern_grant_keeps_the_other_kind(shared):
     assert permissions() == []
 
 
-SQS_KEY = Hint("api/sqs/signature.rs", "tertulia api-key create NAME")
-SQS_GRANT = Hint("api/sqs/dispatch.rs", "tertulia queue grant QUEUE USER PERMISSIONS")
+SQS_KEY = Hint("aws/sqs/signature.rs", "tertulia api-key create NAME")
+SQS_GRANT = Hint("aws/sqs/dispatch.rs", "tertulia queue grant QUEUE USER PERMISSIONS")
 
 
 @follows(SQS_KEY, SQS_GRANT)

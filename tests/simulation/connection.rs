@@ -14,7 +14,7 @@ use hyper_util::rt::TokioIo;
 use serde_json::Value;
 use std::rc::Rc;
 use std::time::Duration;
-use tertulia_api::spec::routes::route;
+use tertulia_request::routes::route;
 use turmoil::net::TcpStream;
 
 pub const HTTP_PORT: u16 = 7420;

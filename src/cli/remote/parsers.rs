@@ -30,7 +30,7 @@ pub(super) fn pair(text: &str) -> Result<(String, String), &'static str> {
 
 /// Validates a W3C trace context, because the broker would silently ignore a malformed one.
 pub(super) fn traceparent(text: &str) -> Result<String, &'static str> {
-    if !tertulia_api::is_traceparent(text) {
+    if !tertulia_dto::trace::is_traceparent(text) {
         return Err(
             "expected a value such as 00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01",
         );

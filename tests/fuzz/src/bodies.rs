@@ -3,13 +3,14 @@
 
 use super::with_alloc_limit;
 use std::io::Write as _;
-use tertulia_api::body::decode;
-use tertulia_api::dto::messages::SendRequest;
-use tertulia_api::dto::settlements::SettlementRequest;
-use tertulia_api::dto::subscriptions::SubscriptionConfig;
-use tertulia_api::dto::users::UserPatch;
-use tertulia_api::legacy::{find_operation, read_form, read_json};
 use tertulia_base::limits::PARAMETERS_MAX;
+use tertulia_dto::decode::decode;
+use tertulia_dto::messages::SendRequest;
+use tertulia_dto::settlements::SettlementRequest;
+use tertulia_dto::subscriptions::SubscriptionConfig;
+use tertulia_dto::users::UserPatch;
+use tertulia_request::legacy::find_operation;
+use tertulia_rest::legacy::{read_form, read_json};
 
 /// How many times the middle of an input is repeated to build a long body. Only inputs whose length
 /// is a multiple of [`LONG_BODY_INTERVAL`] are expanded this way.

@@ -3,7 +3,7 @@
 
 use super::with_alloc_limit;
 use bytes::Bytes;
-use tertulia_api::sqs::dispatch::decode_only;
+use tertulia_aws::sqs::dispatch::decode_only;
 
 /// Allowance in bytes for a form with the maximum number of parameters at the maximum depth.
 const TREE_ALLOWANCE_BYTES: usize = 6 << 20;

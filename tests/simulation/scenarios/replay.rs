@@ -10,7 +10,7 @@ use crate::sometimes;
 use hyper::Method;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
-use tertulia_api::dto::scalars::Time;
+use tertulia_dto::scalars::Time;
 
 const TOPIC: &str = "topics/history";
 const LIVE: &str = "topics/history/subscriptions/live";

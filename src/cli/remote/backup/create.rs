@@ -23,8 +23,8 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher as _, RandomState};
 use std::path::Path;
-use tertulia_api::dto::backup::{ExportedMessage, Message, MessagesExport, StreamKind};
 use tertulia_base::limits::LINK_HOPS_MAX;
+use tertulia_dto::backup::{ExportedMessage, Message, MessagesExport, StreamKind};
 
 /// G31 depends on this number.
 const PASSES: usize = 3;

@@ -19,8 +19,8 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::path::Path;
 use std::time::Duration;
-use tertulia_api::dto::backup::{ExportedMessage, MessagesImportRequest, StreamKind};
 use tertulia_client::Call;
+use tertulia_dto::backup::{ExportedMessage, MessagesImportRequest, StreamKind};
 
 const MARKER_PREFIX: &str = "tertulia-restore-";
 

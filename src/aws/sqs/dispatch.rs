@@ -1,0 +1,195 @@
+//! Finds a request's action, decodes its parameters, runs it and encodes the result, in either
+//! protocol.
+//!
+//! An action is a function from a request type to a response type, or to `()` if it returns
+//! nothing. Both types have the shape of the JSON protocol, and `query` translates to and from it.
+//!
+//! A request type lists every parameter that SQS defines. Other names are ignored, as in SQS,
+//! because clients depend on that: kombu 5.3 sends `AttributeName.1` in the JSON protocol.
+
+use super::action::Action;
+use super::call::Call;
+use super::error::SqsError;
+use super::{json, query};
+use bytes::Bytes;
+use poem::Response;
+use poem::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri, header};
+use serde::Serialize;
+use serde::de::{DeserializeOwned, IgnoredAny};
+use tertulia_base::env::run_cpu_bound;
+use tertulia_request::aws::{Protocol, TARGET};
+
+const REQUEST_ID: HeaderName = HeaderName::from_static("x-amzn-requestid");
+const QUERY_ERROR: HeaderName = HeaderName::from_static("x-amzn-query-error");
+
+/// Builds the response for an error.
+#[must_use]
+pub fn error_response(protocol: Protocol, error: &SqsError, request_id: &str) -> Response {
+    // SQS ignores `Accept` if there is no action.
+    let protocol = match protocol {
+        Protocol::QueryJson if error.code == "UnknownOperationException" => Protocol::Query,
+        other => other,
+    };
+    let body = match protocol {
+        Protocol::Json => json::encode_error(error),
+        Protocol::Query => query::encode_error(error, request_id),
+        Protocol::QueryJson => query::encode_error_as_json(error, request_id),
+    };
+    let mut response = build_response(protocol, error.status, body, request_id);
+    let headers = response.headers_mut();
+    if let Ok(code) = HeaderValue::try_from(format!("{};{}", error.code, error.fault())) {
+        headers.insert(QUERY_ERROR, code);
+    }
+    if let Some(seconds) = error.problem.as_ref().and_then(|it| it.retry_after_seconds) {
+        headers.insert(header::RETRY_AFTER, HeaderValue::from(seconds));
+    }
+    response
+}
+
+fn build_response(
+    protocol: Protocol,
+    status: StatusCode,
+    mut body: Vec<u8>,
+    request_id: &str,
+) -> Response {
+    let content_type = match protocol {
+        Protocol::Json => "application/x-amz-json-1.0",
+        Protocol::Query => "text/xml",
+        Protocol::QueryJson => "application/json",
+    };
+    // Only the body's length is charged to the memory budget, not its capacity.
+    if body.capacity() > tertulia_base::limits::RESPONSE_OVERHEAD_BYTES {
+        body.shrink_to_fit();
+    }
+    let response = Response::builder().status(status).content_type(content_type);
+    response.header(REQUEST_ID, request_id).body(body)
+}
+
+/// A request's action, and its parameters before they are decoded.
+pub struct Input {
+    pub action: Action,
+    protocol: Protocol,
+    parameters: Parameters,
+}
+
+enum Parameters {
+    Json(Bytes),
+    Query(serde_json::Value),
+}
+
+impl Input {
+    /// Finds the action of a request.
+    ///
+    /// # Errors
+    /// Fails if the action is missing or unknown, or if the form is malformed.
+    pub fn parse(headers: &HeaderMap, uri: &Uri, body: Bytes) -> Result<Self, SqsError> {
+        let protocol = Protocol::of(headers);
+        if let Some(target) = headers.get(TARGET) {
+            let action = json::action(target)?;
+            return Ok(Self { action, protocol, parameters: Parameters::Json(body) });
+        }
+        let (action, value) = run_cpu_bound(body.len(), || query::parse(uri, &body))?;
+        Ok(Self { action, protocol, parameters: Parameters::Query(value) })
+    }
+
+    /// Decodes the parameters into the action's request type.
+    ///
+    /// # Errors
+    /// Fails if a parameter is missing or of the wrong type.
+    pub fn decode<T: DeserializeOwned>(self) -> Result<T, SqsError> {
+        match self.parameters {
+            Parameters::Json(body) => run_cpu_bound(body.len(), || json::decode(&body)),
+            Parameters::Query(value) => json::decode_value(value),
+        }
+    }
+}
+
+/// Decodes a request body without running its action, for the fuzz targets. `target` is the
+/// `X-Amz-Target` header. The actions whose parameters have no nested structure are only parsed.
+///
+/// # Errors
+/// Fails like [`Input::parse`] and [`Input::decode`].
+pub fn decode_only(target: Option<&[u8]>, body: Bytes) -> Result<(), SqsError> {
+    use super::settle::{BatchRequest, ChangeVisibilityEntry};
+    let target = target.and_then(|target| HeaderValue::from_bytes(target).ok());
+    let headers: HeaderMap = target.into_iter().map(|target| (TARGET, target)).collect();
+    let input = Input::parse(&headers, &Uri::default(), body)?;
+    match input.action {
+        Action::SendMessage => input.decode::<super::send::Message>().map(drop),
+        Action::SendMessageBatch => {
+            input.decode::<super::send::SendMessageBatchRequest>().map(drop)
+        }
+        Action::ReceiveMessage => input.decode::<super::receive::ReceiveMessageRequest>().map(drop),
+        Action::ChangeMessageVisibilityBatch => {
+            input.decode::<BatchRequest<ChangeVisibilityEntry>>().map(drop)
+        }
+        Action::CreateQueue => input.decode::<super::queues::CreateQueueRequest>().map(drop),
+        _ => input.decode::<IgnoredAny>().map(drop),
+    }
+}
+
+/// Runs a request's action and returns its response.
+pub(super) async fn dispatch(call: &Call<'_>, input: Input) -> Result<Response, SqsError> {
+    let (action, protocol, request_id) = (input.action, input.protocol, &call.ctx.request_id);
+    // Boxed so that a long poll does not hold the memory of the largest action while it waits.
+    macro_rules! run {
+        ($function:path) => {{
+            let request = input.decode()?;
+            let result = Box::pin($function(call, request)).await?;
+            encode(protocol, action, &result, 0, request_id)
+        }};
+    }
+    Ok(match action {
+        Action::SendMessage => run!(super::send::send_message),
+        Action::SendMessageBatch => run!(super::send::send_message_batch),
+
+        Action::ReceiveMessage => {
+            let request = input.decode()?;
+            let result = Box::pin(super::receive::receive_message(call, request)).await?;
+            encode(protocol, action, &result, result.payload_bytes, request_id)
+        }
+        Action::DeleteMessage => run!(super::settle::delete_message),
+        Action::DeleteMessageBatch => run!(super::settle::delete_message_batch),
+        Action::ChangeMessageVisibility => run!(super::settle::change_visibility),
+        Action::ChangeMessageVisibilityBatch => run!(super::settle::change_visibility_batch),
+
+        Action::CreateQueue => run!(super::queues::create_queue),
+        Action::DeleteQueue => run!(super::queues::delete_queue),
+        Action::PurgeQueue => run!(super::queues::purge_queue),
+        Action::GetQueueUrl => run!(super::queues::get_queue_url),
+        Action::GetQueueAttributes => run!(super::queues::get_queue_attributes),
+        Action::SetQueueAttributes => run!(super::queues::set_queue_attributes),
+        Action::ListQueues => run!(super::queues::list_queues),
+        Action::ListDeadLetterSourceQueues => run!(super::queues::list_dead_letter_source_queues),
+        Action::ListQueueTags => run!(super::queues::list_queue_tags),
+        Action::TagQueue => run!(super::queues::tag_queue),
+        Action::UntagQueue => run!(super::queues::untag_queue),
+
+        Action::StartMessageMoveTask => run!(super::tasks::start_message_move_task),
+        Action::CancelMessageMoveTask => run!(super::tasks::cancel_message_move_task),
+        Action::ListMessageMoveTasks => run!(super::tasks::list_message_move_tasks),
+
+        Action::AddPermission | Action::RemovePermission => {
+            return Err(SqsError::unsupported_operation(
+                "queue policies are not supported; use \
+                 `tertulia queue grant QUEUE USER PERMISSIONS` instead",
+            ));
+        }
+    })
+}
+
+/// Builds the response to an action whose result contains `payload_bytes` of messages.
+fn encode(
+    protocol: Protocol,
+    action: Action,
+    result: &impl Serialize,
+    payload_bytes: usize,
+    request_id: &str,
+) -> Response {
+    let body = run_cpu_bound(payload_bytes, || match protocol {
+        Protocol::Json => json::encode(result, payload_bytes),
+        Protocol::Query => query::encode(action, result, payload_bytes, request_id),
+        Protocol::QueryJson => query::encode_as_json(action, result, payload_bytes, request_id),
+    });
+    build_response(protocol, StatusCode::OK, body, request_id)
+}

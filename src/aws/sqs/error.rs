@@ -1,0 +1,140 @@
+//! Errors of the SQS API. Their statuses, codes and types are those of Amazon SQS, because SDKs act
+//! on them. All broker errors are translated here.
+
+use poem::http::StatusCode;
+use tertulia_broker::{BrokerError, redact_tokens};
+use tertulia_dto::codes;
+use tertulia_dto::problem::{Problem, truncate};
+
+/// The maximum length of a message, which may quote the client's input.
+const MESSAGE_CHARS_MAX: usize = 500;
+
+/// An error response of the SQS API.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{code}: {message}")]
+pub struct SqsError {
+    pub status: StatusCode,
+    /// The code in the Query protocol, in the `x-amzn-query-error` header and in batch results.
+    pub code: &'static str,
+    /// The type in the JSON protocol.
+    pub kind: &'static str,
+    pub message: String,
+    /// The equivalent `/v1` error, if this one was translated from it.
+    pub problem: Option<Box<Problem>>,
+}
+
+/// Defines a constructor for each row: `name: STATUS, "code", "type";`.
+macro_rules! errors {
+    ($($name:ident: $status:ident, $code:literal, $kind:literal;)*) => {
+        impl SqsError {
+            $(
+                #[doc = concat!("Creates an error with the code `", $code, "`.")]
+                #[must_use]
+                pub fn $name(message: impl Into<String>) -> Self {
+                    Self::new(StatusCode::$status, $code, $kind, &message.into())
+                }
+            )*
+        }
+    };
+}
+
+errors! {
+    missing_authentication_token: FORBIDDEN, "MissingAuthenticationToken",
+        "MissingAuthenticationTokenException";
+    invalid_client_token_id: FORBIDDEN, "InvalidClientTokenId", "UnrecognizedClientException";
+    signature_does_not_match: FORBIDDEN, "SignatureDoesNotMatch", "InvalidSignatureException";
+    incomplete_signature: BAD_REQUEST, "IncompleteSignature", "IncompleteSignatureException";
+    request_expired: BAD_REQUEST, "RequestExpired", "RequestExpired";
+    access_denied: FORBIDDEN, "AccessDenied", "AccessDeniedException";
+
+    unknown_operation: NOT_FOUND, "UnknownOperationException", "UnknownOperationException";
+    invalid_action: BAD_REQUEST, "InvalidAction", "InvalidAction";
+    unsupported_operation: BAD_REQUEST, "AWS.SimpleQueueService.UnsupportedOperation",
+        "UnsupportedOperation";
+    malformed_query_string: BAD_REQUEST, "MalformedQueryString", "MalformedQueryString";
+    serialization: BAD_REQUEST, "SerializationException", "SerializationException";
+    missing_parameter: BAD_REQUEST, "MissingParameter", "MissingRequiredParameterException";
+    invalid_parameter_value: BAD_REQUEST, "InvalidParameterValue", "InvalidParameterValueException";
+
+    queue_does_not_exist: BAD_REQUEST, "AWS.SimpleQueueService.NonExistentQueue",
+        "QueueDoesNotExist";
+    queue_name_exists: BAD_REQUEST, "QueueAlreadyExists", "QueueNameExists";
+    queue_deleted_recently: BAD_REQUEST, "AWS.SimpleQueueService.QueueDeletedRecently",
+        "QueueDeletedRecently";
+    invalid_attribute_name: BAD_REQUEST, "InvalidAttributeName", "InvalidAttributeName";
+    invalid_attribute_value: BAD_REQUEST, "InvalidAttributeValue", "InvalidAttributeValue";
+    resource_not_found: NOT_FOUND, "ResourceNotFoundException", "ResourceNotFoundException";
+
+    invalid_message_contents: BAD_REQUEST, "InvalidMessageContents", "InvalidMessageContents";
+    receipt_handle_is_invalid: NOT_FOUND, "ReceiptHandleIsInvalid", "ReceiptHandleIsInvalid";
+    empty_batch_request: BAD_REQUEST, "AWS.SimpleQueueService.EmptyBatchRequest",
+        "EmptyBatchRequest";
+    too_many_entries_in_batch_request: BAD_REQUEST,
+        "AWS.SimpleQueueService.TooManyEntriesInBatchRequest", "TooManyEntriesInBatchRequest";
+    invalid_batch_entry_id: BAD_REQUEST, "AWS.SimpleQueueService.InvalidBatchEntryId",
+        "InvalidBatchEntryId";
+    batch_entry_ids_not_distinct: BAD_REQUEST, "AWS.SimpleQueueService.BatchEntryIdsNotDistinct",
+        "BatchEntryIdsNotDistinct";
+    batch_request_too_long: BAD_REQUEST, "AWS.SimpleQueueService.BatchRequestTooLong",
+        "BatchRequestTooLong";
+
+    over_limit: FORBIDDEN, "OverLimit", "OverLimit";
+    request_throttled: FORBIDDEN, "RequestThrottled", "RequestThrottled";
+    request_timeout: REQUEST_TIMEOUT, "RequestTimeout", "RequestTimeoutException";
+    service_unavailable: SERVICE_UNAVAILABLE, "ServiceUnavailable", "ServiceUnavailable";
+    internal_failure: INTERNAL_SERVER_ERROR, "InternalFailure", "InternalFailure";
+}
+
+impl SqsError {
+    fn new(status: StatusCode, code: &'static str, kind: &'static str, message: &str) -> Self {
+        let message = redact_tokens(&truncate(message, MESSAGE_CHARS_MAX));
+        Self { status, code, kind, message, problem: None }
+    }
+
+    /// Creates the error for a required parameter that is absent or empty.
+    #[must_use]
+    pub fn required(parameter: &str) -> Self {
+        Self::missing_parameter(format!("the parameter {parameter} is required; add it"))
+    }
+
+    /// Returns whether the client is at fault, as opposed to the broker.
+    #[must_use]
+    pub fn is_sender_fault(&self) -> bool {
+        !self.status.is_server_error()
+    }
+
+    /// Returns the name of the party at fault in both protocols.
+    pub(super) fn fault(&self) -> &'static str {
+        if self.is_sender_fault() { "Sender" } else { "Receiver" }
+    }
+}
+
+impl From<Problem> for SqsError {
+    fn from(problem: Problem) -> Self {
+        let is = |code: codes::Code| problem.code == code.id;
+        let constructor: fn(String) -> Self = match problem.status {
+            _ if is(codes::QUEUE_NOT_FOUND) => Self::queue_does_not_exist,
+            _ if is(codes::ALREADY_EXISTS) || is(codes::CONFIG_CONFLICT) => Self::queue_name_exists,
+            _ if is(codes::DRAINING) => Self::queue_deleted_recently,
+            _ if is(codes::INVALID_RECEIPT) => Self::receipt_handle_is_invalid,
+            _ if is(codes::QUOTA_EXCEEDED) => Self::over_limit,
+            401 => Self::invalid_client_token_id,
+            403 => Self::access_denied,
+            404 => Self::resource_not_found,
+            408 => Self::request_timeout,
+            429 => Self::request_throttled,
+            // This includes every unknown outcome. SDKs retry it.
+            503 => Self::service_unavailable,
+            500.. => Self::internal_failure,
+            _ => Self::invalid_parameter_value,
+        };
+        let error = constructor(problem.detail.clone());
+        Self { problem: Some(Box::new(problem)), ..error }
+    }
+}
+
+impl From<BrokerError> for SqsError {
+    fn from(error: BrokerError) -> Self {
+        Problem::from(error).into()
+    }
+}

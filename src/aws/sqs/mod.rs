@@ -1,0 +1,211 @@
+//! The Amazon SQS API, served at the root of the client port. It keeps no state, and calls the
+//! broker like `/v1` does.
+//!
+//! The middleware recognizes a request before routing. Its signature covers its body, so it is
+//! admitted in two steps. `admit` checks the time and the access key id, which anyone may know.
+//! `start_handler` then reads the body at the expense of the anonymous pool, verifies the
+//! `signature`, and only then charges the user and parses anything. [`dispatch`] runs the action.
+
+pub mod action;
+mod attributes;
+mod batch;
+mod call;
+pub mod dispatch;
+pub mod error;
+mod json;
+mod query;
+mod queue_attributes;
+mod queues;
+mod receive;
+mod send;
+mod settle;
+mod signature;
+mod tasks;
+
+use action::Action;
+use bytes::Bytes;
+use call::Call;
+use dispatch::{Input, error_response};
+use error::SqsError;
+use poem::http::{Method, StatusCode};
+use poem::{Request, Response};
+use signature::Claim;
+use std::sync::OnceLock;
+use tertulia_base::ids::ApiKeyId;
+use tertulia_base::limits::{BODY_COST_FACTOR, OPERATION_TIMEOUT};
+use tertulia_base::memory::Reservation;
+use tertulia_broker::audit::AuditOutcome;
+use tertulia_broker::{BrokerError, Caller, Signature, sha256};
+use tertulia_dto::{codes, problem};
+use tertulia_httpd::in_flight::SlotHandle;
+use tertulia_request::aws::{AwsRequest, Protocol, TARGET};
+use tertulia_request::context::RequestContext;
+use tertulia_request::memory::{charge_request, memory_full_problem};
+use tertulia_request::running_handler::HandlerFuture;
+use tertulia_request::running_handler::RunningHandler;
+use tertulia_request::{audit, site};
+use tokio::time::Instant;
+
+/// The maximum size of a body. Escaping can quadruple a message of 1 MiB.
+const BODY_BYTES_MAX: usize = 5 << 20;
+
+/// Returns `None` unless the request is signed, names an SQS action or has a queue URL's path.
+pub fn recognize(request: &Request) -> Option<AwsRequest> {
+    let target = request.header(TARGET).and_then(|it| it.strip_prefix("AmazonSQS."));
+    let is_queue_url = request.uri().path().split('/').nth(1) == Some(call::ACCOUNT_ID);
+    let action = target.and_then(Action::parse).map(Action::describe);
+    (target.is_some() || is_queue_url || signature::is_signed(request)).then(|| AwsRequest {
+        service: "sqs",
+        protocol: Protocol::of(request.headers()),
+        action: action.map_or_else(OnceLock::new, OnceLock::from),
+    })
+}
+
+/// Names the request's action in its audit record. As in `/v1`, a write is always recorded unless
+/// clients call it for every message.
+fn audit_action(ctx: &RequestContext) {
+    if let Some(sqs) = &ctx.aws {
+        ctx.audit.set_operation(sqs.label(), ctx.is_write() && !ctx.is_message_operation());
+    }
+}
+
+/// Checks what can be checked without the body, and charges the request to the anonymous pool.
+pub async fn admit(
+    request: &Request,
+    ctx: &RequestContext,
+) -> Result<(Claim, Reservation), SqsError> {
+    audit_action(ctx);
+    let broker = &ctx.app.broker;
+    let claim = Claim::parse(request).inspect_err(|error| {
+        // A request without any credentials has a problem, and is not recorded.
+        if error.problem.is_none() {
+            ctx.audit.set_claim(None, "malformed".to_owned());
+            ctx.audit.deny(codes::UNAUTHENTICATED.id);
+        }
+    })?;
+    claim.check_time(ctx.app.clock.wall_ms()).inspect_err(|_| {
+        broker.access.audit_access_key_attempt(claim.key, &ctx.origin());
+        ctx.audit.deny("request-expired");
+    })?;
+    let reservation = charge_request(request, &broker.memory.anonymous_account(ctx.address))?;
+    let checked = broker.access.check_access_key(claim.key, ctx.origin()).await;
+    checked.map_err(|error| authentication_error(error, claim.key, ctx))?;
+    Ok((claim, reservation))
+}
+
+/// Reads the body, verifies the signature, moves the request's memory from the anonymous pool to
+/// the user, and starts the action. `reserved` holds the reservation that [`admit`] returned.
+pub async fn start_handler<'a>(
+    request: &mut Request,
+    ctx: &'a RequestContext,
+    claim: Claim,
+    reserved: &mut Option<Reservation>,
+) -> Result<RunningHandler<'a>, SqsError> {
+    let broker = &ctx.app.broker;
+    let anonymous = broker.memory.anonymous_account(ctx.address);
+    // A body that can never fit must not get an error that invites a retry.
+    let limit = BODY_BYTES_MAX.min(broker.memory.anonymous_body_bytes_max());
+    let read = ctx.app.bodies.read_unverified(request, &anonymous, limit).await;
+    let (body, unverified) = read.map_err(|error| problem::from_error(&error))?;
+    let caller = verify(request, ctx, &claim, body.clone()).await?;
+    ctx.set_caller(&caller);
+    let _ = ctx.admitted.set((caller.clone(), Instant::now()));
+    broker.access.count_request(&caller)?;
+
+    let account = broker.memory.user_account(caller.user, ctx.address);
+    *reserved = Some(charge_request(request, &account)?);
+    let body_memory =
+        account.reserve(BODY_COST_FACTOR * body.len()).map_err(memory_full_problem)?;
+    drop(unverified);
+    let slot = ctx.app.slots.acquire(request, Some(&account));
+    let slot = slot.map_err(|error| problem::from_error(&error.into()))?;
+
+    // Other methods are not expected to have an effect, so a proxy may repeat them.
+    if ![Method::GET, Method::POST].contains(request.method()) {
+        return Err(SqsError::unknown_operation("the SQS API accepts only GET and POST"));
+    }
+    let input = Input::parse(request.headers(), request.uri(), body)?;
+    if ctx.aws.as_ref().is_some_and(|sqs| sqs.action.set(input.action.describe()).is_ok()) {
+        audit_action(ctx);
+    }
+    ctx.deadline.set(OPERATION_TIMEOUT);
+    let (base_url, slot_handle) = (base_url(request, ctx), request.data::<SlotHandle>().cloned());
+    let trace_header = request.header("x-amzn-trace-id").map(str::to_owned);
+    let context = ctx.clone();
+    let handler: HandlerFuture = Box::pin(async move {
+        let call = Call {
+            broker: &context.app.broker,
+            caller: &caller,
+            region: claim.region(),
+            base_url: &base_url,
+            trace_header: trace_header.as_deref(),
+            ctx: &context,
+            slot: slot_handle.as_ref(),
+        };
+        let result = dispatch::dispatch(&call, input).await;
+        Ok(result.unwrap_or_else(|error| reject(&error, &context)))
+    });
+    Ok(RunningHandler::new((handler, slot, Some(body_memory)), ctx))
+}
+
+/// Returns the caller who signed the request and its `body`. The key is looked up again, because it
+/// may have expired or been revoked while the body was read [R45].
+async fn verify(
+    request: &Request,
+    ctx: &RequestContext,
+    claim: &Claim,
+    body: Bytes,
+) -> Result<Caller, SqsError> {
+    let body_hash = ctx.app.parsers.run(body.len(), move || sha256(&body)).await;
+    let string_to_sign = claim.string_to_sign(request, &body_hash);
+    let signature = Signature {
+        key: claim.key,
+        scope: &claim.scope,
+        string_to_sign: &string_to_sign,
+        bytes: &claim.signature,
+    };
+    let result = ctx.app.broker.access.authenticate_signature(&signature, ctx.origin()).await;
+    result.map_err(|error| authentication_error(error, claim.key, ctx))
+}
+
+/// Adds a key that was not accepted to the audit record, and returns the error for the client.
+fn authentication_error(error: BrokerError, key: ApiKeyId, ctx: &RequestContext) -> SqsError {
+    ctx.app.broker.access.audit_access_key_attempt(key, &ctx.origin());
+    ctx.audit.deny_for(&error);
+    match error {
+        BrokerError::Unauthenticated => signature::unknown_key(),
+        BrokerError::BadCredentials => SqsError::signature_does_not_match(
+            "the signature does not match the request; check the secret access key, and that no \
+             proxy changes the Host header, the path or the body",
+        ),
+        BrokerError::RateLimited { .. } => SqsError {
+            message: "too many wrong signatures from your address; check the secret access key"
+                .to_owned(),
+            ..SqsError::from(error)
+        },
+        other => other.into(),
+    }
+}
+
+/// Returns the scheme and host that the client used.
+fn base_url(request: &Request, ctx: &RequestContext) -> String {
+    let scheme = if site::uses_https(request, &ctx.app.trusted_proxies) { "https" } else { "http" };
+    format!("{scheme}://{}", site::authority(request).unwrap_or_default())
+}
+
+/// Sets the outcome in the request's audit record, and returns the response for an error.
+pub fn reject(error: &SqsError, ctx: &RequestContext) -> Response {
+    match &error.problem {
+        Some(problem) => audit::set_problem(&ctx.audit, problem),
+        None => {
+            let outcome = match error.status {
+                StatusCode::FORBIDDEN => AuditOutcome::Denied,
+                _ if error.is_sender_fault() => AuditOutcome::Invalid,
+                _ => AuditOutcome::Unknown,
+            };
+            ctx.audit.set_outcome(outcome, error.code);
+        }
+    }
+    let protocol = ctx.aws.as_ref().map_or(Protocol::Query, |sqs| sqs.protocol);
+    error_response(protocol, error, &ctx.request_id)
+}

@@ -1,0 +1,236 @@
+//! The actions `SendMessage` and `SendMessageBatch`.
+
+use super::attributes::{Attributes, attributes_md5, attributes_size, body_md5, to_content};
+use super::batch::{self, BatchResponse};
+use super::call::{Call, in_range};
+use super::error::SqsError;
+use super::queue_attributes::is_fifo;
+use serde::{Deserialize, Serialize};
+use tertulia_base::env::run_cpu_bound;
+use tertulia_base::limits::{AWS_TRACE_HEADER_CHARS_MAX, KEY_CHARS_MAX};
+use tertulia_broker::messages::send::Due;
+use tertulia_broker::{BrokerError, Durability, Outcome, OutgoingMessage, SendStatus};
+use tertulia_dto::scalars::format_uuid;
+use tertulia_protocol::settings::QueueConfig;
+
+const DELAY_SECONDS_MAX: i32 = 900;
+/// The maximum total size of the messages in a batch.
+const BATCH_BYTES_MAX: usize = 1 << 20;
+/// The only system attribute that a sender may set.
+const TRACE_ATTRIBUTE: &str = "AWSTraceHeader";
+
+/// A message: the request of `SendMessage`, or an entry of `SendMessageBatch`.
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub(super) struct Message {
+    /// Only in a request.
+    queue_url: String,
+    /// Only in an entry.
+    id: String,
+    message_body: String,
+    delay_seconds: Option<i32>,
+    message_attributes: Option<Attributes>,
+    message_system_attributes: Option<Attributes>,
+    message_deduplication_id: Option<String>,
+    message_group_id: Option<String>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct SendMessageBatchRequest {
+    queue_url: String,
+    #[serde(default)]
+    entries: Vec<Message>,
+}
+
+/// The result of an acknowledged send. For a duplicate, the id and the sequence number are those of
+/// the earlier message. The checksums always cover the request, because SDKs compare them with it.
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct Sent {
+    message_id: String,
+    #[serde(rename = "MD5OfMessageBody")]
+    body_md5: String,
+    #[serde(rename = "MD5OfMessageAttributes", skip_serializing_if = "Option::is_none")]
+    attributes_md5: Option<String>,
+    #[serde(rename = "MD5OfMessageSystemAttributes", skip_serializing_if = "Option::is_none")]
+    system_attributes_md5: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    sequence_number: Option<String>,
+}
+
+pub(super) async fn send_message(call: &Call<'_>, request: Message) -> Result<Sent, SqsError> {
+    let queue = call.queue(&request.queue_url).await?;
+    let config = &queue.value.config;
+    if is_fifo(config) && request.message_group_id.is_none() {
+        return Err(SqsError::required("MessageGroupId"));
+    }
+    request.check_fifo_ids(config)?;
+    let (message, sent) = request.prepare(call, config)?;
+    let status = store(call, &queue.name, vec![message]).await?.next();
+    sent.complete(status, config)
+}
+
+pub(super) async fn send_message_batch(
+    call: &Call<'_>,
+    request: SendMessageBatchRequest,
+) -> Result<BatchResponse<Sent>, SqsError> {
+    let queue = call.queue(&request.queue_url).await?;
+    let config = &queue.value.config;
+    batch::check_ids(request.entries.iter().map(|entry| entry.id.as_str()))?;
+    let (mut messages, mut results) = (Vec::new(), Vec::new());
+    for mut entry in request.entries {
+        entry.check_fifo_ids(config)?;
+        let id = std::mem::take(&mut entry.id);
+        let result = entry.prepare(call, config).map(|(message, sent)| {
+            messages.push(message);
+            sent
+        });
+        results.push((id, result));
+    }
+    let size: usize = messages.iter().map(|message| message.content.size()).sum();
+    if size > BATCH_BYTES_MAX {
+        return Err(SqsError::batch_request_too_long(format!(
+            "the messages total {size} bytes; send at most {BATCH_BYTES_MAX} bytes per batch"
+        )));
+    }
+    let mut statuses = store(call, &queue.name, messages).await?;
+    BatchResponse::new(
+        results.into_iter().map(|(id, result)| {
+            (id, result.and_then(|sent| sent.complete(statuses.next(), config)))
+        }),
+    )
+}
+
+/// Sends messages, and returns one status for each.
+async fn store(
+    call: &Call<'_>,
+    queue: &str,
+    messages: Vec<OutgoingMessage>,
+) -> Result<impl Iterator<Item = SendStatus> + use<>, SqsError> {
+    let results = match messages.is_empty() {
+        true => Vec::new(),
+        false => {
+            call.broker
+                .messages
+                .send(call.caller, queue, messages, Durability::Quorum, None)
+                .await?
+        }
+    };
+    Ok(results.into_iter().map(|result| result.status))
+}
+
+impl Message {
+    /// Checks that the message has the ids that a FIFO queue requires. A failure rejects the whole
+    /// batch.
+    fn check_fifo_ids(&self, config: &QueueConfig) -> Result<(), SqsError> {
+        let has_dedup_id = self.message_deduplication_id.is_some() || config.content_dedup;
+        let message = match &self.message_group_id {
+            _ if !is_fifo(config) => return Ok(()),
+            None => "a FIFO queue requires a MessageGroupId; add one to every entry",
+            Some(_) if has_dedup_id || config.dedup_window_seconds == 0 => return Ok(()),
+            Some(_) => {
+                "a FIFO queue requires a MessageDeduplicationId; add one, or enable \
+                 ContentBasedDeduplication on the queue"
+            }
+        };
+        Err(SqsError::invalid_parameter_value(message))
+    }
+
+    /// Validates and converts the message. Also returns its result, which still lacks the ids.
+    fn prepare(
+        self,
+        call: &Call<'_>,
+        config: &QueueConfig,
+    ) -> Result<(OutgoingMessage, Sent), SqsError> {
+        let due = match self.delay_seconds {
+            None => Due::Default,
+            Some(0) if is_fifo(config) => Due::Default,
+            Some(_) if is_fifo(config) => {
+                return Err(SqsError::invalid_parameter_value(
+                    "a FIFO queue does not accept DelaySeconds on a message; set it on the queue",
+                ));
+            }
+            Some(seconds) => {
+                let max = DELAY_SECONDS_MAX.min(config.retention_seconds);
+                Due::After(in_range("DelaySeconds", seconds, 0..=max)?)
+            }
+        };
+        let group = check_id("MessageGroupId", self.message_group_id)?;
+        let dedup_id = check_id("MessageDeduplicationId", self.message_deduplication_id)?;
+        if dedup_id.is_some() && !is_fifo(config) {
+            return Err(SqsError::invalid_parameter_value(
+                "only a FIFO queue accepts a MessageDeduplicationId; remove it",
+            ));
+        }
+        let (body, attributes) = (self.message_body, self.message_attributes.unwrap_or_default());
+        let system_attributes = self.message_system_attributes.unwrap_or_default();
+        let size = body.len() + attributes_size(&attributes) + attributes_size(&system_attributes);
+        let sent = run_cpu_bound(size, || Sent {
+            message_id: String::new(),
+            body_md5: body_md5(&body),
+            attributes_md5: attributes_md5(&attributes),
+            system_attributes_md5: attributes_md5(&system_attributes),
+            sequence_number: None,
+        });
+        let mut content = run_cpu_bound(size, || to_content(body, attributes))?;
+        let header = call.trace_header.filter(|header| is_trace_header(header));
+        content.aws_trace_header = trace_header(system_attributes)?.or(header.map(str::to_owned));
+        content.traceparent.clone_from(&call.ctx.traceparent);
+        content.group = group;
+        let message =
+            OutgoingMessage { content, dedup_id, ignores_mismatch: true, due, ttl_seconds: None };
+        Ok((message, sent))
+    }
+}
+
+impl Sent {
+    /// Adds the ids of a stored message. Any other status is an error.
+    fn complete(self, status: Option<SendStatus>, config: &QueueConfig) -> Result<Self, SqsError> {
+        match status {
+            Some(SendStatus::Stored { uuid, sequence_number, .. }) => Ok(Self {
+                message_id: format_uuid(uuid),
+                sequence_number: is_fifo(config).then(|| sequence_number.to_string()),
+                ..self
+            }),
+            Some(SendStatus::Failed(error)) => Err(error.into()),
+            Some(SendStatus::Unknown(_)) | None => {
+                Err(BrokerError::NotEnoughReplicas { outcome: Outcome::Unknown }.into())
+            }
+        }
+    }
+}
+
+fn check_id(parameter: &str, id: Option<String>) -> Result<Option<String>, SqsError> {
+    let is_valid = |id: &str| {
+        (1..=KEY_CHARS_MAX).contains(&id.len()) && id.bytes().all(|byte| byte.is_ascii_graphic())
+    };
+    if id.as_deref().is_none_or(is_valid) {
+        return Ok(id);
+    }
+    Err(SqsError::invalid_parameter_value(format!(
+        "{parameter} is invalid; use 1 to {KEY_CHARS_MAX} ASCII letters, digits and punctuation marks"
+    )))
+}
+
+/// Returns the trace header among the system attributes, if any.
+fn trace_header(mut attributes: Attributes) -> Result<Option<String>, SqsError> {
+    let attribute = attributes.remove(TRACE_ATTRIBUTE);
+    match attribute.map(|it| it.into_parts(TRACE_ATTRIBUTE)).transpose()? {
+        None if attributes.is_empty() => Ok(None),
+        Some((type_name, value))
+            if attributes.is_empty() && type_name == "String" && is_trace_header(&value) =>
+        {
+            Ok(Some(value))
+        }
+        _ => Err(SqsError::invalid_parameter_value(format!(
+            "MessageSystemAttributes is invalid; set only {TRACE_ATTRIBUTE}, as a String of up to \
+             {AWS_TRACE_HEADER_CHARS_MAX} printable ASCII characters"
+        ))),
+    }
+}
+
+fn is_trace_header(text: &str) -> bool {
+    (1..=AWS_TRACE_HEADER_CHARS_MAX).contains(&text.len())
+        && text.bytes().all(|byte| matches!(byte, b' '..=b'~'))
+}

@@ -1,0 +1,180 @@
+//! Manual message operations: get, delete, reschedule, force release, retry, redrive and move.
+//! Browse and purge are in `messages` because they share a path with send.
+
+use super::settlements::force_release;
+use poem_openapi::OpenApi;
+use tertulia_broker::error::BrokerError;
+use tertulia_broker::messages::browse;
+use tertulia_broker::{Page, Source};
+use tertulia_dto::browse::{
+    BrowsedMessage, MessageInclude, MessagePage, MoveRequest, RedriveRequest, RedriveResult,
+    RescheduleRequest, RescheduleResult,
+};
+use tertulia_dto::failures::{RetryRequest, RetryResult};
+use tertulia_dto::problem::Problem;
+use tertulia_dto::scalars::Time;
+use tertulia_dto::settlements::ReleaseRequest;
+use tertulia_request::auth::Auth;
+use tertulia_request::body::{EmptyResponse, JsonBody, JsonResponse};
+use tertulia_request::params::{MessageSegment, Path, QueueSegment};
+
+/// Handlers for `/queues/{queue}/messages/{message_id}`, `…/retries`, `…/redrives` and `…/moves`.
+pub struct BrowseRoutes;
+
+#[OpenApi(prefix_path = "/v1")]
+impl BrowseRoutes {
+    /// Get a message
+    #[oai(
+        path = "/queues/:queue/messages/:message_id",
+        method = "get",
+        operation_id = "get_message"
+    )]
+    async fn get(
+        &self,
+        auth: Auth,
+        /// The queue name.
+        queue: Path<QueueSegment>,
+        /// The message id. Replace the example with your own.
+        message_id: Path<MessageSegment>,
+    ) -> Result<JsonResponse<BrowsedMessage>, Problem> {
+        let (broker, source) = (&auth.app.broker, Source::Queue(&queue.0.0));
+        let message = broker.messages.get_message(&auth.caller, source, &message_id.0.0).await?;
+        Ok(message_response(message))
+    }
+
+    /// Delete a message
+    #[oai(
+        path = "/queues/:queue/messages/:message_id",
+        method = "delete",
+        operation_id = "delete_message"
+    )]
+    async fn delete(
+        &self,
+        auth: Auth,
+        /// The queue name.
+        queue: Path<QueueSegment>,
+        /// The message id. Replace the example with your own.
+        message_id: Path<MessageSegment>,
+    ) -> Result<EmptyResponse, Problem> {
+        let (broker, source) = (&auth.app.broker, Source::Queue(&queue.0.0));
+        broker.messages.delete_message(&auth.caller, source, &message_id.0.0).await?;
+        Ok(EmptyResponse::no_content())
+    }
+
+    /// Reschedule a delayed message
+    #[oai(
+        path = "/queues/:queue/messages/:message_id",
+        method = "patch",
+        operation_id = "reschedule_message"
+    )]
+    async fn reschedule(
+        &self,
+        auth: Auth,
+        /// The queue name.
+        queue: Path<QueueSegment>,
+        /// The message id. Replace the example with your own.
+        message_id: Path<MessageSegment>,
+        body: JsonBody<RescheduleRequest>,
+    ) -> Result<JsonResponse<RescheduleResult>, Problem> {
+        let messages = &auth.app.broker.messages;
+        let future = messages.reschedule(&auth.caller, &queue.0.0, &message_id.0.0, body.0.into());
+        let rescheduled = Box::pin(future).await?;
+        Ok(JsonResponse::ok(RescheduleResult {
+            id: rescheduled.id,
+            ready_at: Time(rescheduled.ready_ms),
+        }))
+    }
+
+    /// Force-release a leased message
+    #[oai(
+        path = "/queues/:queue/messages/:message_id/releases",
+        method = "post",
+        operation_id = "force_release_message"
+    )]
+    async fn force_release(
+        &self,
+        auth: Auth,
+        /// The queue name.
+        queue: Path<QueueSegment>,
+        /// The message id. Replace the example with your own.
+        message_id: Path<MessageSegment>,
+        body: JsonBody<ReleaseRequest>,
+    ) -> Result<EmptyResponse, Problem> {
+        force_release(&auth, Source::Queue(&queue.0.0), &message_id.0.0, body.0).await
+    }
+
+    /// Retry failed messages now
+    #[oai(path = "/queues/:queue/retries", method = "post", operation_id = "retry_queue")]
+    async fn retry(
+        &self,
+        auth: Auth,
+        /// The queue name.
+        queue: Path<QueueSegment>,
+        body: JsonBody<RetryRequest>,
+    ) -> Result<JsonResponse<RetryResult>, Problem> {
+        let (broker, source) = (&auth.app.broker, Source::Queue(&queue.0.0));
+        let future = Box::pin(broker.messages.retry(&auth.caller, source, body.0.into()));
+        Ok(JsonResponse::ok(future.await?.into()))
+    }
+
+    /// Redrive dead letters
+    #[oai(path = "/queues/:queue/redrives", method = "post", operation_id = "redrive_queue")]
+    async fn redrive(
+        &self,
+        auth: Auth,
+        /// The queue name.
+        queue: Path<QueueSegment>,
+        body: JsonBody<RedriveRequest>,
+    ) -> Result<JsonResponse<RedriveResult>, Problem> {
+        let (broker, source) = (&auth.app.broker, Source::Queue(&queue.0.0));
+        let future = Box::pin(broker.messages.redrive(&auth.caller, source, body.0.into()));
+        Ok(JsonResponse::ok(future.await?.into()))
+    }
+
+    /// Move messages to another queue
+    #[oai(path = "/queues/:queue/moves", method = "post", operation_id = "move_messages")]
+    async fn move_messages(
+        &self,
+        auth: Auth,
+        /// The queue name.
+        queue: Path<QueueSegment>,
+        body: JsonBody<MoveRequest>,
+    ) -> Result<JsonResponse<RedriveResult>, Problem> {
+        let MoveRequest { to, max_messages, message_ids } = body.0;
+        let selection = RedriveRequest { max_messages, message_ids }.into();
+        let future =
+            auth.app.broker.messages.move_messages(&auth.caller, (&queue.0.0, &to), selection);
+        let report =
+            Box::pin(future).await.map_err(|error| move_problem(error, Some(to.as_str())))?;
+        Ok(JsonResponse::ok(report.into()))
+    }
+}
+
+/// Converts the error of a move, and names the destination if the error concerns it.
+pub fn move_problem(error: BrokerError, to: Option<&str>) -> Problem {
+    let is_about_target =
+        matches!(error, BrokerError::Draining | BrokerError::Forbidden { required: "send" });
+    match to.filter(|_| is_about_target) {
+        Some(to) => Problem::from(error).with_name("target queue", to),
+        None => Problem::from(error),
+    }
+}
+
+/// Builds the response for one message, including its body.
+pub(super) fn message_response(message: browse::BrowsedMessage) -> JsonResponse<BrowsedMessage> {
+    let (bytes, memory) = (message.content.size(), message.memory.clone());
+    JsonResponse::with_messages(BrowsedMessage::new(message, true), bytes, memory)
+}
+
+/// Builds the response for a page of messages.
+pub(super) fn page_response(
+    page: Page<browse::BrowsedMessage>,
+    include: Option<MessageInclude>,
+) -> JsonResponse<MessagePage> {
+    let with_body = include == Some(MessageInclude::Body);
+    let omitted = |it: &browse::BrowsedMessage| if with_body { 0 } else { it.content.body.len() };
+    let bytes = page.items.iter().map(|it| it.content.size() - omitted(it)).sum();
+    let memory = page.items.first().and_then(|message| message.memory.clone());
+    let page = MessagePage::from_page(page, |message| BrowsedMessage::new(message, with_body));
+    JsonResponse::with_messages(page, bytes, memory)
+}

@@ -1,0 +1,249 @@
+//! Sending, receiving, browsing and purging the messages of a queue.
+
+use super::browse::page_response;
+use super::settlements::SettlementBatch;
+use poem_openapi::OpenApi;
+use std::time::Duration;
+use tertulia_base::limits;
+use tertulia_broker::{self as broker, Source};
+use tertulia_dto::browse::{MessageInclude, MessagePage, MessageState, PurgeResult};
+use tertulia_dto::messages::{
+    Durability, ReceiveRequest, ReceiveResponse, ReceivedMessage, SendRequest, SendResponse,
+    SendResult,
+};
+use tertulia_dto::problem::{FieldError, Problem};
+use tertulia_dto::problem_names::name_objects;
+use tertulia_dto::settlements::{SettlementRequest, SettlementResponse};
+use tertulia_httpd::in_flight::SlotHandle;
+use tertulia_request::auth::Auth;
+use tertulia_request::body::{JsonBody, JsonResponse};
+use tertulia_request::params::{Cursor, IdempotencyKey, Limit, Path, Query, QueueSegment};
+use tertulia_request::trace::with_traceparent;
+
+/// The typical size in a response of a message's metadata, plus the result of one settlement.
+const DELIVERY_METADATA_BYTES: usize = 1_024;
+
+/// Handlers for `/queues/{queue}/messages` and `/queues/{queue}/leases`.
+pub struct MessageRoutes;
+
+#[OpenApi(prefix_path = "/v1")]
+impl MessageRoutes {
+    /// Send messages
+    #[oai(path = "/queues/:queue/messages", method = "post", operation_id = "send_messages")]
+    async fn send(
+        &self,
+        auth: Auth,
+        /// The queue name.
+        queue: Path<QueueSegment>,
+        /// How many replicas must store the messages before the response is sent. Default:
+        /// `quorum`.
+        durability: Query<Durability>,
+        /// Identifies this request. If it is retried with the same key within the queue's
+        /// `dedup_window_seconds`, each message is stored only once. The key must have 1 to 128
+        /// visible ASCII characters.
+        #[oai(name = "Idempotency-Key")]
+        key: IdempotencyKey,
+        body: JsonBody<SendRequest>,
+    ) -> Result<JsonResponse<SendResponse>, Problem> {
+        let durability = durability.0.unwrap_or(Durability::Quorum).into();
+        let messages = with_traceparent(body.0.messages, auth.traceparent.as_ref());
+        let (broker, caller) = (&auth.app.broker, &auth.caller);
+        let (queue, key) = (queue.0.0.as_str(), key.0.as_deref());
+        let results =
+            Box::pin(broker.messages.send(caller, queue, messages, durability, key)).await?;
+        send_response(results, ("queue", queue)).map(JsonResponse::created)
+    }
+
+    /// Browse messages
+    #[oai(path = "/queues/:queue/messages", method = "get", operation_id = "browse_messages")]
+    async fn browse(
+        &self,
+        auth: Auth,
+        /// The queue name.
+        queue: Path<QueueSegment>,
+        /// Return only messages in this state.
+        state: Query<MessageState>,
+        /// Additional data to include: `body`.
+        include: Query<MessageInclude>,
+        /// The maximum number of items per page. Default: 100.
+        limit: Query<Limit>,
+        /// The `next_cursor` of the previous page.
+        cursor: Query<Cursor>,
+    ) -> Result<JsonResponse<MessagePage>, Problem> {
+        let (broker, source) = (&auth.app.broker, Source::Queue(&queue.0.0));
+        let state = state.0.map(Into::into);
+        let future =
+            broker.messages.browse(&auth.caller, source, state, cursor.text(), limit.get());
+        Ok(page_response(future.await?, include.0))
+    }
+
+    /// Purge a queue
+    #[oai(path = "/queues/:queue/messages", method = "delete", operation_id = "purge_queue")]
+    async fn purge(
+        &self,
+        auth: Auth,
+        /// The queue name.
+        queue: Path<QueueSegment>,
+    ) -> Result<JsonResponse<PurgeResult>, Problem> {
+        let future = auth.app.broker.messages.purge(&auth.caller, Source::Queue(&queue.0.0));
+        let purged_count = future.await?;
+        Ok(JsonResponse::ok(PurgeResult { purged_count, approximate: false }))
+    }
+
+    /// Receive messages
+    #[oai(path = "/queues/:queue/leases", method = "post", operation_id = "receive_messages")]
+    async fn receive(
+        &self,
+        auth: Auth,
+        /// The queue name.
+        queue: Path<QueueSegment>,
+        /// Identifies this request. A retry with the same key returns the messages from the
+        /// original request that are still leased. The key must have 1 to 128 visible ASCII
+        /// characters and cannot be combined with `auto_ack`.
+        #[oai(name = "Idempotency-Key")]
+        key: IdempotencyKey,
+        body: JsonBody<ReceiveRequest>,
+    ) -> Result<JsonResponse<ReceiveResponse>, Problem> {
+        receive_from(&auth, Source::Queue(&queue.0.0), body.0, key.0).await
+    }
+}
+
+/// Leases messages from a queue or subscription.
+pub(super) async fn receive_from(
+    auth: &Auth,
+    source: Source<'_>,
+    mut body: ReceiveRequest,
+    key: Option<String>,
+) -> Result<JsonResponse<ReceiveResponse>, Problem> {
+    let broker = &auth.app.broker;
+    if let Some(settlements) = body.settlements.take() {
+        let request = broker::ReceiveRequest { key, ..body.into() };
+        return Box::pin(settle_and_receive(auth, source, settlements, request)).await;
+    }
+    let wait_seconds =
+        body.wait_seconds.unwrap_or_else(|| broker.messages.default_wait_seconds(source));
+    let request = broker::ReceiveRequest { key, wait_seconds, ..body.into() };
+    let wait = u64::try_from(request.wait_seconds).unwrap_or(0);
+    // The long-poll wait does not count toward the operation timeout.
+    auth.deadline.set(limits::OPERATION_TIMEOUT + Duration::from_secs(wait));
+    // A waiting request releases its slot, so that other requests can use it.
+    let on_idle = || auth.slot.iter().for_each(SlotHandle::release);
+    let messages = broker.messages.receive(&auth.caller, source, request, on_idle).await?;
+    Ok(receive_response(messages, None))
+}
+
+/// Settles leases and receives the next messages. If the receive succeeds, so does the request,
+/// whatever the results of the settlements.
+async fn settle_and_receive(
+    auth: &Auth,
+    source: Source<'_>,
+    settlements: SettlementRequest,
+    request: broker::ReceiveRequest,
+) -> Result<JsonResponse<ReceiveResponse>, Problem> {
+    let (batch, settlements) = SettlementBatch::parse(settlements, "settlements.")?;
+    let messages = &auth.app.broker.messages;
+    let (statuses, received) =
+        messages.settle_and_receive(&auth.caller, source, settlements, request).await?;
+    // The error of the receive alone would claim that the request changed nothing.
+    let as_unknown =
+        |error| Problem { outcome: Some("unknown".to_owned()), ..Problem::from(error) };
+    let received = received.map_err(as_unknown)?;
+    Ok(receive_response(received, Some(batch.into_response(statuses, source).0)))
+}
+
+fn receive_response(
+    messages: Vec<broker::ReceivedMessage>,
+    settlements: Option<SettlementResponse>,
+) -> JsonResponse<ReceiveResponse> {
+    let bytes =
+        messages.iter().map(|message| message.content.size() + DELIVERY_METADATA_BYTES).sum();
+    let memory = messages.first().and_then(|message| message.memory.clone());
+    let messages = messages.into_iter().map(ReceivedMessage::from).collect();
+    JsonResponse::with_messages(ReceiveResponse { messages, settlements }, bytes, memory)
+}
+
+/// Builds the response to a batch send, with one result per message. If no message was stored,
+/// returns a problem that lists every failure instead. `target` is the kind and name of the queue
+/// or topic.
+pub(crate) fn send_response(
+    results: Vec<broker::SendResult>,
+    target: (&str, &str),
+) -> Result<SendResponse, Problem> {
+    let outcomes = results.into_iter().enumerate();
+    let outcomes: Vec<_> = outcomes.map(|(i, result)| SendResult::new(i, result.status)).collect();
+    let failed_count = outcomes.iter().filter(|(_, problem)| problem.is_some()).count();
+    if failed_count < outcomes.len() || outcomes.is_empty() {
+        let failed_count = i32::try_from(failed_count).unwrap_or(i32::MAX);
+        let with_names = |(result, problem): (SendResult, Option<Problem>)| SendResult {
+            detail: problem.map(|problem| name_objects(&problem.detail, &[target])),
+            ..result
+        };
+        let results = outcomes.into_iter().map(with_names).collect();
+        return Ok(SendResponse { results, failed_count });
+    }
+    let problems: Vec<Problem> = outcomes.into_iter().filter_map(|(_, problem)| problem).collect();
+    Err(batch_problem(problems, |index| format!("messages[{index}]")))
+}
+
+/// Returns the problem for a batch in which no item succeeded. If any item has an unknown outcome,
+/// its problem is used for the whole batch. Otherwise the first item's problem is used.
+pub(super) fn batch_problem(problems: Vec<Problem>, field: impl Fn(usize) -> String) -> Problem {
+    let errors = problems.iter().enumerate().map(|(index, problem)| FieldError {
+        field: field(index),
+        message: problem.detail.clone(),
+        code: problem.code.clone(),
+    });
+    let errors = Some(errors.collect());
+    let unknown = problems.iter().find(|problem| problem.outcome.as_deref() == Some("unknown"));
+    let primary = unknown.or(problems.first()).cloned();
+    let primary =
+        primary.unwrap_or_else(|| Problem::new(tertulia_dto::codes::INTERNAL, "internal error"));
+    Problem { errors, ..primary }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use tertulia_broker::SendStatus;
+    use tertulia_broker::error::BrokerError;
+
+    const QUEUE: (&str, &str) = ("queue", "orders");
+
+    fn result(status: SendStatus) -> broker::SendResult {
+        broker::SendResult { status }
+    }
+
+    fn failed() -> broker::SendResult {
+        result(SendStatus::Failed(BrokerError::Draining))
+    }
+
+    #[test]
+    fn batch_with_one_stored_message_succeeds() {
+        let stored = result(SendStatus::Stored {
+            id: "a".into(),
+            uuid: [0; 16],
+            sequence_number: 0,
+            replicas: 1,
+            is_duplicate: false,
+        });
+        let response = send_response(vec![failed(), stored], QUEUE).unwrap();
+        assert_eq!(response.failed_count, 1);
+        assert_eq!(response.results[0].code.as_deref(), Some("draining"));
+        assert_eq!((response.results[1].index, response.results[1].status.as_str()), (1, "stored"));
+    }
+
+    #[test]
+    fn batch_with_no_stored_message_fails() {
+        let problem = send_response(vec![failed(), failed()], QUEUE).unwrap_err();
+        assert_eq!((problem.status, problem.code.as_str()), (409, "draining"));
+        assert_eq!(problem.errors.unwrap()[1].field, "messages[1]");
+        let mismatch =
+            || result(SendStatus::Failed(BrokerError::IdempotencyMismatch { key: None }));
+        let problem = send_response(vec![mismatch(), mismatch()], QUEUE).unwrap_err();
+        assert_eq!((problem.status, problem.code.as_str()), (422, "idempotency-mismatch"));
+        let unknown = result(SendStatus::Unknown("late".into()));
+        let problem = send_response(vec![failed(), unknown], QUEUE).unwrap_err();
+        assert_eq!((problem.status, problem.outcome.as_deref()), (503, Some("unknown")));
+    }
+}

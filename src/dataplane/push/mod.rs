@@ -1,0 +1,25 @@
+//! Push delivery over server-sent events and WebSockets. Both transports are thin layers: the
+//! broker decides which messages a consumer receives and what happens to those it leaves unsettled.
+
+mod admission;
+pub mod event_stream;
+pub mod events;
+mod frames;
+mod groups;
+mod handshake;
+mod metered;
+mod operations;
+mod outbox;
+mod pipeline;
+mod socket;
+pub mod websocket;
+
+use tertulia_dto::problem::Problem;
+use tertulia_request::context::RequestContext;
+
+/// Fills in the request id and the node of a problem that is sent in a frame.
+fn with_request_info(mut problem: Problem, context: &RequestContext) -> Problem {
+    problem.request_id.clone_from(&context.request_id);
+    problem.node.clone_from(&context.app.node);
+    problem
+}

@@ -1,0 +1,205 @@
+//! Settling leases: acknowledge, extend, release.
+
+use super::messages::batch_problem;
+use poem_openapi::OpenApi;
+use tertulia_broker::{Action, Broker, Caller, ExtendedLease, SettleStatus, Settlement, Source};
+use tertulia_dto::codes;
+use tertulia_dto::problem::Problem;
+use tertulia_dto::problem_names::name_objects;
+use tertulia_dto::settlements::{
+    LeaseExtension, LeaseView, ReceiptPosition, ReleaseRequest, SettlementRequest,
+    SettlementResponse, SettlementResult, release_settlement, to_settle_result,
+};
+use tertulia_request::auth::Auth;
+use tertulia_request::body::{EmptyResponse, JsonBody, JsonResponse};
+use tertulia_request::params::{Path, QueueSegment, ReceiptSegment};
+
+/// Handlers for `/queues/{queue}/leases/{receipt}` and `/queues/{queue}/settlements`.
+pub struct SettlementRoutes;
+
+#[OpenApi(prefix_path = "/v1")]
+impl SettlementRoutes {
+    /// Acknowledge a message
+    #[oai(path = "/queues/:queue/leases/:receipt", method = "delete", operation_id = "ack_message")]
+    async fn ack(
+        &self,
+        auth: Auth,
+        /// The queue name.
+        queue: Path<QueueSegment>,
+        /// The receipt returned by `receive_messages`. Replace the example with your own.
+        receipt: Path<ReceiptSegment>,
+    ) -> Result<EmptyResponse, Problem> {
+        settle_one(
+            &auth.app.broker,
+            &auth.caller,
+            Source::Queue(&queue.0.0),
+            Settlement::new(receipt.0.0, Action::Ack),
+        )
+        .await?;
+        Ok(EmptyResponse::no_content())
+    }
+
+    /// Extend a lease
+    #[oai(path = "/queues/:queue/leases/:receipt", method = "patch", operation_id = "extend_lease")]
+    async fn extend(
+        &self,
+        auth: Auth,
+        /// The queue name.
+        queue: Path<QueueSegment>,
+        /// The receipt returned by `receive_messages`. Replace the example with your own.
+        receipt: Path<ReceiptSegment>,
+        body: JsonBody<LeaseExtension>,
+    ) -> Result<JsonResponse<LeaseView>, Problem> {
+        extend_one(&auth, Source::Queue(&queue.0.0), receipt.0.0, &body.0).await
+    }
+
+    /// Release a message
+    #[oai(
+        path = "/queues/:queue/leases/:receipt/releases",
+        method = "post",
+        operation_id = "release_message"
+    )]
+    async fn release(
+        &self,
+        auth: Auth,
+        /// The queue name.
+        queue: Path<QueueSegment>,
+        /// The receipt returned by `receive_messages`. Replace the example with your own.
+        receipt: Path<ReceiptSegment>,
+        body: JsonBody<ReleaseRequest>,
+    ) -> Result<EmptyResponse, Problem> {
+        let source = Source::Queue(&queue.0.0);
+        let ReleaseRequest { outcome, delay_seconds, reason } = body.0;
+        let release = release_settlement(receipt.0.0, outcome, delay_seconds, reason);
+        settle_one(&auth.app.broker, &auth.caller, source, release).await?;
+        Ok(EmptyResponse::no_content())
+    }
+
+    /// Settle a batch of leases
+    #[oai(path = "/queues/:queue/settlements", method = "post", operation_id = "settle_messages")]
+    async fn settle(
+        &self,
+        auth: Auth,
+        /// The queue name.
+        queue: Path<QueueSegment>,
+        body: JsonBody<SettlementRequest>,
+    ) -> Result<JsonResponse<SettlementResponse>, Problem> {
+        settle_all(&auth, Source::Queue(&queue.0.0), body.0).await
+    }
+}
+
+/// Settles a batch of leases.
+pub(super) async fn settle_all(
+    auth: &Auth,
+    source: Source<'_>,
+    body: SettlementRequest,
+) -> Result<JsonResponse<SettlementResponse>, Problem> {
+    let (batch, settlements) = SettlementBatch::parse(body, "")?;
+    let statuses = auth.app.broker.messages.settle(&auth.caller, source, settlements).await?;
+    let (response, unresolved) = batch.into_response(statuses, source);
+    unresolved.map_or_else(|| Ok(JsonResponse::ok(response)), Err)
+}
+
+/// The items of a settlement request, each with the result of its validation.
+pub(super) struct SettlementBatch {
+    items: Vec<(ReceiptPosition, Result<(), Problem>)>,
+    /// The path of the settlement request within the request body.
+    prefix: &'static str,
+}
+
+impl SettlementBatch {
+    /// Validates the items, and returns the valid ones. Fails if there are none.
+    pub(super) fn parse(
+        body: SettlementRequest,
+        prefix: &'static str,
+    ) -> Result<(Self, Vec<Settlement>), Problem> {
+        let mut settlements = Vec::new();
+        let check = |(position, item): (_, Result<_, _>)| {
+            (position, item.map(|valid| settlements.push(valid)))
+        };
+        let items: Vec<(_, Result<(), Problem>)> =
+            body.into_items(prefix).into_iter().map(check).collect();
+        if let (true, Some((_, Err(problem)))) = (settlements.is_empty(), items.first()) {
+            return Err(problem.clone());
+        }
+        Ok((Self { items, prefix }, settlements))
+    }
+
+    /// Builds the response from the statuses of the valid items. If no item has a final result, also
+    /// returns the problem of the whole batch.
+    pub(super) fn into_response(
+        self,
+        statuses: Vec<SettleStatus>,
+        source: Source<'_>,
+    ) -> (SettlementResponse, Option<Problem>) {
+        let mut statuses = statuses.into_iter();
+        let to_result = |(position, check): (_, Result<(), Problem>)| {
+            let status = check.map(|()| statuses.next().unwrap_or(SettleStatus::Unknown));
+            SettlementResult::new(position, status)
+        };
+        let outcomes: Vec<_> = self.items.into_iter().map(to_result).collect();
+        let is_unresolved =
+            |result: &SettlementResult| matches!(result.status.as_str(), "unknown" | "rejected");
+        let unresolved = outcomes.iter().all(|(result, _)| is_unresolved(result)).then(|| {
+            let problems = outcomes.iter().filter_map(|(_, problem)| problem.clone()).collect();
+            batch_problem(problems, |i| {
+                let SettlementResult { action, index, .. } = &outcomes[i].0;
+                format!("{}{}[{index}]", self.prefix, action.as_str())
+            })
+        });
+        let failed = outcomes.iter().filter(|(_, problem)| problem.is_some()).count();
+        let objects: &[(&str, &str)] = match source {
+            Source::Queue(name) => &[("queue", name)],
+            Source::Subscription { topic, name } => &[("topic", topic), ("subscription", name)],
+        };
+        let with_names =
+            |(result, problem): (SettlementResult, Option<Problem>)| SettlementResult {
+                detail: problem.map(|problem| name_objects(&problem.detail, objects)),
+                ..result
+            };
+        let results = outcomes.into_iter().map(with_names).collect();
+        let failed_count = i32::try_from(failed).unwrap_or(i32::MAX);
+        (SettlementResponse { results, failed_count }, unresolved)
+    }
+}
+
+/// Extends one lease.
+pub(super) async fn extend_one(
+    auth: &Auth,
+    source: Source<'_>,
+    receipt: String,
+    body: &LeaseExtension,
+) -> Result<JsonResponse<LeaseView>, Problem> {
+    let action = Action::Extend { lease_seconds: body.lease_seconds };
+    let settlement = Settlement::new(receipt.clone(), action);
+    let lease = settle_one(&auth.app.broker, &auth.caller, source, settlement).await?;
+    let lease = lease.ok_or_else(|| Problem::new(codes::INTERNAL, "internal error"))?;
+    Ok(JsonResponse::ok(LeaseView::new(receipt, &lease)))
+}
+
+/// Settles one lease.
+pub(crate) async fn settle_one(
+    broker: &Broker,
+    caller: &Caller,
+    source: Source<'_>,
+    settlement: Settlement,
+) -> Result<Option<ExtendedLease>, Problem> {
+    let statuses = broker.messages.settle(caller, source, vec![settlement]).await?;
+    let status = statuses.into_iter().next();
+    let status = status.ok_or_else(|| Problem::new(codes::INTERNAL, "internal error"))?;
+    to_settle_result(status).map_err(|(_, problem)| problem)
+}
+
+/// Releases a leased message without a receipt, regardless of which consumer holds the lease.
+pub(super) async fn force_release(
+    auth: &Auth,
+    source: Source<'_>,
+    id: &str,
+    body: ReleaseRequest,
+) -> Result<EmptyResponse, Problem> {
+    let release = release_settlement(String::new(), body.outcome, body.delay_seconds, body.reason);
+    let future =
+        Box::pin(auth.app.broker.messages.force_release(&auth.caller, source, id, release));
+    future.await?;
+    Ok(EmptyResponse::no_content())
+}

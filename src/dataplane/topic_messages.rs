@@ -1,0 +1,326 @@
+//! Publishing to topics, and receiving and settling messages through subscriptions.
+
+use super::browse::{message_response, page_response};
+use super::messages::{receive_from, send_response};
+use super::settlements::{extend_one, force_release, settle_all, settle_one};
+use poem_openapi::OpenApi;
+use tertulia_broker::{Action, PublishResult, Settlement, Source};
+use tertulia_dto::browse::{
+    BrowsedMessage, MessageInclude, MessagePage, MessageState, PurgeResult, RedriveRequest,
+    RedriveResult,
+};
+use tertulia_dto::failures::{RetryRequest, RetryResult};
+use tertulia_dto::messages::{Durability, ReceiveRequest, ReceiveResponse, SendRequest};
+use tertulia_dto::problem::Problem;
+use tertulia_dto::publish::PublishResponse;
+use tertulia_dto::settlements::{
+    LeaseExtension, LeaseView, ReleaseRequest, SettlementRequest, SettlementResponse,
+    release_settlement,
+};
+use tertulia_request::auth::Auth;
+use tertulia_request::body::{EmptyResponse, JsonBody, JsonResponse};
+use tertulia_request::params::{
+    Cursor, IdempotencyKey, Limit, MessageSegment, Path, Query, ReceiptSegment, RequireRoute,
+    SubscriptionSegment, TopicSegment,
+};
+use tertulia_request::trace::with_traceparent;
+
+/// Handlers for `/topics/{topic}/messages` and `/topics/{topic}/subscriptions/{subscription}/…`.
+pub struct TopicMessageRoutes;
+
+/// Builds the response to a publish, by the same rules as for a batch send.
+pub(crate) fn publish_response(
+    outcomes: Vec<PublishResult>,
+    topic: &str,
+) -> Result<PublishResponse, Problem> {
+    let matched = outcomes.iter().map(|outcome| outcome.matched).collect();
+    let results = outcomes.into_iter().map(|outcome| outcome.result).collect();
+    Ok(PublishResponse::new(send_response(results, ("topic", topic))?, matched))
+}
+
+fn source<'a>(topic: &'a Path<TopicSegment>, name: &'a Path<SubscriptionSegment>) -> Source<'a> {
+    Source::Subscription { topic: &topic.0.0, name: &name.0.0 }
+}
+
+#[OpenApi(prefix_path = "/v1")]
+impl TopicMessageRoutes {
+    /// Publish messages
+    #[oai(path = "/topics/:topic/messages", method = "post", operation_id = "publish_messages")]
+    async fn publish(
+        &self,
+        auth: Auth,
+        /// The topic name.
+        topic: Path<TopicSegment>,
+        /// How many replicas must store the messages before the response is sent. Default:
+        /// `quorum`.
+        durability: Query<Durability>,
+        /// Whether to reject a message that matches no subscription. Default: `false`.
+        require_route: Query<RequireRoute>,
+        /// Identifies this request. If it is retried with the same key within the topic's
+        /// `dedup_window_seconds`, each message is stored only once. The key must have 1 to 128
+        /// visible ASCII characters.
+        #[oai(name = "Idempotency-Key")]
+        key: IdempotencyKey,
+        body: JsonBody<SendRequest>,
+    ) -> Result<JsonResponse<PublishResponse>, Problem> {
+        let durability = durability.0.unwrap_or(Durability::Quorum).into();
+        let messages = with_traceparent(body.0.messages, auth.traceparent.as_ref());
+        let (broker, caller) = (&auth.app.broker, &auth.caller);
+        let (require_route, key) = (require_route.get(), key.0.as_deref());
+        let results = Box::pin(broker.messages.publish(
+            caller,
+            &topic.0.0,
+            messages,
+            durability,
+            require_route,
+            key,
+        ))
+        .await?;
+        publish_response(results, &topic.0.0).map(JsonResponse::created)
+    }
+
+    /// Browse a subscription's messages
+    #[oai(
+        path = "/topics/:topic/subscriptions/:subscription/messages",
+        method = "get",
+        operation_id = "browse_subscription_messages"
+    )]
+    #[allow(clippy::too_many_arguments, reason = "each argument is a route parameter")]
+    async fn browse(
+        &self,
+        auth: Auth,
+        /// The topic name.
+        topic: Path<TopicSegment>,
+        /// The subscription name.
+        subscription: Path<SubscriptionSegment>,
+        /// Return only messages in this state.
+        state: Query<MessageState>,
+        /// Additional data to include: `body`.
+        include: Query<MessageInclude>,
+        /// The maximum number of items per page. Default: 100.
+        limit: Query<Limit>,
+        /// The `next_cursor` of the previous page.
+        cursor: Query<Cursor>,
+    ) -> Result<JsonResponse<MessagePage>, Problem> {
+        let (broker, source) = (&auth.app.broker, source(&topic, &subscription));
+        let state = state.0.map(Into::into);
+        let future =
+            broker.messages.browse(&auth.caller, source, state, cursor.text(), limit.get());
+        Ok(page_response(future.await?, include.0))
+    }
+
+    /// Purge a subscription
+    #[oai(
+        path = "/topics/:topic/subscriptions/:subscription/messages",
+        method = "delete",
+        operation_id = "purge_subscription"
+    )]
+    async fn purge(
+        &self,
+        auth: Auth,
+        /// The topic name.
+        topic: Path<TopicSegment>,
+        /// The subscription name.
+        subscription: Path<SubscriptionSegment>,
+    ) -> Result<JsonResponse<PurgeResult>, Problem> {
+        let future = auth.app.broker.messages.purge(&auth.caller, source(&topic, &subscription));
+        let purged_count = future.await?;
+        Ok(JsonResponse::ok(PurgeResult { purged_count, approximate: false }))
+    }
+
+    /// Retry a subscription's failed messages now
+    #[oai(
+        path = "/topics/:topic/subscriptions/:subscription/retries",
+        method = "post",
+        operation_id = "retry_subscription"
+    )]
+    async fn retry(
+        &self,
+        auth: Auth,
+        /// The topic name.
+        topic: Path<TopicSegment>,
+        /// The subscription name.
+        subscription: Path<SubscriptionSegment>,
+        body: JsonBody<RetryRequest>,
+    ) -> Result<JsonResponse<RetryResult>, Problem> {
+        let (messages, source) = (&auth.app.broker.messages, source(&topic, &subscription));
+        let future = Box::pin(messages.retry(&auth.caller, source, body.0.into()));
+        Ok(JsonResponse::ok(future.await?.into()))
+    }
+
+    /// Redrive a subscription's dead letters
+    #[oai(
+        path = "/topics/:topic/subscriptions/:subscription/redrives",
+        method = "post",
+        operation_id = "redrive_subscription"
+    )]
+    async fn redrive(
+        &self,
+        auth: Auth,
+        /// The topic name.
+        topic: Path<TopicSegment>,
+        /// The subscription name.
+        subscription: Path<SubscriptionSegment>,
+        body: JsonBody<RedriveRequest>,
+    ) -> Result<JsonResponse<RedriveResult>, Problem> {
+        let (messages, source) = (&auth.app.broker.messages, source(&topic, &subscription));
+        Ok(JsonResponse::ok(
+            Box::pin(messages.redrive(&auth.caller, source, body.0.into())).await?.into(),
+        ))
+    }
+
+    /// Get a subscription message
+    #[oai(
+        path = "/topics/:topic/subscriptions/:subscription/messages/:message_id",
+        method = "get",
+        operation_id = "get_subscription_message"
+    )]
+    async fn get(
+        &self,
+        auth: Auth,
+        /// The topic name.
+        topic: Path<TopicSegment>,
+        /// The subscription name.
+        subscription: Path<SubscriptionSegment>,
+        /// The message id. Replace the example with your own.
+        message_id: Path<MessageSegment>,
+    ) -> Result<JsonResponse<BrowsedMessage>, Problem> {
+        let (broker, source) = (&auth.app.broker, source(&topic, &subscription));
+        let message = broker.messages.get_message(&auth.caller, source, &message_id.0.0).await?;
+        Ok(message_response(message))
+    }
+
+    /// Force-release a leased subscription message
+    #[oai(
+        path = "/topics/:topic/subscriptions/:subscription/messages/:message_id/releases",
+        method = "post",
+        operation_id = "force_release_subscription_message"
+    )]
+    async fn force_release(
+        &self,
+        auth: Auth,
+        /// The topic name.
+        topic: Path<TopicSegment>,
+        /// The subscription name.
+        subscription: Path<SubscriptionSegment>,
+        /// The message id. Replace the example with your own.
+        message_id: Path<MessageSegment>,
+        body: JsonBody<ReleaseRequest>,
+    ) -> Result<EmptyResponse, Problem> {
+        force_release(&auth, source(&topic, &subscription), &message_id.0.0, body.0).await
+    }
+
+    /// Receive messages from a subscription
+    #[oai(
+        path = "/topics/:topic/subscriptions/:subscription/leases",
+        method = "post",
+        operation_id = "receive_subscription_messages"
+    )]
+    async fn receive(
+        &self,
+        auth: Auth,
+        /// The topic name.
+        topic: Path<TopicSegment>,
+        /// The subscription name.
+        subscription: Path<SubscriptionSegment>,
+        /// Identifies this request. A retry with the same key returns the messages from the
+        /// original request that are still leased. The key must have 1 to 128 visible ASCII
+        /// characters and cannot be combined with `auto_ack`.
+        #[oai(name = "Idempotency-Key")]
+        key: IdempotencyKey,
+        body: JsonBody<ReceiveRequest>,
+    ) -> Result<JsonResponse<ReceiveResponse>, Problem> {
+        receive_from(&auth, source(&topic, &subscription), body.0, key.0).await
+    }
+
+    /// Acknowledge a subscription message
+    #[oai(
+        path = "/topics/:topic/subscriptions/:subscription/leases/:receipt",
+        method = "delete",
+        operation_id = "ack_subscription_message"
+    )]
+    async fn ack(
+        &self,
+        auth: Auth,
+        /// The topic name.
+        topic: Path<TopicSegment>,
+        /// The subscription name.
+        subscription: Path<SubscriptionSegment>,
+        /// The receipt returned by `receive_subscription_messages`. Replace the example with your
+        /// own.
+        receipt: Path<ReceiptSegment>,
+    ) -> Result<EmptyResponse, Problem> {
+        settle_one(
+            &auth.app.broker,
+            &auth.caller,
+            source(&topic, &subscription),
+            Settlement::new(receipt.0.0, Action::Ack),
+        )
+        .await?;
+        Ok(EmptyResponse::no_content())
+    }
+
+    /// Extend the lease on a subscription message
+    #[oai(
+        path = "/topics/:topic/subscriptions/:subscription/leases/:receipt",
+        method = "patch",
+        operation_id = "extend_subscription_lease"
+    )]
+    async fn extend(
+        &self,
+        auth: Auth,
+        /// The topic name.
+        topic: Path<TopicSegment>,
+        /// The subscription name.
+        subscription: Path<SubscriptionSegment>,
+        /// The receipt returned by `receive_subscription_messages`. Replace the example with your
+        /// own.
+        receipt: Path<ReceiptSegment>,
+        body: JsonBody<LeaseExtension>,
+    ) -> Result<JsonResponse<LeaseView>, Problem> {
+        extend_one(&auth, source(&topic, &subscription), receipt.0.0, &body.0).await
+    }
+
+    /// Release a subscription message
+    #[oai(
+        path = "/topics/:topic/subscriptions/:subscription/leases/:receipt/releases",
+        method = "post",
+        operation_id = "release_subscription_message"
+    )]
+    async fn release(
+        &self,
+        auth: Auth,
+        /// The topic name.
+        topic: Path<TopicSegment>,
+        /// The subscription name.
+        subscription: Path<SubscriptionSegment>,
+        /// The receipt returned by `receive_subscription_messages`. Replace the example with your
+        /// own.
+        receipt: Path<ReceiptSegment>,
+        body: JsonBody<ReleaseRequest>,
+    ) -> Result<EmptyResponse, Problem> {
+        let source = source(&topic, &subscription);
+        let ReleaseRequest { outcome, delay_seconds, reason } = body.0;
+        let release = release_settlement(receipt.0.0, outcome, delay_seconds, reason);
+        settle_one(&auth.app.broker, &auth.caller, source, release).await?;
+        Ok(EmptyResponse::no_content())
+    }
+
+    /// Settle a batch of subscription leases
+    #[oai(
+        path = "/topics/:topic/subscriptions/:subscription/settlements",
+        method = "post",
+        operation_id = "settle_subscription_messages"
+    )]
+    async fn settle(
+        &self,
+        auth: Auth,
+        /// The topic name.
+        topic: Path<TopicSegment>,
+        /// The subscription name.
+        subscription: Path<SubscriptionSegment>,
+        body: JsonBody<SettlementRequest>,
+    ) -> Result<JsonResponse<SettlementResponse>, Problem> {
+        settle_all(&auth, source(&topic, &subscription), body.0).await
+    }
+}

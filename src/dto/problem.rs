@@ -1,0 +1,402 @@
+//! Error responses in the RFC 9457 `application/problem+json` format. All broker and framework
+//! errors are translated here. A 500 response never exposes internal details.
+
+use super::codes::{self, Code};
+use poem::error::{MethodNotAllowedError, NotFoundError, ResponseError};
+use poem::http::StatusCode;
+use poem::http::header::{HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE};
+use poem::{IntoResponse, Response};
+use poem_openapi::Object;
+use poem_openapi::error as openapi;
+use serde::Serialize;
+use tertulia_base::limits;
+use tertulia_broker::{Quota, redact_tokens};
+use tertulia_httpd::head_error::HeadError;
+
+use tertulia_broker::error::{BrokerError, FieldViolation, Outcome};
+
+/// The content type of every problem.
+pub const CONTENT_TYPE: &str = "application/problem+json";
+/// The prefix of every problem's `type` URI.
+const TYPE_BASE: &str = "https://tertulia.dev/problems/";
+/// The default value of `Retry-After`.
+const RETRY_AFTER_SECONDS: i32 = 1;
+
+/// RFC 9457 problem details. This is the body of every error response.
+#[derive(Clone, Debug, PartialEq, Eq, Object, Serialize)]
+pub struct Problem {
+    /// A URI that identifies the problem type. Its last segment is `code`.
+    #[oai(rename = "type")]
+    #[serde(rename = "type")]
+    pub kind: String,
+    /// A short summary of the problem type. It is the same for every occurrence.
+    pub title: String,
+    /// The HTTP status code.
+    pub status: i32,
+    /// A human-readable explanation of this occurrence.
+    pub detail: String,
+    /// A machine-readable error code. New values may be added.
+    pub code: String,
+    /// The request's id in the node's log.
+    pub request_id: String,
+    /// The id of the node that responded.
+    pub node: String,
+    /// Whether the same request may succeed later.
+    pub retryable: bool,
+    /// The outcome of a failed write: `not_stored` (it did not and will not take effect) or
+    /// `unknown` (it may or may not have taken effect). New values may be added.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub outcome: Option<String>,
+    /// How many seconds to wait before retrying. Equal to the `Retry-After` header.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub retry_after_seconds: Option<i32>,
+    /// The fields, headers and parameters that caused the error. If there are several, the list may
+    /// be incomplete.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub errors: Option<Vec<FieldError>>,
+}
+
+/// An error in one field, header or parameter of a request.
+#[derive(Clone, Debug, PartialEq, Eq, Object, Serialize)]
+pub struct FieldError {
+    /// The location of the error, such as `messages[3].body`, `query.limit`, `header.If-Match` or
+    /// `path.queue`.
+    pub field: String,
+    /// A human-readable description of the error.
+    pub message: String,
+    /// A machine-readable error code. New values may be added.
+    pub code: String,
+}
+
+impl Problem {
+    /// Creates a problem. The request id and node are filled in when the response is sent.
+    #[must_use]
+    pub fn new(code: Code, detail: impl Into<String>) -> Self {
+        Self {
+            kind: format!("{TYPE_BASE}{}", code.id),
+            title: code.title.to_owned(),
+            status: i32::from(code.status),
+            detail: detail.into(),
+            code: code.id.to_owned(),
+            request_id: String::new(),
+            node: String::new(),
+            retryable: code.retryable,
+            outcome: None,
+            retry_after_seconds: code.has_retry_after().then_some(RETRY_AFTER_SECONDS),
+            errors: None,
+        }
+    }
+
+    /// Creates a 422 `validation-failed` problem for one field.
+    #[must_use]
+    pub fn invalid(
+        field: impl Into<String>,
+        message: impl Into<String>,
+        code: &'static str,
+    ) -> Self {
+        Self::from_violations(vec![FieldViolation {
+            field: field.into(),
+            message: message.into(),
+            code,
+        }])
+    }
+
+    /// Creates a 422 `validation-failed` problem for several fields.
+    #[must_use]
+    pub fn from_violations(mut violations: Vec<FieldViolation>) -> Self {
+        // Limit how much client input is echoed back.
+        for violation in &mut violations {
+            violation.field = truncate(&violation.field, 200);
+            violation.message = truncate(&violation.message, 300);
+        }
+        let detail = violations.first().map_or_else(
+            || "the request is invalid".to_owned(),
+            |first| match first.field.as_str() {
+                "" => first.message.clone(),
+                field => format!("{field}: {}", first.message),
+            },
+        );
+        let errors = violations.into_iter().map(FieldError::from).collect();
+        Self { errors: Some(errors), ..Self::new(codes::VALIDATION_FAILED, detail) }
+    }
+
+    /// Creates a 503 `not-enough-replicas` problem. `outcome` is `None` for reads.
+    #[must_use]
+    pub fn not_enough_replicas(outcome: Option<Outcome>) -> Self {
+        let detail = match outcome {
+            Some(Outcome::NotStored) => {
+                "nothing was stored because not enough replicas are reachable; check GET /v1/cluster for offline nodes, or /readyz if that also fails"
+            }
+            Some(Outcome::Unknown) => {
+                "the operation may or may not have taken effect because a quorum did not confirm it in time; retry the request"
+            }
+            None => {
+                "not enough replicas responded in time; check GET /v1/cluster for offline nodes, or /readyz if that also fails"
+            }
+        };
+        Self {
+            outcome: outcome.map(|o| outcome_str(o).to_owned()),
+            ..Self::new(codes::NOT_ENOUGH_REPLICAS, detail)
+        }
+    }
+
+    /// Overrides the default retry delay. The minimum is one second.
+    #[must_use]
+    pub fn retry_after(mut self, seconds: i32) -> Self {
+        self.retry_after_seconds = Some(seconds.max(1));
+        self
+    }
+
+    /// Builds the HTTP response, including the headers that its status requires.
+    #[must_use]
+    pub fn to_response(&self) -> Response {
+        let json = serde_json::to_string(self).expect("a problem always serializes");
+        let body = redact_tokens(&json);
+        let status = u16::try_from(self.status).ok().and_then(|s| StatusCode::from_u16(s).ok());
+        let status = status.unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+        let mut response = Response::builder().status(status).content_type(CONTENT_TYPE).body(body);
+        if status == StatusCode::UNAUTHORIZED {
+            response.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
+        }
+        if let Some(seconds) = self.retry_after_seconds {
+            response.headers_mut().insert(RETRY_AFTER, HeaderValue::from(seconds));
+        }
+        response
+    }
+}
+
+/// Returns the outcome's name in the API.
+fn outcome_str(outcome: Outcome) -> &'static str {
+    match outcome {
+        Outcome::NotStored => "not_stored",
+        Outcome::Unknown => "unknown",
+    }
+}
+
+impl From<FieldViolation> for FieldError {
+    fn from(violation: FieldViolation) -> Self {
+        Self { field: violation.field, message: violation.message, code: violation.code.to_owned() }
+    }
+}
+
+impl std::fmt::Display for Problem {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}: {}", self.code, self.detail)
+    }
+}
+
+impl std::error::Error for Problem {}
+
+impl ResponseError for Problem {
+    fn status(&self) -> StatusCode {
+        u16::try_from(self.status)
+            .ok()
+            .and_then(|s| StatusCode::from_u16(s).ok())
+            .unwrap_or(StatusCode::INTERNAL_SERVER_ERROR)
+    }
+
+    fn as_response(&self) -> Response {
+        self.to_response()
+    }
+}
+
+impl IntoResponse for Problem {
+    fn into_response(self) -> Response {
+        self.to_response()
+    }
+}
+
+/// Declares no responses, because the OpenAPI document takes its errors from the operations table.
+impl poem_openapi::ApiResponse for Problem {
+    fn meta() -> poem_openapi::registry::MetaResponses {
+        poem_openapi::registry::MetaResponses { responses: Vec::new() }
+    }
+
+    fn register(registry: &mut poem_openapi::registry::Registry) {
+        <Self as poem_openapi::types::Type>::register(registry);
+    }
+}
+
+impl From<BrokerError> for Problem {
+    fn from(error: BrokerError) -> Self {
+        // WebSocket frames do not pass through `to_response`, so redact here too.
+        let problem = Self::new(error_code(&error), redact_tokens(&error.to_string()));
+        match error {
+            BrokerError::Invalid(violations) => Self::from_violations(violations),
+            BrokerError::ConfigConflict(differences) => {
+                let to_error = |it: &tertulia_broker::Difference| FieldError {
+                    field: it.field.to_owned(),
+                    message: format!(
+                        "requested {}, but the current value is {}",
+                        it.requested, it.actual
+                    ),
+                    code: "differs".to_owned(),
+                };
+                Self { errors: Some(differences.iter().map(to_error).collect()), ..problem }
+            }
+            BrokerError::UserQuotaExceeded { quota, .. } => {
+                let field = format!("quotas.{}", quota.name());
+                let violation = FieldViolation::new(&field, "quota", error.to_string());
+                Self { errors: Some(vec![violation.into()]), ..problem }
+            }
+            BrokerError::RateLimited { retry_after_seconds } => {
+                problem.retry_after(retry_after_seconds)
+            }
+            BrokerError::NotEnoughReplicas { outcome } => Self::not_enough_replicas(Some(outcome)),
+            _ => problem,
+        }
+    }
+}
+
+fn error_code(error: &BrokerError) -> Code {
+    match error {
+        BrokerError::Unauthenticated | BrokerError::InvalidToken { .. } => codes::UNAUTHENTICATED,
+        BrokerError::TokenNotAllowed { .. } => codes::FORBIDDEN,
+        BrokerError::BadCredentials => codes::BAD_CREDENTIALS,
+        BrokerError::Forbidden { .. }
+        | BrokerError::OutOfScope { .. }
+        | BrokerError::NameOutOfScope { .. }
+        | BrokerError::LastAdmin => codes::FORBIDDEN,
+        BrokerError::NotOwner { .. } => codes::NOT_OWNER,
+        BrokerError::RegistrationClosed | BrokerError::SetupTokenRejected => {
+            codes::REGISTRATION_CLOSED
+        }
+        BrokerError::UserNotFound | BrokerError::NewOwnerNotFound { .. } => codes::USER_NOT_FOUND,
+        BrokerError::SessionNotFound => codes::SESSION_NOT_FOUND,
+        BrokerError::ApiKeyNotFound => codes::API_KEY_NOT_FOUND,
+        BrokerError::NodeNotFound { .. } => codes::NODE_NOT_FOUND,
+        BrokerError::ConsumerNotFound => codes::CONSUMER_NOT_FOUND,
+        BrokerError::QueueNotFound => codes::QUEUE_NOT_FOUND,
+        BrokerError::TopicNotFound => codes::TOPIC_NOT_FOUND,
+        BrokerError::SubscriptionNotFound => codes::SUBSCRIPTION_NOT_FOUND,
+        BrokerError::MessageNotFound => codes::MESSAGE_NOT_FOUND,
+        BrokerError::AlreadyExists { .. } => codes::ALREADY_EXISTS,
+        BrokerError::ConfigConflict(_) => codes::CONFIG_CONFLICT,
+        BrokerError::LeaseLost => codes::LEASE_LOST,
+        BrokerError::NotEmpty => codes::NOT_EMPTY,
+        BrokerError::UserOwnsResources { .. } => codes::USER_OWNS_RESOURCES,
+        BrokerError::Draining => codes::DRAINING,
+        BrokerError::NotDelayed => codes::NOT_DELAYED,
+        BrokerError::NotLeased => codes::NOT_LEASED,
+        BrokerError::ScheduleNotFound => codes::SCHEDULE_NOT_FOUND,
+        BrokerError::WebhookNotFound => codes::WEBHOOK_NOT_FOUND,
+        BrokerError::WebhooksDisabled => codes::WEBHOOKS_DISABLED,
+        BrokerError::MoveTaskNotFound => codes::MOVE_TASK_NOT_FOUND,
+        BrokerError::MoveTaskRunning => codes::MOVE_TASK_RUNNING,
+        BrokerError::LayoutChangeInProgress => codes::LAYOUT_CHANGE_IN_PROGRESS,
+        BrokerError::UpgradeBlocked { .. } => codes::UPGRADE_BLOCKED,
+        BrokerError::WouldLoseData(_) => codes::WOULD_LOSE_DATA,
+        BrokerError::PreconditionFailed => codes::PRECONDITION_FAILED,
+        BrokerError::TooLarge { .. } => codes::TOO_LARGE,
+        BrokerError::InvalidReceipt => codes::INVALID_RECEIPT,
+        BrokerError::DeliversToQueue => codes::DELIVERS_TO_QUEUE,
+        BrokerError::Unroutable => codes::UNROUTABLE,
+        BrokerError::IdempotencyMismatch { .. } => codes::IDEMPOTENCY_MISMATCH,
+        BrokerError::NotEnoughReplicas { .. } => codes::NOT_ENOUGH_REPLICAS,
+        BrokerError::Overloaded { .. } => codes::OVERLOADED,
+        BrokerError::Internal => codes::INTERNAL,
+        BrokerError::Invalid(_) => codes::VALIDATION_FAILED,
+        BrokerError::RateLimited { .. }
+        | BrokerError::UserQuotaExceeded { quota: Quota::RequestsPerSecond, .. } => {
+            codes::RATE_LIMITED
+        }
+        BrokerError::QuotaExceeded { .. } | BrokerError::UserQuotaExceeded { .. } => {
+            codes::QUOTA_EXCEEDED
+        }
+    }
+}
+
+/// Converts an error from the framework or a handler to a problem.
+#[must_use]
+pub fn from_error(error: &poem::Error) -> Problem {
+    if let Some(problem) = error.downcast_ref::<Problem>() {
+        return problem.clone();
+    }
+    if error.is::<NotFoundError>() {
+        return Problem::new(
+            codes::NOT_FOUND,
+            "no route matches the request path; see /docs/ for the available routes",
+        );
+    }
+    if error.is::<MethodNotAllowedError>() {
+        return Problem::new(
+            codes::METHOD_NOT_ALLOWED,
+            "the route does not support this method; use one listed in the `Allow` header",
+        );
+    }
+    if error.is::<openapi::AuthorizationError>() {
+        return BrokerError::Unauthenticated.into();
+    }
+    if let Some(error) = error.downcast_ref::<openapi::ParseParamError>() {
+        return Problem::invalid(error.name, error.reason.clone(), "invalid");
+    }
+    if let Some(error) = error.downcast_ref::<openapi::ParsePathError>() {
+        return Problem::invalid("path", error.reason.clone(), "invalid");
+    }
+    from_status(error.status(), &error.to_string())
+}
+
+/// Creates a problem from a status code, for errors from the HTTP layer and any remaining framework
+/// errors.
+#[must_use]
+pub fn from_status(status: StatusCode, detail: &str) -> Problem {
+    let (code, default_detail) = match status.as_u16() {
+        400 => (codes::MALFORMED_REQUEST, "the request body could not be read"),
+        401 => (codes::UNAUTHENTICATED, "credentials are missing or invalid"),
+        403 => (codes::FORBIDDEN, "permission denied"),
+        404 => (codes::NOT_FOUND, "no route matches the request path; see /docs/"),
+        405 => (codes::METHOD_NOT_ALLOWED, "unsupported method; see the `Allow` header"),
+        408 => (codes::BODY_TIMEOUT, "timed out reading the request body; retry"),
+        412 => (codes::PRECONDITION_FAILED, "the resource has changed; get it again and retry"),
+        413 => (codes::TOO_LARGE, "the request body is too large"),
+        415 => (codes::UNSUPPORTED_MEDIA_TYPE, "the request body must be application/json"),
+        422 => (codes::VALIDATION_FAILED, "the request is invalid"),
+        429 => (codes::RATE_LIMITED, "too many requests; retry later"),
+        503 => (codes::OVERLOADED, "the node is overloaded; retry later"),
+        _ => return Problem::new(codes::INTERNAL, "internal error"),
+    };
+    // Prefer the HTTP layer's more specific message, unless it only repeats the status.
+    let is_bare = detail.is_empty() || detail == status.to_string();
+    Problem::new(code, if is_bare { default_detail } else { detail })
+}
+
+/// Converts an error in the request line or headers to a problem.
+pub fn from_head_error(error: HeadError) -> Problem {
+    match error {
+        // `too-large` is the only code with two statuses: 431 for the request head, and 413
+        // otherwise.
+        HeadError::TooLarge => Problem {
+            status: i32::from(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE.as_u16()),
+            ..Problem::new(
+                codes::TOO_LARGE,
+                format!(
+                    "the request line and headers exceed the limit of {} bytes or {} header fields",
+                    limits::HEADER_BYTES_MAX,
+                    limits::HEADER_FIELDS_MAX
+                ),
+            )
+        },
+        HeadError::Malformed => Problem::new(
+            codes::MALFORMED_REQUEST,
+            "the request line or headers are not valid HTTP/1.1, or there is not exactly one `Host` header",
+        ),
+    }
+}
+
+/// Returns the problem for a request that has no credentials.
+pub fn no_credentials() -> Problem {
+    let detail = "authentication is required; use HTTP Basic, or send a session token or API key as a Bearer token";
+    Problem::new(codes::UNAUTHENTICATED, detail)
+}
+
+/// Truncates `text` to `chars_max` characters, appending an ellipsis if it was longer.
+pub fn truncate(text: &str, chars_max: usize) -> String {
+    match text.char_indices().nth(chars_max) {
+        Some((end, _)) => format!("{}…", &text[..end]),
+        None => text.to_owned(),
+    }
+}
+
+#[cfg(test)]
+#[path = "problem_tests.rs"]
+mod tests;

@@ -1,0 +1,240 @@
+//! Scalar types used in bodies: timestamps, base64 data and secrets. Each serializes directly to
+//! and from a JSON string.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use poem_openapi::registry::{MetaSchema, MetaSchemaRef};
+use poem_openapi::types::{ParseError, ParseFromJSON, ParseResult, ToJSON, Type};
+use serde::de::{Error as _, Visitor};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use std::borrow::Cow;
+use std::fmt;
+use tertulia_base::names::NamePattern;
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
+use zeroize::Zeroizing;
+
+/// Implements the `poem_openapi` traits for a scalar type with the given schema.
+macro_rules! scalar {
+    ($name:ident, $schema:expr) => {
+        impl Type for $name {
+            const IS_REQUIRED: bool = true;
+            type RawValueType = Self;
+            type RawElementValueType = Self;
+
+            fn name() -> Cow<'static, str> {
+                stringify!($name).into()
+            }
+
+            fn schema_ref() -> MetaSchemaRef {
+                MetaSchemaRef::Inline(Box::new($schema))
+            }
+
+            fn as_raw_value(&self) -> Option<&Self> {
+                Some(self)
+            }
+
+            fn raw_element_iter<'a>(&'a self) -> Box<dyn Iterator<Item = &'a Self> + 'a> {
+                Box::new(std::iter::once(self))
+            }
+        }
+
+        impl ParseFromJSON for $name {
+            fn parse_from_json(value: Option<serde_json::Value>) -> ParseResult<Self> {
+                serde_json::from_value(value.unwrap_or_default()).map_err(ParseError::custom)
+            }
+        }
+
+        impl ToJSON for $name {
+            fn to_json(&self) -> Option<serde_json::Value> {
+                serde_json::to_value(self).ok()
+            }
+        }
+    };
+}
+pub(super) use scalar;
+
+/// The regular expression that a [`Pattern`] must match.
+const PATTERN_SYNTAX: &str = "^(\\*|[A-Za-z0-9][A-Za-z0-9._-]{0,127}\\*?)$";
+
+/// The name of a queue or topic, or a prefix followed by `*`.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
+#[serde(transparent)]
+pub struct Pattern(pub NamePattern);
+scalar!(Pattern, pattern_schema());
+
+/// Returns the schema of a [`Pattern`].
+pub fn pattern_schema() -> MetaSchema {
+    string_schema(PATTERN_SYNTAX, 1, 129)
+}
+
+/// Returns the schema of a string with a pattern and length bounds.
+pub fn string_schema(pattern: &str, min: usize, max: usize) -> MetaSchema {
+    MetaSchema {
+        pattern: Some(pattern.to_owned()),
+        min_length: Some(min),
+        max_length: Some(max),
+        ..MetaSchema::new("string")
+    }
+}
+
+/// A timestamp in milliseconds since the Unix epoch, serialized as RFC 3339 in UTC with millisecond
+/// precision.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Time(pub u64);
+scalar!(Time, MetaSchema::new_with_format("string", "date-time"));
+
+impl fmt::Display for Time {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let nanos = i128::from(self.0) * 1_000_000;
+        // Timestamps after the year 9999 are clamped to its last day.
+        let max_date = OffsetDateTime::new_utc(time::Date::MAX, time::Time::MIDNIGHT);
+        let datetime = OffsetDateTime::from_unix_timestamp_nanos(nanos).unwrap_or(max_date);
+        write!(
+            f,
+            "{:04}-{:02}-{:02}T{:02}:{:02}:{:02}.{:03}Z",
+            datetime.year(),
+            u8::from(datetime.month()),
+            datetime.day(),
+            datetime.hour(),
+            datetime.minute(),
+            datetime.second(),
+            datetime.millisecond()
+        )
+    }
+}
+
+impl Serialize for Time {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(self)
+    }
+}
+
+impl<'de> Deserialize<'de> for Time {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let text = Cow::<str>::deserialize(deserializer)?;
+        let datetime = OffsetDateTime::parse(&text, &Rfc3339).ok();
+        // Timestamps before 1970 are clamped to the epoch.
+        let ms = datetime.map(|datetime| datetime.unix_timestamp_nanos().max(0) / 1_000_000);
+        let ms = ms.and_then(|ms| u64::try_from(ms).ok());
+        let invalid_time =
+            || D::Error::custom("must be an RFC 3339 timestamp, such as 2026-01-02T03:04:05.678Z");
+        ms.map(Self).ok_or_else(invalid_time)
+    }
+}
+
+/// Binary data, serialized as standard, padded base64.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Base64(pub Bytes);
+// The schema omits `format: byte` because client generators disagree on whether to decode it.
+scalar!(Base64, MetaSchema::new("string"));
+
+impl Serialize for Base64 {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(&STANDARD.encode(&self.0))
+    }
+}
+
+impl<'de> Deserialize<'de> for Base64 {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        struct Base64Visitor;
+        impl Visitor<'_> for Base64Visitor {
+            type Value = Base64;
+
+            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.write_str("a string")
+            }
+
+            fn visit_str<E: serde::de::Error>(self, text: &str) -> Result<Base64, E> {
+                let bytes = STANDARD.decode(text);
+                let bytes = bytes.map_err(|_| E::custom("must be standard base64 with padding"))?;
+                Ok(Base64(bytes.into()))
+            }
+        }
+        deserializer.deserialize_str(Base64Visitor)
+    }
+}
+
+/// Returns the text form of a UUID.
+#[must_use]
+pub fn format_uuid(bytes: [u8; 16]) -> String {
+    let mut buffer = [0; 32];
+    let hex = base16ct::lower::encode_str(&bytes, &mut buffer).expect("each byte has two digits");
+    [&hex[..8], &hex[8..12], &hex[12..16], &hex[16..20], &hex[20..]].join("-")
+}
+
+/// A password or token. It is zeroized on drop and redacted in `Debug` output.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Secret(Zeroizing<String>);
+scalar!(Secret, MetaSchema::new_with_format("string", "password"));
+
+impl Secret {
+    /// Copies `text` into a new secret.
+    #[must_use]
+    pub fn new(text: &str) -> Self {
+        Self(Zeroizing::new(text.to_owned()))
+    }
+
+    /// Returns the secret as plain text.
+    #[must_use]
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+}
+
+impl fmt::Debug for Secret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Secret")
+    }
+}
+
+impl Serialize for Secret {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(self.as_str())
+    }
+}
+
+impl<'de> Deserialize<'de> for Secret {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        // The deserializer's own error would quote a secret that was sent as a number.
+        let text = String::deserialize(deserializer).map_err(|error| {
+            let is_type_error = error.to_string().starts_with("invalid type");
+            if is_type_error { serde::de::Error::custom("must be a string") } else { error }
+        })?;
+        Ok(Self(Zeroizing::new(text)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn times_are_utc_with_milliseconds() {
+        let text = "2026-01-02T03:04:05.678Z";
+        let time: Time = serde_json::from_str(&format!("\"{text}\"")).unwrap();
+        assert_eq!(time, Time(1_767_323_045_678));
+        assert_eq!(time.to_string(), text);
+        assert_eq!(Time(0).to_string(), "1970-01-01T00:00:00.000Z");
+        assert_eq!(Time(u64::MAX).to_string(), "9999-12-31T00:00:00.000Z");
+        let with_offset: Time = serde_json::from_str("\"2026-01-02T04:04:05.678+01:00\"").unwrap();
+        assert_eq!(with_offset, time);
+        let before_epoch: Time = serde_json::from_str("\"1969-07-20T20:17:40Z\"").unwrap();
+        assert_eq!(before_epoch, Time(0));
+        for invalid in ["\"\"", "\"2026-01-02\"", "\"2026-13-02T03:04:05Z\"", "null", "5"] {
+            assert!(serde_json::from_str::<Time>(invalid).is_err(), "{invalid}");
+        }
+    }
+
+    #[test]
+    fn base64_is_standard_with_padding() {
+        let bytes: Base64 = serde_json::from_str("\"AP8=\"").unwrap();
+        assert_eq!(bytes.0.as_ref(), [0, 255]);
+        assert_eq!(serde_json::to_string(&bytes).unwrap(), "\"AP8=\"");
+        for invalid in ["\"AP8\"", "\"A_-=\"", "\"A P8=\"", "1", "null"] {
+            assert!(serde_json::from_str::<Base64>(invalid).is_err(), "{invalid}");
+        }
+    }
+}

@@ -1,0 +1,18 @@
+//! Decodes parts of a request target.
+
+use std::borrow::Cow;
+
+/// Percent-decodes a path segment. Returns `None` if an escape is malformed or the result is not
+/// UTF-8.
+#[must_use]
+pub fn percent_decode(segment: &str) -> Option<Cow<'_, str>> {
+    if !segment.contains('%') {
+        return Some(Cow::Borrowed(segment));
+    }
+    let (mut bytes, mut input) = (Vec::with_capacity(segment.len()), segment.bytes());
+    while let Some(byte) = input.next() {
+        let mut digit = || char::from(input.next()?).to_digit(16);
+        bytes.push(if byte == b'%' { (digit()? * 16 + digit()?) as u8 } else { byte });
+    }
+    String::from_utf8(bytes).ok().map(Cow::Owned)
+}

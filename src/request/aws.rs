@@ -1,0 +1,57 @@
+//! What the middleware knows about a request from an AWS client.
+
+use poem::http::{HeaderMap, HeaderName, header};
+use std::sync::OnceLock;
+
+/// The header that names the action in the JSON protocol.
+pub const TARGET: HeaderName = HeaderName::from_static("x-amz-target");
+
+/// A request for an AWS API.
+pub struct AwsRequest {
+    /// The service's name, such as `sqs`.
+    pub service: &'static str,
+    pub protocol: Protocol,
+    /// Set from the headers in the JSON protocol, and after verification in the Query protocol.
+    pub action: OnceLock<AwsAction>,
+}
+
+impl AwsRequest {
+    /// Returns the request's name in logs, metrics and audit records. That is the name of its
+    /// service until the action is known.
+    pub fn label(&self) -> &'static str {
+        self.action.get().map_or(self.service, |action| action.label)
+    }
+}
+
+/// The properties of an action that affect logging, auditing and cancellation.
+pub struct AwsAction {
+    /// The action's name with its service, such as `sqs:SendMessage`.
+    pub label: &'static str,
+    pub is_read: bool,
+    /// Whether clients call the action for every message.
+    pub is_message_operation: bool,
+    /// Whether the action leases messages.
+    pub is_receive: bool,
+}
+
+/// The encoding of a request and its response.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Protocol {
+    Json,
+    /// Form parameters in the request, and XML in the response.
+    Query,
+    /// The Query protocol with `Accept: application/json`, which selects JSON instead of XML.
+    QueryJson,
+}
+
+impl Protocol {
+    /// Returns the protocol of a request with these headers.
+    #[must_use]
+    pub fn of(headers: &HeaderMap) -> Self {
+        match headers.get(header::ACCEPT) {
+            _ if headers.contains_key(TARGET) => Self::Json,
+            Some(accept) if accept.as_bytes() == b"application/json" => Self::QueryJson,
+            _ => Self::Query,
+        }
+    }
+}

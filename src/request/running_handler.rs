@@ -1,0 +1,77 @@
+//! Runs writes to completion, so that a client disconnect or a deadline cannot leave one half done.
+//! Receives are the exception: they are canceled when the client disconnects, and their leases are
+//! released.
+
+use super::audit;
+use super::context::RequestContext;
+use futures_util::future::BoxFuture;
+use poem::Response;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use tertulia_base::env::{Spawn, spawn_from_drop};
+use tertulia_base::memory::Reservation;
+use tertulia_broker::audit::{AuditOutcome, AuditTrail};
+use tertulia_httpd::in_flight::SlotGuard;
+
+/// A running handler. The future is `'static`, so it can continue after the client disconnects.
+pub type HandlerFuture = BoxFuture<'static, poem::Result<Response>>;
+
+/// The write operations that are canceled when the client disconnects.
+const CANCEL_ON_DISCONNECT: [&str; 2] = ["receive_messages", "receive_subscription_messages"];
+
+/// A handler that runs in its request's task. If the handler of a write is dropped before it
+/// completes, it continues in a new task. This is rare, so most requests avoid the cost of
+/// spawning.
+pub struct RunningHandler<'a> {
+    /// The handler's future, with the request slot and body reservation that it holds until it
+    /// completes.
+    work: Option<(HandlerFuture, SlotGuard, Option<Reservation>)>,
+    /// Spawns the handler if it is dropped early. `None` means that it is canceled instead.
+    spawn_on_drop: Option<&'a dyn Spawn>,
+    audit: Arc<AuditTrail>,
+}
+
+impl<'a> RunningHandler<'a> {
+    pub fn new(
+        work: (HandlerFuture, SlotGuard, Option<Reservation>),
+        ctx: &'a RequestContext,
+    ) -> Self {
+        let is_cancelable = ctx.operation.is_some_and(|op| CANCEL_ON_DISCONNECT.contains(&op.id))
+            || ctx.aws_action().is_some_and(|action| action.is_receive);
+        Self {
+            work: Some(work),
+            spawn_on_drop: (ctx.is_write() && !is_cancelable).then_some(&*ctx.app.spawn),
+            audit: Arc::clone(&ctx.audit),
+        }
+    }
+}
+
+impl Future for RunningHandler<'_> {
+    type Output = poem::Result<Response>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        // Take the future out while polling, so that a handler that panics is never polled again.
+        let Some(mut work) = self.work.take() else { return Poll::Pending };
+        let poll = work.0.as_mut().poll(cx);
+        self.work = poll.is_pending().then_some(work);
+        poll
+    }
+}
+
+impl Drop for RunningHandler<'_> {
+    fn drop(&mut self) {
+        if let Some((spawn, (future, slot, body))) = self.spawn_on_drop.zip(self.work.take()) {
+            // The audit record waits for the handler. If that panics or the node stops first, the
+            // outcome remains unknown.
+            let (trail, audit_guard) = (Arc::clone(&self.audit), self.audit.guard());
+            trail.set_outcome(AuditOutcome::Unknown, "");
+            let task = async move {
+                let _guards = (slot, body, audit_guard);
+                let result = future.await;
+                audit::set_result(&trail, &result);
+            };
+            spawn_from_drop(spawn, Box::pin(task));
+        }
+    }
+}

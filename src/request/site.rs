@@ -1,0 +1,77 @@
+//! Checks whether a request comes from this machine or from another web origin, and whether its
+//! client uses HTTPS.
+
+use super::client_address::is_proxy;
+use ipnet::IpNet;
+use poem::http::header::{HOST, ORIGIN};
+use poem::http::uri::{Authority, Scheme};
+use poem::{Addr, Request};
+use std::net::IpAddr;
+
+/// Returns the host and port that the client addressed.
+pub fn authority(request: &Request) -> Option<&str> {
+    request.uri().authority().map(Authority::as_str).or_else(|| request.header(HOST))
+}
+
+fn is_loopback(address: &Addr) -> bool {
+    address.as_socket_addr().is_some_and(|socket| socket.ip().to_canonical().is_loopback())
+}
+
+/// Returns whether the request's host is `localhost` or a loopback address. This defeats DNS
+/// rebinding, because a page whose domain resolves to this machine still sends its own domain as
+/// the host.
+pub fn has_loopback_host(request: &Request) -> bool {
+    let Some(Ok(authority)) = authority(request).map(Authority::try_from) else { return false };
+    let host = if authority.as_str().contains('@') { "" } else { authority.host() };
+    let address = host.trim_matches(['[', ']']).parse::<IpAddr>();
+    host.eq_ignore_ascii_case("localhost") || address.is_ok_and(|it| it.is_loopback())
+}
+
+/// Returns whether a request was made on this machine and was not forwarded by a local proxy.
+/// A peer in `proxies` is never local, whatever headers it sends.
+pub fn is_local(request: &Request, proxies: &[IpNet]) -> bool {
+    let is_proxy_header =
+        |name: &str| name.contains("forwarded") || name.ends_with("-ip") || name == "via";
+    is_loopback(request.remote_addr())
+        && request.remote_addr().as_socket_addr().is_some_and(|it| !is_proxy(it.ip(), proxies))
+        && !request.headers().keys().any(|name| is_proxy_header(name.as_str()))
+        && has_loopback_host(request)
+}
+
+/// Returns whether a request is local and the listener is bound to a loopback address. A TCP proxy
+/// adds no headers, so it passes [`is_local`] unless it is listed. For that reason, this returns
+/// false on any listener that other machines can reach.
+pub fn is_local_only(request: &Request, proxies: &[IpNet]) -> bool {
+    is_loopback(request.local_addr()) && is_local(request, proxies)
+}
+
+/// Returns whether the client uses HTTPS. A peer in `proxies` reports this in `X-Forwarded-Proto`.
+pub fn uses_https(request: &Request, proxies: &[IpNet]) -> bool {
+    let peer = request.remote_addr().as_socket_addr();
+    let is_forwarded = peer.is_some_and(|it| is_proxy(it.ip(), proxies));
+    match request.header("x-forwarded-proto").filter(|_| is_forwarded) {
+        Some(list) => {
+            list.split(',').next().is_some_and(|it| it.trim().eq_ignore_ascii_case("https"))
+        }
+        None => *request.scheme() == Scheme::HTTPS,
+    }
+}
+
+/// Returns whether a browser reports that the request comes from another origin. A different port
+/// on the same host is a different origin. Non-browser clients send neither `Sec-Fetch-Site` nor
+/// `Origin`, so their requests are never cross-origin.
+pub fn is_cross_origin(request: &Request) -> bool {
+    let headers = request.headers();
+    if let Some(site) = headers.get("sec-fetch-site") {
+        return site != "same-origin" && site != "none";
+    }
+    // Fall back to `Origin` for older browsers and WebSocket handshakes.
+    headers.get(ORIGIN).is_some_and(|origin| {
+        let origin_authority = origin.to_str().ok().and_then(|origin| origin.split_once("://"));
+        // A plain HTTP connection may come from a proxy that terminates TLS.
+        let is_plain_http = *request.scheme() != Scheme::HTTPS;
+        origin_authority.is_none_or(|(scheme, origin_authority)| {
+            Some(origin_authority) != authority(request) || (scheme != "https" && !is_plain_http)
+        })
+    })
+}

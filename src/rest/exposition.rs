@@ -1,0 +1,131 @@
+//! The `/metrics` endpoint: access control, and the per-queue and per-user series.
+
+use futures_util::future::join_all;
+use ipnet::IpNet;
+use poem::Request;
+use std::fmt::Write as _;
+use tertulia_broker::messages::browse::MessageStatus;
+use tertulia_broker::{Broker, Caller, Quota};
+use tertulia_dto::problem;
+use tertulia_request::auth::identify;
+use tertulia_request::context::RequestContext;
+use tertulia_request::site;
+use tertulia_request::state::MetricsAccess;
+
+/// Returns whether a request may read the metrics without credentials.
+pub fn allows_anonymous(request: &Request, access: MetricsAccess, proxies: &[IpNet]) -> bool {
+    match access {
+        MetricsAccess::All => true,
+        MetricsAccess::Local => site::is_local(request, proxies),
+        MetricsAccess::Authenticated => false,
+    }
+}
+
+/// Renders the metrics that the caller may see, in the Prometheus text format.
+///
+/// # Errors
+/// Returns 401 if credentials are required but missing or invalid.
+pub(super) async fn render(request: &Request) -> Result<String, problem::Problem> {
+    let ctx = RequestContext::from_extensions(request);
+    let is_open = allows_anonymous(request, ctx.app.metrics_access, &ctx.app.trusted_proxies);
+    let caller = match identify(request, &ctx).await {
+        caller if is_open => caller.unwrap_or(None),
+        caller => Some(caller?.ok_or_else(problem::no_credentials)?),
+    };
+    ctx.app.broker.messages.update_total_metrics();
+    let mut text = (ctx.app.metrics)();
+    if let Some(caller) = caller {
+        text += &queue_series(&ctx.app.broker, &caller);
+        text += &quota_series(&ctx.app.broker, &caller).await;
+    }
+    Ok(text)
+}
+
+/// Returns the `HELP` and `TYPE` lines of a metric.
+fn header(name: &str, kind: &str, help: &str) -> String {
+    format!("# HELP {name} {help}\n# TYPE {name} {kind}\n")
+}
+
+fn gauge_header(name: &str, help: &str) -> String {
+    header(name, "gauge", help)
+}
+
+/// Renders the series of the queues and subscriptions that the caller may see. Each node that
+/// replicates a queue exports that queue's series.
+fn queue_series(broker: &Broker, caller: &Caller) -> String {
+    let (depths, omitted) = broker.messages.visible_depths(caller);
+    let mut messages = gauge_header(
+        "tertulia_queue_messages",
+        "Number of messages in the queue or subscription, by state.",
+    );
+    let mut bytes = gauge_header(
+        "tertulia_queue_bytes",
+        "Stored size of the messages in the queue or subscription, in bytes.",
+    );
+    let mut ages = gauge_header(
+        "tertulia_queue_oldest_age_seconds",
+        "Time since the oldest unsettled message, other than a dead letter, first became due.",
+    );
+    let mut failures = header(
+        "tertulia_queue_failures_total",
+        "counter",
+        "Total number of leases that expired or were released as failed or poison.",
+    );
+    let mut replicas_behind = gauge_header(
+        "tertulia_queue_replicas_behind",
+        "Number of replicas that are offline or lagging.",
+    );
+    for depth in depths {
+        // Names contain no characters that need escaping in a label.
+        let queue = format!("queue=\"{}\"", depth.name);
+        for (state, count) in
+            MessageStatus::ALL.map(MessageStatus::as_str).into_iter().zip(depth.messages)
+        {
+            let _ =
+                writeln!(messages, "tertulia_queue_messages{{{queue},state=\"{state}\"}} {count}");
+        }
+        let _ = writeln!(failures, "tertulia_queue_failures_total{{{queue}}} {}", depth.failures);
+        let _ = writeln!(bytes, "tertulia_queue_bytes{{{queue}}} {}", depth.bytes);
+        let _ = writeln!(
+            ages,
+            "tertulia_queue_oldest_age_seconds{{{queue}}} {}",
+            depth.oldest_age_seconds
+        );
+        let _ = writeln!(
+            replicas_behind,
+            "tertulia_queue_replicas_behind{{{queue}}} {}",
+            depth.replicas_behind
+        );
+    }
+    let omitted_header = gauge_header(
+        "tertulia_queues_left_out",
+        "Number of queues and subscriptions omitted from the per-queue series, which cover only those with the most messages.",
+    );
+    format!(
+        "{messages}{bytes}{ages}{failures}{replicas_behind}{omitted_header}tertulia_queues_left_out {omitted}\n"
+    )
+}
+
+/// Renders a limit series and a usage series for each configured quota. Only administrators see
+/// them.
+async fn quota_series(broker: &Broker, caller: &Caller) -> String {
+    let users = broker.access.list_user_quotas(caller);
+    if users.is_empty() {
+        return String::new();
+    }
+    let usages = join_all(users.iter().map(|user| broker.messages.user_usage(user.id))).await;
+    let mut limits = gauge_header("tertulia_user_quota", "Configured limit of a user's quota.");
+    let mut used = gauge_header("tertulia_user_usage", "Current usage of a user's quota.");
+    for (user, usage) in users.iter().zip(usages) {
+        for quota in Quota::ALL {
+            let Some(limit) = quota.limit_in(&user.quotas) else { continue };
+            // Names contain no characters that need escaping in a label.
+            let labels = format!("{{user=\"{}\",quota=\"{}\"}}", user.name, quota.name());
+            let _ = writeln!(limits, "tertulia_user_quota{labels} {limit}");
+            if let Some(amount) = usage.for_quota(quota) {
+                let _ = writeln!(used, "tertulia_user_usage{labels} {amount}");
+            }
+        }
+    }
+    limits + &used
+}

@@ -1,0 +1,412 @@
+//! The handlers of the legacy routes.
+
+use super::bindings::{self, exchange_name, exchange_topic, require_created};
+use super::parameters::{self, Parameters};
+use super::responses::{MomError, MomResponse};
+use super::session;
+use poem::{Request, RequestBody};
+use serde_json::{Value, json};
+use std::sync::Arc;
+use tertulia_base::limits;
+use tertulia_broker::error::BrokerError;
+use tertulia_broker::{
+    self as broker, Body, Broker, Caller, Credential, DeletionOutcome, Durability, MessagePolicy,
+    OutgoingMessage, QueueChange, SendStatus, SessionOptions, Source, TopicChange,
+};
+use tertulia_dto::problem;
+use tertulia_protocol::record::Permission;
+use tertulia_request::context::RequestContext;
+use tertulia_request::legacy::{MomOperation, MomRoute, UserRoute};
+
+type RouteResult = Result<MomResponse, MomError>;
+
+/// The page size for listing resources from the broker.
+const PAGE_SIZE: i32 = 500;
+
+/// Handles a request for the given route.
+///
+/// # Errors
+/// Returns a [`MomError`], which is sent to the client as the response.
+pub async fn handle(
+    op: &'static MomOperation,
+    request: &Request,
+    body: &mut RequestBody,
+    context: &RequestContext,
+) -> RouteResult {
+    let MomRoute::User(route) = op.route else {
+        let params = parameters::read(op, request, body, context).await?;
+        return match op.route {
+            MomRoute::RegisterUser => register(request, &params, context).await,
+            MomRoute::LoginUser => {
+                Ok(log_in(&params, context).await?.to_response(request, "Bienvenido de nuevo"))
+            }
+            _ => log_out(request, context).await,
+        };
+    };
+    // Authenticate the caller before reading any parameters.
+    let caller = session::identify_caller(request, context).await?;
+    let caller = caller.ok_or_else(|| MomError::from(problem::no_credentials()))?;
+    let params = parameters::read(op, request, body, context).await?;
+    UserCall { caller: &caller, params, broker: &context.app.broker }.run(route).await
+}
+
+/// The result of a successful login.
+struct Login {
+    user: String,
+    session: broker::NewSession,
+}
+
+impl Login {
+    fn to_response(&self, request: &Request, welcome: &str) -> MomResponse {
+        let token = self.session.token.as_str();
+        MomResponse::new(format!("{welcome}, {}.", self.user))
+            .with("token", token)
+            .with_cookie(session::set_cookie_header(request, token))
+    }
+}
+
+async fn register(request: &Request, params: &Parameters, context: &RequestContext) -> RouteResult {
+    let caller = match session::identify_caller(request, context).await {
+        // A stale cookie must not prevent open registration.
+        Err(error) if error.status() == 401 && request.header("authorization").is_none() => None,
+        other => other?,
+    };
+    let (broker, name) = (&context.app.broker, params.text("username"));
+    let password = params.text("password");
+    let result =
+        Box::pin(broker.access.register(caller.as_ref(), context.origin(), name, password)).await;
+    match result {
+        Ok(_) => {}
+        Err(BrokerError::AlreadyExists { .. }) => {
+            return Err(MomError::new(409, format!("Ya existe un usuario con el nombre {name}.")));
+        }
+        Err(other) => return Err(other.into()),
+    }
+    Ok(log_in(params, context)
+        .await?
+        .to_response(request, "Usuario registrado. Bienvenido")
+        .created())
+}
+
+async fn log_in(params: &Parameters, context: &RequestContext) -> Result<Login, MomError> {
+    let options =
+        SessionOptions { ttl_seconds: limits::SESSION_SECONDS_DEFAULT, is_address_bound: false };
+    let (name, password) = (params.text("username"), params.text("password"));
+    let session =
+        Box::pin(context.app.broker.access.log_in(name, password, options, context.origin()))
+            .await?;
+    let user = session.user_name.clone();
+    let _ = context.user.set(user.clone());
+    Ok(Login { user, session })
+}
+
+async fn log_out(request: &Request, context: &RequestContext) -> RouteResult {
+    let caller = match session::identify_caller(request, context).await {
+        Ok(caller) => caller,
+        // An expired or revoked session is already logged out.
+        Err(error) if error.status() == 401 => None,
+        Err(error) => return Err(error),
+    };
+    let session_caller =
+        caller.filter(|caller| matches!(caller.credential, Credential::Session { .. }));
+    let response = match session_caller {
+        Some(caller) => {
+            context.app.broker.access.log_out_current(&caller).await?;
+            MomResponse::new(format!("Hasta luego, {}.", caller.name))
+        }
+        None => MomResponse::new("No había una sesión abierta."),
+    };
+    Ok(response.with_cookie(session::set_cookie_header(request, "")))
+}
+
+/// A request from an authenticated user.
+struct UserCall<'a> {
+    caller: &'a Caller,
+    params: Parameters,
+    broker: &'a Arc<Broker>,
+}
+
+impl UserCall<'_> {
+    async fn run(mut self, route: UserRoute) -> RouteResult {
+        match route {
+            UserRoute::CreateQueue => self.create_queue().await,
+            UserRoute::CreateTopic => self.create_topic().await,
+            UserRoute::SubscribeToTopic => self.subscribe().await,
+            UserRoute::VinculateQueue => self.bind().await,
+            UserRoute::PublishMessage => self.publish().await,
+            UserRoute::SendMessage => self.send().await,
+            UserRoute::GetQueues => self.list_queues().await,
+            UserRoute::GetTopics => self.list_topics().await,
+            UserRoute::ConsumeMessage => self.consume().await,
+            UserRoute::DeleteQueue => self.delete_queue().await,
+            UserRoute::DeleteTopic => self.delete_topic().await,
+        }
+    }
+
+    fn queue(&self) -> &str {
+        self.params.text("nameQueue")
+    }
+
+    fn topic(&self) -> &str {
+        self.params.text("nameTopic")
+    }
+
+    fn exchange(&self) -> &str {
+        self.params.text("nameExchange")
+    }
+
+    async fn create_queue(&self) -> RouteResult {
+        let name = self.queue();
+        let result =
+            Box::pin(self.broker.objects.put_queue(self.caller, name, QueueChange::default()))
+                .await;
+        let conflict = || MomError::new(400, format!("Ya existe una cola con el nombre {name}."));
+        require_created(result, conflict)?;
+        Ok(MomResponse::new(format!("La cola {name} está lista.")))
+    }
+
+    async fn create_topic(&self) -> RouteResult {
+        let name = self.topic();
+        // As in the original API, any user may subscribe, but only the owner may publish.
+        let (change, permissions) = (TopicChange::default(), [Permission::Subscribe]);
+        let result =
+            Box::pin(self.broker.objects.put_public_topic(self.caller, name, change, &permissions))
+                .await;
+        let conflict = || MomError::new(403, format!("Ya existe un tópico con el nombre {name}."));
+        require_created(result, conflict)?;
+        Ok(MomResponse::new(format!("El tópico {name} está listo.")))
+    }
+
+    /// Maps a missing topic to 400, because the legacy routes treat it as an invalid parameter.
+    fn map_missing_topic(&self, error: BrokerError) -> MomError {
+        match error {
+            BrokerError::TopicNotFound => {
+                MomError::new(400, format!("No existe el tópico {}.", self.topic()))
+            }
+            other => other.into(),
+        }
+    }
+
+    async fn subscribe(&self) -> RouteResult {
+        let topic = self.topic();
+        self.broker
+            .objects
+            .get_topic(self.caller, topic)
+            .await
+            .map_err(|error| self.map_missing_topic(error))?;
+        let queue = bindings::get_owned_queue(self.broker, self.caller, self.queue()).await?;
+        bindings::associate(self.broker, self.caller, topic, &queue).await?;
+        Ok(MomResponse::new(format!("La cola {} recibe lo que se publica en {topic}.", queue.name)))
+    }
+
+    async fn bind(&self) -> RouteResult {
+        let queue = bindings::get_owned_queue(self.broker, self.caller, self.queue()).await?;
+        let topic = bindings::ensure_exchange(self.broker, self.caller, self.exchange()).await?;
+        bindings::associate(self.broker, self.caller, &topic, &queue).await?;
+        let exchange = self.exchange();
+        Ok(MomResponse::new(format!("La cola {} está vinculada a {exchange}.", queue.name)))
+    }
+
+    async fn publish(&mut self) -> RouteResult {
+        let message = self.params.take("message");
+        let result = self.publish_to(self.topic(), message, false).await;
+        result.map_err(|error| self.map_missing_topic(error))?
+    }
+
+    async fn send(&mut self) -> RouteResult {
+        let message = self.params.take("message");
+        let result = self.publish_to(&exchange_topic(self.exchange()), message, true).await;
+        result.map_err(|error| match error {
+            BrokerError::TopicNotFound | BrokerError::Unroutable => {
+                let exchange = self.exchange();
+                MomError::new(400, format!("Ninguna cola está vinculada a {exchange}."))
+            }
+            other => other.into(),
+        })?
+    }
+
+    async fn publish_to(
+        &self,
+        topic: &str,
+        message: String,
+        require_route: bool,
+    ) -> Result<RouteResult, BrokerError> {
+        let message = OutgoingMessage::from_body(Body::Text(message));
+        let (caller, durability) = (self.caller, Durability::Quorum);
+        let publish = self.broker.messages.publish(
+            caller,
+            topic,
+            vec![message],
+            durability,
+            require_route,
+            None,
+        );
+        let mut results = Box::pin(publish).await?;
+        let Some(published) = results.pop() else {
+            return Ok(Err(MomError::new(500, "Algo falló en el servidor.")));
+        };
+        let delivered_to = published.matched;
+        Ok(match published.result.status {
+            SendStatus::Stored { id, .. } => Ok(MomResponse::new("Mensaje enviado.")
+                .with("id", id)
+                .with("delivered_to", delivered_to)),
+            SendStatus::Failed(error) => return Err(error),
+            SendStatus::Unknown(_) => {
+                Err(problem::Problem::not_enough_replicas(Some(broker::Outcome::Unknown)).into())
+            }
+        })
+    }
+
+    async fn list_queues(&self) -> RouteResult {
+        let (mut lines, mut queues, mut cursor) = (Vec::new(), Vec::new(), None);
+        loop {
+            let (caller, owner) = (self.caller, Some(self.caller.name.as_str()));
+            let page = self
+                .broker
+                .objects
+                .list_queues(caller, owner, "", cursor.as_deref(), PAGE_SIZE)
+                .await?;
+            let all_stats = Box::pin(self.broker.messages.queue_stats_batch(&page.items)).await;
+            for (entry, stats) in page.items.iter().zip(all_stats) {
+                let stats = stats?;
+                let topics = self.broker.objects.links_into(entry.record.generation);
+                let topic = topics.first().map(|(topic, _)| topic.as_str());
+                let (associated, kind) = match topic.map(|topic| (topic, exchange_name(topic))) {
+                    None => ("", ""),
+                    Some((_, Some(exchange))) => (exchange, "direct"),
+                    Some((topic, None)) => (topic, "topic"),
+                };
+                lines.push(entry.name.clone());
+                queues.push(json!({
+                    "nameQueue": entry.name,
+                    "associated": associated,
+                    "type": kind,
+                    "messages": stats.ready + stats.leased + stats.delayed + stats.retrying,
+                }));
+            }
+            cursor = page.next;
+            if cursor.is_none() {
+                return Ok(
+                    list_response("No tiene colas.", &lines).with("queues", Value::Array(queues))
+                );
+            }
+        }
+    }
+
+    async fn list_topics(&self) -> RouteResult {
+        let (mut lines, mut topics, mut cursor) = (Vec::new(), Vec::new(), None);
+        loop {
+            let (caller, owner) = (self.caller, Some(self.caller.name.as_str()));
+            let page = self
+                .broker
+                .objects
+                .list_topics(caller, owner, "", cursor.as_deref(), PAGE_SIZE)
+                .await?;
+            for entry in page.items.iter().filter(|entry| exchange_name(&entry.name).is_none()) {
+                let subscribers = self.list_subscribers(&entry.name).await?;
+                lines.push(entry.name.clone());
+                topics.push(json!({ "nameTopic": entry.name, "subscribers": subscribers }));
+            }
+            cursor = page.next;
+            if cursor.is_none() {
+                return Ok(
+                    list_response("No tiene tópicos.", &lines).with("topics", Value::Array(topics))
+                );
+            }
+        }
+    }
+
+    async fn list_subscribers(&self, topic: &str) -> Result<Vec<String>, MomError> {
+        let (mut names, mut cursor) = (Vec::new(), None);
+        loop {
+            let result = self
+                .broker
+                .objects
+                .list_subscriptions(self.caller, topic, cursor.as_deref(), PAGE_SIZE)
+                .await;
+            let page = match result {
+                Ok(page) => page,
+                // The topic was deleted during the listing.
+                Err(BrokerError::TopicNotFound) => return Ok(names),
+                Err(other) => return Err(other.into()),
+            };
+            names.extend(page.items.into_iter().map(|entry| entry.name));
+            cursor = page.next;
+            if cursor.is_none() {
+                return Ok(names);
+            }
+        }
+    }
+
+    async fn consume(&self) -> RouteResult {
+        let request = broker::ReceiveRequest {
+            max_messages: 1,
+            wait_seconds: 0,
+            lease_seconds: None,
+            auto_ack: true,
+            from_dead: false,
+            max_per_group: 1,
+            key: None,
+        };
+        let source = Source::Queue(self.queue());
+        let result =
+            Box::pin(self.broker.messages.receive(self.caller, source, request, || {})).await;
+        let messages = result.map_err(|error| map_access_error("la cola", self.queue(), error))?;
+        let Some(message) = messages.into_iter().next() else {
+            return Ok(MomResponse::new("No hay mensajes en la cola.").with("empty", true));
+        };
+        let text = match message.content.body {
+            Body::Text(text) => text,
+            Body::Binary(bytes) => String::from_utf8_lossy(&bytes).into_owned(),
+        };
+        let response = MomResponse::new(text).with("id", message.id).with("sender", message.sender);
+        Ok(response.with("empty", false))
+    }
+
+    async fn delete_queue(&self) -> RouteResult {
+        let name = self.queue();
+        let to_error = |error| map_access_error("la cola", name, error);
+        let queue = self.broker.objects.get_queue(self.caller, name).await.map_err(to_error)?;
+        if queue.value.owner == self.caller.user || self.caller.is_admin {
+            bindings::dissociate(self.broker, self.caller, &queue).await?;
+        }
+        let deletion =
+            self.broker.objects.delete_queue(self.caller, name, MessagePolicy::Discard, None);
+        match Box::pin(deletion).await.map_err(to_error)? {
+            DeletionOutcome::Deleted | DeletionOutcome::Draining => {
+                Ok(MomResponse::new(format!("La cola {name} se eliminó.")))
+            }
+        }
+    }
+
+    async fn delete_topic(&self) -> RouteResult {
+        let name = self.topic();
+        let result =
+            Box::pin(self.broker.objects.delete_topic(self.caller, name, false, None)).await;
+        result.map_err(|error| map_access_error("el tópico", name, error))?;
+        Ok(MomResponse::new(format!("El tópico {name} se eliminó.")))
+    }
+}
+
+/// Maps missing resources and resources owned by another user to the same 403 response.
+fn map_access_error(kind: &str, name: &str, error: BrokerError) -> MomError {
+    match error {
+        BrokerError::QueueNotFound
+        | BrokerError::TopicNotFound
+        | BrokerError::Forbidden { .. }
+        | BrokerError::LastAdmin
+        | BrokerError::NotOwner { .. } => {
+            MomError::new(403, format!("No tiene permiso sobre {kind} {name}, o no existe."))
+        }
+        other => other.into(),
+    }
+}
+
+/// Builds a response with one name per line, or with `empty_message` if there are no names.
+fn list_response(empty_message: &str, names: &[String]) -> MomResponse {
+    if names.is_empty() {
+        MomResponse::new(empty_message)
+    } else {
+        MomResponse::new(names.join("\n"))
+    }
+}

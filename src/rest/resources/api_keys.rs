@@ -1,0 +1,65 @@
+//! Creating, listing and deleting API keys.
+
+use poem_openapi::OpenApi;
+use tertulia_dto::api_keys::{ApiKeyCreated, ApiKeyPage, ApiKeyRequest, ApiKeyView};
+use tertulia_dto::problem::Problem;
+use tertulia_dto::scalars::Secret;
+use tertulia_protocol::record::Permission;
+use tertulia_request::auth::Auth;
+use tertulia_request::body::{EmptyResponse, JsonBody, JsonResponse};
+use tertulia_request::params::{ApiKeySegment, Cursor, Limit, Path, Query};
+
+/// Handlers for `/api-keys`.
+pub struct ApiKeyRoutes;
+
+#[OpenApi(prefix_path = "/v1")]
+impl ApiKeyRoutes {
+    /// Create an API key
+    #[oai(path = "/api-keys", method = "post", operation_id = "create_api_key")]
+    async fn create(
+        &self,
+        auth: Auth,
+        body: JsonBody<ApiKeyRequest>,
+    ) -> Result<JsonResponse<ApiKeyCreated>, Problem> {
+        let names = body.0.name_limits();
+        let ApiKeyRequest { name, expires_at, scopes, .. } = body.0;
+        let expires_at_ms = expires_at.map(|time| time.0);
+        let scopes = scopes.map(|scopes| scopes.into_iter().map(Permission::from).collect());
+        let broker = &auth.app.broker;
+        let (secret, key) = broker
+            .access
+            .create_limited_api_key(&auth.caller, &name, expires_at_ms, scopes, names)
+            .await?;
+        let secret_access_key = Secret::new(broker.access.secret_access_key(&key)?.as_str());
+        let created = ApiKeyCreated::new(Secret::new(secret.as_str()), secret_access_key, key);
+        Ok(JsonResponse::created(created))
+    }
+
+    /// List your API keys
+    #[oai(path = "/api-keys", method = "get", operation_id = "list_api_keys")]
+    async fn list(
+        &self,
+        auth: Auth,
+        /// The maximum number of items per page. Default: 100.
+        limit: Query<Limit>,
+        /// The `next_cursor` of the previous page.
+        cursor: Query<Cursor>,
+    ) -> Result<JsonResponse<ApiKeyPage>, Problem> {
+        let broker = &auth.app.broker;
+        let page =
+            broker.access.list_api_keys(&auth.caller, "me", cursor.text(), limit.get()).await?;
+        Ok(JsonResponse::ok(ApiKeyPage::from_page(page, ApiKeyView::from)))
+    }
+
+    /// Delete an API key
+    #[oai(path = "/api-keys/:api_key_id", method = "delete", operation_id = "delete_api_key")]
+    async fn delete(
+        &self,
+        auth: Auth,
+        /// The API key id, as returned by `list_api_keys`.
+        api_key_id: Path<ApiKeySegment>,
+    ) -> Result<EmptyResponse, Problem> {
+        auth.app.broker.access.delete_api_key(&auth.caller, "me", &api_key_id.0.0).await?;
+        Ok(EmptyResponse::no_content())
+    }
+}

@@ -1,0 +1,84 @@
+//! Exports and imports of definitions and messages, from which a client builds a backup.
+
+use poem_openapi::OpenApi;
+use tertulia_dto::backup::{
+    DefinitionsExport, DefinitionsExportRequest, DefinitionsImportRequest, ExportedDefinitions,
+    ExportedMessage, MessagesExport, MessagesExportRequest, MessagesImportRequest,
+};
+use tertulia_dto::problem::Problem;
+use tertulia_request::auth::Auth;
+use tertulia_request::body::{EmptyResponse, JsonBody, JsonResponse};
+
+/// Handlers for `/definitions` and `/backup`.
+pub struct BackupRoutes;
+
+#[OpenApi(prefix_path = "/v1")]
+impl BackupRoutes {
+    /// Export a page of definitions
+    #[oai(path = "/definitions/exports", method = "post", operation_id = "export_definitions")]
+    async fn export_definitions(
+        &self,
+        auth: Auth,
+        body: JsonBody<DefinitionsExportRequest>,
+    ) -> Result<JsonResponse<DefinitionsExport>, Problem> {
+        let (backups, cursor) = (&auth.app.broker.backups, body.0.cursor.as_deref());
+        let with_credentials = body.0.include_credentials == Some(true);
+        let future = Box::pin(backups.export_definitions(&auth.caller, with_credentials, cursor));
+        let (definitions, next_cursor) = future.await?;
+        let (definitions, time_ms) =
+            (ExportedDefinitions(definitions), backups.now_ms().cast_signed());
+        Ok(JsonResponse::ok(DefinitionsExport { definitions, time_ms, next_cursor }))
+    }
+
+    /// Import definitions
+    #[oai(path = "/definitions/imports", method = "post", operation_id = "import_definitions")]
+    async fn import_definitions(
+        &self,
+        auth: Auth,
+        body: JsonBody<DefinitionsImportRequest>,
+    ) -> Result<EmptyResponse, Problem> {
+        let (backups, is_dry_run) = (&auth.app.broker.backups, body.0.dry_run == Some(true));
+        Box::pin(backups.import_definitions(&auth.caller, &body.0.definitions.0, is_dry_run))
+            .await?;
+        Ok(EmptyResponse::no_content())
+    }
+
+    /// Export a page of messages
+    #[oai(path = "/backup/exports", method = "post", operation_id = "export_messages")]
+    async fn export_messages(
+        &self,
+        auth: Auth,
+        body: JsonBody<MessagesExportRequest>,
+    ) -> Result<JsonResponse<MessagesExport>, Problem> {
+        let MessagesExportRequest { kind, name, moved_since_ms, cursor } = &body.0;
+        let (name, since_ms) = (kind.with_name(name), moved_since_ms.map(i64::unsigned_abs));
+        let backups = &auth.app.broker.backups;
+        let future = backups.export_messages(&auth.caller, name, since_ms, cursor.as_deref());
+        let page = Box::pin(future).await?;
+        let messages = page.messages.into_iter().map(ExportedMessage).collect();
+        let export = MessagesExport { messages, owner: page.owner, next_cursor: page.next };
+        Ok(JsonResponse::with_messages(export, page.bytes, Some(page.memory)))
+    }
+
+    /// Import messages
+    #[oai(path = "/backup/imports", method = "post", operation_id = "import_messages")]
+    async fn import_messages(
+        &self,
+        auth: Auth,
+        body: JsonBody<MessagesImportRequest>,
+    ) -> Result<EmptyResponse, Problem> {
+        let MessagesImportRequest { kind, name, restore_id, first_index, messages } = body.0;
+        let (name, start) = (kind.with_name(&name), (&*restore_id, first_index.unsigned_abs()));
+        let messages = messages.into_iter().map(|it| it.0).collect();
+        Box::pin(auth.app.broker.backups.import_messages(&auth.caller, name, start, messages))
+            .await?;
+        Ok(EmptyResponse::no_content())
+    }
+
+    /// Report a complete backup
+    #[oai(path = "/backup/completions", method = "post", operation_id = "complete_backup")]
+    async fn complete(&self, auth: Auth) -> Result<EmptyResponse, Problem> {
+        auth.app.broker.backups.record_completion(&auth.caller).await?;
+        Ok(EmptyResponse::no_content())
+    }
+}

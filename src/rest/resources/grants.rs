@@ -1,0 +1,149 @@
+//! Grants, which give other users permissions on a queue, or on all queues and topics that match a
+//! pattern.
+
+use poem_openapi::OpenApi;
+use tertulia_dto::grants::{GrantKind, GrantPage, GrantRequest, GrantView};
+use tertulia_dto::problem::Problem;
+use tertulia_dto::scalars::Pattern;
+use tertulia_protocol::record::{Kind, Permission};
+use tertulia_request::auth::Auth;
+use tertulia_request::body::{EmptyResponse, JsonBody, JsonResponse};
+use tertulia_request::params::{
+    Cursor, Grantee, GranteeSegment, Grantor, Limit, Path, Query, QueueSegment,
+};
+
+/// Handlers for `/queues/{queue}/grants` and `/users/{username}/grants`.
+pub struct GrantRoutes;
+
+#[OpenApi(prefix_path = "/v1")]
+impl GrantRoutes {
+    /// List a queue's grants
+    #[oai(path = "/queues/:queue/grants", method = "get", operation_id = "list_queue_grants")]
+    async fn list(
+        &self,
+        auth: Auth,
+        /// The queue name.
+        queue: Path<QueueSegment>,
+        /// The maximum number of items per page. Default: 100.
+        limit: Query<Limit>,
+        /// The `next_cursor` of the previous page.
+        cursor: Query<Cursor>,
+    ) -> Result<JsonResponse<GrantPage>, Problem> {
+        let (broker, name) = (&auth.app.broker, &queue.0.0);
+        let page =
+            broker.objects.list_grants(&auth.caller, name, cursor.text(), limit.get()).await?;
+        Ok(JsonResponse::ok(GrantPage::from_page(page, GrantView::from)))
+    }
+
+    /// Grant permissions on a queue
+    #[oai(
+        path = "/queues/:queue/grants/:username",
+        method = "put",
+        operation_id = "put_queue_grant"
+    )]
+    async fn put(
+        &self,
+        auth: Auth,
+        /// The queue name.
+        queue: Path<QueueSegment>,
+        /// The username, or `*` for all users.
+        username: Path<GranteeSegment>,
+        body: JsonBody<GrantRequest>,
+    ) -> Result<JsonResponse<GrantView>, Problem> {
+        let permissions = body.0.permissions.into_iter().map(Permission::from);
+        let (broker, caller) = (&auth.app.broker, &auth.caller);
+        let grant =
+            broker.objects.put_grant(caller, &queue.0.0, &username.0.0, permissions).await?;
+        Ok(JsonResponse::ok(grant.into()))
+    }
+
+    /// Revoke permissions on a queue
+    #[oai(
+        path = "/queues/:queue/grants/:username",
+        method = "delete",
+        operation_id = "delete_queue_grant"
+    )]
+    async fn delete(
+        &self,
+        auth: Auth,
+        /// The queue name.
+        queue: Path<QueueSegment>,
+        /// The username, or `*` for all users.
+        username: Path<GranteeSegment>,
+    ) -> Result<EmptyResponse, Problem> {
+        auth.app.broker.objects.delete_grant(&auth.caller, &queue.0.0, &username.0.0).await?;
+        Ok(EmptyResponse::no_content())
+    }
+
+    /// List a user's pattern grants
+    #[oai(path = "/users/:username/grants", method = "get", operation_id = "list_pattern_grants")]
+    async fn list_patterns(
+        &self,
+        auth: Auth,
+        /// The owner of the queues and topics: a username, or `me`.
+        username: Path<Grantor>,
+        /// The maximum number of items per page. Default: 100.
+        limit: Query<Limit>,
+        /// The `next_cursor` of the previous page.
+        cursor: Query<Cursor>,
+    ) -> Result<JsonResponse<GrantPage>, Problem> {
+        let (objects, owner) = (&auth.app.broker.objects, &username.0.0);
+        let page = objects.list_pattern_grants(&auth.caller, owner, cursor.text(), limit.get());
+        Ok(JsonResponse::ok(GrantPage::from_page(page.await?, GrantView::from)))
+    }
+
+    /// Grant permissions by pattern
+    #[oai(
+        path = "/users/:username/grants/:pattern/:grantee",
+        method = "put",
+        operation_id = "put_pattern_grant"
+    )]
+    async fn put_pattern(
+        &self,
+        auth: Auth,
+        /// The owner of the queues and topics: a username, or `me`.
+        username: Path<Grantor>,
+        /// A name, or a prefix followed by `*`.
+        pattern: Path<Pattern>,
+        /// The username of the grantee, or `*` for all users.
+        grantee: Path<Grantee>,
+        /// Keeps the existing permissions that apply only to the other kind. `manage` applies to
+        /// both, and is kept only if the grant has permissions for the other kind and none for this
+        /// one. Default: the whole grant is replaced.
+        kind: Query<GrantKind>,
+        body: JsonBody<GrantRequest>,
+    ) -> Result<JsonResponse<GrantView>, Problem> {
+        let permissions = body.0.permissions.into_iter().map(Permission::from);
+        let (objects, owner) = (&auth.app.broker.objects, &username.0.0);
+        let kind = kind.0.map(Kind::from);
+        let grant = objects
+            .put_pattern_grant(&auth.caller, owner, &pattern.0.0, &grantee.0.0, kind, permissions)
+            .await?;
+        Ok(JsonResponse::ok(grant.into()))
+    }
+
+    /// Revoke a pattern grant
+    #[oai(
+        path = "/users/:username/grants/:pattern/:grantee",
+        method = "delete",
+        operation_id = "delete_pattern_grant"
+    )]
+    async fn delete_pattern(
+        &self,
+        auth: Auth,
+        /// The owner of the queues and topics: a username, or `me`.
+        username: Path<Grantor>,
+        /// A name, or a prefix followed by `*`.
+        pattern: Path<Pattern>,
+        /// The username of the grantee, or `*` for all users.
+        grantee: Path<Grantee>,
+        /// Revokes only the permissions that apply to this kind, including `manage`. Default: the
+        /// whole grant is deleted.
+        kind: Query<GrantKind>,
+    ) -> Result<EmptyResponse, Problem> {
+        let (objects, owner) = (&auth.app.broker.objects, &username.0.0);
+        let kind = kind.0.map(Kind::from);
+        objects.delete_pattern_grant(&auth.caller, owner, &pattern.0.0, &grantee.0.0, kind).await?;
+        Ok(EmptyResponse::no_content())
+    }
+}

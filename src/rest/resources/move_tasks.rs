@@ -1,0 +1,63 @@
+//! Move tasks, which move or redrive the messages of a queue in the background.
+
+use poem_openapi::OpenApi;
+use tertulia_dataplane::browse::move_problem;
+use tertulia_dto::move_tasks::{MoveTaskList, MoveTaskRequest, MoveTaskView};
+use tertulia_dto::problem::Problem;
+use tertulia_request::auth::Auth;
+use tertulia_request::body::{JsonBody, JsonResponse};
+use tertulia_request::params::{Path, QueueSegment, TaskSegment};
+
+/// Handlers for `/queues/{queue}/move-tasks`.
+pub struct MoveTaskRoutes;
+
+#[OpenApi(prefix_path = "/v1")]
+impl MoveTaskRoutes {
+    /// Start a move task
+    #[oai(path = "/queues/:queue/move-tasks", method = "post", operation_id = "start_move_task")]
+    async fn start(
+        &self,
+        auth: Auth,
+        /// The name of the source queue.
+        queue: Path<QueueSegment>,
+        body: JsonBody<MoveTaskRequest>,
+    ) -> Result<JsonResponse<MoveTaskView>, Problem> {
+        let (to, rate) = (body.0.to.as_deref(), body.0.max_messages_per_second);
+        let (messages, rate) = (&auth.app.broker.messages, rate.map(i32::unsigned_abs));
+        let future = Box::pin(messages.start_move_task(&auth.caller, (&queue.0.0, to), rate));
+        let task = future.await.map_err(|error| move_problem(error, to))?;
+        Ok(JsonResponse::created(task.into()))
+    }
+
+    /// List move tasks
+    #[oai(path = "/queues/:queue/move-tasks", method = "get", operation_id = "list_move_tasks")]
+    async fn list(
+        &self,
+        auth: Auth,
+        /// The name of the source queue.
+        queue: Path<QueueSegment>,
+    ) -> Result<JsonResponse<MoveTaskList>, Problem> {
+        let future = Box::pin(auth.app.broker.messages.list_move_tasks(&auth.caller, &queue.0.0));
+        let items = future.await?.into_iter().map(MoveTaskView::from).collect();
+        Ok(JsonResponse::ok(MoveTaskList { items }))
+    }
+
+    /// Cancel a move task
+    #[oai(
+        path = "/queues/:queue/move-tasks/:task_id",
+        method = "delete",
+        operation_id = "cancel_move_task"
+    )]
+    async fn cancel(
+        &self,
+        auth: Auth,
+        /// The name of the source queue.
+        queue: Path<QueueSegment>,
+        /// The task id. Replace the example with your own.
+        task_id: Path<TaskSegment>,
+    ) -> Result<JsonResponse<MoveTaskView>, Problem> {
+        let messages = &auth.app.broker.messages;
+        let future = Box::pin(messages.cancel_move_task(&auth.caller, &queue.0.0, &task_id.0.0));
+        Ok(JsonResponse::ok(future.await?.into()))
+    }
+}

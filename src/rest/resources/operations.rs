@@ -1,0 +1,100 @@
+//! Operator endpoints: cluster state, layout, background tasks, probes and metrics.
+
+use poem_openapi::OpenApi;
+use tertulia_base::ids::NodeId;
+use tertulia_dto::layout::{LayoutChange, LayoutChangeRequest, LayoutView};
+use tertulia_dto::ok_to_stop::StopCheck;
+use tertulia_dto::operations::{
+    ClusterView, Liveness, Readiness, TaskPage, TaskView, UpgradeResult,
+};
+use tertulia_dto::problem::Problem;
+use tertulia_request::auth::Auth;
+use tertulia_request::body::{JsonBody, JsonResponse, MetricsResponse};
+use tertulia_request::context::RequestContext;
+use tertulia_request::params::Path;
+
+/// Handlers for `/v1/cluster`, the probes and `/metrics`.
+pub struct OperatorRoutes;
+
+#[OpenApi]
+impl OperatorRoutes {
+    /// Get the cluster's nodes and their health
+    #[oai(path = "/v1/cluster", method = "get", operation_id = "get_cluster")]
+    async fn cluster(&self, auth: Auth) -> JsonResponse<ClusterView> {
+        JsonResponse::ok(auth.app.broker.cluster.state().await.into())
+    }
+
+    /// Get the cluster layout
+    #[oai(path = "/v1/cluster/layout", method = "get", operation_id = "get_layout")]
+    async fn layout(&self, auth: Auth) -> Result<JsonResponse<LayoutView>, Problem> {
+        Ok(JsonResponse::ok(auth.app.broker.cluster.layout(&auth.caller).await?.into()))
+    }
+
+    /// Change the cluster layout
+    #[oai(path = "/v1/cluster/layout/changes", method = "post", operation_id = "change_layout")]
+    async fn change_layout(
+        &self,
+        auth: Auth,
+        body: JsonBody<LayoutChangeRequest>,
+    ) -> Result<JsonResponse<LayoutChange>, Problem> {
+        let request = body.0.to_change_request();
+        let change = auth.app.broker.cluster.change_layout(&auth.caller, request).await?.into();
+        Ok(if request.is_dry_run {
+            JsonResponse::ok(change)
+        } else {
+            JsonResponse::accepted(change)
+        })
+    }
+
+    /// Raise the cluster's format level
+    #[oai(path = "/v1/cluster/upgrade", method = "post", operation_id = "upgrade_cluster")]
+    async fn upgrade(&self, auth: Auth) -> Result<JsonResponse<UpgradeResult>, Problem> {
+        Ok(JsonResponse::ok(auth.app.broker.cluster.upgrade(&auth.caller).await?.into()))
+    }
+
+    /// Check whether a node can be stopped
+    #[oai(
+        path = "/v1/cluster/nodes/:node/ok-to-stop",
+        method = "get",
+        operation_id = "check_ok_to_stop"
+    )]
+    async fn ok_to_stop(
+        &self,
+        auth: Auth,
+        /// The id of the node, as listed by `GET /v1/cluster`.
+        node: Path<NodeId>,
+    ) -> Result<JsonResponse<StopCheck>, Problem> {
+        let impact = auth.app.broker.cluster.stop_impact(&auth.caller, node.0).await?;
+        Ok(JsonResponse::ok(impact.into()))
+    }
+
+    /// List the node's background tasks
+    #[oai(path = "/v1/cluster/tasks", method = "get", operation_id = "list_tasks")]
+    async fn tasks(&self, auth: Auth) -> Result<JsonResponse<TaskPage>, Problem> {
+        let page = auth.app.broker.cluster.list_tasks(&auth.caller).await?;
+        Ok(JsonResponse::ok(TaskPage::from_page(page, TaskView::from)))
+    }
+
+    /// Check liveness
+    #[oai(path = "/livez", method = "get", operation_id = "get_liveness")]
+    async fn liveness(&self) -> JsonResponse<Liveness> {
+        JsonResponse::ok(Liveness { status: "live".to_owned() })
+    }
+
+    /// Check readiness
+    #[oai(path = "/readyz", method = "get", operation_id = "get_readiness")]
+    async fn readiness(&self, ctx: RequestContext) -> Result<JsonResponse<Readiness>, Problem> {
+        if let Some(problem) = ctx.app.ready.borrow().problem() {
+            return Err(problem);
+        }
+        let problems =
+            Some(ctx.app.broker.cluster.local_problems()).filter(|problems| !problems.is_empty());
+        Ok(JsonResponse::ok(Readiness { ready: true, problems }))
+    }
+
+    /// Get metrics in the Prometheus text format
+    #[oai(path = "/metrics", method = "get", operation_id = "get_metrics")]
+    async fn metrics(&self, request: &poem::Request) -> Result<MetricsResponse, Problem> {
+        crate::exposition::render(request).await.map(MetricsResponse)
+    }
+}

@@ -1,0 +1,168 @@
+//! Creating, listing, getting, updating and deleting queues.
+
+use poem_openapi::OpenApi;
+use tertulia_broker::{DeletionOutcome, Entry, MessagePolicy};
+use tertulia_dto::problem::Problem;
+use tertulia_dto::queues::{
+    DeletionMode, QueueConfig, QueueInclude, QueuePage, QueueView, TagChange,
+};
+use tertulia_protocol::record::Queue;
+use tertulia_request::auth::Auth;
+use tertulia_request::body::{EmptyResponse, JsonBody, JsonResponse};
+use tertulia_request::params::{Cursor, IfMatch, Limit, Owner, Path, Prefix, Query, QueueSegment};
+
+/// Handlers for `/queues`.
+pub struct QueueRoutes;
+
+#[OpenApi(prefix_path = "/v1")]
+impl QueueRoutes {
+    /// Create a queue, or verify an existing queue's settings
+    #[oai(path = "/queues/:queue", method = "put", operation_id = "put_queue")]
+    async fn put(
+        &self,
+        auth: Auth,
+        /// The queue name.
+        queue: Path<QueueSegment>,
+        body: JsonBody<QueueConfig>,
+    ) -> Result<JsonResponse<QueueView>, Problem> {
+        let broker = &auth.app.broker;
+        let (created, entry) =
+            broker.objects.put_queue(&auth.caller, &queue.0.0, body.0.settings.0).await?;
+        Ok(queue_response(
+            if created { JsonResponse::created } else { JsonResponse::ok },
+            &auth,
+            entry,
+        ))
+    }
+
+    /// List queues
+    #[oai(path = "/queues", method = "get", operation_id = "list_queues")]
+    async fn list(
+        &self,
+        auth: Auth,
+        /// Return only queues owned by this user. Use `me` for your own.
+        owner: Query<Owner>,
+        /// Return only names that start with this prefix.
+        prefix: Query<Prefix>,
+        /// Additional data to include: `stats`.
+        include: Query<QueueInclude>,
+        /// The maximum number of items per page. Default: 100.
+        limit: Query<Limit>,
+        /// The `next_cursor` of the previous page.
+        cursor: Query<Cursor>,
+    ) -> Result<JsonResponse<QueuePage>, Problem> {
+        let owner = match owner.text() {
+            Some("me") => Some(auth.caller.name.as_str()),
+            other => other,
+        };
+        let (broker, caller) = (&auth.app.broker, &auth.caller);
+        let prefix = prefix.text().unwrap_or_default();
+        let page =
+            broker.objects.list_queues(caller, owner, prefix, cursor.text(), limit.get()).await?;
+        let mut stats = Vec::new();
+        if include.0 == Some(QueueInclude::Stats) {
+            // An item whose stats are unavailable is listed without them.
+            stats.extend(
+                broker.messages.queue_stats_batch(&page.items).await.into_iter().map(Result::ok),
+            );
+        }
+        let mut stats = stats.into_iter();
+        let item = |entry| QueueView {
+            stats: stats.next().flatten().map(Into::into),
+            ..QueueView::new(broker, caller, entry)
+        };
+        Ok(JsonResponse::ok(QueuePage::from_page(page, item)))
+    }
+
+    /// Get a queue
+    #[oai(path = "/queues/:queue", method = "get", operation_id = "get_queue")]
+    async fn get(
+        &self,
+        auth: Auth,
+        /// The queue name.
+        queue: Path<QueueSegment>,
+    ) -> Result<JsonResponse<QueueView>, Problem> {
+        let broker = &auth.app.broker;
+        let entry = broker.objects.get_queue(&auth.caller, &queue.0.0).await?;
+        let stats = Some(broker.messages.queue_stats(&entry).await?.into());
+        let view = QueueView { stats, ..QueueView::new(broker, &auth.caller, entry) };
+        let etag = view.etag.clone();
+        Ok(JsonResponse::ok(view).etag(&etag))
+    }
+
+    /// Update a queue
+    #[oai(path = "/queues/:queue", method = "patch", operation_id = "update_queue")]
+    async fn update(
+        &self,
+        auth: Auth,
+        /// The queue name.
+        queue: Path<QueueSegment>,
+        /// Perform the operation only if the current etag matches this value.
+        #[oai(name = "If-Match")]
+        if_match: IfMatch,
+        body: JsonBody<QueueConfig>,
+    ) -> Result<JsonResponse<QueueView>, Problem> {
+        let (broker, name) = (&auth.app.broker, &queue.0.0);
+        let change = body.0.settings.0;
+        let entry =
+            broker.objects.update_queue(&auth.caller, name, change, if_match.etag()).await?;
+        Ok(queue_response(JsonResponse::ok, &auth, entry))
+    }
+
+    /// Set and remove a queue's tags
+    #[oai(path = "/queues/:queue/tags", method = "patch", operation_id = "update_queue_tags")]
+    async fn update_tags(
+        &self,
+        auth: Auth,
+        /// The queue name.
+        queue: Path<QueueSegment>,
+        /// Perform the operation only if the current etag matches this value.
+        #[oai(name = "If-Match")]
+        if_match: IfMatch,
+        body: JsonBody<TagChange>,
+    ) -> Result<JsonResponse<QueueView>, Problem> {
+        let (objects, name) = (&auth.app.broker.objects, &queue.0.0);
+        let change = tertulia_broker::TagChange {
+            set: body.0.set.unwrap_or_default(),
+            remove: body.0.remove.unwrap_or_default(),
+        };
+        let entry = objects.update_queue_tags(&auth.caller, name, change, if_match.etag()).await?;
+        Ok(queue_response(JsonResponse::ok, &auth, entry))
+    }
+
+    /// Delete a queue
+    #[oai(path = "/queues/:queue", method = "delete", operation_id = "delete_queue")]
+    async fn delete(
+        &self,
+        auth: Auth,
+        /// The queue name.
+        queue: Path<QueueSegment>,
+        /// What to do with the queue's remaining messages. Default: `discard`.
+        messages: Query<DeletionMode>,
+        /// Perform the operation only if the current etag matches this value.
+        #[oai(name = "If-Match")]
+        if_match: IfMatch,
+    ) -> Result<EmptyResponse, Problem> {
+        let policy = match messages.0.unwrap_or(DeletionMode::Discard) {
+            DeletionMode::Discard => MessagePolicy::Discard,
+            DeletionMode::Drain => MessagePolicy::Drain,
+            DeletionMode::IfEmpty => MessagePolicy::IfEmpty,
+        };
+        let (broker, name) = (&auth.app.broker, &queue.0.0);
+        match broker.objects.delete_queue(&auth.caller, name, policy, if_match.etag()).await? {
+            DeletionOutcome::Deleted => Ok(EmptyResponse::no_content()),
+            DeletionOutcome::Draining => Ok(EmptyResponse::accepted()),
+        }
+    }
+}
+
+/// Builds the response for a queue, with its `ETag` header.
+fn queue_response(
+    respond: fn(QueueView) -> JsonResponse<QueueView>,
+    auth: &Auth,
+    entry: Entry<Queue>,
+) -> JsonResponse<QueueView> {
+    let view = QueueView::new(&auth.app.broker, &auth.caller, entry);
+    let etag = view.etag.clone();
+    respond(view).etag(&etag)
+}

@@ -1,0 +1,241 @@
+//! Recurring schedules on queues and topics.
+
+use poem_openapi::OpenApi;
+use tertulia_broker::messages::schedules::{ParentName, ScheduleInfo};
+use tertulia_dto::problem::Problem;
+use tertulia_dto::schedules::{ScheduleConfig, ScheduleList, ScheduleView};
+use tertulia_request::auth::Auth;
+use tertulia_request::body::{EmptyResponse, JsonBody, JsonResponse};
+use tertulia_request::params::{IfMatch, Path, QueueSegment, ScheduleSegment, TopicSegment};
+
+/// The queue or topic of a schedule, and the schedule's name.
+type Names<'a> = (ParentName<'a>, &'a str);
+type ViewResponse = JsonResponse<ScheduleView>;
+
+/// Handlers for `/queues/{queue}/schedules`.
+pub struct QueueScheduleRoutes;
+
+#[OpenApi(prefix_path = "/v1")]
+impl QueueScheduleRoutes {
+    /// Create a queue schedule, or verify an existing schedule's settings
+    #[oai(
+        path = "/queues/:queue/schedules/:schedule",
+        method = "put",
+        operation_id = "put_queue_schedule"
+    )]
+    async fn put(
+        &self,
+        auth: Auth,
+        /// The queue name.
+        queue: Path<QueueSegment>,
+        /// The schedule name.
+        schedule: Path<ScheduleSegment>,
+        body: JsonBody<ScheduleConfig>,
+    ) -> Result<JsonResponse<ScheduleView>, Problem> {
+        put(&auth, (ParentName::Queue(&queue.0.0), &schedule.0.0), body.0).await
+    }
+
+    /// List a queue's schedules
+    #[oai(path = "/queues/:queue/schedules", method = "get", operation_id = "list_queue_schedules")]
+    async fn list(
+        &self,
+        auth: Auth,
+        /// The queue name.
+        queue: Path<QueueSegment>,
+    ) -> Result<JsonResponse<ScheduleList>, Problem> {
+        list(&auth, ParentName::Queue(&queue.0.0)).await
+    }
+
+    /// Get a queue schedule
+    #[oai(
+        path = "/queues/:queue/schedules/:schedule",
+        method = "get",
+        operation_id = "get_queue_schedule"
+    )]
+    async fn get(
+        &self,
+        auth: Auth,
+        /// The queue name.
+        queue: Path<QueueSegment>,
+        /// The schedule name.
+        schedule: Path<ScheduleSegment>,
+    ) -> Result<JsonResponse<ScheduleView>, Problem> {
+        get(&auth, (ParentName::Queue(&queue.0.0), &schedule.0.0)).await
+    }
+
+    /// Update a queue schedule
+    #[oai(
+        path = "/queues/:queue/schedules/:schedule",
+        method = "patch",
+        operation_id = "update_queue_schedule"
+    )]
+    async fn update(
+        &self,
+        auth: Auth,
+        /// The queue name.
+        queue: Path<QueueSegment>,
+        /// The schedule name.
+        schedule: Path<ScheduleSegment>,
+        /// Perform the operation only if the current etag matches this value.
+        #[oai(name = "If-Match")]
+        if_match: IfMatch,
+        body: JsonBody<ScheduleConfig>,
+    ) -> Result<JsonResponse<ScheduleView>, Problem> {
+        update(&auth, (ParentName::Queue(&queue.0.0), &schedule.0.0), if_match.etag(), body.0).await
+    }
+
+    /// Delete a queue schedule
+    #[oai(
+        path = "/queues/:queue/schedules/:schedule",
+        method = "delete",
+        operation_id = "delete_queue_schedule"
+    )]
+    async fn delete(
+        &self,
+        auth: Auth,
+        /// The queue name.
+        queue: Path<QueueSegment>,
+        /// The schedule name.
+        schedule: Path<ScheduleSegment>,
+        /// Perform the operation only if the current etag matches this value.
+        #[oai(name = "If-Match")]
+        if_match: IfMatch,
+    ) -> Result<EmptyResponse, Problem> {
+        delete(&auth, (ParentName::Queue(&queue.0.0), &schedule.0.0), if_match.etag()).await
+    }
+}
+
+/// Handlers for `/topics/{topic}/schedules`.
+pub struct TopicScheduleRoutes;
+
+#[OpenApi(prefix_path = "/v1")]
+impl TopicScheduleRoutes {
+    /// Create a topic schedule, or verify an existing schedule's settings
+    #[oai(
+        path = "/topics/:topic/schedules/:schedule",
+        method = "put",
+        operation_id = "put_topic_schedule"
+    )]
+    async fn put(
+        &self,
+        auth: Auth,
+        /// The topic name.
+        topic: Path<TopicSegment>,
+        /// The schedule name.
+        schedule: Path<ScheduleSegment>,
+        body: JsonBody<ScheduleConfig>,
+    ) -> Result<JsonResponse<ScheduleView>, Problem> {
+        put(&auth, (ParentName::Topic(&topic.0.0), &schedule.0.0), body.0).await
+    }
+
+    /// List a topic's schedules
+    #[oai(path = "/topics/:topic/schedules", method = "get", operation_id = "list_topic_schedules")]
+    async fn list(
+        &self,
+        auth: Auth,
+        /// The topic name.
+        topic: Path<TopicSegment>,
+    ) -> Result<JsonResponse<ScheduleList>, Problem> {
+        list(&auth, ParentName::Topic(&topic.0.0)).await
+    }
+
+    /// Get a topic schedule
+    #[oai(
+        path = "/topics/:topic/schedules/:schedule",
+        method = "get",
+        operation_id = "get_topic_schedule"
+    )]
+    async fn get(
+        &self,
+        auth: Auth,
+        /// The topic name.
+        topic: Path<TopicSegment>,
+        /// The schedule name.
+        schedule: Path<ScheduleSegment>,
+    ) -> Result<JsonResponse<ScheduleView>, Problem> {
+        get(&auth, (ParentName::Topic(&topic.0.0), &schedule.0.0)).await
+    }
+
+    /// Update a topic schedule
+    #[oai(
+        path = "/topics/:topic/schedules/:schedule",
+        method = "patch",
+        operation_id = "update_topic_schedule"
+    )]
+    async fn update(
+        &self,
+        auth: Auth,
+        /// The topic name.
+        topic: Path<TopicSegment>,
+        /// The schedule name.
+        schedule: Path<ScheduleSegment>,
+        /// Perform the operation only if the current etag matches this value.
+        #[oai(name = "If-Match")]
+        if_match: IfMatch,
+        body: JsonBody<ScheduleConfig>,
+    ) -> Result<JsonResponse<ScheduleView>, Problem> {
+        update(&auth, (ParentName::Topic(&topic.0.0), &schedule.0.0), if_match.etag(), body.0).await
+    }
+
+    /// Delete a topic schedule
+    #[oai(
+        path = "/topics/:topic/schedules/:schedule",
+        method = "delete",
+        operation_id = "delete_topic_schedule"
+    )]
+    async fn delete(
+        &self,
+        auth: Auth,
+        /// The topic name.
+        topic: Path<TopicSegment>,
+        /// The schedule name.
+        schedule: Path<ScheduleSegment>,
+        /// Perform the operation only if the current etag matches this value.
+        #[oai(name = "If-Match")]
+        if_match: IfMatch,
+    ) -> Result<EmptyResponse, Problem> {
+        delete(&auth, (ParentName::Topic(&topic.0.0), &schedule.0.0), if_match.etag()).await
+    }
+}
+
+async fn put(auth: &Auth, names: Names<'_>, body: ScheduleConfig) -> Result<ViewResponse, Problem> {
+    let (messages, change) = (&auth.app.broker.messages, body.into());
+    let (is_created, info) = Box::pin(messages.put_schedule(&auth.caller, names, &change)).await?;
+    Ok(with_etag(if is_created { JsonResponse::created } else { JsonResponse::ok }, info))
+}
+
+async fn list(auth: &Auth, parent: ParentName<'_>) -> Result<JsonResponse<ScheduleList>, Problem> {
+    let schedules = Box::pin(auth.app.broker.messages.list_schedules(&auth.caller, parent)).await?;
+    Ok(JsonResponse::ok(ScheduleList { items: schedules.into_iter().map(Into::into).collect() }))
+}
+
+async fn get(auth: &Auth, names: Names<'_>) -> Result<ViewResponse, Problem> {
+    let info = Box::pin(auth.app.broker.messages.get_schedule(&auth.caller, names)).await?;
+    Ok(with_etag(JsonResponse::ok, info))
+}
+
+async fn update(
+    auth: &Auth,
+    names: Names<'_>,
+    if_match: Option<&str>,
+    body: ScheduleConfig,
+) -> Result<ViewResponse, Problem> {
+    let (messages, change) = (&auth.app.broker.messages, body.into());
+    let info = Box::pin(messages.update_schedule(&auth.caller, names, &change, if_match)).await?;
+    Ok(with_etag(JsonResponse::ok, info))
+}
+
+async fn delete(
+    auth: &Auth,
+    names: Names<'_>,
+    if_match: Option<&str>,
+) -> Result<EmptyResponse, Problem> {
+    Box::pin(auth.app.broker.messages.delete_schedule(&auth.caller, names, if_match)).await?;
+    Ok(EmptyResponse::no_content())
+}
+
+fn with_etag(respond: fn(ScheduleView) -> ViewResponse, info: ScheduleInfo) -> ViewResponse {
+    let view = ScheduleView::from(info);
+    let etag = view.etag.clone();
+    respond(view).etag(&etag)
+}

@@ -1,0 +1,81 @@
+//! Logging in and out, and listing and revoking sessions.
+
+use poem_openapi::OpenApi;
+use tertulia_broker::{Credential, SessionOptions};
+use tertulia_dto::problem::Problem;
+use tertulia_dto::sessions::{SessionCreated, SessionPage, SessionRequest, SessionView};
+use tertulia_request::auth::Auth;
+use tertulia_request::body::{EmptyResponse, JsonBody, JsonResponse};
+use tertulia_request::context::RequestContext;
+use tertulia_request::params::{Cursor, Limit, Path, Query, SessionSegment};
+
+/// Handlers for `/sessions`.
+pub struct SessionRoutes;
+
+#[OpenApi(prefix_path = "/v1")]
+impl SessionRoutes {
+    /// Log in
+    #[oai(path = "/sessions", method = "post", operation_id = "create_session")]
+    async fn create(
+        &self,
+        ctx: RequestContext,
+        body: JsonBody<SessionRequest>,
+    ) -> Result<JsonResponse<SessionCreated>, Problem> {
+        let (request, broker) = (body.0, &ctx.app.broker);
+        let options = SessionOptions {
+            ttl_seconds: request.ttl_or_default(),
+            is_address_bound: request.bind_ip.unwrap_or(false),
+        };
+        let (name, password) = (&request.username, request.password.as_str());
+        let session = broker.access.log_in(name, password, options, ctx.origin()).await?;
+        let _ = ctx.user.set(session.user_name.clone());
+        Ok(JsonResponse::created(session.into()))
+    }
+
+    /// List your sessions
+    #[oai(path = "/sessions", method = "get", operation_id = "list_sessions")]
+    async fn list(
+        &self,
+        auth: Auth,
+        /// The maximum number of items per page. Default: 100.
+        limit: Query<Limit>,
+        /// The `next_cursor` of the previous page.
+        cursor: Query<Cursor>,
+    ) -> Result<JsonResponse<SessionPage>, Problem> {
+        list(&auth, "me", cursor.text(), limit.get()).await
+    }
+
+    /// Log out
+    #[oai(path = "/sessions/current", method = "delete", operation_id = "delete_current_session")]
+    async fn delete_current(&self, auth: Auth) -> Result<EmptyResponse, Problem> {
+        auth.app.broker.access.log_out_current(&auth.caller).await?;
+        Ok(EmptyResponse::no_content())
+    }
+
+    /// Revoke a session
+    #[oai(path = "/sessions/:session_id", method = "delete", operation_id = "delete_session")]
+    async fn delete(
+        &self,
+        auth: Auth,
+        /// The session id, as returned by `list_sessions`.
+        session_id: Path<SessionSegment>,
+    ) -> Result<EmptyResponse, Problem> {
+        auth.app.broker.access.delete_session(&auth.caller, "me", &session_id.0.0).await?;
+        Ok(EmptyResponse::no_content())
+    }
+}
+
+/// Returns a page of a user's sessions, and marks the one that authenticated the request.
+pub(super) async fn list(
+    auth: &Auth,
+    username: &str,
+    cursor: Option<&str>,
+    limit: i32,
+) -> Result<JsonResponse<SessionPage>, Problem> {
+    let current = match &auth.caller.credential {
+        Credential::Session { id, .. } => Some(*id),
+        _ => None,
+    };
+    let page = auth.app.broker.access.list_sessions(&auth.caller, username, cursor, limit).await?;
+    Ok(JsonResponse::ok(SessionPage::from_page(page, |session| SessionView::new(session, current))))
+}

@@ -1,0 +1,179 @@
+//! Creating, listing, getting, updating and deleting subscriptions, and testing filters.
+
+use poem_openapi::OpenApi;
+use tertulia_broker::Entry;
+use tertulia_broker::error::BrokerError;
+use tertulia_dto::problem::Problem;
+use tertulia_dto::subscriptions::{
+    FilterTestRequest, FilterTestResult, SubscriptionConfig, SubscriptionPage, SubscriptionView,
+};
+use tertulia_protocol::record::Subscription;
+use tertulia_request::auth::Auth;
+use tertulia_request::body::{EmptyResponse, JsonBody, JsonResponse};
+use tertulia_request::params::{
+    Cursor, IfMatch, Limit, Path, Query, SubscriptionSegment, TopicSegment,
+};
+
+/// Handlers for `/topics/{topic}/subscriptions`.
+pub struct SubscriptionRoutes;
+
+#[OpenApi(prefix_path = "/v1")]
+impl SubscriptionRoutes {
+    /// Test a message against filters
+    #[oai(path = "/topics/:topic/filter-tests", method = "post", operation_id = "test_filters")]
+    async fn test_filters(
+        &self,
+        auth: Auth,
+        /// The topic name.
+        topic: Path<TopicSegment>,
+        body: JsonBody<FilterTestRequest>,
+    ) -> Result<JsonResponse<FilterTestResult>, Problem> {
+        let (objects, test) = (&auth.app.broker.objects, body.0.into());
+        let (subscriptions, filter_matches) =
+            objects.test_filters(&auth.caller, &topic.0.0, &test).await?;
+        Ok(JsonResponse::ok(FilterTestResult { subscriptions, filter_matches }))
+    }
+
+    /// Create a subscription, or verify an existing subscription's settings
+    #[oai(
+        path = "/topics/:topic/subscriptions/:subscription",
+        method = "put",
+        operation_id = "put_subscription"
+    )]
+    async fn put(
+        &self,
+        auth: Auth,
+        /// The topic name.
+        topic: Path<TopicSegment>,
+        /// The subscription name.
+        subscription: Path<SubscriptionSegment>,
+        body: JsonBody<SubscriptionConfig>,
+    ) -> Result<JsonResponse<SubscriptionView>, Problem> {
+        let deliver_to = body.0.deliver_to.clone();
+        let (topic, name, config) = (&topic.0.0, &subscription.0.0, body.0.into());
+        let broker = &auth.app.broker;
+        let result = broker.objects.put_subscription(&auth.caller, topic, name, &config).await;
+        let (created, entry) = result.map_err(|error| match (&error, deliver_to) {
+            (BrokerError::QueueNotFound | BrokerError::Draining, Some(queue)) => {
+                Problem::from(error).with_name("queue", &queue)
+            }
+            _ => Problem::from(error),
+        })?;
+        Ok(subscription_response(
+            if created { JsonResponse::created } else { JsonResponse::ok },
+            &auth,
+            topic,
+            entry,
+        ))
+    }
+
+    /// List a topic's subscriptions
+    #[oai(
+        path = "/topics/:topic/subscriptions",
+        method = "get",
+        operation_id = "list_subscriptions"
+    )]
+    async fn list(
+        &self,
+        auth: Auth,
+        /// The topic name.
+        topic: Path<TopicSegment>,
+        /// The maximum number of items per page. Default: 100.
+        limit: Query<Limit>,
+        /// The `next_cursor` of the previous page.
+        cursor: Query<Cursor>,
+    ) -> Result<JsonResponse<SubscriptionPage>, Problem> {
+        let (broker, topic) = (&auth.app.broker, &topic.0.0);
+        let caller = &auth.caller;
+        let page =
+            broker.objects.list_subscriptions(caller, topic, cursor.text(), limit.get()).await?;
+        let item = |entry| SubscriptionView::new(broker, caller, topic, entry);
+        Ok(JsonResponse::ok(SubscriptionPage::from_page(page, item)))
+    }
+
+    /// Get a subscription
+    #[oai(
+        path = "/topics/:topic/subscriptions/:subscription",
+        method = "get",
+        operation_id = "get_subscription"
+    )]
+    async fn get(
+        &self,
+        auth: Auth,
+        /// The topic name.
+        topic: Path<TopicSegment>,
+        /// The subscription name.
+        subscription: Path<SubscriptionSegment>,
+    ) -> Result<JsonResponse<SubscriptionView>, Problem> {
+        let (topic, name) = (&topic.0.0, &subscription.0.0);
+        let broker = &auth.app.broker;
+        let entry = broker.objects.get_subscription(&auth.caller, topic, name).await?;
+        let stats = Some(broker.messages.subscription_stats(&entry).await?.into());
+        let view =
+            SubscriptionView { stats, ..SubscriptionView::new(broker, &auth.caller, topic, entry) };
+        let etag = view.etag.clone();
+        Ok(JsonResponse::ok(view).etag(&etag))
+    }
+
+    /// Update a subscription
+    #[oai(
+        path = "/topics/:topic/subscriptions/:subscription",
+        method = "patch",
+        operation_id = "update_subscription"
+    )]
+    async fn update(
+        &self,
+        auth: Auth,
+        /// The topic name.
+        topic: Path<TopicSegment>,
+        /// The subscription name.
+        subscription: Path<SubscriptionSegment>,
+        /// Perform the operation only if the current etag matches this value.
+        #[oai(name = "If-Match")]
+        if_match: IfMatch,
+        body: JsonBody<SubscriptionConfig>,
+    ) -> Result<JsonResponse<SubscriptionView>, Problem> {
+        let (topic, name, change) = (&topic.0.0, &subscription.0.0, body.0.into());
+        let (broker, caller) = (&auth.app.broker, &auth.caller);
+        let entry = broker
+            .objects
+            .update_subscription(caller, topic, name, &change, if_match.etag())
+            .await?;
+        Ok(subscription_response(JsonResponse::ok, &auth, topic, entry))
+    }
+
+    /// Delete a subscription
+    #[oai(
+        path = "/topics/:topic/subscriptions/:subscription",
+        method = "delete",
+        operation_id = "delete_subscription"
+    )]
+    async fn delete(
+        &self,
+        auth: Auth,
+        /// The topic name.
+        topic: Path<TopicSegment>,
+        /// The subscription name.
+        subscription: Path<SubscriptionSegment>,
+        /// Perform the operation only if the current etag matches this value.
+        #[oai(name = "If-Match")]
+        if_match: IfMatch,
+    ) -> Result<EmptyResponse, Problem> {
+        let (topic, name) = (&topic.0.0, &subscription.0.0);
+        let broker = &auth.app.broker;
+        broker.objects.delete_subscription(&auth.caller, topic, name, if_match.etag()).await?;
+        Ok(EmptyResponse::no_content())
+    }
+}
+
+/// Builds the response for a subscription, with its `ETag` header.
+fn subscription_response(
+    respond: fn(SubscriptionView) -> JsonResponse<SubscriptionView>,
+    auth: &Auth,
+    topic: &str,
+    entry: Entry<Subscription>,
+) -> JsonResponse<SubscriptionView> {
+    let view = SubscriptionView::new(&auth.app.broker, &auth.caller, topic, entry);
+    let etag = view.etag.clone();
+    respond(view).etag(&etag)
+}

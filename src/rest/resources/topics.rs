@@ -1,0 +1,209 @@
+//! Creating, listing, getting, updating and deleting topics, and managing their grants.
+
+use poem_openapi::OpenApi;
+use tertulia_broker::Entry;
+use tertulia_dto::grants::{GrantPage, GrantRequest, GrantView};
+use tertulia_dto::problem::Problem;
+use tertulia_dto::topics::{TopicConfig, TopicDeletionMode, TopicInclude, TopicPage, TopicView};
+use tertulia_protocol::record::{Permission, Topic};
+use tertulia_request::auth::Auth;
+use tertulia_request::body::{EmptyResponse, JsonBody, JsonResponse};
+use tertulia_request::params::{
+    Cursor, GranteeSegment, IfMatch, Limit, Owner, Path, Prefix, Query, TopicSegment,
+};
+
+/// Handlers for `/topics`.
+pub struct TopicRoutes;
+
+#[OpenApi(prefix_path = "/v1")]
+impl TopicRoutes {
+    /// Create a topic, or verify an existing topic's settings
+    #[oai(path = "/topics/:topic", method = "put", operation_id = "put_topic")]
+    async fn put(
+        &self,
+        auth: Auth,
+        /// The topic name.
+        topic: Path<TopicSegment>,
+        body: JsonBody<TopicConfig>,
+    ) -> Result<JsonResponse<TopicView>, Problem> {
+        let broker = &auth.app.broker;
+        let (created, entry) =
+            broker.objects.put_topic(&auth.caller, &topic.0.0, body.0.settings.0).await?;
+        Ok(topic_response(
+            if created { JsonResponse::created } else { JsonResponse::ok },
+            &auth,
+            entry,
+        ))
+    }
+
+    /// List topics
+    #[oai(path = "/topics", method = "get", operation_id = "list_topics")]
+    async fn list(
+        &self,
+        auth: Auth,
+        /// Return only topics owned by this user. Use `me` for your own.
+        owner: Query<Owner>,
+        /// Return only names that start with this prefix.
+        prefix: Query<Prefix>,
+        /// Additional data to include: `stats`.
+        include: Query<TopicInclude>,
+        /// The maximum number of items per page. Default: 100.
+        limit: Query<Limit>,
+        /// The `next_cursor` of the previous page.
+        cursor: Query<Cursor>,
+    ) -> Result<JsonResponse<TopicPage>, Problem> {
+        let owner = match owner.text() {
+            Some("me") => Some(auth.caller.name.as_str()),
+            other => other,
+        };
+        let (broker, caller) = (&auth.app.broker, &auth.caller);
+        let prefix = prefix.text().unwrap_or_default();
+        let page =
+            broker.objects.list_topics(caller, owner, prefix, cursor.text(), limit.get()).await?;
+        let mut stats = Vec::new();
+        if include.0 == Some(TopicInclude::Stats) {
+            for entry in &page.items {
+                // An item whose stats are unavailable is listed without them.
+                stats.push(broker.messages.topic_stats(entry).await.ok());
+            }
+        }
+        let mut stats = stats.into_iter();
+        let item = |entry| TopicView {
+            stats: stats.next().flatten().map(Into::into),
+            ..TopicView::new(broker, caller, entry)
+        };
+        Ok(JsonResponse::ok(TopicPage::from_page(page, item)))
+    }
+
+    /// Get a topic
+    #[oai(path = "/topics/:topic", method = "get", operation_id = "get_topic")]
+    async fn get(
+        &self,
+        auth: Auth,
+        /// The topic name.
+        topic: Path<TopicSegment>,
+    ) -> Result<JsonResponse<TopicView>, Problem> {
+        let broker = &auth.app.broker;
+        let entry = broker.objects.get_topic(&auth.caller, &topic.0.0).await?;
+        let stats = Some(broker.messages.topic_stats(&entry).await?.into());
+        let view = TopicView { stats, ..TopicView::new(broker, &auth.caller, entry) };
+        let etag = view.etag.clone();
+        Ok(JsonResponse::ok(view).etag(&etag))
+    }
+
+    /// Update a topic
+    #[oai(path = "/topics/:topic", method = "patch", operation_id = "update_topic")]
+    async fn update(
+        &self,
+        auth: Auth,
+        /// The topic name.
+        topic: Path<TopicSegment>,
+        /// Perform the operation only if the current etag matches this value.
+        #[oai(name = "If-Match")]
+        if_match: IfMatch,
+        body: JsonBody<TopicConfig>,
+    ) -> Result<JsonResponse<TopicView>, Problem> {
+        let (broker, name) = (&auth.app.broker, &topic.0.0);
+        let change = body.0.settings.0;
+        let entry =
+            broker.objects.update_topic(&auth.caller, name, change, if_match.etag()).await?;
+        Ok(topic_response(JsonResponse::ok, &auth, entry))
+    }
+
+    /// Delete a topic
+    #[oai(path = "/topics/:topic", method = "delete", operation_id = "delete_topic")]
+    async fn delete(
+        &self,
+        auth: Auth,
+        /// The topic name.
+        topic: Path<TopicSegment>,
+        /// What to do if the topic still has messages. Default: `discard`.
+        messages: Query<TopicDeletionMode>,
+        /// Perform the operation only if the current etag matches this value.
+        #[oai(name = "If-Match")]
+        if_match: IfMatch,
+    ) -> Result<EmptyResponse, Problem> {
+        let only_empty = messages.0 == Some(TopicDeletionMode::IfEmpty);
+        let (broker, name) = (&auth.app.broker, &topic.0.0);
+        broker.objects.delete_topic(&auth.caller, name, only_empty, if_match.etag()).await?;
+        Ok(EmptyResponse::no_content())
+    }
+}
+
+/// Handlers for `/topics/{topic}/grants`.
+pub struct TopicGrantRoutes;
+
+#[OpenApi(prefix_path = "/v1")]
+impl TopicGrantRoutes {
+    /// List a topic's grants
+    #[oai(path = "/topics/:topic/grants", method = "get", operation_id = "list_topic_grants")]
+    async fn list(
+        &self,
+        auth: Auth,
+        /// The topic name.
+        topic: Path<TopicSegment>,
+        /// The maximum number of items per page. Default: 100.
+        limit: Query<Limit>,
+        /// The `next_cursor` of the previous page.
+        cursor: Query<Cursor>,
+    ) -> Result<JsonResponse<GrantPage>, Problem> {
+        let (broker, name) = (&auth.app.broker, &topic.0.0);
+        let page = broker
+            .objects
+            .list_topic_grants(&auth.caller, name, cursor.text(), limit.get())
+            .await?;
+        Ok(JsonResponse::ok(GrantPage::from_page(page, GrantView::from)))
+    }
+
+    /// Grant permissions on a topic
+    #[oai(
+        path = "/topics/:topic/grants/:username",
+        method = "put",
+        operation_id = "put_topic_grant"
+    )]
+    async fn put(
+        &self,
+        auth: Auth,
+        /// The topic name.
+        topic: Path<TopicSegment>,
+        /// The username, or `*` for all users.
+        username: Path<GranteeSegment>,
+        body: JsonBody<GrantRequest>,
+    ) -> Result<JsonResponse<GrantView>, Problem> {
+        let permissions = body.0.permissions.into_iter().map(Permission::from);
+        let (broker, caller) = (&auth.app.broker, &auth.caller);
+        let grant =
+            broker.objects.put_topic_grant(caller, &topic.0.0, &username.0.0, permissions).await?;
+        Ok(JsonResponse::ok(grant.into()))
+    }
+
+    /// Revoke permissions on a topic
+    #[oai(
+        path = "/topics/:topic/grants/:username",
+        method = "delete",
+        operation_id = "delete_topic_grant"
+    )]
+    async fn delete(
+        &self,
+        auth: Auth,
+        /// The topic name.
+        topic: Path<TopicSegment>,
+        /// The username, or `*` for all users.
+        username: Path<GranteeSegment>,
+    ) -> Result<EmptyResponse, Problem> {
+        let (broker, caller) = (&auth.app.broker, &auth.caller);
+        broker.objects.delete_topic_grant(caller, &topic.0.0, &username.0.0).await?;
+        Ok(EmptyResponse::no_content())
+    }
+}
+
+/// Builds the response for a topic, with its `ETag` header.
+fn topic_response(
+    respond: fn(TopicView) -> JsonResponse<TopicView>,
+    auth: &Auth,
+    entry: Entry<Topic>,
+) -> JsonResponse<TopicView> {
+    let view = TopicView::new(&auth.app.broker, &auth.caller, entry);
+    let etag = view.etag.clone();
+    respond(view).etag(&etag)
+}

@@ -1,0 +1,117 @@
+//! Listing and revoking the sessions and API keys of a given user.
+
+use poem_openapi::OpenApi;
+use tertulia_dto::api_keys::{ApiKeyPage, ApiKeyView};
+use tertulia_dto::problem::Problem;
+use tertulia_dto::sessions::SessionPage;
+use tertulia_request::auth::Auth;
+use tertulia_request::body::{EmptyResponse, JsonResponse};
+use tertulia_request::params::{
+    ApiKeySegment, Cursor, Limit, Path, Query, SessionSegment, UserSegment,
+};
+
+/// Handlers for `/users/{username}/sessions` and `/users/{username}/api-keys`.
+pub struct UserCredentialRoutes;
+
+#[OpenApi(prefix_path = "/v1")]
+impl UserCredentialRoutes {
+    /// List a user's sessions
+    #[oai(path = "/users/:username/sessions", method = "get", operation_id = "list_user_sessions")]
+    async fn list_sessions(
+        &self,
+        auth: Auth,
+        /// The username, or `me`.
+        username: Path<UserSegment>,
+        /// The maximum number of items per page. Default: 100.
+        limit: Query<Limit>,
+        /// The `next_cursor` of the previous page.
+        cursor: Query<Cursor>,
+    ) -> Result<JsonResponse<SessionPage>, Problem> {
+        super::sessions::list(&auth, &username.0.0, cursor.text(), limit.get()).await
+    }
+
+    /// Revoke all of a user's sessions
+    #[oai(
+        path = "/users/:username/sessions",
+        method = "delete",
+        operation_id = "delete_all_user_sessions"
+    )]
+    async fn delete_all_sessions(
+        &self,
+        auth: Auth,
+        /// The username, or `me`.
+        username: Path<UserSegment>,
+    ) -> Result<EmptyResponse, Problem> {
+        auth.app.broker.access.delete_all_sessions(&auth.caller, &username.0.0).await?;
+        Ok(EmptyResponse::no_content())
+    }
+
+    /// Revoke a user's session
+    #[oai(
+        path = "/users/:username/sessions/:session_id",
+        method = "delete",
+        operation_id = "delete_user_session"
+    )]
+    async fn delete_session(
+        &self,
+        auth: Auth,
+        /// The username, or `me`.
+        username: Path<UserSegment>,
+        /// The session id, as returned by `list_user_sessions`.
+        session_id: Path<SessionSegment>,
+    ) -> Result<EmptyResponse, Problem> {
+        auth.app.broker.access.delete_session(&auth.caller, &username.0.0, &session_id.0.0).await?;
+        Ok(EmptyResponse::no_content())
+    }
+
+    /// List a user's API keys
+    #[oai(path = "/users/:username/api-keys", method = "get", operation_id = "list_user_api_keys")]
+    async fn list_api_keys(
+        &self,
+        auth: Auth,
+        /// The username, or `me`.
+        username: Path<UserSegment>,
+        /// The maximum number of items per page. Default: 100.
+        limit: Query<Limit>,
+        /// The `next_cursor` of the previous page.
+        cursor: Query<Cursor>,
+    ) -> Result<JsonResponse<ApiKeyPage>, Problem> {
+        let (access, name) = (&auth.app.broker.access, &username.0.0);
+        let page = access.list_api_keys(&auth.caller, name, cursor.text(), limit.get()).await?;
+        Ok(JsonResponse::ok(ApiKeyPage::from_page(page, ApiKeyView::from)))
+    }
+
+    /// Delete all of a user's API keys
+    #[oai(
+        path = "/users/:username/api-keys",
+        method = "delete",
+        operation_id = "delete_all_user_api_keys"
+    )]
+    async fn delete_all_api_keys(
+        &self,
+        auth: Auth,
+        /// The username, or `me`.
+        username: Path<UserSegment>,
+    ) -> Result<EmptyResponse, Problem> {
+        auth.app.broker.access.delete_all_api_keys(&auth.caller, &username.0.0).await?;
+        Ok(EmptyResponse::no_content())
+    }
+
+    /// Delete a user's API key
+    #[oai(
+        path = "/users/:username/api-keys/:api_key_id",
+        method = "delete",
+        operation_id = "delete_user_api_key"
+    )]
+    async fn delete_api_key(
+        &self,
+        auth: Auth,
+        /// The username, or `me`.
+        username: Path<UserSegment>,
+        /// The API key id, as returned by `list_user_api_keys`.
+        api_key_id: Path<ApiKeySegment>,
+    ) -> Result<EmptyResponse, Problem> {
+        auth.app.broker.access.delete_api_key(&auth.caller, &username.0.0, &api_key_id.0.0).await?;
+        Ok(EmptyResponse::no_content())
+    }
+}

@@ -1,0 +1,157 @@
+//! Registering, listing, getting, updating and deleting users.
+
+use poem_openapi::OpenApi;
+use tertulia_base::names::UserName;
+use tertulia_broker as broker;
+use tertulia_dto::problem::Problem;
+use tertulia_dto::scalars::Secret;
+use tertulia_dto::users::{OwnedResources, Registration, UserPage, UserPatch, UserView};
+use tertulia_protocol::record::{Quotas, User};
+use tertulia_request::auth::{Auth, OptionalAuth};
+use tertulia_request::body::{EmptyResponse, JsonBody, JsonResponse};
+use tertulia_request::params::{
+    Cursor, IfMatch, Limit, NewOwner, Path, Prefix, Query, UserSegment,
+};
+
+/// Handlers for `/users`.
+pub struct UserRoutes;
+
+#[OpenApi(prefix_path = "/v1")]
+impl UserRoutes {
+    /// Register a user
+    #[oai(path = "/users", method = "post", operation_id = "register_user")]
+    async fn register(
+        &self,
+        auth: OptionalAuth,
+        body: JsonBody<Registration>,
+    ) -> Result<JsonResponse<UserView>, Problem> {
+        let (broker, caller) = (&auth.app.broker, auth.caller.as_ref());
+        let Registration { username, password, setup_token } = body.0;
+        let (token, origin) = (setup_token.as_ref().map(Secret::as_str), auth.origin());
+        let user = broker
+            .access
+            .register_with_token(token, caller, origin, &username, password.as_str())
+            .await
+            .map_err(|error| Problem::from(error).with_name("user", &username))?;
+        Ok(user_response(JsonResponse::created, user))
+    }
+
+    /// List users
+    #[oai(path = "/users", method = "get", operation_id = "list_users")]
+    async fn list(
+        &self,
+        auth: Auth,
+        /// Return only names that start with this prefix.
+        prefix: Query<Prefix>,
+        /// The maximum number of items per page. Default: 100.
+        limit: Query<Limit>,
+        /// The `next_cursor` of the previous page.
+        cursor: Query<Cursor>,
+    ) -> Result<JsonResponse<UserPage>, Problem> {
+        let prefix = prefix.text().unwrap_or_default();
+        let broker = &auth.app.broker;
+        let page =
+            broker.access.list_users(&auth.caller, prefix, cursor.text(), limit.get()).await?;
+        Ok(JsonResponse::ok(UserPage::from_page(page, UserView::from)))
+    }
+
+    /// Get the current user
+    #[oai(path = "/users/me", method = "get", operation_id = "get_current_user")]
+    async fn me(&self, auth: Auth) -> Result<JsonResponse<UserView>, Problem> {
+        let user = auth.app.broker.access.get_user(&auth.caller, auth.caller.name.as_str()).await?;
+        // Clients call this to check their credentials, so skip the expensive usage count unless
+        // the user has quotas.
+        let has_quotas = user.value.quotas != Quotas::default();
+        let view = if has_quotas { view_with_usage(&auth, user).await } else { user.into() };
+        Ok(user_response(JsonResponse::ok, view.with_credential(&auth.caller)))
+    }
+
+    /// Get a user
+    #[oai(path = "/users/:username", method = "get", operation_id = "get_user")]
+    async fn get(
+        &self,
+        auth: Auth,
+        /// The username.
+        username: Path<UserSegment>,
+    ) -> Result<JsonResponse<UserView>, Problem> {
+        let user = auth.app.broker.access.get_user(&auth.caller, &username.0.0).await?;
+        Ok(user_response(JsonResponse::ok, view_with_usage(&auth, user).await))
+    }
+
+    /// Update a user
+    #[oai(path = "/users/:username", method = "patch", operation_id = "update_user")]
+    async fn update(
+        &self,
+        auth: Auth,
+        /// The username.
+        username: Path<UserSegment>,
+        /// Perform the operation only if the current etag matches this value.
+        #[oai(name = "If-Match")]
+        if_match: IfMatch,
+        body: JsonBody<UserPatch>,
+    ) -> Result<JsonResponse<UserView>, Problem> {
+        let (broker, name) = (&auth.app.broker, &username.0.0);
+        let (patch, etag) = (body.0.into(), if_match.etag());
+        let user = broker.access.update_user(&auth.caller, name, patch, etag).await?;
+        Ok(user_response(JsonResponse::ok, user))
+    }
+
+    /// Delete a user
+    #[oai(path = "/users/:username", method = "delete", operation_id = "delete_user")]
+    async fn delete(
+        &self,
+        auth: Auth,
+        /// The username.
+        username: Path<UserSegment>,
+        /// What to do with the user's queues and topics. Default: `fail`.
+        owned: Query<OwnedResources>,
+        /// The user who receives the resources if `owned` is `transfer`. Only administrators can
+        /// transfer ownership.
+        new_owner: Query<NewOwner>,
+        /// Perform the operation only if the current etag matches this value.
+        #[oai(name = "If-Match")]
+        if_match: IfMatch,
+    ) -> Result<EmptyResponse, Problem> {
+        let owned =
+            parse_ownership_policy(owned.0.unwrap_or(OwnedResources::Fail), new_owner.text())?;
+        let broker = &auth.app.broker;
+        let name = &username.0.0;
+        broker.objects.delete_user(&auth.caller, name, owned, if_match.etag()).await?;
+        Ok(EmptyResponse::no_content())
+    }
+}
+
+/// Builds the response for a user, with its `ETag` header.
+fn user_response(
+    respond: fn(UserView) -> JsonResponse<UserView>,
+    user: impl Into<UserView>,
+) -> JsonResponse<UserView> {
+    let view: UserView = user.into();
+    let etag = view.etag.clone();
+    respond(view).etag(&etag)
+}
+
+/// Describes a user, including the usage of their queues and topics.
+async fn view_with_usage(auth: &Auth, user: broker::Entry<User>) -> UserView {
+    let usage = Some(auth.app.broker.messages.user_usage(user.value.id).await.into());
+    UserView { usage, ..user.into() }
+}
+
+/// Combines the `owned` and `new_owner` parameters, and checks that they are consistent.
+fn parse_ownership_policy(
+    owned: OwnedResources,
+    new_owner: Option<&str>,
+) -> Result<broker::OwnershipPolicy, Problem> {
+    let invalid = |message, code| Problem::invalid("query.new_owner", message, code);
+    match (owned, new_owner) {
+        (OwnedResources::Fail, None) => Ok(broker::OwnershipPolicy::Fail),
+        (OwnedResources::Delete, None) => Ok(broker::OwnershipPolicy::Delete),
+        (OwnedResources::Transfer, Some(name)) => UserName::parse(name)
+            .map(broker::OwnershipPolicy::Transfer)
+            .map_err(|error| invalid(error.to_string(), "name")),
+        (OwnedResources::Transfer, None) => {
+            Err(invalid("required with `owned=transfer`".into(), "required"))
+        }
+        (_, Some(_)) => Err(invalid("allowed only with `owned=transfer`".into(), "conflict")),
+    }
+}

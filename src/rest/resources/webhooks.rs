@@ -1,0 +1,121 @@
+//! The webhooks of queues and subscriptions.
+
+use poem_openapi::OpenApi;
+use tertulia_broker::Source;
+use tertulia_dto::problem::Problem;
+use tertulia_dto::webhooks::{WebhookConfig, WebhookView};
+use tertulia_request::auth::Auth;
+use tertulia_request::body::{EmptyResponse, JsonBody, JsonResponse};
+use tertulia_request::params::{Path, QueueSegment, SubscriptionSegment, TopicSegment};
+
+type ViewResult = Result<JsonResponse<WebhookView>, Problem>;
+
+/// Handlers for `push` below a queue or subscription.
+pub struct WebhookRoutes;
+
+#[OpenApi(prefix_path = "/v1")]
+impl WebhookRoutes {
+    /// Create or replace a queue's webhook
+    #[oai(path = "/queues/:queue/push", method = "put", operation_id = "put_queue_webhook")]
+    async fn put_for_queue(
+        &self,
+        auth: Auth,
+        /// The queue name.
+        queue: Path<QueueSegment>,
+        body: JsonBody<WebhookConfig>,
+    ) -> Result<JsonResponse<WebhookView>, Problem> {
+        put(&auth, Source::Queue(&queue.0.0), body.0).await
+    }
+
+    /// Get a queue's webhook
+    #[oai(path = "/queues/:queue/push", method = "get", operation_id = "get_queue_webhook")]
+    async fn get_for_queue(
+        &self,
+        auth: Auth,
+        /// The queue name.
+        queue: Path<QueueSegment>,
+    ) -> Result<JsonResponse<WebhookView>, Problem> {
+        get(&auth, Source::Queue(&queue.0.0)).await
+    }
+
+    /// Delete a queue's webhook
+    #[oai(path = "/queues/:queue/push", method = "delete", operation_id = "delete_queue_webhook")]
+    async fn delete_for_queue(
+        &self,
+        auth: Auth,
+        /// The queue name.
+        queue: Path<QueueSegment>,
+    ) -> Result<EmptyResponse, Problem> {
+        delete(&auth, Source::Queue(&queue.0.0)).await
+    }
+
+    /// Create or replace a subscription's webhook
+    #[oai(
+        path = "/topics/:topic/subscriptions/:subscription/push",
+        method = "put",
+        operation_id = "put_subscription_webhook"
+    )]
+    async fn put_for_subscription(
+        &self,
+        auth: Auth,
+        /// The topic name.
+        topic: Path<TopicSegment>,
+        /// The subscription name.
+        subscription: Path<SubscriptionSegment>,
+        body: JsonBody<WebhookConfig>,
+    ) -> Result<JsonResponse<WebhookView>, Problem> {
+        put(&auth, Source::Subscription { topic: &topic.0.0, name: &subscription.0.0 }, body.0)
+            .await
+    }
+
+    /// Get a subscription's webhook
+    #[oai(
+        path = "/topics/:topic/subscriptions/:subscription/push",
+        method = "get",
+        operation_id = "get_subscription_webhook"
+    )]
+    async fn get_for_subscription(
+        &self,
+        auth: Auth,
+        /// The topic name.
+        topic: Path<TopicSegment>,
+        /// The subscription name.
+        subscription: Path<SubscriptionSegment>,
+    ) -> Result<JsonResponse<WebhookView>, Problem> {
+        get(&auth, Source::Subscription { topic: &topic.0.0, name: &subscription.0.0 }).await
+    }
+
+    /// Delete a subscription's webhook
+    #[oai(
+        path = "/topics/:topic/subscriptions/:subscription/push",
+        method = "delete",
+        operation_id = "delete_subscription_webhook"
+    )]
+    async fn delete_for_subscription(
+        &self,
+        auth: Auth,
+        /// The topic name.
+        topic: Path<TopicSegment>,
+        /// The subscription name.
+        subscription: Path<SubscriptionSegment>,
+    ) -> Result<EmptyResponse, Problem> {
+        delete(&auth, Source::Subscription { topic: &topic.0.0, name: &subscription.0.0 }).await
+    }
+}
+
+async fn put(auth: &Auth, source: Source<'_>, body: WebhookConfig) -> ViewResult {
+    let (messages, request) = (&auth.app.broker.messages, body.into());
+    let info = Box::pin(messages.put_webhook(&auth.caller, source, &request)).await?;
+    let respond = if info.secret.is_some() { JsonResponse::created } else { JsonResponse::ok };
+    Ok(respond(info.into()))
+}
+
+async fn get(auth: &Auth, source: Source<'_>) -> ViewResult {
+    let info = Box::pin(auth.app.broker.messages.get_webhook(&auth.caller, source)).await?;
+    Ok(JsonResponse::ok(info.into()))
+}
+
+async fn delete(auth: &Auth, source: Source<'_>) -> Result<EmptyResponse, Problem> {
+    Box::pin(auth.app.broker.messages.delete_webhook(&auth.caller, source)).await?;
+    Ok(EmptyResponse::no_content())
+}

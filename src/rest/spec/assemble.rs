@@ -1,0 +1,432 @@
+//! Builds the OpenAPI document. It starts from the schemas generated for the handlers, then adds
+//! the data from the operations table, the field constraints and the examples. Operations keep the
+//! table's order, which is the order in which documentation tools display them.
+
+use super::examples;
+use super::links;
+use super::{TITLE, VERSION};
+use crate::resources::RESOURCES;
+use poem_openapi::OpenApiService;
+use poem_openapi::registry::Registry;
+use poem_openapi::types::Type;
+use serde::Serialize;
+use serde_json::json;
+use serde_yaml_ng::{Mapping, Value};
+use std::collections::{BTreeMap, BTreeSet};
+use tertulia_dto as dto;
+use tertulia_dto::codes::{self, Code};
+use tertulia_dto::problem::{self, Problem};
+use tertulia_protocol::settings::Kind;
+use tertulia_request::operations::{AccessRule, OPERATIONS, Operation, TAGS};
+
+const INTRODUCTION: &str = "A leaderless replicated message broker. You can send any request \
+    to any node.\n\nTo try the API from this page, call `register_user`. Then select **Authorize** \
+    and use either *basic* (username and password) or *bearer* (a token from `create_session`, or \
+    an API key secret), but not both. Next, call `put_queue`, `send_messages` and \
+    `receive_messages`, and pass the receipt to `ack_message`.\n\nAll errors are RFC 9457 \
+    `application/problem+json` documents. Use the `code` field to handle them. New values may be \
+    added to `code`, `status` and `state`, so clients must tolerate unknown values. Responses omit \
+    optional fields that have no value. In requests, null is the same as omitting the field, \
+    except in a PATCH.\n\nThe WebSocket API at `/v1/connect` has \
+    [its own reference](/docs/websocket).";
+
+/// Builds the complete OpenAPI document.
+#[must_use]
+pub fn document() -> Value {
+    let text = OpenApiService::new(RESOURCES, TITLE, VERSION).spec();
+    let mut generated: Value =
+        serde_json::from_str(&text).expect("poem-openapi generates valid JSON");
+    let mut document = Mapping::new();
+    document.insert("openapi".into(), "3.0.3".into());
+    document.insert("info".into(), info(TITLE, INTRODUCTION));
+    document.insert("servers".into(), to_value(&json!([{ "url": "/" }])));
+    document.insert("tags".into(), tags());
+    document.insert("paths".into(), paths(&mut generated["paths"]));
+    document.insert("components".into(), components(generated["components"]["schemas"].take()));
+    let mut document = Value::Mapping(document);
+    clean_up(&mut document);
+    deny_unknown_request_fields(&mut document);
+    document
+}
+
+/// Sets `additionalProperties: false` on schemas used only in requests, so that generated clients
+/// catch misspelled fields at compile time. Response schemas stay open because they may gain
+/// fields.
+fn deny_unknown_request_fields(document: &mut Value) {
+    let (mut request_schemas, mut response_schemas) = (BTreeSet::new(), BTreeSet::new());
+    for (_, path) in document["paths"].as_mapping().into_iter().flatten() {
+        for (_, operation) in path.as_mapping().into_iter().flatten() {
+            collect_references(document, &operation["requestBody"], &mut request_schemas);
+            collect_references(document, &operation["responses"], &mut response_schemas);
+        }
+    }
+    for name in request_schemas.difference(&response_schemas) {
+        let schema = &mut document["components"]["schemas"][name.as_str()];
+        if schema["type"] == "object" {
+            schema["additionalProperties"] = false.into();
+        }
+    }
+}
+
+/// Adds the names of all schemas that `value` references, directly or indirectly, to `names`.
+fn collect_references(document: &Value, value: &Value, names: &mut BTreeSet<String>) {
+    match value {
+        Value::Sequence(items) => {
+            items.iter().for_each(|item| collect_references(document, item, names))
+        }
+        Value::Mapping(fields) => {
+            for (key, value) in fields {
+                let target = value.as_str().filter(|_| key == "$ref");
+                match target.and_then(|target| target.strip_prefix("#/components/schemas/")) {
+                    Some(name) if names.insert(name.to_owned()) => {
+                        collect_references(
+                            document,
+                            &document["components"]["schemas"][name],
+                            names,
+                        );
+                    }
+                    _ => collect_references(document, value, names),
+                }
+            }
+        }
+        _ => {}
+    }
+}
+
+/// Moves a value out, leaving the default in its place.
+trait Take {
+    fn take(&mut self) -> Self;
+}
+
+impl Take for Value {
+    fn take(&mut self) -> Self {
+        std::mem::take(self)
+    }
+}
+
+/// Converts `value` to a document node, preserving field order.
+pub(crate) fn to_value(value: &impl Serialize) -> Value {
+    serde_yaml_ng::to_value(value).expect("the value is serializable")
+}
+
+/// Parses JSON text into a document node.
+fn parse_json(text: &str) -> Value {
+    serde_json::from_str(text).expect("examples are valid JSON")
+}
+
+/// Builds a mapping from key-value pairs, preserving their order.
+pub(crate) fn map<const N: usize>(pairs: [(&str, Value); N]) -> Value {
+    Value::Mapping(pairs.into_iter().map(|(key, value)| (key.into(), value)).collect())
+}
+
+/// Builds the `info` object of an OpenAPI document.
+pub(crate) fn info(title: &str, description: &str) -> Value {
+    let url = "https://www.apache.org/licenses/LICENSE-2.0";
+    map([
+        ("title", title.into()),
+        ("description", description.into()),
+        ("version", VERSION.into()),
+        ("contact", map([("name", "Tertulia".into()), ("url", "https://tertulia.dev".into())])),
+        ("license", map([("name", "Apache-2.0".into()), ("url", url.into())])),
+    ])
+}
+
+fn tags() -> Value {
+    let tag = |(name, description): &(&str, &str)| {
+        map([("name", (*name).into()), ("description", (*description).into())])
+    };
+    Value::Sequence(TAGS.iter().map(tag).collect())
+}
+
+/// Builds the `paths` object, with operations in table order.
+fn paths(generated: &mut Value) -> Value {
+    let mut paths = Mapping::new();
+    for op in OPERATIONS {
+        let method = op.method.to_lowercase();
+        let handler = generated.get_mut(op.path).and_then(|path| path.get_mut(&method));
+        let handler =
+            handler.unwrap_or_else(|| panic!("operation `{}` has no handler", op.id)).take();
+        let path = paths.entry(op.path.into()).or_insert_with(|| Value::Mapping(Mapping::new()));
+        path[method.as_str()] = operation(op, handler);
+    }
+    Value::Mapping(paths)
+}
+
+/// Builds an operation object from its table entry and its generated description.
+fn operation(op: &Operation, mut generated: Value) -> Value {
+    let mut operation = Mapping::new();
+    operation.insert("tags".into(), Value::Sequence(vec![op.tag.into()]));
+    operation.insert("summary".into(), generated["summary"].take());
+    let description = [op.description, &op.access.description()].join("\n\n");
+    operation.insert("description".into(), description.trim().into());
+    operation.insert("operationId".into(), generated["operationId"].take());
+    operation.insert("security".into(), security(op.access));
+    if let Some(Value::Sequence(parameters)) = generated.get_mut("parameters").map(Take::take) {
+        let parameters = parameters.into_iter().map(|parameter| with_example(op, parameter));
+        operation.insert("parameters".into(), Value::Sequence(parameters.collect()));
+    }
+    if let Some(mut body) = generated.get_mut("requestBody").map(Take::take) {
+        let example = examples::request(op.id);
+        let example =
+            example.unwrap_or_else(|| panic!("operation `{}` has no request example", op.id));
+        let media = &mut body["content"]["application/json"];
+        match examples::request_variants(op.id) {
+            [] => media["example"] = parse_json(example),
+            extra => {
+                let variants = [("plain", "Minimal example", example)]
+                    .into_iter()
+                    .chain(extra.iter().copied());
+                let to_entry = |(name, description, text): (&str, &str, &str)| {
+                    (
+                        name.into(),
+                        map([("summary", description.into()), ("value", parse_json(text))]),
+                    )
+                };
+                media["examples"] = Value::Mapping(variants.map(to_entry).collect());
+            }
+        }
+        operation.insert("requestBody".into(), body);
+    }
+    operation.insert("responses".into(), responses(op, &generated["responses"]));
+    Value::Mapping(operation)
+}
+
+fn security(access: AccessRule) -> Value {
+    let schemes = || [json!({ "basic": [] }), json!({ "bearer": [] })];
+    match access {
+        AccessRule::Public => to_value(&json!([])),
+        AccessRule::OpenRegistration => {
+            let [basic, bearer] = schemes();
+            to_value(&json!([{}, basic, bearer]))
+        }
+        _ => to_value(&schemes()),
+    }
+}
+
+/// Adds an example to a path parameter. Other parameters get none, because Swagger UI would send
+/// the example values.
+fn with_example(op: &Operation, mut parameter: Value) -> Value {
+    let name = parameter["name"].as_str().unwrap_or_default().to_owned();
+    if parameter["in"] == "path" {
+        let example = examples::path_parameter(op.id, &name);
+        let example = example.unwrap_or_else(|| panic!("path parameter `{name}` has no example"));
+        parameter["example"] = example.into();
+    }
+    if let Some(fields) = parameter.as_mapping_mut() {
+        fields.shift_remove("explode");
+    }
+    parameter
+}
+
+/// Builds the `responses` object, with every status that the operation can return.
+fn responses(op: &Operation, generated: &Value) -> Value {
+    let mut responses = Mapping::new();
+    let generated = generated.as_mapping().and_then(|statuses| statuses.values().next());
+    let content = generated.and_then(|success| success.get("content"));
+    for (status, text) in op.success {
+        let mut response = Mapping::new();
+        response.insert("description".into(), (*text).into());
+        let extra_headers: &[&str] = match op.id {
+            "stream_messages" | "stream_subscription_messages" => &["X-Consumer-Id"],
+            _ if op.has_etag => &["ETag"],
+            _ => &[],
+        };
+        response.insert("headers".into(), headers(extra_headers));
+        if let Some(content) = content {
+            response.insert("content".into(), content_with_example(content.clone()));
+        }
+        if let Some(links) = links::for_operation(op.id) {
+            response.insert("links".into(), links);
+        }
+        responses.insert(status.to_string().into(), Value::Mapping(response));
+    }
+    let codes = op.codes();
+    for group in codes.chunk_by(|a, b| a.status == b.status) {
+        let reference = format!("#/components/responses/{}", response_name(group));
+        let reference = map([("$ref", reference.into())]);
+        responses.insert(group[0].status.to_string().into(), reference);
+    }
+    Value::Mapping(responses)
+}
+
+fn content_with_example(mut content: Value) -> Value {
+    for (kind, media) in content.as_mapping_mut().into_iter().flatten() {
+        let schema = &media["schema"];
+        let name = schema.get("$ref").and_then(Value::as_str).and_then(|r| r.rsplit('/').next());
+        let name = name.or(kind.as_str()).unwrap_or_default();
+        let example = examples::response(name);
+        media["example"] =
+            parse_json(&example.unwrap_or_else(|| panic!("response `{name}` has no example")));
+    }
+    content
+}
+
+/// Returns the component name of the response shared by a group of error codes.
+fn response_name(group: &[Code]) -> String {
+    let names: Vec<_> = group.iter().map(|code| code.id).collect();
+    format!("{}_{}", group[0].status, names.join("_"))
+}
+
+/// Builds the shared error responses, without duplicates.
+fn problem_responses() -> Value {
+    let mut responses = BTreeMap::new();
+    for op in OPERATIONS {
+        for group in op.codes().chunk_by(|a, b| a.status == b.status) {
+            responses.insert(response_name(group), problem_response(group));
+        }
+    }
+    Value::Mapping(responses.into_iter().map(|(name, value)| (name.into(), value)).collect())
+}
+
+/// Builds the response for a group of error codes that have the same status.
+fn problem_response(group: &[Code]) -> Value {
+    let extra_headers: &[&str] = match group[0].status {
+        401 => &["WWW-Authenticate"],
+        429 | 503 => &["Retry-After"],
+        _ => &[],
+    };
+    let line = |code: &Code| format!("`{}`: {}.", code.id, code.title);
+    let description = group.iter().map(line).collect::<Vec<_>>().join("\n\n");
+    let example = |code: &Code| {
+        let reference = format!("#/components/examples/{}", code.id);
+        (Value::from(code.id), map([("$ref", reference.into())]))
+    };
+    let media = map([
+        ("schema", map([("$ref", "#/components/schemas/Problem".into())])),
+        ("examples", Value::Mapping(group.iter().map(example).collect())),
+    ]);
+    map([
+        ("description", description.into()),
+        ("headers", headers(extra_headers)),
+        ("content", map([(problem::CONTENT_TYPE, media)])),
+    ])
+}
+
+/// Builds a response's `headers` object from `extra_headers` and `X-Request-Id`.
+fn headers(extra_headers: &[&str]) -> Value {
+    let names = extra_headers.iter().chain(&["X-Request-Id"]);
+    let reference = |name: &&str| {
+        let reference = format!("#/components/headers/{name}");
+        (Value::from(*name), map([("$ref", reference.into())]))
+    };
+    Value::Mapping(names.map(reference).collect())
+}
+
+fn components(mut schemas: Value) -> Value {
+    let mut registry = Registry::new();
+    Problem::register(&mut registry);
+    for (name, schema) in registry.schemas {
+        schemas[name.as_str()] = to_value(&schema);
+    }
+    add_settings(&mut schemas);
+    add_constraints(&mut schemas);
+    let string_header = |description: &str| {
+        to_value(&json!({ "description": description, "schema": { "type": "string" } }))
+    };
+    let retry_after = to_value(&json!({
+        "description": "The number of seconds to wait before retrying.",
+        "schema": { "type": "integer", "format": "int32" },
+    }));
+    // Errors for unknown routes and methods belong to no operation, so their examples would be
+    // unused.
+    let is_used = |code: &&Code| OPERATIONS.iter().any(|op| op.codes().contains(code));
+    let examples = codes::ALL.iter().filter(is_used).map(|code| {
+        let value = to_value(&examples::problem(*code));
+        (Value::from(code.id), map([("summary", code.title.into()), ("value", value)]))
+    });
+    map([
+        ("schemas", schemas),
+        ("responses", problem_responses()),
+        ("examples", Value::Mapping(examples.collect())),
+        (
+            "headers",
+            map([
+                ("X-Request-Id", string_header("Identifies the request in the node's log.")),
+                ("ETag", string_header("The version of the resource, for use in `If-Match`.")),
+                (
+                    "WWW-Authenticate",
+                    string_header(
+                        "`Bearer`, and also `Basic` unless the request comes from a browser.",
+                    ),
+                ),
+                ("Retry-After", retry_after),
+                ("X-Consumer-Id", string_header("Identifies the stream in `cancel_consumer`.")),
+            ]),
+        ),
+        ("securitySchemes", security_schemes()),
+    ])
+}
+
+/// Adds a property for each setting, and a schema for each setting that is an enum.
+fn add_settings(schemas: &mut Value) {
+    for (object, settings) in dto::settings::SCHEMAS {
+        // Sort in the order that responses use.
+        let mut settings: Vec<_> = settings.iter().filter(|it| !it.hidden).collect();
+        settings.sort_by_key(|setting| setting.tag);
+        for setting in settings {
+            for (keyword, value) in dto::settings::keywords(setting) {
+                schemas[object]["properties"][setting.name][keyword] = to_value(&value);
+            }
+            if let Kind::Choice { name, description, values } = setting.kind {
+                schemas[name] = map([
+                    ("type", "string".into()),
+                    ("description", description.into()),
+                    ("enum", to_value(&values)),
+                ]);
+            }
+        }
+    }
+}
+
+/// Adds the validation constraints to the schemas.
+fn add_constraints(schemas: &mut Value) {
+    for (name, bounds) in dto::bounds() {
+        for bound in bounds {
+            let property = &mut schemas[name.as_str()]["properties"][bound.field];
+            assert!(property.is_mapping(), "schema `{name}` has no field `{}`", bound.field);
+            for (keyword, value) in bound.constraint.keywords() {
+                property[keyword] = to_value(&value);
+            }
+        }
+    }
+}
+
+fn security_schemes() -> Value {
+    to_value(&json!({
+        "basic": {
+            "type": "http", "scheme": "basic",
+            "description": "Username and password on every request. No session is needed.",
+        },
+        "bearer": {
+            "type": "http", "scheme": "bearer",
+            "description": "A session token (`tts_…`), an API key secret (`ttk_…`) or an OIDC token.",
+        },
+    }))
+}
+
+/// Removes redundant generator output and converts integral floats to integers.
+fn clean_up(value: &mut Value) {
+    match value {
+        Value::Sequence(items) => items.iter_mut().for_each(clean_up),
+        Value::Mapping(fields) => {
+            fields.retain(|key, value| key != "deprecated" || *value != Value::Bool(false));
+            if fields.contains_key("properties") {
+                fields.shift_remove("title");
+            }
+            if let Some(Value::Sequence(parts)) = fields.get_mut("allOf") {
+                // The second part only repeats the description, which is already a sibling of
+                // `allOf`.
+                parts.truncate(1);
+            }
+            fields.iter_mut().for_each(|(_, value)| clean_up(value));
+        }
+        Value::Number(number) => {
+            if let Some(float) = number.as_f64().filter(|f| number.is_f64() && f.fract() == 0.0) {
+                #[allow(clippy::cast_possible_truncation)]
+                let integer = float as i64;
+                *value = integer.into();
+            }
+        }
+        _ => {}
+    }
+}
