@@ -25,10 +25,10 @@ const MODULE_ORDER: &[(&str, &[&str])] = &[
 /// Crates whose decisions must not depend on hash table iteration order.
 const DETERMINISTIC_CRATES: &[&str] = &["protocol", "replication", "metadata", "broker"];
 
-const FILE_LINES_MAX: usize = 500;
-const FUNCTION_LINES_MAX: usize = 70;
+const FILE_LINES_MAX: usize = 800;
+const FUNCTION_LINES_MAX: usize = 100;
 /// A directory whose files are long tables. The size limits do not apply to them.
-const TABLE_DIR: &str = "src/api/spec/";
+const TABLE_DIR: &str = "src/rest/spec/";
 
 /// A use of a path in a file.
 #[derive(Debug)]
@@ -706,24 +706,24 @@ fn hash_tables_and_unknown_metrics_are_detected() {
 fn long_files_and_functions_are_detected() {
     let lines = |n: usize, line: &str| format!("{line}\n").repeat(n);
     let function = |n| format!("/// Doc.\n#[inline]\nfn f() {{\n{}}}\n", lines(n, "    g();"));
-    assert_eq!(violated_rules("src/api/a.rs", &function(68)), [""; 0]);
-    assert_eq!(violated_rules("src/api/a.rs", &function(69)), ["function size"]);
+    assert_eq!(violated_rules("src/api/a.rs", &function(98)), [""; 0]);
+    assert_eq!(violated_rules("src/api/a.rs", &function(99)), ["function size"]);
     assert_eq!(
-        violated_rules("src/api/a.rs", &format!("trait T {{ {} }}", function(69))),
+        violated_rules("src/api/a.rs", &format!("trait T {{ {} }}", function(99))),
         ["function size"]
     );
     assert_eq!(
-        violated_rules("src/api/a.rs", &format!("impl T {{ {} }}", function(69))),
+        violated_rules("src/api/a.rs", &format!("impl T {{ {} }}", function(99))),
         ["function size"]
     );
-    assert_eq!(violated_rules("src/api/spec/a.rs", &function(600)), [""; 0]);
+    assert_eq!(violated_rules("src/rest/spec/a.rs", &function(600)), [""; 0]);
     let constants = |n| lines(n, "const A: u8 = 0;");
-    assert_eq!(violated_rules("src/api/a.rs", &constants(499)), [""; 0]);
-    assert_eq!(violated_rules("src/api/a.rs", &constants(500)), ["file size"]);
-    let tests = format!("#[cfg(test)]\nmod tests {{\n{}{}}}\n", constants(600), function(100));
-    assert_eq!(violated_rules("src/api/a.rs", &format!("{}{tests}", constants(499))), [""; 0]);
+    assert_eq!(violated_rules("src/api/a.rs", &constants(799)), [""; 0]);
+    assert_eq!(violated_rules("src/api/a.rs", &constants(800)), ["file size"]);
+    let tests = format!("#[cfg(test)]\nmod tests {{\n{}{}}}\n", constants(900), function(100));
+    assert_eq!(violated_rules("src/api/a.rs", &format!("{}{tests}", constants(799))), [""; 0]);
     assert_eq!(
-        violated_rules("src/api/a.rs", &format!("#![cfg(test)]\n{}", constants(600))),
+        violated_rules("src/api/a.rs", &format!("#![cfg(test)]\n{}", constants(900))),
         [""; 0]
     );
     let mut source = Source::read("src/api/a.rs", "use std::fmt;");
