@@ -167,7 +167,7 @@ impl ApiEndpoint {
         }
         let (mut account, mut claim) = (None, None);
         if ctx.aws.is_some() {
-            match Box::pin(sqs::admit(request, ctx)).await {
+            match sqs::admit(request, ctx).await {
                 Ok(admitted) => (claim, *reserved) = (Some(admitted.0), Some(admitted.1)),
                 Err(error) => return discard_body(sqs::reject(&error, ctx), request),
             }
@@ -183,12 +183,10 @@ impl ApiEndpoint {
         let uri = request.uri().clone();
         let work = async {
             let running = match claim {
-                Some(claim) => {
-                    match Box::pin(sqs::start_handler(request, ctx, claim, reserved)).await {
-                        Ok(running) => running,
-                        Err(error) => return Ok(sqs::reject(&error, ctx)),
-                    }
-                }
+                Some(claim) => match sqs::start_handler(request, ctx, claim, reserved).await {
+                    Ok(running) => running,
+                    Err(error) => return Ok(sqs::reject(&error, ctx)),
+                },
                 None => self.start_handler(request, ctx, route, account).await?,
             };
             tokio::select! {

@@ -123,6 +123,7 @@ impl ConnectionTable {
 
 impl ConnectionPermit {
     /// Waits until the connection has been evicted and must be closed.
+    #[inline]
     pub async fn evicted(&self) {
         self.activity.evicted.cancelled().await;
     }
@@ -157,6 +158,7 @@ impl ConnectionPermit {
     }
 
     /// Waits until the connection has been idle for `duration`.
+    #[inline]
     pub async fn idle_for(&self, duration: Duration) {
         loop {
             let deadline = self.activity.idle_since().unwrap_or_else(Instant::now) + duration;

@@ -161,6 +161,7 @@ pub trait Spawn: Send + Sync {
 ///
 /// # Panics
 /// Panics if `work` panics.
+#[inline]
 pub async fn blocking<T: Send + 'static>(
     spawn: &dyn Spawn,
     work: impl FnOnce() -> T + Send + 'static,

@@ -138,6 +138,7 @@ impl FormatTracker {
     }
 
     /// Waits until a call to [`Self::raise`] has failed.
+    #[inline]
     pub async fn unsupported(&self) -> UnsupportedLevel {
         *self.unsupported.wait().await
     }

@@ -9,6 +9,10 @@
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 
+pub use tertulia_macros::boxed;
+
+#[cfg(test)]
+mod boxed_tests;
 pub mod clock;
 pub mod cluster_clock;
 pub mod connections;

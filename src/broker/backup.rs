@@ -23,6 +23,7 @@ use crate::objects::Objects;
 use crate::records::Records;
 use crate::{BrokerDeps, BrokerError, BrokerResult, Caller, Outcome};
 use std::sync::Arc;
+use tertulia_base::boxed;
 use tertulia_base::env::{Clock, Rng};
 use tertulia_base::ids::Generation;
 use tertulia_base::limits::PROPOSAL_TIMEOUT;
@@ -72,6 +73,7 @@ impl Backups {
     ///
     /// # Errors
     /// `Forbidden`, `NotEnoughReplicas`.
+    #[boxed]
     pub async fn record_completion(&self, caller: &Caller) -> BrokerResult<()> {
         self.access.confirm_admin(caller).await?;
         let seconds = self.clock.wall_ms() / 1_000;

@@ -18,6 +18,7 @@ use health_issues::{confirmed_issues, describe_issues, describe_links};
 use rotation::Rotation;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use tertulia_base::boxed;
 use tertulia_base::env::{Clock, Rng};
 use tertulia_base::format::FormatLevel;
 use tertulia_base::ids::NodeId;
@@ -164,6 +165,7 @@ impl ClusterControl {
     ///
     /// # Errors
     /// `Forbidden`.
+    #[boxed]
     pub async fn list_tasks(&self, caller: &Caller) -> BrokerResult<Page<(String, TaskState)>> {
         self.access.confirm_admin(caller).await?;
         Ok(Page { items: self.tasks.states(), next: None })
@@ -219,6 +221,7 @@ impl ClusterControl {
     /// Returns the state of the cluster as seen from this node.
     ///
     /// Any user may read it, because it names no users, queues or topics.
+    #[boxed]
     pub async fn state(&self) -> ClusterState {
         let deps = &self.cluster;
         let replica_counts = self.operations.streams_by_member().await;

@@ -45,8 +45,8 @@ async fn setup(payroll: QueueChange) -> (Arc<Broker>, Caller, Caller) {
     let (ana, eva) = (user(&broker, "ana").await, user(&broker, "eva").await);
     broker.objects.put_queue(&ana, "shared", unchanged()).await.unwrap();
     broker.objects.put_queue(&ana, "payroll", payroll).await.unwrap();
-    broker.objects.put_grant(&ana, "shared", "eva", [Permission::Send, Receive]).await.unwrap();
-    broker.objects.put_grant(&ana, "payroll", "eva", [Manage]).await.unwrap();
+    broker.objects.put_grant(&ana, "shared", "eva", vec![Permission::Send, Receive]).await.unwrap();
+    broker.objects.put_grant(&ana, "payroll", "eva", vec![Manage]).await.unwrap();
     broker.messages.send(&ana, "payroll", messages(), Durability::Quorum, None).await.unwrap();
     (broker, ana, eva)
 }
@@ -117,11 +117,15 @@ async fn redrive_out_of_a_dead_letter_queue_requires_receive() {
     let (broker, ana, eva) = setup(dead_letter_to("shared")).await;
     dead_letter_one(&broker, &ana, PAYROLL).await;
     broker.messages.maintain_stream(queue_record(&broker, "payroll").generation).await.unwrap();
-    broker.objects.put_grant(&ana, "payroll", "eva", [Permission::Send, Receive]).await.unwrap();
-    broker.objects.put_grant(&ana, "shared", "eva", [Manage]).await.unwrap();
+    broker
+        .objects
+        .put_grant(&ana, "payroll", "eva", vec![Permission::Send, Receive])
+        .await
+        .unwrap();
+    broker.objects.put_grant(&ana, "shared", "eva", vec![Manage]).await.unwrap();
     let redrive = || broker.messages.redrive(&eva, Source::Queue("shared"), Selection::Oldest(1));
     assert_eq!(redrive().await.err(), NEEDS_RECEIVE);
-    broker.objects.put_grant(&ana, "shared", "eva", [Manage, Receive]).await.unwrap();
+    broker.objects.put_grant(&ana, "shared", "eva", vec![Manage, Receive]).await.unwrap();
     assert_eq!(redrive().await.unwrap().moved, 1);
 }
 
@@ -130,7 +134,7 @@ async fn dead_letters_of_a_suspended_subscription_stay_in_place() {
     let (broker, ana, eva) = setup(unchanged()).await;
     let (objects, source) = (&broker.objects, Source::Subscription { topic: "news", name: "s" });
     let (_, topic) = objects.put_topic(&ana, "news", TopicChange::default()).await.unwrap();
-    objects.put_topic_grant(&ana, "news", "eva", [Subscribe]).await.unwrap();
+    objects.put_topic_grant(&ana, "news", "eva", vec![Subscribe]).await.unwrap();
     objects.put_queue(&eva, "own", unchanged()).await.unwrap();
     objects.put_subscription(&eva, "news", "s", &SubscriptionChange::default()).await.unwrap();
     broker
@@ -148,6 +152,6 @@ async fn dead_letters_of_a_suspended_subscription_stay_in_place() {
         receive(&broker, &eva, Source::Queue("own")).await.len()
     };
     assert_eq!(count_moved().await, 0);
-    objects.put_topic_grant(&ana, "news", "eva", [Subscribe]).await.unwrap();
+    objects.put_topic_grant(&ana, "news", "eva", vec![Subscribe]).await.unwrap();
     assert_eq!(count_moved().await, 1);
 }

@@ -106,7 +106,7 @@ async fn r40_grant_update_preserves_grants_of_unknown_users() {
         value: Value::Queue(queue_value),
     };
     broker.records.registers.change(key.clone(), latest.version, next).await.unwrap();
-    broker.objects.put_grant(&root, "q", "*", [Permission::Send]).await.unwrap();
+    broker.objects.put_grant(&root, "q", "*", vec![Permission::Send]).await.unwrap();
     let grants = broker.records.catalog.get(&key).unwrap().queue().unwrap().grants.clone();
     assert!(grants.len() == 2 && grants.contains_key(&unknown_user), "{grants:?}");
 }
@@ -173,7 +173,7 @@ async fn requests_rejected_by_stale_node() -> Vec<&'static str> {
         user(&peer, name).await;
     }
     let token = peer.access.log_in("eva", PASSWORD, 600, CLIENT_IP).await.unwrap().token;
-    peer.objects.put_grant(&root, "old", "eva", [Permission::Send]).await.unwrap();
+    peer.objects.put_grant(&root, "old", "eva", vec![Permission::Send]).await.unwrap();
     let version = etag(&peer.objects.get_queue(&eva, "update").await.unwrap().record);
     let promotion = UserPatch { admin: Some(true), ..UserPatch::default() };
     peer.access.update_user(&root, "eva", promotion, None).await.unwrap();
@@ -227,7 +227,7 @@ async fn requests_rejected_by_stale_node() -> Vec<&'static str> {
         ),
         (
             "grantee",
-            node.objects.put_grant(&root, "old", "grantee", [Permission::Send]).await.is_ok(),
+            node.objects.put_grant(&root, "old", "grantee", vec![Permission::Send]).await.is_ok(),
         ),
         ("user", node.access.get_user(&root, "seen").await.is_ok()),
         ("role", node.access.list_users(eva, "", None, 1).await.is_ok()),
@@ -277,7 +277,10 @@ async fn r41_owner_is_confirmed_before_a_pattern_grantee_is_denied() {
     nodes.block_sync(MEMBERS[0]);
     let grant = async |pattern: &str| {
         let (pattern, manage) = (NamePattern::parse(pattern).unwrap(), [Permission::Manage]);
-        peer.objects.put_pattern_grant(&root, "me", &pattern, "eva", None, manage).await.unwrap();
+        peer.objects
+            .put_pattern_grant(&root, "me", &pattern, "eva", None, manage.to_vec())
+            .await
+            .unwrap();
     };
     grant("g*").await;
     node.objects.get_queue(&eva, "get").await.unwrap();

@@ -431,12 +431,17 @@ async fn r45_link_pauses_until_permission_is_restored() {
     broker.objects.put_queue(&ana, "inbox", QueueChange::default()).await.unwrap();
     broker
         .objects
-        .put_topic_grant(&ana, "news", "eva", [tertulia_protocol::record::Permission::Subscribe])
+        .put_topic_grant(
+            &ana,
+            "news",
+            "eva",
+            vec![tertulia_protocol::record::Permission::Subscribe],
+        )
         .await
         .unwrap();
     broker
         .objects
-        .put_grant(&ana, "inbox", "eva", [tertulia_protocol::record::Permission::Send])
+        .put_grant(&ana, "inbox", "eva", vec![tertulia_protocol::record::Permission::Send])
         .await
         .unwrap();
     let link = SubscriptionChange { deliver_to: Some("inbox".into()), ..Default::default() };
@@ -446,7 +451,7 @@ async fn r45_link_pauses_until_permission_is_restored() {
     assert!(receive(&broker, &ana, Source::Queue("inbox")).await.is_empty());
     broker
         .objects
-        .put_grant(&ana, "inbox", "eva", [tertulia_protocol::record::Permission::Send])
+        .put_grant(&ana, "inbox", "eva", vec![tertulia_protocol::record::Permission::Send])
         .await
         .unwrap();
     // Scan like the maintenance task: queues first, then topics.

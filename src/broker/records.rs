@@ -131,9 +131,7 @@ impl Records {
 
     /// Updates the local record to the latest decided version.
     pub(crate) async fn confirm(&self, key: &RecordKey) -> BrokerResult<()> {
-        // Boxed to keep callers' futures small. Few requests get here, but every request's future
-        // would otherwise have to be large enough to hold this one.
-        self.registers.confirm(key).boxed().await.map_err(|error| map_change_error(&error))
+        self.registers.confirm(key).await.map_err(|error| map_change_error(&error))
     }
 
     /// Updates several local records to their latest decided versions.

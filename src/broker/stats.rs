@@ -23,6 +23,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
+use tertulia_base::boxed;
 use tertulia_base::env::{Clock, blocking};
 use tertulia_base::ids::{Generation, UserId};
 use tertulia_base::limits::OPERATION_TIMEOUT;
@@ -194,6 +195,7 @@ impl StatsCollector {
 
     /// Polls the members for their stats until the node stops. Polling happens at the end of each
     /// step, and more often while clients are reading stats.
+    #[boxed]
     pub async fn run(self: Arc<Self>, task: Task) {
         let mut ticks = tokio::time::interval_at(self.started, Duration::from_millis(ROUND_MS));
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
@@ -244,6 +246,7 @@ impl StatsCollector {
     ///
     /// # Errors
     /// Returns `Overloaded`, or the error from looking up the queue, topic or subscription.
+    #[boxed]
     pub async fn history(
         self: &Arc<Self>,
         caller: &Caller,
@@ -351,6 +354,7 @@ impl Watcher {
     /// # Errors
     /// Returns `Unauthenticated` if the caller's credential has expired or was revoked [R45],
     /// `NotEnoughReplicas` or `Overloaded`.
+    #[boxed]
     pub async fn next(&mut self) -> BrokerResult<Option<Sample>> {
         let collector = &self.collector;
         let round = tokio::time::timeout(Duration::from_millis(STEP_MS), self.rounds.changed());
@@ -368,6 +372,7 @@ impl Watcher {
     }
 
     /// Returns the cluster state as of the last round.
+    #[boxed]
     pub async fn cluster(&self) -> ClusterState {
         let round_state = self.rounds.borrow().clone();
         round_state.get_or_init(|| self.collector.cluster.state()).await.clone()

@@ -374,7 +374,7 @@ async fn start(
     (terminate, interrupt): (&mut Signal, &mut Signal),
 ) -> Result<Result<Node, StartError>, CliError> {
     let cancel = CancellationToken::new();
-    let start = Node::start_with_cancel(cancel.clone().cancelled_owned(), deps, settings.clone());
+    let start = Node::start_with_cancel(cancel.clone(), deps, settings.clone());
     let mut start = pin!(start);
     tokio::select! {
         started = &mut start => return Ok(started),

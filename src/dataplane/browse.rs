@@ -113,7 +113,7 @@ impl BrowseRoutes {
         body: JsonBody<RetryRequest>,
     ) -> Result<JsonResponse<RetryResult>, Problem> {
         let (broker, source) = (&auth.app.broker, Source::Queue(&queue.0.0));
-        let future = Box::pin(broker.messages.retry(&auth.caller, source, body.0.into()));
+        let future = broker.messages.retry(&auth.caller, source, body.0.into());
         Ok(JsonResponse::ok(future.await?.into()))
     }
 
@@ -127,7 +127,7 @@ impl BrowseRoutes {
         body: JsonBody<RedriveRequest>,
     ) -> Result<JsonResponse<RedriveResult>, Problem> {
         let (broker, source) = (&auth.app.broker, Source::Queue(&queue.0.0));
-        let future = Box::pin(broker.messages.redrive(&auth.caller, source, body.0.into()));
+        let future = broker.messages.redrive(&auth.caller, source, body.0.into());
         Ok(JsonResponse::ok(future.await?.into()))
     }
 

@@ -49,8 +49,7 @@ impl MessageRoutes {
         let messages = with_traceparent(body.0.messages, auth.traceparent.as_ref());
         let (broker, caller) = (&auth.app.broker, &auth.caller);
         let (queue, key) = (queue.0.0.as_str(), key.0.as_deref());
-        let results =
-            Box::pin(broker.messages.send(caller, queue, messages, durability, key)).await?;
+        let results = broker.messages.send(caller, queue, messages, durability, key).await?;
         send_response(results, ("queue", queue)).map(JsonResponse::created)
     }
 

@@ -198,8 +198,7 @@ pub(super) async fn force_release(
     body: ReleaseRequest,
 ) -> Result<EmptyResponse, Problem> {
     let release = release_settlement(String::new(), body.outcome, body.delay_seconds, body.reason);
-    let future =
-        Box::pin(auth.app.broker.messages.force_release(&auth.caller, source, id, release));
+    let future = auth.app.broker.messages.force_release(&auth.caller, source, id, release);
     future.await?;
     Ok(EmptyResponse::no_content())
 }

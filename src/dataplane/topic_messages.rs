@@ -67,15 +67,10 @@ impl TopicMessageRoutes {
         let messages = with_traceparent(body.0.messages, auth.traceparent.as_ref());
         let (broker, caller) = (&auth.app.broker, &auth.caller);
         let (require_route, key) = (require_route.get(), key.0.as_deref());
-        let results = Box::pin(broker.messages.publish(
-            caller,
-            &topic.0.0,
-            messages,
-            durability,
-            require_route,
-            key,
-        ))
-        .await?;
+        let results = broker
+            .messages
+            .publish(caller, &topic.0.0, messages, durability, require_route, key)
+            .await?;
         publish_response(results, &topic.0.0).map(JsonResponse::created)
     }
 
@@ -144,7 +139,7 @@ impl TopicMessageRoutes {
         body: JsonBody<RetryRequest>,
     ) -> Result<JsonResponse<RetryResult>, Problem> {
         let (messages, source) = (&auth.app.broker.messages, source(&topic, &subscription));
-        let future = Box::pin(messages.retry(&auth.caller, source, body.0.into()));
+        let future = messages.retry(&auth.caller, source, body.0.into());
         Ok(JsonResponse::ok(future.await?.into()))
     }
 
@@ -164,9 +159,7 @@ impl TopicMessageRoutes {
         body: JsonBody<RedriveRequest>,
     ) -> Result<JsonResponse<RedriveResult>, Problem> {
         let (messages, source) = (&auth.app.broker.messages, source(&topic, &subscription));
-        Ok(JsonResponse::ok(
-            Box::pin(messages.redrive(&auth.caller, source, body.0.into())).await?.into(),
-        ))
+        Ok(JsonResponse::ok(messages.redrive(&auth.caller, source, body.0.into()).await?.into()))
     }
 
     /// Get a subscription message

@@ -14,6 +14,7 @@ use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
+use tertulia_base::boxed;
 use tertulia_base::env::Spawn;
 use tertulia_base::limits;
 use tertulia_base::memory::{Account, MemoryFull, Reservation};
@@ -112,6 +113,7 @@ impl BodyReader {
     ///
     /// # Errors
     /// Returns one of this module's errors, or a plain 415 error if the body is compressed.
+    #[inline]
     pub async fn buffer_body(
         &self,
         request: &mut Request,
@@ -138,6 +140,7 @@ impl BodyReader {
     ///
     /// # Errors
     /// Same as [`Self::buffer_body`].
+    #[inline]
     pub async fn read_unverified(
         &self,
         request: &mut Request,
@@ -200,6 +203,7 @@ impl BodyReader {
 
 /// Reads and discards the body of a rejected request. Closing a socket with unread data would make
 /// the client lose the response.
+#[boxed]
 pub async fn discard(body: Body) {
     drain(Box::pin(body.into_bytes_stream()), BodyOptions::default()).await;
 }

@@ -36,6 +36,7 @@ use poem::http::HeaderValue;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
+use tertulia_base::boxed;
 use tertulia_base::connections::Connections;
 use tertulia_base::env::{ByteStream, Listener, Spawn};
 use tertulia_base::limits;
@@ -111,10 +112,11 @@ impl Httpd {
     /// Serves requests until `stop` fires, then drains: the listener and idle connections are
     /// closed, in-flight requests get `grace` to finish, and the rest are aborted. Returns once no
     /// connections or requests remain. Serves plain HTTP if `tls` is `None`.
+    #[boxed]
     pub async fn serve(
         listener: Box<dyn Listener>,
         tls: Option<Arc<rustls::ServerConfig>>,
-        endpoint: impl Into<App> + Send,
+        endpoint: App,
         options: Options,
         spawn: Arc<dyn Spawn>,
         stop: CancellationToken,
@@ -122,7 +124,7 @@ impl Httpd {
     ) {
         let (tasks, abort) = (TaskTracker::new(), CancellationToken::new());
         let state = Arc::new(ListenerState {
-            app: endpoint.into(),
+            app: endpoint,
             tls: tls.map(tokio_rustls::TlsAcceptor::from),
             keep_alive: HeaderValue::try_from(format!(
                 "timeout={}",

@@ -50,7 +50,7 @@ fn serve_on(
     let spawn: Arc<dyn Spawn> = Arc::new(SystemSpawn);
     let (done_tx, done) = oneshot::channel();
     let serve_future =
-        Httpd::serve(listener, tls, app, options, spawn.clone(), stop.clone(), grace);
+        Httpd::serve(listener, tls, app.into(), options, spawn.clone(), stop.clone(), grace);
     spawn.task(Box::pin(async move {
         serve_future.await;
         let _ = done_tx.send(());

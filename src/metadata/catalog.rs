@@ -13,6 +13,7 @@ use std::collections::BTreeSet;
 use std::ops::Bound;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
+use tertulia_base::boxed;
 use tertulia_base::ids::{Generation, UserId};
 use tertulia_base::limits::{CREDENTIAL_GC_BATCH_MAX, TOMBSTONE_TTL_MS};
 use tertulia_base::names::{QueueName, SubscriptionName, TopicName, UserName};
@@ -270,6 +271,7 @@ impl Catalog {
     }
 
     /// Waits until a queue or topic has been deleted since the last call.
+    #[boxed]
     pub async fn wait_for_deleted_stream(&self) {
         self.stream_deleted.notified().await;
     }

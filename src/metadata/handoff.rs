@@ -7,6 +7,7 @@ use super::registers::{ChangeError, Registers};
 use super::wire::{Request, Response};
 use futures_util::stream::{self, StreamExt as _};
 use std::sync::Arc;
+use tertulia_base::boxed;
 use tertulia_base::ids::NodeId;
 use tertulia_protocol::layout::view::ViewId;
 use tertulia_protocol::quorum;
@@ -26,6 +27,7 @@ impl Registers {
     ///
     /// # Errors
     /// Fails if the store cannot be read or written.
+    #[boxed]
     pub async fn remove_stale_votes(&self) -> Result<(), ChangeError> {
         let (client, self_id) = (&self.client, self.client.deps.node);
         let is_stale = |key: &RecordKey| !client.view_of(key).old_set_only().contains(self_id);
@@ -37,6 +39,7 @@ impl Registers {
     /// # Errors
     /// Returns [`ChangeError::NoQuorum`] if the member does not respond, or is still processing
     /// requests from before `view`.
+    #[boxed]
     pub async fn copy_votes_from(&self, from: NodeId, view: ViewId) -> Result<(), ChangeError> {
         self.client.copy_votes_from(from, view).await.ok_or(ChangeError::NoQuorum)
     }

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
+use tertulia_base::boxed;
 use tertulia_protocol::record::RecordKey;
 use tokio::sync::Notify;
 
@@ -21,7 +22,8 @@ pub struct KeyLock<'a> {
 impl KeyLocks {
     /// Waits until no other change of the record is running on this node. The wait needs no
     /// timeout, because both the running change and the waiting request have one.
-    pub async fn lock(&self, key: &RecordKey) -> KeyLock<'_> {
+    #[boxed]
+    pub async fn lock<'a>(&'a self, key: &RecordKey) -> KeyLock<'a> {
         loop {
             let released = {
                 let mut locked = self.locked.lock().unwrap_or_else(PoisonError::into_inner);

@@ -9,6 +9,7 @@ use super::catalog::Catalog;
 use super::registers::{ChangeError, Registers, RegistersOpenError};
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use tertulia_base::boxed;
 use tertulia_base::ids::NodeId;
 use tertulia_protocol::layout::members::InitialLayout;
 use tertulia_protocol::layout::placement::Placement;
@@ -208,6 +209,7 @@ impl Layouts {
     }
 
     /// Waits until the active layout is newer than `version`, and returns it.
+    #[boxed]
     pub async fn wait_for_newer(&self, version: u64) -> Arc<ActiveLayout> {
         let mut current = self.current.subscribe();
         let newer = current.wait_for(|current| current.active.layout.version > version).await;
@@ -329,6 +331,7 @@ impl Registers {
     ///
     /// # Errors
     /// Fails if the store cannot be written.
+    #[boxed]
     pub async fn mark_change_cleanup_done(
         &self,
         layouts: &Layouts,
@@ -345,6 +348,7 @@ impl Registers {
     ///
     /// # Errors
     /// Fails if the store cannot be written.
+    #[boxed]
     pub async fn mark_rejoin_cleanup_done(
         &self,
         layouts: &Layouts,
@@ -359,6 +363,7 @@ impl Registers {
     ///
     /// # Errors
     /// Fails if the store cannot be written.
+    #[boxed]
     pub async fn mark_copied(&self, layouts: &Layouts, version: u64) -> Result<(), ChangeError> {
         self.persist_progress(COPIED_KEY, version).await?;
         layouts.progress().copied_version = version;

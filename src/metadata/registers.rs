@@ -13,6 +13,7 @@ use super::server;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
+use tertulia_base::boxed;
 use tertulia_base::ids::Generation;
 use tertulia_base::rules::{Rule, rule_on};
 use tertulia_net::rpc::Handler;
@@ -105,6 +106,7 @@ impl Registers {
     ///
     /// # Errors
     /// Returns [`ChangeError::NoQuorum`] if no majority of the record's acceptors responds.
+    #[inline]
     pub async fn ensure_fresh(&self, key: &RecordKey) -> Result<(), ChangeError> {
         if self.client.is_record_fresh(key) {
             return Ok(());
@@ -113,10 +115,9 @@ impl Registers {
         // through `Self::confirm`, so that the mutation test for R41 disables them too. Otherwise
         // they could hide the mutation in a slow test run.
         if !self.client.is_layout_fresh() {
-            Box::pin(self.confirm(&RecordKey::layout())).await?;
+            self.confirm(&RecordKey::layout()).await?;
         }
-        // Boxed because few requests get here, but all would pay for the size of this future.
-        Box::pin(self.confirm(key)).await
+        self.confirm(key).await
     }
 
     /// Updates a record in the local catalog with a quorum read. Called before responding that
@@ -124,6 +125,7 @@ impl Registers {
     ///
     /// # Errors
     /// Returns [`ChangeError::NoQuorum`] if no majority of the record's acceptors responds.
+    #[boxed]
     pub async fn confirm(&self, key: &RecordKey) -> Result<(), ChangeError> {
         if rule_on(Rule::NotFoundRequiresQuorum) { self.client.confirm(key).await } else { Ok(()) }
     }
@@ -134,6 +136,7 @@ impl Registers {
     ///
     /// # Errors
     /// Returns [`ChangeError::Unknown`] if too few nodes acknowledge the record.
+    #[boxed]
     pub async fn wait_until_propagated(&self, key: &RecordKey) -> Result<(), ChangeError> {
         match self.catalog().get(key) {
             Some(record) => self.client.broadcast(key, &record, true).await,
@@ -155,12 +158,14 @@ impl Registers {
     }
 
     /// Waits until all records can be trusted without a quorum read. Returns `false` on timeout.
+    #[boxed]
     pub async fn wait_until_fresh(&self, timeout: Duration) -> bool {
         tokio::time::timeout(timeout, self.client.wait_until_fresh()).await.is_ok()
     }
 
     /// Waits until this node knows everything that the other members knew before the call, which
     /// takes up to `CHANGES_POLL_INTERVAL`. Returns `false` on timeout.
+    #[boxed]
     pub async fn wait_for_sync(&self, timeout: Duration) -> bool {
         tokio::time::timeout(timeout, self.client.wait_for_next_sync()).await.is_ok()
     }
@@ -198,6 +203,7 @@ impl Registers {
     ///
     /// # Errors
     /// See [`ChangeError`].
+    #[boxed]
     pub async fn change(
         &self,
         key: RecordKey,

@@ -15,6 +15,7 @@ use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use std::collections::BTreeSet;
 use std::ops::Bound;
 use std::sync::{Arc, MutexGuard, PoisonError};
+use tertulia_base::boxed;
 use tertulia_base::ids::{Generation, NodeId};
 use tertulia_base::limits::{CREDENTIAL_GC_BATCH_MAX, REGISTER_CALL_TIMEOUT};
 use tertulia_base::rules::{Rule, rule_on};
@@ -40,6 +41,7 @@ pub struct TombstoneGcCursor {
 impl Registers {
     /// Garbage-collects up to 500 tombstones of names that are free on all members, and returns the
     /// count. Called by a background task.
+    #[boxed]
     pub async fn collect_tombstones(&self, cursor: &mut TombstoneGcCursor) -> usize {
         cursor.rounds += 1;
         let tombstones =
@@ -70,6 +72,7 @@ impl Registers {
 
     /// Garbage-collects the tombstones of sessions and API keys that expired long ago, without
     /// consulting other members.
+    #[boxed]
     pub async fn collect_expired_credentials(&self, now_ms: u64) {
         for key in self.catalog().old_credential_tombstones(now_ms) {
             if self.remove_record(&key).await.is_err() {
@@ -83,6 +86,7 @@ impl Registers {
     ///
     /// # Errors
     /// Fails if the store does not accept or complete the write.
+    #[boxed]
     pub async fn remove_record(&self, key: &RecordKey) -> Result<(), ChangeError> {
         let ops = vec![delete(Table::Records, key), delete(Table::Acceptors, key)];
         let bytes = ops.iter().map(RowOp::bytes).sum();

@@ -5,6 +5,7 @@ use super::acceptor::Unavailable;
 use super::proposer::Outcome;
 use super::registers::{ChangeError, Registers};
 use std::sync::Arc;
+use tertulia_base::boxed;
 use tertulia_protocol::record::{Kind, Record, RecordKey};
 
 impl Registers {
@@ -13,6 +14,7 @@ impl Registers {
     ///
     /// # Errors
     /// Returns [`ChangeError::NotStored`] if the acceptor state cannot be read.
+    #[boxed]
     pub async fn undecided(
         &self,
         kinds: &[Kind],
@@ -44,6 +46,7 @@ impl Registers {
     ///
     /// # Errors
     /// See [`ChangeError`].
+    #[boxed]
     pub async fn complete_change(&self, key: &RecordKey) -> Result<(), ChangeError> {
         match self.client.complete_pending_change(key).await? {
             Outcome::Lost { record, .. } | Outcome::Won(record) => {

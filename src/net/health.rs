@@ -136,6 +136,7 @@ impl HealthTracker {
     }
 
     /// Waits until `condition` holds.
+    #[inline]
     pub async fn wait_for(&self, condition: impl FnMut(&ClusterHealth) -> bool) {
         // This cannot fail, because `self` keeps the channel open.
         let _ = self.subscribe().wait_for(condition).await;

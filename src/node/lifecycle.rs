@@ -17,6 +17,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tertulia_api::Readiness;
+use tertulia_base::boxed;
 use tertulia_base::cluster_clock::ClusterClock;
 use tertulia_base::ids::{Incarnation, NodeId};
 use tertulia_base::limits;
@@ -96,11 +97,10 @@ impl Node {
         deps: NodeDeps,
         settings: Settings,
     ) -> BoxFuture<'static, Result<Self, StartError>> {
-        // Boxed so that each test binary does not recompile the entire startup future.
-        Box::pin(Self::start_with_cancel(std::future::pending(), deps, settings))
+        Self::start_with_cancel(CancellationToken::new(), deps, settings)
     }
 
-    /// Starts a node like [`Node::start`], but aborts when `cancel` completes, since startup can
+    /// Starts a node like [`Node::start`], but aborts when `cancel` fires, since startup can
     /// wait for peers indefinitely.
     ///
     /// On failure, the store is closed before this returns, so it can be reopened. The exception is
@@ -109,8 +109,9 @@ impl Node {
     ///
     /// # Errors
     /// Returns [`StartError`] if startup fails or is cancelled, in which case nothing is served.
+    #[boxed]
     pub async fn start_with_cancel(
-        cancel: impl Future<Output = ()>,
+        cancel: CancellationToken,
         mut deps: NodeDeps,
         settings: Settings,
     ) -> Result<Self, StartError> {
@@ -140,7 +141,7 @@ impl Node {
         let result = tokio::select! {
             // Cancellation wins if startup completes at the same time.
             biased;
-            () = cancel => Err(StartError::Cancelled),
+            () = cancel.cancelled() => Err(StartError::Cancelled),
             result = start => result,
         };
         if let Some(store) = store.filter(|_| result.is_err()) {
@@ -225,6 +226,7 @@ impl Node {
     }
 
     /// Waits until the node is ready or is known not to be a member, for at most `timeout`.
+    #[boxed]
     pub async fn wait_until_ready(&self, timeout: Duration) {
         let mut ready = self.ready.subscribe();
         let is_known = |readiness: &Readiness| {
@@ -242,6 +244,7 @@ impl Node {
 
     /// Checks for a new certificate immediately instead of at the next interval. On return, new
     /// connections use the new certificate, if there is one.
+    #[boxed]
     pub async fn reload_certificate(&self) {
         let (reply, response) = oneshot::channel();
         if let Some(requests) = &self.cert_reload
@@ -258,6 +261,7 @@ impl Node {
     }
 
     /// Waits for a condition that requires the process to exit, and returns its description.
+    #[boxed]
     pub async fn wait_for_fatal_error(&self) -> &'static str {
         let mut failed = self.store.failed();
         let gossip_failed = self.gossip.failed();
@@ -277,6 +281,7 @@ impl Node {
 
     /// Waits until a peer announces a format level that this binary does not support. The process
     /// must then exit.
+    #[boxed]
     pub async fn wait_for_unsupported_level(&self) -> StartError {
         self.store.format().unsupported().await.into()
     }
@@ -344,6 +349,7 @@ impl Node {
     /// Reports not ready but keeps serving for `delay`, so that load balancers can shift traffic to
     /// other nodes. If `delay` is `None`, waits for [`limits::SHUTDOWN_DELAY`], or not at all on a
     /// single node.
+    #[boxed]
     pub async fn announce_shutdown(&self, delay: Option<Duration>) {
         let is_single_node = self.replication.coordinator.layouts().is_single_node();
         let delay =
@@ -360,6 +366,7 @@ impl Node {
 
     /// Shuts down gracefully. Reports not ready, stops accepting connections, completes long polls,
     /// gives in-flight requests the grace period, and then makes the final commit.
+    #[boxed]
     pub async fn stop(self) {
         self.ready.send_replace(Readiness::Stopping);
         self.stopping.cancel();

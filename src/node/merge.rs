@@ -20,6 +20,7 @@ use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
+use tertulia_base::boxed;
 use tertulia_base::clock::ServiceClock;
 use tertulia_base::env::{Clock, Disk, Spawn};
 use tertulia_base::hlc::HlcClock;
@@ -213,6 +214,7 @@ impl StoreOpener<'_> {
 /// # Errors
 /// Returns [`StartError`] if the node fails to start. Problems with a source store are reported in
 /// [`MergeReport::skipped`].
+#[boxed]
 pub async fn merge_stores(
     deps: NodeDeps,
     settings: &Settings,

@@ -14,6 +14,7 @@ use serde_json::Value;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
+use tertulia_base::boxed;
 use tertulia_base::env::SystemNet;
 use tokio_rustls::TlsConnector;
 
@@ -27,6 +28,7 @@ type ProbeResult<T> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
 ///
 /// # Errors
 /// Returns the reason if the node is not ready or does not respond.
+#[boxed]
 pub async fn check_ready(listen: SocketAddr) -> Result<(), String> {
     let mut addr = listen;
     match listen.ip() {

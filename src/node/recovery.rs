@@ -9,6 +9,7 @@ use crate::config::Settings;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
+use tertulia_base::boxed;
 use tertulia_base::format::FormatTracker;
 use tertulia_base::ids::NodeId;
 use tertulia_metadata::{Catalog, recovery};
@@ -221,6 +222,7 @@ impl SurvivorData {
     /// # Errors
     /// Returns [`RecoveryError::MajorityAvailable`], [`RecoveryError::NewerDataAvailable`],
     /// [`RecoveryError::AlreadyRecovered`] or [`RecoveryError::SecretMismatch`].
+    #[boxed]
     pub async fn check_peers(
         &self,
         deps: &NodeDeps,
@@ -281,6 +283,7 @@ impl SurvivorData {
     ///
     /// # Errors
     /// Returns [`StartError`] on failure, in which case nothing has changed.
+    #[boxed]
     pub async fn recover(self, deps: &NodeDeps) -> Result<(NodeId, Vec<String>), StartError> {
         let Self { store, identity, stamp, layout: old_layout, .. } = self;
         let node = NodeId((*deps.rng).u64());

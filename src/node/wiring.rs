@@ -123,7 +123,7 @@ pub(super) fn assemble(
         settings: broker_settings(settings),
     }));
     let spawn_task = |task| spawn_background(deps, &tasks, &stop_tasks, task);
-    spawn_task(Box::pin(timers.run()));
+    spawn_task(timers.run());
     spawn_broker_tasks(spawn_task, &broker, &registers, &listener.task_registry);
     spawn_task(scrubber_task(&replication, settings, &listener.task_registry));
     let health = replication.coordinator.peers().health().clone();

@@ -32,6 +32,7 @@ use rows::{ROW_BYTES, row_ops};
 use slot_digests::SlotDigests;
 use std::sync::{Arc, Mutex};
 use stream_cell::{ActiveCells, MaintenanceQueue, MemoryBudget, Side, StreamCell};
+use tertulia_base::boxed;
 use tertulia_base::clock::ServiceClock;
 use tertulia_base::env::Spawn;
 use tertulia_base::hlc::HlcClock;
@@ -343,6 +344,7 @@ impl Replica {
     ///
     /// # Errors
     /// Returns [`StoreFailed`] if the outcome of the request is unknown.
+    #[boxed]
     pub async fn handle(&self, request: &Request) -> Result<VoterResponse, StoreFailed> {
         self.handle_with_flush(request, Flush::Now).await
     }

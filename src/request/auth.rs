@@ -10,6 +10,7 @@ use poem::http::header::AUTHORIZATION;
 use poem::{FromRequest, Request, RequestBody};
 use std::ops::Deref;
 use std::time::Duration;
+use tertulia_base::boxed;
 use tertulia_broker::Caller;
 use tertulia_broker::error::BrokerError;
 use tertulia_dto::codes;
@@ -119,15 +120,16 @@ fn recently_admitted_caller(ctx: &RequestContext) -> Option<Caller> {
 }
 
 /// Returns the request's caller without checking API key scopes.
+#[inline]
 pub async fn identify(request: &Request, ctx: &RequestContext) -> Result<Option<Caller>, Problem> {
     match recently_admitted_caller(ctx) {
         Some(caller) => Ok(Some(caller)),
-        // Boxed so that this rare path does not enlarge every request's future.
-        None => Box::pin(authenticate_header(request, ctx)).await,
+        None => authenticate_header(request, ctx).await,
     }
 }
 
 /// Authenticates the `Authorization` header. Returns `None` if the header is absent.
+#[boxed]
 pub async fn authenticate_header(
     request: &Request,
     ctx: &RequestContext,
@@ -159,6 +161,7 @@ pub async fn authenticate_header(
 }
 
 /// Authenticates a bearer token. If it is rejected, the audit record names it.
+#[inline]
 pub async fn authenticate_token(token: &str, ctx: &RequestContext) -> Result<Caller, BrokerError> {
     let access = &ctx.app.broker.access;
     let result = access.authenticate_bearer(token, ctx.origin()).await;

@@ -168,6 +168,7 @@ impl ResponseDeadline {
     }
 
     /// Waits until the deadline has passed.
+    #[inline]
     pub async fn expired(&self) {
         while self.get() > Instant::now() {
             tokio::time::sleep_until(self.get()).await;

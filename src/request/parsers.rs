@@ -22,6 +22,7 @@ impl ParserPool {
     }
 
     /// Runs `parse` inline if the input size `bytes` is small, and on a blocking thread otherwise.
+    #[inline]
     pub async fn run<T: Send + 'static>(
         &self,
         bytes: usize,

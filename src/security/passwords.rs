@@ -9,6 +9,7 @@ use scrypt::password_hash::{PasswordHasher as _, PasswordVerifier as _};
 use scrypt::{Params, Scrypt, phc::ALG_ID};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use tertulia_base::boxed;
 use tertulia_base::env::{Spawn, blocking};
 use tertulia_base::limits::{PASSWORD_HASH_CONCURRENCY, PASSWORD_HASH_QUEUE_MAX};
 use tertulia_base::rng::Rng;
@@ -78,6 +79,7 @@ impl Passwords {
     ///
     /// # Errors
     /// Returns [`HashQueueFull`] if the queue is full.
+    #[boxed]
     pub async fn hash(&self, password: &str) -> Result<String, HashQueueFull> {
         let scrypt = Scrypt::new_with_params(self.params);
         let salt: [u8; SALT_BYTES] = self.rng.bytes();
@@ -95,6 +97,7 @@ impl Passwords {
     ///
     /// # Errors
     /// Returns [`HashQueueFull`] if the queue is full.
+    #[boxed]
     pub async fn verify(&self, password: &str, phc: Option<&str>) -> Result<bool, HashQueueFull> {
         let stored = phc.and_then(|phc| PasswordHash::new(phc).ok()).filter(is_supported);
         let is_known = stored.is_some();

@@ -66,6 +66,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
+use tertulia_base::boxed;
 use tertulia_base::env::{Disk, Spawn};
 use tertulia_base::format::{FormatReport, FormatTracker};
 use thiserror::Error;
@@ -398,6 +399,7 @@ impl Store {
     ///
     /// # Errors
     /// Returns [`StoreClosed`] if the store stops first.
+    #[inline]
     pub async fn wait_durable(&self, ticket: Ticket, flush: Flush) -> Result<u64, StoreClosed> {
         match flush {
             Flush::Now => ticket.await,
@@ -419,6 +421,7 @@ impl Store {
     ///
     /// # Errors
     /// Returns [`StoreClosed`] if the store stops first.
+    #[boxed]
     pub async fn sweep(
         &self,
         table: Table,
@@ -471,6 +474,7 @@ impl Store {
 
     /// Commits all pending submissions and closes the files. Later submissions and reads through
     /// other clones fail.
+    #[boxed]
     pub async fn close(mut self) {
         // An error means that the store is already closing. Wait for it to finish either way.
         let _ = self.queue.send(WriterCommand::Close, Flush::Now);

@@ -11,6 +11,7 @@ use super::rebuild::{self, LostRange};
 use super::writer::WriterCommand;
 use super::{OpenStore, Store, StoreClosed, Table};
 use std::sync::atomic::Ordering;
+use tertulia_base::boxed;
 use tokio::sync::oneshot;
 
 /// The data that a rebuild would lose.
@@ -153,6 +154,7 @@ impl Store {
     ///
     /// # Panics
     /// Panics if a range is in [`Table::Node`], which is repaired only at startup.
+    #[boxed]
     pub async fn rebuild(&self, report: LossReport) -> Result<bool, StoreClosed> {
         assert!(!report.ranges.iter().any(|range| range.is_in(Table::Node)));
         let (reply_tx, reply_rx) = oneshot::channel();

@@ -16,6 +16,7 @@ use redb::{
     TableHandle,
 };
 use std::time::Duration;
+use tertulia_base::boxed;
 use tertulia_base::limits::ONLINE_COMPACTION_BYTES_MAX;
 use tokio::sync::oneshot;
 
@@ -124,6 +125,7 @@ impl Store {
     ///
     /// # Errors
     /// Returns [`StoreClosed`] if the store stops first.
+    #[boxed]
     pub async fn reclaim(&self, pause: Duration) -> Result<(), StoreClosed> {
         self.queue.send(WriterCommand::CheckpointRemovals, Flush::Now)?;
         // The writer starts that checkpoint before it takes any command sent after the barrier.

@@ -323,7 +323,7 @@ impl<'a> Source<'a> {
         }
         self.check_metrics();
         if !self.test_only {
-            self.check_sizes();
+            self.check_functions_and_size();
             if !self.text.starts_with("//!") {
                 self.report("docs", 1, "the file must start with a module doc comment (//!)");
             }
@@ -384,12 +384,19 @@ impl<'a> Source<'a> {
         }
     }
 
-    fn check_sizes(&mut self) {
+    fn check_functions_and_size(&mut self) {
         let file = syn::parse_file(self.text).unwrap_or_else(|e| panic!("{}: {e}", self.path));
         let mut functions = Functions::default();
         functions.visit_file(&file);
         functions.found.retain(|(_, line, _)| !self.scan.is_test(*line));
         self.functions = functions.found.len();
+        for line in functions.public_unboxed {
+            if !self.scan.is_test(line) {
+                let message = "every crate that awaits this function compiles it again; mark it \
+                               `#[boxed]`, or `#[inline]` if it is a small wrapper";
+                self.report("public async", line, message);
+            }
+        }
         if self.path.starts_with(TABLE_DIR) {
             return;
         }
@@ -441,9 +448,24 @@ fn module_of(path: &str) -> Vec<String> {
 #[derive(Default)]
 struct Functions {
     found: Vec<(String, usize, usize)>,
+    /// The first line of each `pub async fn` that is neither `#[boxed]` nor `#[inline]`.
+    public_unboxed: Vec<usize>,
 }
 
 impl Functions {
+    fn check_boxed(
+        &mut self,
+        attributes: &[syn::Attribute],
+        visibility: &syn::Visibility,
+        signature: &syn::Signature,
+    ) {
+        let has = |name| attributes.iter().any(|attribute| attribute.path().is_ident(name));
+        let is_public = matches!(visibility, syn::Visibility::Public(_));
+        if is_public && signature.asyncness.is_some() && !has("boxed") && !has("inline") {
+            self.public_unboxed.push(signature.span().start().line);
+        }
+    }
+
     fn add(&mut self, signature: &syn::Signature, block: &syn::Block) {
         let first = signature.span().start().line;
         let lines = block.span().end().line - first + 1;
@@ -454,11 +476,13 @@ impl Functions {
 impl<'ast> Visit<'ast> for Functions {
     fn visit_item_fn(&mut self, function: &'ast syn::ItemFn) {
         self.add(&function.sig, &function.block);
+        self.check_boxed(&function.attrs, &function.vis, &function.sig);
         syn::visit::visit_item_fn(self, function);
     }
 
     fn visit_impl_item_fn(&mut self, function: &'ast syn::ImplItemFn) {
         self.add(&function.sig, &function.block);
+        self.check_boxed(&function.attrs, &function.vis, &function.sig);
         syn::visit::visit_impl_item_fn(self, function);
     }
 
@@ -669,6 +693,17 @@ fn upward_imports_are_detected() {
         ("src/broker/messages/send.rs", "use crate::{Broker, access::permissions::x};"),
     ] {
         assert_eq!(violated_rules(path, text), [""; 0], "{path}: {text}");
+    }
+}
+
+#[test]
+fn public_async_functions_must_be_boxed() {
+    for text in ["pub async fn f() {}", "impl T { pub async fn f() {} }"] {
+        assert_eq!(violated_rules("src/broker/a.rs", text), ["public async"], "{text}");
+    }
+    for prefix in ["#[boxed] pub", "#[inline] pub", "#[cfg(test)] pub", "pub(crate)"] {
+        let text = format!("{prefix} async fn f() {{}}");
+        assert_eq!(violated_rules("src/broker/a.rs", &text), [""; 0], "{text}");
     }
 }
 

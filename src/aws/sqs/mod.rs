@@ -31,6 +31,7 @@ use poem::http::{Method, StatusCode};
 use poem::{Request, Response};
 use signature::Claim;
 use std::sync::OnceLock;
+use tertulia_base::boxed;
 use tertulia_base::ids::ApiKeyId;
 use tertulia_base::limits::{BODY_COST_FACTOR, OPERATION_TIMEOUT};
 use tertulia_base::memory::Reservation;
@@ -70,6 +71,7 @@ fn audit_action(ctx: &RequestContext) {
 }
 
 /// Checks what can be checked without the body, and charges the request to the anonymous pool.
+#[boxed]
 pub async fn admit(
     request: &Request,
     ctx: &RequestContext,
@@ -95,6 +97,7 @@ pub async fn admit(
 
 /// Reads the body, verifies the signature, moves the request's memory from the anonymous pool to
 /// the user, and starts the action. `reserved` holds the reservation that [`admit`] returned.
+#[boxed]
 pub async fn start_handler<'a>(
     request: &mut Request,
     ctx: &'a RequestContext,

@@ -5,6 +5,7 @@ use super::permissions::format_permissions;
 use crate::{BrokerError, BrokerResult, Caller, Credential};
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use tertulia_base::boxed;
 use tertulia_base::ids::{ApiKeyId, Generation};
 use tertulia_base::limits::API_KEYS_PER_USER_MAX;
 use tertulia_protocol::record::{ApiKey, Kind, NameLimits, Permission, Record, RecordKey, Value};
@@ -20,6 +21,7 @@ impl Access {
     ///
     /// # Errors
     /// `Invalid`, `QuotaExceeded`, `Overloaded`, `NotEnoughReplicas`.
+    #[boxed]
     pub async fn create_api_key(
         &self,
         caller: &Caller,
@@ -35,6 +37,7 @@ impl Access {
     ///
     /// # Errors
     /// Same as [`Self::create_api_key`].
+    #[boxed]
     pub async fn create_limited_api_key(
         &self,
         caller: &Caller,

@@ -9,6 +9,7 @@ use crate::cursors::Paginator;
 use crate::records::Step;
 use crate::{BrokerError, BrokerResult, Caller, Page};
 use std::sync::Arc;
+use tertulia_base::boxed;
 use tertulia_base::ids::{ApiKeyId, SessionId};
 use tertulia_base::names::UserName;
 use tertulia_protocol::record::{ApiKey, Kind, Record, RecordKey, Session, User};
@@ -18,6 +19,7 @@ impl Access {
     ///
     /// # Errors
     /// `Forbidden`, `UserNotFound`, `Invalid`.
+    #[boxed]
     pub async fn list_sessions(
         &self,
         caller: &Caller,
@@ -42,6 +44,7 @@ impl Access {
     ///
     /// # Errors
     /// `Forbidden`, `UserNotFound`, `Invalid`.
+    #[boxed]
     pub async fn list_api_keys(
         &self,
         caller: &Caller,
@@ -67,6 +70,7 @@ impl Access {
     /// # Errors
     /// `Forbidden`, `UserNotFound`, `SessionNotFound` (also for another user's session),
     /// `Overloaded`, `NotEnoughReplicas`.
+    #[boxed]
     pub async fn delete_session(
         &self,
         caller: &Caller,
@@ -91,6 +95,7 @@ impl Access {
     /// # Errors
     /// `Forbidden`, `UserNotFound`, `ApiKeyNotFound` (also for another user's key), `Overloaded`,
     /// `NotEnoughReplicas`.
+    #[boxed]
     pub async fn delete_api_key(
         &self,
         caller: &Caller,
@@ -115,6 +120,7 @@ impl Access {
     ///
     /// # Errors
     /// `Forbidden`, `UserNotFound`, `Overloaded`, `NotEnoughReplicas`.
+    #[boxed]
     pub async fn delete_all_sessions(&self, caller: &Caller, username: &str) -> BrokerResult<()> {
         let raise = |user: &mut User| {
             user.sessions_epoch += 1;
@@ -130,6 +136,7 @@ impl Access {
     ///
     /// # Errors
     /// `Forbidden`, `UserNotFound`, `Overloaded`, `NotEnoughReplicas`.
+    #[boxed]
     pub async fn delete_all_api_keys(&self, caller: &Caller, username: &str) -> BrokerResult<()> {
         let name = self.raise_epoch(caller, username, |user| user.keys_epoch += 1).await?;
         caller.audit("delete_all_api_keys", ("user", name.as_str()), "");

@@ -9,6 +9,7 @@ use crate::records::{Step, free_draft};
 use crate::{BrokerError, BrokerResult, Outcome};
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::{Arc, PoisonError};
+use tertulia_base::boxed;
 use tertulia_base::ids::{Generation, UserId};
 use tertulia_base::limits::PROPOSAL_TIMEOUT;
 use tertulia_base::names::UserName;
@@ -62,6 +63,7 @@ impl Access {
     ///
     /// # Errors
     /// `Invalid` (for the name or password), `Overloaded`, `NotEnoughReplicas`.
+    #[boxed]
     pub async fn ensure_admin(&self, name: &str, password: &str) -> BrokerResult<()> {
         let name = UserName::parse(name)
             .map_err(|e| BrokerError::invalid("username", "name", e.to_string()))?;

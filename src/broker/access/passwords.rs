@@ -8,6 +8,7 @@ use super::logins::Guess;
 use super::users::{HASHERS_BUSY, user_key};
 use crate::{BrokerError, BrokerResult, Caller, Credential, RequestOrigin};
 use std::net::IpAddr;
+use tertulia_base::boxed;
 use tertulia_base::names::UserName;
 use tertulia_base::shares::network_of;
 use tertulia_protocol::record::{Record, User};
@@ -18,6 +19,7 @@ impl Access {
     ///
     /// # Errors
     /// `BadCredentials`, `RateLimited`, `Overloaded`.
+    #[inline]
     pub async fn authenticate_basic(
         &self,
         name: &str,
@@ -33,6 +35,7 @@ impl Access {
         Ok(caller)
     }
 
+    #[boxed]
     async fn try_basic(
         &self,
         name: &str,

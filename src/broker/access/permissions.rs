@@ -6,6 +6,7 @@ use crate::object::Object;
 use crate::{BrokerError, BrokerResult, Caller, Credential};
 use std::collections::BTreeSet;
 use std::slice::from_ref;
+use tertulia_base::boxed;
 use tertulia_base::ids::UserId;
 use tertulia_base::names::QueueName;
 use tertulia_base::rules::{Rule, rule_on};
@@ -203,6 +204,7 @@ impl Access {
     ///
     /// # Errors
     /// `Unauthenticated`, `NotEnoughReplicas`.
+    #[boxed]
     pub async fn revalidate(&self, caller: &Caller) -> BrokerResult<()> {
         self.refresh_credential(caller).await?;
         self.is_credential_valid(caller).then_some(()).ok_or(BrokerError::Unauthenticated)
@@ -352,16 +354,8 @@ mod tests {
         assert_eq!(broker.access.permissions_on(&owner, "q", &queue()), all_permissions);
         assert_eq!(broker.access.permissions_on(&admin, "q", &queue()), all_permissions);
         assert!(broker.access.permissions_on(&grantee, "q", &queue()).is_empty());
-        broker
-            .objects
-            .put_grant(&owner, "q", "*", permission_set(&[Permission::Send]))
-            .await
-            .unwrap();
-        broker
-            .objects
-            .put_grant(&owner, "q", "eva", permission_set(&[Permission::Receive]))
-            .await
-            .unwrap();
+        broker.objects.put_grant(&owner, "q", "*", vec![Permission::Send]).await.unwrap();
+        broker.objects.put_grant(&owner, "q", "eva", vec![Permission::Receive]).await.unwrap();
         assert_eq!(
             broker.access.permissions_on(&grantee, "q", &queue()),
             permission_set(&[Permission::Send, Permission::Receive])
@@ -482,7 +476,7 @@ mod tests {
         let eva = user(&broker, "eva").await;
         for (name, permission) in [("a", Permission::Send), ("b", Permission::Receive)] {
             broker.objects.put_queue(&owner, name, QueueChange::default()).await.unwrap();
-            broker.objects.put_grant(&owner, name, "eva", [permission]).await.unwrap();
+            broker.objects.put_grant(&owner, name, "eva", vec![permission]).await.unwrap();
         }
         let key = scoped_caller(&broker, &eva, &[Permission::Receive]).await;
         let listed = broker.objects.list_queues(&key, None, "", None, 100).await.unwrap();
@@ -500,10 +494,10 @@ mod tests {
         let key = scoped_caller(&broker, &ana, &[Permission::Manage, Permission::Send]).await;
         let result = broker
             .objects
-            .put_grant(&key, "q", "eva", [Permission::Send, Permission::Receive])
+            .put_grant(&key, "q", "eva", vec![Permission::Send, Permission::Receive])
             .await;
         assert_eq!(result.err(), Some(BrokerError::OutOfScope { required: "receive" }));
-        broker.objects.put_grant(&key, "q", "eva", [Permission::Send]).await.unwrap();
+        broker.objects.put_grant(&key, "q", "eva", vec![Permission::Send]).await.unwrap();
     }
 
     #[tokio::test]
@@ -513,7 +507,7 @@ mod tests {
         for name in ["inbox", "payments"] {
             broker.objects.put_queue(&ana, name, QueueChange::default()).await.unwrap();
         }
-        broker.objects.put_grant(&ana, "inbox", "gus", [Permission::Manage]).await.unwrap();
+        broker.objects.put_grant(&ana, "inbox", "gus", vec![Permission::Manage]).await.unwrap();
         let dead_letter_queue = Some("payments".to_owned());
         let change =
             QueueChange { dead_letter_queue: dead_letter_queue.clone(), ..QueueChange::default() };

@@ -8,6 +8,7 @@ use crate::{BrokerError, BrokerResult, Caller, Credential, RequestOrigin};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, PoisonError};
+use tertulia_base::boxed;
 use tertulia_base::ids::{Generation, SessionId, UserId};
 use tertulia_base::limits;
 use tertulia_base::limits::{SESSION_SECONDS_MAX, SESSIONS_PER_USER_MAX};
@@ -67,12 +68,17 @@ impl Access {
     ///
     /// # Errors
     /// `Unauthenticated` for any invalid token, or `NotEnoughReplicas` if it cannot be verified.
+    #[inline]
     pub async fn authenticate_bearer(
         &self,
         token: &str,
         origin: impl Into<RequestOrigin>,
     ) -> BrokerResult<Caller> {
-        let origin = origin.into();
+        self.try_bearer(token, origin.into()).await
+    }
+
+    #[boxed]
+    async fn try_bearer(&self, token: &str, origin: RequestOrigin) -> BrokerResult<Caller> {
         // A JWT has dots, and the broker's own tokens do not.
         if let Some(verifier) = self.token_verifier.as_deref().filter(|_| token.contains('.')) {
             return self.authenticate_token(verifier, token, origin).await;
@@ -134,6 +140,7 @@ impl Access {
     /// # Errors
     /// `Invalid` (for a lifetime outside 60 s to 30 days), `BadCredentials`, `RateLimited`,
     /// `Overloaded`, `NotEnoughReplicas`.
+    #[inline]
     pub async fn log_in(
         &self,
         name: &str,
@@ -141,7 +148,17 @@ impl Access {
         options: impl Into<SessionOptions>,
         origin: impl Into<RequestOrigin>,
     ) -> BrokerResult<NewSession> {
-        let (options, origin) = (options.into(), origin.into());
+        self.create_session(name, password, options.into(), origin.into()).await
+    }
+
+    #[boxed]
+    async fn create_session(
+        &self,
+        name: &str,
+        password: &str,
+        options: SessionOptions,
+        origin: RequestOrigin,
+    ) -> BrokerResult<NewSession> {
         let ttl_ms = session_ttl_ms(options.ttl_seconds)?;
         let (name, user) = self.check_password(name, password, &origin).await?;
         let (token, hash) = tertulia_security::generate_token(TokenKind::Session, &*self.rng);
@@ -177,6 +194,7 @@ impl Access {
     ///
     /// # Errors
     /// `SessionNotFound` (if the caller is not using a session), `Overloaded`, `NotEnoughReplicas`.
+    #[boxed]
     pub async fn log_out_current(&self, caller: &Caller) -> BrokerResult<()> {
         let Credential::Session { key, id } = &caller.credential else {
             return Err(BrokerError::SessionNotFound);
@@ -191,6 +209,7 @@ impl Access {
     ///
     /// # Errors
     /// `Overloaded`, `NotEnoughReplicas`.
+    #[boxed]
     pub async fn sweep(&self) -> BrokerResult<usize> {
         self.promote_first_admin().await?;
         let now_ms = self.clock.wall_ms();
@@ -226,6 +245,7 @@ impl Access {
     }
 
     /// Waits until some user has too many sessions.
+    #[boxed]
     pub async fn wait_for_excess_sessions(&self) {
         self.over_limit_users.notify.notified().await;
     }
@@ -235,6 +255,7 @@ impl Access {
     ///
     /// # Errors
     /// `Overloaded`, `NotEnoughReplicas`.
+    #[boxed]
     pub async fn revoke_excess_sessions(&self) -> BrokerResult<usize> {
         let (mut excess, now_ms) = (Vec::new(), self.clock.wall_ms());
         for user in self.over_limit_users.take() {

@@ -5,6 +5,7 @@ use super::Access;
 use crate::{BrokerError, BrokerResult, Caller, RequestOrigin};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use tertulia_base::boxed;
 use tertulia_base::ids::{ApiKeyId, Generation};
 use tertulia_base::shares::network_of;
 use tertulia_protocol::record::{ApiKey, Kind, RecordKey};
@@ -64,6 +65,7 @@ impl Access {
     ///
     /// # Errors
     /// `Unauthenticated` for any invalid key, or `NotEnoughReplicas` if it cannot be looked up.
+    #[boxed]
     pub async fn check_access_key(&self, id: ApiKeyId, origin: RequestOrigin) -> BrokerResult<()> {
         self.authenticate_record(RecordKey::new(Kind::ApiKey, id.0), origin).await.map(drop)
     }
@@ -74,6 +76,7 @@ impl Access {
     /// # Errors
     /// `BadCredentials` for a wrong signature, or `RateLimited` if the address has sent too many.
     /// Otherwise like [`Self::check_access_key`].
+    #[boxed]
     pub async fn authenticate_signature(
         &self,
         signature: &Signature<'_>,

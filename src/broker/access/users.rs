@@ -14,6 +14,7 @@ use std::net::IpAddr;
 use std::slice::from_ref;
 use std::sync::Arc;
 use std::time::Duration;
+use tertulia_base::boxed;
 use tertulia_base::ids::{Generation, SessionId, UserId};
 use tertulia_base::names::UserName;
 use tertulia_base::shares::network_of;
@@ -66,6 +67,7 @@ impl Access {
     /// # Errors
     /// `RegistrationClosed`, `RateLimited` (per address), `Invalid`, `AlreadyExists`, `Overloaded`,
     /// `NotEnoughReplicas`.
+    #[inline]
     pub async fn register(
         &self,
         caller: Option<&Caller>,
@@ -81,6 +83,7 @@ impl Access {
     ///
     /// # Errors
     /// The errors of [`Self::register`], and `SetupTokenRejected`.
+    #[boxed]
     pub async fn register_with_token(
         &self,
         setup_token: Option<&str>,
@@ -129,6 +132,7 @@ impl Access {
     ///
     /// # Errors
     /// `Forbidden` (whether or not the other user exists), `Invalid`, `UserNotFound`.
+    #[boxed]
     pub async fn get_user(&self, caller: &Caller, name: &str) -> BrokerResult<Entry<User>> {
         let (name, record) = self.resolve_user(caller, name, None).await?;
         user_entry(&name, record)
@@ -138,6 +142,7 @@ impl Access {
     ///
     /// # Errors
     /// `Forbidden`, `Invalid`.
+    #[boxed]
     pub async fn list_users(
         &self,
         caller: &Caller,
@@ -170,6 +175,7 @@ impl Access {
     /// # Errors
     /// `Forbidden`, `LastAdmin` (for demoting or disabling the last administrator), `UserNotFound`,
     /// `Invalid`, `PreconditionFailed`, `RateLimited`, `Overloaded`, `NotEnoughReplicas`.
+    #[boxed]
     pub async fn update_user(
         &self,
         caller: &Caller,

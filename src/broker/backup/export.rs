@@ -13,6 +13,7 @@ use crate::{BrokerResult, Caller, DeliveryChange, QueueChange, TopicChange};
 use base16ct::lower::encode_string as hex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use tertulia_base::boxed;
 use tertulia_base::ids::{Generation, UserId};
 use tertulia_protocol::record::{
     ApiKey, CredentialId, Filter, Grant, Grantee, Kind, NameLimits, Permission, Queue, Quotas,
@@ -41,6 +42,7 @@ impl Backups {
     ///
     /// # Errors
     /// `Forbidden`, `TokenNotAllowed`, `Invalid`, `Overloaded`, `NotEnoughReplicas`.
+    #[boxed]
     pub async fn export_definitions(
         &self,
         caller: &Caller,

@@ -11,6 +11,7 @@ use crate::{BrokerError, BrokerResult, Caller, FieldViolation, QuotaChange, User
 use futures_util::future::join_all;
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use tertulia_base::boxed;
 use tertulia_base::ids::{Generation, SubscriptionId, UserId};
 use tertulia_base::names::UserName;
 use tertulia_metadata::Draft;
@@ -88,6 +89,7 @@ impl Backups {
     /// # Errors
     /// `Forbidden`, `TokenNotAllowed`, `Invalid`, `QuotaExceeded`, `Overloaded`,
     /// `NotEnoughReplicas`.
+    #[boxed]
     pub async fn import_definitions(
         &self,
         caller: &Caller,

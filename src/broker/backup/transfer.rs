@@ -13,6 +13,7 @@ use crate::{Address, BrokerError, BrokerResult, Caller, DeadLetterReason, sha256
 use std::collections::BTreeMap;
 use std::slice::from_ref;
 use std::sync::Arc;
+use tertulia_base::boxed;
 use tertulia_base::env::run_cpu_bound;
 use tertulia_base::hlc::Hlc;
 use tertulia_base::ids::{Generation, Incarnation, LinkId, NodeId, SubscriptionId, UserId};
@@ -70,6 +71,7 @@ impl Backups {
     ///
     /// # Errors
     /// `Forbidden`, `Invalid`, `QueueNotFound`, `TopicNotFound`, `Overloaded`, `NotEnoughReplicas`.
+    #[boxed]
     pub async fn export_messages(
         &self,
         caller: &Caller,
@@ -125,6 +127,7 @@ impl Backups {
     ///
     /// # Errors
     /// Those of [`Self::export_messages`], and `QuotaExceeded`.
+    #[boxed]
     pub async fn import_messages(
         &self,
         caller: &Caller,

@@ -4,6 +4,7 @@
 use super::ClusterControl;
 use super::layout::DISCOVERY_TIMEOUT;
 use std::collections::BTreeSet;
+use tertulia_base::boxed;
 use tertulia_base::ids::NodeId;
 use tertulia_net::membership::Members;
 use tertulia_protocol::layout::changes::LayoutCommand;
@@ -55,6 +56,7 @@ impl ClusterControl {
     ///
     /// # Errors
     /// Returns [`AdmissionError`] if the node cannot be admitted now.
+    #[boxed]
     pub async fn admit(
         &self,
         node: NodeId,

@@ -9,6 +9,7 @@ use crate::audit::log_node_action;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
+use tertulia_base::boxed;
 use tertulia_base::ids::NodeId;
 use tertulia_base::limits::{EXCLUDE_AFTER, EXCLUSION_CHECK_INTERVAL};
 use tertulia_base::tasks::Task;
@@ -34,6 +35,7 @@ impl OfflineTracker {
 
 impl ClusterControl {
     /// Runs the task that excludes members that have been offline for too long. Never returns.
+    #[boxed]
     pub async fn run_exclusion(self: Arc<Self>, task: Task) {
         let mut tracker = OfflineTracker::default();
         loop {

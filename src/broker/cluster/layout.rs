@@ -7,6 +7,7 @@ use crate::error::Outcome;
 use crate::{BrokerError, BrokerResult, Caller};
 use std::collections::BTreeSet;
 use std::time::Duration;
+use tertulia_base::boxed;
 use tertulia_base::ids::{Generation, NodeId};
 use tertulia_base::limits::ACCEPTORS;
 use tertulia_metadata::layouts::ActiveLayout;
@@ -120,6 +121,7 @@ impl ClusterControl {
     ///
     /// # Errors
     /// `Forbidden`.
+    #[boxed]
     pub async fn layout(&self, caller: &Caller) -> BrokerResult<LayoutState> {
         self.access.confirm_admin(caller).await?;
         let active = self.coordinator.layouts().current();
@@ -135,6 +137,7 @@ impl ClusterControl {
     ///
     /// # Errors
     /// `Forbidden`, `Invalid`, `LayoutChangeInProgress`, `WouldLoseData`, `NotEnoughReplicas`.
+    #[boxed]
     pub async fn change_layout(
         &self,
         caller: &Caller,

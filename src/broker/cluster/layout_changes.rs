@@ -8,6 +8,7 @@ use futures_util::stream::{self, StreamExt as _};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
+use tertulia_base::boxed;
 use tertulia_base::ids::{Generation, NodeId};
 use tertulia_base::limits::{
     ACCEPTORS, HANDOFF_BACKOFF, HANDOFF_CONCURRENCY, HANDOFF_IDLE_STREAMS_MAX, REVOCATION_TIMEOUT,
@@ -27,6 +28,7 @@ pub(crate) const UPDATE_ATTEMPTS_MAX: usize = 16;
 
 impl ClusterControl {
     /// Runs the task that applies each new layout version. Never returns.
+    #[boxed]
     pub async fn run_layout_changes(self: Arc<Self>, task: Task) {
         let layouts = self.coordinator.layouts().clone();
         let mut postponed_version = None;

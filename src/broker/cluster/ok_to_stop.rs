@@ -9,6 +9,7 @@ use super::layout::AtRisk;
 use super::{ClusterControl, HealthIssue, node_label};
 use crate::{BrokerError, BrokerResult, Caller};
 use std::collections::{BTreeMap, BTreeSet};
+use tertulia_base::boxed;
 use tertulia_base::ids::{Generation, NodeId};
 use tertulia_protocol::layout::placement::Placement;
 use tertulia_protocol::layout::view::{View, ViewId};
@@ -32,6 +33,7 @@ impl ClusterControl {
     ///
     /// # Errors
     /// `Forbidden`, or `NodeNotFound`.
+    #[boxed]
     pub async fn stop_impact(&self, caller: &Caller, node: NodeId) -> BrokerResult<StopImpact> {
         self.access.confirm_admin(caller).await?;
         let mut others = self.coordinator.layouts().current().layout.participants();

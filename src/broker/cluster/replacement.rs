@@ -6,6 +6,7 @@
 use super::ClusterControl;
 use std::sync::Arc;
 use std::time::Duration;
+use tertulia_base::boxed;
 use tertulia_base::ids::NodeId;
 use tertulia_base::limits::HANDOFF_BACKOFF;
 use tertulia_base::tasks::Task;
@@ -14,6 +15,7 @@ use tertulia_protocol::layout::changes::LayoutCommand;
 impl ClusterControl {
     /// Runs the task that requests the replacement of members that have set aside a corrupt store.
     /// Never returns.
+    #[boxed]
     pub async fn run_replacements(self: Arc<Self>, task: Task) {
         loop {
             // Add jitter, because only one member needs to request the change.

@@ -7,6 +7,7 @@ use crate::audit::{AuditOutcome, log_node_action};
 use futures_util::future::join_all;
 use std::sync::Arc;
 use std::time::Duration;
+use tertulia_base::boxed;
 use tertulia_base::limits::CREDENTIAL_GC_DELAY_MS;
 use tertulia_base::rules::{Rule, rule_on};
 use tertulia_base::tasks::Task;
@@ -24,6 +25,7 @@ const IDLE_PAUSE_MS: u64 = 1_000;
 impl ClusterControl {
     /// Runs the task that counts and rewraps the records that need an old secret. It sleeps unless
     /// a rotation is under way.
+    #[boxed]
     pub async fn run_rewrap(self: Arc<Self>, task: Task) {
         let mut members = self.cluster.members.clone();
         self.report_old_records(0, false);

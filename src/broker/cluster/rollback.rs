@@ -7,6 +7,7 @@ use super::ClusterControl;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
+use tertulia_base::boxed;
 use tertulia_base::ids::NodeId;
 use tertulia_base::limits::ROLLBACK_AFTER;
 use tertulia_base::tasks::Task;
@@ -18,6 +19,7 @@ use tertulia_protocol::quorum::is_quorum;
 impl ClusterControl {
     /// Runs the task that rolls a layout change back to the copy phase if the change leaves a
     /// stream or record without a quorum. Never returns.
+    #[boxed]
     pub async fn run_rollback(self: Arc<Self>, task: Task) {
         let layouts = self.coordinator.layouts().clone();
         loop {

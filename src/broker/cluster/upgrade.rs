@@ -4,6 +4,7 @@ use super::layout::map_layout_error;
 use super::{ClusterControl, NodeLiveness, NodeRole, NodeState, node_label};
 use crate::error::Outcome;
 use crate::{BrokerError, BrokerResult, Caller};
+use tertulia_base::boxed;
 use tertulia_base::format::FormatLevel;
 use tertulia_base::ids::NodeId;
 use tertulia_base::rules::{Rule, rule_on};
@@ -40,6 +41,7 @@ impl ClusterControl {
     ///
     /// # Errors
     /// `Forbidden`, `UpgradeBlocked`, `NotEnoughReplicas`.
+    #[boxed]
     pub async fn upgrade(&self, caller: &Caller) -> BrokerResult<Upgrade> {
         self.access.confirm_admin(caller).await?;
         self.registers.confirm(&RecordKey::layout()).await.map_err(|it| map_layout_error(&it))?;

@@ -6,6 +6,7 @@ use super::sources::{Source, SourceInfo};
 use crate::cursors::{Paginator, page_limit};
 use crate::{BrokerError, BrokerResult, Caller, Outcome, Page};
 use std::sync::Arc;
+use tertulia_base::boxed;
 use tertulia_base::memory::Reservation;
 use tertulia_protocol::failure::LastError;
 use tertulia_protocol::message::envelope::{Content, DeadLetterReason};
@@ -50,6 +51,7 @@ impl Messaging {
     ///
     /// # Errors
     /// `Invalid`, `QueueNotFound`, `Forbidden`, `Overloaded`.
+    #[boxed]
     pub async fn browse(
         &self,
         caller: &Caller,
@@ -92,6 +94,7 @@ impl Messaging {
     ///
     /// # Errors
     /// `QueueNotFound`, `Forbidden`, `MessageNotFound`, `Overloaded`.
+    #[boxed]
     pub async fn get_message(
         &self,
         caller: &Caller,
@@ -134,6 +137,7 @@ impl Messaging {
     /// # Errors
     /// `QueueNotFound`, `Forbidden`, `MessageNotFound` if `id` is not valid for this source,
     /// `Overloaded`, `NotEnoughReplicas`.
+    #[boxed]
     pub async fn delete_message(
         &self,
         caller: &Caller,
@@ -161,6 +165,7 @@ impl Messaging {
     ///
     /// # Errors
     /// `QueueNotFound`, `Forbidden`, `Overloaded`, `NotEnoughReplicas`.
+    #[boxed]
     pub async fn purge(&self, caller: &Caller, source: Source<'_>) -> BrokerResult<i64> {
         // Increment the purge counter first, because that frees the deduplication keys. Otherwise a
         // message could survive the purge while its key is freed [R34].

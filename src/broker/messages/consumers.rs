@@ -20,6 +20,7 @@ use crate::{Action, BrokerError, BrokerResult, Caller};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
+use tertulia_base::boxed;
 use tertulia_base::ids::RequesterId;
 use tertulia_base::limits;
 use tertulia_base::memory::Reservation;
@@ -157,6 +158,7 @@ impl Messaging {
     /// # Errors
     /// Fails if the source does not exist, or if the caller may not receive from it or has reached
     /// its memory limit.
+    #[boxed]
     pub async fn consume(
         self: &Arc<Self>,
         caller: Caller,
@@ -190,6 +192,7 @@ impl Messaging {
     }
 
     /// Waits until the broker starts shutting down.
+    #[inline]
     pub async fn stopping(&self) {
         self.stopping.cancelled().await;
     }
@@ -289,7 +292,7 @@ impl ConsumerState {
         let (caller, source) = (&self.caller, self.source.as_source());
         let messages = self
             .messaging
-            .receive_in_mode(caller, source, request, ReceiveMode::Push, || {})
+            .receive_in_mode(caller, source, request, ReceiveMode::Push, &mut || {})
             .await?;
         let now_ms = self.now_ms();
         let prefetched = messages.into_iter().filter_map(|message| {
@@ -343,6 +346,7 @@ impl Consumer {
     /// # Errors
     /// Returns the [`StopReason`] once delivery has stopped. After
     /// [`Messaging::cancel_consumer`], it first waits until all messages are settled.
+    #[boxed]
     pub async fn next(&mut self) -> Result<ReceivedMessage, StopReason> {
         let shared = &self.0;
         let mut backoff = BACKOFF_MIN;
@@ -415,6 +419,7 @@ impl Consumer {
     }
 
     /// Closes the consumer and waits until its messages are released.
+    #[boxed]
     pub async fn close(self, mode: CloseMode) {
         let _ = self.0.close(mode).await;
     }

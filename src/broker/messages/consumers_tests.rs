@@ -3,7 +3,6 @@ use super::*;
 use crate::messages::sources::Source;
 use crate::testing::{TestClock, broker_and_clock, log_in, user};
 use crate::{Body, Broker, Caller, OutgoingMessage, QueueChange, Settlement};
-use std::collections::BTreeSet;
 use tertulia_base::rules::{Rule, without};
 use tertulia_protocol::record::Permission;
 
@@ -201,7 +200,7 @@ async fn withdrawn_message_counts_as_never_leased() {
 async fn r45_permissions_are_checked_on_each_delivery() {
     let fixture = setup().await;
     let eva = user(&fixture.broker, "eva").await;
-    let grant = BTreeSet::from([Permission::Receive]);
+    let grant = vec![Permission::Receive];
     fixture.broker.objects.put_grant(&fixture.ana, "q", "eva", grant).await.unwrap();
     fixture.send(3).await;
     let mut consumer = fixture.consume(&eva, FlowControl::Credit(3)).await;

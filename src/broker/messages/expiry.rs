@@ -6,6 +6,7 @@ use crate::{BrokerError, BrokerResult};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
+use tertulia_base::boxed;
 use tertulia_base::ids::{Generation, SubscriptionId};
 use tertulia_base::rules::{Rule, rule_on};
 use tertulia_base::tasks::Task;
@@ -35,6 +36,7 @@ fn lock_retries(retries: &RetrySet) -> MutexGuard<'_, BTreeSet<Generation>> {
 
 impl Messaging {
     /// Runs the maintenance task until the node stops.
+    #[boxed]
     pub async fn run_maintenance(self: Arc<Self>, task: Task) {
         let queue = self.coordinator.replica().maintenance_queue().clone();
         // Start with messages whose move between two streams was interrupted by a crash.

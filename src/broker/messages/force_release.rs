@@ -9,6 +9,7 @@ use super::receipts::{Receipt, fingerprint};
 use super::settle::{SettleStatus, Settlement};
 use super::sources::Source;
 use crate::{Action, BrokerError, BrokerResult, Caller, Outcome, ReleaseOutcome};
+use tertulia_base::boxed;
 use tertulia_protocol::lease::Attempt;
 use tertulia_protocol::record::Permission;
 
@@ -19,6 +20,7 @@ impl Messaging {
     /// # Errors
     /// `QueueNotFound`, `Forbidden`, `MessageNotFound` if `id` is not valid for this source,
     /// `NotLeased`, `Overloaded`, `NotEnoughReplicas`.
+    #[boxed]
     pub async fn force_release(
         &self,
         caller: &Caller,

@@ -128,7 +128,7 @@ impl Messaging {
         }
         let Ok(positions) = self.operations.positions_of(source, &ids).await else { return };
         let forwards = links.iter().map(|link| {
-            let future = Box::pin(self.maintenance.forward(link, positions.clone()));
+            let future = self.maintenance.forward(link, positions.clone());
             (link, self.move_within_quotas(&link.target, future))
         });
         has_remaining |= self.run_moves(forwards.collect()).await.is_err();
@@ -184,7 +184,7 @@ impl Messaging {
             if !positions.is_empty() {
                 let count = positions.len();
                 let link = link.with_new_deadline();
-                let future = Box::pin(self.maintenance.forward_leftovers(&link, positions));
+                let future = self.maintenance.forward_leftovers(&link, positions);
                 let moved_count = self.move_within_quotas(&link.target, future).await?;
                 // Retry a partly moved batch once before continuing with later messages.
                 if 0 < moved_count && moved_count < count && !is_retry {

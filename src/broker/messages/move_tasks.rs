@@ -12,6 +12,7 @@ use crate::object::Object as _;
 use crate::records::Step;
 use crate::{BrokerError, BrokerResult, Caller};
 use std::sync::Arc;
+use tertulia_base::boxed;
 use tertulia_base::ids::MoveTaskId;
 use tertulia_metadata::Draft;
 use tertulia_protocol::record::{
@@ -31,6 +32,7 @@ impl Messaging {
     /// # Errors
     /// `Invalid`, `QueueNotFound`, `Forbidden`, `TokenNotAllowed`, `Draining`, `MoveTaskRunning`,
     /// `Overloaded`, `NotEnoughReplicas`.
+    #[boxed]
     pub async fn start_move_task(
         &self,
         caller: &Caller,
@@ -86,6 +88,7 @@ impl Messaging {
     ///
     /// # Errors
     /// `Invalid`, `QueueNotFound`, `Forbidden`, `NotEnoughReplicas`.
+    #[boxed]
     pub async fn list_move_tasks(
         &self,
         caller: &Caller,
@@ -105,6 +108,7 @@ impl Messaging {
     /// # Errors
     /// `Invalid`, `QueueNotFound`, `Forbidden`, `MoveTaskNotFound`, `Overloaded`,
     /// `NotEnoughReplicas`.
+    #[boxed]
     pub async fn cancel_move_task(
         &self,
         caller: &Caller,
@@ -132,6 +136,7 @@ impl Messaging {
     ///
     /// # Errors
     /// `Invalid`, `QueueNotFound`, `Forbidden`, `NotEnoughReplicas`.
+    #[boxed]
     pub async fn is_dead_letter_queue(&self, caller: &Caller, queue: &str) -> BrokerResult<bool> {
         let owner = self.resolve_move_source(caller, queue).await?.owner;
         let is_target = || {

@@ -9,6 +9,7 @@ use super::redrive::{PAGE_SIZE, RedriveReport, Selection};
 use super::reschedule::{Skips, copy_for_move};
 use super::sources::{Source, SourceInfo};
 use crate::{BrokerError, BrokerResult, Caller};
+use tertulia_base::boxed;
 use tertulia_base::limits::{OPERATION_TIMEOUT, REDRIVE_BATCH_MAX};
 use tertulia_protocol::record::{DeletionState, Permission};
 use tertulia_replication::operations::browse::{BrowseOptions, MessageSnapshot};
@@ -46,6 +47,7 @@ impl Messaging {
     /// # Errors
     /// `Invalid`, `QueueNotFound`, `Forbidden`, `MessageNotFound`, `Overloaded`,
     /// `NotEnoughReplicas`, and the errors of a send.
+    #[boxed]
     pub async fn move_messages(
         &self,
         caller: &Caller,

@@ -3,6 +3,7 @@
 use super::Messaging;
 use super::send::{Durability, OutgoingMessage, SendResult, SendStatus, SendTarget, Validation};
 use crate::{BrokerError, BrokerResult, Caller};
+use tertulia_base::boxed;
 use tertulia_protocol::record::{Permission, Record, Topic};
 use tertulia_replication::operations::send::{Sender, StoreOutcome};
 
@@ -21,6 +22,7 @@ impl Messaging {
     ///
     /// # Errors
     /// Returns a [`BrokerError`] if the whole request is rejected, in which case nothing is stored.
+    #[boxed]
     pub async fn publish(
         &self,
         caller: &Caller,

@@ -7,6 +7,7 @@ use super::sources::{Address, SourceInfo};
 use crate::objects::record_name;
 use crate::{BrokerError, BrokerResult, Outcome};
 use serde::{Deserialize, Serialize};
+use tertulia_base::boxed;
 use tertulia_base::encode::encode;
 use tertulia_base::ids::{Generation, RequesterId, SubscriptionId};
 use tertulia_base::limits::PROPOSAL_TIMEOUT;
@@ -74,6 +75,7 @@ impl Messaging {
     /// # Errors
     /// `InvalidReceipt` if the string is not a receipt, `QueueNotFound`, `SubscriptionNotFound`,
     /// `NotEnoughReplicas`.
+    #[boxed]
     pub async fn receipt_source(&self, receipt: &str) -> BrokerResult<SourceName> {
         let receipt = self.decrypt_receipt(receipt).ok_or(BrokerError::InvalidReceipt)?;
         if let Ok(source) = self.find_source_locally(&receipt) {

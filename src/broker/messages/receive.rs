@@ -8,6 +8,7 @@ use crate::{BrokerError, BrokerResult, Caller, Outcome};
 use sha2::{Digest as _, Sha256};
 use std::sync::Arc;
 use std::time::Duration;
+use tertulia_base::boxed;
 use tertulia_base::ids::{Generation, RequesterId, SubscriptionId};
 use tertulia_base::limits;
 use tertulia_base::memory::Reservation;
@@ -146,24 +147,26 @@ impl Messaging {
     ///
     /// # Errors
     /// After a [`BrokerError`], no message stays leased.
+    #[inline]
     pub async fn receive(
         &self,
         caller: &Caller,
         source: Source<'_>,
         request: ReceiveRequest,
-        on_idle: impl FnMut() + Send,
+        mut on_idle: impl FnMut() + Send,
     ) -> BrokerResult<Vec<ReceivedMessage>> {
-        self.receive_in_mode(caller, source, request, ReceiveMode::Pull, on_idle).await
+        self.receive_in_mode(caller, source, request, ReceiveMode::Pull, &mut on_idle).await
     }
 
     /// Like [`Self::receive`], for either kind of consumer.
+    #[boxed]
     pub(super) async fn receive_in_mode(
         &self,
         caller: &Caller,
         source: Source<'_>,
         request: ReceiveRequest,
         mode: ReceiveMode,
-        mut on_idle: impl FnMut() + Send,
+        on_idle: &mut (dyn FnMut() + Send),
     ) -> BrokerResult<Vec<ReceivedMessage>> {
         metrics::counter!("tertulia_receives_total").increment(1);
         let wait = Duration::from_secs(u64::try_from(request.wait_seconds).unwrap_or(0));
@@ -452,7 +455,6 @@ mod tests {
         Action, Broker, Durability, OutgoingMessage, QueueChange, ReleaseOutcome, SettleStatus,
         Settlement, UserPatch,
     };
-    use std::collections::BTreeSet;
     use tertulia_protocol::message::envelope::Body;
     use tertulia_protocol::record::Permission;
 
@@ -543,11 +545,7 @@ mod tests {
         let ana = user(&broker, "ana").await;
         let eva = user(&broker, "eva").await;
         broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
-        broker
-            .objects
-            .put_grant(&ana, "q", "eva", BTreeSet::from([Permission::Receive]))
-            .await
-            .unwrap();
+        broker.objects.put_grant(&ana, "q", "eva", vec![Permission::Receive]).await.unwrap();
         let first = spawn_receive(&broker, &eva).await;
         let second = spawn_receive(&broker, &ana).await;
         broker.objects.delete_grant(&ana, "q", "eva").await.unwrap();
@@ -565,11 +563,7 @@ mod tests {
         let ana = user(&broker, "ana").await;
         let eva = user(&broker, "eva").await;
         broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
-        broker
-            .objects
-            .put_grant(&ana, "q", "eva", BTreeSet::from([Permission::Receive]))
-            .await
-            .unwrap();
+        broker.objects.put_grant(&ana, "q", "eva", vec![Permission::Receive]).await.unwrap();
         let q = Source::Queue("q");
         for handover in [Handover::Lease, Handover::Ack, Handover::Expire] {
             send(&broker, &ana, "secret").await;
@@ -594,11 +588,7 @@ mod tests {
                 (1, 1),
                 "the message should count as a first delivery"
             );
-            broker
-                .objects
-                .put_grant(&ana, "q", "eva", BTreeSet::from([Permission::Receive]))
-                .await
-                .unwrap();
+            broker.objects.put_grant(&ana, "q", "eva", vec![Permission::Receive]).await.unwrap();
         }
     }
 
@@ -739,11 +729,7 @@ mod tests {
         let ana = user(&broker, "ana").await;
         let eva = user(&broker, "eva").await;
         broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
-        broker
-            .objects
-            .put_grant(&ana, "q", "eva", BTreeSet::from([Permission::Receive]))
-            .await
-            .unwrap();
+        broker.objects.put_grant(&ana, "q", "eva", vec![Permission::Receive]).await.unwrap();
         send(&broker, &ana, "one").await;
         let first = spawn_receive_with(&broker, &eva, dead_letter_request(1, 30)).await;
         let second = spawn_receive_with(&broker, &ana, dead_letter_request(1, 30)).await;

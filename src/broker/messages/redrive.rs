@@ -7,6 +7,7 @@ use super::reschedule::{Skips, copy_for_move};
 use super::sources::{Source, SourceInfo};
 use crate::{BrokerError, BrokerResult, Caller, Outcome};
 use std::collections::BTreeMap;
+use tertulia_base::boxed;
 use tertulia_base::limits::{OPERATION_TIMEOUT, REDRIVE_BATCH_MAX};
 use tertulia_protocol::record::{DeletionState, Permission};
 use tertulia_protocol::stream::{MessageId, MessageState};
@@ -65,6 +66,7 @@ impl Messaging {
     /// # Errors
     /// `QueueNotFound`, `Forbidden`, `MessageNotFound`, `Overloaded`, `NotEnoughReplicas`, and the
     /// errors of a send.
+    #[boxed]
     pub async fn redrive(
         &self,
         caller: &Caller,

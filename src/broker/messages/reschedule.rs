@@ -8,6 +8,7 @@ use crate::{BrokerError, BrokerResult, Caller, Outcome};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
+use tertulia_base::boxed;
 use tertulia_protocol::message::envelope::Original;
 use tertulia_protocol::record::Permission;
 use tertulia_protocol::stream::MessageState;
@@ -45,6 +46,7 @@ impl Messaging {
     /// # Errors
     /// `QueueNotFound`, `Forbidden`, `MessageNotFound`, `NotDelayed`, `Invalid`, `Overloaded`,
     /// `NotEnoughReplicas`.
+    #[boxed]
     pub async fn reschedule(
         &self,
         caller: &Caller,

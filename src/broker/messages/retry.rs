@@ -5,6 +5,7 @@ use super::browse::saturating_i64;
 use super::redrive::{RedriveReport, Selection};
 use super::sources::Source;
 use crate::{BrokerResult, Caller};
+use tertulia_base::boxed;
 use tertulia_base::limits::REDRIVE_BATCH_MAX;
 use tertulia_protocol::record::Permission;
 
@@ -15,6 +16,7 @@ impl Messaging {
     /// # Errors
     /// `QueueNotFound`, `Forbidden`, `MessageNotFound` if an id is not valid for this source,
     /// `Overloaded`, `NotEnoughReplicas`.
+    #[boxed]
     pub async fn retry(
         &self,
         caller: &Caller,

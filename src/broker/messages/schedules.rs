@@ -17,6 +17,7 @@ use crate::records::{Step, free_draft};
 use crate::{BrokerError, BrokerResult, Caller, Entry, FieldViolation, check_if_match};
 use std::slice::from_ref;
 use std::sync::Arc;
+use tertulia_base::boxed;
 use tertulia_base::ids::{Generation, UserId};
 use tertulia_base::limits::{
     SCHEDULE_MESSAGE_BYTES_MAX, SCHEDULES_PER_STREAM_MAX, SCHEDULES_PER_USER_MAX,
@@ -109,6 +110,7 @@ impl Messaging {
     /// # Errors
     /// `Invalid`, `QueueNotFound`, `TopicNotFound`, `Forbidden`, `TokenNotAllowed`, `Draining`,
     /// `ConfigConflict`, `QuotaExceeded`, `UserQuotaExceeded`, `Overloaded`, `NotEnoughReplicas`.
+    #[boxed]
     pub async fn put_schedule(
         &self,
         caller: &Caller,
@@ -145,6 +147,7 @@ impl Messaging {
     /// # Errors
     /// `Invalid`, `QueueNotFound`, `TopicNotFound`, `ScheduleNotFound`, `Forbidden`,
     /// `NotEnoughReplicas`.
+    #[boxed]
     pub async fn get_schedule(
         &self,
         caller: &Caller,
@@ -160,6 +163,7 @@ impl Messaging {
     ///
     /// # Errors
     /// `Invalid`, `QueueNotFound`, `TopicNotFound`, `Forbidden`, `NotEnoughReplicas`.
+    #[boxed]
     pub async fn list_schedules(
         &self,
         caller: &Caller,
@@ -179,6 +183,7 @@ impl Messaging {
     /// # Errors
     /// Those of [`Self::put_schedule`] other than `ConfigConflict`, and `ScheduleNotFound` and
     /// `PreconditionFailed`.
+    #[boxed]
     pub async fn update_schedule(
         &self,
         caller: &Caller,
@@ -226,6 +231,7 @@ impl Messaging {
     ///
     /// # Errors
     /// Those of [`Self::get_schedule`], and `PreconditionFailed` and `Overloaded`.
+    #[boxed]
     pub async fn delete_schedule(
         &self,
         caller: &Caller,

@@ -5,6 +5,7 @@ use super::Messaging;
 use crate::access::permissions::parse_queue_name;
 use crate::{Address, BrokerError, BrokerResult, Caller, FieldViolation};
 use sha2::{Digest as _, Sha256};
+use tertulia_base::boxed;
 use tertulia_base::env::run_cpu_bound;
 use tertulia_base::ids::{Generation, UserId};
 use tertulia_base::limits;
@@ -164,6 +165,7 @@ impl Messaging {
     ///
     /// # Errors
     /// Returns a [`BrokerError`] if the whole request is rejected, in which case nothing is stored.
+    #[boxed]
     pub async fn send(
         &self,
         caller: &Caller,

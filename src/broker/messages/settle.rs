@@ -6,6 +6,7 @@ use super::receive::{ReceiveMode, ReceiveRequest, ReceivedMessage, saturating_i3
 use super::sources::{Source, SourceInfo};
 use crate::{BrokerError, BrokerResult, Caller, Outcome};
 use std::mem::take;
+use tertulia_base::boxed;
 use tertulia_base::limits;
 use tertulia_protocol::message::envelope::Reason;
 use tertulia_protocol::op::{self, Reasons, ReleaseOutcome, SettleAction, SettleItem};
@@ -114,6 +115,7 @@ impl Messaging {
     /// # Errors
     /// Returns a [`BrokerError`] if the whole request is rejected, in which case nothing is
     /// recorded.
+    #[boxed]
     pub async fn settle(
         &self,
         caller: &Caller,
@@ -142,6 +144,7 @@ impl Messaging {
     /// # Errors
     /// Returns a [`BrokerError`] if the whole request is rejected, in which case nothing is
     /// recorded. Otherwise the settlements have their statuses even if the receive failed.
+    #[boxed]
     pub async fn settle_and_receive(
         &self,
         caller: &Caller,
@@ -172,7 +175,7 @@ impl Messaging {
                 ));
             }
             let request = ReceiveRequest { wait_seconds: 0, ..request };
-            return Ok((statuses, Box::pin(self.receive(caller, source, request, || ())).await));
+            return Ok((statuses, self.receive(caller, source, request, || ()).await));
         }
         metrics::counter!("tertulia_receives_total").increment(1);
         let (indexes, items): (Vec<_>, Vec<_>) = pending.on_time.drain(..).unzip();

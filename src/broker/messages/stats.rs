@@ -9,6 +9,7 @@ use crate::{BrokerError, BrokerResult, Entry};
 use futures_util::future::{FutureExt as _, join_all};
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
+use tertulia_base::boxed;
 use tertulia_base::ids::{Generation, SubscriptionId};
 use tertulia_base::names::QueueName;
 use tertulia_protocol::op::ReplicaError;
@@ -89,6 +90,7 @@ impl Messaging {
     ///
     /// # Errors
     /// `QueueNotFound`, `Overloaded`.
+    #[boxed]
     pub async fn queue_stats(&self, entry: &Entry<Queue>) -> BrokerResult<QueueStats> {
         let stream = self.objects.stream_ref(&entry.record, &entry.value)?;
         let query = self.reader_stats(&entry.record, &stream, SubscriptionId::QUEUE);
@@ -101,13 +103,14 @@ impl Messaging {
 
     /// Returns [`Self::queue_stats`] for each queue, in order. The queries run concurrently, so
     /// that the timeouts of unresponsive replicas do not add up.
+    #[boxed]
     pub async fn queue_stats_batch(
         &self,
         entries: &[Entry<Queue>],
     ) -> Vec<BrokerResult<QueueStats>> {
         let mut results = Vec::with_capacity(entries.len());
         for batch in entries.chunks(STATS_CONCURRENCY) {
-            let queries = batch.iter().map(|entry| self.queue_stats(entry).boxed());
+            let queries = batch.iter().map(|entry| self.queue_stats(entry));
             results.extend(join_all(queries.collect::<Vec<_>>()).await);
         }
         results
@@ -117,6 +120,7 @@ impl Messaging {
     ///
     /// # Errors
     /// `TopicNotFound`, `Overloaded`.
+    #[boxed]
     pub async fn subscription_stats(
         &self,
         entry: &Entry<Subscription>,
@@ -133,6 +137,7 @@ impl Messaging {
     ///
     /// # Errors
     /// `TopicNotFound`, `Overloaded`.
+    #[boxed]
     pub async fn topic_stats(&self, entry: &Entry<Topic>) -> BrokerResult<TopicStats> {
         let stream = self.objects.stream_ref(&entry.record, &entry.value)?;
         let totals = self.operations.totals(&stream).await;

@@ -10,6 +10,7 @@ use crate::{BrokerResult, Quota};
 use futures_util::stream::{self, StreamExt as _};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
+use tertulia_base::boxed;
 use tertulia_base::ids::UserId;
 use tertulia_base::limits::USAGE_CACHE_TTL;
 use tertulia_protocol::op::ReplicaError;
@@ -92,6 +93,7 @@ fn sum(a: Amount, b: Amount) -> Amount {
 
 impl Messaging {
     /// Returns a user's usage. The count is cached, so it may be slightly stale.
+    #[boxed]
     pub async fn user_usage(&self, user: UserId) -> Usage {
         let (messages, bytes) = self.current_meter(user).await.borrow().total;
         Usage { messages, bytes, queues: self.access.count_objects(user) }

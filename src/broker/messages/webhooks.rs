@@ -18,6 +18,7 @@ use crate::records::Step;
 use crate::{BrokerError, BrokerResult, Caller, RequestOrigin};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
+use tertulia_base::boxed;
 use tertulia_base::ids::{Generation, UserId};
 use tertulia_base::limits;
 use tertulia_base::shares::FairPool;
@@ -109,6 +110,7 @@ impl Messaging {
     /// `Invalid`, `QueueNotFound`, `TopicNotFound`, `SubscriptionNotFound`, `Forbidden`, `NotOwner`,
     /// `TokenNotAllowed`, `WebhooksDisabled`, `DeliversToQueue`, `QuotaExceeded`, `Overloaded`,
     /// `NotEnoughReplicas`.
+    #[boxed]
     pub async fn put_webhook(
         &self,
         caller: &Caller,
@@ -166,6 +168,7 @@ impl Messaging {
     /// # Errors
     /// `Invalid`, `QueueNotFound`, `TopicNotFound`, `SubscriptionNotFound`, `WebhookNotFound`,
     /// `Forbidden`, `NotOwner`, `NotEnoughReplicas`.
+    #[boxed]
     pub async fn get_webhook(
         &self,
         caller: &Caller,
@@ -179,6 +182,7 @@ impl Messaging {
     ///
     /// # Errors
     /// Those of [`Self::get_webhook`], and `Overloaded`.
+    #[boxed]
     pub async fn delete_webhook(&self, caller: &Caller, source: Source<'_>) -> BrokerResult<()> {
         let keys = source.keys()?;
         let key = self.records.look_up(&keys, || self.managed_source(caller, source)).await?.key;

@@ -14,6 +14,7 @@ use super::Objects;
 use super::{Object, record_name};
 use crate::{BrokerError, BrokerResult, Caller, Outcome, check_if_match};
 use std::sync::{Arc, PoisonError};
+use tertulia_base::boxed;
 use tertulia_base::ids::UserId;
 use tertulia_metadata::{ChangeError, Draft};
 use tertulia_protocol::op::{self, Seal, SealScope};
@@ -57,6 +58,7 @@ impl Objects {
     /// # Errors
     /// Returns a [`BrokerError`]. `NotEnoughReplicas` with an unknown outcome means that the
     /// deletion has started and will be completed.
+    #[boxed]
     pub async fn delete_queue(
         &self,
         caller: &Caller,

@@ -11,6 +11,7 @@ use crate::records::Step;
 use crate::{BrokerError, BrokerResult, Caller, Page};
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use tertulia_base::boxed;
 use tertulia_base::ids::Generation;
 use tertulia_base::limits::GRANTS_PER_OBJECT_MAX;
 use tertulia_base::names::NamePattern;
@@ -43,6 +44,7 @@ impl Objects {
     ///
     /// # Errors
     /// `Invalid`, `QueueNotFound`, `NotOwner`.
+    #[boxed]
     pub async fn list_grants(
         &self,
         caller: &Caller,
@@ -58,6 +60,7 @@ impl Objects {
     ///
     /// # Errors
     /// `Invalid`, `TopicNotFound`, `NotOwner`.
+    #[boxed]
     pub async fn list_topic_grants(
         &self,
         caller: &Caller,
@@ -73,12 +76,13 @@ impl Objects {
     /// # Errors
     /// `Invalid`, `QueueNotFound`, `UserNotFound`, `NotOwner`, `QuotaExceeded`, `Overloaded`,
     /// `NotEnoughReplicas`.
+    #[boxed]
     pub async fn put_grant(
         &self,
         caller: &Caller,
         queue: &str,
         username: &str,
-        permissions: impl IntoIterator<Item = Permission>,
+        permissions: Vec<Permission>,
     ) -> BrokerResult<Grant> {
         self.put_grant_on::<Queue>(caller, queue, username, permissions).await
     }
@@ -87,12 +91,13 @@ impl Objects {
     ///
     /// # Errors
     /// Same as [`Self::put_grant`], with `TopicNotFound` instead of `QueueNotFound`.
+    #[boxed]
     pub async fn put_topic_grant(
         &self,
         caller: &Caller,
         topic: &str,
         username: &str,
-        permissions: impl IntoIterator<Item = Permission>,
+        permissions: Vec<Permission>,
     ) -> BrokerResult<Grant> {
         self.put_grant_on::<Topic>(caller, topic, username, permissions).await
     }
@@ -102,6 +107,7 @@ impl Objects {
     ///
     /// # Errors
     /// `Invalid`, `QueueNotFound`, `UserNotFound`, `NotOwner`, `Overloaded`, `NotEnoughReplicas`.
+    #[boxed]
     pub async fn delete_grant(
         &self,
         caller: &Caller,
@@ -116,6 +122,7 @@ impl Objects {
     ///
     /// # Errors
     /// Same as [`Self::delete_grant`], with `TopicNotFound` instead of `QueueNotFound`.
+    #[boxed]
     pub async fn delete_topic_grant(
         &self,
         caller: &Caller,
@@ -173,9 +180,8 @@ impl Objects {
         caller: &Caller,
         name: &str,
         username: &str,
-        permissions: impl IntoIterator<Item = Permission>,
+        permissions: Vec<Permission>,
     ) -> BrokerResult<Grant> {
-        let permissions: Vec<_> = permissions.into_iter().collect();
         let requested = format_permissions(&permissions.iter().copied().collect());
         caller.audit_attempt(&format!("permissions={requested}"));
         let key = covered_key::<T>(caller, name)?;
@@ -346,29 +352,18 @@ mod tests {
     async fn put_replaces_grant_and_delete_revokes_it() {
         let (broker, root, ana, eva) = setup().await;
         let both = permission_set(&[Permission::Send, Permission::Receive]);
-        let grant = broker.objects.put_grant(&ana, "q", "eva", both.clone()).await.unwrap();
+        let grant =
+            broker.objects.put_grant(&ana, "q", "eva", Vec::from_iter(both.clone())).await.unwrap();
         assert_eq!((grant.granted_by.as_str(), grant.grantee_name.as_str()), ("ana", "eva"));
         assert_eq!(grant.permissions, both);
-        broker
-            .objects
-            .put_grant(&root, "q", "eva", permission_set(&[Permission::Manage]))
-            .await
-            .unwrap();
+        broker.objects.put_grant(&root, "q", "eva", vec![Permission::Manage]).await.unwrap();
         let queue = || queue_record(&broker, "q").queue().unwrap().clone();
         assert_eq!(
             broker.access.permissions_on(&eva, "q", &queue()),
             permission_set(&[Permission::Manage])
         );
-        broker
-            .objects
-            .put_grant(&ana, "q", "*", permission_set(&[Permission::Send]))
-            .await
-            .unwrap();
-        broker
-            .objects
-            .put_grant(&ana, "q", "me", permission_set(&[Permission::Send]))
-            .await
-            .unwrap();
+        broker.objects.put_grant(&ana, "q", "*", vec![Permission::Send]).await.unwrap();
+        broker.objects.put_grant(&ana, "q", "me", vec![Permission::Send]).await.unwrap();
         assert_eq!(grantee_names(&broker, &ana).await, ["*", "ana", "eva"]);
         for _ in 0..2 {
             broker.objects.delete_grant(&ana, "q", "eva").await.unwrap();
@@ -381,13 +376,9 @@ mod tests {
     #[tokio::test]
     async fn only_owner_and_admins_can_access_grants() {
         let (broker, _, ana, eva) = setup().await;
-        broker
-            .objects
-            .put_grant(&ana, "q", "eva", permission_set(&[Permission::Manage]))
-            .await
-            .unwrap();
+        broker.objects.put_grant(&ana, "q", "eva", vec![Permission::Manage]).await.unwrap();
         let not_owner = BrokerError::NotOwner { kind: "queue" };
-        let permissions = permission_set(&[Permission::Send]);
+        let permissions = vec![Permission::Send];
         assert_eq!(
             broker.objects.put_grant(&eva, "q", "eva", permissions).await,
             Err(not_owner.clone())
@@ -399,24 +390,17 @@ mod tests {
     #[tokio::test]
     async fn grant_arguments_are_validated() {
         let (broker, _, ana, _) = setup().await;
-        let permissions = || permission_set(&[Permission::Send]);
+        let permissions = || vec![Permission::Send];
         let put = |queue, username, permissions| {
             broker.objects.put_grant(&ana, queue, username, permissions)
         };
         assert_eq!(put("x", "eva", permissions()).await, Err(BrokerError::QueueNotFound));
         assert_eq!(put("q", "unknown", permissions()).await, Err(BrokerError::UserNotFound));
-        assert_eq!(
-            invalid_field(&put("q", "eva", permission_set(&[])).await.unwrap_err()),
-            "permissions"
-        );
+        assert_eq!(invalid_field(&put("q", "eva", Vec::new()).await.unwrap_err()), "permissions");
         let mixed = vec![Permission::Browse, Permission::Publish, Permission::Subscribe];
         let error = broker.objects.put_grant(&ana, "q", "eva", mixed).await.unwrap_err();
         assert_eq!(invalid_field(&error), "permissions[1]");
-        broker
-            .objects
-            .put_grant(&ana, "q", "eva", Queue::PERMISSIONS.iter().copied())
-            .await
-            .unwrap();
+        broker.objects.put_grant(&ana, "q", "eva", Queue::PERMISSIONS.to_vec()).await.unwrap();
         assert_eq!(
             invalid_field(&put("q", "not a name", permissions()).await.unwrap_err()),
             "path.username"
@@ -433,22 +417,14 @@ mod tests {
     #[tokio::test]
     async fn h55_deleting_user_invalidates_its_grants() {
         let (broker, root, ana, eva) = setup().await;
-        broker
-            .objects
-            .put_grant(&ana, "q", "eva", permission_set(&[Permission::Receive]))
-            .await
-            .unwrap();
+        broker.objects.put_grant(&ana, "q", "eva", vec![Permission::Receive]).await.unwrap();
         broker.objects.delete_user(&root, "eva", OwnershipPolicy::Fail, None).await.unwrap();
         broker.access.skip_missing_grace(eva.user);
         assert!(grantee_names(&broker, &ana).await.is_empty());
         let new_eva = user(&broker, "eva").await;
         let queue = || queue_record(&broker, "q").queue().unwrap().clone();
         assert!(broker.access.permissions_on(&new_eva, "q", &queue()).is_empty());
-        broker
-            .objects
-            .put_grant(&ana, "q", "root", permission_set(&[Permission::Send]))
-            .await
-            .unwrap();
+        broker.objects.put_grant(&ana, "q", "root", vec![Permission::Send]).await.unwrap();
         assert_eq!(queue().grants.len(), 1);
     }
 
@@ -460,7 +436,7 @@ mod tests {
             async move { user(broker, &format!("u{n}")).await }
         }))
         .await;
-        let permissions = || permission_set(&[Permission::Send]);
+        let permissions = || vec![Permission::Send];
         let puts = users
             .iter()
             .map(|it| broker.objects.put_grant(&ana, "q", it.name.as_str(), permissions()));
@@ -479,11 +455,7 @@ mod tests {
         let (broker, _, ana, _) = setup().await;
         let record = queue_record(&broker, "q");
         let mut queue = record.queue().unwrap().clone();
-        let grant = broker
-            .objects
-            .put_grant(&ana, "q", "*", permission_set(&[Permission::Send]))
-            .await
-            .unwrap();
+        let grant = broker.objects.put_grant(&ana, "q", "*", vec![Permission::Send]).await.unwrap();
         let record = queue_record(&broker, "q");
         for n in 0..GRANTS_PER_OBJECT_MAX - 1 {
             let id = create_user(&broker, n).await;
@@ -497,18 +469,13 @@ mod tests {
             .change(RecordKey::new(Kind::Queue, "q"), record.version, full)
             .await
             .unwrap();
-        let result =
-            broker.objects.put_grant(&ana, "q", "eva", permission_set(&[Permission::Send])).await;
+        let result = broker.objects.put_grant(&ana, "q", "eva", vec![Permission::Send]).await;
         let limit = GRANTS_PER_OBJECT_MAX;
         assert_eq!(
             result,
             Err(BrokerError::QuotaExceeded { resource: "grants per queue or topic", limit })
         );
-        broker
-            .objects
-            .put_grant(&ana, "q", "*", permission_set(&[Permission::Receive]))
-            .await
-            .unwrap();
+        broker.objects.put_grant(&ana, "q", "*", vec![Permission::Receive]).await.unwrap();
     }
 
     /// Creates a user and returns its id, bypassing password hashing and the registration rate

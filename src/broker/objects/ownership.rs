@@ -8,6 +8,7 @@ use crate::access::last_admin::is_enabled_admin;
 use crate::access::users::{user_draft, user_key};
 use crate::records::free_draft;
 use crate::{BrokerError, BrokerResult, Caller, Outcome, check_if_match};
+use tertulia_base::boxed;
 use tertulia_base::ids::UserId;
 use tertulia_base::limits::{PROPOSAL_TIMEOUT, QUEUES_PER_USER_MAX, TOPICS_PER_USER_MAX};
 use tertulia_base::names::UserName;
@@ -47,6 +48,7 @@ impl Objects {
     /// `LastAdmin`, `Forbidden` (also when a non-administrator requests a transfer),
     /// `UserNotFound`, `UserOwnsResources`, `Invalid`, `QuotaExceeded` (for the new owner),
     /// `NewOwnerNotFound`, `PreconditionFailed`, `Overloaded`, `NotEnoughReplicas`.
+    #[boxed]
     pub async fn delete_user(
         &self,
         caller: &Caller,

@@ -14,6 +14,7 @@ use crate::records::Step;
 use crate::{BrokerError, BrokerResult, Caller, Page};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use tertulia_base::boxed;
 use tertulia_base::limits::PATTERN_GRANTS_PER_USER_MAX;
 use tertulia_base::names::{NamePattern, UserName};
 use tertulia_protocol::record::{Grant, Kind, Permission, Queue, Record, Topic, User};
@@ -24,6 +25,7 @@ impl Objects {
     ///
     /// # Errors
     /// `Invalid`, `OutOfScope`, `Forbidden`, `UserNotFound`, `NotEnoughReplicas`.
+    #[boxed]
     pub async fn list_pattern_grants(
         &self,
         caller: &Caller,
@@ -44,6 +46,7 @@ impl Objects {
     /// # Errors
     /// `Invalid`, `OutOfScope`, `Forbidden`, `UserNotFound`, `QuotaExceeded`, `Overloaded`,
     /// `NotEnoughReplicas`.
+    #[boxed]
     pub async fn put_pattern_grant(
         &self,
         caller: &Caller,
@@ -51,7 +54,7 @@ impl Objects {
         pattern: &NamePattern,
         grantee: &str,
         kind: Option<Kind>,
-        permissions: impl IntoIterator<Item = Permission>,
+        permissions: Vec<Permission>,
     ) -> BrokerResult<ListedGrant> {
         let mut grant = Grant {
             permissions: validate_permissions(permissions, &Permission::ALL, "pattern")?,
@@ -76,6 +79,7 @@ impl Objects {
     ///
     /// # Errors
     /// `Invalid`, `OutOfScope`, `Forbidden`, `UserNotFound`, `Overloaded`, `NotEnoughReplicas`.
+    #[boxed]
     pub async fn delete_pattern_grant(
         &self,
         caller: &Caller,
@@ -201,7 +205,10 @@ mod tests {
         let ana = user(&broker, "ana").await;
         let put = async |n: usize, permission: Permission| {
             let pattern = pattern(&format!("q{n}*"));
-            broker.objects.put_pattern_grant(&ana, "me", &pattern, "*", None, [permission]).await
+            broker
+                .objects
+                .put_pattern_grant(&ana, "me", &pattern, "*", None, vec![permission])
+                .await
         };
         let limit = PATTERN_GRANTS_PER_USER_MAX;
         for n in 0..limit {
@@ -220,7 +227,10 @@ mod tests {
         let broker = broker();
         let (ana, all, objects) = (user(&broker, "ana").await, pattern("*"), &broker.objects);
         let put = async |kind: Kind, permissions: Vec<Permission>| {
-            objects.put_pattern_grant(&ana, "me", &all, "*", Some(kind), permissions).await.unwrap()
+            objects
+                .put_pattern_grant(&ana, "me", &all, "*", Some(kind), permissions.to_vec())
+                .await
+                .unwrap()
         };
         let delete = async |kind: Kind| {
             objects.delete_pattern_grant(&ana, "me", &all, "*", Some(kind)).await.unwrap();
@@ -247,8 +257,14 @@ mod tests {
         let key = broker.access.authenticate_bearer(token.as_str(), CLIENT_IP).await.unwrap();
         assert!(!key.is_admin && !broker.access.is_admin(&key));
         let everything = pattern("*");
-        let put =
-            broker.objects.put_pattern_grant(&key, "me", &everything, "*", None, Permission::ALL);
+        let put = broker.objects.put_pattern_grant(
+            &key,
+            "me",
+            &everything,
+            "*",
+            None,
+            Permission::ALL.to_vec(),
+        );
         assert_eq!(put.await, Err(BrokerError::OutOfScope { required: "pattern grants" }));
     }
 }

@@ -10,6 +10,7 @@ use crate::records::Step;
 use crate::{BrokerError, BrokerResult, Caller, Difference, Entry, Page, check_if_match};
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use tertulia_base::boxed;
 use tertulia_base::ids::{Generation, SubscriptionId, UserId};
 use tertulia_base::limits::{LINK_HOPS_MAX, QUEUES_PER_USER_MAX};
 use tertulia_base::names::QueueName;
@@ -62,6 +63,7 @@ impl Objects {
     /// # Errors
     /// `Invalid`, `OutOfScope`, `AlreadyExists`, `ConfigConflict`, `Draining`, `QuotaExceeded`,
     /// `Overloaded`, `NotEnoughReplicas`.
+    #[boxed]
     pub async fn put_queue(
         &self,
         caller: &Caller,
@@ -76,6 +78,7 @@ impl Objects {
     ///
     /// # Errors
     /// The same as [`Self::put_queue`].
+    #[boxed]
     pub async fn declare_queue(
         &self,
         caller: &Caller,
@@ -113,6 +116,7 @@ impl Objects {
     ///
     /// # Errors
     /// `Invalid`, `QueueNotFound`, `Forbidden`.
+    #[boxed]
     pub async fn get_queue(&self, caller: &Caller, name: &str) -> BrokerResult<Entry<Queue>> {
         self.get_object(caller, name).await
     }
@@ -122,6 +126,7 @@ impl Objects {
     ///
     /// # Errors
     /// `Invalid`.
+    #[boxed]
     pub async fn list_queues(
         &self,
         caller: &Caller,
@@ -138,6 +143,7 @@ impl Objects {
     ///
     /// # Errors
     /// `Invalid`, `QueueNotFound`, `Forbidden`.
+    #[boxed]
     pub async fn list_dead_letter_sources(
         &self,
         caller: &Caller,
@@ -170,6 +176,7 @@ impl Objects {
     /// # Errors
     /// `Invalid` (also when changing `ordering` or `replicas`), `QueueNotFound`, `Forbidden`,
     /// `NotOwner`, `PreconditionFailed`, `Overloaded`, `NotEnoughReplicas`.
+    #[boxed]
     pub async fn update_queue(
         &self,
         caller: &Caller,

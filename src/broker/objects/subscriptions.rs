@@ -16,6 +16,7 @@ use crate::{
     BrokerError, BrokerResult, Caller, Difference, Entry, FieldViolation, Page, check_if_match,
 };
 use std::sync::Arc;
+use tertulia_base::boxed;
 use tertulia_base::ids::{Generation, SubscriptionId, UserId};
 use tertulia_base::names::{QueueName, SubscriptionName};
 use tertulia_metadata::Draft;
@@ -51,6 +52,7 @@ impl Objects {
     /// # Errors
     /// `Invalid`, `OutOfScope`, `TopicNotFound`, `QueueNotFound`, `Forbidden`, `AlreadyExists`,
     /// `ConfigConflict`, `Draining`, `QuotaExceeded`, `Overloaded`, `NotEnoughReplicas`.
+    #[boxed]
     pub async fn put_subscription(
         &self,
         caller: &Caller,
@@ -127,6 +129,7 @@ impl Objects {
     /// # Errors
     /// `Invalid`, `OutOfScope`, `TopicNotFound`, `SubscriptionNotFound`, `NotOwner`, `Overloaded`,
     /// `NotEnoughReplicas`.
+    #[boxed]
     pub async fn get_subscription(
         &self,
         caller: &Caller,
@@ -144,6 +147,7 @@ impl Objects {
     ///
     /// # Errors
     /// `Invalid`, `TopicNotFound`.
+    #[boxed]
     pub async fn list_subscriptions(
         &self,
         caller: &Caller,
@@ -199,6 +203,7 @@ impl Objects {
     /// # Errors
     /// `Invalid` (also when changing an immutable setting), `OutOfScope`, `TopicNotFound`,
     /// `SubscriptionNotFound`, `NotOwner`, `PreconditionFailed`, `Overloaded`, `NotEnoughReplicas`.
+    #[boxed]
     pub async fn update_subscription(
         &self,
         caller: &Caller,
@@ -261,6 +266,7 @@ impl Objects {
     /// `Invalid`, `OutOfScope`, `TopicNotFound`, `SubscriptionNotFound`, `NotOwner`,
     /// `PreconditionFailed`, `Overloaded`. `NotEnoughReplicas` with an unknown outcome means that
     /// the deletion has started and will be completed.
+    #[boxed]
     pub async fn delete_subscription(
         &self,
         caller: &Caller,

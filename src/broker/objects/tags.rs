@@ -6,6 +6,7 @@ use crate::records::Step;
 use crate::{BrokerError, BrokerResult, Caller, Entry, check_if_match};
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use tertulia_base::boxed;
 use tertulia_base::limits::{TAG_KEY_CHARS_MAX, TAG_VALUE_CHARS_MAX, TAGS_BYTES_MAX, TAGS_MAX};
 use tertulia_protocol::record::{Permission, Queue, Record};
 
@@ -29,6 +30,7 @@ impl Objects {
     /// # Errors
     /// `Invalid`, `QueueNotFound`, `Forbidden`, `PreconditionFailed`, `Overloaded`,
     /// `NotEnoughReplicas`.
+    #[boxed]
     pub async fn update_queue_tags(
         &self,
         caller: &Caller,

@@ -7,6 +7,7 @@ use crate::audit::{format_settings, format_update};
 use crate::records::Step;
 use crate::{BrokerError, BrokerResult, Caller, Entry, MessagePolicy, Page, check_if_match};
 use std::sync::Arc;
+use tertulia_base::boxed;
 use tertulia_base::ids::Generation;
 use tertulia_base::limits::TOPICS_PER_USER_MAX;
 use tertulia_metadata::Draft;
@@ -23,6 +24,7 @@ impl Objects {
     /// # Errors
     /// `Invalid`, `OutOfScope`, `AlreadyExists`, `ConfigConflict`, `QuotaExceeded`, `Overloaded`,
     /// `NotEnoughReplicas`.
+    #[boxed]
     pub async fn put_topic(
         &self,
         caller: &Caller,
@@ -38,6 +40,7 @@ impl Objects {
     /// # Errors
     /// Same as [`Self::put_topic`]. Also returns `OutOfScope` if the caller's API key lacks one of
     /// the permissions.
+    #[boxed]
     pub async fn put_public_topic(
         &self,
         caller: &Caller,
@@ -68,6 +71,7 @@ impl Objects {
     ///
     /// # Errors
     /// `Invalid`, `TopicNotFound`, `Forbidden`.
+    #[boxed]
     pub async fn get_topic(&self, caller: &Caller, name: &str) -> BrokerResult<Entry<Topic>> {
         self.get_object(caller, name).await
     }
@@ -77,6 +81,7 @@ impl Objects {
     ///
     /// # Errors
     /// `Invalid`.
+    #[boxed]
     pub async fn list_topics(
         &self,
         caller: &Caller,
@@ -93,6 +98,7 @@ impl Objects {
     /// # Errors
     /// `Invalid` (also when changing `replicas`), `TopicNotFound`, `Forbidden`,
     /// `PreconditionFailed`, `Overloaded`, `NotEnoughReplicas`.
+    #[boxed]
     pub async fn update_topic(
         &self,
         caller: &Caller,
@@ -131,6 +137,7 @@ impl Objects {
     /// # Errors
     /// Returns a [`BrokerError`]. `NotEnoughReplicas` with an unknown outcome means that the
     /// deletion has started and will be completed.
+    #[boxed]
     pub async fn delete_topic(
         &self,
         caller: &Caller,

@@ -7,6 +7,7 @@ use crate::objects::{key_name, record_name};
 use crate::{BrokerResult, Caller, Credential, Page};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use tertulia_base::boxed;
 use tertulia_base::ids::{Generation, UserId};
 use tertulia_protocol::record::{Kind, Queue, Record, RecordKey, Topic, Value};
 use tertulia_protocol::stream::MessageStatus;
@@ -135,6 +136,7 @@ impl StatsCollector {
     ///
     /// # Errors
     /// `Invalid`, `Overloaded`.
+    #[boxed]
     pub async fn list(
         self: &Arc<Self>,
         caller: &Caller,

@@ -16,6 +16,7 @@ use std::io::Write;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
+use tertulia_base::boxed;
 use tertulia_base::env::{Net, Rng, Spawn};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, Interval, interval_at, sleep_until};
@@ -81,6 +82,7 @@ impl TaskGroup {
 ///
 /// # Errors
 /// Returns a [`BenchError`] if the run cannot start. Later errors are counted in the report.
+#[boxed]
 pub async fn run(deps: BenchDeps, plan: Plan) -> Result<BenchOutput, BenchError> {
     let BenchDeps { net, rng, spawn, history, progress, mut interrupts } = deps;
     let client = Client::new(net, spawn.clone(), plan.endpoints.clone(), &plan.ca_pem)?;

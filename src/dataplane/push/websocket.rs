@@ -20,6 +20,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
+use tertulia_base::boxed;
 use tertulia_base::env::run_cpu_bound;
 use tertulia_base::limits;
 use tertulia_base::memory::{Account, Reservation};
@@ -40,6 +41,7 @@ use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
 use tokio_tungstenite::tungstenite::{Message, Utf8Bytes};
 
 /// Handles `GET /v1/connect`.
+#[boxed]
 pub async fn connect(request: Request) -> poem::Result<Response> {
     let context = RequestContext::from_extensions(&request);
     let key = validate_handshake(&request)?;

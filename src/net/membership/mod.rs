@@ -25,6 +25,7 @@ use chitchat::{
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
+use tertulia_base::boxed;
 use tertulia_base::env::{Clock, DatagramSocket, Spawn};
 use tertulia_base::format::FormatLevel;
 use tertulia_base::ids::{Incarnation, NodeId};
@@ -153,6 +154,7 @@ impl Membership {
     /// # Errors
     /// Returns [`GossipError`] if the node has no address, its gossip state is too large, or
     /// chitchat fails to start.
+    #[boxed]
     pub async fn start(&self, deps: MembershipDeps, spawn: &dyn Spawn) -> Result<(), GossipError> {
         let to_error = |error: anyhow::Error| GossipError(error.to_string());
         let Some(addr) = deps.local.rpc else {

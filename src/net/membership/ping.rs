@@ -7,6 +7,7 @@
 use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
+use tertulia_base::boxed;
 use tertulia_base::env::{Clock, DatagramSocket, Rng};
 use tertulia_base::limits;
 use tertulia_security::{DATAGRAM_OVERHEAD_BYTES, DatagramCipher};
@@ -35,6 +36,7 @@ pub struct PingReply {
 ///
 /// # Errors
 /// Returns any error from the socket.
+#[boxed]
 pub async fn ping(
     socket: &dyn DatagramSocket,
     mut cipher: DatagramCipher,

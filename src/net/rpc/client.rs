@@ -13,6 +13,7 @@ use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
+use tertulia_base::boxed;
 use tertulia_base::env::{ByteStream, Spawn};
 use tertulia_base::format::FormatTracker;
 use tertulia_base::limits;
@@ -158,6 +159,7 @@ impl PeerClient {
     }
 
     /// Waits until the connection is closed.
+    #[inline]
     pub async fn closed(&self) {
         self.connection.closed.cancelled().await;
     }
@@ -179,6 +181,7 @@ impl PeerClient {
     /// # Errors
     /// Returns [`RpcError`]. `NotSent` and `Rejected(Overloaded)` guarantee that the call was not
     /// executed.
+    #[boxed]
     pub async fn call(
         &self,
         kind: u16,
@@ -259,7 +262,7 @@ impl RpcClient for PeerClient {
         body: Bytes,
         deadline: Duration,
     ) -> BoxFuture<'_, Result<Bytes, RpcError>> {
-        Box::pin(self.call(kind, body, deadline))
+        self.call(kind, body, deadline)
     }
 
     fn is_up(&self) -> bool {

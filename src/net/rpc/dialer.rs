@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use tertulia_base::boxed;
 use tertulia_base::env::{ByteStream, Net, Spawn};
 use tertulia_base::format::FormatTracker;
 use tertulia_base::ids::{Incarnation, NodeId};
@@ -120,6 +121,7 @@ impl Dialer {
     ///
     /// # Errors
     /// Returns [`DialError`] if the connection or the handshake fails.
+    #[boxed]
     pub async fn probe(&self, addr: SocketAddr) -> Result<(PeerClient, Handshake), DialError> {
         self.establish(addr, Class::Control, None).await
     }

@@ -87,7 +87,7 @@ impl LocalIdentity {
     ///
     /// # Errors
     /// Returns [`HandshakeError`] if the exchange fails or the peer is rejected.
-    pub async fn initiate_handshake(
+    pub(crate) async fn initiate_handshake(
         &self,
         stream: &mut dyn ByteStream,
         class: Class,
@@ -115,7 +115,7 @@ impl LocalIdentity {
     ///
     /// # Errors
     /// Returns [`HandshakeError`] if the exchange fails or the peer is rejected.
-    pub async fn accept_handshake(
+    pub(crate) async fn accept_handshake(
         &self,
         stream: &mut dyn ByteStream,
         cert_node: Option<NodeId>,

@@ -9,6 +9,7 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
+use tertulia_base::boxed;
 use tertulia_base::connections::{ConnectionPermit, Connections};
 use tertulia_base::env::{ByteStream, Listener, Spawn};
 use tertulia_base::format::FormatTracker;
@@ -107,6 +108,7 @@ const LOGS_PER_WINDOW_MAX: usize = 64;
 
 impl PeerServer {
     /// Serves incoming connections indefinitely. Dropping the future closes them.
+    #[boxed]
     pub async fn run(self, listener: &dyn Listener) {
         let (connections, log_limiter, closed) =
             (Mutex::default(), LogLimiter::default(), CancellationToken::new());

@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
+use tertulia_base::boxed;
 use tertulia_base::encode::encode;
 use tertulia_base::env::{ByteStream, Spawn};
 use tertulia_base::format::FormatTracker;
@@ -29,6 +30,7 @@ type RunningCalls = Arc<Mutex<BTreeMap<u64, CancellationToken>>>;
 /// Serves one connection until it closes, dispatching calls to `handlers` by kind. On a control
 /// connection, also reports this node's issues from `health`. Dropping the future cancels all
 /// running calls.
+#[boxed]
 pub async fn serve(
     stream: Box<dyn ByteStream>,
     class: Class,

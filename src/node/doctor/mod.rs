@@ -12,6 +12,7 @@ use crate::config::Settings;
 use crate::member_file::MemberFile;
 use std::fmt::Display;
 use std::time::Duration;
+use tertulia_base::boxed;
 use tertulia_base::env::{SystemSpawn, blocking};
 use zeroize::Zeroizing;
 
@@ -86,6 +87,7 @@ impl Check {
 /// value of `TERTULIA_SECRET`.
 ///
 /// A hung disk leaves threads blocked, so the caller must not wait for the runtime to shut down.
+#[boxed]
 pub async fn run(settings: &Settings, secret: Option<Zeroizing<String>>) -> Vec<Check> {
     let cluster = async {
         let dir = settings.data_dir.clone();
@@ -119,6 +121,7 @@ pub async fn run(settings: &Settings, secret: Option<Zeroizing<String>>) -> Vec<
 ///
 /// # Errors
 /// Returns a failure of the check `name` if `work` takes more than 10 seconds.
+#[inline]
 pub async fn with_disk_timeout<T: Send + 'static>(
     name: &str,
     work: impl FnOnce() -> T + Send + 'static,

@@ -9,6 +9,7 @@ use crate::quorum::coordinator::StreamRef;
 use crate::repair::{RepairRequest, RepairResponse};
 use crate::replica::stream_cell::StreamCell;
 use std::sync::Arc;
+use tertulia_base::boxed;
 use tertulia_base::limits::PAST_INCARNATIONS_MAX;
 use tertulia_base::rules::{Rule, rule_on};
 use tertulia_protocol::crdt::context::DotSet;
@@ -63,6 +64,7 @@ impl Maintenance {
 
     /// Forgets the past incarnations that have no unsettled message on any replica. Returns `None`
     /// if a replica does not respond, because it may be the only one with such a message.
+    #[boxed]
     pub async fn prune_incarnations(&self, stream: &StreamRef) -> Option<()> {
         let reports = self.query_incarnations(stream, None).await?;
         self.mark_seen(
@@ -74,7 +76,7 @@ impl Maintenance {
     }
 
     /// Forgets past incarnations among the messages that a link has forwarded to its target.
-    pub async fn prune_copy_incarnations(&self, link: &Link) -> Option<()> {
+    pub(crate) async fn prune_copy_incarnations(&self, link: &Link) -> Option<()> {
         let source = retirable_incarnations(&self.query_incarnations(&link.source, None).await?);
         // Query the target after the source, so that all messages forwarded earlier have arrived.
         let path = Some((link.id, 1));
@@ -115,6 +117,7 @@ impl Maintenance {
 
     /// Closes the gaps that a link has left in its target. Returns `None` if a replica of either
     /// stream does not respond, because it may be the only one that has seen a sequence number.
+    #[boxed]
     pub async fn close_gaps(&self, link: &Link) -> Option<()> {
         let request = RepairRequest::Progress(link.source.generation, link.reader);
         let mut reports = Vec::new();

@@ -14,6 +14,7 @@ use crate::replica::rows::ROW_BYTES;
 use crate::replica::stream_cell::StreamCell;
 use crate::replica::{scan, settings};
 use std::sync::Arc;
+use tertulia_base::boxed;
 use tertulia_base::env::blocking;
 use tertulia_base::ids::SubscriptionId;
 use tertulia_base::limits::RECEIVE_BYTES_MAX;
@@ -39,6 +40,7 @@ impl Maintenance {
     /// # Errors
     /// Returns [`ReplicaError`] if the stream is deleted or overloaded. The remaining messages stay
     /// due.
+    #[boxed]
     pub async fn maintain(
         self: &Arc<Self>,
         stream: &StreamRef,
@@ -80,6 +82,7 @@ impl Maintenance {
     ///
     /// # Errors
     /// Returns [`ReplicaError`] if the stream is deleted or unreadable.
+    #[boxed]
     pub async fn expire_head(
         self: &Arc<Self>,
         stream: &StreamRef,
@@ -229,6 +232,7 @@ impl Maintenance {
     ///
     /// # Errors
     /// Returns [`ReplicaError`] if the disk cannot be read.
+    #[boxed]
     pub async fn is_head_expired(
         &self,
         stream: &StreamRef,

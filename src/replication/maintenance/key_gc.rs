@@ -12,6 +12,7 @@ use crate::replica::rows::ROW_BYTES;
 use crate::replica::stream_cell::StreamCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use tertulia_base::boxed;
 use tertulia_base::ids::{Generation, SubscriptionId};
 use tertulia_base::limits::{DEDUP_KEY_GC_INTERVAL, OPERATION_TIMEOUT};
 use tertulia_base::tasks::Task;
@@ -29,6 +30,7 @@ const GRACE_MS: u64 = (OPERATION_TIMEOUT.as_secs() + 1) * 1_000;
 
 impl Maintenance {
     /// Runs the background task that forgets expired keyed messages. Never returns.
+    #[boxed]
     pub async fn run_key_gc(self: Arc<Self>, task: Task) {
         loop {
             tokio::time::sleep(DEDUP_KEY_GC_INTERVAL).await;
@@ -43,6 +45,7 @@ impl Maintenance {
 
     /// Forgets the keyed messages that are expired and settled on every replica, in all loaded
     /// streams.
+    #[boxed]
     pub async fn gc_dedup_keys(&self) {
         for cell in self.replica.cells_needing_maintenance() {
             if let Some(stream) = self.coordinator.find_stream(cell.generation) {

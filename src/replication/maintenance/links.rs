@@ -13,6 +13,7 @@ use crate::quorum::coordinator::StreamRef;
 use crate::replica::stream_cell::StreamCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use tertulia_base::boxed;
 use tertulia_base::clock::Clock;
 use tertulia_base::hlc::Hlc;
 use tertulia_base::ids::{LinkId, SubscriptionId};
@@ -88,6 +89,7 @@ impl Maintenance {
     ///
     /// # Errors
     /// See [`Maintenance::forward`].
+    #[boxed]
     pub async fn forward_leftovers(
         self: &Arc<Self>,
         link: &Link,
@@ -109,6 +111,7 @@ impl Maintenance {
     /// Returns [`ReplicaError`] if the source is deleted or unreadable. Messages are moved in
     /// batches that fit in memory. If no message of a batch can be moved, returns that batch's
     /// first error.
+    #[boxed]
     pub async fn forward(
         self: &Arc<Self>,
         link: &Link,
@@ -449,6 +452,7 @@ impl Maintenance {
     ///
     /// # Errors
     /// Returns [`ReplicaError`] if the stream is deleted or unreadable.
+    #[boxed]
     pub async fn scan_movable_messages(
         &self,
         link: &Link,

@@ -13,6 +13,7 @@ use super::repair::Repairer;
 use super::replica::Replica;
 use std::sync::Arc;
 use std::time::Duration;
+use tertulia_base::boxed;
 use tertulia_base::tasks::TaskRegistry;
 
 /// Maximum number of streams whose past incarnations are pruned in one round.
@@ -40,6 +41,7 @@ impl Maintenance {
 
     /// Runs the background tasks that compare streams with their other replicas. Never returns. The
     /// tasks start only once this node may vote.
+    #[boxed]
     pub async fn run_repair(self: Arc<Self>, tasks: Arc<TaskRegistry>) {
         let layouts = self.coordinator.layouts().clone();
         while !layouts.is_voter() {

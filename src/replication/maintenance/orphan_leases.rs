@@ -11,6 +11,7 @@ use futures_util::future::join_all;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
+use tertulia_base::boxed;
 use tertulia_base::ids::{NodeId, RequesterId, SubscriptionId};
 use tertulia_base::limits::GRANT_CHECK_AGE;
 use tertulia_base::tasks::Task;
@@ -66,6 +67,7 @@ impl Replica {
 
 impl Maintenance {
     /// Runs the background task that periodically checks old grants. Never returns.
+    #[boxed]
     pub async fn run_grant_checks(self: Arc<Self>, task: Task) {
         loop {
             tokio::time::sleep(GRANT_CHECK_AGE / 2).await;
@@ -79,6 +81,7 @@ impl Maintenance {
     }
 
     /// Checks the local replica's unchecked grants that are older than `age`.
+    #[boxed]
     pub async fn check_grants(&self, age: Duration) {
         for cell in self.replica.cells_needing_maintenance() {
             if let Some(stream) = self.coordinator.find_stream(cell.generation) {

@@ -7,6 +7,7 @@ use crate::replica::Replica;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use tertulia_base::boxed;
 use tertulia_base::ids::{NodeId, SubscriptionId};
 use tertulia_base::limits::COUNT_TIMEOUT;
 use tertulia_base::rules::{Rule, rule_on};
@@ -52,6 +53,7 @@ impl Replica {
 
 impl Operations {
     /// Returns whether a reader may have an active lease, or `None` if no majority responds.
+    #[boxed]
     pub async fn has_leases(&self, stream: &StreamRef, reader: SubscriptionId) -> Option<bool> {
         let mut has_leases = false;
         let accept = |response| {
@@ -70,6 +72,7 @@ impl Operations {
     ///
     /// # Errors
     /// Fails if no majority responds. The error contains a replica's rejection, if there was one.
+    #[boxed]
     pub async fn active_leases(
         &self,
         stream: &StreamRef,

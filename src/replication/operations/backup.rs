@@ -15,6 +15,7 @@ use crate::replica::stream_cell::StreamCell;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use tertulia_base::boxed;
 use tertulia_base::clock::Clock as _;
 use tertulia_base::env::run_cpu_bound;
 use tertulia_base::hlc::Hlc;
@@ -174,6 +175,7 @@ impl Operations {
     /// # Errors
     /// Returns [`ReplicaError`] if the stream is deleted or unreadable, or too few replicas
     /// respond.
+    #[boxed]
     pub async fn export(
         &self,
         stream: &StreamRef,
@@ -300,6 +302,7 @@ impl Operations {
     ///
     /// # Errors
     /// Returns [`ReplicaError`] unless all of that is durable. Some messages may have been stored.
+    #[boxed]
     pub async fn restore(
         self: &Arc<Self>,
         stream: &StreamRef,

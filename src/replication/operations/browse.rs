@@ -10,6 +10,7 @@ use crate::replica::stream_cell::StreamCell;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Duration;
+use tertulia_base::boxed;
 use tertulia_base::env::blocking;
 use tertulia_base::ids::{Generation, SubscriptionId};
 use tertulia_base::rules::{Rule, rule_on};
@@ -216,6 +217,7 @@ impl Operations {
     ///
     /// # Errors
     /// Returns [`ReplicaError`] if the stream is deleted or unreadable.
+    #[boxed]
     pub async fn positions_of(
         &self,
         stream: &StreamRef,
@@ -231,6 +233,7 @@ impl Operations {
     /// # Errors
     /// Returns [`ReplicaError`] if the stream is deleted or unreadable, or too few replicas
     /// respond.
+    #[boxed]
     pub async fn browse(
         &self,
         stream: &StreamRef,
@@ -388,6 +391,7 @@ impl Operations {
     /// # Errors
     /// Returns [`ReplicaError`] if the stream is deleted or unreadable, or too few replicas
     /// respond.
+    #[boxed]
     pub async fn find(
         &self,
         stream: &StreamRef,

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
+use tertulia_base::boxed;
 use tertulia_base::env::blocking;
 use tertulia_base::ids::{Generation, NodeId, SubscriptionId};
 use tertulia_base::limits::{PEER_STATS_TIMEOUT, STATS_ENTRIES_MAX};
@@ -147,6 +148,7 @@ impl Operations {
 
     /// Collects the stats of this node and of each member that responds within
     /// [`PEER_STATS_TIMEOUT`].
+    #[boxed]
     pub async fn cluster_stats(self: &Arc<Self>) -> Vec<(NodeId, Vec<ReaderStats>)> {
         let query = async |node| match self
             .forward(node, ForwardRequest::ClusterStats, PEER_STATS_TIMEOUT)

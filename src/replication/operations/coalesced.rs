@@ -13,6 +13,7 @@ use futures_util::future::{BoxFuture, join_all};
 use std::borrow::Cow;
 use std::ops::Range;
 use std::sync::Arc;
+use tertulia_base::boxed;
 use tertulia_base::ids::{Generation, SubscriptionId};
 use tertulia_base::limits::INLINE_WORK_BYTES_MAX;
 use tertulia_base::rules::{Rule, rule_on};
@@ -302,6 +303,7 @@ impl Operations {
     ///
     /// # Errors
     /// Returns [`ReceiveError`] if the receive fails. No messages are leased in that case.
+    #[boxed]
     pub async fn try_receive(
         self: &Arc<Self>,
         stream: &StreamRef,
@@ -314,6 +316,7 @@ impl Operations {
     ///
     /// # Errors
     /// Returns [`ReceiveError`] if the receive fails. The outcomes in `acks` are valid even then.
+    #[boxed]
     pub async fn ack_and_receive(
         self: &Arc<Self>,
         stream: &StreamRef,

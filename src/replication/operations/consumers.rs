@@ -2,6 +2,7 @@
 
 use super::Operations;
 use super::wire::{DISPATCH_TIMEOUT, ForwardRequest, ForwardResult};
+use tertulia_base::boxed;
 use tertulia_base::ids::{NodeId, UserId};
 use tertulia_protocol::record::NameLimits;
 
@@ -26,6 +27,7 @@ impl Operations {
 
     /// Cancels a user's consumer on `node`. Returns whether it exists, or `None` if the node does
     /// not respond.
+    #[boxed]
     pub async fn cancel_consumer(
         &self,
         node: NodeId,

@@ -13,6 +13,7 @@ use futures_util::future::join_all;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
+use tertulia_base::boxed;
 use tertulia_base::clock::Clock as _;
 use tertulia_base::ids::SubscriptionId;
 use tertulia_base::rules::{Rule, rule_on};
@@ -97,6 +98,7 @@ impl Operations {
     ///
     /// # Errors
     /// Returns the source's [`ReplicaError`]. No message was moved in that case.
+    #[boxed]
     pub async fn move_all(
         self: &Arc<Self>,
         source: &StreamRef,
@@ -224,6 +226,7 @@ impl Operations {
     ///
     /// # Errors
     /// Returns [`ReplicaError`] on failure. The message is unchanged in that case.
+    #[boxed]
     pub async fn reschedule(
         self: &Arc<Self>,
         stream: &StreamRef,

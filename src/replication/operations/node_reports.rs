@@ -8,6 +8,7 @@ use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
+use tertulia_base::boxed;
 use tertulia_base::format::FormatReport;
 use tertulia_base::ids::{Generation, NodeId};
 use tertulia_net::health::HealthIssue;
@@ -64,6 +65,7 @@ impl Operations {
 
     /// Returns the reports of those `nodes` that respond within [`REPORT_TIMEOUT`]. `nodes` may
     /// include this node.
+    #[boxed]
     pub async fn node_reports(&self, nodes: &BTreeSet<NodeId>) -> BTreeMap<NodeId, NodeReport> {
         let queries: Vec<_> = nodes.iter().map(|node| self.report_of(*node)).collect();
         join_all(queries).await.into_iter().flatten().collect()
@@ -78,6 +80,7 @@ impl Operations {
     }
 
     /// Like [`Self::node_reports`], but returns the nodes' format levels.
+    #[boxed]
     pub async fn format_reports(&self, nodes: &BTreeSet<NodeId>) -> BTreeMap<NodeId, FormatReport> {
         let queries: Vec<_> = nodes.iter().map(|node| self.format_report_of(*node)).collect();
         join_all(queries).await.into_iter().flatten().collect()

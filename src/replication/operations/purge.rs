@@ -9,6 +9,7 @@ use crate::replica::stream_cell::StreamCell;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Duration;
+use tertulia_base::boxed;
 use tertulia_base::hlc::Hlc;
 use tertulia_base::ids::{NodeId, RequesterId, SubscriptionId};
 use tertulia_base::rules::{Rule, rule_on};
@@ -38,6 +39,7 @@ impl Operations {
     ///
     /// # Errors
     /// Returns [`ReplicaError`] if the stream is deleted or unreadable, or too few replicas respond.
+    #[boxed]
     pub async fn locate_anywhere(
         &self,
         stream: &StreamRef,
@@ -56,6 +58,7 @@ impl Operations {
     }
 
     /// Removes one message, even if it is leased [R32].
+    #[boxed]
     pub async fn remove(
         self: &Arc<Self>,
         stream: &StreamRef,
@@ -107,6 +110,7 @@ impl Operations {
 
     /// Makes the dead message at `position` ready again. Unless the caller has seen that it `is_dead`,
     /// a majority is queried first, so that a lagging replica does not make the outcome unknown.
+    #[boxed]
     pub async fn redrive_at(
         self: &Arc<Self>,
         stream: &StreamRef,
@@ -134,6 +138,7 @@ impl Operations {
     ///
     /// # Errors
     /// Returns [`ReplicaError`] if the purge is rejected. No message was settled in that case.
+    #[boxed]
     pub async fn purge(
         self: &Arc<Self>,
         stream: &StreamRef,
@@ -234,6 +239,7 @@ impl Operations {
     ///
     /// # Errors
     /// Returns [`ReplicaError`] if the stream is deleted or unreadable.
+    #[boxed]
     pub async fn redrive(
         self: &Arc<Self>,
         stream: &StreamRef,

@@ -8,6 +8,7 @@ use crate::quorum::coordinator::StreamRef;
 use crate::replica::Replica;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use tertulia_base::boxed;
 use tertulia_base::ids::SubscriptionId;
 use tertulia_base::limits::{OPERATION_TIMEOUT, REDRIVE_BATCH_MAX};
 use tertulia_protocol::crdt::dot::Dot;
@@ -48,6 +49,7 @@ impl Operations {
     ///
     /// # Errors
     /// Returns [`ReplicaError`] if no message was retried because too few replicas responded.
+    #[boxed]
     pub async fn retry(
         self: &Arc<Self>,
         (stream, reader): (&StreamRef, SubscriptionId),

@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
+use tertulia_base::boxed;
 use tertulia_base::clock::Clock;
 use tertulia_base::env::run_cpu_bound;
 use tertulia_base::hlc::Hlc;
@@ -156,6 +157,7 @@ impl Operations {
     /// Stores messages and returns one outcome per message, in order. A message is
     /// [`StoreOutcome::Done`] once it is durable on a majority. With `all_replicas`, also waits up to
     /// 5 s for the remaining replicas, but never fails once a majority has the message.
+    #[boxed]
     pub async fn store(
         self: &Arc<Self>,
         stream: &StreamRef,

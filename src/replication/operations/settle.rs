@@ -6,6 +6,7 @@ use crate::quorum::coordinator::{CATCH_UP_DELAY, QuorumRequest, StreamRef};
 use crate::quorum::peers::CallError;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
+use tertulia_base::boxed;
 use tertulia_base::ids::SubscriptionId;
 use tertulia_protocol::op::{
     QuorumOutcome, Reasons, ReplicaError, Request, Response, SettleAction, SettleItem, SettleOp,
@@ -62,6 +63,7 @@ impl Operations {
     /// Settles, extends or releases leases. `is_late` means that the leases have expired from the
     /// holder's point of view. In that case a majority is queried first, and a superseded lease
     /// yields [`SettleOutcome::Lost`] without any write [F4].
+    #[boxed]
     pub async fn settle(
         self: &Arc<Self>,
         stream: &StreamRef,
@@ -73,6 +75,7 @@ impl Operations {
     }
 
     /// Settles like [`Self::settle`], and records failure reasons.
+    #[boxed]
     pub async fn settle_with_reasons(
         self: &Arc<Self>,
         stream: &StreamRef,

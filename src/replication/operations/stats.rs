@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
+use tertulia_base::boxed;
 use tertulia_base::env::blocking;
 use tertulia_base::ids::{Generation, NodeId, SubscriptionId};
 use tertulia_base::limits::{COUNT_TIMEOUT, WINDOW_MESSAGES_MAX};
@@ -139,6 +140,7 @@ impl Operations {
     ///
     /// # Errors
     /// Returns [`ReplicaError`] if the stream is deleted or unreadable.
+    #[boxed]
     pub async fn totals(&self, stream: &StreamRef) -> Result<Totals, ReplicaError> {
         let Route::Remote(nodes) = self.coordinator.route_to_replica(stream) else {
             return self.local_totals(stream).await;
@@ -167,6 +169,7 @@ impl Operations {
     ///
     /// # Errors
     /// Returns [`ReplicaError`] if no replica returns counts.
+    #[boxed]
     pub async fn stats(
         &self,
         stream: &StreamRef,
@@ -218,6 +221,7 @@ impl Operations {
     }
 
     /// Returns the number of streams that each member replicates.
+    #[boxed]
     pub async fn streams_by_member(&self) -> BTreeMap<NodeId, u64> {
         let spawn = self.replica.spawn().clone();
         let (catalog, layout) =

@@ -13,6 +13,7 @@ use crate::replica::stream_cell::StreamCell;
 use futures_util::future::try_join_all;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
+use tertulia_base::boxed;
 use tertulia_base::hlc::Hlc;
 use tertulia_base::ids::{Generation, NodeId, SubscriptionId};
 use tertulia_base::limits::RECEIVE_BYTES_MAX;
@@ -58,6 +59,7 @@ impl Operations {
     /// # Errors
     /// Returns [`ReplicaError::Overloaded`] if there is no majority, or another [`ReplicaError`] if
     /// the replicas reject the set.
+    #[boxed]
     pub async fn activate_subscriptions(
         &self,
         stream: &StreamRef,
@@ -77,6 +79,7 @@ impl Operations {
     /// # Errors
     /// Returns [`ReplicaError::Overloaded`] if a replica does not respond, or another
     /// [`ReplicaError`] if the replicas reject the set.
+    #[boxed]
     pub async fn activate_subscriptions_on_all(
         &self,
         stream: &StreamRef,
@@ -104,6 +107,7 @@ impl Operations {
     /// # Errors
     /// Returns [`ReplicaError`] on failure. A retry resumes where this call stopped, because a long
     /// backlog may need more than one operation.
+    #[boxed]
     pub async fn backfill_reader(
         &self,
         stream: &StreamRef,

@@ -8,6 +8,7 @@ use crate::replica::stream_cell::{Notifier, Side, StreamCell};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
+use tertulia_base::boxed;
 use tertulia_base::ids::{NodeId, RequesterId, SubscriptionId};
 use tertulia_base::limits::WATCH_TIMEOUT;
 use tertulia_protocol::op::ReplicaError;
@@ -93,6 +94,7 @@ impl Operations {
     ///
     /// # Errors
     /// Returns [`ReplicaError`] if the stream is deleted or unreadable.
+    #[boxed]
     pub async fn listen(
         self: &Arc<Self>,
         stream: &StreamRef,

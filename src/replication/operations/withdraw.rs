@@ -6,6 +6,7 @@ use super::settle::SettleOutcome;
 use crate::quorum::coordinator::StreamRef;
 use std::sync::Arc;
 use std::time::Duration;
+use tertulia_base::boxed;
 use tertulia_base::clock::Clock as _;
 use tertulia_base::ids::{RequesterId, SubscriptionId};
 use tertulia_base::rules::{Rule, rule_on};
@@ -71,6 +72,7 @@ impl LeasedBatch {
 
     /// Shortens the leases to 0 seconds [F52]. The outcome does not matter: the consumer does not
     /// rely on a lease, and one that stays active only delays the next delivery.
+    #[boxed]
     pub async fn expire(&mut self) {
         let expire = SettleAction::Extend { duration_ms: 0 };
         let items = self.deliveries.iter().map(|it| it.lease.to_settle_item(expire)).collect();

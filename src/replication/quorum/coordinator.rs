@@ -16,6 +16,7 @@ use std::collections::BTreeMap;
 use std::future::Future;
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
+use tertulia_base::boxed;
 use tertulia_base::cluster_clock::ClusterClock;
 use tertulia_base::env::run_cpu_bound;
 use tertulia_base::ids::{Generation, NodeId};
@@ -384,6 +385,7 @@ impl Coordinator {
     }
 
     /// Seals a stream at a majority of its replicas [F5].
+    #[boxed]
     pub async fn seal(&self, stream: &StreamRef, seal: Seal) -> QuorumOutcome {
         let request = Request::Seal(stream.header(), seal);
         let (tally, _) = self.poll(stream, request, |response| response == Response::Sealed).await;
@@ -396,6 +398,7 @@ impl Coordinator {
     ///
     /// If one replica has messages and another has none, the first may have missed their
     /// settlement. The count is then repeated after a delay, so that repair can catch up.
+    #[boxed]
     pub async fn message_count(&self, stream: &StreamRef, seal: Option<Seal>) -> Option<u64> {
         let mut attempts = 0;
         loop {

@@ -12,6 +12,7 @@ use super::Repairer;
 use crate::replica::corruption;
 use crate::replica::scan::{self, ScanCursor};
 use std::time::Duration;
+use tertulia_base::boxed;
 use tertulia_base::env::blocking;
 use tertulia_base::ids::Generation;
 use tertulia_base::limits::DROP_BATCH_ROWS;
@@ -37,6 +38,7 @@ impl Repairer {
     ///
     /// # Errors
     /// Returns a message for operators. Rows that were already deleted stay deleted.
+    #[boxed]
     pub async fn drop_moved_streams(&self, layout: &ActiveLayout) -> Result<usize, &'static str> {
         let (replica, mut count) = (&self.replica, 0);
         for (stream, replicas) in replica.catalog().replication_factors() {
@@ -124,6 +126,7 @@ impl Repairer {
     ///
     /// # Errors
     /// Returns a message for operators.
+    #[boxed]
     pub async fn drop_rows(&self, stream: Generation) -> Result<(), &'static str> {
         // A decision that still saw the record queues its commit before it releases the lock [F73].
         if let Some(cell) = self.replica.loaded_cell(stream) {

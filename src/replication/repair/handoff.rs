@@ -10,6 +10,7 @@ use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt as _};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use tertulia_base::boxed;
 use tertulia_base::ids::{Generation, NodeId, SubscriptionId};
 use tertulia_protocol::layout::view::View;
 use tertulia_protocol::op::ReplicaError;
@@ -94,6 +95,7 @@ impl Repairer {
     /// # Errors
     /// Returns [`RepairError`] if the copy is interrupted. Data copied so far is retained, and
     /// retrying is safe.
+    #[boxed]
     pub async fn take_over(
         &self,
         stream: &StreamRef,
@@ -118,6 +120,7 @@ impl Repairer {
     /// # Errors
     /// Returns [`RepairError`] if the call fails. Data copied so far is retained, and retrying is
     /// safe.
+    #[boxed]
     pub async fn take_over_idle_streams(
         &self,
         streams: Vec<Generation>,

@@ -8,6 +8,7 @@ use crate::replica::rows::ROW_BYTES;
 use crate::replica::stream_cell::StreamCell;
 use std::collections::BTreeSet;
 use std::sync::{Arc, PoisonError};
+use tertulia_base::boxed;
 use tertulia_base::ids::{Generation, NodeId};
 use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::crdt::dot::KeyedId;
@@ -96,6 +97,7 @@ impl Repairer {
     ///
     /// # Errors
     /// Returns [`RepairError`] if the pull is interrupted. Data pulled so far is retained.
+    #[boxed]
     pub async fn catch_up(&self, stream: &StreamRef, peer: NodeId) -> Result<(), RepairError> {
         self.sync_from(stream, peer, false).await.map(drop)
     }

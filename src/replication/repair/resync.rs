@@ -8,6 +8,7 @@ use crate::replica::corruption::Stage;
 use crate::replica::{Replica, settings};
 use std::collections::BTreeMap;
 use std::time::Duration;
+use tertulia_base::boxed;
 use tertulia_base::clock::Clock;
 use tertulia_base::ids::{Generation, NodeId};
 use tertulia_base::limits::{COMPARE_INTERVAL, OPERATION_TIMEOUT};
@@ -29,6 +30,7 @@ impl Repairer {
 
     /// Advances the repair of each corrupt stream by one step, provided that enough replicas
     /// respond.
+    #[boxed]
     pub async fn resync_corrupt_streams(&self) {
         for (generation, stage) in self.replica.corruption().stages() {
             let result = match self.coordinator.find_stream(generation) {
@@ -117,6 +119,7 @@ impl Repairer {
     ///
     /// # Errors
     /// Returns a message for operators.
+    #[boxed]
     pub async fn salvage_target(
         &self,
         stream: &StreamRef,
@@ -138,6 +141,7 @@ impl Repairer {
     ///
     /// # Errors
     /// Returns a message for operators.
+    #[boxed]
     pub async fn salvage_source(
         &self,
         stream: &StreamRef,

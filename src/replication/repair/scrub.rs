@@ -3,6 +3,7 @@
 use super::Repairer;
 use super::{RepairError, RepairRequest, RepairResponse};
 use crate::replica::{Replica, scan};
+use tertulia_base::boxed;
 use tertulia_base::env::blocking;
 use tertulia_base::ids::{Generation, NodeId, SubscriptionId};
 use tertulia_protocol::crdt::context::DotSet;
@@ -78,6 +79,7 @@ impl Repairer {
     ///
     /// # Errors
     /// Returns [`ReplicaError`] if the stream was deleted or cannot be read.
+    #[boxed]
     pub async fn scrub(&self, stream: Generation) -> Result<usize, ReplicaError> {
         let (cell, mut after) = (self.replica.cell(stream).await?, None);
         loop {
@@ -94,6 +96,7 @@ impl Repairer {
     ///
     /// # Errors
     /// Returns [`RepairError`] if the peer does not respond or the local stream cannot be loaded.
+    #[boxed]
     pub async fn verify_on_peer(
         &self,
         stream: Generation,
@@ -122,6 +125,7 @@ impl Repairer {
     ///
     /// # Errors
     /// Returns [`ReplicaError`] if the stream was deleted or cannot be read.
+    #[boxed]
     pub async fn verify_stream(&self, stream: Generation) -> Result<(), ReplicaError> {
         // If the stream is not in memory, the scrub loads it, which reads its rows anyway.
         if self.replica.loaded_cell(stream).is_some() {
@@ -135,6 +139,7 @@ impl Repairer {
     ///
     /// # Errors
     /// Returns [`RepairError`] if the peer does not respond or the local stream cannot be loaded.
+    #[boxed]
     pub async fn count_missing(
         &self,
         stream: Generation,

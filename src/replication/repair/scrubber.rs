@@ -5,6 +5,7 @@
 use super::Repairer;
 use std::ops::Bound;
 use std::time::Duration;
+use tertulia_base::boxed;
 use tertulia_base::clock::Clock;
 use tertulia_base::env::blocking;
 use tertulia_base::ids::Generation;
@@ -50,6 +51,7 @@ impl ScrubSettings {
 impl Repairer {
     /// Runs the task that starts a pass after every interval. The schedule survives restarts. Never
     /// returns.
+    #[boxed]
     pub async fn run_scrubber(&self, settings: ScrubSettings, task: Task) {
         let store = self.replica.store().clone();
         let row = blocking(&**self.replica.spawn(), move || store.get(Table::Node, LAST_PASS_KEY));
@@ -71,6 +73,7 @@ impl Repairer {
 
     /// Runs one pass over the metadata and all streams that this node replicates. Returns the
     /// number of unreadable streams, which are left to repair.
+    #[boxed]
     pub async fn scrub_all(&self, settings: ScrubSettings) -> usize {
         let replica = &self.replica;
         let mut streams = replica.catalog().streams();
@@ -104,6 +107,7 @@ impl Repairer {
     /// Verifies the on-disk contents of cached table pages, which ordinary reads never fetch from
     /// disk. Throttled by `settings`, if given. Returns `false` if the node must restart to repair
     /// a page.
+    #[boxed]
     pub async fn verify_cached_pages(&self, settings: Option<ScrubSettings>) -> bool {
         let mut from = 0;
         loop {

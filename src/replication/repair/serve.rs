@@ -4,6 +4,7 @@ use super::{ATTEMPTS_MAX, KEYED_SUMMARIES_MAX, PULL_IDS_MAX, RepairRequest, Repa
 use crate::replica::stream_cell::StreamCell;
 use crate::replica::{Replica, scan};
 use std::sync::Arc;
+use tertulia_base::boxed;
 use tertulia_base::env::blocking;
 use tertulia_base::ids::{Generation, NodeId, SubscriptionId};
 use tertulia_base::limits::{PULL_BYTES_MAX, PULL_MESSAGES_MAX};
@@ -75,6 +76,7 @@ fn query_state(
 impl Replica {
     /// Handles a repair request from another replica. Everything in the response is durable on this
     /// node.
+    #[boxed]
     pub async fn handle_repair(&self, request: RepairRequest) -> RepairResponse {
         let result = match request {
             RepairRequest::Compare(peer, digests) => self.compare(peer, digests).await,

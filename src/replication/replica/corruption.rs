@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use tertulia_base::boxed;
 use tertulia_base::clock::Clock;
 use tertulia_base::ids::Generation;
 use tertulia_base::rules::{Rule, rule_on};
@@ -142,6 +143,7 @@ impl CorruptionTracker {
     }
 
     /// Waits until the node finds corruption that only a restart can repair.
+    #[boxed]
     pub async fn restart_requested(&self) {
         self.restart.cancelled().await;
     }

@@ -101,7 +101,7 @@ impl Replica {
     ///
     /// # Errors
     /// Returns [`StoreFailed`] if the commit fails.
-    pub async fn reply_leased(
+    pub(crate) async fn reply_leased(
         &self,
         ticket: Ticket,
         votes: Vec<LeaseVote>,

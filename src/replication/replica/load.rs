@@ -6,6 +6,7 @@ use super::stream_cell::StreamCell;
 use super::{scan, settings};
 use std::fmt::Display;
 use std::sync::Arc;
+use tertulia_base::boxed;
 use tertulia_base::env::blocking;
 use tertulia_base::ids::Generation;
 use tertulia_protocol::op::ReplicaError;
@@ -19,6 +20,7 @@ impl Replica {
     /// Returns [`ReplicaError::Sealed`] if the generation has no metadata record, because data is
     /// created only for an existing record [F20]. Returns [`ReplicaError::Corrupt`] if the stream
     /// cannot be read.
+    #[inline]
     pub async fn cell(&self, generation: Generation) -> Result<Arc<StreamCell>, ReplicaError> {
         if self.corruption().is_unreadable(generation) {
             return Err(ReplicaError::Corrupt);
@@ -109,6 +111,7 @@ impl Replica {
         }
     }
 
+    #[boxed]
     async fn load(&self, generation: Generation) -> Result<Arc<StreamCell>, ReplicaError> {
         let (stream, now_ms) = self.read(generation).await?;
         let has_unswept = !stream.unswept_readers().is_empty();

@@ -33,7 +33,7 @@ impl Routes {
     }
 
     /// Returns the matching readers for each message.
-    pub async fn match_readers(&self, messages: Vec<&Content>) -> Vec<Vec<SubscriptionId>> {
+    pub(crate) async fn match_readers(&self, messages: Vec<&Content>) -> Vec<Vec<SubscriptionId>> {
         let (mut matched, mut key_cache) = (Vec::with_capacity(messages.len()), KeyCache::new());
         for Content { routing_key, attributes, .. } in messages {
             let indexes = self.matcher.matches(routing_key.as_deref(), attributes, &mut key_cache);

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use std::ops::Bound;
 use std::time::Duration;
+use tertulia_base::boxed;
 use tertulia_base::ids::{Generation, RequesterId, SubscriptionId};
 use tertulia_base::limits;
 use tertulia_protocol::crdt::dot::{Dot, KeyedId};
@@ -336,6 +337,7 @@ pub const STREAM_TABLES: [Table; 8] = [
 ///
 /// # Errors
 /// Returns [`StoreClosed`] if the store is closed.
+#[boxed]
 pub async fn sweep(store: &Store, stream: Generation, pause: Duration) -> Result<(), StoreClosed> {
     for table in STREAM_TABLES.into_iter().filter(|table| *table != Table::Streams) {
         store.sweep(table, &stream.0, pause).await?;

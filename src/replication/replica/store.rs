@@ -138,7 +138,7 @@ impl Replica {
     ///
     /// # Errors
     /// Returns [`StoreFailed`] if the commit fails.
-    pub async fn reply_stored(
+    pub(crate) async fn reply_stored(
         &self,
         ticket: Ticket,
         votes: Vec<StoreVote>,

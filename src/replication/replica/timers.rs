@@ -6,6 +6,7 @@ use super::stream_cell::{MaintenanceQueue, StreamCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
+use tertulia_base::boxed;
 use tertulia_base::clock::ServiceClock;
 use tertulia_base::ids::Generation;
 use tokio::sync::Notify;
@@ -86,6 +87,7 @@ impl Timers {
     }
 
     /// Fires timers as they become due. Never returns.
+    #[boxed]
     pub async fn run(self: Arc<Self>) {
         loop {
             let wait =

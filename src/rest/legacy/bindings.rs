@@ -46,7 +46,7 @@ pub fn require_created<T>(
 ///
 /// # Errors
 /// Returns 400 if the caller owns no queue with that name.
-pub async fn get_owned_queue(
+pub(super) async fn get_owned_queue(
     broker: &Broker,
     caller: &Caller,
     name: &str,
@@ -67,7 +67,7 @@ pub async fn get_owned_queue(
 ///
 /// # Errors
 /// Returns 409 if the queue already has an association, or the broker's error if subscribing fails.
-pub async fn associate(
+pub(super) async fn associate(
     broker: &Broker,
     caller: &Caller,
     topic: &str,
@@ -81,7 +81,7 @@ pub async fn associate(
     let deliver_to = Some(queue.name.clone());
     let change = SubscriptionChange { deliver_to, ..SubscriptionChange::default() };
     require_created(
-        Box::pin(broker.objects.put_subscription(caller, topic, &queue.name, &change)).await,
+        broker.objects.put_subscription(caller, topic, &queue.name, &change).await,
         conflict,
     )
 }
@@ -91,13 +91,13 @@ pub async fn associate(
 /// # Errors
 /// Returns the broker's error if a deletion fails. Subscriptions that no longer exist or that the
 /// caller may not delete are skipped.
-pub async fn dissociate(
+pub(super) async fn dissociate(
     broker: &Broker,
     caller: &Caller,
     queue: &Entry<Queue>,
 ) -> Result<(), MomError> {
     for (topic, name) in broker.objects.links_into(queue.record.generation) {
-        match Box::pin(broker.objects.delete_subscription(caller, &topic, &name, None)).await {
+        match broker.objects.delete_subscription(caller, &topic, &name, None).await {
             // Another user's subscription is left for its owner to delete. It will show that its
             // queue no longer exists.
             Ok(())
@@ -118,7 +118,7 @@ pub async fn dissociate(
 ///
 /// # Errors
 /// Returns the broker's error if the topic cannot be created.
-pub async fn ensure_exchange(
+pub(super) async fn ensure_exchange(
     broker: &Broker,
     caller: &Caller,
     exchange: &str,
@@ -131,8 +131,7 @@ pub async fn ensure_exchange(
             let (change, permissions) =
                 (TopicChange::default(), [Permission::Publish, Permission::Subscribe]);
             was_created(
-                Box::pin(broker.objects.put_public_topic(caller, &topic, change, &permissions))
-                    .await,
+                broker.objects.put_public_topic(caller, &topic, change, &permissions).await,
             )?;
         }
         Err(other) => return Err(other.into()),

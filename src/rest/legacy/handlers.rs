@@ -27,7 +27,7 @@ const PAGE_SIZE: i32 = 500;
 ///
 /// # Errors
 /// Returns a [`MomError`], which is sent to the client as the response.
-pub async fn handle(
+pub(super) async fn handle(
     op: &'static MomOperation,
     request: &Request,
     body: &mut RequestBody,
@@ -157,9 +157,7 @@ impl UserCall<'_> {
 
     async fn create_queue(&self) -> RouteResult {
         let name = self.queue();
-        let result =
-            Box::pin(self.broker.objects.put_queue(self.caller, name, QueueChange::default()))
-                .await;
+        let result = self.broker.objects.put_queue(self.caller, name, QueueChange::default()).await;
         let conflict = || MomError::new(400, format!("Ya existe una cola con el nombre {name}."));
         require_created(result, conflict)?;
         Ok(MomResponse::new(format!("La cola {name} está lista.")))
@@ -170,8 +168,7 @@ impl UserCall<'_> {
         // As in the original API, any user may subscribe, but only the owner may publish.
         let (change, permissions) = (TopicChange::default(), [Permission::Subscribe]);
         let result =
-            Box::pin(self.broker.objects.put_public_topic(self.caller, name, change, &permissions))
-                .await;
+            self.broker.objects.put_public_topic(self.caller, name, change, &permissions).await;
         let conflict = || MomError::new(403, format!("Ya existe un tópico con el nombre {name}."));
         require_created(result, conflict)?;
         Ok(MomResponse::new(format!("El tópico {name} está listo.")))
@@ -266,7 +263,7 @@ impl UserCall<'_> {
                 .objects
                 .list_queues(caller, owner, "", cursor.as_deref(), PAGE_SIZE)
                 .await?;
-            let all_stats = Box::pin(self.broker.messages.queue_stats_batch(&page.items)).await;
+            let all_stats = self.broker.messages.queue_stats_batch(&page.items).await;
             for (entry, stats) in page.items.iter().zip(all_stats) {
                 let stats = stats?;
                 let topics = self.broker.objects.links_into(entry.record.generation);
@@ -349,8 +346,7 @@ impl UserCall<'_> {
             key: None,
         };
         let source = Source::Queue(self.queue());
-        let result =
-            Box::pin(self.broker.messages.receive(self.caller, source, request, || {})).await;
+        let result = self.broker.messages.receive(self.caller, source, request, || {}).await;
         let messages = result.map_err(|error| map_access_error("la cola", self.queue(), error))?;
         let Some(message) = messages.into_iter().next() else {
             return Ok(MomResponse::new("No hay mensajes en la cola.").with("empty", true));
@@ -381,8 +377,7 @@ impl UserCall<'_> {
 
     async fn delete_topic(&self) -> RouteResult {
         let name = self.topic();
-        let result =
-            Box::pin(self.broker.objects.delete_topic(self.caller, name, false, None)).await;
+        let result = self.broker.objects.delete_topic(self.caller, name, false, None).await;
         result.map_err(|error| map_access_error("el tópico", name, error))?;
         Ok(MomResponse::new(format!("El tópico {name} se eliminó.")))
     }

@@ -36,7 +36,7 @@ impl Parameters {
 /// # Errors
 /// Returns 400 if a parameter is missing or repeated with different values, or if the body cannot
 /// be read.
-pub async fn read(
+pub(super) async fn read(
     op: &'static MomOperation,
     request: &Request,
     body: &mut RequestBody,

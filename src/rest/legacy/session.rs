@@ -4,6 +4,7 @@
 use super::responses::MomError;
 use poem::Request;
 use poem::http::header::{COOKIE, HeaderValue};
+use tertulia_base::boxed;
 use tertulia_base::limits;
 use tertulia_broker::Caller;
 use tertulia_dto::problem::Problem;
@@ -59,6 +60,7 @@ fn cookie_token(request: &Request) -> Option<Zeroizing<String>> {
 ///
 /// # Errors
 /// Returns 401 if the session has expired or been revoked.
+#[boxed]
 pub async fn authenticate_cookie(
     request: &Request,
     context: &RequestContext,
@@ -74,7 +76,7 @@ pub async fn authenticate_cookie(
 /// # Errors
 /// Returns 401 for invalid credentials. Returns 403 for a scoped API key, because these routes
 /// perform operations that no scope covers.
-pub async fn identify_caller(
+pub(super) async fn identify_caller(
     request: &Request,
     context: &RequestContext,
 ) -> Result<Option<Caller>, MomError> {

@@ -23,7 +23,7 @@ impl BackupRoutes {
     ) -> Result<JsonResponse<DefinitionsExport>, Problem> {
         let (backups, cursor) = (&auth.app.broker.backups, body.0.cursor.as_deref());
         let with_credentials = body.0.include_credentials == Some(true);
-        let future = Box::pin(backups.export_definitions(&auth.caller, with_credentials, cursor));
+        let future = backups.export_definitions(&auth.caller, with_credentials, cursor);
         let (definitions, next_cursor) = future.await?;
         let (definitions, time_ms) =
             (ExportedDefinitions(definitions), backups.now_ms().cast_signed());
@@ -38,8 +38,7 @@ impl BackupRoutes {
         body: JsonBody<DefinitionsImportRequest>,
     ) -> Result<EmptyResponse, Problem> {
         let (backups, is_dry_run) = (&auth.app.broker.backups, body.0.dry_run == Some(true));
-        Box::pin(backups.import_definitions(&auth.caller, &body.0.definitions.0, is_dry_run))
-            .await?;
+        backups.import_definitions(&auth.caller, &body.0.definitions.0, is_dry_run).await?;
         Ok(EmptyResponse::no_content())
     }
 
@@ -70,8 +69,7 @@ impl BackupRoutes {
         let MessagesImportRequest { kind, name, restore_id, first_index, messages } = body.0;
         let (name, start) = (kind.with_name(&name), (&*restore_id, first_index.unsigned_abs()));
         let messages = messages.into_iter().map(|it| it.0).collect();
-        Box::pin(auth.app.broker.backups.import_messages(&auth.caller, name, start, messages))
-            .await?;
+        auth.app.broker.backups.import_messages(&auth.caller, name, start, messages).await?;
         Ok(EmptyResponse::no_content())
     }
 

@@ -52,8 +52,10 @@ impl GrantRoutes {
     ) -> Result<JsonResponse<GrantView>, Problem> {
         let permissions = body.0.permissions.into_iter().map(Permission::from);
         let (broker, caller) = (&auth.app.broker, &auth.caller);
-        let grant =
-            broker.objects.put_grant(caller, &queue.0.0, &username.0.0, permissions).await?;
+        let grant = broker
+            .objects
+            .put_grant(caller, &queue.0.0, &username.0.0, permissions.collect())
+            .await?;
         Ok(JsonResponse::ok(grant.into()))
     }
 
@@ -117,7 +119,14 @@ impl GrantRoutes {
         let (objects, owner) = (&auth.app.broker.objects, &username.0.0);
         let kind = kind.0.map(Kind::from);
         let grant = objects
-            .put_pattern_grant(&auth.caller, owner, &pattern.0.0, &grantee.0.0, kind, permissions)
+            .put_pattern_grant(
+                &auth.caller,
+                owner,
+                &pattern.0.0,
+                &grantee.0.0,
+                kind,
+                permissions.collect(),
+            )
             .await?;
         Ok(JsonResponse::ok(grant.into()))
     }

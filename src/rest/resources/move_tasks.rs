@@ -24,7 +24,7 @@ impl MoveTaskRoutes {
     ) -> Result<JsonResponse<MoveTaskView>, Problem> {
         let (to, rate) = (body.0.to.as_deref(), body.0.max_messages_per_second);
         let (messages, rate) = (&auth.app.broker.messages, rate.map(i32::unsigned_abs));
-        let future = Box::pin(messages.start_move_task(&auth.caller, (&queue.0.0, to), rate));
+        let future = messages.start_move_task(&auth.caller, (&queue.0.0, to), rate);
         let task = future.await.map_err(|error| move_problem(error, to))?;
         Ok(JsonResponse::created(task.into()))
     }
@@ -37,7 +37,7 @@ impl MoveTaskRoutes {
         /// The name of the source queue.
         queue: Path<QueueSegment>,
     ) -> Result<JsonResponse<MoveTaskList>, Problem> {
-        let future = Box::pin(auth.app.broker.messages.list_move_tasks(&auth.caller, &queue.0.0));
+        let future = auth.app.broker.messages.list_move_tasks(&auth.caller, &queue.0.0);
         let items = future.await?.into_iter().map(MoveTaskView::from).collect();
         Ok(JsonResponse::ok(MoveTaskList { items }))
     }
@@ -57,7 +57,7 @@ impl MoveTaskRoutes {
         task_id: Path<TaskSegment>,
     ) -> Result<JsonResponse<MoveTaskView>, Problem> {
         let messages = &auth.app.broker.messages;
-        let future = Box::pin(messages.cancel_move_task(&auth.caller, &queue.0.0, &task_id.0.0));
+        let future = messages.cancel_move_task(&auth.caller, &queue.0.0, &task_id.0.0);
         Ok(JsonResponse::ok(future.await?.into()))
     }
 }

@@ -200,17 +200,17 @@ impl TopicScheduleRoutes {
 
 async fn put(auth: &Auth, names: Names<'_>, body: ScheduleConfig) -> Result<ViewResponse, Problem> {
     let (messages, change) = (&auth.app.broker.messages, body.into());
-    let (is_created, info) = Box::pin(messages.put_schedule(&auth.caller, names, &change)).await?;
+    let (is_created, info) = messages.put_schedule(&auth.caller, names, &change).await?;
     Ok(with_etag(if is_created { JsonResponse::created } else { JsonResponse::ok }, info))
 }
 
 async fn list(auth: &Auth, parent: ParentName<'_>) -> Result<JsonResponse<ScheduleList>, Problem> {
-    let schedules = Box::pin(auth.app.broker.messages.list_schedules(&auth.caller, parent)).await?;
+    let schedules = auth.app.broker.messages.list_schedules(&auth.caller, parent).await?;
     Ok(JsonResponse::ok(ScheduleList { items: schedules.into_iter().map(Into::into).collect() }))
 }
 
 async fn get(auth: &Auth, names: Names<'_>) -> Result<ViewResponse, Problem> {
-    let info = Box::pin(auth.app.broker.messages.get_schedule(&auth.caller, names)).await?;
+    let info = auth.app.broker.messages.get_schedule(&auth.caller, names).await?;
     Ok(with_etag(JsonResponse::ok, info))
 }
 
@@ -221,7 +221,7 @@ async fn update(
     body: ScheduleConfig,
 ) -> Result<ViewResponse, Problem> {
     let (messages, change) = (&auth.app.broker.messages, body.into());
-    let info = Box::pin(messages.update_schedule(&auth.caller, names, &change, if_match)).await?;
+    let info = messages.update_schedule(&auth.caller, names, &change, if_match).await?;
     Ok(with_etag(JsonResponse::ok, info))
 }
 
@@ -230,7 +230,7 @@ async fn delete(
     names: Names<'_>,
     if_match: Option<&str>,
 ) -> Result<EmptyResponse, Problem> {
-    Box::pin(auth.app.broker.messages.delete_schedule(&auth.caller, names, if_match)).await?;
+    auth.app.broker.messages.delete_schedule(&auth.caller, names, if_match).await?;
     Ok(EmptyResponse::no_content())
 }
 

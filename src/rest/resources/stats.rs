@@ -103,6 +103,6 @@ async fn history(
     auth: &Auth,
     scope: StatsScope<'_>,
 ) -> Result<JsonResponse<StatsHistory>, Problem> {
-    let samples = Box::pin(auth.app.broker.stats.history(&auth.caller, scope)).await?;
+    let samples = auth.app.broker.stats.history(&auth.caller, scope).await?;
     Ok(JsonResponse::ok(samples.into()))
 }

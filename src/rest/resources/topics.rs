@@ -172,8 +172,10 @@ impl TopicGrantRoutes {
     ) -> Result<JsonResponse<GrantView>, Problem> {
         let permissions = body.0.permissions.into_iter().map(Permission::from);
         let (broker, caller) = (&auth.app.broker, &auth.caller);
-        let grant =
-            broker.objects.put_topic_grant(caller, &topic.0.0, &username.0.0, permissions).await?;
+        let grant = broker
+            .objects
+            .put_topic_grant(caller, &topic.0.0, &username.0.0, permissions.collect())
+            .await?;
         Ok(JsonResponse::ok(grant.into()))
     }
 

@@ -105,17 +105,17 @@ impl WebhookRoutes {
 
 async fn put(auth: &Auth, source: Source<'_>, body: WebhookConfig) -> ViewResult {
     let (messages, request) = (&auth.app.broker.messages, body.into());
-    let info = Box::pin(messages.put_webhook(&auth.caller, source, &request)).await?;
+    let info = messages.put_webhook(&auth.caller, source, &request).await?;
     let respond = if info.secret.is_some() { JsonResponse::created } else { JsonResponse::ok };
     Ok(respond(info.into()))
 }
 
 async fn get(auth: &Auth, source: Source<'_>) -> ViewResult {
-    let info = Box::pin(auth.app.broker.messages.get_webhook(&auth.caller, source)).await?;
+    let info = auth.app.broker.messages.get_webhook(&auth.caller, source).await?;
     Ok(JsonResponse::ok(info.into()))
 }
 
 async fn delete(auth: &Auth, source: Source<'_>) -> Result<EmptyResponse, Problem> {
-    Box::pin(auth.app.broker.messages.delete_webhook(&auth.caller, source)).await?;
+    auth.app.broker.messages.delete_webhook(&auth.caller, source).await?;
     Ok(EmptyResponse::no_content())
 }

@@ -252,7 +252,7 @@ async fn g11_revoked_session_or_grant_is_rejected_on_every_node() {
     for node in 0..3 {
         assert!(matches!(cluster.send(node, &eva, "q").await, Err(BrokerError::Forbidden { .. })));
         let grant = BTreeSet::from([Permission::Send]);
-        cluster.broker(node).objects.put_grant(&caller, "q", "eva", grant).await.unwrap();
+        cluster.broker(node).objects.put_grant(&caller, "q", "eva", grant.to_vec()).await.unwrap();
         for other in 0..3 {
             cluster.send(other, &eva, "q").await.unwrap();
         }
@@ -310,7 +310,7 @@ async fn f3_repeated_revocation_waits_as_long_as_the_first() {
     let (token, other_token) = (cluster.log_in(0, "ana").await, cluster.log_in(0, "ana").await);
     let owner = cluster.authenticate(0, &other_token).await.unwrap();
     cluster.broker(0).objects.put_queue(&owner, "q", QueueChange::default()).await.unwrap();
-    cluster.broker(0).objects.put_grant(&owner, "q", "eva", [Permission::Send]).await.unwrap();
+    cluster.broker(0).objects.put_grant(&owner, "q", "eva", vec![Permission::Send]).await.unwrap();
     let callers = [
         cluster.authenticate(0, &token).await.unwrap(),
         cluster.authenticate(1, &token).await.unwrap(),
@@ -417,7 +417,10 @@ async fn r42_returning_node_does_not_honor_a_revoked_pattern_grant() {
     let pattern = tertulia_base::names::NamePattern::parse("q*").unwrap();
     let objects = &cluster.broker(0).objects;
     objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
-    objects.put_pattern_grant(&ana, "me", &pattern, "eva", None, [Permission::Send]).await.unwrap();
+    objects
+        .put_pattern_grant(&ana, "me", &pattern, "eva", None, vec![Permission::Send])
+        .await
+        .unwrap();
     cluster.broker(2).objects.get_queue(&eva, "q").await.unwrap();
     cluster.stop_node(2).await;
     cluster

@@ -18,7 +18,7 @@ async fn probes_and_cancellation_work_while_disk_is_stalled() {
     let mut settings = Settings::default();
     settings.http.listen = ports.address(0);
     settings.http.plain_from = vec!["127.0.0.0/8".parse().unwrap()];
-    let start = Node::start_with_cancel(cancel.clone().cancelled_owned(), deps, settings);
+    let start = Node::start_with_cancel(cancel.clone(), deps, settings);
     let probes = async {
         let stalled_disk = disk.clone();
         tokio::task::spawn_blocking(move || stalled_disk.wait_for_held_sync()).await.unwrap();

@@ -491,7 +491,7 @@ async fn move_preserves_group_order_and_needs_receive_permission() {
     receive(&broker, &ana, 1).await;
     assert_eq!(move_all(&broker, &ana).await, Ok((1, 2)));
     for (queue, permission) in [("q", Permission::Manage), ("to", Permission::Send)] {
-        broker.objects.put_grant(&ana, queue, "eva", [permission]).await.unwrap();
+        broker.objects.put_grant(&ana, queue, "eva", vec![permission]).await.unwrap();
     }
     assert_eq!(move_all(&broker, &eva).await, Err(BrokerError::Forbidden { required: "receive" }));
 }

@@ -6,6 +6,7 @@ use crate::messages::Messaging;
 use crate::{BrokerError, BrokerResult, Caller};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use tertulia_base::boxed;
 use tertulia_base::ids::{NodeId, UserId};
 use tertulia_base::limits::DETACH_TIMEOUT;
 use tertulia_protocol::record::{NameLimits, Permission};
@@ -76,6 +77,7 @@ impl Messaging {
     /// # Errors
     /// `ConsumerNotFound` if the consumer has closed or belongs to another user, `Forbidden` for an
     /// API key that cannot consume, `Overloaded` if the consumer's node does not respond.
+    #[boxed]
     pub async fn cancel_consumer(&self, caller: &Caller, id: &str) -> BrokerResult<()> {
         if require_scope(caller, Permission::Subscribe).is_err() {
             require_scope(caller, Permission::Receive)?;
@@ -103,6 +105,7 @@ impl Messaging {
 
     /// Closes all consumers of a stopping node, including those whose clients are not reading, and
     /// waits up to [`DETACH_TIMEOUT`] for the replicas to detach their leases [F42].
+    #[boxed]
     pub async fn close_consumers(&self) {
         let registry = &self.open_consumers;
         let consumers: Vec<_> = registry.lock().values().filter_map(Weak::upgrade).collect();

@@ -18,6 +18,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
+use tertulia_base::boxed;
 use tertulia_base::ids::MoveTaskId;
 use tertulia_base::rules::{Rule, rule_on};
 use tertulia_base::tasks::Task;
@@ -116,6 +117,7 @@ fn running_task(record: &Record) -> Option<&MoveTask> {
 impl Messaging {
     /// Runs move tasks until the node stops. Without a task, this wakes up only when a record
     /// changes.
+    #[boxed]
     pub async fn run_move_tasks(self: Arc<Self>, status: Task) {
         let (mut changes, permits) = (self.catalog.watch_changes(), Semaphore::new(BATCHES_MAX));
         let (mut runs, mut active) = (FuturesUnordered::new(), BTreeSet::new());

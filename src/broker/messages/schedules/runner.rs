@@ -14,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
+use tertulia_base::boxed;
 use tertulia_base::ids::Generation;
 use tertulia_base::rules::{Rule, rule_on};
 use tertulia_base::tasks::Task;
@@ -128,6 +129,7 @@ fn report_skipped(key: &RecordKey, record: &Record, reason: &str) {
 impl Messaging {
     /// Runs schedules until the node stops. It checks them once a second, which also detects a
     /// takeover. Without a schedule, it wakes up only when a record changes.
+    #[boxed]
     pub async fn run_schedules(self: Arc<Self>, status: Task) {
         let (mut runner, mut sends) = (Runner::default(), FuturesUnordered::new());
         let (mut changes, mut scan_at) = (self.catalog.watch_changes(), Some(Instant::now()));

@@ -16,6 +16,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
+use tertulia_base::boxed;
 use tertulia_base::ids::Generation;
 use tertulia_base::limits::{DETACH_TIMEOUT, WEBHOOK_RETRY_AFTER_SECONDS_MAX};
 use tertulia_base::rules::{Rule, rule_on};
@@ -68,6 +69,7 @@ enum State {
 
 impl Messaging {
     /// Runs webhooks until the node stops. Without one, this wakes up only when a record changes.
+    #[boxed]
     pub async fn run_webhooks(self: Arc<Self>, status: Task) {
         let (mut changes, mut states) = (self.catalog.watch_changes(), BTreeMap::new());
         loop {

@@ -5,6 +5,7 @@ use crate::objects::{Objects, record_name};
 use crate::{BrokerError, BrokerResult};
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
+use tertulia_base::boxed;
 use tertulia_base::env::blocking;
 use tertulia_base::ids::Generation;
 use tertulia_base::tasks::Task;
@@ -28,6 +29,7 @@ impl Objects {
     }
 
     /// Runs the deletion task, which completes pending deletions until the node stops.
+    #[boxed]
     pub async fn run_deletions(self: Arc<Self>, task: Task) {
         task.start_run();
         self.find_pending_drops().await;

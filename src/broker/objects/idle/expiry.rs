@@ -12,6 +12,7 @@ use futures_util::future::join_all;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
+use tertulia_base::boxed;
 use tertulia_base::ids::{Generation, SubscriptionId};
 use tertulia_base::limits::PROPOSAL_TIMEOUT;
 use tertulia_base::rules::{Rule, rule_on};
@@ -57,6 +58,7 @@ pub(super) struct Timers {
 impl Objects {
     /// Deletes idle queues and subscriptions until the node stops. Without a temporary one, it wakes
     /// up only when a record changes.
+    #[boxed]
     pub async fn run_idle_expiry(self: Arc<Self>, task: Task) {
         let (mut timers, mut changes) = (Timers::default(), self.catalog.watch_changes());
         loop {

@@ -194,8 +194,11 @@ async fn only_a_caller_who_may_delete_can_change_the_setting() {
     let fixture = Fixture::new().await;
     let (objects, ana) = (&fixture.broker.objects, &fixture.ana);
     let eva = user(&fixture.broker, "eva").await;
-    objects.put_grant(ana, "q", "eva", [Permission::Manage, Permission::Receive]).await.unwrap();
-    objects.put_topic_grant(ana, "t", "eva", [Permission::Manage]).await.unwrap();
+    objects
+        .put_grant(ana, "q", "eva", vec![Permission::Manage, Permission::Receive])
+        .await
+        .unwrap();
+    objects.put_topic_grant(ana, "t", "eva", vec![Permission::Manage]).await.unwrap();
     for seconds in [0, 10, 600] {
         let result = fixture.update(&eva, idle(seconds)).await;
         assert_eq!(result, Err(BrokerError::NotOwner { kind: "queue" }));

@@ -4,7 +4,6 @@ use crate::Broker;
 use crate::etag;
 use crate::testing::*;
 use futures_util::future::join_all;
-use std::collections::BTreeSet;
 
 fn with_lease(seconds: i32) -> QueueChange {
     QueueChange { lease_seconds: Some(seconds), ..QueueChange::default() }
@@ -33,7 +32,7 @@ async fn grant(
     grantee: &str,
     permission: Permission,
 ) {
-    broker.objects.put_grant(caller, queue, grantee, BTreeSet::from([permission])).await.unwrap();
+    broker.objects.put_grant(caller, queue, grantee, vec![permission]).await.unwrap();
 }
 
 /// Sets the state of the queue's record directly, as a deletion step would.

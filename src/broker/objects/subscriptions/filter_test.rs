@@ -3,6 +3,7 @@
 use crate::objects::{Objects, record_name};
 use crate::{BrokerError, BrokerResult, Caller};
 use std::collections::BTreeMap;
+use tertulia_base::boxed;
 use tertulia_protocol::filter::{KeyCache, Matcher};
 use tertulia_protocol::record::Filter;
 
@@ -23,6 +24,7 @@ impl Objects {
     ///
     /// # Errors
     /// `Invalid`, `TopicNotFound`, `Forbidden`.
+    #[boxed]
     pub async fn test_filters(
         &self,
         caller: &Caller,

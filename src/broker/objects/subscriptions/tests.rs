@@ -41,7 +41,7 @@ async fn setup() -> (Arc<Broker>, Caller, Caller, Caller) {
     let ana = user(&broker, "ana").await;
     let eva = user(&broker, "eva").await;
     broker.objects.put_topic(&ana, "news", TopicChange::default()).await.unwrap();
-    broker.objects.put_topic_grant(&ana, "news", "*", [Permission::Subscribe]).await.unwrap();
+    broker.objects.put_topic_grant(&ana, "news", "*", vec![Permission::Subscribe]).await.unwrap();
     broker.objects.put_queue(&eva, "evas", QueueChange::default()).await.unwrap();
     (broker, root, ana, eva)
 }
@@ -198,10 +198,10 @@ async fn link_requires_subscribe_on_topic_and_send_on_queue() {
     assert_eq!(put(&eva, with_target("x")).await, Err(BrokerError::QueueNotFound));
     broker.objects.delete_topic_grant(&ana, "news", "*").await.unwrap();
     assert_eq!(put(&eva, with_target("evas")).await, requires("subscribe"));
-    broker.objects.put_topic_grant(&ana, "news", "eva", [Permission::Subscribe]).await.unwrap();
+    broker.objects.put_topic_grant(&ana, "news", "eva", vec![Permission::Subscribe]).await.unwrap();
     broker.objects.delete_queue(&eva, "evas", MessagePolicy::IfEmpty, None).await.unwrap();
     assert_eq!(put(&eva, with_target("evas")).await, Err(BrokerError::QueueNotFound));
-    broker.objects.put_grant(&ana, "anas", "eva", [Permission::Send]).await.unwrap();
+    broker.objects.put_grant(&ana, "anas", "eva", vec![Permission::Send]).await.unwrap();
     let (created, entry) = put(&eva, with_target("anas")).await.unwrap();
     assert!(created);
     let queue = broker.objects.get_queue(&ana, "anas").await.unwrap().record;
@@ -327,17 +327,17 @@ async fn only_mutable_settings_can_be_updated() {
 async fn link_is_suspended_when_creator_loses_permission() {
     let (broker, root, ana, eva) = setup().await;
     broker.objects.put_queue(&ana, "anas", QueueChange::default()).await.unwrap();
-    broker.objects.put_grant(&ana, "anas", "eva", [Permission::Send]).await.unwrap();
+    broker.objects.put_grant(&ana, "anas", "eva", vec![Permission::Send]).await.unwrap();
     let record = put(&broker, &eva, "a", &with_target("anas")).await;
     let reason =
         || broker.objects.suspension_reason_by_name("news", record.subscription().unwrap());
     assert_eq!(reason(), None);
     broker.objects.delete_grant(&ana, "anas", "eva").await.unwrap();
     assert!(reason().unwrap().contains("`send`"));
-    broker.objects.put_grant(&ana, "anas", "eva", [Permission::Send]).await.unwrap();
+    broker.objects.put_grant(&ana, "anas", "eva", vec![Permission::Send]).await.unwrap();
     broker.objects.delete_topic_grant(&ana, "news", "*").await.unwrap();
     assert!(reason().unwrap().contains("`subscribe`"));
-    broker.objects.put_topic_grant(&ana, "news", "*", [Permission::Subscribe]).await.unwrap();
+    broker.objects.put_topic_grant(&ana, "news", "*", vec![Permission::Subscribe]).await.unwrap();
     assert_eq!(reason(), None);
     let disable = crate::UserPatch { disabled: Some(true), ..Default::default() };
     broker.access.update_user(&root, "eva", disable, None).await.unwrap();
@@ -498,7 +498,7 @@ async fn f17_recreated_topic_has_no_subscriptions() {
     force_deletion_state(&broker, &topic_key, RecordState::Free).await;
     let (_, new_topic) =
         broker.objects.put_topic(&ana, "news", TopicChange::default()).await.unwrap();
-    broker.objects.put_topic_grant(&ana, "news", "*", [Permission::Subscribe]).await.unwrap();
+    broker.objects.put_topic_grant(&ana, "news", "*", vec![Permission::Subscribe]).await.unwrap();
     assert_eq!(list_names(&broker, &ana).await, "");
     assert_eq!(broker.objects.count_subscriptions(&new_topic.record), 0);
     let result = broker.objects.get_subscription(&eva, "news", "a").await;

@@ -121,13 +121,16 @@ async fn permissions_are_denied_unless_granted() {
         Err(BrokerError::Forbidden { .. })
     ));
     let permissions = [Permission::Publish, Permission::Subscribe];
-    broker.objects.put_topic_grant(&ana, "news", "*", permissions).await.unwrap();
+    broker.objects.put_topic_grant(&ana, "news", "*", permissions.to_vec()).await.unwrap();
     assert_eq!(
         broker.access.permissions_on(&eva, "news", &topic().await.unwrap().value),
         permissions.into()
     );
-    let error =
-        broker.objects.put_topic_grant(&ana, "news", "eva", [Permission::Send]).await.unwrap_err();
+    let error = broker
+        .objects
+        .put_topic_grant(&ana, "news", "eva", vec![Permission::Send])
+        .await
+        .unwrap_err();
     assert_eq!(invalid_field(&error), "permissions[0]");
     let not_owner = BrokerError::NotOwner { kind: "topic" };
     assert_eq!(
@@ -137,7 +140,7 @@ async fn permissions_are_denied_unless_granted() {
     assert_eq!(broker.objects.delete_topic(&eva, "news", false, None).await, Err(not_owner));
     broker.objects.delete_topic_grant(&ana, "news", "*").await.unwrap();
     assert!(broker.access.permissions_on(&eva, "news", &topic().await.unwrap().value).is_empty());
-    let missing = broker.objects.put_topic_grant(&ana, "x", "eva", [Permission::Publish]).await;
+    let missing = broker.objects.put_topic_grant(&ana, "x", "eva", vec![Permission::Publish]).await;
     assert_eq!(missing, Err(BrokerError::TopicNotFound));
 }
 
@@ -170,7 +173,7 @@ async fn list_returns_only_visible_topics() {
         broker.objects.put_topic(caller, topic, TopicChange::default()).await.unwrap();
     }
     broker.objects.put_queue(&ana, "a0", QueueChange::default()).await.unwrap();
-    broker.objects.put_topic_grant(&ana, "a2", "eva", [Permission::Subscribe]).await.unwrap();
+    broker.objects.put_topic_grant(&ana, "a2", "eva", vec![Permission::Subscribe]).await.unwrap();
     let list = async |caller: &Caller, owner: Option<&str>, prefix: &str| {
         let page = broker.objects.list_topics(caller, owner, prefix, None, 100).await.unwrap();
         page.items.into_iter().map(|entry| entry.name).collect::<Vec<_>>().join(" ")
@@ -236,7 +239,7 @@ async fn deleting_user_handles_its_topics_and_subscriptions() {
     let (broker, root, ana, eva) = setup().await;
     let change = SubscriptionChange::default();
     broker.objects.put_topic(&ana, "news", TopicChange::default()).await.unwrap();
-    broker.objects.put_topic_grant(&ana, "news", "*", [Permission::Subscribe]).await.unwrap();
+    broker.objects.put_topic_grant(&ana, "news", "*", vec![Permission::Subscribe]).await.unwrap();
     for (caller, name) in [(&ana, "anas"), (&eva, "evas")] {
         broker.objects.put_subscription(caller, "news", name, &change).await.unwrap();
     }

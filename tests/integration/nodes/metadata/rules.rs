@@ -151,16 +151,23 @@ async fn r43_h52_concurrent_grant_changes_all_apply() {
     cluster.broker(0).objects.put_queue(&caller, "q", QueueChange::default()).await.unwrap();
     let (revoked, granted) = names.split_at(3);
     for name in revoked {
-        cluster.broker(0).objects.put_grant(&caller, "q", name, [Permission::Send]).await.unwrap();
+        cluster
+            .broker(0)
+            .objects
+            .put_grant(&caller, "q", name, vec![Permission::Send])
+            .await
+            .unwrap();
     }
     let changes = names.iter().enumerate().map(|(n, name)| {
         let (broker, caller, is_revoked) = (cluster.broker(n % 3), &caller, n < revoked.len());
         async move {
             match is_revoked {
                 true => broker.objects.delete_grant(caller, "q", name).await,
-                false => {
-                    broker.objects.put_grant(caller, "q", name, [Permission::Send]).await.map(drop)
-                }
+                false => broker
+                    .objects
+                    .put_grant(caller, "q", name, vec![Permission::Send])
+                    .await
+                    .map(drop),
             }
         }
     });
