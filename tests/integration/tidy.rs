@@ -7,6 +7,8 @@
 
 #[path = "tidy/formats.rs"]
 mod formats;
+#[path = "tidy/manifests.rs"]
+mod manifests;
 
 use proc_macro2::{Delimiter, Group, TokenStream, TokenTree};
 use std::collections::{BTreeMap, BTreeSet};
@@ -562,55 +564,6 @@ fn source_follows_rules() {
         })
         .collect();
     assert!(lines.is_empty(), "{} violations\n{}", lines.len(), lines.join("\n"));
-}
-
-/// Cargo silently accepts a workspace member that lacks any of these settings. The crate is then
-/// not tested, not linted, or has version 0.0.0.
-#[test]
-fn every_crate_is_tested_linted_and_documented() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let read = |path: &Path| std::fs::read_to_string(root.join(path)).unwrap();
-    let workspace = read(Path::new("Cargo.toml"));
-    let aliases = read(Path::new(".cargo/config.toml"));
-    let entries = std::fs::read_dir(root.join("src")).unwrap().map(|entry| entry.unwrap().path());
-    let members: Vec<PathBuf> = entries.filter(|path| path.join("Cargo.toml").exists()).collect();
-    assert!(!members.is_empty());
-    let mut manifests = vec![workspace.clone()];
-    for member in members {
-        let name = member.strip_prefix(root).unwrap().display();
-        assert!(workspace.contains(&format!("  \"{name}\",")), "{name} is not in default-members");
-        let (manifest, lib) = (read(&member.join("Cargo.toml")), read(&member.join("lib.rs")));
-        for line in ["version.workspace = true", "[lints]\nworkspace = true", "workspace-hack"] {
-            assert!(manifest.contains(&format!("\n{line}")), "{name}/Cargo.toml lacks `{line}`");
-        }
-        for text in [
-            " must not ",
-            "#![forbid(unsafe_code)]",
-            "deny(clippy::disallowed_methods, clippy::disallowed_types)",
-        ] {
-            assert!(lib.contains(text), "{name}/lib.rs lacks `{text}`");
-        }
-        manifests.push(manifest);
-    }
-    let test_targets = manifests.iter().flat_map(|manifest| manifest.split("[[test]]\n").skip(1));
-    for target in test_targets.filter(|target| target.contains("\ntest = false")) {
-        let name = target.split('"').nth(1).unwrap();
-        let flag = format!("\"--test={name}\"");
-        assert!(aliases.contains(&flag), "neither `cargo test` nor `cargo test-slow` runs {name}");
-    }
-}
-
-#[test]
-fn workspace_hack_has_every_dependency() {
-    let (_, table) =
-        include_str!("../../Cargo.toml").split_once("[workspace.dependencies]").unwrap();
-    let lines = table.lines().take_while(|line| !line.starts_with('['));
-    let names = lines.filter_map(|line| Some(line.split_once(" = ")?.0));
-    for name in names.filter(|name| !name.starts_with("tertulia-") && *name != "workspace-hack") {
-        let line = format!("\n{name}.workspace = true");
-        let hack = include_str!("../workspace-hack/Cargo.toml");
-        assert!(hack.contains(&line), "add {name} to tests/workspace-hack/Cargo.toml");
-    }
 }
 
 /// Returns the rule ids that `text` cites, as in `[R24]` or `[R42, F3]`.

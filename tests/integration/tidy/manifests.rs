@@ -1,0 +1,98 @@
+//! Checks the Cargo manifests.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+/// Cargo silently accepts a workspace member that lacks any of these settings. The crate is then
+/// not tested, not linted, or has version 0.0.0.
+#[test]
+fn every_crate_is_tested_linted_and_documented() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let read = |path: &Path| std::fs::read_to_string(root.join(path)).unwrap();
+    let workspace = read(Path::new("Cargo.toml"));
+    let aliases = read(Path::new(".cargo/config.toml"));
+    let entries = std::fs::read_dir(root.join("src")).unwrap().map(|entry| entry.unwrap().path());
+    let members: Vec<PathBuf> = entries.filter(|path| path.join("Cargo.toml").exists()).collect();
+    assert!(!members.is_empty());
+    let mut manifests = vec![workspace.clone()];
+    for member in members {
+        let name = member.strip_prefix(root).unwrap().display();
+        assert!(workspace.contains(&format!("  \"{name}\",")), "{name} is not in default-members");
+        let (manifest, lib) = (read(&member.join("Cargo.toml")), read(&member.join("lib.rs")));
+        for line in ["version.workspace = true", "[lints]\nworkspace = true"] {
+            assert!(manifest.contains(&format!("\n{line}")), "{name}/Cargo.toml lacks `{line}`");
+        }
+        // In a macro crate, it would change the features of all build dependencies.
+        let is_macro = manifest.contains("\nproc-macro = true");
+        assert_eq!(manifest.contains("\nworkspace-hack"), !is_macro, "workspace-hack in {name}");
+        for text in [
+            " must not ",
+            "#![forbid(unsafe_code)]",
+            "deny(clippy::disallowed_methods, clippy::disallowed_types)",
+        ] {
+            assert!(lib.contains(text), "{name}/lib.rs lacks `{text}`");
+        }
+        manifests.push(manifest);
+    }
+    let test_targets = manifests.iter().flat_map(|manifest| manifest.split("[[test]]\n").skip(1));
+    for target in test_targets.filter(|target| target.contains("\ntest = false")) {
+        let name = target.split('"').nth(1).unwrap();
+        let flag = format!("\"--test={name}\"");
+        assert!(aliases.contains(&flag), "neither `cargo test` nor `cargo test-slow` runs {name}");
+    }
+}
+
+#[test]
+fn workspace_hack_has_every_dependency() {
+    let (_, table) =
+        include_str!("../../../Cargo.toml").split_once("[workspace.dependencies]").unwrap();
+    let lines = table.lines().take_while(|line| !line.starts_with('['));
+    let names = lines.filter_map(|line| Some(line.split_once(" = ")?.0));
+    for name in names.filter(|name| !name.starts_with("tertulia-") && *name != "workspace-hack") {
+        let line = format!("\n{name}.workspace = true");
+        let hack = include_str!("../../workspace-hack/Cargo.toml");
+        assert!(hack.contains(&line), "add {name} to tests/workspace-hack/Cargo.toml");
+    }
+}
+
+#[test]
+fn every_manifest_declares_the_rust_version() {
+    let literal = format!("rust-version = \"{}\"", env!("CARGO_PKG_RUST_VERSION"));
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    for parent in ["src", "tests", "tests/bench"] {
+        for entry in std::fs::read_dir(root.join(parent)).unwrap() {
+            let path = entry.unwrap().path().join("Cargo.toml");
+            let Ok(manifest) = std::fs::read_to_string(&path) else { continue };
+            let is_declaration =
+                |line: &str| line == literal || line == "rust-version.workspace = true";
+            assert!(manifest.lines().any(is_declaration), "{} lacks `{literal}`", path.display());
+        }
+    }
+}
+
+/// Returns the third-party crates, with their features, that these kinds of dependency lead to.
+fn resolved_dependencies(edges: &str) -> BTreeSet<String> {
+    let output = Command::new(env!("CARGO"))
+        .args(["tree", "--frozen", "--color=never", "--prefix=none", "--format={p} {f}"])
+        .args(["--edges", edges])
+        .current_dir(env!("CARGO_MANIFEST_DIR"))
+        .output()
+        .unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let tree = String::from_utf8(output.stdout).unwrap();
+    let lines = tree.lines().filter(|line| !line.starts_with("tertulia"));
+    lines.map(|line| line.trim_end_matches("(*)").trim().to_owned()).collect()
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "features are aligned only for Linux")]
+fn run_and_test_share_their_dependencies() {
+    let run = resolved_dependencies("normal,build");
+    let test = resolved_dependencies("normal,build,dev");
+    let rebuilt = &run - &test;
+    assert!(
+        !run.is_empty() && rebuilt.is_empty(),
+        "tests enable more features of {rebuilt:#?}; enable them in the root package too"
+    );
+}
