@@ -6,6 +6,7 @@ COPY Cargo.toml Cargo.lock ./
 COPY config config
 COPY src src
 # Not built, but Cargo reads the manifest of every workspace member.
+COPY tests/common tests/common
 COPY tests/workspace-hack tests/workspace-hack
 COPY docker/release.sh docker/static-resolver.c docker/third_party.py docker/
 COPY LICENSE CHANGELOG.md ./

@@ -1,6 +1,8 @@
 //! Three complete nodes, started as in production and connected by mTLS over TCP. Their disks and
 //! clocks survive restarts.
 
+mod operations;
+
 use super::eventually::eventually;
 use super::fault_disk::{FaultDisk, SMALL_STORE};
 use super::process::Ports;

@@ -11,7 +11,12 @@ use std::time::Duration;
 /// The time allowed for a node to become ready, which is long enough for a loaded machine.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
-const BINARY: &str = env!("CARGO_BIN_EXE_tertulia");
+/// Returns the path of the broker. Cargo provides it only to the tests that it runs, so a test that
+/// a script starts looks next to its own `deps` directory.
+fn binary() -> PathBuf {
+    let beside_test = || std::env::current_exe().unwrap().with_file_name("../tertulia");
+    std::env::var_os("CARGO_BIN_EXE_tertulia").map_or_else(beside_test, PathBuf::from)
+}
 
 /// A node process. It is killed on drop.
 pub struct Process {
@@ -30,19 +35,19 @@ impl Process {
     /// Starts a node on an OS-assigned port, with its data and log in `dir`, and waits until it
     /// prints its address.
     pub async fn start(dir: &Path, settings: &[(&str, &str)]) -> Self {
-        Self::start_command(Command::new(BINARY), dir, settings).await
+        Self::start_command(Command::new(binary()), dir, settings).await
     }
 
     /// Starts a node in a network namespace, and waits until it is serving.
     pub async fn start_in(namespace: &str, dir: &Path, settings: &[(&str, &str)]) -> Self {
         let mut command = Command::new("ip");
-        command.args(["netns", "exec", namespace, BINARY]);
+        command.args(["netns", "exec", namespace]).arg(binary());
         Self::start_command(command, dir, settings).await
     }
 
     /// Starts a node without waiting for it to serve.
     pub fn spawn(dir: &Path, settings: &[(&str, &str)]) -> Self {
-        Self::spawn_command(Command::new(BINARY), dir, settings, Stdio::null())
+        Self::spawn_command(Command::new(binary()), dir, settings, Stdio::null())
     }
 
     fn spawn_command(
@@ -160,7 +165,7 @@ pub async fn run(
     settings: &[(&str, &str)],
     arguments: &[&str],
 ) -> Result<String, String> {
-    let mut command = tokio::process::Command::new(BINARY);
+    let mut command = tokio::process::Command::new(binary());
     command.args(arguments).env("TERTULIA_DATA_DIR", dir.join("data"));
     command.envs(settings.iter().copied()).kill_on_drop(true);
     let output = tokio::time::timeout(START_TIMEOUT, command.output()).await;

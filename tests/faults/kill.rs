@@ -4,9 +4,6 @@
 //! the linked queue, and dead letters are redriven or moved to the dead-letter queue.
 #![allow(clippy::unwrap_used)]
 
-#[path = "../common/mod.rs"]
-mod common;
-
 use common::check::{Event, History};
 use common::process::Process;
 use common::single_node::SeededRng;

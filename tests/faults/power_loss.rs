@@ -3,9 +3,6 @@
 //! tokens increase, and sessions survive.
 #![allow(clippy::unwrap_used)]
 
-#[path = "../common/mod.rs"]
-mod common;
-
 use common::check::{CheckResult, Event, History};
 use common::fault_disk::FaultDisk;
 use common::single_node::{LOCALHOST, ManualClock, PASSWORD, SeededRng, start};

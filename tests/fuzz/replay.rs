@@ -2,8 +2,6 @@
 //! and many mutations of them. Use `cargo fuzz` to search for new inputs.
 #![allow(clippy::unwrap_used)]
 
-#[path = "../common/mod.rs"]
-mod common;
 #[path = "src/lib.rs"]
 mod invariants;
 

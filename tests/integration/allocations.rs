@@ -4,9 +4,6 @@
 //! A copy of a payload needs a new buffer, so the allocated bytes reveal additional copies.
 #![allow(clippy::unwrap_used)]
 
-#[path = "../common/mod.rs"]
-mod common;
-
 use common::node_cluster::{Cluster, NODE_COUNT};
 use common::single_node::PASSWORD;
 use futures_util::future::BoxFuture;

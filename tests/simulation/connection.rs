@@ -2,10 +2,10 @@
 //! is connected to. Every request and response is written to the trace.
 
 use crate::clock::sim_now;
-use crate::common::fault_disk::Xorshift;
-pub use crate::common::reply::Reply;
 use crate::workload::Shared;
 use bytes::Bytes;
+use common::fault_disk::Xorshift;
+pub use common::reply::Reply;
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;
 use hyper::client::conn::http1::{SendRequest, handshake};

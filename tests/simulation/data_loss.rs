@@ -2,10 +2,10 @@
 //! three replicas were lost. Their latest sends and settlements may be lost, but they must accept
 //! and deliver messages again, and they must drain.
 
-use crate::common::check::invariants::{self, Bounds};
-use crate::common::check::{Line, Op, Outcome};
 use crate::dead_letters::{DEAD_LETTER_QUEUE, SOURCE_QUEUE};
 use crate::topics::INBOX;
+use common::check::invariants::{self, Bounds};
+use common::check::{Line, Op, Outcome};
 use std::collections::BTreeSet;
 
 /// Returns whether a queue, or a topic that delivers into it, may have lost messages.

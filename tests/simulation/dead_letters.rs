@@ -1,9 +1,9 @@
 //! Clients of a queue that has a dead-letter queue [R33]. The checker treats the two as one queue:
 //! a message that is settled in one must not be delivered by the other.
 
-use crate::common::check::{Line, Op, Outcome};
 use crate::sometimes;
 use crate::workload::{Client, Shared};
+use common::check::{Line, Op, Outcome};
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::rc::Rc;

@@ -3,8 +3,8 @@
 
 mod leaves;
 
-use crate::common::fault_disk::{FaultDisk, Xorshift, split_image};
-use crate::common::rows::{find_row_offsets, stored_rows};
+use common::fault_disk::{FaultDisk, Xorshift, split_image};
+use common::rows::{find_row_offsets, stored_rows};
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 use std::ops::Range;

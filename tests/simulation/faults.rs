@@ -1,9 +1,9 @@
 //! Fault schedules: which faults a run injects, and when. A schedule is plain data that is
 //! generated from the seed, and can be printed as JSON, replayed and shrunk.
 
-use crate::common::check::{Line, Outcome};
-use crate::common::fault_disk::Xorshift;
 use crate::disk::Corruption;
+use common::check::{Line, Outcome};
+use common::fault_disk::Xorshift;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 

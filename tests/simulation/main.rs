@@ -17,8 +17,6 @@ mod availability;
 mod checkers;
 mod clock;
 mod cluster;
-#[path = "../common/mod.rs"]
-mod common;
 mod connection;
 mod coverage;
 mod data_loss;

@@ -3,12 +3,12 @@
 //! and re-register a user. Their requests go to random nodes while faults are injected. The name
 //! and permission checkers in `common::check` validate the results.
 
-use crate::common::check::names::{self, Call, NEVER, NameOp};
-use crate::common::check::permissions::{self, PermissionAction as Action, PermissionOp};
-use crate::common::fault_disk::Xorshift;
 use crate::connection::{ApiRequest, Connection, Reply, now_ns};
 use crate::sometimes;
 use crate::workload::{PASSWORD, Shared};
+use common::check::names::{self, Call, NEVER, NameOp};
+use common::check::permissions::{self, PermissionAction as Action, PermissionOp};
+use common::fault_disk::Xorshift;
 use hyper::Method;
 use serde_json::{Value, json};
 use std::rc::Rc;
@@ -314,7 +314,7 @@ impl Client {
         let request = json!({ "messages": [{ "body": body }] });
         let path = format!("/queues/{name}/messages");
         let reply = self.call(Method::POST, &path, Some(request), 2).await;
-        let is_rejected = reply.outcome() == crate::common::check::Outcome::NotStored;
+        let is_rejected = reply.outcome() == common::check::Outcome::NotStored;
         match &reply {
             Reply::Response(201, _) => self.record(name, started_ns, NameOp::Sent(body)),
             _ if is_rejected => self.record(name, started_ns, NameOp::NotSent(body)),

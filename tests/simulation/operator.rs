@@ -4,11 +4,11 @@
 //! it resizes some clusters according to a plan.
 
 use crate::clock::sim_now;
-use crate::common::fault_disk::Xorshift;
 use crate::connection::Reply;
 use crate::faults::has_exclusion;
 use crate::sometimes;
 use crate::workload::{Client, DRAIN_TIMEOUT, Shared};
+use common::fault_disk::Xorshift;
 use hyper::Method;
 use serde_json::{Value, json};
 use std::rc::Rc;

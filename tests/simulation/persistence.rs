@@ -5,10 +5,10 @@
 //! learned of it yet.
 
 use crate::clock::sim_now;
-use crate::common::fault_disk::Xorshift;
 use crate::connection::{ApiRequest, Connection, Reply, now_ns};
 use crate::sometimes;
 use crate::workload::{DRAIN_TIMEOUT, PASSWORD, Shared};
+use common::fault_disk::Xorshift;
 use hyper::Method;
 use serde_json::{Value, json};
 use std::rc::Rc;
@@ -111,9 +111,7 @@ impl PersistenceClient {
                     return None;
                 }
                 Reply::NotSent => {}
-                reply => {
-                    may_have_applied |= reply.outcome() == crate::common::check::Outcome::Unknown
-                }
+                reply => may_have_applied |= reply.outcome() == common::check::Outcome::Unknown,
             }
             self.pause(300).await;
         }

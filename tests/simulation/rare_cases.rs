@@ -1,12 +1,12 @@
 //! Reaches the coverage points in [`sometimes::DIRECTED`], which random seeds hit too rarely to
 //! depend on.
 
-use crate::common::check::names::{Call, NameOp};
 use crate::connection::now_ns;
 use crate::directed::{self, Script, TestResult, UNTIL_HEALED_MS, eventually, slow_tests};
 use crate::faults::{Fault, Schedule};
 use crate::names::{self, NamesLog};
 use crate::{TICK, sometimes};
+use common::check::names::{Call, NameOp};
 use hyper::Method;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;

@@ -2,9 +2,9 @@
 //! survivor recovers as a single-node cluster. This must work regardless of the earlier faults.
 
 use crate::clock::sim_now;
-use crate::common::reply::Reply;
 use crate::sometimes;
 use crate::workload::{Client, DRAIN_TIMEOUT, Shared};
+use common::reply::Reply;
 use hyper::Method;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;

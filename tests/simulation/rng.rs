@@ -1,7 +1,7 @@
 //! Entropy derived from the seed. Nodes get it through the `Rng` trait, and code that calls libc
 //! gets it from our override of `getrandom`.
 
-use crate::common::fault_disk::Xorshift;
+use common::fault_disk::Xorshift;
 use std::cell::Cell;
 use std::sync::Mutex;
 use tertulia_base::rng::Rng;

@@ -2,7 +2,7 @@
 //! because a workload proves nothing about a situation that never occurs. Almost all are derived
 //! from what clients observe, so the broker needs no instrumentation for them.
 
-use crate::common::check::{Line, Op, Outcome};
+use common::check::{Line, Op, Outcome};
 use std::collections::BTreeMap;
 use tertulia_store::Table;
 

@@ -2,11 +2,11 @@
 //! counts as a send to each subscription that it matches, so the queue invariants also cover topics
 //! (G2). A link must deliver exactly one copy of each message into a queue.
 
-use crate::common::check::{Line, Op, Outcome};
-use crate::common::reply::{is_empty, send_outcomes};
 use crate::connection::{Reply, now_ns};
 use crate::sometimes;
 use crate::workload::{Client, DRAIN_TIMEOUT, Shared};
+use common::check::{Line, Op, Outcome};
+use common::reply::{is_empty, send_outcomes};
 use hyper::Method;
 use serde_json::{Value, json};
 use std::rc::Rc;

@@ -3,11 +3,11 @@
 //! as one line. Cells that are already in that file are skipped.
 
 use crate::cluster::{CLOCK_FILE, Cluster, Endpoint, NODES};
-use crate::common::check::invariants::Counts;
-use crate::common::single_node::SeededRng;
 use crate::degraded::{self, DEGRADATIONS, Degradation};
 use crate::load::{DEGRADED, Load, MIXES, Mix};
 use crate::{CLUSTER_LOCK, FaultWindow, check_history, grow};
+use common::check::invariants::Counts;
+use common::single_node::SeededRng;
 use serde_json::{Value, json};
 use std::fs::File;
 use std::io::Write as _;

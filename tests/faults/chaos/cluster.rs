@@ -1,6 +1,6 @@
 //! A cluster of real processes, with helpers for injecting faults.
 
-use crate::common::process::{Ports, Process, run};
+use common::process::{Ports, Process, run};
 use futures_util::future::join_all;
 use std::net::SocketAddr;
 use std::path::PathBuf;

@@ -7,10 +7,10 @@ use crate::cells::{
 };
 use crate::check_history;
 use crate::cluster::Cluster;
-use crate::common::check::invariants::Counts;
-use crate::common::reply::Reply;
 use crate::load::{DEGRADED, Load};
 use crate::probes::{self, elapsed_ms};
+use common::check::invariants::Counts;
+use common::reply::Reply;
 use futures_util::future::join_all;
 use reqwest::Method;
 use serde_json::{Value, json};

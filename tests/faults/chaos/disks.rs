@@ -1,10 +1,10 @@
 //! One of three disks is silently corrupted or fills up while clients use all nodes.
 
 use crate::cluster::{Cluster, NODES};
-use crate::common::eventually::eventually;
-use crate::common::rows::{find_row_offsets, read_store, stored_rows, write_store};
 use crate::load::{Load, MIXED};
 use crate::{CLUSTER_LOCK, FaultWindow, TIMEOUT, drain_and_check};
+use common::eventually::eventually;
+use common::rows::{find_row_offsets, read_store, stored_rows, write_store};
 use reqwest::Method;
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 use serde_json::json;

@@ -2,11 +2,11 @@
 //! `CHAOS_PAIRS=10 cargo test --release --test chaos five` covers every pair.
 
 use crate::cluster::Cluster;
-use crate::common::eventually::eventually;
-use crate::common::reply::Reply;
-use crate::common::single_node::PASSWORD;
 use crate::load::{Load, MIXED};
 use crate::{CLUSTER_LOCK, TIMEOUT, drain_and_check};
+use common::eventually::eventually;
+use common::reply::Reply;
+use common::single_node::PASSWORD;
 use reqwest::Method;
 use serde_json::{Value, json};
 use std::time::Instant;

@@ -3,9 +3,9 @@
 
 use crate::CLUSTER_LOCK;
 use crate::cluster::{Cluster, NODES};
-use crate::common::eventually::eventually;
-use crate::common::reply::Reply;
 use crate::load::Load;
+use common::eventually::eventually;
+use common::reply::Reply;
 use futures_util::future::join_all;
 use reqwest::Method;
 use serde_json::json;

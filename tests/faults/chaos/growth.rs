@@ -3,10 +3,10 @@
 //! `CHAOS_FIRST=14` starts at that scenario.
 
 use crate::cluster::{Cluster, NODES};
-use crate::common::eventually::eventually;
-use crate::common::reply::Reply;
 use crate::load::{Load, MIXED};
 use crate::{CLUSTER_LOCK, FaultWindow, KILL_DURATION, check_history};
+use common::eventually::eventually;
+use common::reply::Reply;
 use reqwest::Method;
 use serde_json::json;
 use std::time::Duration;

@@ -1,10 +1,10 @@
 //! Clients that concurrently send, receive and settle through all nodes. They record every
 //! operation in the format that `common::check` reads.
 
-use crate::common::check::{Line, Op, Outcome};
-use crate::common::eventually::eventually;
-use crate::common::reply::{Reply, is_empty, send_outcomes};
-use crate::common::single_node::{PASSWORD, SeededRng};
+use common::check::{Line, Op, Outcome};
+use common::eventually::eventually;
+use common::reply::{Reply, is_empty, send_outcomes};
+use common::single_node::{PASSWORD, SeededRng};
 use reqwest::Method;
 use serde_json::{Value, json};
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -6,8 +6,6 @@
 
 mod cells;
 mod cluster;
-#[path = "../../common/mod.rs"]
-mod common;
 mod degraded;
 mod disks;
 mod exclusion;

@@ -1,8 +1,8 @@
 //! Probes that measure whether queues, subscriptions and links keep delivering. Each probe sends
 //! one message at a time through one node, and receives it through another.
 
-use crate::common::reply::Reply;
 use crate::load::Load;
+use common::reply::Reply;
 use futures_util::future::join_all;
 use reqwest::Method;
 use serde_json::{Value, json};

@@ -1,12 +1,12 @@
 //! Recovery after a majority of the disks is lost: one member's data becomes a single-node cluster.
 
 use crate::cluster::{Cluster, NODES};
-use crate::common::eventually::eventually;
-use crate::common::fault_disk::join_image;
-use crate::common::reply::Reply;
-use crate::common::rows::{read_store, write_store};
 use crate::load::Load;
 use crate::{CLUSTER_LOCK, TIMEOUT};
+use common::eventually::eventually;
+use common::fault_disk::join_image;
+use common::reply::Reply;
+use common::rows::{read_store, write_store};
 use reqwest::Method;
 use serde_json::json;
 use std::time::{Duration, Instant};

@@ -1,8 +1,8 @@
 //! Corruption anywhere in the tables file: flipped bits, truncation, and zeroed, swapped or
 //! unreadable pages.
 
-use crate::fault_disk::{FaultDisk, SMALL_STORE, Xorshift, join_image, split_image};
 use crate::{Model, TABLES, apply, contents, open, put, start, submit};
+use common::fault_disk::{FaultDisk, SMALL_STORE, Xorshift, join_image, split_image};
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use tertulia_store::{

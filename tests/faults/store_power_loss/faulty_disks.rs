@@ -1,8 +1,8 @@
 //! Tests a disk that other processes fill completely, and a disk whose cache still serves writes
 //! that a failed fsync has lost.
 
-use crate::fault_disk::{FaultDisk, SMALL_STORE, Xorshift};
 use crate::{Model, apply, contents, open, put, random_ops, start, submit};
+use common::fault_disk::{FaultDisk, SMALL_STORE, Xorshift};
 use std::sync::Arc;
 use tertulia_base::env::Disk as _;
 use tertulia_base::rules::{Rule, without};

@@ -1,7 +1,7 @@
 //! Tests that an old binary never opens a store that has data of a newer format level.
 
-use crate::fault_disk::{FaultDisk, SMALL_STORE, split_image};
 use crate::{open, put, start, submit};
+use common::fault_disk::{FaultDisk, SMALL_STORE, split_image};
 use std::sync::Arc;
 use tertulia_base::format::FormatLevel;
 use tertulia_store::{OpenError, OpenStore, Store, StoreSettings, Table, WriteClass};

@@ -3,16 +3,12 @@
 #![allow(clippy::unwrap_used)]
 
 mod corrupt_pages;
-#[path = "../../common/eventually.rs"]
-mod eventually;
-#[path = "../../common/fault_disk.rs"]
-mod fault_disk;
 mod faulty_disks;
 mod format_level;
 mod reclaim;
 mod segments;
 
-use fault_disk::{FaultDisk, SMALL_STORE, Xorshift};
+use common::fault_disk::{FaultDisk, SMALL_STORE, Xorshift};
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::{Arc, Mutex};
@@ -354,7 +350,8 @@ async fn r9_full_disk_rejects_growth_but_accepts_settlements() {
         store.reclaim(Duration::ZERO).await.unwrap();
         store.admit(WriteClass::Growth, 10 << 20).is_ok()
     };
-    eventually::eventually("disk space is reclaimed", Duration::from_secs(30), has_space).await;
+    common::eventually::eventually("disk space is reclaimed", Duration::from_secs(30), has_space)
+        .await;
     assert!(!*store.failed().borrow());
     println!(
         "growth rejected after {rows} rows with {free_bytes} bytes free; {} after all were \

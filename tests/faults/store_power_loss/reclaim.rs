@@ -1,9 +1,9 @@
 //! Tests the steps that return disk space on a running store: evacuating segments, and compacting
 //! the tables.
 
-use crate::fault_disk::{FaultDisk, SMALL_STORE};
 use crate::segments::{body, commit, message, removal};
 use crate::{Model, apply, contents, open, put, start, submit};
+use common::fault_disk::{FaultDisk, SMALL_STORE};
 use std::time::Duration;
 use tertulia_store::{ReadError, RowOp, Store, Table, WriteClass};
 

@@ -1,10 +1,10 @@
 //! Tests how journal segments use and release disk space, and reads while rows move from segments
 //! into the tables.
 
-use crate::fault_disk::{FaultDisk, SMALL_STORE, Xorshift, split_image};
 use crate::{
     Model, STAMP_KEY, apply, contents, open, open_with, put, random_ops, read_number, start, submit,
 };
+use common::fault_disk::{FaultDisk, SMALL_STORE, Xorshift, split_image};
 use std::ops::Bound;
 use std::time::Duration;
 use tertulia_store::{RowOp, Store, Table, WriteClass};

@@ -2,9 +2,9 @@
 //! handwritten `tests/integration/binary/audit.tsv` exactly, and must not contain any secret.
 #![allow(clippy::unwrap_used)]
 
-use super::common::eventually::eventually;
-use super::common::server::{Auth, TestResponse, TestServer};
 use super::webhook_endpoint::WebhookEndpoint;
+use common::eventually::eventually;
+use common::server::{Auth, TestResponse, TestServer};
 use serde_json::{Value, json};
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;

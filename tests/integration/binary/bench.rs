@@ -2,8 +2,8 @@
 //! lost, and report loss when another client consumes its messages.
 #![allow(clippy::unwrap_used)]
 
-use super::common::check;
-use super::common::process::Process;
+use common::check;
+use common::process::Process;
 use serde_json::{Value, json};
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};

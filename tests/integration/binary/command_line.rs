@@ -2,7 +2,7 @@
 //! consuming messages. Also checks error output and that no secret is ever printed.
 #![allow(clippy::unwrap_used)]
 
-use super::common::process::Process;
+use common::process::Process;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use std::cell::RefCell;
@@ -455,7 +455,7 @@ async fn slow_consumer_gets_each_message_once() {
         assert_eq!(&lines.next().unwrap().unwrap(), body);
     }
     let is_empty = async || alice.run_json("queue show orders")["stats"]["leased"] == 0;
-    super::common::eventually::eventually(
+    common::eventually::eventually(
         "all messages are acknowledged",
         Duration::from_secs(20),
         is_empty,

@@ -1,6 +1,6 @@
 //! Triggers the main errors on the real binary, and checks that each `detail` names the object.
 
-use super::common::server::{Auth, TestServer};
+use common::server::{Auth, TestServer};
 use serde_json::{Value, json};
 
 const PASSWORD: &str = "a long enough password";

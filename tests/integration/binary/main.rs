@@ -4,8 +4,6 @@
 mod audit;
 mod bench;
 mod command_line;
-#[path = "../../common/mod.rs"]
-mod common;
 mod error_details;
 mod permissions;
 mod processes;

@@ -4,11 +4,11 @@
 //! parameter needs a line in [`Fixture::prepare_call`].
 #![allow(clippy::unwrap_used)]
 
-use super::common::eventually::eventually;
-use super::common::server::{Auth, TestResponse, TestServer};
 use super::webhook_endpoint::WebhookEndpoint;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use common::eventually::eventually;
+use common::server::{Auth, TestResponse, TestServer};
 use jsonwebtoken::jwk::Jwk;
 use jsonwebtoken::{Algorithm, EncodingKey, Header};
 use serde_json::{Value, json};

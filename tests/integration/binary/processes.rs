@@ -1,7 +1,7 @@
 //! Tests a cluster of real processes started by `tertulia dev`.
 #![allow(clippy::unwrap_used)]
 
-use super::common::process::{Ports, Process};
+use common::process::{Ports, Process};
 use std::io::{BufRead as _, BufReader, Read, Write as _};
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};

@@ -1,7 +1,7 @@
 //! Tests event streams and WebSockets on the real binary over TLS.
 #![allow(clippy::unwrap_used)]
 
-use super::common::process::Process;
+use common::process::Process;
 use futures_util::{SinkExt as _, StreamExt as _};
 use serde_json::{Value, json};
 use std::sync::Arc;

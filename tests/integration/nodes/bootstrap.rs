@@ -1,9 +1,9 @@
 //! Tests full nodes that bootstrap a cluster over TCP and mTLS, using only their settings.
 #![allow(clippy::unwrap_used)]
 
-use super::common::fault_disk::{FaultDisk, SMALL_STORE};
-use super::common::process::Ports;
-use super::common::single_node::{LOCALHOST, PASSWORD};
+use common::fault_disk::{FaultDisk, SMALL_STORE};
+use common::process::Ports;
+use common::single_node::{LOCALHOST, PASSWORD};
 use serde_json::Value;
 use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::sync::Arc;

@@ -2,8 +2,6 @@
 #![allow(clippy::unwrap_used)]
 
 mod bootstrap;
-#[path = "../../common/mod.rs"]
-mod common;
 mod metadata;
 mod slow_start;
 mod three_in_process;

@@ -6,9 +6,9 @@
 mod gate;
 mod rules;
 
-use super::common::eventually::eventually;
-use super::common::node_cluster::Cluster;
-use super::common::single_node::{LOCALHOST, PASSWORD};
+use common::eventually::eventually;
+use common::node_cluster::Cluster;
+use common::single_node::{LOCALHOST, PASSWORD};
 use futures_util::future::join_all;
 use std::collections::BTreeSet;
 use std::ops::Bound;
@@ -18,9 +18,9 @@ use tertulia_base::limits::OPERATION_TIMEOUT;
 use tertulia_base::names::UserName;
 use tertulia_broker::access::permissions::permission_name;
 use tertulia_broker::cluster::{NodeLiveness, NodeRole};
-use tertulia_broker::messages::stats::{QueueStats, SyncState};
+use tertulia_broker::messages::stats::SyncState;
 use tertulia_broker::{
-    Action, Broker, BrokerError, Caller, DeletionOutcome, Durability, MessagePolicy, Outcome,
+    Action, Broker, BrokerError, DeletionOutcome, Durability, MessagePolicy, Outcome,
     OutgoingMessage, OwnershipPolicy, QueueChange, ReceiveRequest, SendStatus, SessionOptions,
     SettleStatus, Settlement, Source, SubscriptionChange, TopicChange, UserPatch, etag,
 };
@@ -30,87 +30,6 @@ use tertulia_protocol::record::{
     DeletionState, Kind, Permission, Queue, RecordKey, RecordState, Start, Value,
 };
 use tertulia_store::Table;
-
-impl Cluster {
-    fn broker(&self, node: usize) -> &Broker {
-        self.node(node).broker()
-    }
-
-    async fn register(&self, node: usize, name: &str) {
-        self.broker(node).access.register(None, LOCALHOST, name, PASSWORD).await.unwrap();
-    }
-
-    /// Logs in through a node and returns the session token.
-    async fn log_in(&self, node: usize, name: &str) -> String {
-        let options = SessionOptions { ttl_seconds: 600, is_address_bound: false };
-        let session =
-            self.broker(node).access.log_in(name, PASSWORD, options, LOCALHOST).await.unwrap();
-        session.token.as_str().to_owned()
-    }
-
-    /// Authenticates a token on a node, as a request would.
-    async fn authenticate(&self, node: usize, token: &str) -> Result<Caller, BrokerError> {
-        self.broker(node).access.authenticate_bearer(token, LOCALHOST).await
-    }
-
-    /// Creates enough queues that a node that was offline takes a while to sync them all.
-    async fn create_many_queues(&self, caller: &Caller) {
-        for n in 0..60 {
-            let queue = format!("q{n}");
-            self.broker(0).objects.put_queue(caller, &queue, QueueChange::default()).await.unwrap();
-        }
-    }
-
-    /// Authenticates and sends one message through a node.
-    async fn send(&self, node: usize, token: &str, queue: &str) -> Result<(), BrokerError> {
-        let caller = self.authenticate(node, token).await?;
-        self.send_as(node, &caller, queue).await
-    }
-
-    /// Sends one message as an already authenticated caller.
-    async fn send_as(&self, node: usize, caller: &Caller, queue: &str) -> Result<(), BrokerError> {
-        let broker = self.broker(node);
-        let message = vec![OutgoingMessage::from_body(Body::Text("hello".into()))];
-        let sent =
-            broker.messages.send(caller, queue, message, Durability::Quorum, None).await?.remove(0);
-        match sent.status {
-            SendStatus::Stored { .. } => Ok(()),
-            SendStatus::Failed(error) => Err(error),
-            SendStatus::Unknown(_) => {
-                Err(BrokerError::NotEnoughReplicas { outcome: Outcome::Unknown })
-            }
-        }
-    }
-}
-
-impl Cluster {
-    /// Waits until `condition` holds on a node.
-    async fn eventually(&self, node: usize, mut condition: impl AsyncFnMut(&Broker) -> bool) {
-        let condition = async || condition(self.broker(node)).await;
-        eventually("the condition holds on the node", Duration::from_secs(30), condition).await;
-    }
-
-    /// Polls the stats of the queue `jobs` until exactly `expected_unreachable` replicas are
-    /// unreachable. A slow replica also counts as unreachable.
-    async fn wait_for_stats(
-        &self,
-        node: usize,
-        caller: &Caller,
-        expected_unreachable: usize,
-    ) -> QueueStats {
-        let mut last = None;
-        let has_expected_count = async |broker: &Broker| {
-            let queue = broker.objects.get_queue(caller, "jobs").await.unwrap();
-            let stats = broker.messages.queue_stats(&queue).await.unwrap();
-            let unreachable =
-                stats.replicas.iter().filter(|it| it.1 == SyncState::Unreachable).count();
-            last = Some(stats);
-            unreachable == expected_unreachable
-        };
-        self.eventually(node, has_expected_count).await;
-        last.unwrap()
-    }
-}
 
 fn assert_no_quorum<T>(result: Result<T, BrokerError>) {
     assert!(matches!(result, Err(BrokerError::NotEnoughReplicas { .. })), "{:?}", result.err());
@@ -251,8 +170,8 @@ async fn g11_revoked_session_or_grant_is_rejected_on_every_node() {
     cluster.broker(2).objects.put_queue(&caller, "q", QueueChange::default()).await.unwrap();
     for node in 0..3 {
         assert!(matches!(cluster.send(node, &eva, "q").await, Err(BrokerError::Forbidden { .. })));
-        let grant = BTreeSet::from([Permission::Send]);
-        cluster.broker(node).objects.put_grant(&caller, "q", "eva", grant.to_vec()).await.unwrap();
+        let grant = vec![Permission::Send];
+        cluster.broker(node).objects.put_grant(&caller, "q", "eva", grant).await.unwrap();
         for other in 0..3 {
             cluster.send(other, &eva, "q").await.unwrap();
         }

@@ -1,7 +1,7 @@
 //! Tests a node whose store is slow to open.
 
-use super::common::fault_disk::FaultDisk;
-use super::common::process::Ports;
+use common::fault_disk::FaultDisk;
+use common::process::Ports;
 use std::sync::Arc;
 use tertulia_node::config::Settings;
 use tertulia_node::{Node, NodeDeps, StartError};

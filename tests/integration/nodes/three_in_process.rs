@@ -25,8 +25,8 @@ mod sequences;
 mod timing;
 mod topics;
 
-use super::common::eventually::eventually;
-use super::common::replica_cluster::{ReplicaCluster, content};
+use common::eventually::eventually;
+use common::replica_cluster::{ReplicaCluster, content};
 use std::time::Duration;
 use tertulia_base::ids::{Generation, Incarnation, NodeId, UserId};
 use tertulia_protocol::crdt::dot::{DedupKey, Dot, SendKey};

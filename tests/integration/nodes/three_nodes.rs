@@ -4,11 +4,11 @@
 mod corrupt_disks;
 mod lost_leases;
 
-use super::common::eventually::eventually;
-use super::common::fault_disk::FaultDisk;
-use super::common::node_cluster::{Cluster as BaseCluster, NODE_COUNT};
-use super::common::replica_cluster::{content, put_queue};
-use super::common::single_node::{LOCALHOST, PASSWORD};
+use common::eventually::eventually;
+use common::fault_disk::FaultDisk;
+use common::node_cluster::{Cluster as BaseCluster, NODE_COUNT};
+use common::replica_cluster::{content, put_queue};
+use common::single_node::{LOCALHOST, PASSWORD};
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;

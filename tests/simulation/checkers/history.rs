@@ -1,6 +1,6 @@
 //! Tests of `common::check`.
 
-use crate::common::check::*;
+use common::check::*;
 use proptest::prelude::*;
 use std::collections::BTreeSet;
 

@@ -1,7 +1,7 @@
 //! Tests of `common::check::invariants`.
 
-use crate::common::check::invariants::*;
-use crate::common::check::{Line, Op, Outcome};
+use common::check::invariants::*;
+use common::check::{Line, Op, Outcome};
 
 const BOUNDS: Bounds = Bounds { early_expiry_per_mille: 0, drain_ns: 60_000_000_000 };
 const SECOND_NS: u64 = 1_000_000_000;

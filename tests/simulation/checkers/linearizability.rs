@@ -1,7 +1,7 @@
 //! Tests of `common::check::names::linearizability`.
 
-use crate::common::check::names::linearizability::*;
-use crate::common::check::names::{Call, NEVER, NameOp};
+use common::check::names::linearizability::*;
+use common::check::names::{Call, NEVER, NameOp};
 
 fn is_linearizable(calls: &[(u64, u64, NameOp)]) -> bool {
     let call = |(invoked_ns, returned_ns, op): &(u64, u64, NameOp)| {

@@ -1,6 +1,6 @@
 //! Tests of `common::check::names`.
 
-use crate::common::check::names::*;
+use common::check::names::*;
 
 pub fn call(invoked_ns: u64, returned_ns: u64, op: NameOp) -> Call {
     Call { name: "n".to_owned(), process: 1, invoked_ns, returned_ns, op }

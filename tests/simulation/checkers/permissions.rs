@@ -1,6 +1,6 @@
 //! Tests of `common::check::permissions`.
 
-use crate::common::check::permissions::*;
+use common::check::permissions::*;
 
 fn op(invoked_ns: u64, returned_ns: u64, action: PermissionAction) -> PermissionOp {
     PermissionOp { name: "s".to_owned(), process: 1, invoked_ns, returned_ns, action }

@@ -2,9 +2,9 @@
 //! replicas always stay intact.
 
 use super::Cluster;
-use crate::common::fault_disk::READ_ERROR;
 use crate::disk::{Corruption, METADATA_TABLES, select_table};
 use crate::sometimes;
+use common::fault_disk::READ_ERROR;
 use tertulia_store::Table;
 
 impl Cluster {

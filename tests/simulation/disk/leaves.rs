@@ -2,7 +2,7 @@
 //!
 //! This deliberately shares no code with the store, whose parser is under test.
 
-use crate::common::fault_disk::split_image;
+use common::fault_disk::split_image;
 use std::ops::Range;
 use tertulia_store::Table;
 

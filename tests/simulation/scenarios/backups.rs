@@ -3,7 +3,7 @@
 //! its messages under one id, in the order of its group.
 
 use super::{Session, send_result, text};
-use crate::common::reply::Reply;
+use common::reply::Reply;
 use hyper::Method;
 use serde_json::{Value, json};
 use std::cell::RefCell;

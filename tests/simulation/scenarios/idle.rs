@@ -3,9 +3,9 @@
 //! abandoned. These must expire, and nothing may expire early [G29].
 
 use super::{Session, now_ms, send_result, text};
-use crate::common::reply::Reply;
 use crate::sometimes;
 use crate::workload::DRAIN_TIMEOUT;
+use common::reply::Reply;
 use hyper::Method;
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};

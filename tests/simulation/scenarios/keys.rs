@@ -2,8 +2,8 @@
 //! for one key.
 
 use super::{Delivery, Session, TOLERANCE_MS, now_ms, send_result};
-use crate::common::reply::Reply;
 use crate::sometimes;
+use common::reply::Reply;
 use futures_util::future::join_all;
 use hyper::Method;
 use serde_json::json;

@@ -3,9 +3,9 @@
 //! unless a response was lost.
 
 use super::{Delivery, IN_FLIGHT_MAX_MS, Session, now_ms, send_result, text};
-use crate::common::reply::Reply;
 use crate::sometimes;
 use crate::workload::DRAIN_TIMEOUT;
+use common::reply::Reply;
 use hyper::Method;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;

@@ -24,9 +24,9 @@ mod webhooks;
 pub use credentials::oidc_settings;
 
 use crate::clock::{parse_ms, wall_ms};
-use crate::common::reply::{Reply, is_empty};
 use crate::connection::Connection;
 use crate::workload::{Client, DRAIN_TIMEOUT, Shared};
+use common::reply::{Reply, is_empty};
 use hyper::Method;
 use serde_json::{Value, json};
 use std::rc::Rc;

@@ -4,9 +4,9 @@
 //! In half of the runs the tasks have no destination, and return dead letters to their source.
 
 use super::{Session, now_ms, send_result, text};
-use crate::common::reply::Reply;
 use crate::sometimes;
 use crate::workload::DRAIN_TIMEOUT;
+use common::reply::Reply;
 use hyper::Method;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;

@@ -2,8 +2,8 @@
 //! successful acknowledgment is final unless a move was interrupted.
 
 use super::{Delivery, IN_FLIGHT_MAX_MS, Session, now_ms, send_result, text};
-use crate::common::reply::Reply;
 use crate::sometimes;
+use common::reply::Reply;
 use hyper::Method;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};

@@ -4,8 +4,8 @@
 //! with its next receive, and leaves some unacknowledged.
 
 use super::{Delivery, Session, TOLERANCE_MS, send_result};
-use crate::common::check::Outcome;
 use crate::sometimes;
+use common::check::Outcome;
 use hyper::Method;
 use serde_json::json;
 

@@ -5,8 +5,8 @@
 
 use super::{Delivery, IN_FLIGHT_MAX_MS, Session, TOLERANCE_MS, send_result};
 use crate::clock::wall_ms;
-use crate::common::reply::Reply;
 use crate::sometimes;
+use common::reply::Reply;
 use hyper::Method;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;

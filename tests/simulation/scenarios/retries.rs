@@ -2,9 +2,9 @@
 //! must be redelivered after a retry, with its id and failure count, and not before one.
 
 use super::{Delivery, IN_FLIGHT_MAX_MS, Session, now_ms, send_result, text};
-use crate::common::reply::Reply;
 use crate::sometimes;
 use crate::workload::DRAIN_TIMEOUT;
+use common::reply::Reply;
 use hyper::Method;
 use serde_json::json;
 use std::collections::BTreeMap;

@@ -4,8 +4,8 @@
 
 use super::{Delivery, Session, TOLERANCE_MS, now_ms};
 use crate::clock::wall_ms;
-use crate::common::reply::Reply;
 use crate::sometimes;
+use common::reply::Reply;
 use hyper::Method;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};

@@ -3,8 +3,8 @@
 //! with its priority.
 
 use super::{Delivery, Session, now_ms, send_result};
-use crate::common::reply::Reply;
 use crate::sometimes;
+use common::reply::Reply;
 use hyper::Method;
 use serde_json::json;
 use std::collections::BTreeMap;

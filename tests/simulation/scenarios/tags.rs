@@ -2,7 +2,7 @@
 //! must be in every later version of the queue, until its client tries to remove it.
 
 use super::Session;
-use crate::common::reply::Reply;
+use common::reply::Reply;
 use hyper::Method;
 use serde_json::json;
 use std::cell::RefCell;

@@ -2,8 +2,8 @@
 //! repeated sends, deletion and lookup by id, and listings.
 
 use super::{Delivery, Session, TOLERANCE_MS, now_ms, send_result, text};
-use crate::common::reply::Reply;
 use crate::sometimes;
+use common::reply::Reply;
 use hyper::Method;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;

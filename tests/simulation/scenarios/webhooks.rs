@@ -3,10 +3,10 @@
 //! moved. Meanwhile, the webhooks are changed and deleted [G28].
 
 use super::{Session, now_ms, send_result, text};
-use crate::common::fault_disk::Xorshift;
-use crate::common::reply::Reply;
 use crate::endpoint::{self, Push, Pushes};
 use crate::sometimes;
+use common::fault_disk::Xorshift;
+use common::reply::Reply;
 use hyper::Method;
 use serde_json::json;
 use std::collections::BTreeMap;

@@ -4,9 +4,9 @@
 
 use super::{Client, Lease, path_of};
 use crate::clock::sim_now;
-use crate::common::check::{Op, Outcome};
 use crate::connection::{Reply, now_ns};
 use crate::{dead_letters, sometimes};
+use common::check::{Op, Outcome};
 use hyper::Method;
 use serde_json::{Value, json};
 use std::time::Duration;

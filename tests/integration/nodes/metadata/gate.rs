@@ -1,6 +1,6 @@
 //! The mutation gate for the rules on metadata, permissions and credentials.
 
-use crate::common::gate::{Mutant, assert_caught, assert_documented};
+use common::gate::{Mutant, assert_caught, assert_documented};
 use tertulia_base::rules::Rule;
 
 const MUTANTS: [Mutant; 8] = [

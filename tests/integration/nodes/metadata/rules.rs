@@ -2,8 +2,8 @@
 //! disabled.
 
 use super::{queue_key, text};
-use crate::common::node_cluster::Cluster;
-use crate::common::single_node::{LOCALHOST, PASSWORD};
+use common::node_cluster::Cluster;
+use common::single_node::{LOCALHOST, PASSWORD};
 use futures_util::future::join_all;
 use std::collections::BTreeSet;
 use std::ops::Bound;

@@ -1,7 +1,7 @@
 //! Tests attempts of one keyed receive that overlap, or that cannot confirm their leases.
 
 use super::LEASE_MS;
-use crate::common::replica_cluster::{ReplicaCluster, content};
+use common::replica_cluster::{ReplicaCluster, content};
 use std::time::Duration;
 use tertulia_protocol::op::SettleAction;
 use tertulia_protocol::stream::Position;

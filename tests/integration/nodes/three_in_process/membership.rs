@@ -1,8 +1,8 @@
 //! Tests that only the replicas of a stream vote on it and provide repair data for it.
 
 use super::{LEASE_MS, keyed};
-use crate::common::eventually::eventually;
-use crate::common::replica_cluster::{ReplicaCluster, content};
+use common::eventually::eventually;
+use common::replica_cluster::{ReplicaCluster, content};
 use std::time::Duration;
 use tertulia_base::ids::{Incarnation, NodeId};
 use tertulia_protocol::crdt::dot::Dot;

@@ -2,7 +2,7 @@
 //! first replica, so it resumes dispatching as soon as it returns.
 
 use super::{LEASE_MS, NewMessage, SettleOutcome};
-use crate::common::replica_cluster::{ReplicaCluster, content};
+use common::replica_cluster::{ReplicaCluster, content};
 use std::time::Duration;
 use tertulia_protocol::op::{ReleaseOutcome, SettleAction};
 use tertulia_replication::operations::receive::Delivery;

@@ -1,6 +1,6 @@
 //! Tests replicas whose record of a stream is outdated or missing.
 
-use crate::common::replica_cluster::ReplicaCluster;
+use common::replica_cluster::ReplicaCluster;
 use tertulia_base::ids::{Incarnation, NodeId};
 use tertulia_protocol::crdt::dot::Dot;
 use tertulia_protocol::op::{ReplicaError, Response};

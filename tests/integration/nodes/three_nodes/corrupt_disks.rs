@@ -1,12 +1,12 @@
 //! Tests full nodes whose files are corrupted while they are stopped.
 
 use super::{Cluster, STREAM};
-use crate::common::eventually::eventually;
-use crate::common::fault_disk::{FaultDisk, SMALL_STORE, split_image};
-use crate::common::node_cluster::Cluster as BaseCluster;
-use crate::common::replica_cluster::{content, put_queue};
-use crate::common::rows::{find_row_offsets, stored_rows};
-use crate::common::single_node::{LOCALHOST, PASSWORD};
+use common::eventually::eventually;
+use common::fault_disk::{FaultDisk, SMALL_STORE, split_image};
+use common::node_cluster::Cluster as BaseCluster;
+use common::replica_cluster::{content, put_queue};
+use common::rows::{find_row_offsets, stored_rows};
+use common::single_node::{LOCALHOST, PASSWORD};
 use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;

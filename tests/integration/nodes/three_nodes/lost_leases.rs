@@ -1,8 +1,8 @@
 //! Tests the HTTP response to settling a lost lease.
 
-use crate::common::eventually::eventually;
-use crate::common::node_cluster::Cluster;
-use crate::common::single_node::{LOCALHOST, PASSWORD};
+use common::eventually::eventually;
+use common::node_cluster::Cluster;
+use common::single_node::{LOCALHOST, PASSWORD};
 use reqwest::Method;
 use serde_json::{Value, json};
 use std::time::Duration;
