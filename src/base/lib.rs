@@ -19,6 +19,7 @@ pub mod connections;
 pub mod container;
 pub mod encode;
 pub mod env;
+pub mod files;
 pub mod format;
 pub mod hlc;
 pub mod ids;

@@ -4,16 +4,13 @@
 //! on node ids, generations or the cluster secret. Each request handles one page. The client decides
 //! in which order to read queues and topics, which the guarantee of a backup depends on [F78].
 
-mod definitions;
 mod export;
 mod import;
-mod messages;
 mod objects;
 mod transfer;
 mod users;
 
-pub use definitions::Definitions;
-pub use messages::{Content, Message};
+pub use tertulia_protocol::backup::{Content, Definitions, Message};
 pub use transfer::{MessagePage, PAGE_MESSAGES_MAX};
 
 use crate::access::Access;
@@ -31,9 +28,6 @@ use tertulia_base::memory::Memory;
 use tertulia_metadata::{Catalog, Registers};
 use tertulia_protocol::record::{DeletionState, Record, RecordState, Value};
 use tertulia_security::{DataKey, Keys};
-
-/// The latest time that can be imported, in ms: the end of the year 9999.
-const TIME_MS_MAX: u64 = 253_402_300_799_999;
 
 /// Exports and imports on behalf of administrators.
 pub struct Backups {

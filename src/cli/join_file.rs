@@ -5,6 +5,7 @@
 use super::exit::{CliError, DATA_DIR};
 use std::io::ErrorKind;
 use std::path::Path;
+use tertulia_base::files::{FileError, replace_file};
 use tertulia_node::config::Settings;
 use tertulia_node::data_dir::{self, JOIN_FILE};
 
@@ -33,11 +34,11 @@ pub(super) fn write_after_start(settings: &Settings) {
     }
 }
 
-fn write(settings: &Settings) -> Result<(), data_dir::DataDirError> {
+fn write(settings: &Settings) -> Result<(), FileError> {
     match &settings.cluster.join {
         Some(address) if read(&settings.data_dir).as_ref() != Some(address) => {
             let path = settings.data_dir.join(JOIN_FILE);
-            data_dir::replace_file(&path, format!("{address}\n").as_bytes(), 0o644)
+            replace_file(&path, format!("{address}\n").as_bytes(), 0o644)
         }
         _ => Ok(()),
     }

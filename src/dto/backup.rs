@@ -5,7 +5,6 @@ use super::non_null;
 use super::objects::{Strict, objects};
 use super::scalars::scalar;
 use super::validate::{Bound, Constraint, Validate, Violations, bound};
-use crate::trace::is_traceparent;
 use poem::http::Uri;
 use poem_openapi::registry::{MetaSchema, MetaSchemaRef};
 use poem_openapi::types::{ParseError, ParseFromJSON, ParseResult, ToJSON, Type};
@@ -16,6 +15,7 @@ use tertulia_base::limits::KEY_CHARS_MAX;
 use tertulia_broker::backup::Content;
 pub use tertulia_broker::backup::{Definitions, Message, PAGE_MESSAGES_MAX};
 use tertulia_broker::messages::schedules::ParentName;
+use tertulia_protocol::message::trace::is_traceparent;
 
 /// The largest integer that every JSON parser can represent.
 const INTEGER_MAX: i64 = (1 << 53) - 1;

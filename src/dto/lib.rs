@@ -37,7 +37,6 @@ pub mod settlements;
 pub mod stats;
 pub mod subscriptions;
 pub mod topics;
-pub mod trace;
 pub mod users;
 pub mod validate;
 pub mod webhooks;

@@ -52,10 +52,10 @@ impl From<WebhookConfig> for WebhookRequest {
             secret: config.secret.map(Into::into),
             max_in_flight: config
                 .max_in_flight
-                .map_or(Self::DEFAULT_MAX_IN_FLIGHT, i32::unsigned_abs),
+                .map_or(limits::WEBHOOK_IN_FLIGHT_DEFAULT, i32::unsigned_abs),
             timeout_seconds: config
                 .timeout_seconds
-                .map_or(Self::DEFAULT_TIMEOUT_SECONDS, i32::unsigned_abs),
+                .map_or(limits::WEBHOOK_TIMEOUT_SECONDS_DEFAULT, i32::unsigned_abs),
         }
     }
 }

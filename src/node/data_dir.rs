@@ -3,8 +3,9 @@
 
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
 use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+use tertulia_base::files::{FileError, replace_file, replace_file_unsynced};
 use tertulia_base::rng::Rng;
 use tertulia_security::ClusterSecret;
 use tertulia_store::{FileDisk, is_out_of_space};
@@ -28,8 +29,8 @@ pub const PID_FILE: &str = "pid";
 #[derive(Debug, thiserror::Error)]
 pub enum DataDirError {
     /// An I/O operation failed.
-    #[error("{path}: {error}; check that the path is correct and writable")]
-    Io { path: PathBuf, error: io::Error },
+    #[error(transparent)]
+    Io(#[from] FileError),
     /// The directory contains unrelated files.
     #[error("{0} is not empty and contains no Tertulia data; empty it or choose another data_dir")]
     Foreign(PathBuf),
@@ -40,7 +41,7 @@ pub enum DataDirError {
 
 fn io_error(path: &Path) -> impl FnOnce(io::Error) -> DataDirError {
     let path = path.to_owned();
-    move |error| DataDirError::Io { path, error }
+    move |error| FileError { path, error }.into()
 }
 
 /// Creates the directory with mode 0700, or accepts an existing one that is empty or holds Tertulia
@@ -98,40 +99,6 @@ fn is_store(path: &Path) -> bool {
     fs::read_dir(path).is_ok_and(|entries| entries.flatten().all(is_store_file))
 }
 
-/// Replaces a file atomically and durably. Readers see either the old or the complete new contents,
-/// even after a crash.
-///
-/// # Errors
-/// Returns [`DataDirError::Io`] if writing fails.
-pub fn replace_file(path: &Path, bytes: &[u8], mode: u32) -> Result<(), DataDirError> {
-    write_and_rename(path, bytes, mode, File::sync_all)
-}
-
-/// Writes a temporary file and renames it to `path`. Calls `sync` on the file, then on its
-/// directory.
-fn write_and_rename(
-    path: &Path,
-    bytes: &[u8],
-    mode: u32,
-    sync: fn(&File) -> io::Result<()>,
-) -> Result<(), DataDirError> {
-    let temp_path = path.with_extension("new");
-    let result = (|| {
-        let mut file = OpenOptions::new()
-            .write(true)
-            .create(true)
-            .truncate(true)
-            .mode(mode)
-            .open(&temp_path)?;
-        file.write_all(bytes)?;
-        sync(&file)?;
-        fs::rename(&temp_path, path)?;
-        // The parent of a bare file name is the empty path, which cannot be opened.
-        sync(&File::open(path.with_file_name("."))?)
-    })();
-    result.inspect_err(|_| drop(fs::remove_file(&temp_path))).map_err(io_error(path))
-}
-
 /// Writes a small informational file about the node, unless it is already up to date. A full disk
 /// must not prevent startup, so in that case the file is overwritten in place, or the failure is
 /// logged.
@@ -143,8 +110,8 @@ pub fn write_info_file(path: &Path, text: &str, mode: u32) -> Result<(), DataDir
         return Ok(());
     }
     // Skip the fsync: every start rewrites the file, and a slow disk must not delay the listener.
-    match write_and_rename(path, text.as_bytes(), mode, |_| Ok(())) {
-        Err(DataDirError::Io { error, .. }) if is_out_of_space(&error) => {
+    match replace_file_unsynced(path, text.as_bytes(), mode) {
+        Err(FileError { error, .. }) if is_out_of_space(&error) => {
             let overwrite_result =
                 OpenOptions::new().write(true).open(path).and_then(|mut file| {
                     file.write_all(text.as_bytes())?;
@@ -155,7 +122,7 @@ pub fn write_info_file(path: &Path, text: &str, mode: u32) -> Result<(), DataDir
             }
             Ok(())
         }
-        result => result,
+        result => Ok(result?),
     }
 }
 

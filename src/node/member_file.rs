@@ -2,12 +2,13 @@
 //! is kept outside the store so that a node whose store is unusable can still rejoin its
 //! cluster [R59].
 
-use super::data_dir::{self, DataDirError};
+use super::data_dir;
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::fs;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use tertulia_base::files::{FileError, replace_file};
 use tertulia_base::ids::NodeId;
 
 /// The file name. The first line of the file is the node id, and each remaining line is a peer
@@ -36,14 +37,14 @@ impl MemberFile {
     /// Durably replaces the file unless it is up to date. Blocks on disk I/O.
     ///
     /// # Errors
-    /// Returns [`DataDirError`] if writing fails.
-    pub fn write(&self, data_dir: &Path) -> Result<(), DataDirError> {
+    /// Returns [`FileError`] if writing fails.
+    pub fn write(&self, data_dir: &Path) -> Result<(), FileError> {
         if Self::read(data_dir).as_ref() == Some(self) {
             return Ok(());
         }
         let mut text = format!("{}\n", self.node);
         self.peers.iter().for_each(|peer| _ = writeln!(text, "{peer}"));
-        data_dir::replace_file(&data_dir.join(FILE_NAME), text.as_bytes(), 0o644)
+        replace_file(&data_dir.join(FILE_NAME), text.as_bytes(), 0o644)
     }
 
     /// Removes the file. Used when the node is the only member or has left the cluster.

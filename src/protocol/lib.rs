@@ -1,5 +1,6 @@
 //! The replication protocol as pure functions: quorums, leases, streams and metadata records, together with the
-//! CRDTs ([`crdt`]), the cluster layout ([`layout`]) and the stored form of a message ([`message`]).
+//! CRDTs ([`crdt`]), the cluster layout ([`layout`]), the stored form of a message ([`message`]) and the contents of a
+//! backup ([`backup`]).
 //!
 //! It must not know about disks, sockets, clocks or tasks. Time comes in as a number and changes go out as values,
 //! so every rule can be tested on its own and model-checked.
@@ -9,6 +10,7 @@
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 
+pub mod backup;
 pub mod crdt;
 pub mod failure;
 pub mod filter;

@@ -4,7 +4,7 @@
 use poem::Request;
 use tertulia_broker as broker;
 use tertulia_dto::messages::OutgoingMessage;
-use tertulia_dto::trace::is_traceparent;
+use tertulia_protocol::message::trace::is_traceparent;
 
 /// Returns the request's `traceparent` header, if it is well-formed.
 pub fn parse_traceparent(request: &Request) -> Option<String> {

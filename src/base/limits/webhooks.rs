@@ -6,6 +6,10 @@ use std::time::Duration;
 pub const WEBHOOKS_PER_USER_MAX: usize = 1_000;
 /// Maximum `max_in_flight` of a webhook.
 pub const WEBHOOK_IN_FLIGHT_MAX: i64 = 100;
+/// The `max_in_flight` of a webhook that does not set it.
+pub const WEBHOOK_IN_FLIGHT_DEFAULT: u32 = 10;
+/// The `timeout_seconds` of a webhook that does not set it.
+pub const WEBHOOK_TIMEOUT_SECONDS_DEFAULT: u32 = 30;
 /// Maximum `timeout_seconds` of a webhook.
 pub const WEBHOOK_TIMEOUT_SECONDS_MAX: i64 = 300;
 /// Maximum length of a webhook's URL, in characters.

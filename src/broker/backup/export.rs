@@ -1,7 +1,6 @@
 //! Converts records to definitions. Every record is destructured completely, so that a new field
 //! does not compile until it has been decided whether a backup needs it.
 
-use super::definitions::{self as exported, Definitions, Grants, Permissions, Setting, Settings};
 use super::{Backups, require_decided};
 use crate::access::oidc::SUBJECT_HASH_BYTES;
 use crate::access::permissions::permission_name;
@@ -15,6 +14,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tertulia_base::boxed;
 use tertulia_base::ids::{Generation, UserId};
+use tertulia_protocol::backup::definitions::{
+    self as exported, Definitions, Grants, Permissions, Setting, Settings,
+};
 use tertulia_protocol::record::{
     ApiKey, CredentialId, Filter, Grant, Grantee, Kind, NameLimits, Permission, Queue, Quotas,
     Record, RecordKey, RecordState, Schedule, Start, Subscription, TaskCreator, Timing, Topic,

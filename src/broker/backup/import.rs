@@ -2,7 +2,6 @@
 //! written as a record of its own. An import is therefore not atomic, but it is idempotent.
 
 use super::Backups;
-use super::definitions::{Definitions, User};
 use crate::access::users::user_key;
 use crate::audit::safe_name;
 use crate::error::CHANGED_CONCURRENTLY;
@@ -15,6 +14,7 @@ use tertulia_base::boxed;
 use tertulia_base::ids::{Generation, SubscriptionId, UserId};
 use tertulia_base::names::UserName;
 use tertulia_metadata::Draft;
+use tertulia_protocol::backup::definitions::{Definitions, User};
 use tertulia_protocol::record::{Kind, Record, RecordKey, RecordState, Value};
 use tertulia_security::DataKey;
 
@@ -140,7 +140,7 @@ impl Backups {
     async fn update_user(&self, caller: &Caller, definition: &User) -> BrokerResult<()> {
         let record = self.catalog.live(&RecordKey::new(Kind::User, definition.name.as_str()));
         let Some(user) = record.as_ref().and_then(|it| it.user()) else { return Ok(()) };
-        let quotas = definition.quota_change();
+        let quotas = quota_change(definition);
         let patch = UserPatch {
             admin: definition.admin.filter(|it| *it != user.admin),
             disabled: definition.disabled.filter(|it| *it != user.disabled),
@@ -157,11 +157,9 @@ impl Backups {
     }
 }
 
-impl User {
-    pub(super) fn quota_change(&self) -> QuotaChange {
-        let quotas = &self.quotas;
-        QuotaChange([quotas.messages, quotas.bytes, quotas.queues, quotas.requests_per_second])
-    }
+pub(super) fn quota_change(user: &User) -> QuotaChange {
+    let quotas = &user.quotas;
+    QuotaChange([quotas.messages, quotas.bytes, quotas.queues, quotas.requests_per_second])
 }
 
 impl Import<'_> {

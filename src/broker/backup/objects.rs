@@ -1,8 +1,6 @@
 //! Converts the definitions of queues, topics, subscriptions and schedules to records.
 
-use super::definitions::{self as exported, Grants, Permissions, Setting, Settings};
 use super::import::{Definition, Import, NO_USER, in_field, invalid};
-use super::messages::check_times;
 use crate::access::permissions::permission_name;
 use crate::audit::safe_name;
 use crate::error::CHANGED_CONCURRENTLY;
@@ -17,6 +15,10 @@ use std::ops::RangeInclusive;
 use tertulia_base::ids::{ApiKeyId, Generation, UserId};
 use tertulia_base::limits;
 use tertulia_base::names::ScheduleName;
+use tertulia_protocol::backup::definitions::{
+    self as exported, Grants, Permissions, Setting, Settings,
+};
+use tertulia_protocol::backup::messages::check_times;
 use tertulia_protocol::record::{
     CredentialId, DeletionState, Filter, Grant, Grantee, Kind, MoveTasks, Permission, Phase, Queue,
     RecordKey, Schedule, Start, Subscription, Target, TaskCreator, Topic, Value, Webhook,
@@ -258,27 +260,25 @@ impl Definition for exported::Topic {
     }
 }
 
-impl exported::Subscription {
-    fn to_change(&self) -> BrokerResult<SubscriptionChange> {
-        check_times([self.start_at_ms]).map_err(invalid)?;
-        let start = match (self.start.as_deref(), self.start_at_ms) {
-            (None, at_ms) => at_ms.map(Start::At),
-            (Some("new"), None) => Some(Start::New),
-            (Some("earliest"), None) => Some(Start::Earliest),
-            _ => {
-                return Err(invalid("`start` must be new or earliest, and excludes `start_at_ms`"));
-            }
-        };
-        let to_filter =
-            |exported::Filter { routing_key, attributes }| Filter { routing_key, attributes };
-        let change = SubscriptionChange {
-            delivery: parse_settings::<DeliveryChange>(&self.settings)?,
-            filter: self.filter.clone().map(to_filter),
-            start,
-            deliver_to: self.deliver_to.clone(),
-        };
-        change.validate().map(|()| change)
-    }
+fn subscription_change(subscription: &exported::Subscription) -> BrokerResult<SubscriptionChange> {
+    check_times([subscription.start_at_ms]).map_err(invalid)?;
+    let start = match (subscription.start.as_deref(), subscription.start_at_ms) {
+        (None, at_ms) => at_ms.map(Start::At),
+        (Some("new"), None) => Some(Start::New),
+        (Some("earliest"), None) => Some(Start::Earliest),
+        _ => {
+            return Err(invalid("`start` must be new or earliest, and excludes `start_at_ms`"));
+        }
+    };
+    let to_filter =
+        |exported::Filter { routing_key, attributes }| Filter { routing_key, attributes };
+    let change = SubscriptionChange {
+        delivery: parse_settings::<DeliveryChange>(&subscription.settings)?,
+        filter: subscription.filter.clone().map(to_filter),
+        start,
+        deliver_to: subscription.deliver_to.clone(),
+    };
+    change.validate().map(|()| change)
 }
 
 impl Definition for exported::Subscription {
@@ -296,7 +296,8 @@ impl Definition for exported::Subscription {
         _: Generation,
         current: Option<&Value>,
     ) -> BrokerResult<Value> {
-        let (change, (topic, key)) = (self.to_change()?, import.stream(Kind::Topic, &self.topic)?);
+        let change = subscription_change(self)?;
+        let (topic, key) = import.stream(Kind::Topic, &self.topic)?;
         let to_target = |name: &String| {
             let (generation, _) = import.stream(Kind::Queue, name)?;
             BrokerResult::Ok(Target { name: name.clone(), generation })
@@ -333,52 +334,51 @@ impl Definition for exported::Subscription {
     }
 }
 
-impl exported::Schedule {
-    fn parent(&self) -> BrokerResult<(Kind, &str)> {
-        match (&self.queue, &self.topic) {
-            (Some(name), None) => Ok((Kind::Queue, name)),
-            (None, Some(name)) => Ok((Kind::Topic, name)),
-            (None, None) => Err(invalid("either `queue` or `topic` is required")),
-            (Some(_), Some(_)) => Err(invalid("specify either `queue` or `topic`, not both")),
-        }
+fn schedule_parent(schedule: &exported::Schedule) -> BrokerResult<(Kind, &str)> {
+    match (&schedule.queue, &schedule.topic) {
+        (Some(name), None) => Ok((Kind::Queue, name)),
+        (None, Some(name)) => Ok((Kind::Topic, name)),
+        (None, None) => Err(invalid("either `queue` or `topic` is required")),
+        (Some(_), Some(_)) => Err(invalid("specify either `queue` or `topic`, not both")),
     }
+}
 
-    fn to_message(&self) -> BrokerResult<ScheduledMessage> {
-        let message = &self.message;
-        let reserved = [
-            ("dedup_id", message.dedup_id.is_some()),
-            ("uuid", message.uuid.is_some()),
-            ("scheduled_at_ms", message.scheduled_at_ms.is_some()),
-            ("topic", message.topic.is_some()),
-            ("dead_letter", message.dead_letter.is_some()),
-            ("traceparent", message.traceparent.is_some()),
-            ("aws_trace_header", message.aws_trace_header.is_some()),
-        ];
-        if let Some((field, _)) = reserved.into_iter().find(|(_, is_set)| *is_set) {
-            return Err(invalid(format!("a schedule cannot set `message.{field}`; remove it")));
-        }
-        let content = message.clone().parse().map_err(invalid)?;
-        let sizes = 0..=limits::SCHEDULE_MESSAGE_BYTES_MAX as u64;
-        check_range("the size of the message", content.size(), sizes)?;
-        let longest = limits::DELAY_SECONDS_MAX as u64;
-        check_range("`delay_seconds`", self.delay_seconds.unwrap_or(0), 0..=longest)?;
-        check_range("`ttl_seconds`", self.ttl_seconds.unwrap_or(1), 1..=longest)?;
-        Ok(ScheduledMessage {
-            content,
-            delay_seconds: self.delay_seconds,
-            ttl_seconds: self.ttl_seconds,
-        })
+fn schedule_message(schedule: &exported::Schedule) -> BrokerResult<ScheduledMessage> {
+    let message = &schedule.message;
+    let reserved = [
+        ("dedup_id", message.dedup_id.is_some()),
+        ("uuid", message.uuid.is_some()),
+        ("scheduled_at_ms", message.scheduled_at_ms.is_some()),
+        ("topic", message.topic.is_some()),
+        ("dead_letter", message.dead_letter.is_some()),
+        ("traceparent", message.traceparent.is_some()),
+        ("aws_trace_header", message.aws_trace_header.is_some()),
+    ];
+    if let Some((field, _)) = reserved.into_iter().find(|(_, is_set)| *is_set) {
+        return Err(invalid(format!("a schedule cannot set `message.{field}`; remove it")));
     }
+    let content = message.clone().parse().map_err(invalid)?;
+    let sizes = 0..=limits::SCHEDULE_MESSAGE_BYTES_MAX as u64;
+    check_range("the size of the message", content.size(), sizes)?;
+    let longest = limits::DELAY_SECONDS_MAX as u64;
+    check_range("`delay_seconds`", schedule.delay_seconds.unwrap_or(0), 0..=longest)?;
+    check_range("`ttl_seconds`", schedule.ttl_seconds.unwrap_or(1), 1..=longest)?;
+    Ok(ScheduledMessage {
+        content,
+        delay_seconds: schedule.delay_seconds,
+        ttl_seconds: schedule.ttl_seconds,
+    })
 }
 
 impl Definition for exported::Schedule {
     fn label(&self) -> (&'static str, String) {
-        ("schedule", format!("{}/{}", self.parent().map_or("", |(_, name)| name), self.name))
+        let parent = schedule_parent(self).map_or("", |(_, name)| name);
+        ("schedule", format!("{parent}/{}", self.name))
     }
 
     fn key(&self, import: &Import<'_>) -> BrokerResult<RecordKey> {
         ScheduleName::parse(&self.name).map_err(|error| invalid(error.to_string()))?;
-        let (kind, parent) = self.parent()?;
+        let (kind, parent) = schedule_parent(self)?;
         Ok(RecordKey::schedule(import.stream(kind, parent)?.0, &self.name))
     }
 
@@ -388,8 +388,9 @@ impl Definition for exported::Schedule {
         id: Generation,
         current: Option<&Value>,
     ) -> BrokerResult<Value> {
-        let (kind, parent) = self.parent()?;
-        let ((stream, key), message) = (import.stream(kind, parent)?, self.to_message()?);
+        let (kind, parent) = schedule_parent(self)?;
+        let (stream, key) = import.stream(kind, parent)?;
+        let message = schedule_message(self)?;
         let change = ScheduleChange {
             cron: Some(self.cron.clone()),
             time_zone: self.time_zone.clone(),

@@ -1,6 +1,5 @@
 //! Exports and imports the messages of a queue or topic.
 
-use super::messages::{Delivery, Message, Parsed, check_times, parse_reason, reason_name};
 use super::{Backups, require_decided};
 use crate::cursors::Paginator;
 use crate::error::CHANGED_CONCURRENTLY;
@@ -20,6 +19,9 @@ use tertulia_base::ids::{Generation, Incarnation, LinkId, NodeId, SubscriptionId
 use tertulia_base::limits::HLC_SKEW_MS_MAX;
 use tertulia_base::memory::Reservation;
 use tertulia_base::names::{QueueName, TopicName};
+use tertulia_protocol::backup::messages::{
+    Delivery, Message, Parsed, check_times, parse_reason, reason_name,
+};
 use tertulia_protocol::crdt::dot::Dot;
 use tertulia_protocol::message::envelope::Header;
 use tertulia_protocol::record::{Kind, Queue, Record, RecordKey, RecordState, Topic, Value};

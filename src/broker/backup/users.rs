@@ -1,8 +1,6 @@
 //! Converts the definitions of users, pattern grants and API keys to records.
 
-use super::definitions as exported;
-use super::import::{Definition, Import, NO_USER, invalid};
-use super::messages::{check_times, parse_hex};
+use super::import::{Definition, Import, NO_USER, invalid, quota_change};
 use super::objects::{check_range, parse_api_key_id, parse_permissions};
 use crate::BrokerResult;
 use crate::access::oidc::{SUBJECT_HASH_BYTES, is_oidc_username};
@@ -14,6 +12,8 @@ use std::collections::BTreeMap;
 use tertulia_base::ids::{ApiKeyId, Generation, UserId};
 use tertulia_base::limits;
 use tertulia_base::names::NamePattern;
+use tertulia_protocol::backup::definitions as exported;
+use tertulia_protocol::backup::messages::{check_times, parse_hex};
 use tertulia_protocol::record::{ApiKey, Kind, NameLimits, Permission, RecordKey, User, Value};
 use tertulia_security::DataKey;
 use zeroize::Zeroizing;
@@ -57,7 +57,7 @@ impl Definition for exported::User {
         _: Generation,
         current: Option<&Value>,
     ) -> BrokerResult<Value> {
-        for quota in self.quota_change().0.into_iter().flatten() {
+        for quota in quota_change(self).0.into_iter().flatten() {
             check_range("a quota", quota, 0..=limits::QUOTA_MAX as u64)?;
         }
         let (is_oidc, is_admin) = (is_oidc_username(&self.name), self.admin == Some(true));
@@ -96,7 +96,7 @@ impl Definition for exported::User {
             self.password_hash.as_deref().unwrap_or(NO_PASSWORD).clone_into(&mut user.password);
             user.password_version = 1;
         }
-        let quotas = self.quota_change().apply_to(user.quotas);
+        let quotas = quota_change(self).apply_to(user.quotas);
         Ok(Value::User(User {
             admin: is_admin,
             disabled: self.disabled == Some(true),

@@ -45,11 +45,6 @@ pub struct WebhookRequest {
     pub timeout_seconds: u32,
 }
 
-impl WebhookRequest {
-    pub const DEFAULT_MAX_IN_FLIGHT: u32 = 10;
-    pub const DEFAULT_TIMEOUT_SECONDS: u32 = 30;
-}
-
 /// A webhook, as a user who manages it may see it.
 pub struct WebhookInfo {
     pub url: String,

@@ -5,6 +5,7 @@ use anyhow::{Context as _, bail, ensure};
 use std::cell::OnceCell;
 use std::fs;
 use std::path::{Path, PathBuf};
+use tertulia_base::files::replace_file;
 use tertulia_base::rng::SystemRng;
 use tertulia_node::config::Settings;
 use tertulia_node::data_dir;
@@ -71,7 +72,7 @@ pub(super) fn prepare(
     }
     let name = Settings::default().cluster.name;
     let ca = ClientCa::derive(&Keys::derive(&secret, &name), &name, &Default::default()).pem();
-    data_dir::replace_file(&dir.join(data_dir::CA_FILE), ca.as_bytes(), 0o644)?;
+    replace_file(&dir.join(data_dir::CA_FILE), ca.as_bytes(), 0o644)?;
     Ok(nodes)
 }
 
@@ -125,7 +126,7 @@ fn write_node_files(
     if !path.exists() {
         let mut text = secret.to_base64();
         text.push('\n');
-        data_dir::replace_file(&path, text.as_bytes(), 0o600)?;
+        replace_file(&path, text.as_bytes(), 0o600)?;
     }
     let path = node.path.join(CONFIG_FILE);
     if !path.exists() {
@@ -139,7 +140,7 @@ fn write_node_files(
             http_port + 1,
             seeds.join(", ")
         );
-        data_dir::replace_file(&path, text.as_bytes(), 0o644)?;
+        replace_file(&path, text.as_bytes(), 0o644)?;
     }
     Ok(())
 }

@@ -10,8 +10,8 @@ use clap::{Args, ValueEnum};
 use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+use tertulia_base::files::replace_file;
 use tertulia_client::Endpoint;
-use tertulia_node::data_dir;
 use zeroize::Zeroizing;
 
 const DEFAULT_ENDPOINT: &str = "https://localhost:7420";
@@ -116,7 +116,7 @@ impl AccessFlags {
             let [a, b, c, d, ..] = tertulia_security::sha256(pem.as_bytes());
             let name = format!("ca-{:08x}.pem", u32::from_be_bytes([a, b, c, d]));
             let path = self.profile_path().ok()?.with_file_name(name);
-            data_dir::replace_file(&path, pem.as_bytes(), 0o644).is_ok().then_some(path)
+            replace_file(&path, pem.as_bytes(), 0o644).is_ok().then_some(path)
         };
         let found =
             candidates.find(|path| path.is_file() && read_pem(path).is_ok_and(|it| it == pem));

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use std::io::IsTerminal as _;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
-use tertulia_node::data_dir;
+use tertulia_base::files::replace_file;
 
 /// The path of the receipts file, which is next to the profile. `None` if the profile's path is
 /// unknown.
@@ -50,8 +50,7 @@ impl LastReceived {
         let saved = SavedReceipts { session: session_id(), source: source.to_string(), receipts };
         let _ =
             std::fs::DirBuilder::new().recursive(true).mode(0o700).create(path.with_file_name(""));
-        let _ =
-            data_dir::replace_file(path, &serde_json::to_vec(&saved).unwrap_or_default(), 0o600);
+        let _ = replace_file(path, &serde_json::to_vec(&saved).unwrap_or_default(), 0o600);
     }
 
     /// Returns the receipts last printed in this terminal session, if they belong to `source`.

@@ -4,6 +4,7 @@ use std::fmt;
 use tertulia_base::names::{
     NameError, NamePattern, PatternError, QueueName, SubscriptionName, TopicName, UserName,
 };
+use tertulia_protocol::message::trace::is_traceparent;
 
 /// Parses a duration such as `90`, `90s`, `5m`, `2h` or `14d` into seconds.
 pub(super) fn seconds(text: &str) -> Result<i32, &'static str> {
@@ -30,7 +31,7 @@ pub(super) fn pair(text: &str) -> Result<(String, String), &'static str> {
 
 /// Validates a W3C trace context, because the broker would silently ignore a malformed one.
 pub(super) fn traceparent(text: &str) -> Result<String, &'static str> {
-    if !tertulia_dto::trace::is_traceparent(text) {
+    if !is_traceparent(text) {
         return Err(
             "expected a value such as 00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01",
         );

@@ -12,8 +12,8 @@ use std::fs::{DirBuilder, File};
 use std::io::{ErrorKind, Read as _};
 use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
+use tertulia_base::files::replace_file;
 use tertulia_client::Endpoint;
-use tertulia_node::data_dir;
 use zeroize::Zeroizing;
 
 #[derive(Serialize, Deserialize)]
@@ -95,7 +95,7 @@ impl Profile {
         }
         let mut text = Zeroizing::new(serde_json::to_vec_pretty(self)?);
         text.push(b'\n');
-        Ok(data_dir::replace_file(path, &text, 0o600)?)
+        Ok(replace_file(path, &text, 0o600)?)
     }
 }
 

@@ -4,7 +4,6 @@ use crate::non_null;
 use crate::objects::{non_null_string_map, objects};
 use crate::problem::Problem;
 use crate::scalars::{Base64, Time, format_uuid};
-use crate::trace::is_traceparent;
 use crate::validate::{Bound, Constraint, Validate, Violations, bound};
 use poem_openapi::{Enum, Object};
 use serde::{Deserialize, Serialize};
@@ -13,6 +12,7 @@ use tertulia_base::limits;
 use tertulia_broker::messages::send::Due;
 use tertulia_broker::{self as broker, Body, SendStatus};
 use tertulia_protocol::message::attributes::{DEFAULT_TYPE, check_type, is_attribute_key};
+use tertulia_protocol::message::trace::is_traceparent;
 
 /// A batch of 1 to 100 messages to send.
 #[derive(Debug, Object, Deserialize)]

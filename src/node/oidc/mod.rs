@@ -9,7 +9,6 @@ mod fetch;
 mod keys;
 
 use crate::config::{KeySource, MappedAccess, OidcSettings};
-use crate::data_dir;
 use crate::deps::NodeDeps;
 use fetch::{Fetcher, read_json};
 use futures_util::future::BoxFuture;
@@ -19,6 +18,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use tertulia_base::env::{Rng, Spawn, SystemNet, SystemSpawn, blocking};
+use tertulia_base::files::replace_file;
 use tertulia_base::limits::{OIDC_FETCH_INTERVAL_MIN, OIDC_FETCH_TIMEOUT};
 use tertulia_base::names::UserName;
 use tertulia_base::tasks::Task;
@@ -147,7 +147,7 @@ impl Provider {
         };
         let text = json!({ "source": url.to_string(), "jwks": keys.document }).to_string();
         let path = self.saved_keys_path.clone();
-        let write = move || data_dir::replace_file(&path, text.as_bytes(), 0o600);
+        let write = move || replace_file(&path, text.as_bytes(), 0o600);
         blocking(&*self.spawn, write).await.map_err(|error| error.to_string())
     }
 

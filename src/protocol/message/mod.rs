@@ -7,3 +7,4 @@
 pub mod attributes;
 pub mod envelope;
 pub mod format;
+pub mod trace;

@@ -92,8 +92,9 @@ pub type Position = (Hlc, Dot);
 /// The smallest possible dot.
 pub const MIN_DOT: Dot = Dot::Sequenced { node: NodeId(0), incarnation: Incarnation(0), seq: 0 };
 
-/// Whether a stream backs a queue or a topic.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// Whether a stream backs a queue or a topic. Backup files contain it as JSON.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum StreamKind {
     /// A queue has one reader, which receives every message.
     Queue,

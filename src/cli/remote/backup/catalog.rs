@@ -6,7 +6,7 @@ use crate::cli::exit::CliError;
 use anyhow::{Context as _, anyhow, bail};
 use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
-use tertulia_dto::backup::Definitions;
+use tertulia_protocol::backup::Definitions;
 
 /// The number of definitions per import request, and per chunk of a backup.
 const BATCH_SIZE: usize = 50;

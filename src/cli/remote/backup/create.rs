@@ -18,13 +18,15 @@ use crate::cli::process::StopSignals;
 use anyhow::{Context as _, anyhow};
 use futures_util::future::try_join_all;
 use hyper::Method;
+use serde::Deserialize;
 use serde_json::{Value, json};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher as _, RandomState};
 use std::path::Path;
 use tertulia_base::limits::LINK_HOPS_MAX;
-use tertulia_dto::backup::{ExportedMessage, Message, MessagesExport, StreamKind};
+use tertulia_protocol::backup::Message;
+use tertulia_protocol::stream::StreamKind;
 
 /// G31 depends on this number.
 const PASSES: usize = 3;
@@ -33,6 +35,14 @@ const PASSES: usize = 3;
 const MARGIN_MS: u64 = 60_000;
 
 type Stream = (StreamKind, String);
+
+/// The broker's response to an export of messages.
+#[derive(Deserialize)]
+struct Page {
+    messages: Vec<Message>,
+    owner: Option<String>,
+    next_cursor: Option<String>,
+}
 
 /// The state that concurrent reads share.
 struct Output {
@@ -281,8 +291,8 @@ async fn read_stream(
                 return Err(CliError::new(code, error.context(format!("cannot read {name}"))));
             }
         };
-        let MessagesExport { mut messages, owner, next_cursor } = serde_json::from_slice(&body)
-            .map_err(|_| {
+        let Page { mut messages, owner, next_cursor } =
+            serde_json::from_slice(&body).map_err(|_| {
                 anyhow!("cannot parse the broker's messages; use its version of tertulia")
             })?;
         // One user's messages must not be restored into another user's queue.
@@ -290,7 +300,7 @@ async fn read_stream(
             output.borrow_mut().warnings.insert(replaced_warning(catalog_kind, &name, definition));
             break;
         }
-        messages.retain_mut(|ExportedMessage(it)| seen.add(it, is_first_read, repeats_from_ms));
+        messages.retain_mut(|it| seen.add(it, is_first_read, repeats_from_ms));
         if !messages.is_empty() {
             output.borrow_mut().backup.write(&Chunk::Messages {
                 kind,

@@ -15,7 +15,8 @@ use std::io::Read as _;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use tertulia_base::rng::{Rng, SystemRng};
-use tertulia_dto::backup::{ExportedMessage, StreamKind};
+use tertulia_protocol::backup::Message;
+use tertulia_protocol::stream::StreamKind;
 use tertulia_security::backup::{COST_LOG2, ReadError, Reader, Writer};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
@@ -27,7 +28,7 @@ const FORMAT: u32 = 1;
 #[serde(rename_all = "snake_case")]
 pub(super) enum Chunk {
     Manifest(Manifest),
-    Messages { kind: StreamKind, name: String, messages: Vec<ExportedMessage> },
+    Messages { kind: StreamKind, name: String, messages: Vec<Message> },
     Definitions(Value),
 }
 

@@ -13,6 +13,7 @@ use anyhow::anyhow;
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 use hyper::Method;
+use serde::Serialize;
 use serde_json::{Value, json};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -20,7 +21,8 @@ use std::fmt;
 use std::path::Path;
 use std::time::Duration;
 use tertulia_client::Call;
-use tertulia_dto::backup::{ExportedMessage, MessagesImportRequest, StreamKind};
+use tertulia_protocol::backup::Message;
+use tertulia_protocol::stream::StreamKind;
 
 const MARKER_PREFIX: &str = "tertulia-restore-";
 
@@ -178,6 +180,16 @@ fn while_loading(catalog: &Catalog) -> Catalog {
     catalog
 }
 
+/// The body of `POST /v1/backup/imports`.
+#[derive(Serialize)]
+struct ImportRequest {
+    kind: StreamKind,
+    name: String,
+    restore_id: String,
+    first_index: i64,
+    messages: Vec<Message>,
+}
+
 /// Sends the messages. Their timestamps order them, so requests can be concurrent.
 async fn load_messages(
     broker: &RemoteBroker,
@@ -185,25 +197,19 @@ async fn load_messages(
     catalog: &Catalog,
 ) -> Result<(), CliError> {
     let mut counts: BTreeMap<(StreamKind, String), i64> = BTreeMap::new();
-    let read = RefCell::new(|| -> anyhow::Result<Option<MessagesImportRequest>> {
+    let read = RefCell::new(|| -> anyhow::Result<Option<ImportRequest>> {
         while let Some(chunk) = backup.read()? {
             let Chunk::Messages { kind, name, mut messages } = chunk else { continue };
             // A subscription may have been created and deleted during the backup.
             let exists =
                 |it: &String| catalog.get(Kind::Subscription, &format!("{name}/{it}")).is_some();
-            for ExportedMessage(message) in &mut messages {
+            for message in &mut messages {
                 message.deliveries.retain(|it| it.subscription.as_ref().is_none_or(exists));
             }
             let count = counts.entry((kind, name.clone())).or_default();
             let (first_index, restore_id) = (*count, backup.manifest.id.clone());
             *count += messages.len() as i64;
-            return Ok(Some(MessagesImportRequest {
-                kind,
-                name,
-                restore_id,
-                first_index,
-                messages,
-            }));
+            return Ok(Some(ImportRequest { kind, name, restore_id, first_index, messages }));
         }
         Ok(None)
     });

@@ -1,4 +1,4 @@
-//! W3C Trace Context.
+//! The W3C Trace Context of a message.
 
 /// Returns whether `text` is a well-formed `traceparent`. The standard requires that a malformed
 /// one is ignored.

@@ -1,19 +1,21 @@
 //! The exported form of messages. Backup files contain these types as JSON, so a field must never be
 //! renamed or removed, and a new one must be optional.
 
-use super::TIME_MS_MAX;
 use super::definitions::exported;
-use crate::{Body, DeadLetterInfo, DeadLetterReason, FailureKind, LastError, Reason};
+use crate::failure::{FailureKind, LastError};
+use crate::message::attributes::check_type;
+use crate::message::envelope::{self, Body, DeadLetterInfo, DeadLetterReason, Reason};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use tertulia_base::limits::{MESSAGE_BYTES_MAX, PRIORITY_MAX};
-use tertulia_protocol::message::attributes::check_type;
 
 /// The value in the exported form, or the reason why it is invalid.
-pub(super) type Parsed<T> = Result<T, String>;
+pub type Parsed<T> = Result<T, String>;
 
+/// The latest time that can be imported, in ms: the end of the year 9999.
+const TIME_MS_MAX: u64 = 253_402_300_799_999;
 const DEAD_LETTER_REASONS: [DeadLetterReason; 3] =
     [DeadLetterReason::MaxFailures, DeadLetterReason::Poison, DeadLetterReason::Expired];
 const FAILURE_KINDS: [FailureKind; 4] = [
@@ -99,7 +101,8 @@ exported! {
     }
 }
 
-pub(super) fn reason_name(reason: DeadLetterReason) -> &'static str {
+/// Returns the exported name of a dead-letter reason.
+pub fn reason_name(reason: DeadLetterReason) -> &'static str {
     match reason {
         DeadLetterReason::MaxFailures => "max_failures",
         DeadLetterReason::Poison => "poison",
@@ -107,7 +110,8 @@ pub(super) fn reason_name(reason: DeadLetterReason) -> &'static str {
     }
 }
 
-pub(super) fn parse_reason(name: &str) -> Parsed<DeadLetterReason> {
+/// The inverse of [`reason_name`].
+pub fn parse_reason(name: &str) -> Parsed<DeadLetterReason> {
     let found = DEAD_LETTER_REASONS.into_iter().find(|it| reason_name(*it) == name);
     found.ok_or_else(|| "a dead-letter reason must be max_failures, poison or expired".to_owned())
 }
@@ -121,12 +125,14 @@ fn kind_name(kind: FailureKind) -> &'static str {
     }
 }
 
-pub(super) fn parse_hex<const N: usize>(field: &str, text: &str) -> Parsed<[u8; N]> {
+/// Decodes exactly `N` bytes. The error names `field`.
+pub fn parse_hex<const N: usize>(field: &str, text: &str) -> Parsed<[u8; N]> {
     let bytes = base16ct::lower::decode_vec(text).ok().and_then(|it| it.try_into().ok());
     bytes.ok_or_else(|| format!("`{field}` must be {} lowercase hexadecimal digits", 2 * N))
 }
 
-pub(super) fn check_times(times: impl IntoIterator<Item = Option<u64>>) -> Parsed<()> {
+/// Rejects times, in ms since the Unix epoch, that are after the year 9999.
+pub fn check_times(times: impl IntoIterator<Item = Option<u64>>) -> Parsed<()> {
     match times.into_iter().flatten().all(|ms| ms <= TIME_MS_MAX) {
         true => Ok(()),
         false => Err("a time is after the year 9999; give it in ms since 1970".to_owned()),
@@ -191,9 +197,9 @@ impl DeadLetter {
     }
 }
 
-impl From<crate::Content> for Content {
-    fn from(content: crate::Content) -> Self {
-        let crate::Content {
+impl From<envelope::Content> for Content {
+    fn from(content: envelope::Content) -> Self {
+        let envelope::Content {
             body,
             content_type,
             attributes,
@@ -239,7 +245,7 @@ impl From<crate::Content> for Content {
 impl Content {
     /// Checks only what the broker relies on. No setting applies, because it may have changed since
     /// the message was sent.
-    pub(super) fn parse(self) -> Parsed<crate::Content> {
+    pub fn parse(self) -> Parsed<envelope::Content> {
         let body = match (self.body, self.body_base64.map(|it| STANDARD.decode(it))) {
             (Some(text), None) => Body::Text(text),
             (None, Some(Ok(bytes))) if self.is_text => {
@@ -253,7 +259,7 @@ impl Content {
             check_type(type_name, value).map_err(|error| format!("an attribute {error}"))?;
         }
         check_times([self.scheduled_at_ms])?;
-        let content = crate::Content {
+        let content = envelope::Content {
             content_type: self.content_type.unwrap_or_else(|| body.default_content_type().into()),
             body,
             attributes: self.attributes,

@@ -4,17 +4,17 @@
 //! On import, an omitted field keeps its current value, and maps are merged.
 
 use super::messages::Content;
-use crate::messages::webhooks::WebhookRequest;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use tertulia_base::limits::{WEBHOOK_IN_FLIGHT_DEFAULT, WEBHOOK_TIMEOUT_SECONDS_DEFAULT};
 use tertulia_base::names::NamePattern;
 
 /// Settings by their names in the API.
-pub(super) type Settings = BTreeMap<String, Setting>;
+pub type Settings = BTreeMap<String, Setting>;
 /// The names of permissions.
-pub(super) type Permissions = BTreeSet<String>;
+pub type Permissions = BTreeSet<String>;
 /// Permissions by the name of their grantee, or by `*` for everyone.
-pub(super) type Grants = BTreeMap<String, Permissions>;
+pub type Grants = BTreeMap<String, Permissions>;
 
 /// Defines a struct that rejects unknown fields, and omits those that are unset.
 macro_rules! exported {
@@ -43,11 +43,11 @@ pub(super) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 }
 
 fn default_max_in_flight() -> u32 {
-    WebhookRequest::DEFAULT_MAX_IN_FLIGHT
+    WEBHOOK_IN_FLIGHT_DEFAULT
 }
 
 fn default_timeout_seconds() -> u32 {
-    WebhookRequest::DEFAULT_TIMEOUT_SECONDS
+    WEBHOOK_TIMEOUT_SECONDS_DEFAULT
 }
 
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
