@@ -4,7 +4,7 @@
 //! library crates in the directories next to this file.
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
-// These macros panic if the stream is closed. Use the functions in `cli::process` instead.
+// These macros panic if the stream is closed. Use the functions in `tertulia_remote::process` instead.
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 
 mod cli;

@@ -1,10 +1,10 @@
 //! The text that a node prints once it has started.
 
-use super::suggest;
 use std::path::PathBuf;
 use tertulia_api::Readiness;
 use tertulia_node::config::Settings;
 use tertulia_node::{Node, certificate_warning, data_dir};
+use tertulia_remote::suggest;
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 

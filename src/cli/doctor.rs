@@ -1,11 +1,11 @@
 //! `tertulia doctor`: checks the configuration, the machine and the peers of a node.
 
-use super::exit::{CliError, FAILURE};
-use super::process::print;
 use super::serve::{self, ServeFlags};
 use anyhow::anyhow;
 use tertulia_base::limits;
 use tertulia_node::doctor::{self, Check, Status};
+use tertulia_remote::exit::CliError;
+use tertulia_remote::process::{print, single_thread_runtime};
 
 /// The open file limit at which a node can accept its maximum number of connections.
 const DESCRIPTORS_RECOMMENDED: u64 =
@@ -13,10 +13,7 @@ const DESCRIPTORS_RECOMMENDED: u64 =
 
 /// Runs `tertulia doctor`.
 pub(super) fn doctor(flags: &ServeFlags) -> Result<(), CliError> {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .map_err(|error| CliError::new(FAILURE, error))?;
+    let runtime = single_thread_runtime()?;
     let checks = runtime.block_on(run_checks(flags.clone()));
     // Do not wait for threads that are blocked on a hung disk or on name resolution.
     runtime.shutdown_background();

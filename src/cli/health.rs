@@ -1,17 +1,14 @@
 //! `tertulia health`: the health check of the container image, which has no other HTTP client.
 
-use super::exit::{CliError, FAILURE};
-use super::process::print;
 use super::serve::{self, ServeFlags};
 use tertulia_node::probe;
+use tertulia_remote::exit::CliError;
+use tertulia_remote::process::{print, single_thread_runtime};
 
 /// Runs `tertulia health`.
 pub(super) fn health(flags: &ServeFlags) -> Result<(), CliError> {
     let settings = serve::load_settings(flags)?;
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .map_err(|error| CliError::new(FAILURE, error))?;
+    let runtime = single_thread_runtime()?;
     runtime.block_on(probe::check_ready(settings.http.listen)).map_err(anyhow::Error::msg)?;
     print("ready\n")
 }

@@ -2,12 +2,12 @@
 //! through. It is kept outside the store, so that the node never bootstraps a cluster even after
 //! its store is moved aside.
 
-use super::exit::{CliError, DATA_DIR};
 use std::io::ErrorKind;
 use std::path::Path;
 use tertulia_base::files::{FileError, replace_file};
 use tertulia_node::config::Settings;
 use tertulia_node::data_dir::{self, JOIN_FILE};
+use tertulia_remote::exit::{CliError, DATA_DIR};
 
 /// Returns the recorded address, or `None` if there is no file. The address is empty if the file
 /// cannot be read.

@@ -1,38 +1,33 @@
 //! The command line: subcommands, flags, exit codes and output.
 //!
 //! This module must not know the broker's internals. `main` calls [`run`], which delegates to
-//! `node`, `bench`, `client`, `config`, `telemetry` and `api::spec`.
+//! `node`, `remote`, `config`, `telemetry` and `api::spec`.
 
 mod allocator;
 mod banner;
-mod bench;
 mod dev;
 mod doctor;
-mod env;
-mod exit;
 mod health;
 mod join_file;
-mod process;
 mod recover;
-mod remote;
 mod restart;
-mod secrets;
 mod serve;
 mod shutdown;
-mod suggest;
 mod systemd;
 
-use clap::{CommandFactory as _, Parser, Subcommand};
+use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use clap_complete::Shell;
-use exit::CliError;
-use process::print;
 use serve::ServeFlags;
 use std::ffi::OsString;
 use std::io::ErrorKind;
 use std::path::PathBuf;
+use tertulia_remote::exit::CliError;
+use tertulia_remote::process::print;
+use tertulia_remote::{RemoteCommand, bench, suggest};
 
 #[derive(Debug, Parser)]
 #[command(name = "tertulia", version, about = ABOUT, after_help = EXIT_CODES, args_conflicts_with_subcommands = true)]
+#[command(mut_subcommands = recover::add_to_cluster)]
 struct Cli {
     #[command(subcommand)]
     command: Option<Command>,
@@ -79,7 +74,7 @@ enum Command {
     /// Run a local multi-node cluster for development
     Dev(dev::DevFlags),
     #[command(flatten)]
-    Remote(Box<remote::RemoteCommand>),
+    Remote(Box<RemoteCommand>),
     /// Benchmark a running broker and check for lost messages
     Bench(Box<bench::BenchFlags>),
     /// Generate a shell completion script
@@ -94,21 +89,14 @@ enum Command {
 /// Runs the command given on the command line and returns its exit code.
 #[must_use]
 pub fn run() -> u8 {
-    let cli = Cli::parse_from(expand_alias(move_command_first(std::env::args_os().collect())));
-    let result = match cli.command {
-        None => serve::serve(&cli.serve),
-        Some(Command::Serve(flags)) => serve::serve(&flags),
-        Some(Command::Openapi { yaml }) => {
-            print(if yaml { tertulia_api::spec::yaml() } else { tertulia_api::spec::json() })
-        }
-        Some(Command::Ca { out, flags }) => serve::ca(&flags, out.as_deref()),
-        Some(Command::Compact(flags)) => serve::compact(&flags),
-        Some(Command::Doctor(flags)) => doctor::doctor(&flags),
-        Some(Command::Health(flags)) => health::health(&flags),
-        Some(Command::Dev(flags)) => dev::dev(&flags),
-        Some(Command::Remote(command)) => remote::run(*command),
-        Some(Command::Bench(flags)) => bench::bench(&flags),
-        Some(Command::Completions { shell }) => completions(shell),
+    let args = expand_alias(move_command_first(std::env::args_os().collect()));
+    let matches = Cli::command().get_matches_from(args);
+    let result = match recover::parse_flags(&matches) {
+        Some(flags) => recover::recover(&flags),
+        None => match Cli::from_arg_matches(&matches) {
+            Ok(cli) => dispatch(cli),
+            Err(error) => error.format(&mut Cli::command()).exit(),
+        },
     };
     let (code, exit_message) = match result {
         Ok(()) => (0, String::new()),
@@ -120,6 +108,24 @@ pub fn run() -> u8 {
     };
     tertulia_node::telemetry::flush_log(&exit_message);
     code
+}
+
+fn dispatch(cli: Cli) -> Result<(), CliError> {
+    match cli.command {
+        None => serve::serve(&cli.serve),
+        Some(Command::Serve(flags)) => serve::serve(&flags),
+        Some(Command::Openapi { yaml }) => {
+            print(if yaml { tertulia_api::spec::yaml() } else { tertulia_api::spec::json() })
+        }
+        Some(Command::Ca { out, flags }) => serve::ca(&flags, out.as_deref()),
+        Some(Command::Compact(flags)) => serve::compact(&flags),
+        Some(Command::Doctor(flags)) => doctor::doctor(&flags),
+        Some(Command::Health(flags)) => health::health(&flags),
+        Some(Command::Dev(flags)) => dev::dev(&flags),
+        Some(Command::Remote(command)) => tertulia_remote::run(*command),
+        Some(Command::Bench(flags)) => bench::bench(&flags),
+        Some(Command::Completions { shell }) => completions(shell),
+    }
 }
 
 /// Moves the subcommand in front of any leading connection flags. Users often type those first, but
@@ -158,13 +164,24 @@ fn is_broken_pipe(error: &anyhow::Error) -> bool {
 fn completions(shell: Shell) -> Result<(), CliError> {
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut Cli::command(), "tertulia", &mut script);
-    script.extend(remote::names::completion_script(shell).bytes());
+    script.extend(tertulia_remote::completion_script(shell).bytes());
     print(script)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_cluster_recover_is_a_recovery() {
+        let is_recovery = |line: &str| {
+            let matches = Cli::command().try_get_matches_from(line.split(' '));
+            recover::parse_flags(&matches.expect("the command should be valid")).is_some()
+        };
+        assert!(is_recovery("tertulia cluster recover --yes --data-dir data"));
+        assert!(!is_recovery("tertulia cluster status"));
+        assert!(!is_recovery("tertulia"));
+    }
 
     #[test]
     fn ids_and_keys_may_start_with_a_hyphen() {

@@ -1,10 +1,8 @@
 //! `tertulia cluster recover`: turns the data of one surviving member into a single-node cluster.
 
-use super::exit::{CliError, DATA_DIR, FAILURE};
-use super::process::print;
 use super::serve::{self, ServeFlags};
 use anyhow::anyhow;
-use clap::Args;
+use clap::{ArgMatches, Args, Command, FromArgMatches as _, Subcommand};
 use std::io::{BufRead as _, IsTerminal as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -14,6 +12,8 @@ use tertulia_node::member_file::MemberFile;
 use tertulia_node::merge::{self, MergeReport, NamedStore};
 use tertulia_node::recovery::{RecoveryError, SurvivorData, SurvivorSummary};
 use tertulia_node::{NodeDeps, StartError, replacement_hint};
+use tertulia_remote::exit::{CliError, DATA_DIR, FAILURE};
+use tertulia_remote::process::{print, single_thread_runtime};
 use tertulia_store::FileDisk;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
@@ -53,8 +53,35 @@ pub(super) struct RecoverFlags {
     yes: bool,
 }
 
+#[derive(Debug, Subcommand)]
+enum LocalClusterCommand {
+    /// Recover a single-node cluster from one member after a majority is permanently lost
+    Recover(RecoverFlags),
+}
+
+/// Adds `recover` to `command` if that is `cluster`. Its other subcommands are defined in
+/// `tertulia_remote`, which cannot open a store.
+pub(super) fn add_to_cluster(command: Command) -> Command {
+    match command.get_name() {
+        "cluster" => LocalClusterCommand::augment_subcommands(command),
+        _ => command,
+    }
+}
+
+/// Returns the flags if the command line is `tertulia cluster recover`.
+pub(super) fn parse_flags(matches: &ArgMatches) -> Option<RecoverFlags> {
+    let cluster = matches.subcommand_matches("cluster")?;
+    let LocalClusterCommand::Recover(flags) =
+        LocalClusterCommand::from_arg_matches(cluster).ok()?;
+    Some(flags)
+}
+
 /// Runs `tertulia cluster recover`.
-pub(super) async fn recover(flags: &RecoverFlags) -> Result<(), CliError> {
+pub(super) fn recover(flags: &RecoverFlags) -> Result<(), CliError> {
+    single_thread_runtime()?.block_on(run(flags))
+}
+
+async fn run(flags: &RecoverFlags) -> Result<(), CliError> {
     let settings = serve::load_settings(&flags.node)?;
     let path = settings.data_dir.join(data_dir::STORE_DIR);
     ensure_store_exists(&path)?;

@@ -1,6 +1,5 @@
 //! Restarts `tertulia serve` when the node needs a new store or has to repair its tables.
 
-use super::exit::{CliError, DATA_DIR, FAILURE};
 use super::join_file;
 use anyhow::anyhow;
 use std::os::unix::process::CommandExt as _;
@@ -11,6 +10,7 @@ use tertulia_base::clock::SystemClock;
 use tertulia_base::env::{Clock as _, SystemSpawn, blocking};
 use tertulia_node::member_file::MemberFile;
 use tertulia_node::{MemberState, Node, StartError, data_dir, telemetry};
+use tertulia_remote::exit::{CliError, DATA_DIR, FAILURE};
 
 /// How often the `member` file is compared with the layout.
 const MEMBER_FILE_CHECK_INTERVAL: Duration = Duration::from_millis(500);

@@ -1,9 +1,6 @@
 //! `tertulia serve`: loads the configuration, runs a node and shuts it down.
 
 use super::banner::banner;
-use super::env::is_client_variable;
-use super::exit::{CONFIGURATION, CliError, DATA_DIR, FAILURE};
-use super::process::{print, shutdown_signal};
 use super::{join_file, restart, shutdown, systemd};
 use anyhow::{Context as _, anyhow};
 use clap::Args;
@@ -21,6 +18,9 @@ use tertulia_node::deps::BeforeServingHook;
 use tertulia_node::member_file::MemberFile;
 use tertulia_node::telemetry::{self, LineFormat};
 use tertulia_node::{Node, NodeDeps, StartError, data_dir};
+use tertulia_remote::env::is_client_variable;
+use tertulia_remote::exit::{CONFIGURATION, CliError, DATA_DIR, FAILURE};
+use tertulia_remote::process::{print, shutdown_signal};
 use tertulia_security::{ClientCa, ClusterSecret, Keys};
 use tertulia_store::{DiskOpenError, FileDisk, OpenError, Store, StoreSettings};
 use tokio::signal::unix::{Signal, SignalKind, signal};

@@ -21,7 +21,7 @@ from harness.endpoint import Endpoint
 from sdk.proxy import DropResponses, Proxy
 from sqs.helpers import SignedClient
 
-REMEDIES, BROKER = "cli/remote/remedies.rs", "cli/remote/broker.rs"
+REMEDIES, BROKER = "remote/remedies.rs", "remote/broker.rs"
 ADMISSION, START_ERROR = "broker/cluster/admission.rs", "node/start_error.rs"
 # The hints that a test declares, and those that the current test has found in some output.
 DECLARED, FOUND = set(), set()
@@ -77,7 +77,7 @@ def hints_in_source():
     for path in (ROOT / "src").rglob("*.rs"):
         file = str(path.relative_to(ROOT / "src"))
         # The commands in names.rs are completion scripts, and the journal's magic number only looks like one.
-        if "test" in file or file in ("cli/remote/names.rs", "store/header.rs"):
+        if "test" in file or file in ("remote/names.rs", "store/header.rs"):
             continue
         for is_help, literal, call in token.findall(path.read_text().split("#[cfg(test)]\nmod tests {")[0]):
             text = "" if is_help else re.sub(r"\\\n\s*", "", literal)
@@ -91,15 +91,15 @@ def hints_in_source():
 # These flags in prose are not suggestions.
 DECLARED.update(
     # These are parts of command lines that banners print.
-    flags_in("cli/banner.rs", "--cacert") + flags_in("cli/suggest.rs", "--endpoint")
+    flags_in("cli/banner.rs", "--cacert") + flags_in("remote/suggest.rs", "--endpoint")
     # This names the cause of a failure, and suggests nothing.
-    + flags_in("cli/remote/consume/mod.rs", "--max-processing"))
+    + flags_in("remote/consume/mod.rs", "--max-processing"))
 # `test_nodes_join_once_and_do_not_return_silently` in test_join.py follows this hint, because it has a drained node.
 DECLARED.add(Hint("cli/restart.rs", "--join"))
 # `test_rolling_upgrade_and_rollback_under_load` in test_upgrade.py follows this hint.
-DECLARED.add(Hint("cli/remote/cluster.rs", "tertulia cluster upgrade"))
+DECLARED.add(Hint("remote/cluster.rs", "tertulia cluster upgrade"))
 # `test_h109_restore_has_every_message` in test_backup.py runs these commands.
-DECLARED.update(flags_in("cli/remote/backup/restore.rs", "--paused --topic"),
+DECLARED.update(flags_in("remote/backup/restore.rs", "--paused --topic"),
                 {Hint("request/operations.rs", f"tertulia {name}") for name in ("backup", "definitions")})
 
 
@@ -212,15 +212,15 @@ CASES = [
          check="grep -E '^[0-9a-f]{16} ' suggestion.out"),
     Case(LOGIN, "tertulia queue list --profile new $NODE", values={"NAME": "alice"}),
     Case(LOGIN, "tertulia queue list --profile revoked", "tertulia login alice --profile revoked $NODE; cp -p revoked copy; tertulia logout --profile copy"),
-    Case(Hint("cli/remote/login.rs", "tertulia login NAME"), "tertulia login --profile unnamed $NODE", values={"NAME": "alice"}),
+    Case(Hint("remote/login.rs", "tertulia login NAME"), "tertulia login --profile unnamed $NODE", values={"NAME": "alice"}),
     Case(CA, "tertulia login alice --profile untrusted --endpoint $URL"),
     Case(ENDPOINT, "t queue list --endpoint https://localhost:1", check="t queue list"),
     Case(Hint(BROKER, "--endpoint {url}"), "t queue list --endpoint ${URL/https/http}", check="t queue list"),
-    Case(Hint("cli/remote/profile.rs", "chmod 600 {file_arg}"), "tertulia queue list --profile 'too open'", "install -m 644 main 'too open'"),
-    Case(Hint("cli/remote/profile.rs", "rm {file_arg}"), "tertulia login alice --profile corrupt", "install -m 600 /dev/null corrupt",
+    Case(Hint("remote/profile.rs", "chmod 600 {file_arg}"), "tertulia queue list --profile 'too open'", "install -m 644 main 'too open'"),
+    Case(Hint("remote/profile.rs", "rm {file_arg}"), "tertulia login alice --profile corrupt", "install -m 600 /dev/null corrupt",
          check="tertulia login alice --profile corrupt $NODE"),
-    Case(Hint("cli/secrets.rs", "{flag} FILE"), "TERTULIA_PASSWORD= t login alice"),
-    Case(Hint("cli/secrets.rs", "{flag} FILE"), "tertulia user password --profile dave", OWNER.format("dave")),
+    Case(Hint("remote/secrets.rs", "{flag} FILE"), "TERTULIA_PASSWORD= t login alice"),
+    Case(Hint("remote/secrets.rs", "{flag} FILE"), "tertulia user password --profile dave", OWNER.format("dave")),
     Case(Hint("cli/serve.rs", "--data-dir DATA_DIR"), "tertulia ca"),
 ]
 DECLARED.update(case.hint for case in CASES)
@@ -249,7 +249,7 @@ def test_suggestion_resolves_the_error(shared, case):
     shell.ok(f"{check} {suggestion}" if suggestion.startswith("--") else f"{suggestion} >suggestion.out; {check}")
 
 
-REVOKE_PATTERN = Hint("cli/remote/grants.rs", "tertulia {kind} revoke '{pattern}' '{grantee}' --owner {owner}")
+REVOKE_PATTERN = Hint("remote/grants.rs", "tertulia {kind} revoke '{pattern}' '{grantee}' --owner {owner}")
 
 
 @follows(REVOKE_PATTERN)
@@ -313,7 +313,7 @@ class FlagCase(NamedTuple):
     setup: str = ""
 
 
-SEND = "cli/remote/send.rs"
+SEND = "remote/send.rs"
 FLAG_CASES = [
     FlagCase(flags_in(SEND, "--lines --file"), "t send batch x --lines", "t send batch --lines --file two", "t queue create batch; seq 2 >two"),
     FlagCase(flags_in(SEND, "--json-lines --file"), "t send objects x --json-lines", "t send objects --json-lines --file object",
@@ -322,9 +322,9 @@ FLAG_CASES = [
     FlagCase(flags_in(SEND, "--lines"), "script -qec 'tertulia send long --file hundred --profile main' /dev/null",
              "t send long --file hundred --lines; t browse long --max 200 -o json | jq -e '.items | length == 101'",
              "t queue create long; seq 100 >hundred"),
-    FlagCase(flags_in("cli/remote/browse.rs", "--max"), "t browse pair --max 1", "t browse pair --max 2 | grep second",
+    FlagCase(flags_in("remote/browse.rs", "--max"), "t browse pair --max 1", "t browse pair --max 2 | grep second",
              "t queue create pair; t send pair first; t send pair second"),
-    FlagCase(flags_in("cli/remote/profile.rs", "--profile"), "env -u HOME tertulia queue list", "env -u HOME tertulia queue list --profile main"),
+    FlagCase(flags_in("remote/profile.rs", "--profile"), "env -u HOME tertulia queue list", "env -u HOME tertulia queue list --profile main"),
 ]
 DECLARED.update(hint for case in FLAG_CASES for hint in case.hints)
 
@@ -338,7 +338,7 @@ def test_flag_in_prose_helps(shared, case):
     shell.ok(case.correction)
 
 
-NO_CA_BUNDLE = Hint("cli/remote/access.rs", "--ca")
+NO_CA_BUNDLE = Hint("remote/access.rs", "--ca")
 
 
 @pytest.mark.root
@@ -352,7 +352,7 @@ def test_machine_without_a_ca_bundle(shared):
     assert "logged in" in shell.ok(f"{login} {NO_CA_BUNDLE.find_flag(error)} {node.ca_file}")
 
 
-IDEMPOTENCY_KEY, ERROR_GROUP = Hint(SEND, "--idempotency-key"), Hint("cli/remote/redrive.rs", "--error")
+IDEMPOTENCY_KEY, ERROR_GROUP = Hint(SEND, "--idempotency-key"), Hint("remote/redrive.rs", "--error")
 
 
 @follows(IDEMPOTENCY_KEY)
@@ -378,7 +378,7 @@ def test_flag_for_an_error_group(shared):
     shell.ok(f"t redrive failing {flag} 'table # left'; t receive failing --ack")
 
 
-BENCH_PLAN = flags_in("cli/bench.rs", "--in-flight --producers --batch --size --ca --username --password-file")
+BENCH_PLAN = flags_in("remote/bench.rs", "--in-flight --producers --batch --size --ca --username --password-file")
 BENCH_SETUP = flags_in("client/bench/setup.rs", "--ca --username --token-file")
 
 
@@ -426,7 +426,7 @@ def test_a_rejected_token_does_not_suggest_a_login_that_it_would_override(shared
 
 # A new user's first commands.
 
-CREATED = Hint("cli/remote/users.rs", "suggest::command")
+CREATED = Hint("remote/users.rs", "suggest::command")
 
 
 def get_in(shell, command):

@@ -5,15 +5,15 @@
 mod children;
 mod dirs;
 
-use super::exit::{CliError, FAILURE};
-use super::process::{print, shutdown_signal};
-use super::suggest;
 use anyhow::{Context as _, anyhow};
 use children::{ChildEvent, Children};
 use clap::Args;
 use dirs::NodeDir;
 use std::path::{Path, PathBuf};
 use tertulia_node::data_dir;
+use tertulia_remote::exit::{CliError, FAILURE};
+use tertulia_remote::process::{print, shutdown_signal, single_thread_runtime};
+use tertulia_remote::suggest;
 use tokio::signal::unix::{SignalKind, signal};
 
 #[derive(Clone, Debug, Args)]
@@ -48,10 +48,7 @@ pub(super) fn dev(flags: &DevFlags) -> Result<(), CliError> {
         .map_err(fail)?;
     let nodes = dirs::prepare(&dir, flags.nodes, flags.port, flags.reset).map_err(fail)?;
     // One thread is enough to handle signals and watch a few processes.
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .map_err(|error| CliError::new(FAILURE, error))?;
+    let runtime = single_thread_runtime()?;
     let result = runtime.block_on(run(&dir, &nodes));
     runtime.shutdown_background();
     result

@@ -1,0 +1,358 @@
+//! Resolves the endpoints, the CA certificate and the credentials. Flags override environment
+//! variables, which override the profile. The default is a broker that was started in the current
+//! directory.
+
+use super::profile::{self, Profile};
+use crate::env::{CA_VARIABLE, ENDPOINT_VARIABLE, TOKEN_VARIABLE};
+use crate::secrets::{env_var, secret_from_file_or_env};
+use anyhow::{Context as _, anyhow};
+use clap::{Args, ValueEnum};
+use std::collections::BTreeSet;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use tertulia_base::files::replace_file;
+use tertulia_client::Endpoint;
+use zeroize::Zeroizing;
+
+const DEFAULT_ENDPOINT: &str = "https://localhost:7420";
+/// The CA files that `serve` and `dev` write, relative to the current directory.
+const LOCAL_CA_PATHS: [&str; 2] = ["tertulia-data/ca.pem", "tertulia-dev/ca.pem"];
+/// The system CA bundles of Debian, Fedora, SUSE and Alpine.
+const SYSTEM_CA_PATHS: [&str; 4] = [
+    "/etc/ssl/certs/ca-certificates.crt",
+    "/etc/pki/tls/certs/ca-bundle.crt",
+    "/etc/ssl/ca-bundle.pem",
+    "/etc/ssl/cert.pem",
+];
+
+/// The output format. The variants have no doc comments, which keeps the help short.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(super) enum Output {
+    Table,
+    Json,
+}
+
+#[derive(Clone, Debug, Args)]
+#[command(next_help_heading = "Connection options")]
+pub(super) struct AccessFlags {
+    /// Node URL; repeat to fail over to other nodes [env: TERTULIA_ENDPOINT, comma-separated]
+    #[arg(long = "endpoint", value_name = "URL", global = true)]
+    endpoints: Vec<Endpoint>,
+    /// CA certificate to trust, in PEM format [env: TERTULIA_CA]
+    #[arg(long, value_name = "FILE", global = true)]
+    ca: Option<PathBuf>,
+    /// Read an API key secret, a session token or an OIDC token from a file [env: TERTULIA_TOKEN,
+    /// the token itself]
+    #[arg(long, value_name = "FILE", global = true)]
+    pub token_file: Option<PathBuf>,
+    /// File in which `login` saves the connection options [env: TERTULIA_PROFILE] [default:
+    /// ~/.config/tertulia/profile.json]
+    #[arg(long, value_name = "FILE", global = true)]
+    profile: Option<PathBuf>,
+    /// Output format: human-readable text, or the broker's JSON response
+    #[arg(long, short, value_enum, value_name = "FORMAT", default_value = "table", global = true)]
+    pub output: Output,
+}
+
+/// The resolved connection options.
+#[derive(Clone)]
+pub(super) struct RemoteAccess {
+    /// Never empty.
+    pub endpoints: Vec<Endpoint>,
+    /// The CA certificate as PEM. `None` selects the system's CA bundle.
+    pub ca: Option<String>,
+    /// The user that the credentials belong to, if known.
+    pub username: Option<String>,
+    pub token: Option<Zeroizing<String>>,
+    /// Whether the token comes from a flag or the environment instead of the profile.
+    pub is_token_explicit: bool,
+    /// The CA certificates that follow `ca` in a secret rotation. They are tried with the token.
+    pub rotated_ca: Option<String>,
+    /// Another CA certificate to try if the others do not verify the broker.
+    pub fallback_ca: Option<String>,
+}
+
+impl RemoteAccess {
+    /// Returns the options of a profile, without regard to flags and environment variables.
+    pub(super) fn from_profile(profile: Profile) -> anyhow::Result<Self> {
+        merge(AccessOptions { endpoints: Vec::new(), ca: None, token: None }, Some(profile))
+    }
+
+    /// Returns whether the token is a JWT. Session tokens and API keys have no dots.
+    pub(super) fn has_oidc_token(&self) -> bool {
+        self.token.as_ref().is_some_and(|token| token.contains('.'))
+    }
+
+    /// Returns the options to try if the broker's certificate is not trusted. With an unrelated CA
+    /// they have no token, because it was meant for another broker.
+    pub(super) fn fallback(&self) -> Option<Self> {
+        if self.rotated_ca.is_some() {
+            return Some(Self { ca: self.rotated_ca.clone(), rotated_ca: None, ..self.clone() });
+        }
+        let ca = Some(self.fallback_ca.clone()?);
+        Some(Self { ca, token: None, fallback_ca: None, ..self.clone() })
+    }
+}
+
+/// The options given by flags or environment variables.
+struct AccessOptions {
+    endpoints: Vec<Endpoint>,
+    ca: Option<String>,
+    token: Option<Zeroizing<String>>,
+}
+
+impl AccessFlags {
+    pub(super) fn profile_path(&self) -> anyhow::Result<PathBuf> {
+        profile::resolve_path(self.profile.as_deref())
+    }
+
+    /// Returns a file that contains the CA certificate `pem`, for other programs. If only the
+    /// profile has the certificate, it is saved next to the profile.
+    pub(super) fn ca_path(&self, pem: &str) -> PathBuf {
+        let explicit = self.ca.clone().or_else(|| env_var(CA_VARIABLE).map(PathBuf::from));
+        let mut candidates = explicit.into_iter().chain(LOCAL_CA_PATHS.map(PathBuf::from));
+        let save = || {
+            // The name depends on the content, so that no other cluster's file is overwritten.
+            let [a, b, c, d, ..] = tertulia_security::sha256(pem.as_bytes());
+            let name = format!("ca-{:08x}.pem", u32::from_be_bytes([a, b, c, d]));
+            let path = self.profile_path().ok()?.with_file_name(name);
+            replace_file(&path, pem.as_bytes(), 0o644).is_ok().then_some(path)
+        };
+        let found =
+            candidates.find(|path| path.is_file() && read_pem(path).is_ok_and(|it| it == pem));
+        found.or_else(save).unwrap_or_else(|| PathBuf::from("/path/to/ca.pem"))
+    }
+
+    fn explicit_options(&self) -> anyhow::Result<AccessOptions> {
+        let mut endpoints = self.endpoints.clone();
+        if let (true, Some(text)) = (endpoints.is_empty(), env_var(ENDPOINT_VARIABLE)) {
+            let parsed = text.split(',').map(|url| Endpoint::parse(url.trim()));
+            endpoints = parsed.collect::<Result<_, _>>().context(ENDPOINT_VARIABLE)?;
+        }
+        let ca = self.ca.clone().or_else(|| env_var(CA_VARIABLE).map(PathBuf::from));
+        let ca = ca.map(|path| read_pem(&path)).transpose()?;
+        Ok(AccessOptions {
+            endpoints,
+            ca,
+            token: secret_from_file_or_env(self.token_file.as_deref(), TOKEN_VARIABLE)?,
+        })
+    }
+
+    /// Resolves the connection options. An explicit token takes precedence over the saved session.
+    pub(super) fn resolve(&self) -> anyhow::Result<RemoteAccess> {
+        let explicit = self.explicit_options()?;
+        // A script that sets every option must not fail because of a broken profile.
+        let is_complete =
+            !explicit.endpoints.is_empty() && explicit.ca.is_some() && explicit.token.is_some();
+        let profile = if is_complete { None } else { Profile::read(&self.profile_path()?)? };
+        merge(explicit, profile)
+    }
+
+    /// Resolves the connection options for `login`. They include no token.
+    pub(super) fn resolve_for_login(&self) -> anyhow::Result<RemoteAccess> {
+        // Standard input can be read only once, so the token file is left to the caller.
+        let flags = Self { token_file: None, ..self.clone() };
+        let explicit = AccessOptions { token: None, ..flags.explicit_options()? };
+        let profile = Profile::read(&self.profile_path()?);
+        if explicit.endpoints.is_empty() {
+            return Ok(RemoteAccess { token: None, ..merge(explicit, profile?)? });
+        }
+        // The endpoint may belong to another cluster, so the saved CA is only the second choice.
+        let (username, saved_ca) =
+            profile.ok().flatten().map(|saved| (saved.username, saved.ca)).unzip();
+        let fallback_ca = saved_ca.flatten().filter(|_| explicit.ca.is_none());
+        Ok(RemoteAccess { username, fallback_ca, ..merge(explicit, None)? })
+    }
+}
+
+fn merge(explicit: AccessOptions, profile: Option<Profile>) -> anyhow::Result<RemoteAccess> {
+    let is_token_explicit = explicit.token.is_some();
+    let has_endpoints = !explicit.endpoints.is_empty();
+    let Some(profile) = profile else {
+        let endpoints = if has_endpoints {
+            explicit.endpoints
+        } else {
+            vec![Endpoint::parse(DEFAULT_ENDPOINT)?]
+        };
+        let ca = explicit.ca.map_or_else(local_ca, |ca| Ok(Some(ca)))?;
+        return Ok(RemoteAccess {
+            endpoints,
+            ca,
+            username: None,
+            token: explicit.token,
+            is_token_explicit,
+            rotated_ca: None,
+            fallback_ca: None,
+        });
+    };
+    let endpoints = if has_endpoints { explicit.endpoints } else { profile.endpoints.clone() };
+    // A broker that was recreated in the current directory has a new CA. A file in the current
+    // directory must never vouch for a remote host.
+    let may_fall_back =
+        explicit.ca.is_none() && !is_token_explicit && endpoints.iter().all(Endpoint::is_loopback);
+    let mut fallback_ca = if may_fall_back { local_ca().ok().flatten() } else { None };
+    let mut ca = explicit.ca.or_else(|| profile.ca.clone());
+    // Send the session token only to the saved endpoints, or to endpoints that are verified by the
+    // saved cluster CA.
+    let is_known = endpoints.iter().all(|endpoint| profile.endpoints.contains(endpoint));
+    let is_verified = ca.is_some() && !endpoints.iter().any(Endpoint::is_plain_http);
+    let shared_ca = ca.as_deref().zip(profile.ca.as_deref()).and_then(|(a, b)| shared_ca(a, b));
+    let is_same_cluster = (ca == profile.ca || shared_ca.is_some()) && (is_known || is_verified);
+    // A secret rotation adds and removes certificates, but a file can also combine the CAs of
+    // several clusters. At a new endpoint, only a saved certificate identifies the cluster.
+    if is_same_cluster && !is_known && !is_token_explicit && ca != profile.ca {
+        fallback_ca = std::mem::replace(&mut ca, shared_ca);
+    }
+    let rotated_ca = if may_fall_back && is_known { rotated_local_ca(&profile) } else { None };
+    let (username, token) = match explicit.token {
+        Some(token) => (None, Some(token)),
+        None => (Some(profile.username), is_same_cluster.then_some(profile.token)),
+    };
+    Ok(RemoteAccess { endpoints, ca, username, token, is_token_explicit, rotated_ca, fallback_ca })
+}
+
+/// Returns the base64 text of each certificate in a PEM file.
+fn certificates(pem: &str) -> BTreeSet<String> {
+    let blocks = pem.split("-----BEGIN CERTIFICATE-----").skip(1);
+    let bodies = blocks.filter_map(|block| block.split_once("-----END"));
+    bodies.map(|(body, _)| body.split_whitespace().collect::<String>()).collect()
+}
+
+/// Returns the certificates that are in both PEM files, or `None` if there are none.
+fn shared_ca(first: &str, second: &str) -> Option<String> {
+    let (first, second) = (certificates(first), certificates(second));
+    let to_pem =
+        |it: &String| format!("-----BEGIN CERTIFICATE-----\n{it}\n-----END CERTIFICATE-----\n");
+    let shared: Vec<String> = first.intersection(&second).map(to_pem).collect();
+    (!shared.is_empty()).then(|| shared.concat())
+}
+
+/// Returns the CA file of a broker in the current directory if it shares a certificate with the
+/// profile, as it does during a secret rotation. Use it only for saved loopback endpoints.
+/// Certificates are public, so another user's file proves nothing.
+fn rotated_local_ca(profile: &Profile) -> Option<String> {
+    let saved = profile.ca.as_deref()?;
+    let uid = rustix::process::geteuid().as_raw();
+    let paths = LOCAL_CA_PATHS.iter().map(Path::new);
+    let own = paths.filter(|path| path.metadata().is_ok_and(|it| it.uid() == uid));
+    own.filter_map(|path| read_pem(path).ok())
+        .find(|pem| pem != saved && shared_ca(pem, saved).is_some())
+}
+
+/// Returns the CA certificates of the brokers that were started in the current directory.
+fn local_ca() -> anyhow::Result<Option<String>> {
+    let paths = LOCAL_CA_PATHS.iter().map(Path::new).filter(|path| path.exists());
+    let certificates = paths.map(read_pem).collect::<anyhow::Result<Vec<_>>>()?;
+    Ok((!certificates.is_empty()).then(|| certificates.concat()))
+}
+
+/// Returns the system's CA bundle.
+pub(super) fn system_ca() -> anyhow::Result<String> {
+    let path = SYSTEM_CA_PATHS.iter().map(Path::new).find(|path| path.exists());
+    let path =
+        path.ok_or_else(|| anyhow!("no system CA bundle found; specify a certificate with --ca"))?;
+    read_pem(path)
+}
+
+fn read_pem(path: &Path) -> anyhow::Result<String> {
+    let text = std::fs::read_to_string(path);
+    text.with_context(|| format!("cannot read CA certificate {}", path.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use super::*;
+
+    fn endpoint(host: &str) -> Endpoint {
+        Endpoint::parse(host).or_else(|_| Endpoint::parse(&format!("https://{host}"))).unwrap()
+    }
+
+    /// Returns whether the profile's token would be sent to `host`.
+    fn is_token_sent(host: &str, explicit_ca: Option<&str>, profile_ca: Option<&str>) -> bool {
+        let profile = Profile {
+            endpoints: vec![endpoint("one"), endpoint("two")],
+            ca: profile_ca.map(str::to_owned),
+            username: "alice".to_owned(),
+            token: Zeroizing::new("tts_x".to_owned()),
+        };
+        let ca = explicit_ca.map(str::to_owned);
+        let explicit = AccessOptions { endpoints: vec![endpoint(host)], ca, token: None };
+        merge(explicit, Some(profile)).unwrap().token.is_some()
+    }
+
+    #[test]
+    fn session_token_is_sent_only_to_its_cluster() {
+        assert!(is_token_sent("two", None, None));
+        assert!(is_token_sent("two", None, Some("own")));
+        assert!(is_token_sent("three", None, Some("own")), "a node of the same cluster");
+        assert!(is_token_sent("three", Some("own"), Some("own")));
+        assert!(
+            !is_token_sent("three", None, None),
+            "anyone can get a certificate from a public CA"
+        );
+        assert!(!is_token_sent("three", Some("other"), Some("own")));
+        assert!(!is_token_sent("two", Some("other"), None));
+        assert!(
+            !is_token_sent("http://localhost:1", None, Some("own")),
+            "plain HTTP presents no certificate"
+        );
+    }
+
+    #[test]
+    fn token_is_not_sent_under_the_fallback_ca() {
+        let access = RemoteAccess {
+            endpoints: vec![endpoint("localhost:7420")],
+            ca: Some("old".to_owned()),
+            username: Some("alice".to_owned()),
+            token: Some(Zeroizing::new("tts_x".to_owned())),
+            is_token_explicit: false,
+            rotated_ca: None,
+            fallback_ca: Some("new".to_owned()),
+        };
+        let fallback = access.fallback().unwrap();
+        assert_eq!(fallback.ca.as_deref(), Some("new"));
+        assert!(fallback.token.is_none() && fallback.fallback().is_none());
+    }
+
+    #[test]
+    fn session_token_survives_a_secret_rotation() {
+        let pem = |names: &[&str]| {
+            let block = |it: &&str| {
+                format!("-----BEGIN CERTIFICATE-----\n{it}\n-----END CERTIFICATE-----\n")
+            };
+            names.iter().map(block).collect::<Vec<_>>().concat()
+        };
+        let (old, both, new) = (pem(&["old"]), pem(&["new", "old"]), pem(&["new"]));
+        assert!(is_token_sent("two", Some(&both), Some(&old)));
+        assert!(is_token_sent("two", Some(&new), Some(&both)));
+        assert!(!is_token_sent("two", Some(&new), Some(&old)));
+        assert!(!is_token_sent("http://localhost:1", Some(&both), Some(&old)));
+
+        let profile = Profile {
+            endpoints: vec![endpoint("one")],
+            ca: Some(old.clone()),
+            username: "alice".to_owned(),
+            token: Zeroizing::new("tts_x".to_owned()),
+        };
+        let ca = Some(both.clone());
+        let explicit = AccessOptions { endpoints: vec![endpoint("three")], ca, token: None };
+        let access = merge(explicit, Some(profile)).unwrap();
+        let fallback = access.fallback().unwrap();
+        assert_eq!((access.ca, access.token.is_some()), (Some(old), true));
+        assert_eq!((fallback.ca, fallback.token.is_some()), (Some(both), false));
+    }
+
+    #[test]
+    fn explicit_token_is_used() {
+        let explicit = AccessOptions {
+            endpoints: Vec::new(),
+            ca: Some("own".to_owned()),
+            token: Some(Zeroizing::new("ttk_x".to_owned())),
+        };
+        let access = merge(explicit, None).unwrap();
+        assert_eq!(access.endpoints, [endpoint("localhost:7420")]);
+        assert_eq!(&**access.token.unwrap(), "ttk_x");
+    }
+}

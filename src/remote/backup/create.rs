@@ -1,0 +1,359 @@
+//! `tertulia backup create`: reads every queue and topic while messages move between them [F78].
+//!
+//! A message is stored in its destination before it is removed from its source. Reading each source
+//! before its destinations therefore finds every message that a link forwards or dead-letters. A
+//! move or a redrive can go in any direction, but gives the message a new timestamp. Further passes
+//! read only such messages, and a message can evade a pass only by moving during it.
+//!
+//! A new dead-letter route can lead to a queue that has been read already. The remaining passes then
+//! read that queue in full, and add the dead letters that the backup lacks.
+
+use super::catalog::{Catalog, Kind};
+use super::file::{Chunk, NewBackup, Summary};
+use super::restore::markers;
+use super::{CONCURRENCY, post, post_json};
+use crate::broker::RemoteBroker;
+use crate::exit::CliError;
+use crate::process::StopSignals;
+use anyhow::{Context as _, anyhow};
+use futures_util::future::try_join_all;
+use hyper::Method;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{BuildHasher as _, RandomState};
+use std::path::Path;
+use tertulia_base::limits::LINK_HOPS_MAX;
+use tertulia_protocol::backup::Message;
+use tertulia_protocol::stream::StreamKind;
+
+/// G31 depends on this number.
+const PASSES: usize = 3;
+/// How long before a pass a move that overlaps it may have taken its timestamp, in ms. It far
+/// exceeds the duration of a move and the skew of clocks.
+const MARGIN_MS: u64 = 60_000;
+
+type Stream = (StreamKind, String);
+
+/// The broker's response to an export of messages.
+#[derive(Deserialize)]
+struct Page {
+    messages: Vec<Message>,
+    owner: Option<String>,
+    next_cursor: Option<String>,
+}
+
+/// The state that concurrent reads share.
+struct Output {
+    backup: NewBackup,
+    /// The streams that have been read completely.
+    streams: BTreeMap<Stream, Seen>,
+    /// No later pass returns a moved message from before this time.
+    repeats_from_ms: u64,
+    warnings: BTreeSet<String>,
+}
+
+/// The messages of a stream that are in the backup, and that a later pass may return again.
+#[derive(Default)]
+struct Seen {
+    moved_ids: BTreeSet<String>,
+    /// Hashes, because there may be millions.
+    dead_letters: BTreeSet<u64>,
+    hasher: RandomState,
+}
+
+impl Seen {
+    /// Records a message, and returns whether the backup lacks it.
+    fn add(&mut self, message: &mut Message, is_first_read: bool, repeats_from_ms: u64) -> bool {
+        let id = message.moved_id.take().filter(|_| message.order.0 >= repeats_from_ms);
+        let is_new_dead_letter = message.content.dead_letter.as_ref().is_some_and(|it| {
+            let key = (&message.content.uuid, message.order, &it.source, it.dead_lettered_at_ms);
+            self.dead_letters.insert(self.hasher.hash_one(key))
+        });
+        id.map_or(is_first_read || is_new_dead_letter, |id| self.moved_ids.insert(id))
+    }
+}
+
+/// Writes a backup. Returns what it contains, and warnings about what it may lack.
+pub(super) async fn create(
+    broker: &mut RemoteBroker,
+    path: &Path,
+    passphrase: &str,
+) -> Result<(Summary, BTreeSet<String>), CliError> {
+    let mut signals = StopSignals::listen().context("cannot handle signals")?;
+    let (summary, mut warnings) = tokio::select! {
+        result = write_backup(broker, path, passphrase) => result?,
+        () = signals.next(false) => return Err(anyhow!("interrupted; nothing was written").into()),
+    };
+    if let Err(failure) = post_json(broker, "/v1/backup/completions", &json!({})).await {
+        warnings.insert(format!("cannot report the backup to the cluster: {}", failure.error));
+    }
+    match broker.call_json(Method::GET, "/v1/cluster", None, true).await {
+        Ok((_, cluster)) => {
+            let members = cluster["members"].as_array().into_iter().flatten();
+            warnings.extend(members.filter(|it| it["corrupt"] == true).map(|it| {
+                format!(
+                    "node {} reports corrupt data, and the backup lacks any message that has no \
+                     intact replica; keep the previous backup, and see the node's log",
+                    it["node"].as_str().unwrap_or_default()
+                )
+            }));
+        }
+        Err(failure) => {
+            warnings
+                .insert(format!("cannot check the cluster for corrupt data: {}", failure.error));
+        }
+    }
+    Ok((summary, warnings))
+}
+
+/// Like [`Catalog::fetch`], but refuses a cluster that has only a part of its data.
+async fn fetch_catalog(broker: &mut RemoteBroker) -> Result<(Catalog, u64), CliError> {
+    let (catalog, time_ms) = Catalog::fetch(broker, true).await?;
+    if let Some(marker) = markers(&catalog).next() {
+        return Err(anyhow!(
+            "a restore into this cluster is incomplete; nothing was written\n  \
+             complete the restore, or delete the queue {marker} to abandon it"
+        )
+        .into());
+    }
+    Ok((catalog, time_ms))
+}
+
+async fn write_backup(
+    broker: &mut RemoteBroker,
+    path: &Path,
+    passphrase: &str,
+) -> Result<(Summary, BTreeSet<String>), CliError> {
+    let (mut catalog, mut started_ms) = fetch_catalog(broker).await?;
+    let output = RefCell::new(Output {
+        backup: NewBackup::create(path, passphrase, started_ms)?,
+        streams: BTreeMap::new(),
+        repeats_from_ms: started_ms.saturating_sub(2 * MARGIN_MS),
+        warnings: BTreeSet::new(),
+    });
+    let mut brokers: Vec<_> = (0..CONCURRENCY).map(|_| broker.fork()).collect();
+    let (mut previous_ms, mut changes) = (started_ms, Changes::default());
+    for _ in 0..PASSES {
+        let since_ms = previous_ms.saturating_sub(MARGIN_MS);
+        for streams in stages(&catalog) {
+            let streams = RefCell::new(streams.into_iter());
+            let (next, output) = (&|| streams.borrow_mut().next(), &output);
+            let (catalog, stale) = (&catalog, &changes.stale_queues);
+            let workers = brokers.iter_mut().map(|broker| async move {
+                while let Some(stream) = next() {
+                    let is_stale = stream.0 == StreamKind::Queue && stale.contains(&stream.1);
+                    let since_ms = (!is_stale).then_some(since_ms);
+                    read_stream(broker, catalog, stream, since_ms, output).await?;
+                }
+                Ok::<_, CliError>(())
+            });
+            try_join_all(workers).await?;
+        }
+        let (latest, now_ms) = fetch_catalog(broker).await?;
+        changes.merge(&mut catalog, &latest);
+        (previous_ms, started_ms) = (started_ms, now_ms);
+    }
+    let Output { backup, mut warnings, .. } = output.into_inner();
+    warnings.extend(changes.replaced.into_iter().chain(changes.rerouted));
+    Ok((backup.finish(catalog)?, warnings))
+}
+
+/// Groups the streams so that links and dead letters lead only to later groups.
+fn stages(catalog: &Catalog) -> Vec<Vec<Stream>> {
+    let mut depths: BTreeMap<&str, u8> =
+        catalog.of(Kind::Queue).map(|(name, _)| (name, 1)).collect();
+    for (_, mut queue) in catalog.of(Kind::Queue) {
+        // No message follows more links than this, even in a cycle.
+        for depth in 2..=LINK_HOPS_MAX + 1 {
+            let Some(name) = catalog.dead_letter_queue(queue) else { break };
+            depths.entry(name).and_modify(|it| *it = depth.max(*it));
+            queue = catalog.get(Kind::Queue, name).unwrap_or(&Value::Null);
+        }
+    }
+    let mut stages: BTreeMap<u8, Vec<Stream>> = BTreeMap::new();
+    let topics = catalog.of(Kind::Topic).map(|(name, _)| (0, StreamKind::Topic, name));
+    let queues = depths.into_iter().map(|(name, depth)| (depth, StreamKind::Queue, name));
+    for (depth, kind, name) in topics.chain(queues) {
+        stages.entry(depth).or_default().push((kind, name.to_owned()));
+    }
+    stages.into_values().collect()
+}
+
+/// Names an object and its owner in a warning.
+fn label(kind: Kind, name: &str, definition: &Value) -> String {
+    format!(
+        "{} {name} of {}",
+        kind.name(),
+        definition["owner"].as_str().unwrap_or("a deleted user")
+    )
+}
+
+fn replaced_warning(kind: Kind, name: &str, first: &Value) -> String {
+    format!(
+        "{} was replaced or got another owner during the backup, which has its earlier definition \
+         and may lack its messages",
+        label(kind, name, first)
+    )
+}
+
+/// The changes to definitions during the backup. None of them fails it, or any user could prevent
+/// all backups.
+#[derive(Default)]
+struct Changes {
+    /// The queues that may have received dead letters after they were read.
+    stale_queues: BTreeSet<String>,
+    /// Warnings about objects whose names now belong to others.
+    replaced: BTreeSet<String>,
+    /// Warnings about the dead-letter routes that changed during the latest pass.
+    rerouted: Vec<String>,
+}
+
+impl Changes {
+    /// Adds what was created during a pass, because messages may have been moved into it, and updates
+    /// the dead-letter routes. What was deleted or replaced stays, because the backup may have the
+    /// only copy of a message that has left it.
+    fn merge(&mut self, catalog: &mut Catalog, latest: &Catalog) {
+        self.rerouted.clear();
+        let known = catalog.clone();
+        let is_replaced = |kind, name: &str| {
+            known.get(kind, name).zip(latest.get(kind, name)).is_some_and(|(before, now)| {
+                ["owner", "deliver_to"].iter().any(|field| now[field] != before[field])
+            })
+        };
+        for ((kind, name), now) in &latest.0 {
+            if !matches!(kind, Kind::User | Kind::Queue | Kind::Topic | Kind::Subscription) {
+                continue;
+            }
+            // Nothing may be attached to the earlier object of a name, which is another user's.
+            let refers_to_replaced =
+                |kind, it: &Value| is_replaced(kind, it.as_str().unwrap_or(""));
+            let before = known.get(*kind, name);
+            if is_replaced(*kind, name)
+                || refers_to_replaced(Kind::Topic, &now["topic"])
+                || refers_to_replaced(Kind::Queue, &now["deliver_to"])
+            {
+                self.replaced.extend(before.map(|it| replaced_warning(*kind, name, it)));
+                continue;
+            }
+            let definition = catalog.0.entry((*kind, name.clone())).or_insert_with(|| now.clone());
+            if let Some(setting) = definition.pointer_mut("/settings/dead_letter_queue") {
+                let route = &now["settings"]["dead_letter_queue"];
+                *setting =
+                    if refers_to_replaced(Kind::Queue, route) { json!("") } else { route.clone() };
+            }
+            if let Some(target) = latest.dead_letter_queue(now)
+                && before.is_some_and(|it| known.dead_letter_queue(it) != Some(target))
+            {
+                self.stale_queues.insert(target.to_owned());
+                self.rerouted.push(format!(
+                    "{} got another dead-letter queue at the end of the backup, which may lack \
+                     messages that were dead-lettered meanwhile",
+                    label(*kind, name, now)
+                ));
+            }
+        }
+        let mut pending: Vec<_> = self.stale_queues.iter().cloned().collect();
+        while let Some(name) = pending.pop() {
+            let next = [&known, latest].map(|it| it.dead_letter_queue(it.get(Kind::Queue, &name)?));
+            let next = next.into_iter().flatten().map(str::to_owned);
+            pending.extend(next.filter(|it| self.stale_queues.insert(it.clone())));
+        }
+    }
+}
+
+/// Writes those of a stream's messages that the backup lacks. If the stream has been read before,
+/// `since_ms` limits the request to those that were moved since then.
+async fn read_stream(
+    broker: &mut RemoteBroker,
+    catalog: &Catalog,
+    stream: Stream,
+    since_ms: Option<u64>,
+    output: &RefCell<Output>,
+) -> Result<(), CliError> {
+    let (kind, name) = stream.clone();
+    let catalog_kind = if kind == StreamKind::Queue { Kind::Queue } else { Kind::Topic };
+    let definition = catalog.get(catalog_kind, &name).unwrap_or(&Value::Null);
+    let mut request = json!({ "kind": kind, "name": name });
+    let seen = output.borrow_mut().streams.remove(&stream);
+    let is_first_read = seen.is_none();
+    if !is_first_read && since_ms.is_some() {
+        request["moved_since_ms"] = json!(since_ms);
+    }
+    let (mut seen, repeats_from_ms) = (seen.unwrap_or_default(), output.borrow().repeats_from_ms);
+    loop {
+        let body = match post(broker, "/v1/backup/exports", &request).await {
+            Ok(body) => body,
+            Err(error) if matches!(&*error.code(), "queue-not-found" | "topic-not-found") => break,
+            Err(error) => {
+                let CliError { code, error } = broker.explain(error).await;
+                return Err(CliError::new(code, error.context(format!("cannot read {name}"))));
+            }
+        };
+        let Page { mut messages, owner, next_cursor } =
+            serde_json::from_slice(&body).map_err(|_| {
+                anyhow!("cannot parse the broker's messages; use its version of tertulia")
+            })?;
+        // One user's messages must not be restored into another user's queue.
+        if owner.as_deref() != definition["owner"].as_str() {
+            output.borrow_mut().warnings.insert(replaced_warning(catalog_kind, &name, definition));
+            break;
+        }
+        messages.retain_mut(|it| seen.add(it, is_first_read, repeats_from_ms));
+        if !messages.is_empty() {
+            output.borrow_mut().backup.write(&Chunk::Messages {
+                kind,
+                name: name.clone(),
+                messages,
+            })?;
+        }
+        let Some(cursor) = next_cursor else { break };
+        request["cursor"] = json!(cursor);
+    }
+    output.borrow_mut().streams.insert(stream, seen);
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    /// Returns a topic, and queues with these names and dead-letter queues.
+    fn catalog(queues: &[(&str, &str)]) -> Catalog {
+        let queue =
+            |(name, to): &(_, _)| json!({ "name": name, "settings": { "dead_letter_queue": to } });
+        let queues: Vec<_> = queues.iter().map(queue).collect();
+        let mut catalog = Catalog::default();
+        catalog.extend(json!({ "queues": queues, "topics": [{ "name": "z" }] })).unwrap();
+        catalog
+    }
+
+    fn names(catalog: &Catalog) -> Vec<String> {
+        let join = |stage: Vec<Stream>| stage.into_iter().map(|(_, name)| name).collect();
+        stages(catalog).into_iter().map(join).collect()
+    }
+
+    #[test]
+    fn h109_sources_are_read_before_their_destinations() {
+        let chain = catalog(&[("a", ""), ("b", "a"), ("c", "b"), ("d", "a"), ("e", "deleted")]);
+        assert_eq!(names(&chain), ["z", "cde", "b", "a"]);
+        assert_eq!(names(&catalog(&[("a", "b"), ("b", "a")])), ["z", "ab"]);
+    }
+
+    #[test]
+    fn new_dead_letter_route_makes_its_destinations_stale() {
+        let (mut known, mut changes) =
+            (catalog(&[("a", ""), ("b", "a"), ("c", "")]), Changes::default());
+        changes.merge(&mut known, &catalog(&[("b", "a"), ("e", "b")]));
+        assert_eq!(names(&known), ["z", "ce", "b", "a"]);
+        assert!(changes.stale_queues.is_empty());
+        let latest = catalog(&[("a", ""), ("b", "a"), ("c", "b")]);
+        for warning_count in [1, 0] {
+            changes.merge(&mut known, &latest);
+            assert_eq!(Vec::from_iter(&changes.stale_queues), ["a", "b"]);
+            assert_eq!(changes.rerouted.len(), warning_count);
+        }
+    }
+}

@@ -1,0 +1,215 @@
+//! `tertulia bench`: runs a benchmark and prints its report.
+
+use super::env::{BENCH_PASSWORD_VARIABLE, BENCH_TOKEN_VARIABLE};
+use super::exit::{CliError, FAILURE, USAGE};
+use super::process::{print, print_stderr};
+use super::secrets::secret_from_file_or_env;
+use anyhow::{Context as _, anyhow, bail};
+use clap::Args;
+use clap::builder::RangedU64ValueParser;
+use std::fs::File;
+use std::io::{BufWriter, IsTerminal as _, Write};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+use tertulia_base::env::{Spawn as _, SystemNet, SystemSpawn};
+use tertulia_base::limits;
+use tertulia_base::names::QueueName;
+use tertulia_base::rng::SystemRng;
+use tertulia_client::Endpoint;
+use tertulia_client::bench::body::{PRODUCERS_MAX, SIZE_BYTES_MIN};
+use tertulia_client::bench::{BenchDeps, BenchLogin, Plan, run};
+use tokio::sync::mpsc;
+
+const DEFAULT_PRODUCERS: usize = 8;
+
+/// Returns a parser for integers in `min..=max`.
+fn in_range(min: usize, max: usize) -> RangedU64ValueParser<usize> {
+    RangedU64ValueParser::new().range(min as u64..=max as u64)
+}
+
+/// Benchmarks a running broker and verifies that every acknowledged message is delivered.
+///
+/// Latency is measured from the scheduled time of a send: with --rate, it includes any time spent
+/// waiting for the previous send. An existing queue should be empty, because messages from other
+/// producers are leased but never acknowledged.
+#[derive(Debug, Args)]
+#[command(after_help = "Exit codes: 0 success, 1 failure or nothing sent, \
+                        2 messages were lost or the command line is invalid.")]
+pub struct BenchFlags {
+    /// Broker URL; repeat to spread the connections over several nodes
+    #[arg(long = "endpoint", value_name = "URL", default_value = "https://127.0.0.1:7420")]
+    endpoints: Vec<Endpoint>,
+    /// CA certificate to trust
+    #[arg(long, value_name = "FILE", default_value = "tertulia-data/ca.pem")]
+    ca: PathBuf,
+    /// User to log in as, with the password in TERTULIA_BENCH_PASSWORD or --password-file. Without
+    /// a user or a token, a temporary user is registered
+    #[arg(long, value_name = "NAME")]
+    username: Option<String>,
+    /// Read the password from a file
+    #[arg(long, value_name = "FILE", requires = "username")]
+    password_file: Option<PathBuf>,
+    /// Read a session token or an API key secret from a file [env: TERTULIA_BENCH_TOKEN]
+    #[arg(long, value_name = "FILE", conflicts_with = "username")]
+    token_file: Option<PathBuf>,
+    /// Queue to use; if it does not exist, it is created and deleted afterwards [default: a random
+    /// name]
+    #[arg(long, value_name = "NAME", value_parser = QueueName::parse)]
+    queue: Option<QueueName>,
+    /// Number of producers [default: 8, or --in-flight if that is lower]
+    #[arg(long, value_name = "N", value_parser = in_range(1, PRODUCERS_MAX))]
+    producers: Option<usize>,
+    /// Number of concurrent sends across all producers, each on its own connection [default: one
+    /// per producer]
+    #[arg(long, value_name = "N", value_parser = in_range(1, limits::CONNECTIONS_MAX))]
+    in_flight: Option<usize>,
+    /// Number of consumers, each on its own connection
+    #[arg(long, value_name = "N", default_value_t = 2,
+          value_parser = in_range(1, limits::CONNECTIONS_MAX))]
+    consumers: usize,
+    /// Only send messages; do not receive or verify them
+    #[arg(long, conflicts_with_all = ["consumers", "receive_batch", "drain_seconds"])]
+    no_consume: bool,
+    /// Messages per send request
+    #[arg(long, value_name = "N", default_value_t = 1,
+          value_parser = in_range(1, limits::SEND_BATCH_MAX))]
+    batch: usize,
+    /// Maximum number of messages per receive request
+    #[arg(long, value_name = "N", default_value_t = 100,
+          value_parser = in_range(1, limits::RECEIVE_BATCH_MAX as usize))]
+    receive_batch: usize,
+    /// Message body size in bytes
+    #[arg(long, value_name = "BYTES", default_value_t = 128,
+          value_parser = in_range(SIZE_BYTES_MIN, limits::MESSAGE_BYTES_MAX as usize))]
+    size: usize,
+    /// Target rate in messages per second, regardless of response times; 0 sends as fast as the
+    /// broker responds
+    #[arg(long, value_name = "MESSAGES", default_value_t = 0,
+          value_parser = clap::value_parser!(u64).range(..=10_000_000))]
+    rate: u64,
+    /// How long to send, in seconds
+    #[arg(long, value_name = "N", default_value_t = 10,
+          value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
+    seconds: u64,
+    /// How long to wait afterwards for undelivered messages, in seconds
+    #[arg(long, value_name = "N", default_value_t = 60,
+          value_parser = clap::value_parser!(u64).range(..=86_400))]
+    drain_seconds: u64,
+    /// Print the report as JSON
+    #[arg(long)]
+    json: bool,
+    /// Write every client operation to a file, as JSON lines
+    #[arg(long, value_name = "FILE")]
+    history: Option<PathBuf>,
+    /// Print progress every second even if standard error is not a terminal
+    #[arg(long)]
+    progress: bool,
+    /// Number of threads for the load generator
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = in_range(1, 64))]
+    threads: usize,
+}
+
+fn credentials(flags: &BenchFlags) -> anyhow::Result<BenchLogin> {
+    if let Some(username) = flags.username.clone() {
+        let Some(password) =
+            secret_from_file_or_env(flags.password_file.as_deref(), BENCH_PASSWORD_VARIABLE)?
+        else {
+            bail!("--username requires {BENCH_PASSWORD_VARIABLE} or --password-file");
+        };
+        return Ok(BenchLogin::Password { username, password });
+    }
+    let token = secret_from_file_or_env(flags.token_file.as_deref(), BENCH_TOKEN_VARIABLE)?;
+    Ok(token.map_or(BenchLogin::Register, BenchLogin::Token))
+}
+
+fn build_plan(flags: &BenchFlags) -> anyhow::Result<Plan> {
+    let producers = flags
+        .producers
+        .unwrap_or(DEFAULT_PRODUCERS.min(flags.in_flight.unwrap_or(DEFAULT_PRODUCERS)));
+    let in_flight = flags.in_flight.unwrap_or(producers);
+    if in_flight < producers {
+        bail!("--in-flight ({in_flight}) must be at least --producers ({producers})");
+    }
+    let body_bytes = flags.batch * (flags.size + 16);
+    if body_bytes > limits::BODY_BYTES_MAX {
+        bail!(
+            "--batch times --size exceeds the request size limit of {} bytes",
+            limits::BODY_BYTES_MAX
+        );
+    }
+    Ok(Plan {
+        endpoints: flags.endpoints.clone(),
+        ca_pem: if flags.endpoints.iter().all(Endpoint::is_plain_http) {
+            Ok(Vec::new())
+        } else {
+            std::fs::read(&flags.ca)
+        }
+        .with_context(|| format!("cannot read CA certificate {} (--ca)", flags.ca.display()))?,
+        credentials: credentials(flags)?,
+        queue: flags.queue.clone(),
+        producers,
+        in_flight,
+        consumers: if flags.no_consume { 0 } else { flags.consumers },
+        batch: flags.batch,
+        receive_batch: flags.receive_batch,
+        size_bytes: flags.size,
+        rate: flags.rate,
+        seconds: flags.seconds,
+        drain: Duration::from_secs(flags.drain_seconds),
+    })
+}
+
+/// Runs `tertulia bench`.
+pub fn bench(flags: &BenchFlags) -> Result<(), CliError> {
+    let fail = |error: anyhow::Error| CliError { code: FAILURE, error };
+    let plan = build_plan(flags).map_err(|error| CliError { code: USAGE, error })?;
+    let history = flags.history.as_deref().map(create_history_file).transpose().map_err(fail)?;
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(flags.threads)
+        .enable_all()
+        .build()
+        .map_err(|error| CliError::new(FAILURE, error))?;
+    let output = runtime.block_on(async {
+        let (interrupt_tx, interrupts) = mpsc::channel(2);
+        SystemSpawn.task(Box::pin(async move {
+            while tokio::signal::ctrl_c().await.is_ok() && interrupt_tx.send(()).await.is_ok() {}
+        }));
+        let show_progress = flags.progress || std::io::stderr().is_terminal();
+        let deps = BenchDeps {
+            net: Arc::new(SystemNet),
+            rng: Arc::new(SystemRng),
+            spawn: Arc::new(SystemSpawn),
+            history,
+            progress: show_progress.then(|| Box::new(print_stderr) as _),
+            interrupts,
+        };
+        run(deps, plan).await
+    });
+    runtime.shutdown_background();
+    let output = output.map_err(|error| CliError::new(FAILURE, error))?;
+    let report = &output.report;
+    for warning in &report.warnings {
+        print_stderr(&format!("tertulia bench: {warning}"));
+    }
+    print(&if flags.json { report.to_json() } else { report.to_text() })?;
+    output.history.context("the history file is incomplete").map_err(fail)?;
+    if !report.guarantees_held() {
+        return Err(CliError::new(
+            USAGE,
+            anyhow!("the broker violated its delivery guarantees; see `lost` in the report"),
+        ));
+    }
+    if report.sent == 0 {
+        return Err(CliError::new(
+            FAILURE,
+            anyhow!("no messages were sent; see `errors` in the report"),
+        ));
+    }
+    Ok(())
+}
+
+fn create_history_file(path: &Path) -> anyhow::Result<Box<dyn Write + Send>> {
+    let file = File::create(path).with_context(|| format!("cannot create {}", path.display()))?;
+    Ok(Box::new(BufWriter::with_capacity(1 << 18, file)))
+}

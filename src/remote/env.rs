@@ -1,0 +1,34 @@
+//! The environment variables of the client commands.
+
+use std::ffi::OsStr;
+
+pub(super) const ENDPOINT_VARIABLE: &str = "TERTULIA_ENDPOINT";
+pub(super) const CA_VARIABLE: &str = "TERTULIA_CA";
+pub(super) const TOKEN_VARIABLE: &str = "TERTULIA_TOKEN";
+pub(super) const PASSWORD_VARIABLE: &str = "TERTULIA_PASSWORD";
+pub(super) const PASSPHRASE_VARIABLE: &str = "TERTULIA_PASSPHRASE";
+pub(super) const PROFILE_VARIABLE: &str = "TERTULIA_PROFILE";
+pub(super) const WEBHOOK_SECRET_VARIABLE: &str = "TERTULIA_WEBHOOK_SECRET";
+pub(super) const BENCH_PASSWORD_VARIABLE: &str = "TERTULIA_BENCH_PASSWORD";
+pub(super) const BENCH_TOKEN_VARIABLE: &str = "TERTULIA_BENCH_TOKEN";
+/// The prefix of the variables in which `consume` describes a message to its command.
+pub(super) const MESSAGE_PREFIX: &str = "TERTULIA_MESSAGE_";
+
+const CLIENT_VARIABLES: [&str; 9] = [
+    ENDPOINT_VARIABLE,
+    CA_VARIABLE,
+    TOKEN_VARIABLE,
+    PASSWORD_VARIABLE,
+    PASSPHRASE_VARIABLE,
+    PROFILE_VARIABLE,
+    WEBHOOK_SECRET_VARIABLE,
+    BENCH_PASSWORD_VARIABLE,
+    BENCH_TOKEN_VARIABLE,
+];
+
+/// Returns whether a variable belongs to the client commands. These share the `TERTULIA_` prefix
+/// with a node's settings, so `serve` has to ignore them.
+pub fn is_client_variable(name: &OsStr) -> bool {
+    name.to_str()
+        .is_some_and(|name| CLIENT_VARIABLES.contains(&name) || name.starts_with(MESSAGE_PREFIX))
+}

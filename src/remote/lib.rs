@@ -1,0 +1,262 @@
+//! The client commands of `tertulia`, which connect to any node of a cluster over HTTPS, and the
+//! exit codes and output functions that all commands share.
+//!
+//! This crate uses only the documented REST API. It must not depend on the server's crates, so that
+//! it compiles in parallel with them. Its entry points, [`run`] and [`bench::bench`], are neither
+//! async nor generic, because the binary would otherwise compile the commands again.
+//!
+//! Most commands are a single request plus a formatter for its response (`request::CliRequest`);
+//! sending, receiving and logging in need more. Requests fail over to the next node
+//! (`broker::RemoteBroker`), and are retried only when that is safe.
+#![forbid(unsafe_code)]
+#![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
+// These macros panic if the stream is closed. Use the functions in `process` instead.
+#![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
+
+mod access;
+mod api_keys;
+mod backup;
+mod batches;
+pub mod bench;
+mod broker;
+mod browse;
+mod cluster;
+mod consume;
+mod dead_letters;
+pub mod env;
+pub mod exit;
+mod grants;
+mod last_received;
+mod lines;
+mod login;
+mod move_tasks;
+mod names;
+mod output;
+mod parsers;
+pub mod process;
+mod profile;
+mod progress;
+mod queues;
+mod receive;
+mod redrive;
+mod remedies;
+mod request;
+mod retry;
+mod schedules;
+mod secrets;
+mod send;
+mod send_request;
+mod sessions;
+mod settings;
+mod settle;
+pub mod suggest;
+mod table;
+mod topics;
+mod users;
+mod webhooks;
+
+pub use names::completion_script;
+
+use access::AccessFlags;
+use broker::RemoteBroker;
+use clap::{Args, Subcommand};
+use cluster::ClusterCommand;
+use exit::CliError;
+use process::single_thread_runtime;
+
+/// A command's own flags plus the connection options.
+#[derive(Debug, Args)]
+struct RemoteArgs<T: Args> {
+    #[command(flatten)]
+    flags: T,
+    #[command(flatten)]
+    access: AccessFlags,
+}
+
+/// Like [`RemoteArgs`], for a command with subcommands.
+#[derive(Debug, Args)]
+struct RemoteSubcommand<T: Subcommand> {
+    #[command(subcommand)]
+    command: T,
+    #[command(flatten)]
+    access: AccessFlags,
+}
+
+#[derive(Debug, Args)]
+struct NoFlags {}
+
+#[derive(Debug, Subcommand)]
+#[expect(private_interfaces, reason = "only `dispatch` uses the flags of a command")]
+pub enum RemoteCommand {
+    /// Log in and save the session
+    Login(RemoteArgs<login::LoginFlags>),
+    /// Log out and delete the saved session
+    Logout(RemoteArgs<NoFlags>),
+    /// Manage users
+    #[command(after_help = "Examples:\n  tertulia user create alice\n  \
+                            tertulia user delete bob --owned transfer --new-owner alice")]
+    User(RemoteSubcommand<users::UserCommand>),
+    /// Manage queues
+    #[command(
+        after_help = "Examples:\n  tertulia queue create orders --lease 2m --max-failures 5\n  \
+                            tertulia queue grant orders bob send,receive\n  \
+                            tertulia queue delete orders --messages drain"
+    )]
+    Queue(RemoteSubcommand<queues::QueueCommand>),
+    /// Send a message to a queue
+    Send(RemoteArgs<send::SendFlags>),
+    /// Receive messages from a queue or a subscription
+    Receive(RemoteArgs<receive::ReceiveFlags>),
+    /// Run a command for each message in a queue or a subscription
+    Consume(RemoteArgs<consume::ConsumeFlags>),
+    /// Acknowledge processed messages
+    Ack(RemoteArgs<settle::AckFlags>),
+    /// Release leased messages for redelivery
+    Release(RemoteArgs<settle::ReleaseFlags>),
+    /// Extend the leases of messages
+    Extend(RemoteArgs<settle::ExtendFlags>),
+    /// List messages without leasing them
+    Browse(RemoteArgs<browse::BrowseFlags>),
+    /// Retry failed messages now instead of after their backoff
+    Retry(RemoteArgs<retry::RetryFlags>),
+    /// Count dead letters by error
+    DeadLetters(RemoteArgs<dead_letters::DeadLettersFlags>),
+    /// Return dead letters to their source queue or subscription
+    Redrive(RemoteArgs<redrive::RedriveFlags>),
+    /// Move or redrive the messages of a queue in the background
+    #[command(after_help = "Examples:\n  tertulia move-task start orders-dead --rate 50\n  \
+                            tertulia move-task start orders --to parked\n  \
+                            tertulia move-task list orders")]
+    MoveTask(RemoteSubcommand<move_tasks::MoveTaskCommand>),
+    /// Change the delivery time of a delayed or retrying message
+    Reschedule(RemoteArgs<browse::RescheduleFlags>),
+    /// Print queue or topic names for shell completion
+    #[command(hide = true)]
+    Names(RemoteArgs<names::NamesFlags>),
+    /// Delete all messages in a queue or a subscription
+    Purge(RemoteArgs<browse::PurgeFlags>),
+    /// Manage topics
+    #[command(after_help = "Examples:\n  tertulia topic create news --retention 7d\n  \
+                            tertulia topic grant news '*' subscribe")]
+    Topic(RemoteSubcommand<topics::TopicCommand>),
+    /// Manage subscriptions
+    #[command(
+        after_help = "Examples:\n  tertulia subscription create news chess --filter '*.chess'\n  \
+                            tertulia receive news/chess --wait 20s\n  \
+                            tertulia subscription create news archive --deliver-to news-archive"
+    )]
+    Subscription(RemoteSubcommand<topics::SubscriptionCommand>),
+    /// Publish a message to a topic
+    Publish(RemoteArgs<send::PublishFlags>),
+    /// Manage schedules, which send a message at recurring times
+    #[command(after_help = "Examples:\n  \
+                            tertulia schedule create reports nightly build --cron '0 3 * * *'\n  \
+                            tertulia schedule update reports nightly --paused\n  \
+                            tertulia schedule list news --topic")]
+    Schedule(RemoteSubcommand<schedules::ScheduleCommand>),
+    /// Manage webhooks, which push the messages of a queue or subscription to an HTTPS endpoint
+    #[command(after_help = "Examples:\n  \
+                            tertulia webhook set orders https://example.com/hooks/orders\n  \
+                            tertulia webhook show news/chess")]
+    Webhook(RemoteSubcommand<webhooks::WebhookCommand>),
+    /// Manage API keys
+    ApiKey(RemoteSubcommand<api_keys::ApiKeyCommand>),
+    /// List and revoke sessions
+    Session(RemoteSubcommand<sessions::SessionCommand>),
+    /// Back up a running cluster, and restore it
+    #[command(after_help = "Examples:\n  tertulia backup create monday.backup\n  \
+                            tertulia backup restore monday.backup --passphrase-file passphrase.txt")]
+    Backup(RemoteSubcommand<backup::BackupCommand>),
+    /// Export and import users, queues, topics and their settings as JSON
+    #[command(after_help = "Examples:\n  tertulia definitions export > definitions.json\n  \
+                            tertulia definitions import definitions.json --dry-run")]
+    Definitions(RemoteSubcommand<backup::DefinitionsCommand>),
+    /// Show the cluster status and manage members
+    Cluster(RemoteSubcommand<cluster::ClusterCommand>),
+}
+
+/// Runs a client command.
+pub fn run(command: RemoteCommand) -> Result<(), CliError> {
+    let runtime = single_thread_runtime()?;
+    runtime.block_on(dispatch(command))
+}
+
+fn last_received(access: &AccessFlags) -> last_received::LastReceived {
+    last_received::LastReceived::for_profile(access.profile_path().ok().as_deref())
+}
+
+async fn run_user_command(args: RemoteSubcommand<users::UserCommand>) -> Result<(), CliError> {
+    let mut broker = RemoteBroker::new(args.access.resolve()?, args.access.output)?;
+    let request = args.command.into_request(&mut broker).await?;
+    request.execute(&mut broker).await.map(drop)
+}
+
+async fn dispatch(command: RemoteCommand) -> Result<(), CliError> {
+    let broker = |access: &AccessFlags| RemoteBroker::new(access.resolve()?, access.output);
+    let (request, access) = match command {
+        RemoteCommand::Login(args) => return login::login(args.flags, &args.access).await,
+        RemoteCommand::Logout(args) => return login::logout(&args.access).await,
+        RemoteCommand::Send(args) => {
+            return send::send(&mut broker(&args.access)?, args.flags).await;
+        }
+        RemoteCommand::Publish(args) => {
+            return send::publish(&mut broker(&args.access)?, args.flags).await;
+        }
+        RemoteCommand::Receive(args) => {
+            let last = last_received(&args.access);
+            return receive::receive(&mut broker(&args.access)?, args.flags, &last).await;
+        }
+        RemoteCommand::Consume(args) => {
+            return consume::consume(broker(&args.access)?, args.flags).await;
+        }
+        RemoteCommand::Ack(args) => {
+            let last = last_received(&args.access);
+            return settle::ack(&mut broker(&args.access)?, args.flags, &last).await;
+        }
+        RemoteCommand::Release(args) => {
+            let last = last_received(&args.access);
+            return settle::release(&mut broker(&args.access)?, args.flags, &last).await;
+        }
+        RemoteCommand::Extend(args) => {
+            let last = last_received(&args.access);
+            return settle::extend(&mut broker(&args.access)?, args.flags, &last).await;
+        }
+        RemoteCommand::Cluster(args) => match args.command {
+            ClusterCommand::Change(command) => (command.into_request(), args.access),
+            ClusterCommand::Upgrade => (cluster::upgrade_request(), args.access),
+            ClusterCommand::Status => return cluster::status(&mut broker(&args.access)?).await,
+            ClusterCommand::OkToStop(flags) => {
+                return cluster::ok_to_stop(&mut broker(&args.access)?, &flags).await;
+            }
+        },
+        RemoteCommand::User(args) => return run_user_command(args).await,
+        RemoteCommand::Queue(args) => return args.command.run(&mut broker(&args.access)?).await,
+        RemoteCommand::Topic(args) => return args.command.run(&mut broker(&args.access)?).await,
+        RemoteCommand::Subscription(args) => (args.command.into_request(), args.access),
+        RemoteCommand::Schedule(args) => (args.command.into_request()?, args.access),
+        RemoteCommand::Webhook(args) => (args.command.into_request()?, args.access),
+        RemoteCommand::ApiKey(args) => return args.command.run(&args.access).await,
+        RemoteCommand::Backup(args) => return args.command.run(&args.access).await,
+        RemoteCommand::Definitions(args) => {
+            return args.command.run(&mut broker(&args.access)?).await;
+        }
+        RemoteCommand::Session(args) => (args.command.into_request(), args.access),
+        RemoteCommand::MoveTask(args) => (args.command.into_request(), args.access),
+        RemoteCommand::Browse(args) => (args.flags.into_request(), args.access),
+        RemoteCommand::Retry(args) => {
+            return retry::retry(&mut broker(&args.access)?, args.flags).await;
+        }
+        RemoteCommand::DeadLetters(args) => {
+            return dead_letters::list(&mut broker(&args.access)?, args.flags).await;
+        }
+        RemoteCommand::Redrive(args) => {
+            return redrive::redrive(&mut broker(&args.access)?, args.flags).await;
+        }
+        RemoteCommand::Names(args) => {
+            return names::complete(&mut broker(&args.access)?, args.flags).await;
+        }
+        RemoteCommand::Reschedule(args) => (args.flags.into_request(), args.access),
+        RemoteCommand::Purge(args) => (args.flags.into_request(), args.access),
+    };
+    request.execute(&mut broker(&access)?).await.map(drop)
+}

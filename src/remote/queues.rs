@@ -1,0 +1,154 @@
+//! `tertulia queue`: manages queues.
+
+use super::broker::RemoteBroker;
+use super::grants::GrantCommand;
+use super::parsers::{name, pair};
+use super::request::{CliRequest, ConfirmFlags};
+use super::settings::{ListFlags, SettingFlags};
+use super::table::Column;
+use crate::exit::CliError;
+use clap::{Subcommand, ValueEnum};
+use hyper::Method;
+use serde_json::json;
+use std::collections::BTreeMap;
+use tertulia_protocol::settings::QueueChange;
+
+const COLUMNS: &[Column] = &[
+    ("NAME", "/name"),
+    ("OWNER", "/owner"),
+    ("READY", "/stats/ready"),
+    ("LEASED", "/stats/leased"),
+    ("DELAYED", "/stats/delayed"),
+    ("RETRYING", "/stats/retrying"),
+    ("DEAD", "/stats/dead"),
+    ("IN DLQ", "/stats/in_dead_letter_queue"),
+];
+const FIELDS: &[&str] = &[
+    "name",
+    "owner",
+    "state",
+    "created_at",
+    "my_permissions",
+    "tags",
+    "source_subscriptions",
+    "has_webhook",
+    "stats/ready",
+    "stats/blocked",
+    "stats/leased",
+    "stats/delayed",
+    "stats/retrying",
+    "stats/dead",
+    "stats/in_dead_letter_queue",
+    "stats/bytes",
+    "stats/oldest_age_seconds",
+    "stats/failures_per_second",
+    "stats/consumers_waiting",
+    "config/*",
+];
+
+/// What to do with the messages of a deleted queue.
+#[derive(Clone, Copy, Debug, ValueEnum)]
+pub(super) enum DeleteMode {
+    /// Delete the messages immediately and permanently
+    Discard,
+    /// Reject new messages, and delete the queue once the last one is settled
+    Drain,
+    /// Delete the queue only if it is empty
+    IfEmpty,
+}
+
+#[derive(Debug, Subcommand)]
+pub(super) enum QueueCommand {
+    /// Create a queue; succeeds if an identical one exists
+    Create {
+        #[arg(value_parser = name)]
+        name: String,
+        #[command(flatten)]
+        settings: SettingFlags<QueueChange, true>,
+    },
+    /// List the queues you can access, with their message counts
+    List(ListFlags),
+    /// Show a queue's stats and settings
+    Show {
+        #[arg(value_parser = name)]
+        name: String,
+    },
+    /// Update a queue's settings; omitted settings are unchanged
+    Update {
+        #[arg(value_parser = name)]
+        name: String,
+        #[command(flatten)]
+        settings: SettingFlags<QueueChange, false>,
+    },
+    /// Set or remove a queue's tags; other tags are unchanged
+    Tag {
+        #[arg(value_parser = name)]
+        name: String,
+        /// Tags to add or overwrite
+        #[arg(value_name = "KEY=VALUE", value_parser = pair, required_unless_present = "remove")]
+        tags: Vec<(String, String)>,
+        /// Remove the tag with this key; can be repeated
+        #[arg(long, value_name = "KEY")]
+        remove: Vec<String>,
+    },
+    /// Delete a queue and its messages
+    Delete {
+        #[arg(value_parser = name)]
+        name: String,
+        /// What to do with the queue's messages
+        #[arg(long, value_enum, default_value = "discard")]
+        messages: DeleteMode,
+        #[command(flatten)]
+        confirm_flags: ConfirmFlags,
+    },
+    #[command(flatten)]
+    Grants(GrantCommand),
+}
+
+impl QueueCommand {
+    pub(super) async fn run(self, broker: &mut RemoteBroker) -> Result<(), CliError> {
+        let queue_path = |name: &str| format!("/v1/queues/{name}");
+        let request = match self {
+            Self::Create { name, settings } => {
+                CliRequest::create(queue_path(&name), format!("queue {name}"), settings.body())
+            }
+            Self::List(flags) => flags.to_request("queues", COLUMNS),
+            Self::Show { name } => CliRequest::get(queue_path(&name), FIELDS),
+            Self::Update { name, settings } => {
+                let message = format!("queue {name} updated");
+                CliRequest::with_message(Method::PATCH, queue_path(&name), message)
+                    .with_body(settings.body())
+            }
+            Self::Tag { name, tags, remove } => {
+                let set: BTreeMap<_, _> = tags.into_iter().collect();
+                let path = format!("{}/tags", queue_path(&name));
+                CliRequest::with_message(Method::PATCH, path, format!("queue {name} updated"))
+                    .with_body(json!({ "set": set, "remove": remove }))
+            }
+            Self::Delete { name, messages, confirm_flags } => {
+                let (mode, message) = match messages {
+                    DeleteMode::Discard => ("discard", "deleted"),
+                    DeleteMode::Drain => {
+                        ("drain", "will be deleted once its last message is settled")
+                    }
+                    DeleteMode::IfEmpty => ("if_empty", "deleted"),
+                };
+                let path = format!("{}?messages={mode}", queue_path(&name));
+                let request = CliRequest::with_message(
+                    Method::DELETE,
+                    path,
+                    format!("queue {name} {message}"),
+                );
+                match messages {
+                    DeleteMode::Discard => request.with_confirmation(
+                        confirm_flags,
+                        format!("Delete queue {name} and all its messages?"),
+                    ),
+                    DeleteMode::Drain | DeleteMode::IfEmpty => request,
+                }
+            }
+            Self::Grants(command) => command.into_request("queue", broker).await?,
+        };
+        request.execute(broker).await.map(drop)
+    }
+}

@@ -1,0 +1,66 @@
+//! `tertulia redrive`: returns dead letters to their source, in batches.
+
+use super::batches::{BatchFlags, BatchOperation};
+use super::broker::RemoteBroker;
+use super::dead_letters::load_groups;
+use super::parsers::{Source, id};
+use crate::exit::{CliError, FAILURE};
+use clap::Args;
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Dead letters that are still in their original queue become ready again. Those in a dead-letter queue
+return to their source queue or subscription. The command moves at most as many messages as there
+were when it started.
+
+Examples:
+  tertulia redrive orders
+  tertulia redrive orders-dead --rate 50
+  tertulia redrive orders-dead --error 'KeyError: customer # not found'
+  tertulia redrive orders-dead 01JEXAMPLE")]
+pub(super) struct RedriveFlags {
+    /// Queue name, or subscription as TOPIC/NAME
+    #[arg(value_parser = Source::parse)]
+    source: Source,
+    /// IDs of the messages to redrive [default: all]
+    #[arg(value_name = "ID", value_parser = id, conflicts_with_all = ["max", "rate", "error"])]
+    ids: Vec<String>,
+    /// Redrive only this error group, as listed by the dead-letters command
+    #[arg(long, value_name = "GROUP", allow_hyphen_values = true)]
+    error: Option<String>,
+    #[command(flatten)]
+    batch_flags: BatchFlags,
+}
+
+/// Runs `tertulia redrive`.
+pub(super) async fn redrive(
+    broker: &mut RemoteBroker,
+    flags: RedriveFlags,
+) -> Result<(), CliError> {
+    let ids = match &flags.error {
+        Some(group) => {
+            let ids = load_groups(broker, &flags.source).await?.remove(group);
+            let missing = || {
+                let message = anyhow::anyhow!(
+                    "{} has no dead letters with this error; set --error to an error group \
+                     exactly as it is listed, with # in place of words that contain a digit",
+                    flags.source
+                );
+                CliError::new(FAILURE, message)
+            };
+            Some(ids.ok_or_else(missing)?)
+        }
+        None => Some(flags.ids).filter(|ids| !ids.is_empty()),
+    };
+    let path = flags.source.path("redrives");
+    let operation = BatchOperation { path, count_field: "moved_count", activity: "redriving", ids };
+    let totals = operation.run(broker, &flags.batch_flags).await?;
+    broker.print(&totals, |totals| {
+        let skipped = match totals["skipped_count"].as_u64().unwrap_or_default() {
+            0 => String::new(),
+            count => format!("{count} skipped because they are leased, are not dead letters, or have no source you can send to\n"),
+        };
+        let (moved, remaining) = (&totals["moved_count"], &totals["remaining_count"]);
+        format!("{moved} dead letters redriven, {remaining} remaining\n{skipped}")
+    })
+}

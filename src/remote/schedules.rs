@@ -1,0 +1,168 @@
+//! `tertulia schedule`: manages the recurring schedules of queues and topics.
+
+use super::parsers::{name, seconds};
+use super::request::CliRequest;
+use super::send::{MetadataFlags, build_message};
+use super::table::{Column, format_table};
+use crate::exit::{CliError, USAGE};
+use anyhow::anyhow;
+use clap::{Args, Subcommand};
+use hyper::Method;
+use serde_json::{Map, Value, json};
+use std::path::PathBuf;
+
+const COLUMNS: &[Column] = &[
+    ("NAME", "/name"),
+    ("CRON", "/config/cron"),
+    ("TIME ZONE", "/config/time_zone"),
+    ("STATUS", "/status"),
+    ("NEXT", "/next_at"),
+    ("SENDER", "/sender"),
+];
+const FIELDS: &[&str] =
+    &["name", "sender", "status", "status_detail", "next_at", "created_at", "config/*"];
+
+#[derive(Debug, Subcommand)]
+pub(super) enum ScheduleCommand {
+    /// Create a schedule; succeeds if an identical one exists
+    #[command(mut_arg("cron", |arg| arg.required(true)))]
+    #[command(mut_arg("body", |arg| arg.required_unless_present("file")))]
+    Create {
+        #[command(flatten)]
+        schedule: Schedule,
+        #[command(flatten)]
+        config: Box<ConfigFlags>,
+        /// Send nothing until the schedule is resumed
+        #[arg(long)]
+        paused: bool,
+    },
+    /// List the schedules of a queue or a topic
+    List(Target),
+    /// Show a schedule's status, settings and message
+    Show(Schedule),
+    /// Update a schedule; omitted settings are unchanged, but a new body replaces the whole message
+    Update {
+        #[command(flatten)]
+        schedule: Schedule,
+        #[command(flatten)]
+        config: Box<ConfigFlags>,
+    },
+    /// Stop sending messages until the schedule is resumed
+    Pause(Schedule),
+    /// Resume a paused schedule at its next tick
+    Resume(Schedule),
+    /// Delete a schedule; the messages that it has sent are kept
+    Delete(Schedule),
+}
+
+/// The queue or topic that a schedule sends to.
+#[derive(Debug, Args)]
+pub(super) struct Target {
+    /// Queue name, or topic name with --topic
+    #[arg(value_parser = name)]
+    target: String,
+    /// Treat TARGET as a topic
+    #[arg(long)]
+    topic: bool,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct Schedule {
+    #[command(flatten)]
+    target: Target,
+    /// Schedule name
+    #[arg(value_parser = name)]
+    name: String,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct ConfigFlags {
+    /// Message body; `-` reads it verbatim from standard input
+    body: Option<String>,
+    /// When to send: 'MINUTE HOUR DAY MONTH WEEKDAY', or @hourly, @daily, @weekly, @monthly, @yearly
+    #[arg(long, value_name = "EXPRESSION")]
+    cron: Option<String>,
+    /// IANA time zone of the expression, such as Europe/Madrid [default: UTC]
+    #[arg(long, value_name = "ZONE")]
+    time_zone: Option<String>,
+    /// How late a message may be sent before its tick is skipped [default: 5m]
+    #[arg(long, value_name = "DURATION", value_parser = seconds)]
+    catch_up: Option<i32>,
+    /// Read the message body verbatim from a file
+    #[arg(long, value_name = "FILE", conflicts_with = "body")]
+    file: Option<PathBuf>,
+    #[command(flatten)]
+    metadata: MetadataFlags,
+}
+
+impl ScheduleCommand {
+    pub(super) fn into_request(self) -> Result<CliRequest, CliError> {
+        Ok(match self {
+            Self::Create { schedule, config, paused } => {
+                let mut body = config.into_body()?;
+                if paused {
+                    body["paused"] = json!(true);
+                }
+                CliRequest::create(schedule.path(), schedule.label(), body)
+            }
+            // This list is not paginated.
+            Self::List(target) => CliRequest::new(Method::GET, target.path(), |_, list| {
+                format_table(COLUMNS, list["items"].as_array().map_or(&[][..], Vec::as_slice))
+            }),
+            Self::Show(schedule) => CliRequest::get(schedule.path(), FIELDS),
+            Self::Update { schedule, config } => schedule.patch("updated", config.into_body()?),
+            Self::Pause(schedule) => schedule.patch("paused", json!({ "paused": true })),
+            Self::Resume(schedule) => schedule.patch("resumed", json!({ "paused": false })),
+            Self::Delete(schedule) => {
+                let message = format!("{} deleted", schedule.label());
+                CliRequest::with_message(Method::DELETE, schedule.path(), message)
+            }
+        })
+    }
+}
+
+impl Target {
+    /// Returns the URL path of the list of schedules.
+    fn path(&self) -> String {
+        let collection = if self.topic { "topics" } else { "queues" };
+        format!("/v1/{collection}/{}/schedules", self.target)
+    }
+}
+
+impl Schedule {
+    fn path(&self) -> String {
+        format!("{}/{}", self.target.path(), self.name)
+    }
+
+    fn patch(&self, outcome: &str, body: Value) -> CliRequest {
+        let message = format!("{} {outcome}", self.label());
+        CliRequest::with_message(Method::PATCH, self.path(), message).with_body(body)
+    }
+
+    fn label(&self) -> String {
+        format!("schedule {}/{}", self.target.target, self.name)
+    }
+}
+
+impl ConfigFlags {
+    /// Returns a request body with only the given fields.
+    fn into_body(self) -> Result<Value, CliError> {
+        let metadata = self.metadata.fields();
+        let message = if self.body.is_some() || self.file.is_some() {
+            build_message(self.body, self.file, &metadata)?
+        } else if metadata == json!({}) {
+            Value::Null
+        } else {
+            let error = anyhow!("the message is replaced as a whole, so pass its body as well");
+            return Err(CliError::new(USAGE, error));
+        };
+        let fields = [
+            ("cron", json!(self.cron)),
+            ("time_zone", json!(self.time_zone)),
+            ("catch_up_seconds", json!(self.catch_up)),
+            ("message", message),
+        ];
+        let given = fields.into_iter().filter(|(_, value)| !value.is_null());
+        Ok(given.map(|(field, value)| (field.to_owned(), value)).collect::<Map<_, _>>().into())
+    }
+}

@@ -1,0 +1,244 @@
+//! `tertulia send` and `tertulia publish`. Requests carry an idempotency key, so retries do not
+//! create duplicates.
+
+use super::broker::RemoteBroker;
+use super::lines::LineFormat;
+use super::parsers::{name, pair, seconds, traceparent};
+use super::send_request::{message_from_bytes, post, random_key};
+use crate::exit::{CliError, USAGE};
+use crate::process::print_stderr;
+use anyhow::{Context as _, anyhow, bail};
+use clap::Args;
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{IsTerminal as _, Read};
+use std::path::PathBuf;
+use tertulia_base::limits;
+
+/// The number of lines in a body at which the command suggests `--lines`.
+const LINES_HINT_THRESHOLD: usize = 100;
+
+#[derive(Debug, Args)]
+pub(super) struct MessageFlags {
+    /// Message body; `-` reads it verbatim from standard input
+    #[arg(required_unless_present_any = ["file", "lines", "json_lines"])]
+    body: Option<String>,
+    /// Read the message body verbatim from a file
+    #[arg(long, value_name = "FILE", conflicts_with = "body")]
+    file: Option<PathBuf>,
+    /// Send each line of standard input or --file as a message. With --idempotency-key, the same
+    /// input can be resent safely
+    #[arg(long, conflicts_with = "json_lines")]
+    lines: bool,
+    /// Like --lines, but each line is a JSON message: {"body": "…", "group_id": "…"}
+    #[arg(long)]
+    json_lines: bool,
+    #[command(flatten)]
+    metadata: MetadataFlags,
+    /// Idempotency key; a message that is resent with the same key is stored only once
+    #[arg(long, allow_hyphen_values = true)]
+    idempotency_key: Option<String>,
+    /// W3C trace context that consumers receive with the message
+    #[arg(long, value_name = "CONTEXT", value_parser = traceparent)]
+    traceparent: Option<String>,
+}
+
+/// The message fields other than the body that a send and a schedule have in common.
+#[derive(Debug, Args)]
+pub(super) struct MetadataFlags {
+    /// Message attribute; can be repeated
+    #[arg(long = "attribute", value_name = "KEY=VALUE", value_parser = pair)]
+    attributes: Vec<(String, String)>,
+    /// Type of an attribute: String, Number or Binary (the value is then base64); can be repeated
+    #[arg(long = "attribute-type", value_name = "KEY=TYPE", value_parser = pair)]
+    attribute_types: Vec<(String, String)>,
+    /// Dot-separated routing key that subscriptions filter on
+    #[arg(long, value_name = "KEY")]
+    routing_key: Option<String>,
+    /// Content type [default: text/plain, or application/octet-stream for binary data]
+    #[arg(long, value_name = "TYPE")]
+    content_type: Option<String>,
+    /// Delay before the message can be received [default: the queue's setting]
+    #[arg(long, value_name = "DURATION", value_parser = seconds)]
+    delay: Option<i32>,
+    /// Time to live [default: the queue's setting]
+    #[arg(long, value_name = "DURATION", value_parser = seconds)]
+    ttl: Option<i32>,
+    /// Message group, for queues with group or fair ordering
+    #[arg(long)]
+    group_id: Option<String>,
+    /// Priority from 0 to 31; the highest is delivered first [default: 0]
+    #[arg(long, value_name = "N")]
+    priority: Option<i32>,
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  tertulia send orders 'two coffees'
+  echo 'two coffees' | tertulia send orders -
+  tertulia send orders --lines --file orders.txt
+  tertulia send orders --file order.json --attribute table=4 --idempotency-key order-17")]
+pub(super) struct SendFlags {
+    #[arg(value_parser = name)]
+    queue: String,
+    #[command(flatten)]
+    message: MessageFlags,
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  tertulia publish news goal --routing-key sports.football
+  tertulia publish news --file report.pdf --content-type application/pdf")]
+pub(super) struct PublishFlags {
+    #[arg(value_parser = name)]
+    topic: String,
+    #[command(flatten)]
+    message: MessageFlags,
+}
+
+/// Runs `tertulia send`.
+pub(super) async fn send(broker: &mut RemoteBroker, flags: SendFlags) -> Result<(), CliError> {
+    let SendFlags { queue, message } = flags;
+    let path = format!("/v1/queues/{queue}/messages");
+    // With a generated key, a duplicate can only come from a retry after a lost response.
+    let has_key = message.idempotency_key.is_some();
+    send_message(broker, &path, message, |result| {
+        let id = result["id"].as_str().unwrap_or_default();
+        match result["status"].as_str() {
+            Some("duplicate") if has_key => format!("message {id} already sent to {queue}\n"),
+            _ => format!("message {id} sent to {queue}\n"),
+        }
+    })
+    .await
+}
+
+/// Runs `tertulia publish`.
+pub(super) async fn publish(
+    broker: &mut RemoteBroker,
+    flags: PublishFlags,
+) -> Result<(), CliError> {
+    let PublishFlags { topic, message } = flags;
+    let path = format!("/v1/topics/{topic}/messages");
+    send_message(broker, &path, message, |result| {
+        let count = result["matched_subscriptions"].as_i64().unwrap_or_default();
+        match (count, result["id"].as_str().unwrap_or_default()) {
+            (0, _) => "message published; no subscriptions matched\n".to_owned(),
+            (1, id) => format!("message {id} published to 1 subscription\n"),
+            (_, id) => format!("message {id} published to {count} subscriptions\n"),
+        }
+    })
+    .await
+}
+
+async fn send_message(
+    broker: &mut RemoteBroker,
+    path: &str,
+    flags: MessageFlags,
+    format_text: impl FnOnce(&Value) -> String,
+) -> Result<(), CliError> {
+    let mut fields = flags.metadata.fields();
+    if let Some(traceparent) = &flags.traceparent {
+        fields["traceparent"] = json!(traceparent);
+    }
+    let MessageFlags { body, file, idempotency_key: explicit_key, lines, json_lines, .. } = flags;
+    if lines || json_lines {
+        if body.is_some_and(|body| body != "-") {
+            return Err(CliError::new(
+                USAGE,
+                anyhow!("--lines and --json-lines read from standard input or --file"),
+            ));
+        }
+        let format = LineFormat { is_json: json_lines, fields, key: explicit_key };
+        return super::lines::send(broker, path, file.as_deref(), format).await;
+    }
+    let message = build_message(body, file, &fields)?;
+    let line_count = message["body"].as_str().map_or(0, |text| text.lines().count());
+    if line_count >= LINES_HINT_THRESHOLD && std::io::stderr().is_terminal() {
+        print_stderr(&format!(
+            "sending {line_count} lines as one message; use --lines to send each separately"
+        ));
+    }
+    let key = explicit_key.clone().unwrap_or_else(random_key);
+    match post(broker, path, &[&message], (&key, explicit_key.is_some())).await {
+        Ok(response) => broker.print(&response, |response| format_text(&response["results"][0])),
+        Err(error) => {
+            let is_unknown = error.is_outcome_unknown;
+            let mut failure = broker.explain(error).await;
+            if is_unknown {
+                let hint = format!("to retry without a duplicate, pass --idempotency-key {key}");
+                failure.error = anyhow!("{:#}\n  {hint}", failure.error);
+            }
+            Err(failure)
+        }
+    }
+}
+
+impl MetadataFlags {
+    /// Returns the given fields as a JSON object.
+    pub(super) fn fields(&self) -> Value {
+        let mut message = json!({});
+        for (field, pairs) in
+            [("attributes", &self.attributes), ("attribute_types", &self.attribute_types)]
+        {
+            if !pairs.is_empty() {
+                message[field] = json!(BTreeMap::from_iter(pairs.clone()));
+            }
+        }
+        let text_fields = [
+            ("routing_key", &self.routing_key),
+            ("content_type", &self.content_type),
+            ("group_id", &self.group_id),
+        ];
+        for (field, text) in text_fields {
+            if let Some(text) = text {
+                message[field] = json!(text);
+            }
+        }
+        let number_fields =
+            [("delay_seconds", self.delay), ("ttl_seconds", self.ttl), ("priority", self.priority)];
+        for (field, number) in number_fields {
+            if let Some(number) = number {
+                message[field] = json!(number);
+            }
+        }
+        message
+    }
+}
+
+/// Returns a message with `fields`, and the body from the argument, the file or standard input.
+pub(super) fn build_message(
+    body: Option<String>,
+    file: Option<PathBuf>,
+    fields: &Value,
+) -> anyhow::Result<Value> {
+    let mut message = message_from_bytes(read_body(body, file)?);
+    for (field, value) in fields.as_object().into_iter().flatten() {
+        message[field] = value.clone();
+    }
+    Ok(message)
+}
+
+fn read_body(body: Option<String>, file: Option<PathBuf>) -> anyhow::Result<Vec<u8>> {
+    match (body, file) {
+        (Some(text), _) if text != "-" => Ok(text.into_bytes()),
+        (_, Some(path)) => {
+            let name = path.display().to_string();
+            File::open(path).map_err(anyhow::Error::from).and_then(read_limited).context(name)
+        }
+        _ => read_limited(std::io::stdin()).context("cannot read the message from standard input"),
+    }
+}
+
+/// Reads all of `reader`. Fails if it exceeds the largest message size that any queue accepts.
+fn read_limited(reader: impl Read) -> anyhow::Result<Vec<u8>> {
+    let max_bytes = limits::MESSAGE_BYTES_MAX.unsigned_abs();
+    let mut bytes = Vec::new();
+    reader.take(u64::from(max_bytes) + 1).read_to_end(&mut bytes)?;
+    if bytes.len() > max_bytes as usize {
+        bail!("the message exceeds the size limit of {max_bytes} bytes");
+    }
+    Ok(bytes)
+}

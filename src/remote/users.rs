@@ -1,0 +1,224 @@
+//! `tertulia user`: manages users.
+
+use super::broker::RemoteBroker;
+use super::parsers::{name, query};
+use super::request::CliRequest;
+use super::table::Column;
+use crate::env::PASSWORD_VARIABLE;
+use crate::exit::CliError;
+use crate::secrets::{prompt_new_password, prompt_password, read_secret, secret_from_file_or_env};
+use crate::suggest;
+use clap::{Args, Subcommand, ValueEnum};
+use hyper::Method;
+use serde_json::{Value, json};
+use std::path::PathBuf;
+
+const COLUMNS: &[Column] = &[
+    ("NAME", "/username"),
+    ("ROLES", "/roles"),
+    ("DISABLED", "/disabled"),
+    ("CREATED", "/created_at"),
+];
+const FIELDS: &[&str] =
+    &["username", "roles", "disabled", "quotas", "usage", "created_at", "updated_at"];
+
+/// What to do with the queues and topics of a deleted user.
+#[derive(Clone, Copy, Debug, ValueEnum)]
+pub(super) enum OwnedResources {
+    /// Fail if the user owns any queues or topics
+    Fail,
+    /// Delete them with the user
+    Delete,
+    /// Transfer them to --new-owner (administrators only)
+    Transfer,
+}
+
+#[derive(Debug, Subcommand)]
+pub(super) enum UserCommand {
+    /// Create a user; the first one created from the broker's own machine becomes the administrator
+    #[command(
+        after_help = "Prompts for the password unless --password-file or TERTULIA_PASSWORD is set.\n\n\
+                      Alias: tertulia register"
+    )]
+    Create {
+        #[arg(value_parser = name)]
+        name: String,
+        /// Read the password from a file, or from standard input with `-` [env: TERTULIA_PASSWORD]
+        #[arg(long, value_name = "FILE")]
+        password_file: Option<PathBuf>,
+        /// The setup-token file from a node's data directory, for creating the first administrator
+        /// remotely
+        #[arg(long, value_name = "FILE")]
+        setup_token_file: Option<PathBuf>,
+    },
+    /// List all users (administrators only)
+    List {
+        /// Filter by name prefix
+        #[arg(long, value_parser = name)]
+        prefix: Option<String>,
+    },
+    /// Show a user [default: the current user]
+    Show {
+        #[arg(value_parser = name, default_value = "me", hide_default_value = true)]
+        name: String,
+    },
+    /// Change your password, which revokes your other sessions and your API keys
+    #[command(after_help = "Prompts for any password that is not provided.")]
+    Password(PasswordFlags),
+    /// Update a user's role, status or quotas (administrators only)
+    Update {
+        #[arg(value_parser = name)]
+        name: String,
+        /// Whether the user is an administrator
+        #[arg(long, value_name = "BOOL")]
+        admin: Option<bool>,
+        /// Whether the user is disabled, which blocks logins, sessions and API keys
+        #[arg(long, value_name = "BOOL")]
+        disabled: Option<bool>,
+        #[command(flatten)]
+        quotas: Quotas,
+    },
+    /// Delete a user
+    Delete {
+        #[arg(value_parser = name)]
+        name: String,
+        /// What to do with the user's queues and topics
+        #[arg(long, value_enum, default_value = "fail")]
+        owned: OwnedResources,
+        /// New owner of the queues and topics
+        #[arg(long, value_name = "USER", value_parser = name,
+              required_if_eq("owned", "transfer"))]
+        new_owner: Option<String>,
+    },
+}
+
+#[derive(Debug, Args)]
+pub(super) struct PasswordFlags {
+    /// Read the current password from a file [env: TERTULIA_PASSWORD]
+    #[arg(long, value_name = "FILE")]
+    current_file: Option<PathBuf>,
+    /// Read the new password from a file
+    #[arg(long, value_name = "FILE")]
+    new_file: Option<PathBuf>,
+    /// Keep your API keys valid
+    #[arg(long)]
+    keep_api_keys: bool,
+}
+
+#[derive(Debug, Args, serde::Serialize)]
+#[command(next_help_heading = "Quotas (0 removes a quota)")]
+pub(super) struct Quotas {
+    /// Maximum number of messages across the user's queues and topics
+    #[arg(long = "max-messages", value_name = "N")]
+    messages: Option<u64>,
+    /// Maximum total size of those messages, in bytes
+    #[arg(long = "max-bytes", value_name = "N")]
+    bytes: Option<u64>,
+    /// Maximum number of queues, topics, subscriptions and schedules that the user can have
+    #[arg(long = "max-queues", value_name = "N")]
+    queues: Option<u64>,
+    /// Maximum requests per second on each node
+    #[arg(long = "max-requests-per-second", value_name = "N")]
+    requests_per_second: Option<u64>,
+}
+
+impl Quotas {
+    /// Returns the specified quotas in the API's format, or `None` if there are none.
+    fn to_json(&self) -> Option<Value> {
+        let Value::Object(mut fields) = json!(self) else { return None };
+        fields.retain(|_, value| !value.is_null());
+        (!fields.is_empty()).then_some(Value::Object(fields))
+    }
+}
+
+impl PasswordFlags {
+    /// Reads both passwords and builds the request that changes the password of `user`.
+    fn into_request(self, user: &str) -> anyhow::Result<CliRequest> {
+        let current =
+            match secret_from_file_or_env(self.current_file.as_deref(), PASSWORD_VARIABLE)? {
+                Some(current) => current,
+                None => prompt_password("Current password: ", "--current-file")?,
+            };
+        let new = match self.new_file {
+            Some(file) => read_secret(&file)?,
+            None => prompt_new_password("New password: ", "--new-file")?,
+        };
+        let change = json!({ "password": *new, "current_password": *current, "keep_api_keys": self.keep_api_keys });
+        let message = "password changed".to_owned();
+        // A retry would fail, because the current password would no longer match.
+        let request = CliRequest::with_message(Method::PATCH, format!("/v1/users/{user}"), message);
+        Ok(request.with_body(change).retryable(false))
+    }
+}
+
+impl UserCommand {
+    pub(super) async fn into_request(
+        self,
+        broker: &mut RemoteBroker,
+    ) -> Result<CliRequest, CliError> {
+        let user_path = |name: &str| format!("/v1/users/{name}");
+        Ok(match self {
+            Self::Password(flags) => {
+                let (_, current_user) =
+                    broker.call_json(Method::GET, "/v1/users/me", None, true).await?;
+                flags.into_request(current_user["username"].as_str().unwrap_or_default())?
+            }
+            Self::Create { name, password_file, setup_token_file } => {
+                broker.drop_expired_session().await?;
+                let password =
+                    match secret_from_file_or_env(password_file.as_deref(), PASSWORD_VARIABLE)? {
+                        Some(password) => password,
+                        None => prompt_new_password(
+                            &format!("Password for {name}: "),
+                            "--password-file",
+                        )?,
+                    };
+                let format_text = |_, user: &Value| {
+                    let name = user["username"].as_str().unwrap_or_default();
+                    let admin = user["roles"].as_array().is_some_and(|roles| !roles.is_empty());
+                    let role = if admin { " as administrator" } else { "" };
+                    let login = suggest::command(&format!("login {name}"));
+                    format!("user {name} created{role}\n  to log in, run: {login}\n")
+                };
+                let mut user = json!({ "username": name, "password": *password });
+                if let Some(file) = setup_token_file {
+                    user["setup_token"] = json!(*read_secret(&file)?);
+                }
+                CliRequest::new(Method::POST, "/v1/users".to_owned(), format_text).with_body(user)
+            }
+            Self::List { prefix } => {
+                let path = format!("/v1/users{}", query(&[("prefix", prefix.as_deref())]));
+                CliRequest::list(&path, COLUMNS)
+            }
+            Self::Show { name } => CliRequest::get(user_path(&name), FIELDS),
+            Self::Update { name, admin, disabled, quotas } => {
+                let mut change = json!({});
+                if let Some(admin) = admin {
+                    change["roles"] = if admin { json!(["admin"]) } else { json!([]) };
+                }
+                if let Some(disabled) = disabled {
+                    change["disabled"] = json!(disabled);
+                }
+                if let Some(quotas) = quotas.to_json() {
+                    change["quotas"] = quotas;
+                }
+                CliRequest::with_message(
+                    Method::PATCH,
+                    user_path(&name),
+                    format!("user {name} updated"),
+                )
+                .with_body(change)
+            }
+            Self::Delete { name, owned, new_owner } => {
+                let owned = match owned {
+                    OwnedResources::Fail => "fail",
+                    OwnedResources::Delete => "delete",
+                    OwnedResources::Transfer => "transfer",
+                };
+                let params = [("owned", Some(owned)), ("new_owner", new_owner.as_deref())];
+                let path = format!("{}{}", user_path(&name), query(&params));
+                CliRequest::with_message(Method::DELETE, path, format!("user {name} deleted"))
+            }
+        })
+    }
+}

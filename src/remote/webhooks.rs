@@ -1,0 +1,92 @@
+//! `tertulia webhook`: manages the webhook of a queue or subscription.
+
+use super::parsers::{Source, seconds};
+use super::request::CliRequest;
+use super::table::format_record;
+use crate::env::WEBHOOK_SECRET_VARIABLE;
+use crate::secrets::secret_from_file_or_env;
+use clap::{Args, Subcommand};
+use hyper::Method;
+use serde_json::{Map, Value, json};
+use std::path::PathBuf;
+
+const FIELDS: &[&str] = &[
+    "config/url",
+    "status",
+    "status_detail",
+    "set_by",
+    "api_key_id",
+    "updated_at",
+    "config/max_in_flight",
+    "config/timeout_seconds",
+];
+
+#[derive(Debug, Subcommand)]
+pub(super) enum WebhookCommand {
+    /// Create or replace a webhook; a generated signing secret is shown only once
+    Set(SetFlags),
+    /// Show a webhook's status and settings
+    Show(Target),
+    /// Stop pushing messages; they stay in the queue or subscription
+    Delete(Target),
+}
+
+#[derive(Debug, Args)]
+pub(super) struct Target {
+    /// Queue name, or TOPIC/SUBSCRIPTION
+    #[arg(value_parser = Source::parse)]
+    source: Source,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct SetFlags {
+    #[command(flatten)]
+    target: Target,
+    /// HTTPS URL that gets one POST per message; a new one must first echo a challenge
+    url: String,
+    /// Read the signing secret from a file, or from standard input with `-` [env:
+    /// TERTULIA_WEBHOOK_SECRET] [default: the current secret, or a random one]
+    #[arg(long, value_name = "FILE")]
+    secret_file: Option<PathBuf>,
+    /// Maximum number of concurrent requests [default: 10]
+    #[arg(long, value_name = "N")]
+    max_in_flight: Option<u32>,
+    /// How long to wait for a response before the delivery fails [default: 30s]
+    #[arg(long, value_name = "DURATION", value_parser = seconds)]
+    timeout: Option<i32>,
+}
+
+impl WebhookCommand {
+    pub(super) fn into_request(self) -> anyhow::Result<CliRequest> {
+        Ok(match self {
+            Self::Set(flags) => flags.into_request()?,
+            Self::Show(Target { source }) => CliRequest::get(source.path("push"), FIELDS),
+            Self::Delete(Target { source }) => {
+                let message = format!("webhook of {source} deleted");
+                CliRequest::with_message(Method::DELETE, source.path("push"), message)
+            }
+        })
+    }
+}
+
+impl SetFlags {
+    fn into_request(self) -> anyhow::Result<CliRequest> {
+        let secret = secret_from_file_or_env(self.secret_file.as_deref(), WEBHOOK_SECRET_VARIABLE)?;
+        let fields = [
+            ("url", json!(self.url)),
+            ("secret", json!(secret.as_deref())),
+            ("max_in_flight", json!(self.max_in_flight)),
+            ("timeout_seconds", json!(self.timeout)),
+        ];
+        let given = fields.into_iter().filter(|(_, value)| !value.is_null());
+        let body: Map<_, _> = given.map(|(field, value)| (field.to_owned(), value)).collect();
+        // A secret that the user supplied must not end up in the log of a deployment script.
+        let shown: &[&str] = if secret.is_some() { &[] } else { &["secret"] };
+        let (source, path) = (self.target.source.clone(), self.target.source.path("push"));
+        let formatter = move |status, response: &Value| {
+            let outcome = if status == 201 { "created" } else { "updated" };
+            format!("webhook of {source} {outcome}\n{}", format_record(shown, response))
+        };
+        Ok(CliRequest::new(Method::PUT, path, formatter).with_body(body.into()))
+    }
+}
