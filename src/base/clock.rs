@@ -4,6 +4,7 @@
 //! to users. *Boottime* measures durations and keeps running while the machine is suspended [R20].
 //! The *service clock* is durable, and drives leases, delays and retention [F11].
 
+use super::os;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -33,19 +34,17 @@ impl Clock for SystemClock {
     }
 
     fn boottime_ms(&self) -> u64 {
-        let t = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
-        let (secs, nanos) = (t.tv_sec.unsigned_abs(), t.tv_nsec.unsigned_abs());
-        secs * 1000 + nanos / 1_000_000
+        u64::try_from(os::current().boottime().as_millis()).unwrap_or(u64::MAX)
     }
 
     fn kernel_boot_id(&self) -> u64 {
         // If the boot id is unavailable (not Linux, or /proc is hidden), use the wall time at which
         // the kernel started, in minutes. At worst one boot is mistaken for two, which is safe.
-        match std::fs::read_to_string("/proc/sys/kernel/random/boot_id") {
-            Ok(text) => text.bytes().fold(0xcbf2_9ce4_8422_2325, |h, b| {
+        match os::current().boot_id() {
+            Some(text) => text.bytes().fold(0xcbf2_9ce4_8422_2325, |h, b| {
                 (h ^ u64::from(b)).wrapping_mul(0x0100_0000_01b3)
             }),
-            Err(_) => self.wall_ms().saturating_sub(self.boottime_ms()) / 60_000,
+            None => self.wall_ms().saturating_sub(self.boottime_ms()) / 60_000,
         }
     }
 }

@@ -5,7 +5,7 @@
 //! workspace, so something that only one crate needs belongs in that crate.
 //!
 //! Other crates access clocks, disks, sockets, tasks and entropy through the traits in [`env`],
-//! which lets the simulation replace them.
+//! which lets the simulation replace them. Calls that differ between operating systems are in [`os`].
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 
@@ -16,7 +16,6 @@ mod boxed_tests;
 pub mod clock;
 pub mod cluster_clock;
 pub mod connections;
-pub mod container;
 pub mod encode;
 pub mod env;
 pub mod files;
@@ -27,6 +26,7 @@ pub mod invariant;
 pub mod limits;
 pub mod memory;
 pub mod names;
+pub mod os;
 pub mod rng;
 pub mod rules;
 pub mod shares;

@@ -5,7 +5,7 @@
 //! `main`, so the process re-executes itself to set one.
 
 use std::os::unix::process::CommandExt as _;
-use tertulia_base::container;
+use tertulia_base::os;
 
 const PURGE_DELAY_VARIABLE: &str = "MIMALLOC_PURGE_DELAY";
 /// Below this memory limit, memory usage matters more than speed.
@@ -15,7 +15,7 @@ const LOW_MEMORY_BYTES: usize = 1 << 30;
 /// process id does not change. Returns if there is enough memory, if the operator has set the
 /// variable, or if `exec` fails.
 pub(super) fn tune_for_container() {
-    let is_low_memory = container::memory_limit().is_some_and(|bytes| bytes < LOW_MEMORY_BYTES);
+    let is_low_memory = os::current().memory_limit().is_some_and(|bytes| bytes < LOW_MEMORY_BYTES);
     if !is_low_memory || std::env::var_os(PURGE_DELAY_VARIABLE).is_some() {
         return;
     }

@@ -3,6 +3,7 @@
 use super::serve::{self, ServeFlags};
 use anyhow::anyhow;
 use tertulia_base::limits;
+use tertulia_base::os;
 use tertulia_node::doctor::{self, Check, Status};
 use tertulia_remote::exit::CliError;
 use tertulia_remote::process::{print, single_thread_runtime};
@@ -54,7 +55,7 @@ fn check_file_limit() -> Check {
         "raise the hard limit to at least {DESCRIPTORS_RECOMMENDED}, with `ulimit -n` or \
          LimitNOFILE in the systemd unit"
     );
-    match serve::raise_file_limit() {
+    match os::current().raise_file_limit() {
         None => Check::passed(NAME, "unlimited"),
         Some(files @ DESCRIPTORS_RECOMMENDED..) => {
             Check::passed(NAME, format!("the limit is {files}"))

@@ -4,7 +4,6 @@ use super::banner::banner;
 use super::{join_file, restart, shutdown, systemd};
 use anyhow::{Context as _, anyhow};
 use clap::Args;
-use rustix::process::{Resource, Rlimit};
 use std::fs::File;
 use std::io::{ErrorKind, Write as _};
 use std::path::{Path, PathBuf};
@@ -12,6 +11,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tertulia_base::env::{Clock as _, Spawn as _, SystemSpawn};
+use tertulia_base::os;
 use tertulia_base::rng::SystemRng;
 use tertulia_node::config::{self, LogFormat, Overrides, SECRET_VARIABLE, Settings};
 use tertulia_node::deps::BeforeServingHook;
@@ -205,20 +205,10 @@ pub(super) fn check_clock() -> Result<(), CliError> {
     Ok(())
 }
 
-/// Raises the open file limit as far as possible and returns it, or `None` if it is unlimited.
-pub(super) fn raise_file_limit() -> Option<u64> {
-    let limits = rustix::process::getrlimit(Resource::Nofile);
-    // Each client needs a descriptor, and the usual soft limit is far below the hard limit.
-    let raised = Rlimit { current: limits.maximum, maximum: limits.maximum };
-    match rustix::process::setrlimit(Resource::Nofile, raised) {
-        Ok(()) => limits.maximum,
-        Err(_) => limits.current,
-    }
-}
-
 fn check_clock_and_raise_file_limit() -> Result<(), CliError> {
     check_clock()?;
-    if let Some(files) = raise_file_limit().filter(|files| *files < DESCRIPTORS_MIN) {
+    // Each client needs a descriptor, and the usual soft limit is far below the hard limit.
+    if let Some(files) = os::current().raise_file_limit().filter(|files| *files < DESCRIPTORS_MIN) {
         let error = anyhow!(
             "the open file limit is {files}, but a node needs {DESCRIPTORS_MIN}; raise `ulimit -n`"
         );

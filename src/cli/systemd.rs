@@ -4,10 +4,10 @@
 //! does not support abstract socket addresses and blocks while the socket is full.
 
 use std::io;
-use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use tertulia_api::Readiness;
+use tertulia_base::os;
 use tokio::sync::watch;
 
 /// Reports each change in the node's readiness, if a service manager has set `NOTIFY_SOCKET`.
@@ -17,7 +17,7 @@ pub(super) async fn report_readiness(mut readiness: watch::Receiver<Readiness>) 
         let text = format_state(&readiness.borrow_and_update());
         let send = || -> io::Result<usize> {
             let address = match name.as_bytes().strip_prefix(b"@") {
-                Some(name) => SocketAddr::from_abstract_name(name)?,
+                Some(name) => os::current().abstract_socket_address(name)?,
                 None => SocketAddr::from_pathname(&name)?,
             };
             let socket = UnixDatagram::unbound()?;

@@ -4,10 +4,10 @@ use crate::cpu_usage::CpuUsage;
 use std::sync::Arc;
 use tertulia_api::Readiness;
 use tertulia_base::clock::SystemClock;
-use tertulia_base::container;
 use tertulia_base::env::{Clock, Disk, Net, Rng, Spawn, SystemNet, SystemSpawn};
 use tertulia_base::ids::NodeId;
 use tertulia_base::memory::MemoryPlan;
+use tertulia_base::os;
 use tertulia_base::rng::SystemRng;
 use tertulia_security::ClusterSecret;
 use tokio::sync::watch;
@@ -73,7 +73,7 @@ impl NodeDeps {
             secret,
             admin_password: None,
             password_cost_log2: PASSWORD_COST_LOG2,
-            memory: MemoryPlan::for_limit(container::memory_limit()),
+            memory: MemoryPlan::for_limit(os::current().memory_limit()),
             cpu_utilization: Arc::new(move || cpu_usage.utilization()),
             metrics,
             uses_tls: true,

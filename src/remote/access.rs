@@ -17,7 +17,7 @@ use zeroize::Zeroizing;
 const DEFAULT_ENDPOINT: &str = "https://localhost:7420";
 /// The CA files that `serve` and `dev` write, relative to the current directory.
 const LOCAL_CA_PATHS: [&str; 2] = ["tertulia-data/ca.pem", "tertulia-dev/ca.pem"];
-/// The system CA bundles of Debian, Fedora, SUSE and Alpine.
+/// The system CA bundles of Debian, Fedora, SUSE and Alpine. macOS uses the same path as Alpine.
 const SYSTEM_CA_PATHS: [&str; 4] = [
     "/etc/ssl/certs/ca-certificates.crt",
     "/etc/pki/tls/certs/ca-bundle.crt",

@@ -6,31 +6,29 @@
 
 use crate::exit::{CliError, FAILURE};
 use crate::process::print;
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{FileType, fstat};
 use std::io::{self, ErrorKind};
+use std::os::fd::AsFd as _;
 use std::time::Duration;
 use tertulia_base::env::{Spawn as _, SystemSpawn};
+use tertulia_base::os;
 use tokio::sync::mpsc;
 
 /// How often `--follow` checks whether standard output has been closed.
 const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// The initial and the maximum delay between two checks of a pipe. The delay doubles each time.
-const BACKOFF_RANGE_NS: (i64, i64) = (20_000, 20_000_000);
+/// The initial delay between two checks of a pipe. It doubles each time.
+const BACKOFF_MIN: Duration = Duration::from_micros(20);
+const BACKOFF_MAX: Duration = Duration::from_millis(20);
 
-/// Returns whether the reader has closed its end, waiting up to `timeout_ns` for that. Always false
-/// for a file.
-pub(super) fn is_closed(timeout_ns: i64) -> bool {
-    let stdout = io::stdout();
-    let mut fds = [PollFd::new(&stdout, PollFlags::empty())];
-    let is_polled = poll(&mut fds, Some(&Timespec { tv_sec: 0, tv_nsec: timeout_ns })).is_ok();
-    is_polled && fds[0].revents().contains(PollFlags::ERR)
+/// Returns whether the reader has closed its end. Always false for a file.
+pub(super) fn is_closed() -> bool {
+    os::current().is_reader_closed(io::stdout().as_fd(), Duration::ZERO)
 }
 
 /// Waits until the reader closes standard output, for example because `head` has exited.
 pub(super) async fn stdout_closed() {
     let mut interval = tokio::time::interval(CLOSE_POLL_INTERVAL);
-    while !is_closed(0) {
+    while !is_closed() {
         interval.tick().await;
     }
 }
@@ -41,13 +39,13 @@ pub(super) fn print_and_drain(text: &[u8]) -> Result<(), CliError> {
     let stdout = io::stdout();
     let is_pipe =
         fstat(&stdout).is_ok_and(|it| FileType::from_raw_mode(it.st_mode) == FileType::Fifo);
-    let has_unread = || rustix::io::ioctl_fionread(&stdout).is_ok_and(|bytes| bytes > 0);
-    let mut backoff_ns = BACKOFF_RANGE_NS.0;
+    let has_unread = || os::current().has_unread_data(stdout.as_fd());
+    let mut backoff = BACKOFF_MIN;
     while is_pipe && has_unread() {
-        if is_closed(backoff_ns) && has_unread() {
+        if os::current().is_reader_closed(stdout.as_fd(), backoff) && has_unread() {
             return Err(CliError::new(FAILURE, io::Error::from(ErrorKind::BrokenPipe)));
         }
-        backoff_ns = (2 * backoff_ns).min(BACKOFF_RANGE_NS.1);
+        backoff = (2 * backoff).min(BACKOFF_MAX);
     }
     Ok(())
 }

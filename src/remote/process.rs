@@ -3,6 +3,7 @@
 use super::exit::{CliError, FAILURE};
 use std::future::pending;
 use std::io::{self, Write as _};
+use tertulia_base::os;
 use tokio::runtime::{Builder, Runtime};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
@@ -44,11 +45,8 @@ pub(super) struct StopSignals {
 impl StopSignals {
     /// Installs the handlers. SIGQUIT and SIGHUP stay ignored if they already are, as under `nohup`.
     pub(super) fn listen() -> io::Result<Self> {
-        let ignored = ignored_signals().unwrap_or_default();
-        let unless_ignored = |kind: SignalKind| {
-            let mask = 1_u128 << (kind.as_raw_value() - 1);
-            ((ignored & mask) == 0).then(|| signal(kind)).transpose()
-        };
+        let unless_ignored =
+            |kind| (!os::current().is_signal_ignored(kind)).then(|| signal(kind)).transpose();
         Ok(Self {
             terminate: signal(SignalKind::terminate())?,
             interrupt: signal(SignalKind::interrupt())?,
@@ -73,11 +71,4 @@ impl StopSignals {
 async fn optional_signal(handler: Option<&mut Signal>) {
     let Some(handler) = handler else { return pending().await };
     handler.recv().await;
-}
-
-/// Returns the mask of the signals that this process ignores. Signal 1 is the lowest bit.
-fn ignored_signals() -> Option<u128> {
-    let status = std::fs::read_to_string("/proc/self/status").ok()?;
-    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"))?;
-    u128::from_str_radix(mask.trim(), 16).ok()
 }

@@ -3,7 +3,6 @@
 
 use super::ballast::Ballast;
 use super::record::PAGE_BYTES;
-use rustix::fs::{Advice, FallocateFlags};
 use std::fs::{DirBuilder, File, OpenOptions, TryLockError};
 use std::io;
 use std::num::NonZeroU64;
@@ -13,6 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use tertulia_base::env::{BallastFile, BlockFile, Disk};
+use tertulia_base::os;
 use tertulia_base::rules::{Rule, rule_on};
 use thiserror::Error;
 
@@ -139,7 +139,7 @@ impl BallastFile for SystemBallast {
         if bytes <= self.bytes()? {
             return file.set_len(bytes);
         }
-        Ok(rustix::fs::fallocate(file, FallocateFlags::empty(), 0, bytes)?)
+        os::current().allocate(file, bytes)
     }
 }
 
@@ -161,8 +161,7 @@ impl BlockFile for SystemFile {
     }
 
     fn discard(&self, offset: u64, len: u64) -> io::Result<()> {
-        let hole = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-        Ok(rustix::fs::fallocate(&self.file, hole, offset, len)?)
+        os::current().punch_hole(&self.file, offset, len)
     }
 
     fn sync(&self) -> io::Result<()> {
@@ -178,7 +177,7 @@ impl BlockFile for SystemFile {
         let Some(len) = NonZeroU64::new(range.end.saturating_sub(range.start)) else {
             return Ok(());
         };
-        Ok(rustix::fs::fadvise(&self.file, range.start, Some(len), Advice::DontNeed)?)
+        os::current().drop_cache(&self.file, range.start, len)
     }
 
     fn free_bytes(&self) -> io::Result<u64> {
@@ -337,6 +336,9 @@ mod tests {
 
     #[test]
     fn discard_frees_blocks() {
+        if !os::is_linux() {
+            return;
+        }
         let dir = tempfile::tempdir().unwrap();
         let file = FileDisk::open(dir.path()).unwrap().journal();
         file.write(0, &vec![7; 4 << 20]).and_then(|()| file.sync()).unwrap();
@@ -347,6 +349,9 @@ mod tests {
 
     #[test]
     fn sparse_ballast_file_is_reallocated() {
+        if !os::is_linux() {
+            return;
+        }
         let dir = tempfile::tempdir().unwrap();
         File::create(dir.path().join(FileDisk::BALLAST)).unwrap().set_len(8 << 20).unwrap();
         let ballast = FileDisk::open(dir.path()).unwrap().ballast();

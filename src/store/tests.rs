@@ -1,6 +1,7 @@
 #![allow(clippy::unwrap_used)]
 use super::*;
 use tertulia_base::env::SystemSpawn;
+use tertulia_base::os;
 
 fn put(table: Table, key: &[u8], bytes: &[u8]) -> RowOp {
     RowOp::Put { table, key: key.to_vec(), tag: 7, bytes: bytes.to_vec() }
@@ -354,7 +355,10 @@ async fn reclaim_releases_segments_that_a_remainder_is_spread_over() {
         submit(&store, removals.collect()).await.unwrap();
         reclaim(&store).await;
         let bytes_max = u64::from(2 * COUNT / keep_every * 1_000) + (1 << 20);
-        assert!(dir.allocated_bytes() < bytes_max, "{batch}: {}", dir.allocated_bytes());
+        // Other systems reuse free segments, but cannot return their space.
+        if os::is_linux() {
+            assert!(dir.allocated_bytes() < bytes_max, "{batch}: {}", dir.allocated_bytes());
+        }
         let files = || dir.files().map(|path| std::fs::read(path).unwrap());
         let before = files();
         reclaim(&store).await;

@@ -56,6 +56,8 @@ class Sandbox:
 
     def spawn(self, name, command, env=None, output=None, cwd=None):
         """Starts a process in a new session. Its output goes to the log `name`, unless `output` is given."""
+        if env is not None and "TEST_PORTABLE_OS" in os.environ:
+            env = env | {"TEST_PORTABLE_OS": os.environ["TEST_PORTABLE_OS"]}
         with open(self.directory / f"{name}.log", "ab") as log:
             process = subprocess.Popen(command, env=env, cwd=cwd or self.directory, stdin=subprocess.DEVNULL,
                                        stdout=output or log, stderr=subprocess.STDOUT, start_new_session=True)

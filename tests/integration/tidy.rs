@@ -9,6 +9,8 @@
 mod formats;
 #[path = "tidy/manifests.rs"]
 mod manifests;
+#[path = "tidy/platforms.rs"]
+mod platforms;
 
 use proc_macro2::{Delimiter, Group, TokenStream, TokenTree};
 use std::collections::{BTreeMap, BTreeSet};
@@ -326,6 +328,7 @@ impl<'a> Source<'a> {
         self.check_metrics();
         if !self.test_only {
             self.check_functions_and_size();
+            platforms::check(self);
             if !self.text.starts_with("//!") {
                 self.report("docs", 1, "the file must start with a module doc comment (//!)");
             }

@@ -1,28 +1,24 @@
 //! Checks that the wall clock is synchronized, and agrees with the cluster's.
 
 use super::Check;
-use std::process::Command;
 use std::time::Duration;
 use tertulia_base::env::{SystemSpawn, blocking};
 use tertulia_base::limits;
+use tertulia_base::os;
 
 const TIMEDATECTL_TIMEOUT: Duration = Duration::from_secs(3);
 /// The offset from which `tertulia cluster status` also reports a clock as wrong.
 const OFFSET_MS_MAX: u64 = 5_000;
 const REMEDY: &str = "run an NTP client, such as chrony or systemd-timesyncd, on every node";
 
-/// Checks the kernel's NTP status. It is read through `timedatectl`, because calling `adjtimex`
-/// directly would require `unsafe`.
+/// Checks the kernel's NTP status.
 pub(super) async fn check_sync() -> Check {
     const NAME: &str = "time sync";
-    let query = blocking(&SystemSpawn, || {
-        Command::new("timedatectl").args(["show", "--property=NTPSynchronized", "--value"]).output()
-    });
-    let output = tokio::time::timeout(TIMEDATECTL_TIMEOUT, query).await.ok().and_then(Result::ok);
-    match output.as_ref().map(|output| output.stdout.trim_ascii()) {
-        Some(b"yes") => Check::passed(NAME, "the clock is synchronized"),
-        Some(b"no") => Check::warning(NAME, "the clock is not synchronized", REMEDY),
-        _ => Check::skipped(NAME, "timedatectl is not available"),
+    let query = blocking(&SystemSpawn, || os::current().is_clock_synchronized());
+    match tokio::time::timeout(TIMEDATECTL_TIMEOUT, query).await.ok().flatten() {
+        Some(true) => Check::passed(NAME, "the clock is synchronized"),
+        Some(false) => Check::warning(NAME, "the clock is not synchronized", REMEDY),
+        None => Check::skipped(NAME, "timedatectl is not available"),
     }
 }
 

@@ -4,11 +4,9 @@ use super::log::Log;
 use crate::env::{CA_VARIABLE, ENDPOINT_VARIABLE, MESSAGE_PREFIX, PROFILE_VARIABLE};
 use crate::parsers::Source;
 use crate::receive::decode_body;
-use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::process::{Pid, Signal, kill_process_group};
 use serde_json::Value;
 use std::ffi::{OsStr, OsString};
-use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::os::unix::process::ExitStatusExt as _;
@@ -16,6 +14,7 @@ use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 use tertulia_base::env::{Spawn as _, SystemSpawn};
 use tertulia_base::limits::REASON_CHARS_MAX;
+use tertulia_base::os;
 use tokio::io::AsyncReadExt as _;
 use tokio::process::{ChildStderr, Command};
 use tokio::sync::watch;
@@ -67,9 +66,9 @@ impl Child {
         message: &Value,
         log: &Log,
     ) -> io::Result<Self> {
-        // Unlike a pipe, a file in memory does not have to be read, and is complete even if this
-        // process is killed.
-        let body = File::from(memfd_create("message", MemfdFlags::CLOEXEC)?);
+        // Unlike a pipe, a file does not have to be read, and is complete even if this process is
+        // killed.
+        let body = os::current().anonymous_file()?;
         body.write_all_at(&decode_body(message), 0)?;
         let mut process = Command::new(&command[0])
             .args(&command[1..])

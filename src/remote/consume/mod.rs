@@ -284,7 +284,7 @@ impl Worker {
         let cause = format!("the command ended with {status}");
         // Commands share our standard output. Once its reader or terminal is gone, each one that
         // writes to it fails, whatever its message is.
-        if status.code() != Some(REJECT_EXIT_CODE) && is_closed(0) {
+        if status.code() != Some(REJECT_EXIT_CODE) && is_closed() {
             self.stop_with_error(format!(
                 "standard output is closed, and {cause}\n  \
                  redirect the output to a file if the worker has to outlive its reader or terminal"

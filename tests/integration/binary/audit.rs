@@ -64,6 +64,11 @@ fn bearer(response: &Value, field: &str) -> Auth {
     Auth::Bearer(response[field].as_str().unwrap().to_owned())
 }
 
+/// Returns a second loopback address. By default, macOS has none.
+fn other_address() -> Option<IpAddr> {
+    cfg!(target_os = "linux").then_some(Ipv4Addr::new(127, 0, 0, 2).into())
+}
+
 /// Runs Bob's requests. Returns all secrets that were issued to him.
 async fn run_bob_requests(scenario: &Scenario) -> Vec<String> {
     let (login, anonymous) = (("POST", "/v1/sessions"), Auth::Anonymous);
@@ -85,14 +90,19 @@ async fn run_bob_requests(scenario: &Scenario) -> Vec<String> {
     let bob = bearer(&session, "token");
     let bound = json!({ "username": "bob", "password": BOB_PASSWORD, "bind_ip": true });
     let bound = scenario.expect_status("login-bound", login, &anonymous, bound, 201).await;
-    let other_client = scenario.server.client_from(Some(IpAddr::V4(Ipv4Addr::new(127, 0, 0, 2))));
     let auth = bearer(&bound, "token");
     scenario.expect_status("same-address", ("GET", "/v1/queues"), &auth, Value::Null, 200).await;
-    let response = scenario
-        .server
-        .call_with(&other_client, "other-address", "GET", "/v1/queues", &auth, None)
-        .await;
-    assert_eq!((response.status, response.body["code"].as_str()), (401, Some("unauthenticated")));
+    if let Some(address) = other_address() {
+        let other_client = scenario.server.client_from(Some(address));
+        let response = scenario
+            .server
+            .call_with(&other_client, "other-address", "GET", "/v1/queues", &auth, None)
+            .await;
+        assert_eq!(
+            (response.status, response.body["code"].as_str()),
+            (401, Some("unauthenticated"))
+        );
+    }
     let key = json!({ "name": "till", "scopes": ["send", "browse"] });
     let key = scenario.expect_status("key", ("POST", "/v1/api-keys"), &bob, key, 201).await;
     let queue = "/v1/queues/orders";
@@ -305,7 +315,8 @@ async fn audit_log_matches_expected_lines() {
     run_root_requests(&scenario).await;
     hit_rate_limits(&scenario).await;
     let expected = include_str!("audit.tsv").lines().filter(|line| !line.starts_with('#'));
-    let expected: Vec<_> = expected.collect();
+    let is_sent = |line: &&str| other_address().is_some() || !line.starts_with("other-address");
+    let expected: Vec<_> = expected.filter(is_sent).collect();
     // The log is written by a separate thread, so the last line may appear after the last response.
     let is_written = async || {
         let log = scenario.server.log();

@@ -12,6 +12,7 @@ use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
+use tertulia_base::os::PORTABLE_VARIABLE;
 
 const PASSWORD: &str = "correct horse battery";
 /// An endpoint where no node listens.
@@ -62,6 +63,7 @@ impl Shell {
         let mut command = Command::new(env!("CARGO_BIN_EXE_tertulia"));
         command.args(args).current_dir(self.dir.path());
         command.env_clear().env("HOME", self.dir.path());
+        command.envs(std::env::vars_os().filter(|(name, _)| name == PORTABLE_VARIABLE));
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         command
     }
@@ -474,8 +476,13 @@ async fn typed_password_is_not_echoed() {
     // `script` runs the command in a pseudo-terminal.
     let login =
         format!("{} login alice --endpoint {}", env!("CARGO_BIN_EXE_tertulia"), alice.broker.url());
+    let args: &[&str] = if cfg!(target_os = "linux") {
+        &["-qec", &login, "/dev/null"]
+    } else {
+        &["-q", "/dev/null", "sh", "-c", &login]
+    };
     let mut child = Command::new("script")
-        .args(["-qec", &login, "/dev/null"])
+        .args(args)
         .current_dir(alice.dir.path())
         .env("HOME", alice.dir.path())
         .stdin(Stdio::piped())

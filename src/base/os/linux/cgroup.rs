@@ -4,8 +4,7 @@ use std::path::{Path, PathBuf};
 
 /// Returns the lowest memory limit of the process's cgroup and its ancestors, in bytes. Returns
 /// `None` if there is no limit or it cannot be read.
-#[must_use]
-pub fn memory_limit() -> Option<usize> {
+pub(super) fn memory_limit() -> Option<usize> {
     lowest_limit(&|path| std::fs::read_to_string(path).ok())
 }
 
