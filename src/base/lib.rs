@@ -13,6 +13,7 @@ pub use tertulia_macros::boxed;
 
 #[cfg(test)]
 mod boxed_tests;
+pub mod build_info;
 pub mod clock;
 pub mod cluster_clock;
 pub mod connections;

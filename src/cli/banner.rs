@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 use tertulia_api::Readiness;
+use tertulia_base::build_info::{IS_UNOPTIMIZED, unoptimized_notice};
 use tertulia_node::config::Settings;
 use tertulia_node::{Node, certificate_warning, data_dir};
 use tertulia_remote::suggest;
@@ -11,6 +12,15 @@ const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// Printed while clients can register merely because they connect from a loopback address.
 pub(super) const LOCAL_REGISTRATION_WARNING: &str = "Warning: anyone on this machine, or behind a \
     proxy or tunnel on it, can register. To prevent this, set auth.registration = \"closed\".\n";
+
+/// Returns a line about an unoptimized build, or an empty string for an optimized one.
+pub(super) fn build_warning() -> String {
+    if IS_UNOPTIMIZED {
+        format!("Warning: {}.\n", unoptimized_notice("this"))
+    } else {
+        String::new()
+    }
+}
 
 /// Extracts the base URL from the API line of the [`banner`].
 pub(super) fn parse_api_url(line: &str) -> Option<String> {
@@ -47,7 +57,7 @@ pub(super) fn banner(settings: &Settings, node: &Node) -> String {
         text += &format!("  CA file     {}  (for clients to trust)\n", ca.display());
     }
     text += &format!("  Data        {}\n\n", settings.data_dir.display());
-    let warnings = warnings(settings);
+    let warnings = build_warning() + &warnings(settings);
     if !warnings.is_empty() {
         text += &format!("{warnings}\n");
     }

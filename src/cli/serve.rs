@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
+use tertulia_base::build_info::{IS_UNOPTIMIZED, unoptimized_notice};
 use tertulia_base::env::{Clock as _, Spawn as _, SystemSpawn};
 use tertulia_base::os;
 use tertulia_base::rng::SystemRng;
@@ -186,6 +187,10 @@ pub(super) fn serve(flags: &ServeFlags) -> Result<(), CliError> {
     telemetry::init_log(line_format, &settings.log.level)
         .map_err(|error| CliError::new(CONFIGURATION, error))?;
     check_clock_and_raise_file_limit()?;
+    // A node prints no banner while it waits for its cluster.
+    if IS_UNOPTIMIZED && (settings.cluster.join.is_some() || !settings.cluster.seeds.is_empty()) {
+        tracing::info!("{}", unoptimized_notice("this"));
+    }
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()

@@ -14,6 +14,10 @@ use tertulia_broker::cluster::{self, HealthIssue};
 pub struct Liveness {
     /// Currently always `live`. New values may be added.
     pub status: String,
+    /// True if the node is a development build, whose performance is not representative. Omitted
+    /// otherwise, and while the node is starting.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unoptimized: Option<bool>,
 }
 
 /// The result of a successful readiness check.

@@ -80,7 +80,9 @@ def run_blocks(sandbox, commands):
     env = {"XDG_CONFIG_HOME": f"{checkout}/config", "PIP_COMPILE": "0"}
     _, left_running = sandbox.run("guide", ["bash", "script"], TIMEOUT_SECONDS, env=env, cwd=checkout)
     assert left_running == 0, "the guide left processes running"
-    return sandbox.log("guide").split(SEPARATOR + "\n")
+    # The guides show the output of an optimized build.
+    log = re.sub(r"(?m)^tertulia bench: .* is an unoptimized build;.*\n", "", sandbox.log("guide"))
+    return log.split(SEPARATOR + "\n")
 
 
 @pytest.mark.timeout(TIMEOUT_SECONDS + 30)

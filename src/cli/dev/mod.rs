@@ -126,7 +126,8 @@ fn banner(dir: &Path, nodes: &[NodeDir]) -> String {
     let url = nodes.first().and_then(|node| node.url.get()).map_or("", String::as_str);
     let commands = suggest::first_login(url, Some(&ca), None).unwrap_or_default();
     text += &format!(
-        "\n{}\nThe first user becomes the administrator:\n\n{commands}\nPress Ctrl-C to stop the cluster.\n",
+        "\n{}{}\nThe first user becomes the administrator:\n\n{commands}\nPress Ctrl-C to stop the cluster.\n",
+        super::banner::build_warning(),
         super::banner::LOCAL_REGISTRATION_WARNING
     );
     text

@@ -10,6 +10,7 @@
 //! sending connections.
 
 pub mod body;
+mod builds;
 mod consumer;
 pub mod history;
 pub mod ledger;

@@ -1,6 +1,7 @@
 //! Runs a benchmark from setup to report.
 
 use super::body::run_name;
+use super::builds::build_warnings;
 use super::consumer::consume;
 use super::history::History;
 use super::ledger::MessageLedger;
@@ -91,6 +92,7 @@ pub async fn run(deps: BenchDeps, plan: Plan) -> Result<BenchOutput, BenchError>
     let connection = client.connection(0);
     let mut fixture =
         Fixture::set_up(connection, &plan.credentials, plan.queue.as_ref(), &name, &*rng).await?;
+    let warnings = build_warnings(&client, plan.endpoints.len()).await;
     let end_ns = plan.seconds.saturating_mul(1_000_000_000);
     let run = Arc::new(Run {
         name,
@@ -107,7 +109,7 @@ pub async fn run(deps: BenchDeps, plan: Plan) -> Result<BenchOutput, BenchError>
         generate_load(&run, &spawn, &fixture.authorization, progress, &mut interrupts).await;
     fixture.tear_down().await;
     let mut report = build_report(&run, fixture.queue.as_str(), unsent);
-    report.warnings = fixture.warnings;
+    report.warnings = [warnings, fixture.warnings].concat();
     Ok(BenchOutput { report, history: run.history.finish() })
 }
 

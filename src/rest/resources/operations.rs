@@ -78,7 +78,8 @@ impl OperatorRoutes {
     /// Check liveness
     #[oai(path = "/livez", method = "get", operation_id = "get_liveness")]
     async fn liveness(&self) -> JsonResponse<Liveness> {
-        JsonResponse::ok(Liveness { status: "live".to_owned() })
+        let unoptimized = tertulia_base::build_info::IS_UNOPTIMIZED.then_some(true);
+        JsonResponse::ok(Liveness { status: "live".to_owned(), unoptimized })
     }
 
     /// Check readiness

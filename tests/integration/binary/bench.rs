@@ -96,6 +96,11 @@ async fn run_reports_no_loss_and_cleans_up() {
         assert_eq!(Some(result.acked as u64), report["acknowledged"].as_u64());
         let stderr = String::from_utf8(output.stderr).unwrap();
         assert!(stderr.contains("1 s  sent "), "no progress: {stderr}");
+        // Alice is the administrator, so the temporary user learns this without any privileges.
+        for subject in ["the broker", "the load generator"] {
+            let count = stderr.matches(&format!("{subject} is an unoptimized build")).count();
+            assert_eq!(count, usize::from(cfg!(debug_assertions)), "{stderr}");
+        }
     }
     for list in ["users?prefix=bench-", "queues"] {
         let (status, page) = broker.request(reqwest::Method::GET, list, None).await;

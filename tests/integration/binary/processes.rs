@@ -39,18 +39,32 @@ fn read_lines(reader: impl Read + Send + 'static) -> mpsc::UnboundedReceiver<Str
 }
 
 async fn wait_for_line(lines: &mut mpsc::UnboundedReceiver<String>, expected: &str) -> String {
+    read_until(lines, expected).await.lines().last().unwrap().to_owned()
+}
+
+/// Checks that `output` has one line about an unoptimized build, or none if the build is optimized.
+fn assert_build_is_reported(output: &str) {
+    let is_notice =
+        |line: &&str| line.contains("unoptimized") && line.contains("`cargo run --release`");
+    let count = output.lines().filter(is_notice).count();
+    assert_eq!(count, usize::from(cfg!(debug_assertions)), "{output}");
+}
+
+/// Returns the output up to and including the first line that contains `expected`.
+async fn read_until(lines: &mut mpsc::UnboundedReceiver<String>, expected: &str) -> String {
     let mut output = String::new();
     let found = tokio::time::timeout(WAIT_TIMEOUT, async {
         while let Some(line) = lines.recv().await {
             output += &format!("{line}\n");
             if line.contains(expected) {
-                return Some(line);
+                return true;
             }
         }
-        None
+        false
     });
-    let found = found.await.ok().flatten();
-    found.unwrap_or_else(|| panic!("`{expected}` not found in: {output}"))
+    let found = found.await.unwrap_or(false);
+    assert!(found, "`{expected}` not found in: {output}");
+    output
 }
 
 impl Dev {
@@ -66,6 +80,7 @@ impl Dev {
         let lines = read_lines(child.stdout.take().unwrap());
         let mut dev = Self { child, lines, dir: dir.to_owned(), ports };
         wait_for_line(&mut dev.lines, "The cluster of 3 nodes is ready").await;
+        assert_build_is_reported(&read_until(&mut dev.lines, "Press Ctrl-C").await);
         dev
     }
 
@@ -97,8 +112,8 @@ impl Dev {
         (status, body["code"].as_str().unwrap_or_default().to_owned())
     }
 
-    /// Starts a node from its directory, outside `tertulia dev`, and waits until it prints its API
-    /// URL.
+    /// Starts a node from its directory, outside `tertulia dev`, and waits until it prints its
+    /// banner.
     async fn serve(&self, node: u16) -> (Child, Vec<String>) {
         let mut child = Command::new(env!("CARGO_BIN_EXE_tertulia"))
             .arg("serve")
@@ -109,7 +124,7 @@ impl Dev {
             .unwrap();
         let mut lines = read_lines(child.stdout.take().unwrap());
         let first = wait_for_line(&mut lines, "Tertulia").await;
-        wait_for_line(&mut lines, "API").await;
+        assert_build_is_reported(&read_until(&mut lines, "  curl ").await);
         (child, vec![first])
     }
 }
@@ -225,7 +240,7 @@ async fn sigterm_during_startup_closes_store() {
         .stderr(Stdio::piped())
         .spawn()
         .unwrap();
-    wait_for_line(
+    let log = read_until(
         &mut read_lines(node.stderr.take().unwrap()),
         "waiting for the cluster to bootstrap",
     )
@@ -233,6 +248,7 @@ async fn sigterm_during_startup_closes_store() {
     let pid = rustix::process::Pid::from_raw(i32::try_from(node.id()).unwrap()).unwrap();
     kill(pid, rustix::process::Signal::TERM);
     assert!(node.wait().unwrap().success());
+    assert_build_is_reported(&log);
     // The tenth byte of redb's header has a flag that only a clean close clears.
     let tables = std::fs::read(dir.path().join("store/tables.redb")).unwrap();
     assert_eq!((&tables[..4], tables[9] & 2), (&b"redb"[..], 0));
