@@ -6,7 +6,8 @@
 #   tests/e2e/run.sh tests/e2e/test_health.py    other arguments are passed to pytest
 #   tests/e2e/run.sh -m 'not exclusive'          only the first pass
 #   tests/e2e/run.sh -m exclusive                only the second pass
-#   tests/e2e/run.sh --install-only
+#   tests/e2e/run.sh -m gate                     only the tests of .ci/run, which need fewer programs
+#   tests/e2e/run.sh --install-only [-m gate]
 #
 # The first pass runs modules in parallel. The second runs the tests marked `exclusive` one at a time: they measure
 # latency or memory, and need an otherwise idle machine. E2E_WORKERS=0 runs the first pass serially, for `-s` or `--pdb`.
@@ -25,12 +26,15 @@ unset PYTHONDONTWRITEBYTECODE
 
 install_programs() {
   local entry missing=() sudo=()
-  for entry in buildah cc:build-essential chromium curl haproxy ip:iproute2 javac:default-jdk-headless jq npm openssl \
-    php:php-cli pkill:procps promtool:prometheus; do
+  local programs=(cc:build-essential chromium curl haproxy ip:iproute2 jq npm openssl pkill:procps)
+  if [ "$markers" != gate ]; then
+    programs+=(buildah javac:default-jdk-headless php:php-cli promtool:prometheus)
+    [ -d /usr/share/php/Symfony/Component/Messenger/Bridge/AmazonSqs ] || missing+=(php-symfony-amazon-sqs-messenger)
+  fi
+  for entry in "${programs[@]}"; do
     command -v "${entry%:*}" >/dev/null || missing+=("${entry#*:}")
   done
   python3 -c 'import ensurepip' 2>/dev/null || missing+=(python3-venv)
-  [ -d /usr/share/php/Symfony/Component/Messenger/Bridge/AmazonSqs ] || missing+=(php-symfony-amazon-sqs-messenger)
   [ ${#missing[@]} -gt 0 ] || return 0
   echo "Installing with apt: ${missing[*]}"
   [ "$(id -u)" = 0 ] || sudo=(sudo)
@@ -68,10 +72,10 @@ install_kubernetes() {
   fi
 }
 
-args=() markers= binary= paths=("$here")
+args=() markers= binary= install_only=false paths=("$here")
 while [ $# -gt 0 ]; do
   case $1 in
-    --install-only) install_programs; install_packages; install_kubernetes; exit ;;
+    --install-only) install_only=true ;;
     --binary) binary=${2:?--binary needs a path}; shift ;;
     --binary=*) binary=${1#*=} ;;
     -m) markers=${2:?-m needs an expression}; shift ;;
@@ -87,7 +91,8 @@ done
 
 install_programs
 install_packages
-install_kubernetes
+[ "$markers" = gate ] || install_kubernetes
+if $install_only; then exit; fi
 if [ -z "$binary" ]; then
   (cd "$root" && cargo build --release --locked)
   binary=${CARGO_TARGET_DIR:-$root/target}/release/tertulia

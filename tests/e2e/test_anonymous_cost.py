@@ -105,6 +105,7 @@ def test_sqs_bodies_are_anonymous_until_their_signature_is_verified(node):
     assert SignedClient(node, key).json("ListQueues", {}).status == 200
 
 
+@pytest.mark.gate
 def test_a_large_body_survives_the_wait_for_a_password_check(node):
     node.register("alice").expect(201, "PUT", "/v1/queues/orders", {})
     stream, frames = connect(node)

@@ -76,6 +76,7 @@ def breaking_changes(sandbox, node_modules):
 
 @pytest.mark.parametrize("name", DOCUMENTS)
 @pytest.mark.parametrize("version", VERSIONS)
+@pytest.mark.gate
 def test_document_is_compatible_with_the_release(breaking_changes, version, name):
     released = json.loads(lzma.decompress((GOLDEN / version / f"{name}.xz").read_bytes()))
     assert breaking_changes(released, current(name)) == []

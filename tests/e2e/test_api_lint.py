@@ -12,6 +12,7 @@ ARGUMENTS = {
 
 
 @pytest.mark.parametrize("linter", ARGUMENTS)
+@pytest.mark.gate
 def test_documents_pass_the_linter(sandbox, node_modules, linter):
     command = [node_modules / ".bin" / linter, "lint", *ARGUMENTS[linter], *DOCUMENTS]
     env = {"REDOCLY_TELEMETRY": "off", "REDOCLY_SUPPRESS_UPDATE_NOTICE": "true"}

@@ -58,6 +58,7 @@ def node(open_sandbox):
         yield node
 
 
+@pytest.mark.gate
 def test_each_action_has_one_record_with_the_facts(node):
     alice = node.client("alice")
     alice.expect(201, "POST", "/v1/queues/payroll/messages", {"messages": [{"body": "private"}]})
@@ -142,6 +143,7 @@ def test_a_token_is_not_accepted_as_a_request_id(node):
         assert "tts_" not in problem["request_id"]
 
 
+@pytest.mark.gate
 def test_every_operation_records_its_denials_and_every_change_is_recorded(node):
     revoked, revoked_id = create_key(node.admin)
     delete_key(node.admin, revoked_id)

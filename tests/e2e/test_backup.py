@@ -350,6 +350,7 @@ def test_running_move_task_loses_nothing_and_is_not_restored(sandbox, node, clie
     assert api(target)("GET", "queues/from/move-tasks")["items"] == []
 
 
+@pytest.mark.gate
 def test_interrupted_restore_can_be_repeated(sandbox, saved):
     [node] = start_empty(sandbox, 1, saved, admin="alice")
     imports, is_stuck, is_killed = collections.Counter(), threading.Event(), threading.Event()
@@ -517,6 +518,7 @@ def test_import_rejects_what_the_api_rejects(node, client, tmp_path):
     assert exported == webhook | {"max_in_flight": 10, "timeout_seconds": 30, "creator": "alice"}
 
 
+@pytest.mark.gate
 def test_definitions_are_validated_compared_and_merged(node, client, saved, tmp_path):
     call, file = api(node), tmp_path / "definitions.json"
 

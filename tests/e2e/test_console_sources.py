@@ -5,12 +5,15 @@ import json
 import re
 from pathlib import Path
 
+import pytest
+
 from harness import ROOT
 
 CONSOLE_DIR = ROOT / "src/api/console"
 MAX_COMPRESSED_BYTES = 150_000
 
 
+@pytest.mark.gate
 def test_every_text_is_translated_and_used():
     """Each key is used and has the same placeholders in both languages. The type check catches missing keys."""
     string = r'''(?:"[^"]*"|'[^']*')'''
@@ -39,6 +42,7 @@ def test_every_text_is_translated_and_used():
     assert keys
 
 
+@pytest.mark.gate
 def test_files_are_small():
     files = [file for file in CONSOLE_DIR.rglob("*") if file.suffix in (".html", ".js", ".css", ".svg")]
     size = sum(len(gzip.compress(file.read_bytes())) for file in files)
@@ -49,5 +53,6 @@ def test_files_are_small():
     print(f"  {len(files)} files, {sum(file.stat().st_size for file in files):,} bytes, {size:,} compressed")
 
 
+@pytest.mark.gate
 def test_api_calls_match_the_openapi_document(sandbox, node_modules):
     print(sandbox.check("console-types", [Path(__file__).parent / "console_types/check.sh"], timeout=280))

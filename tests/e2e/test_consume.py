@@ -102,6 +102,7 @@ def stop(worker):
     assert worker.wait(TIMEOUT_SECONDS) == 0
 
 
+@pytest.mark.gate
 def test_command_gets_the_body_and_metadata_but_no_secret(workers, sandbox):
     queue, body = Queue(workers.admin), os.urandom(MIB // 8)
     workers.send(queue, {"body_base64": base64.b64encode(body).decode(), "priority": 3,
@@ -131,6 +132,7 @@ def test_subscription_is_consumed_until_it_is_deleted(workers):
     assert "not-found" in workers.log()
 
 
+@pytest.mark.gate
 def test_exit_code_and_stderr_settle_the_message(workers):
     queue = Queue(workers.admin, max_failures=1)
     expected = {
@@ -187,6 +189,7 @@ def test_command_is_killed_when_its_lease_is_lost(workers):
 
 
 @pytest.mark.parametrize("name", ["SIGINT", "SIGQUIT", "SIGHUP"])
+@pytest.mark.gate
 def test_signal_from_the_terminal_lets_running_commands_finish(workers, name):
     queue = Queue(workers.admin)
     queue.fill(5)

@@ -117,6 +117,7 @@ def wait_for_replacement(healthy, old_id):
 
 
 @pytest.mark.parametrize("break_store", [destroy_store, restore_older_store, break_journal_sector])
+@pytest.mark.gate
 def test_member_with_unusable_store_is_replaced_automatically(cluster, break_store):
     healthy, other, victim = cluster.nodes
     client, bodies = healthy.client("alice"), [str(number) for number in range(20)]
@@ -332,6 +333,7 @@ def test_corrupt_only_copy_is_deleted_by_its_logged_id_through_any_node(cluster)
     assert [it["body"] for it in client.expect(200, "POST", f"{path}/leases", {"wait_seconds": 15})["messages"]] == ["kept"]
 
 
+@pytest.mark.gate
 def test_scrubber_repairs_journal_header(sandbox):
     node = sandbox.node(STORE__SCRUB_INTERVAL_SECONDS=1)
     faults = Faults([node])

@@ -38,6 +38,7 @@ def nodes(open_sandbox):
         yield nodes
 
 
+@pytest.mark.gate
 def test_healthy_cluster_passes_and_is_not_disturbed(nodes):
     rejections = [node.log().count("rejected peer connection") for node in nodes]
     # Without seeds, the peers come from the member file.

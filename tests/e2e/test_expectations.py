@@ -108,6 +108,7 @@ def run_on_terminal(node, script, typed=""):
     return code, output[:-1].decode()
 
 
+@pytest.mark.gate
 def test_any_user_can_subscribe_to_a_legacy_topic(node):
     node.client("victim").expect(200, "POST", "/createTopic?nameTopic=open")
     node.client("mallory").expect(200, "POST", "/subscribeToTopic?nameTopic=open&nameQueue=mallory")
@@ -136,6 +137,7 @@ def test_lease_renewal_stops_at_its_limit(queue):
     assert time.monotonic() - started >= 2, "the lease was not renewed"
 
 
+@pytest.mark.gate
 def test_a_released_message_goes_to_the_back_of_the_queue(queue):
     queue.send("bad", "good")
     queue.release(*queue.receive(), "requeue")
@@ -180,6 +182,7 @@ def test_an_expired_message_can_become_a_dead_letter(queue):
     assert (message["body"], message["dead_letter"]["reason"]) == ("late", "expired")
 
 
+@pytest.mark.gate
 def test_dead_letters_are_redriven_from_a_dead_letter_queue(node, queue):
     source = Queue(node, "origin", dead_letter_queue=queue.name)
     source.send(*"abcde")
@@ -247,6 +250,7 @@ def test_a_publish_that_matched_no_subscription_is_not_deduplicated(node):
     assert (bodies(early.receive(max_messages=5)), late.receive()) == (["x"], [])
 
 
+@pytest.mark.gate
 def test_a_purge_clears_idempotency_keys(queue):
     status = lambda: queue.send("x", key="1")[0]["status"]
     assert [status(), status()] == ["stored", "duplicate"]
@@ -255,6 +259,7 @@ def test_a_purge_clears_idempotency_keys(queue):
     assert bodies(queue.receive(max_messages=5)) == ["x"]
 
 
+@pytest.mark.gate
 def test_a_delayed_message_can_be_rescheduled(queue):
     [sent] = queue.send("later", delay_seconds=3600)
     moved = queue.expect(200, "PATCH", f"/messages/{sent['id']}", {"delay_seconds": 1})
@@ -307,12 +312,14 @@ def test_a_release_accepts_any_reason_and_delay(node, route):
     assert [message["dead_letter"]["detail"] for message in messages[:2]] == list(reasons.values())
 
 
+@pytest.mark.gate
 def test_head_has_no_body(node):
     for protocol in ("--http1.1", "--http2"):
         for path, status in (("/readyz", 200), ("/nothing", 404), ("/v1/queues", 401), ("/v1/sessions/current", 405)):
             assert curl(node, path, protocol, "-I", "-o", "/dev/null", "-w", "%{http_code} %{size_download}") == f"{status} 0"
 
 
+@pytest.mark.gate
 def test_http2_advertises_its_stream_limit(node):
     response = http2.connect(node).makefile("rb")
     settings = response.read(int.from_bytes(response.read(9)[:3], "big"))
@@ -349,6 +356,7 @@ def test_a_compressed_body_is_rejected_without_being_decoded(node, queue):
     assert bodies(queue.receive()) == ["packed"]
 
 
+@pytest.mark.gate
 def test_traceparent_is_allowed_by_cors_and_stored(node, queue):
     preflight = {"origin": ORIGIN, "access-control-request-method": "POST", "access-control-request-headers": "traceparent"}
     response = node.client().request("OPTIONS", queue.path + "/messages", headers=preflight)
@@ -425,6 +433,7 @@ def test_the_root_page_links_to_the_documentation(node):
     assert response.startswith(b"HTTP/1.1 400") and b"https" in response, response
 
 
+@pytest.mark.gate
 def test_lines_are_sent_in_batches(node, queue):
     commits = node.metric_sum("tertulia_commits_total")
     result = run_shell(node, f"seq 5000 | tertulia send {queue.name} --lines")
@@ -470,6 +479,7 @@ def test_purge_and_delete_need_confirmation_on_a_terminal(node, queue):
     assert run_shell(node, f"tertulia queue delete {queue.name}").returncode == 0
 
 
+@pytest.mark.gate
 def test_names_are_completed_and_suggested(node):
     assert "did you mean victim?" in run_shell(node, "tertulia send vitcim x").stderr
     script = ('. <(tertulia completions bash); COMP_WORDS=(tertulia send vic) COMP_CWORD=2;'
@@ -506,6 +516,7 @@ def test_ack_defaults_to_the_last_message_printed_on_this_terminal(node, queue):
     assert bodies(queue.receive()) == ["second"]
 
 
+@pytest.mark.gate
 def test_the_cli_uses_plain_http_only_on_loopback(sandbox, node):
     plain = sandbox.node(HTTP__PLAIN_FROM="127.0.0.0/8,::1")
     flags = ["--data-dir", plain.settings.pop("DATA_DIR"), "--http-listen", plain.settings.pop("HTTP__LISTEN")]

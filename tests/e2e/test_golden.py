@@ -87,6 +87,7 @@ def check_no_corruption(nodes):
     assert nodes[0].sandbox.panics() == []
 
 
+@pytest.mark.gate
 def test_current_version_has_golden_files():
     version = tomllib.loads((ROOT / "Cargo.toml").read_text())["workspace"]["package"]["version"]
     assert version.split(".")[:2] in [it.split(".")[:2] for it in VERSIONS], "run tests/golden/create.py BINARY"
@@ -94,6 +95,7 @@ def test_current_version_has_golden_files():
 
 @pytest.mark.parametrize("deployment", ["single", "cluster"])
 @pytest.mark.parametrize("version", VERSIONS)
+@pytest.mark.gate
 def test_data_directories_are_readable(sandbox, version, deployment):
     expected = unpack(sandbox, version, deployment)
     size, settings, token = expected["size"], expected["settings"], expected["admin_session"]
@@ -125,6 +127,7 @@ def test_data_directories_are_readable(sandbox, version, deployment):
 
 
 @pytest.mark.parametrize("version", VERSIONS)
+@pytest.mark.gate
 def test_backup_is_restorable(sandbox, version):
     expected = unpack(sandbox, version, "cluster")
     node = sandbox.node(**without({"SECRET"}, expected["settings"]), DATA_DIR=sandbox.directory / "empty")

@@ -86,7 +86,7 @@ def run_blocks(sandbox, commands):
 
 
 @pytest.mark.timeout(TIMEOUT_SECONDS + 30)
-@pytest.mark.parametrize("name", GUIDES)
+@pytest.mark.parametrize("name", [pytest.param(name, marks=pytest.mark.gate) if name in READMES else name for name in GUIDES])
 def test_guide_output_matches(sandbox, name):
     text = remap_ports((ROOT / name).read_text(), sandbox.first_port)
     blocks = list(BLOCK.finditer(text))
@@ -107,6 +107,7 @@ def broken_links(name):
             yield f"{name}: broken link to {target}#{heading}"
 
 
+@pytest.mark.gate
 def test_links_have_targets():
     assert [link for name in PAGES for link in broken_links(name)] == []
 
@@ -116,5 +117,6 @@ def outline(name):
     return re.findall(r"(?m)^#+ |^\| |^```\w+|\]\(docs/[^)]*\)", (ROOT / name).read_text())
 
 
+@pytest.mark.gate
 def test_spanish_readme_has_the_same_outline():
     assert outline("README.es.md") == outline("README.md")

@@ -220,6 +220,7 @@ def test_every_node_counts_each_message_once_across_a_restart_and_a_kill(nodes):
     assert 78 <= arrived <= 90, arrived
 
 
+@pytest.mark.gate
 def test_queue_metrics_respect_permissions_and_are_bounded(node, client):
     client.expect(201, "PUT", "/v1/queues/q", {})
     node.register("bob")
@@ -246,6 +247,7 @@ def test_queue_metrics_respect_permissions_and_are_bounded(node, client):
                lambda: 0 < node.metrics("alice")['tertulia_queue_oldest_age_seconds{queue="q"}'] < time.time() - sent_at + 1)
 
 
+@pytest.mark.gate
 def test_the_lease_of_a_dead_consumer_can_be_force_released_through_any_node(nodes):
     nodes[0].admin.expect(200, "PATCH", "/v1/queues/q", {"backoff_min_seconds": 0})
     release_path = f"/v1/queues/q/messages/{send(nodes[0], 1)['results'][0]['id']}/releases"
@@ -323,6 +325,7 @@ def test_a_deleted_or_demoted_first_administrator_is_not_restored(sandbox):
     node.start()
 
 
+@pytest.mark.gate
 def test_systemd_is_notified_and_requests_succeed_during_the_shutdown_delay(sandbox):
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
         manager.bind(address := f"{sandbox.directory}/notify")

@@ -15,6 +15,7 @@ def wait_for_health(node, code, text):
 
 
 @pytest.mark.parametrize("host", ["127.0.0.2", "0.0.0.0"])
+@pytest.mark.gate
 def test_custom_address_and_certificate(sandbox, host):
     port, certificate, key = sandbox.allocate_ports(), sandbox.directory / "tls.crt", sandbox.directory / "tls.key"
     sandbox.check("openssl", ["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes",

@@ -103,6 +103,7 @@ DECLARED.update(flags_in("remote/backup/restore.rs", "--paused --topic"),
                 {Hint("request/operations.rs", f"tertulia {name}") for name in ("backup", "definitions")})
 
 
+@pytest.mark.gate
 def test_every_hint_is_followed_by_a_test():
     in_source = set(hints_in_source())
     assert not in_source - DECLARED, "add a case that provokes each of these hints and runs it"
@@ -471,6 +472,7 @@ def test_saved_session_during_a_secret_rotation(sandbox, shell):
 
 
 @follows(LOGIN, CREATE_USER, CREATED, CA)
+@pytest.mark.gate
 def test_first_run_and_starting_over(sandbox, shell):
     node = sandbox.node(DATA_DIR=shell.cwd / "tertulia-data").start()
     get_in(shell, f"tertulia queue list --endpoint {node.url}")
@@ -510,6 +512,7 @@ def banner_commands(node, shell):
 
 
 @follows(BANNER, QUICK_START)
+@pytest.mark.gate
 def test_banner_and_quick_start(sandbox, shell):
     node = sandbox.node(DATA_DIR=shell.cwd / "tertulia-data")
     assert "as administrator" in shell.ok("\n".join(banner_commands(node, shell)), HOME=str(sandbox.directory))
@@ -535,6 +538,7 @@ DEV_ABSOLUTE_DIR = Hint("cli/dev/mod.rs", "--dir")
 
 
 @follows(DEV_BANNER, DEV_RESTART, DEV_PORT, DEV_NODES, DEV_DIR, DEV_RESET, DEV_ABSOLUTE_DIR)
+@pytest.mark.gate
 def test_development_cluster(sandbox, shell):
     def wait_for_log(name, text):
         return wait_until(f"{name} prints {text!r}", lambda: text in (log := sandbox.log(name)) and log, timeout=90)

@@ -31,6 +31,7 @@ def log_lines(nodes):
     return [json.loads(line) for node in nodes for line in node.log().split("\n")[:-1] if line.startswith("{")]
 
 
+@pytest.mark.gate
 def test_only_the_owner_can_change_the_period(nodes):
     node, alice, bob = nodes[0], connect(nodes[0]), connect(nodes[1], "bob")
     env = {"TERTULIA_ENDPOINT": node.url, "TERTULIA_TOKEN": node.tokens["alice"], "TERTULIA_CA": str(node.ca_file)}

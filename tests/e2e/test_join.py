@@ -8,6 +8,8 @@ import socket
 import socketserver
 import threading
 
+import pytest
+
 from harness import NETWORK_ERRORS, new_secret, wait_for_value, wait_until
 
 CONFIGURATION, DATA_DIR = 3, 4
@@ -34,6 +36,7 @@ def expect_exit(node, code, text, *args):
     assert text in node.log()[logged:]
 
 
+@pytest.mark.gate
 def test_nodes_join_once_and_do_not_return_silently(sandbox):
     settings = {"SECRET": new_secret(), "SHUTDOWN__DELAY_SECONDS": 0}
     first = sandbox.node(**settings)

@@ -40,6 +40,7 @@ def bodies(messages):
     return [message["body"] for message in messages]
 
 
+@pytest.mark.gate
 def test_a_batch_blocks_its_group_until_its_last_lease_ends(nodes):
     create(nodes[0], "batch", ORDERED, "a1", "b1", "a2", "a3", "a4")
     batch = receive(nodes[1], "batch", "key", max_messages=10, max_per_group=3)
@@ -89,6 +90,7 @@ def test_a_lease_of_0_seconds_expires_on_delivery_and_its_receipt_works_until_th
     assert keyed["lease_remaining_ms"] > 0, "a retry must be able to find the lease"
 
 
+@pytest.mark.gate
 def test_a_dead_letter_keeps_its_receive_history(nodes):
     create(nodes[0], "dead", {})
     create(nodes[0], "history", {"max_failures": 2, "backoff_max_seconds": 0, "dead_letter_queue": "dead"}, "a1")

@@ -36,6 +36,7 @@ def start_long_poll(pool, node, queue, **request):
 
 
 @pytest.mark.parametrize("event", ["ack", "release", "expiry", "raise"])
+@pytest.mark.gate
 def test_a_long_poll_at_max_in_flight_gets_capacity_that_another_node_frees(nodes, event):
     call(nodes[0], 201, "PUT", event, {"max_in_flight": 1, "lease_seconds": 600, "backoff_min_seconds": 600})
     send(nodes[0], event, *"abcde")
@@ -62,6 +63,7 @@ def test_concurrent_receives_do_not_exceed_max_in_flight(nodes):
     assert sum(map(len, batches)) == 3
 
 
+@pytest.mark.gate
 def test_overlapping_receives_with_one_key_return_the_same_messages(nodes):
     call(nodes[0], 201, "PUT", "keyed", {"lease_seconds": 600})
     send(nodes[0], "keyed", *["x"] * 50)

@@ -56,6 +56,7 @@ class Source:
         return [message["id"] for message in page["items"]]
 
 
+@pytest.mark.gate
 def test_dedup_key_is_reusable_after_its_window_on_every_path(client):
     dead, linked = Source(client, "queues/dead"), Source(client, "queues/linked")
     waiting = Source(client, "queues/waiting", dedup_window_seconds=1)
@@ -83,6 +84,7 @@ def test_dedup_window_is_fixed_at_send_time(client):
 
 
 @pytest.mark.parametrize("operation", ["moves", "redrives"])
+@pytest.mark.gate
 def test_message_is_either_consumed_or_moved(node, client, operation):
     source = Source(client, "queues/source")
     target = Source(client, "queues/target", dead_letter_queue="source")
@@ -166,6 +168,7 @@ def test_redrive_command_continues_after_interrupted_request(node, client):
     assert output == f"{10 - moved} dead letters redriven, 0 remaining\n"
 
 
+@pytest.mark.gate
 def test_rescheduling_preserves_message_id_and_position(client):
     queue = Source(client, "queues/jobs", ordering="group")
     [first] = queue.send("first", group_id="g", delay_seconds=3600, dedup_id="1")
@@ -178,6 +181,7 @@ def test_rescheduling_preserves_message_id_and_position(client):
     assert queue.states() == []
 
 
+@pytest.mark.gate
 def test_group_order_is_preserved_through_links_and_subscriptions(client):
     topic, queue = Source(client, "topics/feed"), Source(client, "queues/ordered", ordering="group")
     link = Source(client, "topics/feed/subscriptions/link", deliver_to="ordered", paused=True)

@@ -77,6 +77,7 @@ def test_alert_rules_are_valid(sandbox):
     sandbox.check("promtool", ["promtool", "check", "rules", "alerts.yml"], timeout=60, cwd=DOCKER)
 
 
+@pytest.mark.gate
 def test_every_alert_has_a_runbook():
     rules = [rule for group in yaml.safe_load((DOCKER / "alerts.yml").read_text())["groups"] for rule in group["rules"]]
     sections = re.findall(r"(?m)^### (\w+)\n\n(\w+)\. ", (ROOT / "docs/alerts.md").read_text())

@@ -56,6 +56,7 @@ def grant(client, pattern, grantee, *permissions, status=200):
     return client.expect(status, "PUT", f"/v1/users/me/grants/{pattern}/{grantee}", {"permissions": permissions})
 
 
+@pytest.mark.gate
 def test_key_sees_only_listed_names(node):
     owner = add_user(node, "a")
     create(owner, "queues/a.in", "queues/a-hidden", "topics/a.in", "topics/a-hidden")
@@ -142,6 +143,7 @@ def test_key_cannot_target_or_learn_unlisted_names(node):
     key.expect(422, "DELETE", f"/v1/queues/b.in/leases/{receipt}")
 
 
+@pytest.mark.gate
 def test_websocket_applies_the_limits_to_every_frame(node):
     owner = add_user(node, "c")
     create(owner, "queues/c.in", "queues/c-hidden", "topics/c-hidden", "topics/c-hidden/subscriptions/s")
@@ -170,6 +172,7 @@ def test_invalid_patterns_are_rejected(node, patterns):
     assert problem["errors"][0]["field"].startswith("queues") and problem["errors"][0]["code"] != "unknown"
 
 
+@pytest.mark.gate
 def test_pattern_grant_follows_owner_and_grantee(node):
     owner, grantee, successor = (add_user(node, name) for name in ("d", "d-grantee", "d-successor"))
     grant(owner, "d.*", "d-grantee", "send", "publish")

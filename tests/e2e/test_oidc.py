@@ -108,6 +108,7 @@ def node(provider):
     return node
 
 
+@pytest.mark.gate
 def test_groups_map_to_the_admin_role_and_to_grants(provider, node):
     operator, billing = node.bearer(provider.issue("operators")), node.bearer(provider.issue("billing"))
     me = operator.expect(200, "GET", ME)
@@ -125,6 +126,7 @@ def test_groups_map_to_the_admin_role_and_to_grants(provider, node):
     node.admin.expect(404, "GET", "/v1/users/oidc.guests")
 
 
+@pytest.mark.gate
 def test_forged_tokens_are_rejected(provider, node):
     def sign(**options):
         return provider.sign("forger", "operators", **options)
@@ -269,6 +271,7 @@ def test_forged_tokens_cannot_flood_the_node_or_the_provider(provider, node):
     assert fetches(node) - before <= 2 + (time.monotonic() - started) / 5
 
 
+@pytest.mark.gate
 def test_the_cli_and_the_library_accept_a_token(provider, node, tmp_path):
     def run(*command, token="", **env):
         env |= {"TERTULIA_PROFILE": str(tmp_path / "profile.json"), "TERTULIA_ENDPOINT": node.url, "TERTULIA_CA": str(node.ca_file)}

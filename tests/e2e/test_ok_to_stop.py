@@ -5,9 +5,12 @@ import os
 import signal
 import subprocess
 
+import pytest
+
 from harness import wait_until
 
 
+@pytest.mark.gate
 def test_ok_to_stop_follows_the_other_members(cluster, pytestconfig):
     first, _, third = cluster.nodes
     ids = [node.admin.expect(200, "GET", "/v1/cluster")["node"] for node in cluster.nodes]

@@ -33,6 +33,7 @@ def plain(node, source, path, body=None, headers=()):
         return response
 
 
+@pytest.mark.gate
 def test_only_listed_tcp_peers_may_use_plain_http(node):
     assert plain(node, LISTED, "/livez").status == 200
     assert plain(node, UNLISTED, "/livez").status == 400

@@ -16,6 +16,8 @@ import shutil
 import signal
 import time
 
+import pytest
+
 from contract import operations, resolve, schema_errors
 from harness import Response, basic_auth, wait_until
 from harness.endpoint import Endpoint
@@ -1094,6 +1096,7 @@ def check_shutdown(client, node, auth):
     assert node.process.wait(TIMEOUT_SECONDS) == 0
 
 
+@pytest.mark.gate
 def test_every_documented_problem_code_is_triggered(sandbox):
     client = CheckingClient()
     node = sandbox.node(AUTH__REGISTRATION="open").start()

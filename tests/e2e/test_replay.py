@@ -3,6 +3,8 @@
 from contextlib import closing
 from datetime import datetime, timedelta
 
+import pytest
+
 from harness import wait_for_value, wait_until
 from test_schedules import cli, name_of, target_of
 from test_scheduling import BATCH, bodies, call, connect, create_on, receive
@@ -32,6 +34,7 @@ def acknowledge_all(node, source):
     return list(messages.values())
 
 
+@pytest.mark.gate
 def test_second_half_is_replayed_after_the_dispatcher_is_replaced(sandbox):
     cluster = sandbox.cluster().start()
     survivor, other, dispatcher = cluster.nodes

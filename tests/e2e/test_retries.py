@@ -23,6 +23,7 @@ def retry(source, **request):
     return result["retried_count"], result["remaining_count"], result["skipped_count"]
 
 
+@pytest.mark.gate
 def test_retry_keeps_id_failure_count_error_and_position(target_and_source):
     target, source = target_and_source
     first, _ = target.send("first", "second", group_id="g")

@@ -39,6 +39,7 @@ def open_websocket(node, token):
 
 @pytest.mark.parametrize("collection", ["api-keys", "sessions"])
 @pytest.mark.parametrize("is_all", [False, True], ids=["one", "all"])
+@pytest.mark.gate
 def test_revocation_ends_open_connections_on_every_node(nodes, collection, is_all):
     admin = nodes[0].bearer(nodes[0].tokens["alice"], **PATIENT)
     credential_id, token = create(nodes[1], collection)
@@ -65,6 +66,7 @@ def test_revocation_ends_open_connections_on_every_node(nodes, collection, is_al
     assert [message["body"] for message in received] == ["confidential"]
 
 
+@pytest.mark.gate
 def test_only_an_unrestricted_key_manages_its_users_credentials(nodes):
     key_id, token = create(nodes[0], "api-keys")
     for restriction in {"scopes": ["manage"]}, {"queues": ["*"]}:

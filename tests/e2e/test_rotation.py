@@ -5,6 +5,8 @@ import re
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
+import pytest
+
 from harness import NETWORK_ERRORS, Client, new_secret, wait_for_value, wait_until
 from harness.endpoint import Endpoint
 from sqs.helpers import SignedClient, create_key
@@ -216,6 +218,7 @@ def test_full_rotation_under_load(sandbox):
     assert not any(secret in node.log() for node in cluster.nodes for secret in (old, new))
 
 
+@pytest.mark.gate
 def test_skipped_step_loses_nothing(sandbox):
     node = sandbox.node(SHUTDOWN__DELAY_SECONDS=0).start()
     alice, secret_file = node.register("alice"), node.data_dir / "secret"

@@ -161,6 +161,7 @@ def test_message_is_encrypted_on_disk(nodes, ticked):
     assert [any(text.encode() in content for content in files) for text in (cron, ticked.message["body"])] == [True, False]
 
 
+@pytest.mark.gate
 def test_scheduled_time_survives_dead_lettering_and_a_move_and_reaches_the_command_line(nodes, ticked):
     node, queue = nodes[2], ticked.sources[0].grouped
     dead, moved = create(nodes, "queues", "dead"), create(nodes, "queues", "moved")
@@ -199,6 +200,7 @@ def test_invalid_values_name_their_field(nodes, kind):
 
 
 @pytest.mark.parametrize(("kind", "send"), KINDS)
+@pytest.mark.gate
 def test_permissions_and_the_sender(nodes, kind, send):
     node, user, target = nodes[0], f"manager-of-{kind}", target_of(create(nodes, kind, "shared"))
     client, path = add_user(node, user), f"/v1/{target}/schedules/job"
@@ -263,6 +265,7 @@ def test_quotas(nodes):
 
 
 @pytest.mark.parametrize(("kind", "flags"), [("queues", []), ("topics", ["--topic"])])
+@pytest.mark.gate
 def test_command_line(nodes, kind, flags):
     node = nodes[0]
     create(nodes, kind, "cli")

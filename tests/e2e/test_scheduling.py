@@ -94,6 +94,7 @@ def create_on(nodes, dispatcher, name, kind="queues", **settings):
 
 
 @pytest.mark.parametrize("kind", ["queues", "topics"])
+@pytest.mark.gate
 def test_highest_priority_is_delivered_first(nodes, kind):
     source, before = create(nodes, kind, "levels"), total(nodes, "priority_deliveries")
     for node, priority in zip(nodes, (0, 31, 1)):
@@ -135,6 +136,7 @@ def test_priority_survives_a_link_dead_lettering_a_redrive_and_a_move(nodes):
 
 
 @pytest.mark.parametrize("kind", ["queues", "topics"])
+@pytest.mark.gate
 def test_group_limit_holds_across_nodes_and_wakes_long_polls(nodes, kind):
     source = create(nodes, kind, "capped", ordering="fair", max_in_flight_per_group=2)
     for group in ("a", "b", None):
@@ -200,6 +202,7 @@ def test_invalid_values_name_their_field(nodes):
         assert rejected_fields("PATCH", source, {"ordering": "fair"}) == ["ordering"]
 
 
+@pytest.mark.gate
 def test_command_line(nodes):
     node = nodes[0]
     env = {"TERTULIA_ENDPOINT": node.url, "TERTULIA_TOKEN": node.tokens["alice"], "TERTULIA_CA": str(node.ca_file)}

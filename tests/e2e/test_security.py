@@ -5,6 +5,8 @@ import os
 import re
 import shutil
 
+import pytest
+
 from harness import PASSWORD, ROOT, basic_auth
 from harness.http2 import END_HEADERS, END_STREAM, HEADERS, connect, frame, header_block
 from harness.load import add_victim_and_attacker
@@ -13,6 +15,7 @@ from harness.waiting import wait_until
 SHARED_ADDRESS = "127.0.0.2"
 
 
+@pytest.mark.gate
 def test_first_administrator_needs_local_access_or_the_setup_token(node):
     """Proxied clients and web pages cannot register the first user without the setup token from the data directory."""
     user, file = {"username": "eve", "password": PASSWORD}, node.data_dir / "setup-token"
@@ -33,6 +36,7 @@ def test_first_administrator_needs_local_access_or_the_setup_token(node):
     node.client().expect(200, "GET", "/metrics", headers=[basic, *proxied])
 
 
+@pytest.mark.gate
 def test_cookies_and_headers(node):
     """The cookie works only for same-origin requests, and headers that a proxy could parse differently are rejected."""
     add_victim_and_attacker(node)
@@ -53,6 +57,7 @@ def test_cookies_and_headers(node):
             assert stream.recv(4096).startswith(b"HTTP/1.1 400"), fields
 
 
+@pytest.mark.gate
 def test_quotas(node):
     """An error names the quota that was exceeded, and only administrators see the quota usage metrics."""
     add_victim_and_attacker(node)
@@ -99,6 +104,7 @@ def test_abandoned_basic_guesses_are_counted(node, client):
     assert try_basic(node, PASSWORD) == 429
 
 
+@pytest.mark.gate
 def test_manage_cannot_send_messages_to_a_dead_letter_queue(node, client):
     mallory, expire = node.register("mallory"), {"dead_letter_expired": True, "retention_seconds": 60}
     redirect = {"dead_letter_queue": "shared"}
@@ -125,6 +131,7 @@ def test_subscriptions_count_against_the_queue_quota(node, client):
     assert client.expect(200, "GET", "/v1/users/alice")["usage"]["queues"] == 2
 
 
+@pytest.mark.gate
 def test_trusted_proxy_is_never_local(sandbox):
     """A TCP proxy adds no headers, so its requests differ from local ones only in their address."""
     node = sandbox.node(HTTP__TRUSTED_PROXIES="127.0.0.1").start()
@@ -137,12 +144,14 @@ def test_trusted_proxy_is_never_local(sandbox):
     assert "setup_token" in node.log()
 
 
+@pytest.mark.gate
 def test_deployment_files_close_registration():
     files = [*ROOT.glob("cluster/*.toml"), *ROOT.glob("cluster/*.service"), ROOT / "docker/compose.yaml", ROOT / "docker/Dockerfile"]
     for file in files:
         assert re.search(r"(?im)^[^#\n]*registration\W+closed", file.read_text()), file
 
 
+@pytest.mark.gate
 def test_startup_warns_about_local_registration_and_the_secret(sandbox, node):
     def warnings(node):
         node.announced_url("/v1")

@@ -24,6 +24,7 @@ def receive(node, source, settlements=None, key=None, **request):
     return [result["status"] for result in response.get("settlements", {}).get("results", [])], response["messages"]
 
 
+@pytest.mark.gate
 def test_a_repeated_request_returns_the_same_results_and_the_same_message(nodes):
     queue = fill(nodes[0], "repeated", "abcde")
     _, [held] = receive(nodes[0], queue, key="first")

@@ -4,6 +4,8 @@ import collections
 import functools
 import time
 
+import pytest
+
 from harness import wait_for_value, wait_until
 
 STATES = ("ready", "leased", "delayed", "retrying", "dead")
@@ -116,6 +118,7 @@ def populate(client):
     return sent
 
 
+@pytest.mark.gate
 def test_all_reports_agree_on_every_node_and_after_a_restart(cluster):
     clients = [node.client("alice", timeout=60, retry_interval=1) for node in cluster.nodes]
     client = clients[0]

@@ -126,6 +126,7 @@ def test_abrupt_restarts_do_not_dead_letter_unstarted_messages(node):
     assert (queue.count("dead"), queue.count("ready")) == (0, 7)
 
 
+@pytest.mark.gate
 def test_disconnect_after_unsubscribe_counts_no_failure(node):
     queue = Queue(node, "unsubscribed", "a", max_failures=1)
     with contextlib.closing(Worker(queue, "websocket")) as worker:

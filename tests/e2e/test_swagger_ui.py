@@ -160,6 +160,7 @@ def swagger(browser, node):
 
 
 @pytest.mark.timeout(600)
+@pytest.mark.gate
 def test_first_message_through_swagger_ui(swagger, pytestconfig):
     screenshots = pytestconfig.option.screenshots
     title = swagger.page.locator(".info .title").inner_text()

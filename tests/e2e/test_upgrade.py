@@ -165,6 +165,7 @@ def test_rolling_upgrade_and_rollback_under_load(sandbox, old, new):
     assert not any(member["corrupt"] for member in get(first, "/v1/cluster")["members"])
 
 
+@pytest.mark.gate
 def test_single_node_can_be_rolled_back_after_a_crash(sandbox, old, new):
     node = install(sandbox.node(), old).start()
     node.register("alice").expect(201, "PUT", LIVE, {})

@@ -107,6 +107,7 @@ def test_certificate_must_match_the_host(network):
     assert rejection(network, "/", "93.184.216.35") == "cannot connect to the endpoint: its certificate is for another host"
 
 
+@pytest.mark.gate
 def test_internal_address_in_the_url_opens_no_connection(network):
     literals = [f"[{it}]" if ":" in it else it for it in INTERNAL]
     for host in [*literals, "localhost", "2130706433", "0x7f000001", "0177.0.0.1", "127.1", "0", "[::]", "[::ffff:a9fe:a9fe]"]:
@@ -114,6 +115,7 @@ def test_internal_address_in_the_url_opens_no_connection(network):
     assert network.endpoint.connections == []
 
 
+@pytest.mark.gate
 def test_internal_dns_answer_opens_no_connection(network):
     for address in INTERNAL:
         for answer in [address], [PUBLIC, address], [address, PUBLIC]:

@@ -86,6 +86,7 @@ class Webhook:
 
 
 @pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.gate
 def test_messages_are_pushed_signed_and_acknowledged(nodes, endpoint, kind):
     source, path = create(nodes, kind, "signed"), f"/{kind}?key={URL_TOKEN}"
     push, url = f"{source}/push", endpoint.url(path)
@@ -148,6 +149,7 @@ def test_retry_after_delays_a_message_without_failing_it(nodes, endpoint):
 
 
 @pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.gate
 def test_failures_are_retried_and_dead_lettered_with_their_reason(nodes, endpoint, kind):
     target = create(nodes, "queues", f"dead-{kind}")
     source = create(nodes, kind, "failing", max_failures=2, dead_letter_queue=f"dead-{kind}", **SHORT_BACKOFF)
@@ -282,6 +284,7 @@ def test_webhook_outlives_a_session_but_not_an_api_key(nodes, endpoint):
     assert [it["body"] for it in hook.wait_for(1)] == ["pushed"]
 
 
+@pytest.mark.gate
 def test_command_line(nodes, endpoint, tmp_path):
     def run(*args, **env):
         env |= {"TERTULIA_TOKEN": nodes[0].tokens["alice"], "HOME": str(tmp_path)}
@@ -349,6 +352,7 @@ def test_logs_and_data_files_contain_neither_secret_nor_url(nodes, endpoint):
     assert nodes[0].sandbox.panics() == []
 
 
+@pytest.mark.gate
 def test_webhooks_are_disabled_by_default(sandbox, endpoint):
     node = sandbox.node(SHUTDOWN__DELAY_SECONDS=0, **endpoint.settings).start()
     node.register("alice")

@@ -2,6 +2,7 @@
 
 import re
 
+import pytest
 from playwright.sync_api import expect
 
 from harness import PASSWORD
@@ -9,10 +10,12 @@ from harness import PASSWORD
 from .helpers import AUDIT_SCRIPT, CONTENT_SECURITY_POLICY, VALIDATION_ERROR, bundle
 
 
+@pytest.mark.gate
 def test_content_security_policy(admin_tab):
     assert admin_tab.page.goto(f"{admin_tab.origin}/").headers.get("content-security-policy") == CONTENT_SECURITY_POLICY
 
 
+@pytest.mark.gate
 def test_no_module_shadows_a_global(admin_tab):
     # The modules are served as one file, so a top-level name in one would shadow a global in all the others.
     names = re.findall(r"^(?:export )?(?:const|let|class|(?:async )?function) (\w+)", bundle("MODULES"), re.M)
@@ -20,6 +23,7 @@ def test_no_module_shadows_a_global(admin_tab):
     assert admin_tab.page.evaluate("names => names.filter((name) => Object.hasOwn(window, name))", names) == []
 
 
+@pytest.mark.gate
 def test_register_the_first_user(admin_tab):
     admin_tab.go("", "Sign in")
     admin_tab.audit("sign-in")
@@ -49,6 +53,7 @@ def test_register_the_first_user(admin_tab):
         admin_tab.audit(f"{address.split('/')[-1]}-empty")
 
 
+@pytest.mark.gate
 def test_keyboard_navigation(admin_tab):
     """Opens and closes a dialog using only the keyboard."""
     admin_tab.go("queues")

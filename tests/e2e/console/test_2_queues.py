@@ -5,6 +5,7 @@ import json
 import re
 import time
 
+import pytest
 from playwright.sync_api import expect
 
 from .helpers import VALIDATION_ERROR, XSS_PAYLOAD, run_transfer, until
@@ -12,6 +13,7 @@ from .helpers import VALIDATION_ERROR, XSS_PAYLOAD, run_transfer, until
 ORDER = '{"order":9007199254740993,"items":["two coffees","one tea"],"paid":true,"note":{}}'
 
 
+@pytest.mark.gate
 def test_create_a_queue(admin_tab, api):
     admin_tab.go("queues", "Queues")
     admin_tab.open_dialog("New queue", {"Name": "orders"})
@@ -60,6 +62,7 @@ def test_create_a_queue(admin_tab, api):
     admin_tab.expect_error("Queue not found.")
 
 
+@pytest.mark.gate
 def test_send_messages(admin_tab, api):
     admin_tab.go("queues/orders/messages", "orders")
     admin_tab.open_dialog("Send message", {"Body": "x" * 3000})
@@ -94,6 +97,7 @@ def test_send_messages(admin_tab, api):
     admin_tab.close_dialog()
 
 
+@pytest.mark.gate
 def test_inspect_messages(admin_tab, api):
     explanation = api("GET", "queues/orders/messages?state=ready")["items"][0]["explanation"]
     admin_tab.open_dialog(ORDER)

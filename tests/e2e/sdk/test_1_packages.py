@@ -18,6 +18,7 @@ SUFFIXES = {"python": ".py", "js": ".mjs"}
 README_WORKER_LINES_MAX = 6
 
 
+@pytest.mark.gate
 def test_tools_have_the_versions_that_the_packages_pin():
     python = tomllib.loads((SOURCES / "python/pyproject.toml").read_text())["project"]["optional-dependencies"]["dev"]
     assert set(python) <= set((ROOT / "tests/e2e/requirements.txt").read_text().splitlines())
@@ -66,6 +67,7 @@ def stop_after_output(sandbox, name, process, text):
     ("python", {"async_pipeline.py": "handled 100 messages"}),
     ("typescript", {"ordered.mjs": "table-4: flan"}),
 ])
+@pytest.mark.gate
 def test_examples_run(sandbox, installation, cluster, package, last_lines):
     """`send` and `worker` exist in both packages. The other examples end by themselves."""
     examples = {path.name: path for suffix in SUFFIXES.values() for path in (SOURCES / package / "examples").glob(f"*{suffix}")}

@@ -5,6 +5,8 @@ import itertools
 import uuid
 from types import SimpleNamespace
 
+import pytest
+
 from .driver import concurrently, eventually, for_all_clients, ids, message
 from .packages import Installation
 from .proxy import DropResponses, Gate, hang, only_if, problem, respond, until_served
@@ -20,6 +22,7 @@ BODIES = [
 ]
 
 
+@pytest.mark.gate
 def test_01_bodies_are_identical_in_every_pair_of_clients(drivers):
     """Every client publishes to a topic, on which each has a subscription. They connect over TLS, without a proxy."""
     topic, admin = f"topic-{uuid.uuid4().hex}", drivers[0].admin
@@ -54,6 +57,7 @@ def test_01_bodies_are_identical_in_every_pair_of_clients(drivers):
 
 
 @for_all_clients
+@pytest.mark.gate
 def test_02_call_fails_over_to_the_next_endpoint(driver):
     queue, client, proxy = driver.queue(), driver.connect(), driver.proxy
 
@@ -75,6 +79,7 @@ def test_02_call_fails_over_to_the_next_endpoint(driver):
 
 
 @for_all_clients
+@pytest.mark.gate
 def test_03_idempotent_send_is_stored_once_if_its_response_is_dropped(driver):
     queue, fault = driver.queue(), driver.proxy.inject("messages", DropResponses())
     sent = ids([driver.connect().send(queue, "tea", idempotent=True)])

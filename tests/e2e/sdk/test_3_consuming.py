@@ -33,6 +33,7 @@ def test_01_scheduled_time_is_parsed(driver):
 
 
 @for_all_clients
+@pytest.mark.gate
 def test_10_messages_are_recovered_if_a_receive_response_is_dropped(driver):
     queue, fault = driver.queue(), driver.proxy.inject("leases", DropResponses(lambda exchange: exchange.messages))
     bodies = queue.fill(3)
@@ -278,6 +279,7 @@ def start_busy_consumer(driver, grace):
 
 
 @for_all_clients
+@pytest.mark.gate
 def test_17_sigterm_while_busy_lets_handlers_finish(driver):
     queue, client = start_busy_consumer(driver, grace=3600)
     client.process.terminate()

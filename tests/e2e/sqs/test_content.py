@@ -59,6 +59,7 @@ def trace(header):
     return {"AWSTraceHeader": {"DataType": "String", "StringValue": header}}
 
 
+@pytest.mark.gate
 def test_typed_attributes_cross_both_apis(sqs, client, create_queue):
     source, target = create_queue(), create_queue()
     sent = sqs.send_message(QueueUrl=source, MessageBody="body", MessageAttributes=ATTRIBUTES, MessageSystemAttributes=trace(TRACE))
@@ -113,6 +114,7 @@ def test_invalid_send_is_rejected(sqs, client, create_queue, fifo, fields, code)
     assert browse(client, url) == []
 
 
+@pytest.mark.gate
 def test_batch_has_one_result_per_entry(sqs, client, create_queue):
     url = create_queue(fifo=True, MaximumMessageSize=1024)
     messages = [("\1", "a"), ("x" * 1025, "a"), ("first", "a"), ("first", "a"), ("other", "a"), ("second", "b")]
@@ -124,6 +126,7 @@ def test_batch_has_one_result_per_entry(sqs, client, create_queue):
     assert bodies(client, url) == ["first", "second"]
 
 
+@pytest.mark.gate
 def test_send_in_the_query_protocol(signed, client, create_queue):
     url = create_queue()
     attribute = {"MessageAttribute.1.Name": "blob", "MessageAttribute.1.Value.DataType": "Binary", "MessageAttribute.1.Value.BinaryValue": "AP8="}

@@ -84,11 +84,13 @@ def result_of(client, action, request):
     return "hidden" if action == "ListQueues" and not response.get("QueueUrls") else "ok"
 
 
+@pytest.mark.gate
 def test_table_lists_every_action(sqs):
     assert sorted(row[0] for row in ROWS) == sorted(sqs.meta.service_model.operation_names)
 
 
 @pytest.mark.parametrize("caller", HEADER[1:])
+@pytest.mark.gate
 def test_permissions(node, owner, caller):
     name = unique_name("shared")
     by_action = requests(owner, name)

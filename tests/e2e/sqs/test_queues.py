@@ -22,6 +22,7 @@ def redrive_policy(url, count):
     return json.dumps({"deadLetterTargetArn": queue_arn(url), "maxReceiveCount": count})
 
 
+@pytest.mark.gate
 def test_new_queue_has_the_defaults_of_sqs(sqs, client, create_queue):
     url = create_queue(fifo=True)
     found = attributes(sqs, url)
@@ -110,6 +111,7 @@ def test_rejected_attributes_change_nothing(sqs, create_queue):
         attributes(sqs, url, "Color")
 
 
+@pytest.mark.gate
 def test_redrive_policy(sqs, create_queue):
     target = create_queue()
     sources = sorted(create_queue(RedrivePolicy=redrive_policy(target, count)) for count in (1_000, "1000"))
@@ -146,6 +148,7 @@ def test_list_queues_in_pages(sqs):
             sqs.list_queues(**parameters)
 
 
+@pytest.mark.gate
 def test_counts_purge_and_delete(sqs, create_queue):
     url = create_queue(VisibilityTimeout=900)
     for delay in (0, 0, 0, 900):
@@ -168,6 +171,7 @@ def test_receive_without_a_wait_time_uses_the_queue_setting(client, create_queue
     assert [it["body"] for it in client.expect(200, "POST", f"{path}/leases", {})["messages"]] == ["a"]
 
 
+@pytest.mark.gate
 def test_tags_are_shared_by_both_apis_and_the_cli(node, sqs, signed, client):
     name = unique_name()
     url = sqs.create_queue(QueueName=name, tags={"team": "a", "draft": ""})["QueueUrl"]

@@ -79,6 +79,7 @@ def test_snippet_of_the_cli_configures_boto3(node, tmp_path, monkeypatch):
 
 
 @BOTH_FORMS
+@pytest.mark.gate
 def test_valid_signatures(node, key, signed, create_queue, expires):
     path, text = create_queue().removeprefix(node.url), "a b+c/d~é=&%20"
     assert result(signed.query("SendMessage", {"MessageBody": text}, "GET", path, expires=expires, region="any-region")) == OK
@@ -95,6 +96,7 @@ def test_valid_signatures(node, key, signed, create_queue, expires):
 
 
 @BOTH_FORMS
+@pytest.mark.gate
 def test_wrong_credentials(node, key, signed, expires):
     other = create_key(node, "bob")
     for change, expected in [({"secret_access_key": other["secret_access_key"]}, MISMATCH),

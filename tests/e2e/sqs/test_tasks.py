@@ -39,6 +39,7 @@ class Queue:
         return self.wait_for(lambda task: task["state"] != "running")
 
 
+@pytest.mark.gate
 def test_fifo_dead_letters_return_in_order_despite_deduplication(sqs, client, create_queue):
     dead = create_queue(fifo=True)
     policy = json.dumps({"deadLetterTargetArn": queue_arn(dead), "maxReceiveCount": 1})
@@ -73,6 +74,7 @@ def test_fifo_dead_letters_return_in_order_despite_deduplication(sqs, client, cr
         sqs.delete_message(QueueUrl=source, ReceiptHandle=message["ReceiptHandle"])
 
 
+@pytest.mark.gate
 def test_start_and_cancel_through_sqs(sqs, client):
     dead, target = Queue(client, 200), Queue(client)
     request = {"SourceArn": queue_arn(dead.name), "DestinationArn": queue_arn(target.name), "MaxNumberOfMessagesPerSecond": 1}

@@ -19,6 +19,7 @@ def is_empty(sqs, url):
     return "Messages" not in sqs.receive_message(QueueUrl=url)
 
 
+@pytest.mark.gate
 def test_query_protocol_carries_a_message_unchanged(signed, create_queue):
     path, body = "/000000000000/" + queue_name(create_queue()), "<a>&amp; 1+1\r\n\"é😀\""
     entry = "SendMessageBatchRequestEntry.1."
