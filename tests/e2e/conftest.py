@@ -13,7 +13,6 @@ from harness import ROOT, Sandbox, exit_on_sigterm  # noqa: E402
 
 HERE = Path(__file__).parent
 # Modules start in this order, longest first, so that the workers finish at about the same time. The rest follow.
-# The fifth module is short on purpose: xdist immediately queues it behind the fuzzer, which has only two tests.
 LONGEST_FIRST = [
     "console", "test_api_fuzzing", "test_generated_clients", "sdk", "test_security", "test_guides", "sqs", "test_health",
     "test_helm", "test_hints", "test_schedules", "test_partial_failures", "test_rotation", "test_consume", "test_streams",

@@ -235,7 +235,8 @@ def is_early_close(error):
     return is_closed and error["phase"] == "coverage" and error["label"].endswith(("/settlements", "/leases"))
 
 
-@pytest.mark.parametrize("document", ["openapi.json", "mom/openapi.json"])
+# The separate group lets a long campaign fuzz both documents at the same time.
+@pytest.mark.parametrize("document", ["openapi.json", pytest.param("mom/openapi.json", marks=pytest.mark.xdist_group("legacy_api"))])
 def test_responses_match_the_document(sandbox, node, document, pytestconfig):
     findings = Findings(node.client().expect(200, "GET", f"/{document}"))
     for event in run_schemathesis(sandbox, node, document, pytestconfig.option):
