@@ -133,10 +133,6 @@ incremental = false
 [workspace]
 TOML
   export CARGO_TARGET_DIR=$tools/rust
-  # Cargo locks its build directory, so sharing one with the broker would block on the broker's builds.
-  if [ -n "${CARGO_BUILD_BUILD_DIR-}" ]; then
-    CARGO_BUILD_BUILD_DIR=$(dirname "$CARGO_BUILD_BUILD_DIR")/generated-client
-  fi
   # Reuse only the dependencies from earlier runs.
   cargo clean -q -p journey -p tertulia-client && nice cargo build -q || return
   run_example "$tools/rust/debug/journey"
