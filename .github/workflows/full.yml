@@ -1,0 +1,54 @@
+# Runs each part of .ci/full as a separate job. See docs/testing.md.
+name: Full tests
+
+on:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  list:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 5
+    outputs:
+      parts: ${{ steps.list.outputs.parts }}
+    steps:
+      - uses: actions/checkout@v4
+      - id: list
+        shell: bash
+        run: .ci/full --parts | jq -Rnr '"parts=\([inputs])"' >>"$GITHUB_OUTPUT"
+
+  part:
+    needs: list
+    strategy:
+      fail-fast: false
+      matrix:
+        part: ${{ fromJSON(needs.list.outputs.parts) }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: 330
+    container:
+      # Pins the compiler, and provides the Debian packages that .ci/full installs.
+      image: rust:1.95-bookworm
+      # Tests mount file systems and create namespaces. The init process reaps killed nodes.
+      options: --privileged --init
+    steps:
+      - uses: actions/checkout@v4
+      # The checkout belongs to the runner's user, and the container runs as root.
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      # Kubernetes and the compiler for macOS are installed with micromamba.
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          micromamba-binary-path: /usr/local/bin/micromamba
+          init-shell: none
+      - run: .ci/full ${{ matrix.part }}
+      - if: failure()
+        uses: actions/upload-artifact@v4
+        with:
+          name: logs-${{ matrix.part }}
+          path: |
+            target/ci/full/*.log
+            target/ci/full/rounds
+            tests/fuzz/artifacts
