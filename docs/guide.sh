@@ -4,7 +4,7 @@
 #
 # It changes to a new temporary directory. Run `finish` to clean up and return to the repository.
 repository=$PWD
-PATH=$repository/target/release:$PATH
+PATH=$repository/target/debug:$PATH
 scratch=$(mktemp -d)
 cd "$scratch" || return
 

@@ -5,8 +5,8 @@ docs/ and openapi/. A `text` or `json` block directly after an `sh` block is its
 stderr, and `…` matches any part of a line. Without such a block, the commands must print nothing. To show commands
 without running them, tag their block `console`.
 
-`cargo` is a stub, because the binary under test is already built. `cargo build --release` and `cargo test` do nothing.
-`cargo run --release` simulates the reader's first terminal: it stops the previous broker, starts a new one in the
+`cargo` is a stub, because the binary under test is already built. `cargo build` and `cargo test` do nothing.
+`cargo run` simulates the reader's first terminal: it stops the previous broker, starts a new one in the
 background and waits until it is ready. Any other use fails the test. Ports from 7420 up are remapped to the sandbox.
 """
 
@@ -36,7 +36,7 @@ trap stop_cargo_run EXIT
 cargo_run() {
   local ports=$1 port
   stop_cargo_run
-  target/release/tertulia "${@:2}" >cargo-run.log 2>&1 &
+  target/debug/tertulia "${@:2}" >cargo-run.log 2>&1 &
   cargo_pid=$!
   for port in $ports; do
     until curl -ksf -o /dev/null https://localhost:$port/readyz; do
@@ -47,9 +47,9 @@ cargo_run() {
 }
 cargo() {
   case "$*" in
-    "build --release"* | test) ;;
-    "run --release") cargo_run 7420 ;;
-    "run --release -- dev --nodes 3") cargo_run "7420 7430 7440" dev --nodes 3 ;;
+    build | test) ;;
+    run) cargo_run 7420 ;;
+    "run -- dev --nodes 3") cargo_run "7420 7430 7440" dev --nodes 3 ;;
     *) echo "unsupported cargo command: $*" ;;
   esac
 }
@@ -73,7 +73,7 @@ def run_blocks(sandbox, commands):
     (checkout / "docs").mkdir()
     (checkout / "docs/guide.sh").write_text(remap_ports((ROOT / "docs/guide.sh").read_text(), sandbox.first_port))
     wrapper = WRAPPER.format(binary=sandbox.binary, port=sandbox.first_port)
-    write_executable(checkout / "target/release/tertulia", wrapper)
+    write_executable(checkout / "target/debug/tertulia", wrapper)
     stub = remap_ports(CARGO_STUB, sandbox.first_port)
     (checkout / "script").write_text(stub + f"echo {SEPARATOR}\n".join(commands))
     # By default, pip compiles every module that it installs, although a guide imports few of them.
