@@ -16,6 +16,15 @@ use tokio::sync::watch;
 /// equivalent to N = 2^17 with p = 1, which would not fit in a small container.
 pub const PASSWORD_COST_LOG2: u8 = 15;
 
+/// Returns the scrypt cost. Tests of the binary would otherwise spend half of their time hashing.
+fn password_cost_log2() -> u8 {
+    #[cfg(feature = "checks")]
+    if std::env::var_os("TEST_CHEAP_PASSWORDS").is_some() {
+        return 4;
+    }
+    PASSWORD_COST_LOG2
+}
+
 /// Everything a node needs to start, apart from its settings.
 pub struct NodeDeps {
     pub net: Arc<dyn Net>,
@@ -72,7 +81,7 @@ impl NodeDeps {
             spawn: Arc::new(SystemSpawn),
             secret,
             admin_password: None,
-            password_cost_log2: PASSWORD_COST_LOG2,
+            password_cost_log2: password_cost_log2(),
             memory: MemoryPlan::for_limit(os::current().memory_limit()),
             cpu_utilization: Arc::new(move || cpu_usage.utilization()),
             metrics,

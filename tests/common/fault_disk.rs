@@ -340,12 +340,12 @@ impl FaultDisk {
 impl PendingOp {
     fn apply(&self, image: &mut Vec<u8>) {
         match self {
-            Self::SetLen(len) => image.resize(*len as usize, 0),
+            Self::SetLen(len) => resize(image, *len as usize),
             Self::Write(offset, bytes) => {
                 let offset = *offset as usize;
                 let end = offset + bytes.len();
                 if image.len() < end {
-                    image.resize(end, 0);
+                    resize(image, end);
                 }
                 image[offset..end].copy_from_slice(bytes);
             }
@@ -611,4 +611,10 @@ impl Xorshift {
     pub fn below(&mut self, n: u64) -> u64 {
         (self.next() >> 11) % n
     }
+}
+
+/// Truncates `image` or pads it with zeros. `Vec::resize` writes byte by byte unless optimized.
+fn resize(image: &mut Vec<u8>, len: usize) {
+    image.truncate(len);
+    image.append(&mut vec![0; len - image.len()]);
 }

@@ -13,6 +13,8 @@ fn run_test(test: &str, disabled_rule: Option<Rule>) -> Option<String> {
     let mut command = Command::new(std::env::current_exe().unwrap());
     command.args(["--exact", test]).stderr(Stdio::null());
     if let Some(rule) = disabled_rule {
+        // The failure is expected, and resolving its backtrace can take longer than the test.
+        command.env("RUST_BACKTRACE", "0");
         command.env(DISABLED_RULE_VAR, rule.id());
     }
     let result = command.output().unwrap();

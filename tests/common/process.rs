@@ -63,6 +63,7 @@ impl Process {
             .env("TERTULIA_DATA_DIR", dir.join("data"))
             .env("TERTULIA_HTTP__LISTEN", "127.0.0.1:0")
             .env("TERTULIA_LOG__LEVEL", "warn")
+            .env("TEST_CHEAP_PASSWORDS", "1")
             .envs(settings.iter().copied())
             .stdout(stdout)
             .stderr(log)

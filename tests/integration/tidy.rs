@@ -362,8 +362,8 @@ impl<'a> Source<'a> {
             return;
         }
         let is_hash_table = path.names.iter().any(|name| name == "HashMap" || name == "HashSet");
-        let line = self.text.lines().nth(path.line - 1).unwrap_or_default();
-        if is_hash_table && !line.contains("// lookup only") {
+        let line = || self.text.lines().nth(path.line - 1).unwrap_or_default();
+        if is_hash_table && !line().contains("// lookup only") {
             let message =
                 "hash table in a deterministic crate; use a BTreeMap or add `// lookup only`";
             self.report("hash", path.line, message);

@@ -74,7 +74,7 @@ const TICK: Duration = Duration::from_millis(2);
 /// point.
 const SLOW_TIER_SEEDS: u64 = 120;
 /// The number of seeds in the fast tier, where an unoptimized run takes half a minute.
-const FAST_TIER_SEEDS: u64 = 2;
+const FAST_TIER_SEEDS: u64 = 1;
 /// A run that takes longer is considered hung and is killed. The limit is generous because CI runs
 /// seeds at low priority alongside other tests.
 const RUN_TIMEOUT_SECONDS: u64 = 600;

@@ -450,11 +450,20 @@ async fn every_operation_matches_permission_table() {
             failures.push(format!("{id} has no row"));
             continue;
         };
+        // A denied call has no effect, so the next caller can use the same queue or topic.
+        let is_reusable = operation.path.contains("{queue}") || operation.path.contains("{topic}");
+        let mut denied_call = None;
         for (caller, expected) in callers.iter().zip(expected) {
-            let (path, body, auth) = fixture.prepare_call(&operation, caller).await;
+            let (path, body, auth) = match denied_call.take() {
+                Some((path, body)) => (path, body, fixture.callers[caller].clone()),
+                None => fixture.prepare_call(&operation, caller).await,
+            };
             assert!(!path.contains('{'), "unresolved parameter in {path}");
-            let body = operation.example.is_some().then_some(&body);
-            let response = fixture.server.call(&operation.method, &path, &auth, body).await;
+            let sent_body = operation.example.is_some().then_some(&body);
+            let response = fixture.server.call(&operation.method, &path, &auth, sent_body).await;
+            if is_reusable && matches!(response.status, 401 | 403) {
+                denied_call = Some((path, body));
+            }
             let actual =
                 if response.status / 100 == 2 { "2xx".into() } else { response.status.to_string() };
             if actual != expected {

@@ -6,7 +6,7 @@ use regex::Regex;
 use std::sync::LazyLock;
 
 static PLATFORM_SPECIFIC: LazyLock<Regex> = LazyLock::new(|| {
-    let pattern = r#"(?x)
+    let pattern = r#"(?x-u)
         "/(proc|sys|dev/shm)\b | "(timedatectl|systemctl)" | cfg!?\((not\()?(unix|windows)
         | \b( target_(os|family|vendor) | os::(linux|macos|darwin) | Boottime | setrlimit | prctl
             | fallocate | fadvise | fdatasync | statx | memfd_create | ioctl_\w+ | PollFlags
