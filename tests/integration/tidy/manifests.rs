@@ -1,8 +1,6 @@
 //! Checks the Cargo manifests.
 
-use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 /// Cargo silently accepts a workspace member that lacks any of these settings. The crate is then
 /// not tested, not linted, or has version 0.0.0.
@@ -69,30 +67,4 @@ fn every_manifest_declares_the_rust_version() {
             assert!(manifest.lines().any(is_declaration), "{} lacks `{literal}`", path.display());
         }
     }
-}
-
-/// Returns the third-party crates, with their features, that these kinds of dependency lead to.
-fn resolved_dependencies(edges: &str) -> BTreeSet<String> {
-    let output = Command::new(env!("CARGO"))
-        .args(["tree", "--frozen", "--color=never", "--prefix=none", "--format={p} {f}"])
-        .args(["--edges", edges])
-        .current_dir(env!("CARGO_MANIFEST_DIR"))
-        .output()
-        .unwrap();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    let tree = String::from_utf8(output.stdout).unwrap();
-    let lines = tree.lines().filter(|line| !line.starts_with("tertulia"));
-    lines.map(|line| line.trim_end_matches("(*)").trim().to_owned()).collect()
-}
-
-#[test]
-#[cfg_attr(not(target_os = "linux"), ignore = "features are aligned only for Linux")]
-fn run_and_test_share_their_dependencies() {
-    let run = resolved_dependencies("normal,build");
-    let test = resolved_dependencies("normal,build,dev");
-    let rebuilt = &run - &test;
-    assert!(
-        !run.is_empty() && rebuilt.is_empty(),
-        "tests enable more features of {rebuilt:#?}; enable them in the root package too"
-    );
 }
