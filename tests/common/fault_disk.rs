@@ -615,6 +615,10 @@ impl Xorshift {
 
 /// Truncates `image` or pads it with zeros. `Vec::resize` writes byte by byte unless optimized.
 fn resize(image: &mut Vec<u8>, len: usize) {
+    static ZEROS: [u8; 4_096] = [0; _];
     image.truncate(len);
-    image.append(&mut vec![0; len - image.len()]);
+    image.reserve(len - image.len());
+    while image.len() < len {
+        image.extend_from_slice(&ZEROS[..ZEROS.len().min(len - image.len())]);
+    }
 }

@@ -73,8 +73,8 @@ const TICK: Duration = Duration::from_millis(2);
 /// The number of seeds in the slow tier. Together they must reach every fault kind and coverage
 /// point.
 const SLOW_TIER_SEEDS: u64 = 120;
-/// The number of seeds in the fast tier, where an unoptimized run takes half a minute.
-const FAST_TIER_SEEDS: u64 = 1;
+/// The number of seeds without optimization, where each takes about a minute.
+const UNOPTIMIZED_SEEDS: u64 = 2;
 /// A run that takes longer is considered hung and is killed. The limit is generous because CI runs
 /// seeds at low priority alongside other tests.
 const RUN_TIMEOUT_SECONDS: u64 = 600;
@@ -403,11 +403,12 @@ fn run_in_subprocess(seed: u64, extra_env: &[(&str, &Path)]) -> Report {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "slow")]
 fn seeds() {
     if env_number("SIM_SEED").is_some() {
         return;
     }
-    let default = if cfg!(debug_assertions) { FAST_TIER_SEEDS } else { SLOW_TIER_SEEDS };
+    let default = if cfg!(debug_assertions) { UNOPTIMIZED_SEEDS } else { SLOW_TIER_SEEDS };
     let (count, first) =
         (env_number("SIM_SEEDS").unwrap_or(default), env_number("SIM_FIRST").unwrap_or(1));
     let next_seed = AtomicU64::new(first);

@@ -9,6 +9,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use common::eventually::eventually;
 use common::server::{Auth, TestResponse, TestServer};
+use futures_util::future::join_all;
 use jsonwebtoken::jwk::Jwk;
 use jsonwebtoken::{Algorithm, EncodingKey, Header};
 use serde_json::{Value, json};
@@ -434,19 +435,35 @@ impl Fixture {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_operation_matches_permission_table() {
-    let (callers, mut rows) = parse_table();
+    /// The number of brokers that share the work, because most of it is waiting for fsync.
+    const BROKERS: usize = 4;
+    let (callers, rows) = parse_table();
+    let operations = operations();
+    let shards = (0..BROKERS).map(|first| operations[first..].iter().step_by(BROKERS));
+    let mut failures = join_all(shards.map(|it| check_rows(it, &callers, &rows))).await.concat();
+    let unused = rows.keys().filter(|id| operations.iter().all(|it| it.id != **id));
+    failures.extend(unused.map(|id| format!("{id} has a row, but there is no such operation")));
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
+}
+
+/// Calls each operation as each caller on a new broker. Returns the differences from the table.
+async fn check_rows(
+    operations: impl Iterator<Item = &Operation>,
+    callers: &[String],
+    rows: &BTreeMap<String, Vec<String>>,
+) -> Vec<String> {
     let mut fixture = Fixture::new().await;
     fixture.add_patterns().await;
     fixture.add_tokens();
     fixture.add_invalid_credentials().await;
     let known: Vec<_> = fixture.callers.keys().cloned().collect();
-    let mut columns = callers.clone();
+    let mut columns = callers.to_vec();
     columns.sort();
     assert_eq!(columns, known, "the table's columns must match the callers");
     let mut failures = Vec::new();
-    for operation in operations() {
+    for operation in operations {
         let id = &operation.id;
-        let Some(expected) = rows.remove(id) else {
+        let Some(expected) = rows.get(id) else {
             failures.push(format!("{id} has no row"));
             continue;
         };
@@ -456,7 +473,7 @@ async fn every_operation_matches_permission_table() {
         for (caller, expected) in callers.iter().zip(expected) {
             let (path, body, auth) = match denied_call.take() {
                 Some((path, body)) => (path, body, fixture.callers[caller].clone()),
-                None => fixture.prepare_call(&operation, caller).await,
+                None => fixture.prepare_call(operation, caller).await,
             };
             assert!(!path.contains('{'), "unresolved parameter in {path}");
             let sent_body = operation.example.is_some().then_some(&body);
@@ -466,7 +483,7 @@ async fn every_operation_matches_permission_table() {
             }
             let actual =
                 if response.status / 100 == 2 { "2xx".into() } else { response.status.to_string() };
-            if actual != expected {
+            if actual != *expected {
                 failures.push(format!(
                     "{id} by {caller}: got {actual}, expected {expected}: {}",
                     response.body
@@ -475,8 +492,6 @@ async fn every_operation_matches_permission_table() {
         }
     }
     failures
-        .extend(rows.keys().map(|id| format!("{id} has a row, but there is no such operation")));
-    assert!(failures.is_empty(), "{}", failures.join("\n"));
 }
 
 /// Returns forged variants of `genuine`: every single-bit flip of the data after its prefix,

@@ -500,10 +500,13 @@ async fn f1_all_expired_keys_are_collected() {
     let mut dots = Vec::new();
     for chunk in keys.chunks(100) {
         cluster.send_batch_at(0, chunk.iter().map(|key| keyed(key, "x")).collect()).await;
-        for delivery in cluster.receive_at(0, 100, LEASE_MS).await.unwrap() {
-            dots.push(delivery.header.dot);
-            let ack = delivery.lease.to_settle_item(SettleAction::Ack);
-            assert_eq!(cluster.settle(ack, true).await, SettleOutcome::Done);
+        let deliveries = cluster.receive_at(0, 100, LEASE_MS).await.unwrap();
+        dots.extend(deliveries.iter().map(|it| it.header.dot));
+        let acks = deliveries.iter().map(|it| it.lease.to_settle_item(SettleAction::Ack));
+        for outcome in
+            futures_util::future::join_all(acks.map(|ack| cluster.settle(ack, true))).await
+        {
+            assert_eq!(outcome, SettleOutcome::Done);
         }
     }
     cluster.catch_up(1, 0).await;

@@ -3,6 +3,7 @@ use super::*;
 use crate::Broker;
 use crate::etag;
 use crate::testing::*;
+use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 
 fn with_lease(seconds: i32) -> QueueChange {
@@ -285,9 +286,9 @@ async fn user_has_at_most_10000_queues() {
         let next = Draft { generation, state: RecordState::Live, value };
         broker.records.registers.change(RecordKey::new(Kind::Queue, format!("x{n}")), 0, next)
     });
-    for proposal in proposals {
-        proposal.await.unwrap();
-    }
+    // Concurrent changes share an fsync.
+    let results = futures_util::stream::iter(proposals).buffer_unordered(32);
+    results.for_each(async |result| drop(result.unwrap())).await;
     let limit = QUEUES_PER_USER_MAX;
     let result = broker.objects.put_queue(&ana, "more", change.clone()).await;
     assert_eq!(result, Err(BrokerError::QuotaExceeded { resource: "queues", limit }));

@@ -101,7 +101,7 @@ const MUTANTS: [Mutant; 42] = [
 
 #[test]
 fn coordination_mutants_are_caught() {
-    let caught = assert_caught("three_in_process", &MUTANTS, 4);
+    let caught = assert_caught("three_in_process", &MUTANTS, 8);
     println!("coordination mutants: {}, caught: {caught}", MUTANTS.len());
     assert_eq!(caught, MUTANTS.len());
 }
