@@ -8,8 +8,8 @@ mod invariants;
 use common::single_node::SeededRng;
 use std::path::Path;
 
-/// Number of generated inputs per target, in addition to its seeds.
-const INPUTS_PER_TARGET: usize = 20_000;
+/// Number of generated inputs per target, in addition to its seeds. Debug builds run a sample.
+const INPUTS_PER_TARGET: usize = if cfg!(debug_assertions) { 2_000 } else { 20_000 };
 const INPUT_BYTES_MAX: usize = 4_096;
 
 /// A guard that prints the target and the input when it is dropped during a panic.
