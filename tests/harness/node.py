@@ -33,7 +33,7 @@ class Node:
 
     def environment(self):
         """Returns the node's complete environment. No settings are inherited from the calling shell."""
-        inherited = {name: os.environ[name] for name in ("PATH", "RUST_BACKTRACE", "TEST_PORTABLE_OS") if name in os.environ}
+        inherited = {name: os.environ[name] for name in ("PATH", "RUST_BACKTRACE") if name in os.environ}
         return inherited | self.extra_env | {f"TERTULIA_{name}": str(value) for name, value in self.settings.items()}
 
     def spawn(self, args=("serve",), wrapper=(), env=(), output=None):
