@@ -865,6 +865,9 @@ def check_open_registration_errors(client, node):
     check_topics(client, alice, bob)
     check_messages(client, alice)
     check_receipts(client, alice)
+    # Earlier requests have opened rate limit windows, which could end in the middle of the check. A restart clears them.
+    node.kill()
+    client.connect(node.start())
     check_rate_limits(client, alice, bob)
 
 
