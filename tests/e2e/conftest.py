@@ -14,9 +14,9 @@ from harness import ROOT, Sandbox, exit_on_sigterm  # noqa: E402
 HERE = Path(__file__).parent
 # Modules start in this order, longest first, so that the workers finish at about the same time. The rest follow.
 LONGEST_FIRST = [
-    "console", "test_api_fuzzing", "test_generated_clients", "sdk", "test_security", "test_guides", "sqs", "test_health",
-    "test_helm", "test_hints", "test_schedules", "test_partial_failures", "test_rotation", "test_consume", "test_streams",
-    "test_swagger_ui", "test_webhooks", "test_backup", "test_expectations", "test_stats", "test_scheduling", "test_scripts",
+    "console", "test_api_fuzzing", "test_generated_clients", "sdk", "test_swagger_ui", "test_security", "test_guides", "sqs",
+    "test_health", "test_helm", "test_hints", "test_schedules", "test_partial_failures", "test_rotation", "test_consume",
+    "test_streams", "test_webhooks", "test_backup", "test_expectations", "test_stats", "test_scheduling", "test_scripts",
     "test_upgrade", "test_artifacts", "test_golden", "test_problems",
 ]
 LOG_TAIL_LINES = 25

@@ -9,7 +9,6 @@ from harness import wait_for_value, wait_until
 from test_schedules import cli, name_of, target_of
 from test_scheduling import BATCH, bodies, call, connect, create_on, receive
 
-MESSAGES = 10_000
 TIMEOUT_SECONDS = 120
 
 
@@ -34,8 +33,8 @@ def acknowledge_all(node, source):
     return list(messages.values())
 
 
-@pytest.mark.gate
-def test_second_half_is_replayed_after_the_dispatcher_is_replaced(sandbox):
+@pytest.mark.parametrize("count", [pytest.param(2 * BATCH, marks=pytest.mark.gate), 10_000])
+def test_second_half_is_replayed_after_the_dispatcher_is_replaced(sandbox, count):
     cluster = sandbox.cluster().start()
     survivor, other, dispatcher = cluster.nodes
     survivor.register("alice")
@@ -44,10 +43,10 @@ def test_second_half_is_replayed_after_the_dispatcher_is_replaced(sandbox):
     cli(other, "topic", "update", name_of(topic), "--keep", "1h")
 
     # One node stamps all messages, and the receives in between take more than a millisecond.
-    publish(dispatcher, topic, range(MESSAGES // 2))
+    publish(dispatcher, topic, range(count // 2))
     first_half = acknowledge_all(dispatcher, live)
-    publish(dispatcher, topic, range(MESSAGES // 2, MESSAGES))
-    assert len(first_half) + len(acknowledge_all(dispatcher, live)) == MESSAGES
+    publish(dispatcher, topic, range(count // 2, count))
+    assert len(first_half) + len(acknowledge_all(dispatcher, live)) == count
     middle = max(datetime.fromisoformat(it["sent_at"]) for it in first_half) + timedelta(milliseconds=1)
     start_at = middle.isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
@@ -71,17 +70,17 @@ def test_second_half_is_replayed_after_the_dispatcher_is_replaced(sandbox):
     assert config["start_at"] == start_at and "start" not in config
     call(other, 200, "PUT", replay, config)
     cli(survivor, "subscription", "create", name_of(topic), "replay", "--start-at", start_at)
-    assert sorted(map(int, bodies(acknowledge_all(replacement, replay)))) == list(range(MESSAGES // 2, MESSAGES))
-    assert call(survivor, 200, "GET", waiting)["stats"]["ready"] == MESSAGES // 2
+    assert sorted(map(int, bodies(acknowledge_all(replacement, replay)))) == list(range(count // 2, count))
+    assert call(survivor, 200, "GET", waiting)["stats"]["ready"] == count // 2
     assert receive(survivor, live) == []
 
     view = call(replacement, 200, "GET", topic)
-    assert (view["subscription_count"], view["stats"]["kept_messages"]) == (3, MESSAGES)
-    wait_for_value("the kept messages", lambda: sum(it.metric_sum("tertulia_kept_messages") for it in cluster.nodes), MESSAGES)
+    assert (view["subscription_count"], view["stats"]["kept_messages"]) == (3, count)
+    wait_for_value("the kept messages", lambda: sum(it.metric_sum("tertulia_kept_messages") for it in cluster.nodes), count)
     for invalid in ({"start_at": "9999-01-01T00:00:00Z"}, {"start_at": "yesterday"}, {"start_at": start_at, "start": "new"}):
         assert call(survivor, 422, "PUT", f"{topic}/subscriptions/invalid", invalid)["errors"][0]["field"] == "start_at"
 
     call(survivor, 200, "PATCH", topic, {"keep_seconds": 1})
     wait_for_value("the kept messages", lambda: call(other, 200, "GET", topic)["stats"]["kept_messages"], 0, timeout=TIMEOUT_SECONDS)
     assert sum(it.metric_sum("tertulia_messages_expired_total") for it in cluster.nodes) == 0
-    assert call(survivor, 200, "GET", waiting)["stats"]["ready"] == MESSAGES // 2
+    assert call(survivor, 200, "GET", waiting)["stats"]["ready"] == count // 2

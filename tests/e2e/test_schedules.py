@@ -161,7 +161,6 @@ def test_message_is_encrypted_on_disk(nodes, ticked):
     assert [any(text.encode() in content for content in files) for text in (cron, ticked.message["body"])] == [True, False]
 
 
-@pytest.mark.gate
 def test_scheduled_time_survives_dead_lettering_and_a_move_and_reaches_the_command_line(nodes, ticked):
     node, queue = nodes[2], ticked.sources[0].grouped
     dead, moved = create(nodes, "queues", "dead"), create(nodes, "queues", "moved")
