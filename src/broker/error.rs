@@ -1,5 +1,5 @@
 //! The reasons why the broker rejects a request. Clients see these messages as the `detail` of an
-//! HTTP problem, and `api/problem.rs` assigns the codes.
+//! HTTP problem, and `dto/problem.rs` assigns the codes.
 
 use super::access::quotas::Quota;
 use super::cluster::layout::AtRisk;

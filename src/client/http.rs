@@ -15,7 +15,6 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
-use tertulia_base::boxed;
 use tertulia_base::env::{Net, Spawn};
 use tertulia_base::limits;
 use tokio::time::timeout;
@@ -155,7 +154,7 @@ impl Connection {
     /// # Errors
     /// Returns a [`TransportError`] if no response arrives. The next request then goes to the next
     /// endpoint.
-    #[boxed]
+    #[inline]
     pub async fn call(
         &mut self,
         call: &Call<'_>,

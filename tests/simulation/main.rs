@@ -76,7 +76,7 @@ const SLOW_TIER_SEEDS: u64 = 120;
 /// The number of seeds without optimization, where each takes about a minute.
 const UNOPTIMIZED_SEEDS: u64 = 2;
 /// A run that takes longer is considered hung and is killed. The limit is generous because CI runs
-/// seeds at low priority alongside other tests.
+/// some seeds without optimization.
 const RUN_TIMEOUT_SECONDS: u64 = 600;
 const REPORT_PREFIX: &str = "SIM-REPORT ";
 

@@ -5,7 +5,6 @@
 
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use tertulia_base::boxed;
 use tokio::sync::Notify;
 
 /// Identifies a message of this run.
@@ -187,8 +186,7 @@ impl MessageLedger {
 
     /// Waits until every stored message has been received. Call this only after sending has
     /// stopped.
-    #[boxed]
-    pub async fn wait_until_all_received(&self) {
+    pub(crate) async fn wait_until_all_received(&self) {
         loop {
             let notified = self.all_received.notified();
             if self.missing() == 0 {

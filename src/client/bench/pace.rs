@@ -2,7 +2,6 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
-use tertulia_base::boxed;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
@@ -104,8 +103,7 @@ impl Pacer {
 
     /// Waits until the next request is due, and returns its scheduled time in ns. Returns `None`
     /// once the run is over.
-    #[boxed]
-    pub async fn next(&self, clock: RunClock) -> Option<u64> {
+    pub(crate) async fn next(&self, clock: RunClock) -> Option<u64> {
         self.due.acquire().await.ok()?.forget();
         let due_ns = self.schedule.due_ns(self.taken.fetch_add(1, Ordering::Relaxed));
         while clock.now_ns() < due_ns {

@@ -8,7 +8,6 @@ use crate::{
 use bytes::Bytes;
 use hyper::Method;
 use serde_json::{Value, json};
-use tertulia_base::boxed;
 use tertulia_base::names::QueueName;
 use tertulia_base::rng::Rng;
 use zeroize::Zeroizing;
@@ -106,8 +105,7 @@ impl Fixture {
     ///
     /// # Errors
     /// Returns the [`BenchError`] of the step that failed.
-    #[boxed]
-    pub async fn set_up(
+    pub(crate) async fn set_up(
         connection: Connection,
         credentials: &BenchLogin,
         queue: Option<&QueueName>,
@@ -231,8 +229,7 @@ impl Fixture {
     }
 
     /// Deletes the resources that the run created. Failures become warnings.
-    #[boxed]
-    pub async fn tear_down(&mut self) {
+    pub(crate) async fn tear_down(&mut self) {
         if self.created_queue {
             let path = format!("/v1/queues/{}", self.queue.as_str());
             self.delete("delete the queue", &path).await;
