@@ -89,9 +89,9 @@ def unlisted_rust_files():
 
 
 def tests_of(script):
-    rust, e2e, words = set(), set(), set()
+    rust, e2e, arguments = set(), set(), set()
     for command in map(shlex.split, output("bash", script, "--commands")):
-        words.update(command)
+        arguments.update(command)
         if "cargo_test" in command:
             rust |= rust_tests(*command[command.index("cargo_test") + 1:])
         elif "e2e" in command:
@@ -99,7 +99,7 @@ def tests_of(script):
     # The scripts in tests/e2e are run by the pytest module that names them.
     sources = "".join(Path(module).read_text() for module in modules(e2e))
     standalone = {path for path in standalone_tests()
-                  if path in words or (path.startswith("tests/e2e/") and f'{Path(path).name}"' in sources)}
+                  if path in arguments or (path.startswith("tests/e2e/") and f'{Path(path).name}"' in sources)}
     return rust, e2e, standalone
 
 
