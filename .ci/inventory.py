@@ -33,7 +33,9 @@ def root_file(target):
 def executables(*arguments):
     """Maps the root file of each test target that these Cargo arguments select to its executable."""
     messages = map(json.loads, output("cargo", "test", "--locked", "--no-run", "--message-format=json", *arguments))
-    return {root_file(it["target"]): it["executable"] for it in messages if it.get("executable") and it["profile"]["test"]}
+    # Only Cargo can start the executable of a macro crate. `unlisted_rust_files` would report any tests in one.
+    return {root_file(it["target"]): it["executable"] for it in messages
+            if it.get("executable") and it["profile"]["test"] and it["target"]["kind"] != ["proc-macro"]}
 
 
 def rust_tests(*arguments):
