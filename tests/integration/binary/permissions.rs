@@ -361,6 +361,10 @@ impl Fixture {
             if path.contains("{message_id}") {
                 path = path.replace("{message_id}", &self.publish(&topic).await);
             }
+            // The example request would wait for a message.
+            if operation.id == "receive_subscription_messages" {
+                self.publish(&topic).await;
+            }
             if operation.id == "settle_subscription_messages" {
                 body = json!({ "ack": [self.publish_and_lease(&topic).await] });
             }
