@@ -182,14 +182,14 @@ async fn password_change_revokes_concurrent_login() {
     let root = user(&broker, "root").await;
     let ana = user(&broker, "ana").await;
     // Each round changes the password at a later await point of the login.
-    let mut round = 0;
-    loop {
+    let mut polls = 0;
+    for round in 0..=200 {
         let old = if round == 0 { PASSWORD.to_owned() } else { format!("password {round}") };
         let new = format!("password {}", round + 1);
         let login = broker.access.log_in("ana", &old, 600, CLIENT_IP);
         pin_mut!(login);
         let mut finished = None;
-        for _ in 0..round {
+        for _ in 0..polls {
             if let std::task::Poll::Ready(result) = poll!(&mut login) {
                 finished = Some(result);
                 break;
@@ -213,12 +213,15 @@ async fn password_change_revokes_concurrent_login() {
             );
         }
         assert!(broker.records.catalog.sessions_of(ana.user).is_empty(), "round {round}");
-        if is_finished || round > 200 {
+        // If this thread is preempted, the hash or the commit can finish before it is awaited. Such a
+        // round has skipped an await point, so it does not count.
+        if !is_finished {
+            polls += 1;
+        } else if polls > 2 {
             break;
         }
-        round += 1;
     }
-    assert!(round > 2);
+    assert!(polls > 2);
 }
 
 #[tokio::test]
