@@ -22,8 +22,10 @@ pub struct FormatLevel {
 impl FormatLevel {
     /// The level of the first release. A new store has this level until it is part of a cluster.
     pub const FIRST: Self = Self { major: 0, minor: 2 };
+    /// The level of version 0.3.
+    pub const V0_3: Self = Self { major: 0, minor: 3 };
     /// The highest level that this release supports.
-    pub const LATEST: Self = Self::FIRST;
+    pub const LATEST: Self = Self::V0_3;
     /// A level for testing upgrades. It changes how messages are stored and transmitted.
     #[cfg(feature = "checks")]
     pub const TEST: Self = Self { major: 99, minor: 0 };

@@ -18,7 +18,7 @@ from harness import NETWORK_ERRORS, wait_until
 
 pytestmark = pytest.mark.timeout(900)
 
-OLD_LEVEL, NEW_LEVEL = "0.2", "99.0"
+OLD_LEVEL, NEW_LEVEL = "0.3", "99.0"
 TOO_OLD = f"has format level {NEW_LEVEL}, but this binary supports at most {OLD_LEVEL}; install Tertulia {NEW_LEVEL} or later"
 TIMEOUT_SECONDS = 120
 # Consumers drain the first queue all the time. The second keeps the messages of every phase until the end.
