@@ -50,6 +50,14 @@ groups:
           next_step: This should never happen. Save the logs of all nodes, and report it as a bug.
           runbook: docs/alerts.md#tertuliainvariantviolation
 
+      - alert: TertuliaTaskPanicked
+        expr: increase(tertulia_task_panics_total[15m]) > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "The task {{ $labels.task }} has panicked on {{ $labels.instance }}."
+          next_step: Check the node's /v1/cluster/tasks to see whether it has recovered. Save the node's log, and report it as a bug.
+          runbook: docs/alerts.md#tertuliataskpanicked
+
       # The prediction needs an hour of history, because a new node's disk fills quickly at first.
       - alert: TertuliaDiskSpaceLow
         expr: |

@@ -17,7 +17,6 @@ use poem::http::header::{
 use poem::http::uri::Scheme;
 use poem::http::{Method, StatusCode, Version};
 use poem::{Addr, Endpoint, Request, Response};
-use std::any::Any;
 use std::net::{IpAddr, Ipv4Addr};
 use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, OnceLock};
@@ -207,8 +206,8 @@ impl ApiEndpoint {
                 respond_checked(problem, ctx, route)
             }
             Err(panic) => {
-                let reason = panic_message(panic.as_ref());
-                tracing::error!(request_id = ctx.request_id, reason, "request handler panicked");
+                ctx.app.broker.cluster.tasks().report_panic(&*panic);
+                tracing::error!(request_id = ctx.request_id, "request handler panicked");
                 respond_checked(Problem::new(codes::INTERNAL, "internal error"), ctx, route)
             }
         }
@@ -349,11 +348,6 @@ fn check_query(op: &Operation, ctx: &RequestContext) -> Option<Problem> {
 /// Returns the problem for an operation that timed out [R54]. A write may still have taken effect.
 fn timeout_problem(ctx: &RequestContext) -> Problem {
     Problem::not_enough_replicas(ctx.is_write().then_some(Outcome::Unknown))
-}
-
-fn panic_message(panic: &(dyn Any + Send)) -> &str {
-    let text = panic.downcast_ref::<String>().map(String::as_str);
-    text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("non-string panic payload")
 }
 
 /// Converts a problem to a response. With the `checks` feature, asserts that the operations table

@@ -1,5 +1,5 @@
 //! Types and traits that every other crate uses: identifiers, validated names, limits, memory and
-//! connection quotas, clocks, and the status of background tasks.
+//! connection quotas, clocks, and the runner of background tasks.
 //!
 //! This crate must not depend on the protocol, storage or the API. Any edit here rebuilds the whole
 //! workspace, so something that only one crate needs belongs in that crate.

@@ -1,118 +1,256 @@
-//! A registry of a node's background tasks and their status.
+//! Runs and supervises a node's background tasks.
+//!
+//! A [`Task`] supplies one step. The [`TaskRunner`] owns the loop around it: wake-up, backoff,
+//! status, metrics and cancellation. It reports every panic, and discards what the panic may have
+//! left half changed:
+//!
+//! | The panic was | What happens |
+//! | --- | --- |
+//! | in the work on one queue ([`TaskRunner::isolate`]) | The task skips that queue for a while, and continues with the others. |
+//! | elsewhere in a task | The task is dropped, and built again after a backoff. |
+//! | under the lock of state that the whole node depends on ([`fail_if_poisoned`]) | The node exits. |
 
-use crate::env::Clock;
+mod panics;
+mod spawner;
+mod status;
+mod step;
+#[cfg(test)]
+mod tests;
+
+pub use panics::{PANIC_REPORT_TIME, Panicked, fail_if_poisoned};
+pub use spawner::OnStop;
+pub use status::TaskState;
+pub use step::{Step, Task, Wake, changed};
+
+use crate::boxed;
+use crate::clock::SystemClock;
+use crate::env::{Clock, Rng, Spawn, SystemSpawn};
+use crate::rng::SystemRng;
+use futures_util::FutureExt as _;
+use panics::PanicLog;
+use status::Status;
 use std::collections::BTreeMap;
+use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use step::{AnyTask, Stateless};
+use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+use tokio_util::task::task_tracker::TaskTrackerToken;
 
-/// The status of a background task.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct TaskState {
-    /// Whether a run is in progress.
-    pub is_busy: bool,
-    /// Whether the last run failed.
-    pub is_failing: bool,
-    /// The amount of pending work. The unit depends on the task.
-    pub backlog: u64,
-    /// The wall time at which the last run finished, or `None` if no run has finished yet.
-    pub last_run_ms: Option<u64>,
-    /// The most recent error since the node started, even if the task has recovered.
-    pub last_error: Option<String>,
+/// The name under which panics outside a registered task are reported, such as those of requests.
+pub const OTHER: &str = "other";
+
+type TaskFactory = Box<dyn Fn() -> Box<dyn AnyTask> + Send + Sync>;
+
+struct Registration {
+    status: Arc<Status>,
+    /// Set if the task was started again while it ran. It may already have decided to end.
+    is_wanted: bool,
 }
 
-/// All background tasks of a node, by name.
-pub struct TaskRegistry {
+/// All background tasks of a node.
+pub struct TaskRunner {
     clock: Arc<dyn Clock>,
-    tasks: Mutex<BTreeMap<String, Arc<Mutex<TaskState>>>>,
+    rng: Arc<dyn Rng>,
+    spawn: Arc<dyn Spawn>,
+    /// Names never come from user input, so the size is bounded.
+    tasks: Mutex<BTreeMap<String, Registration>>,
+    panics: Mutex<PanicLog>,
+    stopping: CancellationToken,
+    canceled: CancellationToken,
+    failed: CancellationToken,
+    /// Everything that `canceled` ends.
+    running: TaskTracker,
+    /// The work that an orderly stop lets finish.
+    unfinished: TaskTracker,
 }
 
-impl TaskRegistry {
-    /// Creates an empty registry.
+impl TaskRunner {
+    /// Creates a runner without tasks.
     #[must_use]
-    pub fn new(clock: Arc<dyn Clock>) -> Arc<Self> {
-        Arc::new(Self { clock, tasks: Mutex::default() })
+    pub fn new(clock: Arc<dyn Clock>, rng: Arc<dyn Rng>, spawn: Arc<dyn Spawn>) -> Arc<Self> {
+        panics::counter(OTHER).increment(0);
+        Arc::new(Self {
+            clock,
+            rng,
+            spawn,
+            tasks: Mutex::default(),
+            panics: Mutex::default(),
+            stopping: CancellationToken::new(),
+            canceled: CancellationToken::new(),
+            failed: CancellationToken::new(),
+            running: TaskTracker::new(),
+            unfinished: TaskTracker::new(),
+        })
     }
 
-    /// Registers a task and returns its handle. Names never come from user input, so the number of
-    /// entries is bounded by the node's background loops.
-    pub fn register(&self, name: impl Into<String>) -> Task {
-        let state: Arc<Mutex<TaskState>> = Arc::default();
-        lock(&self.tasks).insert(name.into(), state.clone());
-        Task { clock: self.clock.clone(), state }
+    /// Creates a runner for use outside a node.
+    #[must_use]
+    pub fn system() -> Arc<Self> {
+        Self::new(Arc::new(SystemClock), Arc::new(SystemRng), Arc::new(SystemSpawn))
     }
 
-    /// Removes a task that has ended, so that its last error is no longer reported.
-    pub fn unregister(&self, task: &Task) {
-        lock(&self.tasks).retain(|_, state| !Arc::ptr_eq(state, &task.state));
+    /// Starts a task, unless one of that name is running. `build` is called again after each panic.
+    /// Metrics omit the part of the name that follows a colon.
+    pub fn start<T: Task>(
+        self: &Arc<Self>,
+        name: &str,
+        build: impl Fn() -> T + Send + Sync + 'static,
+    ) {
+        self.register(name, T::FIRST, Box::new(move || Box::new(build())));
+    }
+
+    /// Starts a task that keeps no state and waits for no event.
+    pub fn start_fn<C, F>(self: &Arc<Self>, name: &str, first: Wake, context: C, step: fn(C) -> F)
+    where
+        C: Clone + Send + Sync + 'static,
+        F: Future<Output = Step> + Send + 'static,
+    {
+        let build = move || Box::new(Stateless { context: context.clone(), step }) as _;
+        self.register(name, first, Box::new(build));
+    }
+
+    fn register(self: &Arc<Self>, name: &str, first: Wake, build: TaskFactory) {
+        let mut tasks = lock(&self.tasks);
+        if let Some(registration) = tasks.get_mut(name) {
+            registration.is_wanted = true;
+            return;
+        }
+        let status = Arc::new(Status::new(name));
+        tasks.insert(name.to_owned(), Registration { status: status.clone(), is_wanted: false });
+        drop(tasks);
+        self.spawn(OnStop::Cancel, Box::pin(self.clone().supervise(status, first, build)));
+    }
+
+    /// Removes a task that has ended. Returns `false` if it must run again instead.
+    fn unregister(&self, name: &str) -> bool {
+        let mut tasks = lock(&self.tasks);
+        let is_wanted = tasks.get_mut(name).is_some_and(|it| std::mem::take(&mut it.is_wanted));
+        if !is_wanted {
+            tasks.remove(name);
+        }
+        !is_wanted
+    }
+
+    async fn supervise(self: Arc<Self>, status: Arc<Status>, mut first: Wake, build: TaskFactory) {
+        loop {
+            let run = async { self.run_steps(build(), first, &status).await };
+            #[cfg(any(test, feature = "checks"))]
+            let run = status.with_injected_panic(run);
+            // The task is dropped while unwinding, so its state cannot be seen again.
+            first = match AssertUnwindSafe(run).catch_unwind().await {
+                Ok(()) if self.unregister(&status.name) => return,
+                Ok(()) => Wake::NOW,
+                Err(panic) => Wake::after(self.record_panic(&status.name, None, &*panic)),
+            };
+        }
+    }
+
+    async fn run_steps(&self, mut task: Box<dyn AnyTask>, first: Wake, status: &Status) {
+        let mut next = Some(first);
+        let mut retries = 0;
+        while let Some(wake) = next {
+            let (earliest, latest) = wake.resolve(&mut retries, &*self.rng);
+            let now = Instant::now();
+            if !earliest.is_zero() {
+                sleep_until(now + earliest).await;
+            }
+            match latest {
+                None => task.event().await,
+                Some(latest) if latest > earliest => {
+                    _ = timeout_at(now + latest, task.event()).await;
+                }
+                // A task that is always due must not monopolize its thread.
+                Some(_) => tokio::task::consume_budget().await,
+            }
+            let token = task.moves_messages().then(|| self.delay_stop());
+            if matches!(token, Some(None)) {
+                return;
+            }
+            status.start_step();
+            let step = task.step().await;
+            next = step.next;
+            status.finish_step(step, self.clock.wall_ms());
+        }
     }
 
     /// Returns the state of each task, sorted by name.
     #[must_use]
     pub fn states(&self) -> Vec<(String, TaskState)> {
-        let tasks = lock(&self.tasks);
-        tasks.iter().map(|(name, state)| (name.clone(), lock(state).clone())).collect()
+        let panics = lock(&self.panics);
+        let state = |(name, registration): (&String, &Registration)| {
+            let mut state = registration.status.state();
+            state.is_failing |= panics.has_failing_object(name);
+            (name.clone(), state)
+        };
+        lock(&self.tasks).iter().map(state).collect()
+    }
+
+    /// Returns the token whose cancellation begins an orderly stop.
+    #[must_use]
+    pub fn stopping(&self) -> &CancellationToken {
+        &self.stopping
+    }
+
+    /// Returns whether an orderly stop has begun. No transfer of messages may start after that.
+    #[must_use]
+    pub fn is_stopping(&self) -> bool {
+        self.stopping.is_cancelled()
+    }
+
+    /// Returns the token whose cancellation ends all tasks, even in the middle of a step.
+    #[must_use]
+    pub fn canceled(&self) -> &CancellationToken {
+        &self.canceled
+    }
+
+    /// Returns a token that is canceled after a panic from which the node cannot recover.
+    #[must_use]
+    pub fn failed(&self) -> &CancellationToken {
+        &self.failed
+    }
+
+    /// Returns a token that makes an orderly stop wait until it is dropped, or `None` if the stop has
+    /// already begun.
+    #[must_use]
+    pub fn delay_stop(&self) -> Option<TaskTrackerToken> {
+        // Take the token first, so that a stop either waits for the work or prevents it.
+        let token = self.unfinished.token();
+        (!self.is_stopping()).then_some(token)
+    }
+
+    /// Begins an orderly stop, and lets the transfers in progress finish until `deadline`.
+    #[boxed]
+    pub async fn drain(&self, deadline: Instant) {
+        self.stopping.cancel();
+        self.unfinished.close();
+        if timeout_at(deadline, self.unfinished.wait()).await.is_err() {
+            let count = self.unfinished.len();
+            tracing::warn!(count, "grace period expired; canceling unfinished background work");
+        }
+    }
+
+    /// Ends all tasks, and waits until they have been dropped.
+    #[boxed]
+    pub async fn cancel(&self) {
+        self.canceled.cancel();
+        self.running.close();
+        self.running.wait().await;
+    }
+
+    /// Makes a task panic once, wherever it is waiting.
+    #[cfg(any(test, feature = "checks"))]
+    pub fn inject_panic(&self, name: &str) {
+        lock(&self.tasks)[name].status.injected_panic.notify_one();
     }
 }
 
-/// The handle through which a background task reports its state.
-pub struct Task {
-    clock: Arc<dyn Clock>,
-    state: Arc<Mutex<TaskState>>,
-}
-
-impl Task {
-    /// Records the start of a run.
-    pub fn start_run(&self) {
-        lock(&self.state).is_busy = true;
-    }
-
-    /// Records the end of a run, with the remaining backlog and the error, if any.
-    pub fn finish_run(&self, backlog: usize, error: Option<String>) {
-        let now_ms = self.clock.wall_ms();
-        let mut state = lock(&self.state);
-        state.is_busy = false;
-        state.is_failing = error.is_some();
-        state.backlog = backlog as u64;
-        state.last_run_ms = Some(now_ms);
-        state.last_error = error.or(state.last_error.take());
-    }
+/// Returns a task's name without the peer or version that it is for.
+fn metric_label(name: &str) -> String {
+    name.split_once(':').map_or(name, |(label, _)| label).to_owned()
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::clock::SystemClock;
-
-    #[test]
-    fn last_error_is_retained_after_recovery() {
-        let registry = TaskRegistry::new(Arc::new(SystemClock));
-        let task = registry.register("repair");
-        let state = || registry.states().remove(0).1;
-        assert_eq!(state(), TaskState::default());
-        task.start_run();
-        assert!(state().is_busy);
-        task.finish_run(3, Some("no response".to_owned()));
-        let failing = state();
-        assert!(failing.is_failing && !failing.is_busy && failing.last_run_ms.is_some());
-        assert_eq!((failing.backlog, failing.last_error.as_deref()), (3, Some("no response")));
-        task.start_run();
-        assert!(state().is_failing, "the task is failing until a run succeeds");
-        task.finish_run(0, None);
-        let recovered = state();
-        assert_eq!((recovered.is_failing, recovered.backlog), (false, 0));
-        assert_eq!(recovered.last_error.as_deref(), Some("no response"));
-    }
-
-    #[test]
-    fn unregistering_a_task_keeps_its_successor() {
-        let registry = TaskRegistry::new(Arc::new(SystemClock));
-        let (old, new) = (registry.register("repair"), registry.register("repair"));
-        registry.unregister(&old);
-        assert_eq!(registry.states().len(), 1);
-        registry.unregister(&new);
-        assert!(registry.states().is_empty());
-    }
 }

@@ -23,7 +23,7 @@ use tertulia_base::env::{Clock, Rng};
 use tertulia_base::format::FormatLevel;
 use tertulia_base::ids::NodeId;
 use tertulia_base::names::Zone;
-use tertulia_base::tasks::{TaskRegistry, TaskState};
+use tertulia_base::tasks::{PANIC_REPORT_TIME, TaskRunner, TaskState};
 use tertulia_metadata::{Catalog, Registers};
 pub use tertulia_net::health::HealthIssue;
 use tertulia_net::membership::{Health, Member, Members, SecretReport};
@@ -140,7 +140,7 @@ pub struct ClusterControl {
     keys: Arc<Keys>,
     clock: Arc<dyn Clock>,
     rng: Arc<dyn Rng>,
-    tasks: Arc<TaskRegistry>,
+    tasks: Arc<TaskRunner>,
     cluster: ClusterDeps,
 }
 
@@ -161,6 +161,21 @@ impl ClusterControl {
         }
     }
 
+    /// Starts the tasks that change the layout and rewrap keys.
+    pub fn start_tasks(self: &Arc<Self>) {
+        self.clone().start_layout_changes(&self.tasks);
+        self.clone().start_rollback(&self.tasks);
+        self.clone().start_replacements(&self.tasks);
+        self.clone().start_exclusion(&self.tasks);
+        self.clone().start_rewrap(&self.tasks);
+    }
+
+    /// Returns the runner of this node's background tasks.
+    #[must_use]
+    pub fn tasks(&self) -> &Arc<TaskRunner> {
+        &self.tasks
+    }
+
     /// Lists this node's background tasks by name. Requires an administrator.
     ///
     /// # Errors
@@ -171,7 +186,7 @@ impl ClusterControl {
         Ok(Page { items: self.tasks.states(), next: None })
     }
 
-    /// Returns the problems of this node's disk, clock and gossip.
+    /// Returns the problems of this node's disk, clock, gossip and tasks.
     #[must_use]
     pub fn local_problems(&self) -> Vec<String> {
         let mut problems = describe_issues(&self.issues_of(self.cluster.node));
@@ -343,7 +358,7 @@ impl ClusterControl {
     }
 }
 
-/// Returns human-readable descriptions of the disk and clock problems that a node reports.
+/// Returns human-readable descriptions of the problems that a node reports.
 #[must_use]
 pub fn health_problems(health: Health) -> Vec<String> {
     let Health { is_disk_full, corrupt_streams, corrupt_messages, .. } = health;
@@ -374,7 +389,17 @@ pub fn health_problems(health: Health) -> Vec<String> {
         "the node has found corrupt metadata since it started; check its log and its disk"
             .to_owned()
     });
-    [disk.map(str::to_owned), metadata, streams, messages, clock].into_iter().flatten().collect()
+    let panic = health.has_recent_panic.then(|| {
+        format!(
+            "a task or request has panicked in the last {} minutes; see the node's log and its \
+             background tasks, and report this as a bug",
+            PANIC_REPORT_TIME.as_secs() / 60
+        )
+    });
+    [disk.map(str::to_owned), metadata, streams, messages, clock, panic]
+        .into_iter()
+        .flatten()
+        .collect()
 }
 
 fn clock_problem(offset_seconds: i64) -> Option<String> {

@@ -81,7 +81,7 @@ use tertulia_base::env::{Clock, Rng};
 use tertulia_base::ids::{ApiKeyId, SessionId, UserId};
 use tertulia_base::memory::{Memory, MemoryFull};
 use tertulia_base::names::UserName;
-use tertulia_base::tasks::TaskRegistry;
+use tertulia_base::tasks::TaskRunner;
 use tertulia_metadata::{ChangeError, Registers};
 use tertulia_protocol::record::{NameLimits, Permission, Record, RecordKey};
 use tertulia_replication::Replication;
@@ -133,7 +133,7 @@ pub struct BrokerDeps {
     pub stopping: CancellationToken,
     /// This node's identity and its view of the cluster.
     pub cluster: ClusterDeps,
-    pub tasks: Arc<TaskRegistry>,
+    pub tasks: Arc<TaskRunner>,
     /// The budget for memory allocated on behalf of clients.
     pub memory: Memory,
     pub settings: BrokerSettings,

@@ -150,7 +150,7 @@ async fn delayed_message_in_evicted_stream_is_delivered_when_due() {
     let replica = broker.messages.coordinator.replica().clone();
     assert_eq!(replica.loaded_message_count(record.generation), None, "the stream must be evicted");
     clock.advance_ms(61_000);
-    let timers = tokio::spawn(replica.timers().clone().run());
+    replica.timers().clone().start(replica.tasks());
     let notified = replica.maintenance_queue().signal.notified();
     tokio::time::timeout(Duration::from_secs(20), notified)
         .await
@@ -159,7 +159,6 @@ async fn delayed_message_in_evicted_stream_is_delivered_when_due() {
         replica.maintenance_queue().take().contains(&record.generation),
         "the stream must be scheduled for maintenance"
     );
-    timers.abort();
     assert_eq!(receive(&broker, &ana, &queue_name(0), 0).await, ["later"]);
 }
 

@@ -25,16 +25,17 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 use tertulia_base::boxed;
 use tertulia_base::env::{Clock, blocking};
-use tertulia_base::ids::{Generation, UserId};
+use tertulia_base::ids::{Generation, NodeId, UserId};
 use tertulia_base::limits::OPERATION_TIMEOUT;
 use tertulia_base::shares::{FairPermit, FairPool};
-use tertulia_base::tasks::Task;
+use tertulia_base::tasks::{Step, Task, TaskRunner, Wake};
 use tertulia_metadata::Catalog;
 use tertulia_replication::operations::Operations;
+use tertulia_replication::operations::cluster_stats::STATS_TASK;
 use tertulia_replication::quorum::coordinator::Coordinator;
 use tertulia_security::Keys;
 use tokio::sync::{OnceCell, Semaphore, watch};
-use tokio::time::{Instant, MissedTickBehavior};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 /// The interval between history samples, in seconds. Members are polled at least this often.
@@ -164,6 +165,29 @@ pub struct StatsCollector {
     watchers: FairPool<UserId>,
 }
 
+struct Polling {
+    collector: Arc<StatsCollector>,
+    last_step: Option<u64>,
+    /// A member that missed the last poll, and whether one missed the poll before it.
+    silent: Option<(NodeId, bool)>,
+}
+
+impl Task for Polling {
+    async fn step(&mut self) -> Step {
+        let collector = &self.collector;
+        let round_ms = collector.uptime_ms() / ROUND_MS * ROUND_MS;
+        let is_due = self.last_step.replace(round_ms / STEP_MS) != Some(round_ms / STEP_MS);
+        if collector.has_recent_query.swap(false, Relaxed) || is_due {
+            let is_repeat = self.silent.is_some();
+            self.silent = collector.poll_members(round_ms).await.map(|node| (node, is_repeat));
+        }
+        let silent = self.silent.filter(|(_, is_repeat)| *is_repeat);
+        let error = silent.map(|(node, _)| format!("member {node} did not report its stats"));
+        let wait_ms = (round_ms + ROUND_MS).saturating_sub(collector.uptime_ms());
+        Step::next(Wake::after(Duration::from_millis(wait_ms))).error(error)
+    }
+}
+
 impl StatsCollector {
     pub(super) fn new(
         deps: &BrokerDeps,
@@ -193,29 +217,24 @@ impl StatsCollector {
         }
     }
 
-    /// Polls the members for their stats until the node stops. Polling happens at the end of each
-    /// step, and more often while clients are reading stats.
-    #[boxed]
-    pub async fn run(self: Arc<Self>, task: Task) {
-        let mut ticks = tokio::time::interval_at(self.started, Duration::from_millis(ROUND_MS));
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
-        let mut last_step = None;
-        while self.stopping.run_until_cancelled(ticks.tick()).await.is_some() {
-            let round_ms = self.uptime_ms() / ROUND_MS * ROUND_MS;
-            let is_due = last_step != Some(round_ms / STEP_MS);
-            if self.has_recent_query.swap(false, Relaxed) || is_due {
-                last_step = Some(round_ms / STEP_MS);
-                task.start_run();
-                self.poll_members(round_ms).await;
-                task.finish_run(0, None);
-            }
-        }
+    /// Starts the task that polls the members for their stats. It does so at the end of each step,
+    /// and more often while clients are reading stats.
+    pub fn start_polling(self: Arc<Self>, tasks: &Arc<TaskRunner>) {
+        tasks.start(STATS_TASK, move || Polling {
+            collector: self.clone(),
+            last_step: None,
+            silent: None,
+        });
     }
 
-    /// Runs one round: polls the members and records their responses.
-    async fn poll_members(self: &Arc<Self>, round_ms: u64) {
+    /// Runs one round: polls the members and records their responses. Returns a member that did not
+    /// respond, if there is one.
+    async fn poll_members(self: &Arc<Self>, round_ms: u64) -> Option<NodeId> {
         let (now_ms, collector) = (self.uptime_ms(), self.clone());
         let responses = self.operations.cluster_stats().await;
+        let active = self.coordinator.layouts().current();
+        let silent =
+            active.layout.member_ids().find(|id| responses.iter().all(|(node, _)| node != id));
         let merge = move || {
             let peers = collector.coordinator.layouts().peers();
             let local_node = collector.coordinator.replica().node();
@@ -239,6 +258,7 @@ impl StatsCollector {
         };
         blocking(&**self.coordinator.replica().spawn(), merge).await;
         self.rounds.send_replace(Arc::default());
+        silent
     }
 
     /// Returns one sample per completed step, oldest first, covering the last hour or the node's
@@ -330,7 +350,13 @@ impl StatsCollector {
     }
 
     fn lock_stats(&self) -> MutexGuard<'_, PeerStats> {
-        self.peer_stats.lock().unwrap_or_else(PoisonError::into_inner)
+        self.peer_stats.lock().unwrap_or_else(|poisoned| {
+            // A panic may have left the history inconsistent, so start a new one.
+            let mut stats = poisoned.into_inner();
+            *stats = PeerStats::default();
+            self.peer_stats.clear_poison();
+            stats
+        })
     }
 
     /// Returns the time since the node started, in ms.

@@ -12,7 +12,7 @@ use tertulia_base::env::{Clock, Rng, Spawn, SystemSpawn};
 use tertulia_base::hlc::HlcClock;
 use tertulia_base::ids::{Incarnation, NodeId};
 use tertulia_base::rng::SystemRng;
-use tertulia_base::tasks::TaskRegistry;
+use tertulia_base::tasks::TaskRunner;
 use tertulia_metadata::testing::{TestCluster, single_node_registers};
 use tertulia_metadata::{Layouts, Registers};
 use tertulia_net::membership::Members;
@@ -26,7 +26,6 @@ use tertulia_replication::replica::{Replica, ReplicaDeps};
 use tertulia_security::{ClusterSecret, Keys, Passwords, ReceiptCipher};
 use tertulia_store::{Store, scratch};
 use tokio::sync::watch;
-use tokio_util::sync::CancellationToken;
 
 /// The default client address in tests.
 pub const CLIENT_IP: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
@@ -126,10 +125,11 @@ fn build_broker(
     let keys = Arc::new(Keys::derive(&ClusterSecret::parse(&"A".repeat(44)).unwrap(), "test"));
     let replication =
         build_replication(store, &registers, &keys, &(clock.clone() as Arc<dyn Clock>));
+    let tasks = replication.coordinator.replica().tasks().clone();
     let broker = Broker::new(&BrokerDeps {
         registers,
         receipts: Arc::new(ReceiptCipher::new(&keys, LOCAL_NODE, Incarnation(1), &SystemRng)),
-        stopping: CancellationToken::new(),
+        stopping: tasks.stopping().clone(),
         memory: tertulia_base::memory::Memory::default(),
         keys,
         passwords: Arc::new(Passwords::new(4, Arc::new(SystemSpawn), rng.clone())),
@@ -146,10 +146,18 @@ fn build_broker(
             members: watch::channel(Members::new()).1,
             secrets: watch::channel(Default::default()).0,
         },
-        tasks: TaskRegistry::new(clock.clone()),
+        tasks,
         settings,
     });
     (Arc::new(broker), clock)
+}
+
+/// Stops the background tasks as an orderly shutdown does.
+#[inline]
+pub async fn stop_tasks(broker: &Broker) {
+    let tasks = broker.cluster.tasks();
+    tasks.drain(tokio::time::Instant::now() + std::time::Duration::from_secs(60)).await;
+    tasks.cancel().await;
 }
 
 const LOCAL_NODE: NodeId = NodeId(1);
@@ -173,6 +181,7 @@ fn build_replication(
         hlc: Arc::new(HlcClock::new(clock.clone(), LOCAL_NODE, None)),
         service_clock,
         spawn,
+        tasks: TaskRunner::system(),
         timers,
         layouts: layouts.clone(),
         // A low limit makes tests exercise stream eviction and reloading.

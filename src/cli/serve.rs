@@ -14,6 +14,7 @@ use tertulia_base::build_info::{IS_UNOPTIMIZED, unoptimized_notice};
 use tertulia_base::env::{Clock as _, Spawn as _, SystemSpawn};
 use tertulia_base::os;
 use tertulia_base::rng::SystemRng;
+use tertulia_base::tasks::{Step, TaskRunner, Wake};
 use tertulia_node::config::{self, LogFormat, Overrides, SECRET_VARIABLE, Settings};
 use tertulia_node::deps::BeforeServingHook;
 use tertulia_node::member_file::MemberFile;
@@ -238,12 +239,11 @@ fn build_deps(settings: &Settings) -> Result<NodeDeps, CliError> {
     let metrics = telemetry::install().map_err(|error| CliError::new(FAILURE, error))?;
     let handle = metrics.clone();
     let mut deps = NodeDeps::system(Arc::new(disk), secret, Arc::new(move || handle.render()));
-    deps.spawn.task(Box::pin(async move {
-        loop {
-            tokio::time::sleep(METRICS_INTERVAL).await;
-            metrics.run_maintenance();
-        }
-    }));
+    // The metrics belong to the process, so their upkeep is not one of the node's tasks.
+    TaskRunner::system().start_fn("metrics", Wake::NOW, metrics, |metrics| async move {
+        metrics.run_maintenance();
+        Step::next(Wake::after(METRICS_INTERVAL))
+    });
     deps.spawn.task(Box::pin(systemd::report_readiness(deps.readiness.subscribe())));
     deps.admin_password = admin_password(settings)?;
     join_file::write_for_new_store(settings)?;

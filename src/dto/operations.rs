@@ -270,6 +270,8 @@ pub struct TaskView {
     /// The most recent error since the node started, even if the task has since recovered.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_error: Option<String>,
+    /// The number of times that the task has panicked since the node started. It resumes after each.
+    pub panics: i64,
 }
 
 page! {
@@ -290,6 +292,7 @@ impl From<(String, TaskState)> for TaskView {
             backlog: i64::try_from(task.backlog).unwrap_or(i64::MAX),
             last_run_at: task.last_run_ms.map(Time),
             last_error: task.last_error,
+            panics: i64::try_from(task.panics).unwrap_or(i64::MAX),
         }
     }
 }

@@ -7,10 +7,11 @@ use super::wire::KeyVersion;
 use futures_util::future::join_all;
 use std::collections::BTreeMap;
 use std::ops::Bound;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use tertulia_base::env::Spawn;
 use tertulia_base::limits::PULL_RECORDS_BYTES_MAX;
+use tertulia_base::tasks::fail_if_poisoned;
 use tertulia_protocol::record::{RecordKey, RecordState};
 use tertulia_protocol::register::{Accepted, Acceptor, Ballot, Floor};
 use tertulia_store::{CorruptRow, NoSpace, ReadError, RowOp, Store, Table, Ticket, WriteClass};
@@ -99,7 +100,7 @@ impl Acceptors {
     }
 
     fn pending(&self) -> MutexGuard<'_, PendingVotes> {
-        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
+        self.pending.lock().unwrap_or_else(fail_if_poisoned)
     }
 
     /// Loads a state from the store. A corrupt row does not count as absent: an acceptor that lost
@@ -131,7 +132,7 @@ impl Acceptors {
     }
 
     fn corrupt_rows(&self) -> MutexGuard<'_, BTreeMap<RecordKey, Corruption>> {
-        self.corrupt_rows.lock().unwrap_or_else(PoisonError::into_inner)
+        self.corrupt_rows.lock().unwrap_or_else(fail_if_poisoned)
     }
 
     /// Returns the keys whose rows have been unreadable for at least `min_age`. A key that was read

@@ -8,7 +8,6 @@ use super::wire::{KeyVersion, RecordEntry, Request, Response};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 use tertulia_base::clock::Clock;
 use tertulia_base::cluster_clock::ClockReport;
 use tertulia_base::ids::NodeId;
@@ -17,7 +16,7 @@ use tertulia_base::limits::{
     DIGEST_MISMATCH_GRACE, PULL_RECORDS_MAX, REGISTER_CALL_TIMEOUT, REVOCATION_TIMEOUT,
 };
 use tertulia_base::rules::{Rule, rule_on};
-use tertulia_base::tasks::Task;
+use tertulia_base::tasks::{Step, Task, Wake};
 use tertulia_protocol::quorum::is_quorum;
 use tertulia_protocol::record::{Record, RecordKey};
 use tokio::time::Instant;
@@ -57,6 +56,78 @@ impl DigestMismatch {
 pub(super) struct ChangelogCursor {
     log_id: u64,
     after: u64,
+}
+
+/// Starts the tasks that each layout version needs.
+struct LayoutWatch {
+    client: Arc<AcceptorClient>,
+    version: u64,
+}
+
+impl Task for LayoutWatch {
+    async fn step(&mut self) -> Step {
+        self.version = self.client.layout_version();
+        let deps = &self.client.deps;
+        let peers = deps.layouts.peers();
+        for node in peers.iter().copied() {
+            let client = self.client.clone();
+            deps.tasks.start(&format!("metadata_sync:{node}"), move || PeerSync {
+                client: client.clone(),
+                node,
+                cursor: ChangelogCursor::default(),
+                compared_at: None,
+                mismatch: DigestMismatch::default(),
+            });
+        }
+        deps.clock.retain_members(&peers);
+        deps.clock.set_member(deps.layouts.current().layout.is_participant(deps.node));
+        if self.version > 1 {
+            let name = format!("layout_propagation:{}", self.version);
+            let context = (self.client.clone(), self.version);
+            deps.tasks.start_fn(&name, Wake::NOW, context, |(client, version)| {
+                client.propagate_layout(version)
+            });
+        }
+        Step::next(Wake::EVENT)
+    }
+
+    async fn event(&mut self) {
+        self.client.deps.layouts.wait_for_newer(self.version).await;
+    }
+}
+
+/// Polls one member for changes, for as long as it is in the layout.
+struct PeerSync {
+    client: Arc<AcceptorClient>,
+    node: NodeId,
+    cursor: ChangelogCursor,
+    compared_at: Option<Instant>,
+    mismatch: DigestMismatch,
+}
+
+impl Task for PeerSync {
+    async fn step(&mut self) -> Step {
+        let client = &self.client;
+        if !client.deps.layouts.peers().contains(&self.node) {
+            return Step::DONE;
+        }
+        let is_due = self.compared_at.is_none_or(|at| at.elapsed() >= COMPARE_RECORDS_INTERVAL)
+            | self.mismatch.update_and_check(client.mismatched_digests(self.node));
+        let mode = if is_due { CompareMode::Always } else { CompareMode::IfNeeded };
+        let result = client.sync_from(self.node, &mut self.cursor, mode).await;
+        client.uncontacted.send_if_modified(|nodes| nodes.remove(&self.node));
+        match result {
+            Some(true) => self.compared_at = Some(Instant::now()),
+            Some(false) => {}
+            // The member may have restarted, so the next sync compares all records.
+            None => self.compared_at = None,
+        }
+        let error = result
+            .is_none()
+            .then_some("failed to sync metadata because the node is not responding");
+        let jitter = CHANGES_POLL_INTERVAL / 4;
+        Step::next(Wake::after(CHANGES_POLL_INTERVAL - jitter).jitter(jitter)).error(error)
+    }
 }
 
 impl AcceptorClient {
@@ -120,32 +191,9 @@ impl AcceptorClient {
     /// leaves or this node stops.
     pub(super) fn start_sync(self: &Arc<Self>) {
         let client = Arc::clone(self);
-        self.deps.spawn.task(Box::pin(async move { client.watch_layout().await }));
-    }
-
-    async fn watch_layout(self: Arc<Self>) {
-        let mut known_peers = BTreeSet::new();
-        loop {
-            let peers = self.deps.layouts.peers();
-            for node in peers.difference(&known_peers).copied() {
-                let client = Arc::clone(&self);
-                let task = self.deps.tasks.register(format!("metadata_sync:{node}"));
-                self.deps.spawn.task(Box::pin(async move { client.sync_loop(node, task).await }));
-            }
-            self.deps.clock.retain_members(&peers);
-            self.deps
-                .clock
-                .set_member(self.deps.layouts.current().layout.is_participant(self.deps.node));
-            known_peers = peers;
-            let version = self.layout_version();
-            if version > 1 {
-                let client = Arc::clone(&self);
-                self.deps
-                    .spawn
-                    .task(Box::pin(async move { client.propagate_layout(version).await }));
-            }
-            self.deps.layouts.wait_for_newer(version).await;
-        }
+        self.deps
+            .tasks
+            .start("metadata_sync", move || LayoutWatch { client: client.clone(), version: 0 });
     }
 
     pub(super) fn layout_version(&self) -> u64 {
@@ -154,47 +202,16 @@ impl AcceptorClient {
 
     /// Waits until no node uses an earlier layout. From then on, a revocation only has to wait for
     /// the members of this layout.
-    async fn propagate_layout(self: Arc<Self>, version: u64) {
+    async fn propagate_layout(self: Arc<Self>, version: u64) -> Step {
         let key = RecordKey::layout();
-        while self.layout_version() == version {
-            let Some(record) = self.deps.catalog.get(&key) else { return };
-            if self.broadcast(&key, &record, true).await.is_ok() {
-                tokio::time::sleep(REVOCATION_TIMEOUT).await;
-                self.propagated_layout.fetch_max(version, Ordering::SeqCst);
-                return;
-            }
-            tokio::time::sleep(CHANGES_POLL_INTERVAL).await;
+        let record = self.deps.catalog.get(&key).filter(|_| self.layout_version() == version);
+        let Some(record) = record else { return Step::DONE };
+        if let Err(error) = self.broadcast(&key, &record, true).await {
+            return Step::next(Wake::after(CHANGES_POLL_INTERVAL)).transient_error(Some(error));
         }
-    }
-
-    async fn sync_loop(self: Arc<Self>, node: NodeId, task: Task) {
-        let mut cursor = ChangelogCursor::default();
-        let mut compared_at: Option<Instant> = None;
-        let mut mismatch = DigestMismatch::default();
-        while self.deps.layouts.peers().contains(&node) {
-            let is_due = compared_at.is_none_or(|at| at.elapsed() >= COMPARE_RECORDS_INTERVAL)
-                | mismatch.update_and_check(self.mismatched_digests(node));
-            let mode = if is_due { CompareMode::Always } else { CompareMode::IfNeeded };
-            task.start_run();
-            let result = self.sync_from(node, &mut cursor, mode).await;
-            self.uncontacted.send_if_modified(|nodes| nodes.remove(&node));
-            task.finish_run(
-                0,
-                result.is_none().then(|| {
-                    "failed to sync metadata because the node is not responding".to_owned()
-                }),
-            );
-            match result {
-                Some(true) => compared_at = Some(Instant::now()),
-                Some(false) => {}
-                // The member may have restarted, so the next sync compares all records.
-                None => compared_at = None,
-            }
-            let period_ms = u64::try_from(CHANGES_POLL_INTERVAL.as_millis()).unwrap_or(1_000);
-            let jitter_ms = (*self.deps.rng).u64() % (period_ms / 4);
-            tokio::time::sleep(Duration::from_millis(period_ms - jitter_ms)).await;
-        }
-        self.deps.tasks.unregister(&task);
+        tokio::time::sleep(REVOCATION_TIMEOUT).await;
+        self.propagated_layout.fetch_max(version, Ordering::SeqCst);
+        Step::DONE
     }
 
     fn mismatched_digests(&self, node: NodeId) -> Option<(u64, u64)> {

@@ -12,11 +12,12 @@ use super::wire::KeyVersion;
 use std::collections::BTreeSet;
 use std::ops::Bound;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{Arc, RwLock, RwLockReadGuard};
 use tertulia_base::boxed;
 use tertulia_base::ids::{Generation, UserId};
 use tertulia_base::limits::{CREDENTIAL_GC_BATCH_MAX, TOMBSTONE_TTL_MS};
 use tertulia_base::names::{QueueName, SubscriptionName, TopicName, UserName};
+use tertulia_base::tasks::fail_if_poisoned;
 use tertulia_protocol::crdt::versioned::Versioned;
 use tertulia_protocol::record::{Kind, Record, RecordKey, RecordState, Value};
 use tertulia_store::{ReadError, ScannedRow, Table};
@@ -107,12 +108,12 @@ impl Catalog {
     }
 
     fn read(&self) -> RwLockReadGuard<'_, Index> {
-        self.index.read().unwrap_or_else(PoisonError::into_inner)
+        self.index.read().unwrap_or_else(fail_if_poisoned)
     }
 
     /// Applies a decided record. The higher version wins, regardless of arrival order [F8].
     pub(super) fn publish(&self, key: &RecordKey, record: Arc<Record>) {
-        let mut index = self.index.write().unwrap_or_else(PoisonError::into_inner);
+        let mut index = self.index.write().unwrap_or_else(fail_if_poisoned);
         let applied = index.apply(key, record);
         let has_deleted_streams = !index.deleted_streams.is_empty();
         drop(index);
@@ -261,7 +262,7 @@ impl Catalog {
 
     /// Removes the tombstone of a free name, unless the record has changed.
     pub(super) fn remove_tombstone(&self, key: &RecordKey, version: u64) {
-        let mut index = self.index.write().unwrap_or_else(PoisonError::into_inner);
+        let mut index = self.index.write().unwrap_or_else(fail_if_poisoned);
         let is_match = |entry: &Versioned<Arc<Record>>| {
             entry.version() == version && entry.value().state == RecordState::Free
         };
@@ -280,13 +281,13 @@ impl Catalog {
     /// local data.
     #[must_use]
     pub fn take_deleted_streams(&self) -> Vec<Generation> {
-        let mut index = self.index.write().unwrap_or_else(PoisonError::into_inner);
+        let mut index = self.index.write().unwrap_or_else(fail_if_poisoned);
         std::mem::take(&mut index.deleted_streams)
     }
 
     /// Removes a session or API key, in any state.
     pub(super) fn remove(&self, key: &RecordKey) {
-        let mut index = self.index.write().unwrap_or_else(PoisonError::into_inner);
+        let mut index = self.index.write().unwrap_or_else(fail_if_poisoned);
         index.remove_record(key);
         drop(index);
         self.change_count.send_modify(|count| *count += 1);

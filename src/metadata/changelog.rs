@@ -2,8 +2,9 @@
 //! new changes only.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use tertulia_base::limits::CHANGELOG_ENTRIES_MAX;
+use tertulia_base::tasks::fail_if_poisoned;
 use tertulia_protocol::record::RecordKey;
 
 /// The log of recent changes. Differences older than the log are found by comparing digests.
@@ -36,7 +37,7 @@ impl Changelog {
     }
 
     fn changes(&self) -> MutexGuard<'_, RecentChanges> {
-        self.changes.lock().unwrap_or_else(PoisonError::into_inner)
+        self.changes.lock().unwrap_or_else(fail_if_poisoned)
     }
 
     /// Appends a change. The record must already be durable and in the catalog at that version.

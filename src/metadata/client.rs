@@ -20,7 +20,7 @@ use tertulia_base::env::{Clock, Rng, Spawn};
 use tertulia_base::ids::{Generation, NodeId};
 use tertulia_base::limits::{RECORD_CACHE_TTL, REGISTER_CALL_TIMEOUT};
 use tertulia_base::rules::{Rule, rule_on};
-use tertulia_base::tasks::TaskRegistry;
+use tertulia_base::tasks::TaskRunner;
 use tertulia_net::membership::Members;
 use tertulia_net::rpc::{Class, ClientPool};
 use tertulia_protocol::layout::view::{View, ViewId};
@@ -47,7 +47,7 @@ pub struct RegistersDeps {
     /// Randomness for backoff and for the changelog id.
     pub rng: Arc<dyn Rng>,
     /// The registry of the node's background tasks.
-    pub tasks: Arc<TaskRegistry>,
+    pub tasks: Arc<TaskRunner>,
     /// The gossiped member list, with each member's catalog digest.
     pub members: watch::Receiver<Members>,
 }

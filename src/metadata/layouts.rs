@@ -8,9 +8,10 @@
 use super::catalog::Catalog;
 use super::registers::{ChangeError, Registers, RegistersOpenError};
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use tertulia_base::boxed;
 use tertulia_base::ids::NodeId;
+use tertulia_base::tasks::fail_if_poisoned;
 use tertulia_protocol::layout::members::InitialLayout;
 use tertulia_protocol::layout::placement::Placement;
 use tertulia_protocol::layout::versions::Layout;
@@ -138,7 +139,7 @@ impl Layouts {
     }
 
     fn progress(&self) -> MutexGuard<'_, CopyProgress> {
-        self.progress.lock().unwrap_or_else(PoisonError::into_inner)
+        self.progress.lock().unwrap_or_else(fail_if_poisoned)
     }
 
     /// Returns the active layout.
@@ -156,7 +157,7 @@ impl Layouts {
     /// Returns whether all requests admitted under an earlier version have finished.
     #[must_use]
     pub fn has_finished_old_requests(&self) -> bool {
-        let mut old_guards = self.old_guards.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut old_guards = self.old_guards.lock().unwrap_or_else(fail_if_poisoned);
         old_guards.retain(|guard| guard.strong_count() > 0);
         old_guards.is_empty()
     }
@@ -240,7 +241,7 @@ impl Layouts {
                 is_voter = next.voting_view == next.id,
                 "activated a new cluster layout"
             );
-            let mut old_guards = self.old_guards.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut old_guards = self.old_guards.lock().unwrap_or_else(fail_if_poisoned);
             old_guards.push(Arc::downgrade(&current.guard));
             *current = LayoutVersion { active: Arc::new(next), guard: Arc::default() };
             true

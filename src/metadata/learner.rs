@@ -7,7 +7,8 @@ use super::registers::ChangeError;
 use super::rows::put;
 use super::wire::{KeyVersion, RecordEntry};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
+use tertulia_base::tasks::fail_if_poisoned;
 use tertulia_protocol::record::{Kind, RecordKey};
 use tertulia_store::{RowOp, Store, Ticket, WriteClass};
 
@@ -32,7 +33,7 @@ impl Learner {
     }
 
     fn in_flight(&self) -> MutexGuard<'_, BTreeMap<RecordKey, u64>> {
-        self.in_flight.lock().unwrap_or_else(PoisonError::into_inner)
+        self.in_flight.lock().unwrap_or_else(fail_if_poisoned)
     }
 
     /// Learns records in one commit. The higher version wins, regardless of order [F8]. On return,

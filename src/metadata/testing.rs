@@ -13,7 +13,7 @@ use tertulia_base::cluster_clock::ClusterClock;
 use tertulia_base::env::SystemSpawn;
 use tertulia_base::ids::{Generation, Incarnation, NodeId, UserId};
 use tertulia_base::rng::SystemRng;
-use tertulia_base::tasks::TaskRegistry;
+use tertulia_base::tasks::TaskRunner;
 use tertulia_net::membership::{Health, Member, Members};
 use tertulia_net::rpc::{Class, ClientPool, Handler, RpcClient, RpcError};
 use tertulia_protocol::layout::members::InitialLayout;
@@ -158,7 +158,7 @@ fn open(
         spawn: Arc::new(SystemSpawn),
         clock: ClusterClock::new(Arc::new(SystemClock)),
         rng: Arc::new(SystemRng),
-        tasks: TaskRegistry::new(Arc::new(SystemClock)),
+        tasks: TaskRunner::system(),
         members,
     })
 }

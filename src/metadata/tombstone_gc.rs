@@ -17,8 +17,11 @@ use std::ops::Bound;
 use std::sync::{Arc, MutexGuard, PoisonError};
 use tertulia_base::boxed;
 use tertulia_base::ids::{Generation, NodeId};
-use tertulia_base::limits::{CREDENTIAL_GC_BATCH_MAX, REGISTER_CALL_TIMEOUT};
+use tertulia_base::limits::{
+    CREDENTIAL_GC_BATCH_MAX, REGISTER_CALL_TIMEOUT, TOMBSTONE_GC_INTERVAL,
+};
 use tertulia_base::rules::{Rule, rule_on};
+use tertulia_base::tasks::{Step, Task, TaskRunner, Wake};
 use tertulia_protocol::record::{Kind, RecordKey, RecordState};
 use tertulia_protocol::register::Accepted;
 use tertulia_store::{RowOp, ScannedKey, Store, Table, WriteClass};
@@ -34,16 +37,50 @@ const FULL_ROUND_INTERVAL: u64 = 8;
 /// Progress of the tombstone GC task.
 #[derive(Debug, Default)]
 pub struct TombstoneGcCursor {
+    /// Whether the last round failed because a member did not respond.
+    is_blocked: bool,
     rounds: u64,
     after: Option<RecordKey>,
 }
 
+/// Garbage-collects tombstones and repairs corrupt votes.
+struct TombstoneGc {
+    registers: Arc<Registers>,
+    cursor: TombstoneGcCursor,
+}
+
+impl Task for TombstoneGc {
+    const FIRST: Wake = Wake::after(TOMBSTONE_GC_INTERVAL);
+
+    async fn step(&mut self) -> Step {
+        self.registers.collect_tombstones(&mut self.cursor).await;
+        let corrupt_votes = self.registers.repair_votes().await;
+        let error = if corrupt_votes > 0 {
+            Some("failed to repair corrupt consensus state; check for offline nodes")
+        } else {
+            self.cursor
+                .is_blocked
+                .then_some("failed to remove tombstones: a member did not respond")
+        };
+        Step::next(Self::FIRST).backlog(corrupt_votes).transient_error(error)
+    }
+}
+
 impl Registers {
+    /// Starts the task that garbage-collects tombstones and repairs corrupt votes.
+    pub fn start_tombstone_gc(self: Arc<Self>, tasks: &Arc<TaskRunner>) {
+        tasks.start("tombstone_gc", move || TombstoneGc {
+            registers: self.clone(),
+            cursor: TombstoneGcCursor::default(),
+        });
+    }
+
     /// Garbage-collects up to 500 tombstones of names that are free on all members, and returns the
     /// count. Called by a background task.
     #[boxed]
     pub async fn collect_tombstones(&self, cursor: &mut TombstoneGcCursor) -> usize {
         cursor.rounds += 1;
+        cursor.is_blocked = false;
         let tombstones =
             self.catalog().list_tombstones(cursor.after.as_ref(), CREDENTIAL_GC_BATCH_MAX);
         cursor.after = tombstones
@@ -60,6 +97,8 @@ impl Registers {
             return 0;
         }
         let collected = self.client.collect_on_all_members(tombstones).await;
+        cursor.is_blocked = collected.is_none();
+        let collected = collected.unwrap_or(0);
         metrics::counter!("tertulia_tombstones_collected_total").increment(collected as u64);
         collected
     }
@@ -130,19 +169,26 @@ pub(super) fn is_data_deleted(store: &Store, catalog: &Catalog, key: &RecordKey)
 impl AcceptorClient {
     /// Garbage-collects each of `tombstones` whose name is free on all members. Returns how many
     /// were garbage-collected on this node.
-    async fn collect_on_all_members(self: &Arc<Self>, mut tombstones: Vec<KeyVersion>) -> usize {
+    /// Returns `None` if a member does not respond.
+    async fn collect_on_all_members(
+        self: &Arc<Self>,
+        mut tombstones: Vec<KeyVersion>,
+    ) -> Option<usize> {
         let peers = self.peers();
-        if !self.is_member() || !peers.iter().all(|node| self.is_up(*node)) {
-            return 0;
+        if !self.is_member() {
+            return Some(0);
+        }
+        if !peers.iter().all(|node| self.is_up(*node)) {
+            return None;
         }
         let members: Vec<NodeId> = peers.into_iter().chain([self.deps.node]).collect();
         let request = Request::CheckFree(tombstones.clone());
         let mut responses = self.call_all(&members, &request, REGISTER_CALL_TIMEOUT);
         let (mut response_count, mut statuses) = (0, vec![FreeStatus::Free; tombstones.len()]);
         while let Some((_, response)) = responses.recv().await {
-            let Some(Response::FreeStatus(reported)) = response else { return 0 };
+            let Some(Response::FreeStatus(reported)) = response else { return None };
             if reported.len() != statuses.len() {
-                return 0;
+                return None;
             }
             response_count += 1;
             for (status, reported) in statuses.iter_mut().zip(reported) {
@@ -150,7 +196,7 @@ impl AcceptorClient {
             }
         }
         if response_count < members.len() {
-            return 0;
+            return None;
         }
         let missed = tombstones
             .iter()
@@ -164,7 +210,7 @@ impl AcceptorClient {
         let mut statuses = statuses.into_iter();
         tombstones.retain(|_| statuses.next() == Some(FreeStatus::Free));
         if tombstones.is_empty() {
-            return 0;
+            return Some(0);
         }
         let mut local_count = 0;
         let mut responses =
@@ -174,7 +220,7 @@ impl AcceptorClient {
                 local_count = count;
             }
         }
-        local_count
+        Some(local_count)
     }
 
     fn lock_gc_retries(&self) -> MutexGuard<'_, BTreeSet<KeyVersion>> {

@@ -2,7 +2,8 @@
 //! garbage-collected. It is the only state that remains of those records [F28].
 
 use super::registers::RegistersOpenError;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
+use tertulia_base::tasks::fail_if_poisoned;
 use tertulia_protocol::record::Kind;
 use tertulia_protocol::register::Floor;
 use tertulia_store::{Row, RowOp, Store, Table};
@@ -23,7 +24,7 @@ impl SharedFloor {
     }
 
     fn lock(&self) -> MutexGuard<'_, Floor> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().unwrap_or_else(fail_if_poisoned)
     }
 
     pub(super) fn get(&self) -> Floor {

@@ -13,7 +13,6 @@ use super::proposer::RoundResult;
 use super::registers::Registers;
 use std::sync::Arc;
 use std::time::Duration;
-use tertulia_base::boxed;
 use tertulia_base::limits::{PROPOSAL_TIMEOUT, REGISTER_CALL_TIMEOUT};
 use tertulia_protocol::quorum::is_read_quorum;
 use tertulia_protocol::record::RecordKey;
@@ -26,15 +25,18 @@ const REPAIR_DELAY: Duration =
 
 impl Registers {
     /// Repairs this node's unreadable acceptor states. A state is skipped if too few other
-    /// acceptors respond. Called by a background task.
-    #[boxed]
-    pub async fn repair_votes(&self) {
+    /// acceptors respond. Returns the number of those.
+    pub(super) async fn repair_votes(&self) -> usize {
+        let mut skipped = 0;
         let record_exists = |key: &RecordKey| self.catalog().get(key).is_some();
         for key in self.client.acceptors.corrupt_keys(REPAIR_DELAY, record_exists) {
             if self.client.repair_vote(&key).await.is_some() {
                 tracing::info!(kind = ?key.kind, "repaired corrupt consensus state for a metadata record");
+            } else if self.client.view_of(&key).contains(self.client.deps.node) {
+                skipped += 1;
             }
         }
+        skipped
     }
 }
 

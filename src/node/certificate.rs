@@ -10,15 +10,15 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use tertulia_base::env::{Clock, Rng, Spawn, blocking};
-use tertulia_base::tasks::Task;
+use tertulia_base::tasks::{Step, Task, TaskRunner, Wake};
 use tertulia_security::{Certificate, ClientCa, Keys, ServingCert, TlsError, server_config};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{Mutex, mpsc, oneshot};
 use zeroize::Zeroizing;
 
-/// Interval between certificate checks, with 10% jitter.
-const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// The certificate is checked about every 10 seconds.
+const NEXT_CHECK: Wake = Wake::event_or(Duration::from_secs(9)).jitter(Duration::from_secs(2));
 /// Maximum size of a certificate chain or key file.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
@@ -41,20 +41,22 @@ pub enum CertificateError {
 }
 
 /// The source of the serving certificate.
+#[derive(Clone)]
 enum CertificateSource {
     /// The operator's files. `loaded_digest` is the digest of their contents when they were last
     /// loaded.
     Files { files: CertificateFiles, loaded_digest: [u8; 32] },
     /// The cluster CA. It issues a new certificate at `renew_at_ms`, or if the clock is set back so
     /// far that the current one might not be valid yet.
-    ClusterCa { ca: Box<ClientCa>, hosts: Vec<String>, issued_ms: u64, renew_at_ms: u64 },
+    ClusterCa { ca: Arc<ClientCa>, hosts: Vec<String>, issued_ms: u64, renew_at_ms: u64 },
 }
 
 /// How far the clock may be set back before the certificate is reissued. Must be less than the
 /// amount by which certificates are backdated.
 const CLOCK_SETBACK_MS_MAX: u64 = 30 * 60_000;
 
-/// Background task that reloads or renews the serving certificate.
+/// Reloads or renews the serving certificate.
+#[derive(Clone)]
 pub(super) struct CertReloader {
     serving_cert: Arc<ServingCert>,
     config: Arc<rustls::ServerConfig>,
@@ -64,6 +66,32 @@ pub(super) struct CertReloader {
     spawn: Arc<dyn Spawn>,
     /// The error from the last check, if it failed.
     last_error: Option<String>,
+}
+
+struct ReloadTask {
+    reloader: CertReloader,
+    /// Shared, so that the channel stays open if the task is restarted.
+    requests: Arc<Mutex<mpsc::Receiver<oneshot::Sender<()>>>>,
+    reply: Option<oneshot::Sender<()>>,
+}
+
+impl Task for ReloadTask {
+    const FIRST: Wake = NEXT_CHECK;
+
+    async fn step(&mut self) -> Step {
+        self.reloader.reload().await;
+        if let Some(reply) = self.reply.take() {
+            _ = reply.send(());
+        }
+        Step::next(NEXT_CHECK).error(self.reloader.last_error.as_ref())
+    }
+
+    async fn event(&mut self) {
+        self.reply = self.requests.lock().await.recv().await;
+        if self.reply.is_none() {
+            std::future::pending().await
+        }
+    }
 }
 
 impl CertReloader {
@@ -85,7 +113,7 @@ impl CertReloader {
                 pem.parse(files)?,
             )
         } else {
-            let ca = Box::new(ClientCa::derive(
+            let ca = Arc::new(ClientCa::derive(
                 keys,
                 &settings.cluster.name,
                 &settings.http.ca_permitted_names,
@@ -109,29 +137,17 @@ impl CertReloader {
         self.config.clone()
     }
 
-    /// Checks the certificate periodically, and immediately on request. Notifies the requester when
-    /// the check is complete.
-    pub(super) async fn run(
-        mut self,
-        mut requests: mpsc::Receiver<oneshot::Sender<()>>,
-        task: Task,
-    ) {
-        loop {
-            let max_jitter = CHECK_INTERVAL / 10;
-            let jitter =
-                Duration::from_millis((*self.rng).u64() % (2 * max_jitter).as_millis() as u64);
-            let request =
-                tokio::time::timeout(CHECK_INTERVAL - max_jitter + jitter, requests.recv()).await;
-            task.start_run();
-            self.reload().await;
-            task.finish_run(0, self.last_error.clone());
-            match request {
-                Ok(Some(reply)) => drop(reply.send(())),
-                // All senders were dropped, so the node has stopped.
-                Ok(None) => return,
-                Err(_) => {}
-            }
-        }
+    /// Starts checking the certificate periodically. Returns a channel for requesting an immediate
+    /// check, which notifies the requester when it is complete.
+    pub(super) fn start(self, tasks: &Arc<TaskRunner>) -> mpsc::Sender<oneshot::Sender<()>> {
+        let (sender, requests) = mpsc::channel(1);
+        let requests = Arc::new(Mutex::new(requests));
+        tasks.start("certificate_reload", move || ReloadTask {
+            reloader: self.clone(),
+            requests: requests.clone(),
+            reply: None,
+        });
+        sender
     }
 
     /// Checks the certificate once. On any error, the current certificate stays in use.

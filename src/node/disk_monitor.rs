@@ -4,9 +4,10 @@
 use super::identity::NodeIdentity;
 use std::time::Duration;
 use tertulia_base::limits::{DISK_SLOW_AFTER, DISK_STALLED_AFTER, SERVICE_CLOCK_PERSIST_INTERVAL};
+use tertulia_base::tasks::{Step, Task, Wake};
 use tertulia_net::health::{HealthIssue, HealthTracker};
 use tertulia_store::{Store, StoreClosed, WriteClass};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
 /// The pause between two probes.
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
@@ -16,10 +17,14 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 const RECOVERY_TIME: Duration = Duration::from_secs(2);
 
 /// The background task that times the store's commits and reads.
+#[derive(Clone)]
 pub(super) struct DiskMonitor {
     store: Store,
     identity: NodeIdentity,
     health: HealthTracker,
+    /// The last commit seen, and when it was first seen.
+    commit: u64,
+    committed_at: Instant,
     /// How long the last probe took.
     commit_latency: Duration,
     /// When the disk was last seen to be slow, unless it has recovered.
@@ -28,32 +33,35 @@ pub(super) struct DiskMonitor {
     oldest_read: Option<(u64, Instant)>,
 }
 
+impl Task for DiskMonitor {
+    const FIRST: Wake = Wake::after(PROBE_INTERVAL);
+
+    async fn step(&mut self) -> Step {
+        if self.store.commit_number() != self.commit {
+            self.commit = self.store.commit_number();
+            self.committed_at = Instant::now();
+        }
+        // Only a write can show that a slow disk has recovered.
+        let should_write =
+            self.slow_at.is_some() || self.committed_at.elapsed() >= SERVICE_CLOCK_PERSIST_INTERVAL;
+        match self.probe(should_write).await {
+            Ok(()) => Step::next(Self::FIRST),
+            Err(_) => Step::DONE,
+        }
+    }
+}
+
 impl DiskMonitor {
     pub(super) fn new(store: Store, identity: NodeIdentity, health: HealthTracker) -> Self {
         Self {
+            commit: store.commit_number(),
+            committed_at: Instant::now(),
             store,
             identity,
             health,
             commit_latency: Duration::ZERO,
             slow_at: None,
             oldest_read: None,
-        }
-    }
-
-    /// Runs until the store stops.
-    pub(super) async fn run(mut self) {
-        let (mut commit, mut committed_at) = (self.store.commit_number(), Instant::now());
-        loop {
-            sleep(PROBE_INTERVAL).await;
-            if self.store.commit_number() != commit {
-                (commit, committed_at) = (self.store.commit_number(), Instant::now());
-            }
-            // Only a write can show that a slow disk has recovered.
-            let should_write =
-                self.slow_at.is_some() || committed_at.elapsed() >= SERVICE_CLOCK_PERSIST_INTERVAL;
-            if self.probe(should_write).await.is_err() {
-                return;
-            }
         }
     }
 

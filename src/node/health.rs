@@ -11,6 +11,7 @@ use std::time::Duration;
 use tertulia_api::Readiness;
 use tertulia_base::ids::NodeId;
 use tertulia_base::limits::PEER_UNRESPONSIVE_AFTER;
+use tertulia_base::tasks::{Step, Task, Wake};
 use tertulia_broker::Broker;
 use tertulia_metadata::Registers;
 use tertulia_net::health::HealthIssue;
@@ -23,6 +24,7 @@ use tokio_util::sync::CancellationToken;
 const READINESS_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The background task that keeps the node's readiness up to date.
+#[derive(Clone)]
 pub(super) struct HealthMonitor {
     node: NodeId,
     replaces: Option<NodeId>,
@@ -35,6 +37,19 @@ pub(super) struct HealthMonitor {
     stopping: CancellationToken,
     /// Whether the node has been ready since it started.
     was_ready: bool,
+    /// The results of the last check.
+    problems: Vec<String>,
+    could_serve: bool,
+}
+
+impl Task for HealthMonitor {
+    async fn step(&mut self) -> Step {
+        if self.stopping.is_cancelled() {
+            return Step::DONE;
+        }
+        self.check();
+        Step::next(Wake::after(READINESS_INTERVAL))
+    }
 }
 
 impl HealthMonitor {
@@ -59,39 +74,37 @@ impl HealthMonitor {
             broker: node.broker.clone(),
             members: node.members(),
             ready: node.ready.clone(),
-            stopping: node.stopping.clone(),
+            stopping: node.tasks.stopping().clone(),
             was_ready: false,
+            problems: Vec::new(),
+            could_serve: true,
         }
     }
 
-    /// Runs until the node stops serving clients.
-    pub(super) async fn run(mut self) {
-        let (mut last_problems, mut could_serve) = (Vec::new(), true);
-        while !self.stopping.is_cancelled() {
-            self.check_gossip();
-            export_health(self.coordinator.health());
-            let format = self.coordinator.replica().store().format().report();
-            metrics::gauge!("tertulia_format_level").set(format.current.gauge_value());
-            metrics::gauge!("tertulia_format_level_max").set(format.max.gauge_value());
-            export_issues(&self.broker.cluster.issues_of(self.node));
-            let problems = self.broker.cluster.local_problems();
-            if problems != last_problems {
-                match problems.is_empty() {
-                    true => tracing::info!("all problems of this node were resolved"),
-                    false => tracing::warn!("{}", problems.join("; ")),
-                }
-                last_problems = problems;
-                self.wake_consumers();
+    /// Updates the metrics and the readiness, and logs what has changed.
+    fn check(&mut self) {
+        self.check_gossip();
+        export_health(self.coordinator.health());
+        let format = self.coordinator.replica().store().format().report();
+        metrics::gauge!("tertulia_format_level").set(format.current.gauge_value());
+        metrics::gauge!("tertulia_format_level_max").set(format.max.gauge_value());
+        export_issues(&self.broker.cluster.issues_of(self.node));
+        let problems = self.broker.cluster.local_problems();
+        if problems != self.problems {
+            match problems.is_empty() {
+                true => tracing::info!("all problems of this node were resolved"),
+                false => tracing::warn!("{}", problems.join("; ")),
             }
-            let active = self.coordinator.layouts().current();
-            let health = self.coordinator.peers().health();
-            let can_serve = health.current().can_serve(self.node, active.placement.members());
-            if std::mem::replace(&mut could_serve, can_serve) != can_serve {
-                self.wake_consumers();
-            }
-            self.update_readiness();
-            tokio::time::sleep(READINESS_INTERVAL).await;
+            self.problems = problems;
+            self.wake_consumers();
         }
+        let active = self.coordinator.layouts().current();
+        let health = self.coordinator.peers().health();
+        let can_serve = health.current().can_serve(self.node, active.placement.members());
+        if std::mem::replace(&mut self.could_serve, can_serve) != can_serve {
+            self.wake_consumers();
+        }
+        self.update_readiness();
     }
 
     /// Wakes the waiting consumers, because another node may now have to serve them.

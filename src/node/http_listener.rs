@@ -3,20 +3,19 @@
 
 use super::certificate::CertReloader;
 use super::deps::NodeDeps;
-use super::peers::TaskSpawner;
 use super::start_error::StartError;
-use super::wiring::{self, spawn_background};
+use super::wiring;
 use crate::config::Settings;
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 use tertulia_api::{Readiness, StartupEndpoint};
 use tertulia_base::env::Spawn;
 use tertulia_base::memory::Memory;
-use tertulia_base::tasks::TaskRegistry;
+use tertulia_base::tasks::{OnStop, TaskRunner};
 use tertulia_httpd::{Httpd, Options};
 use tertulia_security::Keys;
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio_util::sync::DropGuard;
 use tokio_util::task::TaskTracker;
 
 /// The open HTTP listener, plus the handles used to stop the node's tasks.
@@ -26,20 +25,14 @@ pub(super) struct HttpListener {
     pub ready: watch::Sender<Readiness>,
     /// Handles requests until the API is available.
     pub startup_endpoint: Arc<StartupEndpoint>,
-    /// Cancelled to stop serving clients.
-    pub stopping: CancellationToken,
-    /// Cancelled to stop the background tasks.
-    pub stop_tasks: CancellationToken,
-    /// Tracks the background tasks.
-    pub tasks: TaskTracker,
+    /// Runs the background tasks.
+    pub tasks: Arc<TaskRunner>,
     /// Tracks the HTTP server task.
     pub server: TaskTracker,
     /// Spawns tasks that stop along with the background tasks.
     pub spawn: Arc<dyn Spawn>,
     /// Accounts for memory allocated on behalf of clients.
     pub memory: Memory,
-    /// The status of each background task.
-    pub task_registry: Arc<TaskRegistry>,
     /// Requests an immediate certificate check. `None` if TLS is disabled.
     pub cert_reload: Option<mpsc::Sender<oneshot::Sender<()>>>,
 }
@@ -54,6 +47,7 @@ impl HttpListener {
         deps: &NodeDeps,
         settings: &Settings,
         keys: &Keys,
+        tasks: Arc<TaskRunner>,
     ) -> Result<Self, StartError> {
         let reloader = load_certificate(deps, settings, keys).await?;
         if let Some(warning) = settings.http.plain_http_warning() {
@@ -62,13 +56,6 @@ impl HttpListener {
         let addr = settings.http.listen;
         let listener =
             deps.net.bind(addr).await.map_err(|error| StartError::Listen { addr, error })?;
-        let (tasks, stop_tasks) = (TaskTracker::new(), CancellationToken::new());
-        let task_registry = TaskRegistry::new(deps.clock.clone());
-        let spawner = TaskSpawner {
-            spawn: deps.spawn.clone(),
-            tasks: tasks.clone(),
-            stop: stop_tasks.clone(),
-        };
         let ready = deps.readiness.clone();
         let startup_endpoint = Arc::new(StartupEndpoint {
             node: OnceLock::new(),
@@ -80,13 +67,8 @@ impl HttpListener {
             api: OnceLock::new(),
         });
         let tls = reloader.as_ref().map(CertReloader::config);
-        let cert_reload = reloader.map(|reloader| {
-            let (cert_reload, requests) = mpsc::channel(1);
-            let task = task_registry.register("certificate_reload");
-            spawn_background(deps, &tasks, &stop_tasks, Box::pin(reloader.run(requests, task)));
-            cert_reload
-        });
-        let (local_addr, stopping) = (listener.local_addr(), CancellationToken::new());
+        let cert_reload = reloader.map(|reloader| reloader.start(&tasks));
+        let local_addr = listener.local_addr();
         let server = TaskTracker::new();
         let options = httpd_options(deps, settings);
         let memory = options.memory.clone();
@@ -96,29 +78,17 @@ impl HttpListener {
             startup_endpoint.app(),
             options,
             deps.spawn.clone(),
-            stopping.clone(),
+            tasks.stopping().clone(),
             settings.shutdown.grace,
         );
-        deps.spawn.task(Box::pin(server.track_future(serve_future)));
-        let spawn = Arc::new(spawner);
-        Ok(Self {
-            local_addr,
-            ready,
-            startup_endpoint,
-            stopping,
-            stop_tasks,
-            tasks,
-            server,
-            spawn,
-            cert_reload,
-            task_registry,
-            memory,
-        })
+        tasks.spawn_essential(OnStop::Ignore, Box::pin(server.track_future(serve_future)));
+        let spawn = tasks.spawner(OnStop::Cancel);
+        Ok(Self { local_addr, ready, startup_endpoint, tasks, server, spawn, cert_reload, memory })
     }
 
     /// Returns guards that stop the server and all tasks when dropped.
     pub(super) fn drop_guards(&self) -> [DropGuard; 2] {
-        [self.stopping.clone().drop_guard(), self.stop_tasks.clone().drop_guard()]
+        [self.tasks.stopping().clone().drop_guard(), self.tasks.canceled().clone().drop_guard()]
     }
 }
 

@@ -21,6 +21,7 @@ use tertulia_base::boxed;
 use tertulia_base::cluster_clock::ClusterClock;
 use tertulia_base::ids::{Incarnation, NodeId};
 use tertulia_base::limits;
+use tertulia_base::tasks::{OnStop, TaskRunner};
 use tertulia_broker::Broker;
 use tertulia_metadata::Registers;
 use tertulia_net::health::HealthIssue;
@@ -29,8 +30,15 @@ use tertulia_replication::Replication;
 use tertulia_security::Keys;
 use tertulia_store::Store;
 use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
+
+/// The time that transfers get even without a grace period. It fits into the second that the
+/// process is allowed for its final commit.
+const GRACE_MIN: Duration = Duration::from_millis(500);
+/// How long peer connections stay open after the last transfer, so that its response is sent.
+const PEER_LINGER: Duration = Duration::from_millis(50);
 
 /// Awaits a startup step, but returns an error if the store fails first. A failed store accepts no
 /// more writes, so the step would otherwise wait forever [R7].
@@ -66,13 +74,11 @@ pub struct Node {
     /// Cancelled when another process starts with this node's identity.
     pub(super) superseded: CancellationToken,
     pub(super) ready: watch::Sender<Readiness>,
-    /// Cancelled to stop serving clients: long polls return and connections close.
-    pub(super) stopping: CancellationToken,
-    /// Cancelled to stop the background tasks, after the last client has disconnected.
-    pub(super) stop_tasks: CancellationToken,
+    /// How long requests and transfers get to finish when the node stops.
+    pub(super) grace: Duration,
     /// Requests an immediate certificate check. `None` if TLS is disabled.
     pub(super) cert_reload: Option<mpsc::Sender<oneshot::Sender<()>>>,
-    pub(super) tasks: TaskTracker,
+    pub(super) tasks: Arc<TaskRunner>,
     pub(super) server: TaskTracker,
 }
 
@@ -118,9 +124,12 @@ impl Node {
         let keys = Arc::new(Keys::derive(&deps.secret, &settings.cluster.name));
         let clock = ClusterClock::new(deps.clock.clone());
         let system_clock = std::mem::replace(&mut deps.clock, clock.clone());
+        let tasks = TaskRunner::new(deps.clock.clone(), deps.rng.clone(), deps.spawn.clone());
+        // The runner reports the panics of everything that the node spawns.
+        deps.spawn = tasks.spawner(OnStop::Ignore);
         let mut store = None;
         let start = async {
-            let listener = HttpListener::open(&deps, &settings, &keys).await?;
+            let listener = HttpListener::open(&deps, &settings, &keys, tasks).await?;
             // Stop all tasks if startup fails or is dropped after this point.
             let guards = listener.drop_guards();
             let store_and_catalog = open_store(&deps, &settings).await?;
@@ -186,18 +195,18 @@ impl Node {
                     node.broker.access.ensure_admin(admin.username.as_str(), password).await;
                 result.map_err(StartError::Admin)?;
             } else {
-                wiring::spawn_ensure_admin(
-                    &node,
-                    &deps,
-                    admin.username.to_string(),
-                    password.clone(),
-                );
+                let task = wiring::EnsureAdmin {
+                    broker: node.broker.clone(),
+                    name: admin.username.to_string(),
+                    password: password.clone(),
+                };
+                node.tasks.start("first_admin", move || task.clone());
             }
         }
         startup_endpoint.serve(wiring::build_api(&node, &deps, &settings));
         let mut monitor = HealthMonitor::new(&node);
         monitor.update_readiness();
-        wiring::spawn_background(&deps, &node.tasks, &node.stop_tasks, Box::pin(monitor.run()));
+        node.tasks.start("health_monitor", move || monitor.clone());
         Ok(node)
     }
 
@@ -273,6 +282,7 @@ impl Node {
             }
             // Without gossip, the other members consider this node down.
             () = gossip_failed.cancelled() => "the gossip task has stopped unexpectedly; see the log",
+            () = self.tasks.failed().cancelled() => "the node cannot continue after a panic; see the log",
             () = self.superseded.cancelled() => {
                 "this node's data directory is outdated: it was restored from an older backup, or another process was started on a copy of it"
             }
@@ -342,8 +352,8 @@ impl Node {
 
     /// Stops immediately without further writes, as if the process had crashed.
     pub fn abort(self) {
-        self.stopping.cancel();
-        self.stop_tasks.cancel();
+        self.tasks.stopping().cancel();
+        self.tasks.canceled().cancel();
     }
 
     /// Reports not ready but keeps serving for `delay`, so that load balancers can shift traffic to
@@ -365,16 +375,20 @@ impl Node {
     }
 
     /// Shuts down gracefully. Reports not ready, stops accepting connections, completes long polls,
-    /// gives in-flight requests the grace period, and then makes the final commit.
+    /// gives in-flight requests and transfers the grace period, and then makes the final commit.
     #[boxed]
     pub async fn stop(self) {
         self.ready.send_replace(Readiness::Stopping);
-        self.stopping.cancel();
+        self.tasks.stopping().cancel();
         self.server.close();
-        tokio::join!(self.broker.messages.close_consumers(), self.server.wait());
-        self.stop_tasks.cancel();
-        self.tasks.close();
-        self.tasks.wait().await;
+        let deadline = Instant::now() + self.grace.max(GRACE_MIN);
+        let close_consumers = timeout_at(deadline, self.broker.messages.close_consumers());
+        _ = tokio::join!(close_consumers, self.server.wait());
+        self.tasks.drain(deadline).await;
+        if !self.replication.coordinator.layouts().is_single_node() {
+            tokio::time::sleep(PEER_LINGER).await;
+        }
+        self.tasks.cancel().await;
         let issues = self.replication.coordinator.peers().health().local_issues();
         if issues.contains(&HealthIssue::StalledDisk) {
             // Everything that was confirmed is durable, so the next start is only slower.

@@ -26,6 +26,7 @@ use tertulia_base::env::{Clock, Disk, Spawn};
 use tertulia_base::hlc::HlcClock;
 use tertulia_base::ids::{Generation, NodeId};
 use tertulia_base::limits;
+use tertulia_base::tasks::TaskRunner;
 use tertulia_broker::RegistrationPolicy;
 use tertulia_metadata::{Catalog, Draft, Layouts, Registers, recovery};
 use tertulia_protocol::crdt::context::DotSet;
@@ -198,6 +199,7 @@ impl StoreOpener<'_> {
             service_clock: service_clock.clone(),
             hlc: Arc::new(HlcClock::new(clock.clone(), node, Some(stamp.hlc))),
             spawn: spawn.clone(),
+            tasks: TaskRunner::system(),
             timers: Timers::new(service_clock),
             // Use a single-node layout, so that the replica responds for every stream in the store.
             layouts: Layouts::initial(node, &InitialLayout::single_node(node), true),

@@ -12,7 +12,6 @@ use super::starts::{PeerStarts, STARTS_CALL};
 use super::startup::StartupState;
 use super::wiring;
 use crate::config::Settings;
-use futures_util::future::BoxFuture;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -20,7 +19,8 @@ use tertulia_api::Readiness;
 use tertulia_base::env::{Rng, Spawn};
 use tertulia_base::format::FormatTracker;
 use tertulia_base::ids::{Incarnation, NodeId};
-use tertulia_base::tasks::TaskRegistry;
+use tertulia_base::limits;
+use tertulia_base::tasks::{OnStop, Step, Task, TaskRunner, Wake, changed};
 use tertulia_metadata::{Catalog, Layouts, RECORDS_CALL};
 use tertulia_net::health::HealthTracker;
 use tertulia_net::membership::{Health, Member, MembershipDeps};
@@ -37,8 +37,6 @@ use tertulia_replication::server::{forward_handler, repair_handler, replica_hand
 use tertulia_security::{DatagramCipher, Keys, PeerTls};
 use tertulia_store::{Store, Table, WriteClass};
 use tokio::sync::watch;
-use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
 /// RPC handlers by call kind.
 type Handlers = BTreeMap<u16, Handler>;
@@ -147,30 +145,21 @@ impl PeerNetwork {
         (startup, listener): (&StartupState, &HttpListener),
         seeds: Seeds,
     ) -> Result<(), StartError> {
-        let (node, spawn) = (self.local.node, &listener.spawn);
+        let node = self.local.node;
+        let tasks = &listener.tasks;
         let members = self.endpoint.membership().members();
-        spawn.task(Box::pin(seeds.track_gossip(
-            members,
-            self.layouts.clone(),
-            (node, self.initial_layout.id()),
-        )));
+        seeds.track_gossip(tasks, members, self.layouts.clone(), node, self.initial_layout.id());
         let gossip = self.gossip_factory(deps, settings, keys, (startup, listener));
-        self.endpoint.start_gossip(gossip, &**spawn).await?;
-        let (layouts, rng, is_joining) =
-            (self.layouts.clone(), deps.rng.clone(), self.joiner.is_some());
-        spawn.task(Box::pin(async move {
-            // Wait for the join to be accepted. A peer keeps only one non-member connection per
-            // node, so querying it as a seed would cut off the join request.
-            let mut active = layouts.current();
-            while is_joining && !active.layout.is_participant(node) {
-                active = layouts.wait_for_newer(active.layout.version).await;
-            }
-            drop(active);
-            seeds.discover(layouts, rng).await;
-        }));
-        let persist =
-            persist_addresses(startup.store.clone(), self.addresses.clone(), self.layouts.clone());
-        spawn.task(Box::pin(persist));
+        self.endpoint.start_gossip(gossip, &*listener.spawn).await?;
+        seeds.discover(tasks, self.layouts.clone(), self.joiner.is_some().then_some(node));
+        let saver = AddressSaver {
+            store: startup.store.clone(),
+            addresses: self.addresses.clone(),
+            layouts: self.layouts.clone(),
+            version: 0,
+            persisted: BTreeMap::new(),
+        };
+        tasks.start("saved_addresses", move || saver.clone());
         Ok(())
     }
 
@@ -189,6 +178,7 @@ impl PeerNetwork {
         let (cluster_name, catalog) = (settings.cluster.name.clone(), startup.catalog.clone());
         let (store, corruption) = (startup.store.clone(), startup.corruption.clone());
         let (clock, secrets) = (startup.clock.clone(), startup.secrets.subscribe());
+        let tasks = listener.tasks.clone();
         let member = Member {
             incarnation,
             rpc: None,
@@ -215,7 +205,11 @@ impl PeerNetwork {
                 let offset_seconds = clock.offset_seconds();
                 (
                     catalog.digest(),
-                    Health { clock_offset_seconds: offset_seconds, ..corruption.health(&store) },
+                    Health {
+                        clock_offset_seconds: offset_seconds,
+                        has_recent_panic: tasks.has_recent_panic(),
+                        ..corruption.health(&store)
+                    },
                     secrets.borrow().clone(),
                 )
             }),
@@ -274,7 +268,7 @@ impl PeerNetwork {
         metadata_handler: Handler,
         clients: ClientPool,
         spawn: &Arc<dyn Spawn>,
-        task_registry: &Arc<TaskRegistry>,
+        tasks: &Arc<TaskRunner>,
     ) {
         let server = self.non_member_server(self.local, spawn);
         let replica = replication.coordinator.replica();
@@ -286,12 +280,9 @@ impl PeerNetwork {
         handlers.extend(replica_handlers(replica));
         let starts = self.non_member_handlers.get_key_value(&STARTS_CALL);
         handlers.extend(starts.map(|(kind, handler)| (*kind, handler.clone())));
-        spawn.task(Box::pin(replication.maintenance.clone().run_repair(task_registry.clone())));
-        let task = task_registry.register("orphan_leases");
-        spawn.task(Box::pin(replication.maintenance.clone().run_grant_checks(task)));
         let server = PeerServer { handlers: Arc::new(handlers), clients: Some(clients), ..server };
         // This task owns the port, so the port closes when the node stops.
-        spawn.task(Box::pin(self.endpoint.serve(server)));
+        tasks.spawn_essential(OnStop::Cancel, Box::pin(self.endpoint.serve(server)));
     }
 }
 
@@ -405,58 +396,47 @@ fn build_non_member_handlers(
     ]))
 }
 
-/// Background task that persists the other members' addresses, so that the node can restart without
-/// seeds.
-async fn persist_addresses(
+/// Persists the other members' addresses, so that the node can restart without seeds.
+#[derive(Clone)]
+struct AddressSaver {
     store: Store,
-    mut addresses: watch::Receiver<Addresses>,
+    addresses: watch::Receiver<Addresses>,
     layouts: Arc<Layouts>,
-) {
-    let mut persisted = BTreeMap::new();
-    loop {
-        let mut known: BTreeMap<NodeId, SocketAddr> =
-            addresses.borrow_and_update().iter().map(|(node, peer)| (*node, peer.addr)).collect();
-        let layout = layouts.current();
-        known.retain(|node, _| layout.peers.contains(node));
-        let row = identity::put_addresses(&known);
-        if known != persisted
-            && let Ok(admission) = store.admit(WriteClass::Reserve, row.bytes())
-        {
+    version: u64,
+    persisted: BTreeMap<NodeId, SocketAddr>,
+}
+
+impl Task for AddressSaver {
+    async fn step(&mut self) -> Step {
+        let mut known: BTreeMap<NodeId, SocketAddr> = self
+            .addresses
+            .borrow_and_update()
+            .iter()
+            .map(|(node, peer)| (*node, peer.addr))
+            .collect();
+        let active = self.layouts.current();
+        self.version = active.layout.version;
+        known.retain(|node, _| active.peers.contains(node));
+        if known != self.persisted {
+            let row = identity::put_addresses(&known);
+            let Ok(admission) = self.store.admit(WriteClass::Reserve, row.bytes()) else {
+                let retry = Wake::event_or_backoff(
+                    limits::BOOTSTRAP_BACKOFF_MIN,
+                    limits::DISCOVERY_BACKOFF_MAX,
+                );
+                return Step::next(retry).transient_error(Some("the local store rejected a write"));
+            };
             // Nothing waits for this write.
-            drop(store.submit_internal(admission, vec![row]));
-            persisted = known;
+            drop(self.store.submit_internal(admission, vec![row]));
+            self.persisted = known;
         }
+        Step::next(Wake::EVENT)
+    }
+
+    async fn event(&mut self) {
         tokio::select! {
-            changed = addresses.changed() => if changed.is_err() { return },
-            _ = layouts.wait_for_newer(layout.layout.version) => {}
+            () = changed(&mut self.addresses) => {}
+            _ = self.layouts.wait_for_newer(self.version) => {}
         }
-    }
-}
-
-/// Spawns tasks that are cancelled and awaited when the node stops.
-pub(super) struct TaskSpawner {
-    pub(super) spawn: Arc<dyn Spawn>,
-    pub(super) tasks: TaskTracker,
-    pub(super) stop: CancellationToken,
-}
-
-impl Spawn for TaskSpawner {
-    fn task(&self, task: BoxFuture<'static, ()>) {
-        let stop = self.stop.clone();
-        let cancellable = async move {
-            tokio::select! {
-                () = task => {}
-                () = stop.cancelled() => {}
-            }
-        };
-        self.spawn.task(Box::pin(self.tasks.track_future(cancellable)));
-    }
-
-    fn blocking(&self, work: Box<dyn FnOnce() + Send>) {
-        self.spawn.blocking(work);
-    }
-
-    fn dedicated(&self, name: &'static str, task: BoxFuture<'static, ()>) {
-        self.spawn.dedicated(name, task);
     }
 }

@@ -1,15 +1,16 @@
 //! Queries the seeds. Before the cluster exists, this fetches their bootstrap state. Afterwards, it
 //! discovers members whose addresses are unknown.
 
-use super::bootstrap::{BOOTSTRAP_CALL, jittered};
+use super::bootstrap::BOOTSTRAP_CALL;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use tertulia_base::env::Rng;
 use tertulia_base::ids::NodeId;
 use tertulia_base::limits;
+use tertulia_base::tasks::{Step, Task, TaskRunner, Wake, changed};
 use tertulia_metadata::Layouts;
+use tertulia_metadata::layouts::ActiveLayout;
 use tertulia_net::membership::Members;
 use tertulia_net::rpc::{Dialer, PeerAddress, PeerClient};
 use tertulia_protocol::layout::bootstrap::{BootstrapReport, BootstrapRound};
@@ -100,60 +101,127 @@ impl Seeds {
         join_all(probes).await.into_iter().find_map(|result| result.ok().flatten())
     }
 
-    /// Returns a background task that updates peer addresses from gossip and reports another
-    /// cluster with the same name. `initial` identifies this cluster's initial layout.
+    /// Starts the task that copies the members' addresses from gossip.
     pub(super) fn track_gossip(
         &self,
-        mut members: watch::Receiver<Members>,
+        tasks: &Arc<TaskRunner>,
+        members: watch::Receiver<Members>,
         layouts: Arc<Layouts>,
-        (local, initial): (NodeId, ViewId),
-    ) -> impl Future<Output = ()> + Send + 'static {
+        local: NodeId,
+        initial: ViewId,
+    ) {
         let addresses = self.addresses.clone();
-        async move {
-            let mut warned = BTreeSet::new();
-            loop {
-                let current = members.borrow_and_update().clone();
-                let participants = layouts.current().layout.participants();
-                addresses.send_if_modified(|known| {
-                    update_addresses(known, &current, &participants, local)
-                });
-                for (node, member) in &current {
-                    let peer_layout = member.layout.unwrap_or(initial);
-                    // Two clusters were bootstrapped with the same name and secret [F13].
-                    if peer_layout.version == initial.version
-                        && peer_layout != initial
-                        && warned.insert(*node)
-                    {
-                        tracing::error!(%node, address = ?member.rpc, "{DUPLICATE_CLUSTER}");
-                    }
-                }
-                if members.changed().await.is_err() {
-                    return;
-                }
-            }
-        }
+        let task = GossipAddresses {
+            addresses,
+            members,
+            layouts,
+            local,
+            initial,
+            warned: BTreeSet::new(),
+        };
+        tasks.start("gossip_addresses", move || task.clone());
     }
 
-    /// Background task that queries the seeds while any member's address is unknown.
-    pub(super) async fn discover(mut self, layouts: Arc<Layouts>, rng: Arc<dyn Rng>) {
-        let mut backoff = limits::BOOTSTRAP_BACKOFF_MIN;
-        let mut known = self.addresses.subscribe();
-        loop {
-            // Reload the layout, so that members replaced in the meantime are skipped.
-            let layout = layouts.current();
-            let has_all_peers =
-                |known: &Addresses| layout.peers.iter().all(|node| known.contains_key(node));
-            if self.connections.is_empty() || has_all_peers(&known.borrow()) {
-                // Discovery is rare, so close the connections.
-                self.connections.values_mut().for_each(|connection| *connection = None);
-                layouts.wait_for_newer(layout.layout.version).await;
-                backoff = limits::BOOTSTRAP_BACKOFF_MIN;
-                continue;
+    /// Starts the task that queries the seeds while any member's address is unknown. `joining` is this
+    /// node's id, if it is asking to join.
+    pub(super) fn discover(
+        self,
+        tasks: &Arc<TaskRunner>,
+        layouts: Arc<Layouts>,
+        joining: Option<NodeId>,
+    ) {
+        let Self { connections, dialer, addresses } = self;
+        let names: Vec<String> = connections.into_keys().collect();
+        tasks.start("seed_discovery", move || {
+            let connections = names.iter().map(|seed| (seed.clone(), None)).collect();
+            let seeds = Self { connections, dialer: dialer.clone(), addresses: addresses.clone() };
+            Discovery {
+                seeds,
+                layouts: layouts.clone(),
+                active: layouts.current(),
+                joining,
+                is_searching: false,
             }
-            self.query_all().await;
-            let all_found = known.wait_for(|known| has_all_peers(known));
-            let _ = tokio::time::timeout(jittered(backoff, &*rng), all_found).await;
-            backoff = (backoff * 2).min(limits::DISCOVERY_BACKOFF_MAX);
+        });
+    }
+}
+
+#[derive(Clone)]
+struct GossipAddresses {
+    addresses: watch::Sender<Addresses>,
+    members: watch::Receiver<Members>,
+    layouts: Arc<Layouts>,
+    local: NodeId,
+    initial: ViewId,
+    warned: BTreeSet<NodeId>,
+}
+
+impl Task for GossipAddresses {
+    async fn step(&mut self) -> Step {
+        let current = self.members.borrow_and_update().clone();
+        let participants = self.layouts.current().layout.participants();
+        self.addresses
+            .send_if_modified(|known| update_addresses(known, &current, &participants, self.local));
+        for (node, member) in &current {
+            let peer_layout = member.layout.unwrap_or(self.initial);
+            // Two clusters were bootstrapped with the same name and secret [F13].
+            if peer_layout.version == self.initial.version
+                && peer_layout != self.initial
+                && self.warned.insert(*node)
+            {
+                tracing::error!(%node, address = ?member.rpc, "{DUPLICATE_CLUSTER}");
+            }
+        }
+        Step::next(Wake::EVENT)
+    }
+
+    async fn event(&mut self) {
+        changed(&mut self.members).await;
+    }
+}
+
+struct Discovery {
+    seeds: Seeds,
+    layouts: Arc<Layouts>,
+    active: Arc<ActiveLayout>,
+    /// This node's id, until its join is accepted.
+    joining: Option<NodeId>,
+    is_searching: bool,
+}
+
+impl Discovery {
+    fn has_all_peers(&self, known: &Addresses) -> bool {
+        self.active.peers.iter().all(|node| known.contains_key(node))
+    }
+}
+
+impl Task for Discovery {
+    async fn step(&mut self) -> Step {
+        // Reload the layout, so that members replaced in the meantime are skipped.
+        self.active = self.layouts.current();
+        // Wait for the join to be accepted. A peer keeps only one non-member connection per node, so
+        // querying it as a seed would cut off the join request.
+        self.joining.take_if(|node| self.active.layout.is_participant(*node));
+        self.is_searching = self.joining.is_none()
+            && !self.seeds.is_empty()
+            && !self.has_all_peers(&self.seeds.addresses.borrow());
+        if !self.is_searching {
+            // Discovery is rare, so close the connections.
+            self.seeds.connections.values_mut().for_each(|connection| *connection = None);
+            return Step::next(Wake::EVENT);
+        }
+        self.seeds.query_all().await;
+        Step::next(Wake::event_or_backoff(
+            limits::BOOTSTRAP_BACKOFF_MIN,
+            limits::DISCOVERY_BACKOFF_MAX,
+        ))
+    }
+
+    async fn event(&mut self) {
+        if self.is_searching {
+            _ = self.seeds.addresses.subscribe().wait_for(|known| self.has_all_peers(known)).await;
+        } else {
+            self.layouts.wait_for_newer(self.active.layout.version).await;
         }
     }
 }

@@ -21,6 +21,7 @@ use tertulia_api::Readiness;
 use tertulia_base::env::Rng;
 use tertulia_base::ids::NodeId;
 use tertulia_base::limits;
+use tertulia_base::tasks::{Step, Task, TaskRunner, Wake};
 use tertulia_metadata::Layouts;
 use tertulia_net::rpc::{Class, ClientPool, Handler, LocalIdentity, NO_CLUSTER};
 use tertulia_protocol::layout::starts::{NodeStart, StartHistory};
@@ -284,6 +285,7 @@ impl StartCheck<'_> {
 
 /// Reports this node's commit count to its peers, so that they can detect if its data directory is
 /// replaced by an older copy.
+#[derive(Clone)]
 pub(super) struct StartReporter {
     node: NodeId,
     start: NodeStart,
@@ -292,6 +294,26 @@ pub(super) struct StartReporter {
     store: Store,
     /// Cancelled when a later start of this node is detected elsewhere.
     superseded: CancellationToken,
+}
+
+struct ReportTask {
+    reporter: StartReporter,
+    clients: ClientPool,
+    layouts: Arc<Layouts>,
+    version: u64,
+    /// The peers that know of no later start.
+    verified: BTreeSet<NodeId>,
+}
+
+impl Task for ReportTask {
+    async fn step(&mut self) -> Step {
+        self.version = self.layouts.current().layout.version;
+        self.reporter.report(&self.clients, &self.layouts, &mut self.verified).await
+    }
+
+    async fn event(&mut self) {
+        self.layouts.wait_for_newer(self.version).await;
+    }
 }
 
 impl StartReporter {
@@ -304,64 +326,69 @@ impl StartReporter {
         Self { node, start, starts, store, superseded }
     }
 
-    /// Runs until a later start of this node is detected elsewhere. Pauses while the node is not a
-    /// voter or is the only member.
-    pub(super) async fn run(mut self, clients: ClientPool, layouts: Arc<Layouts>) {
-        let mut verified = BTreeSet::new();
-        loop {
-            let version = layouts.current().layout.version;
-            if layouts.is_data_dir_stale() {
-                return self.request_shutdown();
-            }
-            if !layouts.is_voter() || layouts.is_single_node() {
-                layouts.wait_for_newer(version).await;
-                continue;
-            }
-            if !self.persist_start().await {
-                tokio::time::sleep(limits::COMMIT_REPORT_INTERVAL).await;
-                continue;
-            }
-            let current = NodeStart { commit: self.store.last_external_commit(), ..self.start };
-            // A slow member must not delay the next report to the others. A restored backup goes
-            // undetected if it is newer than the last report.
-            let (interval, started_at) = (limits::COMMIT_REPORT_INTERVAL, Instant::now());
-            let cluster = (&clients, &*layouts);
-            let should_query = |peer: &NodeId| verified.contains(peer);
-            let (responses, unverified_responses) = tokio::join!(
-                query_peers(cluster, self.node, Some(current), (interval, should_query)),
-                // A member that was offline when this node started may know that its data is an
-                // older copy.
-                query_peers(
-                    cluster,
-                    self.node,
-                    None,
-                    (interval, |peer: &NodeId| !should_query(peer))
-                ),
-            );
-            let is_older = |remote: &NodeStart| {
-                !remote.is_same_start(&current) && self.starts.is_behind(remote)
-            };
-            if responses.starts.iter().any(|remote| !remote.is_same_start(&current))
-                || unverified_responses.starts.iter().any(is_older)
-            {
-                return self.request_shutdown();
-            }
-            if !unverified_responses.responders.is_empty() {
-                // Report this start to the new responders immediately instead of after the next
-                // interval.
-                verified.extend(unverified_responses.responders);
-                continue;
-            }
-            tokio::time::sleep_until(started_at + interval).await;
+    /// Starts reporting, until a later start of this node is detected elsewhere. The task pauses while
+    /// the node is not a voter or is the only member.
+    pub(super) fn start(self, tasks: &Arc<TaskRunner>, clients: ClientPool, layouts: Arc<Layouts>) {
+        tasks.start("commit_reports", move || ReportTask {
+            reporter: self.clone(),
+            clients: clients.clone(),
+            layouts: layouts.clone(),
+            version: 0,
+            verified: BTreeSet::new(),
+        });
+    }
+
+    async fn report(
+        &mut self,
+        clients: &ClientPool,
+        layouts: &Layouts,
+        verified: &mut BTreeSet<NodeId>,
+    ) -> Step {
+        if layouts.is_data_dir_stale() {
+            return self.request_shutdown();
         }
+        if !layouts.is_voter() || layouts.is_single_node() {
+            return Step::next(Wake::EVENT);
+        }
+        if !self.persist_start().await {
+            let error = "failed to record this start in the local store";
+            return Step::next(Wake::after(limits::COMMIT_REPORT_INTERVAL)).error(Some(error));
+        }
+        let current = NodeStart { commit: self.store.last_external_commit(), ..self.start };
+        // A slow member must not delay the next report to the others. A restored backup goes
+        // undetected if it is newer than the last report.
+        let (interval, started_at) = (limits::COMMIT_REPORT_INTERVAL, Instant::now());
+        let cluster = (clients, layouts);
+        let should_query = |peer: &NodeId| verified.contains(peer);
+        let (responses, unverified_responses) = tokio::join!(
+            query_peers(cluster, self.node, Some(current), (interval, should_query)),
+            // A member that was offline when this node started may know that its data is an
+            // older copy.
+            query_peers(cluster, self.node, None, (interval, |peer: &NodeId| !should_query(peer))),
+        );
+        let is_older =
+            |remote: &NodeStart| !remote.is_same_start(&current) && self.starts.is_behind(remote);
+        if responses.starts.iter().any(|remote| !remote.is_same_start(&current))
+            || unverified_responses.starts.iter().any(is_older)
+        {
+            return self.request_shutdown();
+        }
+        if !unverified_responses.responders.is_empty() {
+            // Report this start to the new responders immediately instead of after the next
+            // interval.
+            verified.extend(unverified_responses.responders);
+            return Step::next(Wake::NOW);
+        }
+        Step::next(Wake::after(interval.saturating_sub(started_at.elapsed())))
     }
 
     /// Signals the node to exit because its data directory is not the latest copy.
-    fn request_shutdown(&self) {
+    fn request_shutdown(&self) -> Step {
         tracing::error!(
             "this node's data directory is outdated: it was restored from an older backup, or another process was started on a copy of it"
         );
         self.superseded.cancel();
+        Step::DONE
     }
 
     /// Adds the current start to the stored start history, unless it is already there. Returns

@@ -2,7 +2,7 @@
 
 use super::deps::NodeDeps;
 use super::disk_monitor::DiskMonitor;
-use super::disk_space::run_reclaim;
+use super::disk_space::start_reclaim;
 use super::http_listener::HttpListener;
 use super::join::{JoinHandler, JoinStatus, Joiner};
 use super::lifecycle::Node;
@@ -13,20 +13,19 @@ use super::starts::StartReporter;
 use super::startup::StartupState;
 use super::webhooks;
 use crate::config::Settings;
-use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 use tertulia_api::{self as api, ApiDeps};
 use tertulia_base::cluster_clock::ClusterClock;
 use tertulia_base::env::Listener;
 use tertulia_base::limits;
-use tertulia_base::tasks::{Task, TaskRegistry};
+use tertulia_base::tasks::{OnStop, Step, Task, TaskRunner, Wake};
 use tertulia_broker::access::oidc::TokenVerifier;
 use tertulia_broker::cluster::ClusterDeps;
 use tertulia_broker::messages::webhooks::WebhookClient;
 use tertulia_broker::{Broker, BrokerDeps, BrokerError, BrokerSettings};
 use tertulia_httpd::App;
-use tertulia_metadata::{Registers, RegistersDeps, TombstoneGcCursor};
+use tertulia_metadata::{Registers, RegistersDeps};
 use tertulia_net::membership::SecretReport;
 use tertulia_replication::Replication;
 use tertulia_replication::quorum::coordinator::CoordinatorDeps;
@@ -37,7 +36,6 @@ use tertulia_security::{Keys, Passwords, ReceiptCipher};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
 /// Interval between removals of expired sessions and API keys.
 const CREDENTIAL_GC_INTERVAL: Duration = Duration::from_secs(30);
@@ -91,9 +89,9 @@ pub(super) fn assemble(
     mut peers: PeerNetwork,
 ) -> Result<Node, StartError> {
     let timers = Timers::new(startup.service_clock.clone());
-    let replica = build_replica(deps, &startup, &peers, timers.clone());
+    let tasks = listener.tasks.clone();
+    let replica = build_replica(deps, &startup, &peers, timers.clone(), tasks.clone());
     let StartupState { identity, incarnation, start, starts, store, clock, .. } = startup;
-    let (tasks, stop_tasks) = (listener.tasks.clone(), listener.stop_tasks.clone());
     let peer_listen_addr = peers.endpoint.listener().map(Listener::local_addr);
     let (gossip, addresses) = (peers.endpoint.membership().clone(), peers.addresses.clone());
     let (cluster, superseded) =
@@ -116,21 +114,22 @@ pub(super) fn assemble(
         clock: deps.clock.clone(),
         rng: deps.rng.clone(),
         replication: replication.clone(),
-        stopping: listener.stopping.clone(),
+        stopping: tasks.stopping().clone(),
         cluster,
-        tasks: listener.task_registry.clone(),
+        tasks: tasks.clone(),
         memory: listener.memory.clone(),
         settings: broker_settings(settings),
     }));
-    let spawn_task = |task| spawn_background(deps, &tasks, &stop_tasks, task);
-    spawn_task(timers.run());
-    spawn_broker_tasks(spawn_task, &broker, &registers, &listener.task_registry);
-    spawn_task(scrubber_task(&replication, settings, &listener.task_registry));
+    timers.start(&tasks);
+    start_broker_tasks(&tasks, broker.clone());
+    registers.clone().start_tombstone_gc(&tasks);
+    replication.repairer.clone().start_scrubber(&tasks, settings.scrub);
     let health = replication.coordinator.peers().health().clone();
-    spawn_task(Box::pin(DiskMonitor::new(store.clone(), identity.clone(), health).run()));
-    spawn_task(Box::pin(run_reclaim(store.clone(), listener.task_registry.register("disk_space"))));
+    let disk_monitor = DiskMonitor::new(store.clone(), identity.clone(), health);
+    tasks.start("disk_monitor", move || disk_monitor.clone());
+    start_reclaim(&tasks, store.clone());
     Ok(Node {
-        join_status: start_joins(join, (&broker, &replication), deps, spawn_task),
+        join_status: start_joins(join, (&broker, &replication), &tasks),
         id: identity.node,
         incarnation,
         local_addr: listener.local_addr,
@@ -144,8 +143,7 @@ pub(super) fn assemble(
         gossip,
         superseded,
         ready: listener.ready,
-        stopping: listener.stopping,
-        stop_tasks,
+        grace: settings.shutdown.grace,
         cert_reload: listener.cert_reload,
         tasks,
         server: listener.server,
@@ -167,8 +165,7 @@ fn start_oidc(
     let Some(oidc) = &settings.auth.oidc else { return Ok(None) };
     let provider =
         Provider::open(oidc, &settings.data_dir, deps).map_err(StartError::UnusableFile)?;
-    let task = listener.task_registry.register("oidc_keys");
-    listener.spawn.task(Box::pin(provider.clone().run(task)));
+    provider.clone().start(&listener.tasks);
     Ok(Some(provider))
 }
 
@@ -182,7 +179,7 @@ fn start_webhook_client(
     let client =
         webhooks::Client::new(settings, deps, clock, peers.endpoint.membership().members());
     let client = Arc::new(client.map_err(StartError::UnusableFile)?);
-    listener.spawn.task(Box::pin(client.clone().run_cleanup()));
+    client.clone().start_cleanup(&listener.tasks);
     Ok(Some(client))
 }
 
@@ -191,6 +188,7 @@ fn build_replica(
     startup: &StartupState,
     peers: &PeerNetwork,
     timers: Arc<Timers>,
+    tasks: Arc<TaskRunner>,
 ) -> Arc<Replica> {
     Replica::new(ReplicaDeps {
         node: startup.identity.node,
@@ -200,6 +198,7 @@ fn build_replica(
         service_clock: startup.service_clock.clone(),
         hlc: startup.hlc.clone(),
         spawn: deps.spawn.clone(),
+        tasks,
         timers,
         layouts: peers.layouts.clone(),
         streams_max: limits::STREAMS_LOADED_MAX,
@@ -211,69 +210,25 @@ fn build_replica(
 fn start_joins(
     (handler, joiner): (Arc<JoinHandler>, Option<Joiner>),
     (broker, replication): (&Arc<Broker>, &Replication),
-    deps: &NodeDeps,
-    spawn_task: impl Fn(TaskFuture),
+    tasks: &Arc<TaskRunner>,
 ) -> JoinStatus {
     handler.enable(broker.cluster.clone());
     let Some(joiner) = joiner else { return JoinStatus::default() };
     let status = joiner.status();
-    spawn_task(Box::pin(joiner.run(replication.coordinator.clone(), deps.rng.clone())));
+    joiner.start(tasks, replication.coordinator.clone());
     status
 }
 
-fn scrubber_task(
-    replication: &Replication,
-    settings: &Settings,
-    task_registry: &TaskRegistry,
-) -> TaskFuture {
-    let (repairer, settings, task) =
-        (replication.repairer.clone(), settings.scrub, task_registry.register("scrubber"));
-    Box::pin(async move { repairer.run_scrubber(settings, task).await })
-}
-
-/// Starts the broker's background tasks.
-fn spawn_broker_tasks(
-    spawn_task: impl Fn(TaskFuture),
-    broker: &Arc<Broker>,
-    registers: &Arc<Registers>,
-    task_registry: &TaskRegistry,
-) {
-    spawn_task(Box::pin(broker.objects.clone().run_deletions(task_registry.register("deletions"))));
-    spawn_task(Box::pin(
-        broker.cluster.clone().run_layout_changes(task_registry.register("layout_changes")),
-    ));
-    spawn_task(Box::pin(
-        broker.cluster.clone().run_rollback(task_registry.register("layout_rollback")),
-    ));
-    spawn_task(Box::pin(
-        broker.cluster.clone().run_replacements(task_registry.register("store_replacement")),
-    ));
-    spawn_task(Box::pin(
-        broker.objects.clone().run_idle_expiry(task_registry.register("idle_expiry")),
-    ));
-    spawn_task(Box::pin(
-        broker.cluster.clone().run_exclusion(task_registry.register("member_exclusion")),
-    ));
-    spawn_task(Box::pin(
-        broker.messages.clone().run_maintenance(task_registry.register("maintenance")),
-    ));
-    spawn_task(Box::pin(
-        broker.messages.clone().run_move_tasks(task_registry.register("move_tasks")),
-    ));
-    spawn_task(Box::pin(
-        broker.messages.clone().run_schedules(task_registry.register("schedules")),
-    ));
-    spawn_task(Box::pin(broker.messages.clone().run_webhooks(task_registry.register("webhooks"))));
-    spawn_task(Box::pin(broker.cluster.clone().run_rewrap(task_registry.register("key_rewrap"))));
-    spawn_task(Box::pin(broker.stats.clone().run(task_registry.register("stats"))));
-    spawn_task(Box::pin(run_credential_gc(
-        broker.clone(),
-        task_registry.register("credential_gc"),
-    )));
-    spawn_task(Box::pin(run_tombstone_gc(
-        registers.clone(),
-        task_registry.register("tombstone_gc"),
-    )));
+fn start_broker_tasks(tasks: &Arc<TaskRunner>, broker: Arc<Broker>) {
+    broker.objects.clone().start_deletions(tasks);
+    broker.objects.clone().start_idle_expiry(tasks);
+    broker.cluster.start_tasks();
+    broker.messages.start_tasks();
+    broker.stats.clone().start_polling(tasks);
+    tasks.start("credential_gc", move || CredentialGc {
+        broker: broker.clone(),
+        sweep_at: Instant::now() + CREDENTIAL_GC_INTERVAL,
+    });
 }
 
 fn broker_settings(settings: &Settings) -> BrokerSettings {
@@ -319,7 +274,7 @@ fn connect_replication(
     keys: Arc<Keys>,
     reporter: StartReporter,
 ) -> Result<(Arc<Registers>, Replication), StartError> {
-    let (spawn, task_registry) = (&listener.spawn, &listener.task_registry);
+    let HttpListener { spawn, tasks, .. } = listener;
     let clients = peers.client_pool(peers.local, deps, spawn);
     let registers = Registers::open(RegistersDeps {
         node: peers.local.node,
@@ -330,7 +285,7 @@ fn connect_replication(
         spawn: spawn.clone(),
         clock: clock.clone(),
         rng: deps.rng.clone(),
-        tasks: task_registry.clone(),
+        tasks: tasks.clone(),
         members: peers.endpoint.membership().members(),
     });
     let registers = registers?;
@@ -343,90 +298,65 @@ fn connect_replication(
         clock,
         rng: deps.rng.clone(),
     });
-    spawn.task(Box::pin(reporter.run(clients.clone(), peers.layouts.clone())));
-    peers.serve(&replication, registers.handler(), clients, spawn, task_registry);
-    let task = task_registry.register("dedup_key_gc");
-    spawn.task(Box::pin(replication.maintenance.clone().run_key_gc(task)));
+    reporter.start(tasks, clients.clone(), peers.layouts.clone());
+    peers.serve(&replication, registers.handler(), clients, spawn, tasks);
+    replication.maintenance.clone().start_repair(tasks);
+    replication.maintenance.clone().start_grant_checks(tasks);
+    replication.maintenance.clone().start_key_gc(tasks);
     Ok((registers, replication))
 }
 
-type TaskFuture = std::pin::Pin<Box<dyn Future<Output = ()> + Send>>;
-
-/// Spawns a background task that runs until it finishes or `stop` is cancelled.
-pub(super) fn spawn_background(
-    deps: &NodeDeps,
-    tasks: &TaskTracker,
-    stop: &CancellationToken,
-    task: TaskFuture,
-) {
-    let stop = stop.clone();
-    let cancellable = async move {
-        tokio::select! {
-            () = task => {}
-            () = stop.cancelled() => {}
-        }
-    };
-    deps.spawn.task(Box::pin(tasks.track_future(cancellable)));
+/// Creates the configured administrator once a quorum is available.
+#[derive(Clone)]
+pub(super) struct EnsureAdmin {
+    pub broker: Arc<Broker>,
+    pub name: String,
+    pub password: zeroize::Zeroizing<String>,
 }
 
-/// Spawns a background task that creates the configured administrator once a quorum is available.
-pub(super) fn spawn_ensure_admin(
-    node: &Node,
-    deps: &NodeDeps,
-    name: String,
-    password: zeroize::Zeroizing<String>,
-) {
-    let (broker, rng) = (node.broker.clone(), deps.rng.clone());
-    let ensure = async move {
-        loop {
-            match broker.access.ensure_admin(&name, &password).await {
-                Ok(()) => return,
-                Err(BrokerError::Overloaded { .. } | BrokerError::NotEnoughReplicas { .. }) => {}
-                Err(error) => {
-                    tracing::error!(%error, "failed to create the administrator configured in auth.admin_username");
-                    return;
-                }
+impl Task for EnsureAdmin {
+    async fn step(&mut self) -> Step {
+        match self.broker.access.ensure_admin(&self.name, &self.password).await {
+            Ok(()) => Step::DONE,
+            Err(
+                error @ (BrokerError::Overloaded { .. } | BrokerError::NotEnoughReplicas { .. }),
+            ) => {
+                let pause = Duration::from_millis(500);
+                Step::next(Wake::after(pause).jitter(pause)).transient_error(Some(error))
             }
-            let backoff = Duration::from_millis(500 + (*rng).u64() % 500);
-            tokio::time::sleep(backoff).await;
+            Err(error) => {
+                tracing::error!(%error, "failed to create the administrator configured in auth.admin_username");
+                Step::DONE
+            }
         }
-    };
-    spawn_background(deps, &node.tasks, &node.stop_tasks, Box::pin(ensure));
-}
-
-/// Background task that removes expired sessions and API keys, and revokes the excess sessions of
-/// users over the limit.
-async fn run_credential_gc(broker: Arc<Broker>, task: Task) {
-    let mut next_run = Instant::now() + CREDENTIAL_GC_INTERVAL;
-    loop {
-        let is_periodic_run = tokio::select! {
-            () = tokio::time::sleep_until(next_run) => true,
-            () = broker.access.wait_for_excess_sessions() => false,
-        };
-        task.start_run();
-        let result = match is_periodic_run {
-            true => broker.access.sweep().await,
-            false => broker.access.revoke_excess_sessions().await,
-        };
-        if is_periodic_run {
-            next_run = Instant::now() + CREDENTIAL_GC_INTERVAL;
-        }
-        if let Err(error) = &result {
-            tracing::warn!(%error, "failed to clean up sessions and API keys; will retry");
-        }
-        task.finish_run(0, result.err().map(|error| error.to_string()));
     }
 }
 
-/// Background task that garbage-collects tombstones and repairs corrupt votes.
-async fn run_tombstone_gc(registers: Arc<Registers>, task: Task) {
-    let mut cursor = TombstoneGcCursor::default();
-    loop {
-        tokio::time::sleep(limits::TOMBSTONE_GC_INTERVAL).await;
-        task.start_run();
-        registers.collect_tombstones(&mut cursor).await;
-        registers.repair_votes().await;
-        task.finish_run(0, None);
+/// Removes expired sessions and API keys, and revokes the excess sessions of users over the limit.
+struct CredentialGc {
+    broker: Arc<Broker>,
+    sweep_at: Instant,
+}
+
+impl Task for CredentialGc {
+    const FIRST: Wake = Wake::event_or(CREDENTIAL_GC_INTERVAL);
+
+    async fn step(&mut self) -> Step {
+        let result = if self.sweep_at <= Instant::now() {
+            let result = self.broker.access.sweep().await;
+            self.sweep_at = Instant::now() + CREDENTIAL_GC_INTERVAL;
+            result
+        } else {
+            self.broker.access.revoke_excess_sessions().await
+        };
+        if let Err(error) = &result {
+            tracing::warn!(%error, "failed to clean up sessions and API keys; will retry");
+        }
+        Step::next(Wake::event_or(self.sweep_at - Instant::now())).error(result.err())
+    }
+
+    async fn event(&mut self) {
+        self.broker.access.wait_for_excess_sessions().await;
     }
 }
 
@@ -450,7 +380,8 @@ pub(super) fn build_api(node: &Node, deps: &NodeDeps, settings: &Settings) -> Ap
         max_body_bytes,
         cors_origins: settings.http.cors_origins.clone(),
         trusted_proxies: settings.http.trusted_proxies.clone(),
-        spawn: deps.spawn.clone(),
+        // It continues the writes whose clients have disconnected.
+        spawn: node.tasks.spawner(OnStop::Finish),
     };
     api::endpoint(api).into()
 }

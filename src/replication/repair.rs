@@ -30,6 +30,7 @@ use super::replica::settings;
 use super::replica::stream_cell::StreamCell;
 pub use pull::SourceCompleteness;
 use pull::{KeyedPull, defer_rejection};
+pub(crate) use schedule::{NEXT_ROUND, REPAIR_TASK};
 pub use scrubber::ScrubSettings;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

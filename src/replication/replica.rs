@@ -38,6 +38,7 @@ use tertulia_base::env::Spawn;
 use tertulia_base::hlc::HlcClock;
 use tertulia_base::ids::{Generation, Incarnation, NodeId, SubscriptionId};
 use tertulia_base::rules::{Rule, rule_on};
+use tertulia_base::tasks::TaskRunner;
 use tertulia_metadata::{Catalog, Layouts};
 use tertulia_protocol::op::{
     Change, OpHeader, ReplicaError, Request, Response, Seal, SettleOp, SubscriptionOp, Voter,
@@ -69,6 +70,8 @@ pub struct ReplicaDeps {
     pub hlc: Arc<HlcClock>,
     /// Runs disk reads.
     pub spawn: Arc<dyn Spawn>,
+    /// Runs background work, and the work that a shutdown must let finish.
+    pub tasks: Arc<TaskRunner>,
     /// Wakes consumers when leases expire.
     pub timers: Arc<Timers>,
     /// Determines the replicas of each stream, and the view in which this node votes.
@@ -178,6 +181,12 @@ impl Replica {
     #[must_use]
     pub fn spawn(&self) -> &Arc<dyn Spawn> {
         &self.deps.spawn
+    }
+
+    /// Returns the runner of the node's background tasks.
+    #[must_use]
+    pub fn tasks(&self) -> &Arc<TaskRunner> {
+        &self.deps.tasks
     }
 
     /// Returns the queue of streams with pending maintenance.

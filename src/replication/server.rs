@@ -107,6 +107,8 @@ impl Operations {
     ) -> Result<ForwardResult, ReplicaError> {
         Ok(match operation {
             ForwardRequest::Store(target, sender, messages, all_replicas) => {
+                // The send may be the copy of a move, whose original stays unless it is confirmed.
+                let _token = self.replica.tasks().delay_stop().ok_or(ReplicaError::Behind)?;
                 let stream = self.resolve_target(target, deadline).await?;
                 let stored = self.store_local(&stream, &sender, messages, all_replicas).await;
                 self.schedule_links(&stream);
@@ -144,8 +146,11 @@ impl Operations {
                 self.local_totals(&self.resolve_target(target, deadline).await?).await?,
             ),
             ForwardRequest::LeaseForMove(target, reader, positions) => {
+                let _token = self.replica.tasks().delay_stop().ok_or(ReplicaError::Behind)?;
                 let stream = self.resolve_target(target, deadline).await?;
-                ForwardResult::Leased(self.lease_for_move(&stream, reader, positions).await?)
+                let leases = self.lease_for_move(&stream, reader, positions).await?;
+                self.delay_stop_until_settled(&stream, reader, &leases);
+                ForwardResult::Leased(leases)
             }
             ForwardRequest::ClusterStats => {
                 ForwardResult::ClusterStats(self.dispatched_reader_stats().await)

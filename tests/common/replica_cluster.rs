@@ -24,7 +24,7 @@ use tertulia_base::ids::{
     Generation, Incarnation, LinkId, NodeId, RequesterId, SubscriptionId, UserId,
 };
 use tertulia_base::rng::{Rng, SystemRng};
-use tertulia_base::tasks::TaskRegistry;
+use tertulia_base::tasks::TaskRunner;
 use tertulia_metadata::layouts::ActiveLayout;
 use tertulia_metadata::{Catalog, Draft, Layouts, Registers, RegistersDeps};
 use tertulia_net::health::HealthTracker;
@@ -255,7 +255,7 @@ fn single_node_registers(node: NodeId, store: &Store) -> Arc<Registers> {
         spawn: Arc::new(SystemSpawn),
         clock: ClusterClock::new(Arc::new(SystemClock)),
         rng: Arc::new(SystemRng),
-        tasks: TaskRegistry::new(Arc::new(SystemClock)),
+        tasks: TaskRunner::system(),
         members: watch::channel(Members::new()).1,
     });
     registers.unwrap()
@@ -431,7 +431,8 @@ impl ReplicaCluster {
             put_record(&registers, &wrapped_key).await;
             let service_clock = Arc::new(ServiceClock::resume(clock.clone(), None));
             let timers = Timers::new(service_clock.clone());
-            spawn.task(Box::pin(timers.clone().run()));
+            let tasks = TaskRunner::new(clock.clone(), rng.clone(), Arc::new(in_flight.clone()));
+            timers.clone().start(&TaskRunner::system());
             let cluster_clock = ClusterClock::new(clock.clone());
             let hlc = Arc::new(HlcClock::new(cluster_clock.clone(), node, None));
             let (incarnation, spawn, store_clone) =
@@ -445,6 +446,7 @@ impl ReplicaCluster {
                 service_clock,
                 hlc,
                 spawn,
+                tasks,
                 timers,
                 layouts: layouts.clone(),
                 streams_max: 2,
@@ -699,8 +701,7 @@ impl ReplicaCluster {
     /// Starts the repair tasks of all nodes.
     pub fn start_repair(&self) {
         for member in &self.0.members {
-            let tasks = TaskRegistry::new(Arc::new(SystemClock));
-            tokio::spawn(member.maintenance.clone().run_repair(tasks));
+            member.maintenance.clone().start_repair(member.replica.tasks());
         }
     }
 

@@ -99,6 +99,10 @@ def test_alert_fires_once_its_condition_has_lasted(sandbox, alert, metric, healt
     check_alert(sandbox, alert, metric, f"{healthy}+0x20 {unhealthy}+0x10", "1m", {"20m": 0, "21m": 0, "30m": 1})
 
 
+def test_panic_alert_fires_at_once_and_clears(sandbox):
+    check_alert(sandbox, "TertuliaTaskPanicked", "tertulia_task_panics_total", "0+0x5 1+0x30", "1m", {"5m": 0, "6m": 1, "30m": 0})
+
+
 def test_stale_backup_alert_survives_a_restart(sandbox):
     """Backups end in hours 30 and 60. The node restarts in between, and forgets the first."""
     values = f"_x30 {30 * 3600} _x29 {60 * 3600}"

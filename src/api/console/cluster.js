@@ -234,8 +234,8 @@ function TasksCard() {
   const loaded = useLoad(() => call("get", "/v1/cluster/tasks", {}), [], 5);
   return card({ title: t("tasks"), lead: t("tasks.lead") }, whenLoaded(loaded, ({ items }) =>
     table(t("tasks"), items, (task) => task.name, [
-      { head: t("name"), cell: ({ name, state, last_error: error }) => html`<span lang="en">${name}</span>
-        ${state === "failing" && html`<p class="hint" lang="en">${error}</p>`}` },
+      { head: t("name"), cell: ({ name, state, panics, last_error: error }) => html`<span lang="en">${name}</span>
+        ${(state === "failing" || panics > 0) && html`<p class="hint" lang="en">${error}</p>`}` },
       { head: t("state"), cell: ({ state }) =>
         badge(enumLabel("task", state), state === "failing" ? "warn" : "plain") },
       { head: t("tasks.backlog"), style: "number", cell: (task) => countCell(task.backlog) },

@@ -9,10 +9,9 @@ use crate::audit::log_node_action;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
-use tertulia_base::boxed;
 use tertulia_base::ids::NodeId;
 use tertulia_base::limits::{EXCLUDE_AFTER, EXCLUSION_CHECK_INTERVAL};
-use tertulia_base::tasks::Task;
+use tertulia_base::tasks::{Step, Task, TaskRunner, Wake};
 use tertulia_metadata::layouts::ActiveLayout;
 use tertulia_protocol::layout::changes::LayoutCommand;
 use tokio::time::Instant;
@@ -33,42 +32,55 @@ impl OfflineTracker {
     }
 }
 
+struct Exclusion {
+    cluster: Arc<ClusterControl>,
+    offline: OfflineTracker,
+}
+
+impl Task for Exclusion {
+    const FIRST: Wake =
+        Wake::after(Duration::from_millis(EXCLUSION_CHECK_INTERVAL.as_secs() * 500))
+            .jitter(EXCLUSION_CHECK_INTERVAL);
+
+    async fn step(&mut self) -> Step {
+        let error = self.cluster.exclude_offline_members(&mut self.offline).await;
+        Step::next(Self::FIRST).backlog(self.offline.0.len()).error(error)
+    }
+}
+
 impl ClusterControl {
-    /// Runs the task that excludes members that have been offline for too long. Never returns.
-    #[boxed]
-    pub async fn run_exclusion(self: Arc<Self>, task: Task) {
-        let mut tracker = OfflineTracker::default();
-        loop {
-            let jitter_ms = self.rng.below(EXCLUSION_CHECK_INTERVAL.as_secs() * 1_000);
-            tokio::time::sleep(EXCLUSION_CHECK_INTERVAL / 2 + Duration::from_millis(jitter_ms))
-                .await;
-            task.start_run();
-            let active = self.coordinator.layouts().current();
-            let layout = &active.layout;
-            // Check the target layout, because a member that was rejoining may have gone offline
-            // again.
-            let is_excluded = |node| {
-                layout
-                    .target_members()
-                    .values()
-                    .any(|member| member.node == node && member.is_excluded)
-            };
-            let mut offline: Vec<NodeId> = layout.member_ids().collect();
-            offline.retain(|node| !is_excluded(*node) && self.is_offline(*node));
-            let mut error = match layout.change.is_none() {
-                true => self.update_zone(&active).await.err(),
-                false => None,
-            };
-            for node in tracker.update(offline, Instant::now()) {
-                match self.request_change(LayoutCommand::Exclude(node)).await {
-                    Ok(()) => {
-                        tracing::warn!(%node, "excluded a member that has been offline for too long; other members will take over its replicas")
-                    }
-                    Err(reason) => error = Some(reason),
+    /// Starts the task that excludes members that have been offline for too long.
+    pub(super) fn start_exclusion(self: Arc<Self>, tasks: &Arc<TaskRunner>) {
+        tasks.start("member_exclusion", move || Exclusion {
+            cluster: self.clone(),
+            offline: OfflineTracker::default(),
+        });
+    }
+
+    /// Returns the last error, if any.
+    async fn exclude_offline_members(&self, tracker: &mut OfflineTracker) -> Option<String> {
+        let active = self.coordinator.layouts().current();
+        let layout = &active.layout;
+        // Check the target layout, because a member that was rejoining may have gone offline
+        // again.
+        let is_excluded = |node| {
+            layout.target_members().values().any(|member| member.node == node && member.is_excluded)
+        };
+        let mut offline: Vec<NodeId> = layout.member_ids().collect();
+        offline.retain(|node| !is_excluded(*node) && self.is_offline(*node));
+        let mut error = match layout.change.is_none() {
+            true => self.update_zone(&active).await.err(),
+            false => None,
+        };
+        for node in tracker.update(offline, Instant::now()) {
+            match self.request_change(LayoutCommand::Exclude(node)).await {
+                Ok(()) => {
+                    tracing::warn!(%node, "excluded a member that has been offline for too long; other members will take over its replicas")
                 }
+                Err(reason) => error = Some(reason),
             }
-            task.finish_run(tracker.0.len(), error);
         }
+        error
     }
 
     /// Returns whether a member is unreachable by both RPC and gossip.

@@ -8,12 +8,11 @@ use futures_util::stream::{self, StreamExt as _};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
-use tertulia_base::boxed;
 use tertulia_base::ids::{Generation, NodeId};
 use tertulia_base::limits::{
     ACCEPTORS, HANDOFF_BACKOFF, HANDOFF_CONCURRENCY, HANDOFF_IDLE_STREAMS_MAX, REVOCATION_TIMEOUT,
 };
-use tertulia_base::tasks::Task;
+use tertulia_base::tasks::{Step, Task, TaskRunner, Wake};
 use tertulia_metadata::layouts::ActiveLayout;
 use tertulia_metadata::{ChangeError, Draft};
 use tertulia_protocol::layout::changes::ChangePhase;
@@ -25,34 +24,37 @@ use tokio::time::Instant;
 
 /// The maximum number of attempts to update the layout when it is changed concurrently.
 pub(crate) const UPDATE_ATTEMPTS_MAX: usize = 16;
+/// When a change is tried again. The jitter keeps the members from doing so together.
+pub(super) const RETRY: Wake = Wake::after(HANDOFF_BACKOFF).jitter(Duration::from_millis(500));
+
+struct LayoutChanges {
+    cluster: Arc<ClusterControl>,
+    /// The version of the last attempt.
+    version: u64,
+}
+
+impl Task for LayoutChanges {
+    async fn step(&mut self) -> Step {
+        let active = self.cluster.coordinator.layouts().current();
+        let version = active.layout.version;
+        let is_retry = std::mem::replace(&mut self.version, version) == version;
+        let Err(reason) = self.cluster.reconcile(&active).await else {
+            return Step::next(Wake::EVENT);
+        };
+        tracing::info!(reason, version, "postponed layout change; will retry");
+        // Under load, the first attempt usually finds requests of the old layout in flight.
+        Step::next(RETRY).backlog(1).error(is_retry.then_some(reason))
+    }
+
+    async fn event(&mut self) {
+        self.cluster.coordinator.layouts().wait_for_newer(self.version).await;
+    }
+}
 
 impl ClusterControl {
-    /// Runs the task that applies each new layout version. Never returns.
-    #[boxed]
-    pub async fn run_layout_changes(self: Arc<Self>, task: Task) {
-        let layouts = self.coordinator.layouts().clone();
-        let mut postponed_version = None;
-        loop {
-            let active = layouts.current();
-            task.start_run();
-            let result = self.reconcile(&active).await;
-            // Under load, the first attempt usually finds requests of the old layout in flight.
-            let is_retry = postponed_version == Some(active.layout.version);
-            let error = result.clone().err().filter(|_| is_retry);
-            task.finish_run(usize::from(result.is_err()), error);
-            let Err(reason) = result else {
-                layouts.wait_for_newer(active.layout.version).await;
-                continue;
-            };
-            postponed_version = Some(active.layout.version);
-            tracing::info!(
-                reason,
-                version = active.layout.version,
-                "postponed layout change; will retry"
-            );
-            let jitter = Duration::from_millis(self.rng.below(500));
-            tokio::time::sleep(HANDOFF_BACKOFF + jitter).await;
-        }
+    /// Starts the task that applies each new layout version.
+    pub(super) fn start_layout_changes(self: Arc<Self>, tasks: &Arc<TaskRunner>) {
+        tasks.start("layout_changes", move || LayoutChanges { cluster: self.clone(), version: 0 });
     }
 
     /// Performs the work that one layout version requires of this node. The error is a

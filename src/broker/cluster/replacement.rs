@@ -4,38 +4,34 @@
 //! the old node with the new one, as an operator would after a disk failure [R59].
 
 use super::ClusterControl;
+use super::layout_changes::RETRY;
 use std::sync::Arc;
-use std::time::Duration;
-use tertulia_base::boxed;
 use tertulia_base::ids::NodeId;
-use tertulia_base::limits::HANDOFF_BACKOFF;
-use tertulia_base::tasks::Task;
+use tertulia_base::tasks::{Step, TaskRunner};
 use tertulia_protocol::layout::changes::LayoutCommand;
 
 impl ClusterControl {
-    /// Runs the task that requests the replacement of members that have set aside a corrupt store.
-    /// Never returns.
-    #[boxed]
-    pub async fn run_replacements(self: Arc<Self>, task: Task) {
-        loop {
-            // Add jitter, because only one member needs to request the change.
-            tokio::time::sleep(HANDOFF_BACKOFF + Duration::from_millis(self.rng.below(500))).await;
-            task.start_run();
-            let (pending, mut error) = (self.pending_replacements(), None);
-            for (old, new) in pending.iter().copied() {
-                // Never set `accept_loss` here. Only an operator may decide to give up data.
-                match self.request_change(LayoutCommand::Replace { old, new, zone: None }).await {
-                    Ok(()) => {
-                        tracing::warn!(%old, %new, "started replacing member with corrupt store")
-                    }
-                    Err(reason) => {
-                        tracing::warn!(%old, %new, reason, "failed to replace member with corrupt store; will retry");
-                        error = Some(reason);
-                    }
+    /// Starts the task that requests the replacement of members that have set aside a corrupt store.
+    pub(super) fn start_replacements(self: Arc<Self>, tasks: &Arc<TaskRunner>) {
+        tasks.start_fn("store_replacement", RETRY, self, Self::request_replacements);
+    }
+
+    async fn request_replacements(self: Arc<Self>) -> Step {
+        let pending = self.pending_replacements();
+        let mut error = None;
+        for (old, new) in pending.iter().copied() {
+            // Never set `accept_loss` here. Only an operator may decide to give up data.
+            match self.request_change(LayoutCommand::Replace { old, new, zone: None }).await {
+                Ok(()) => {
+                    tracing::warn!(%old, %new, "started replacing member with corrupt store")
+                }
+                Err(reason) => {
+                    tracing::warn!(%old, %new, reason, "failed to replace member with corrupt store; will retry");
+                    error = Some(reason);
                 }
             }
-            task.finish_run(pending.len(), error);
         }
+        Step::next(RETRY).backlog(pending.len()).error(error)
     }
 
     /// Returns each offline member together with the node that has announced itself as its

@@ -7,13 +7,14 @@ use crate::audit::{AuditOutcome, log_node_action};
 use futures_util::future::join_all;
 use std::sync::Arc;
 use std::time::Duration;
-use tertulia_base::boxed;
 use tertulia_base::limits::CREDENTIAL_GC_DELAY_MS;
 use tertulia_base::rules::{Rule, rule_on};
-use tertulia_base::tasks::Task;
+use tertulia_base::tasks::{Step, Task, TaskRunner, Wake, changed};
 use tertulia_metadata::{ChangeError, Draft};
+use tertulia_net::membership::Members;
 use tertulia_protocol::record::{Kind, Record, RecordKey, RecordState};
 use tertulia_security::required_secret;
+use tokio::sync::watch;
 
 /// The maximum number of records that a node changes in one run.
 const BATCH_MAX: usize = 64;
@@ -22,26 +23,39 @@ const PAUSE_MS: u64 = 250;
 /// Like [`PAUSE_MS`], after a run that failed or had nothing to do.
 const IDLE_PAUSE_MS: u64 = 1_000;
 
-impl ClusterControl {
-    /// Runs the task that counts and rewraps the records that need an old secret. It sleeps unless
-    /// a rotation is under way.
-    #[boxed]
-    pub async fn run_rewrap(self: Arc<Self>, task: Task) {
-        let mut members = self.cluster.members.clone();
-        self.report_old_records(0, false);
-        loop {
-            while Rotation::from_reports(&self.secret_reports()).is_none() {
-                if members.changed().await.is_err() {
-                    return;
-                }
-            }
-            task.start_run();
-            let result = self.rewrap_batch().await;
-            let pause_ms = if result == Ok(true) { PAUSE_MS } else { IDLE_PAUSE_MS };
-            let backlog = self.cluster.secrets.borrow().old_records;
-            task.finish_run(usize::try_from(backlog).unwrap_or(usize::MAX), result.err());
-            tokio::time::sleep(Duration::from_millis(pause_ms + self.rng.below(pause_ms))).await;
+struct Rewrap {
+    cluster: Arc<ClusterControl>,
+    members: watch::Receiver<Members>,
+}
+
+impl Task for Rewrap {
+    async fn step(&mut self) -> Step {
+        if Rotation::from_reports(&self.cluster.secret_reports()).is_none() {
+            return Step::next(Wake::EVENT);
         }
+        let result = self.cluster.rewrap_batch().await;
+        let pause =
+            Duration::from_millis(if result == Ok(true) { PAUSE_MS } else { IDLE_PAUSE_MS });
+        let backlog = self.cluster.cluster.secrets.borrow().old_records;
+        Step::next(Wake::after(pause).jitter(pause))
+            .backlog(usize::try_from(backlog).unwrap_or(usize::MAX))
+            .error(result.err())
+    }
+
+    async fn event(&mut self) {
+        changed(&mut self.members).await;
+    }
+}
+
+impl ClusterControl {
+    /// Starts the task that counts and rewraps the records that need an old secret. It sleeps unless
+    /// a rotation is under way.
+    pub(super) fn start_rewrap(self: Arc<Self>, tasks: &Arc<TaskRunner>) {
+        self.report_old_records(0, false);
+        tasks.start("key_rewrap", move || Rewrap {
+            cluster: self.clone(),
+            members: self.cluster.members.clone(),
+        });
     }
 
     /// Counts the records that need an old secret, and rewraps some. Returns whether it tried to.

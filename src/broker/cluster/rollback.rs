@@ -7,48 +7,63 @@ use super::ClusterControl;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
-use tertulia_base::boxed;
 use tertulia_base::ids::NodeId;
 use tertulia_base::limits::ROLLBACK_AFTER;
-use tertulia_base::tasks::Task;
+use tertulia_base::tasks::{Step, Task, TaskRunner, Wake};
 use tertulia_metadata::layouts::ActiveLayout;
 use tertulia_protocol::layout::changes::ChangePhase;
 use tertulia_protocol::layout::view::View;
 use tertulia_protocol::quorum::is_quorum;
 
-impl ClusterControl {
-    /// Runs the task that rolls a layout change back to the copy phase if the change leaves a
-    /// stream or record without a quorum. Never returns.
-    #[boxed]
-    pub async fn run_rollback(self: Arc<Self>, task: Task) {
-        let layouts = self.coordinator.layouts().clone();
-        loop {
-            let active = layouts.current();
-            let version = active.layout.version;
-            let is_joint =
-                active.layout.change.as_ref().is_some_and(|it| it.phase == ChangePhase::Joint);
-            if !is_joint || !layouts.is_voting_member() {
-                layouts.wait_for_newer(version).await;
-                continue;
-            }
-            let was_blocked = self.change_blocks_quorum(&active);
-            // Add jitter, because only one member needs to roll back.
-            let jitter = Duration::from_millis(self.rng.below(500));
-            let newer =
-                tokio::time::timeout(ROLLBACK_AFTER + jitter, layouts.wait_for_newer(version));
-            if newer.await.is_ok() || !was_blocked || !self.change_blocks_quorum(&active) {
-                continue;
-            }
-            task.start_run();
-            let result = self.update_layout(version, |layout| layout.roll_back()).await;
-            if result.is_ok() {
-                tracing::warn!(
-                    version,
-                    "rolled back the layout change to its copy phase because an offline node was blocking requests"
-                );
-            }
-            task.finish_run(0, result.err());
+struct Rollback {
+    cluster: Arc<ClusterControl>,
+    /// The version that the last step saw, and whether it blocked a quorum then.
+    version: u64,
+    was_blocked: bool,
+}
+
+impl Task for Rollback {
+    async fn step(&mut self) -> Step {
+        let layouts = self.cluster.coordinator.layouts();
+        let active = layouts.current();
+        let version = active.layout.version;
+        let is_same_version = std::mem::replace(&mut self.version, version) == version;
+        let is_joint =
+            active.layout.change.as_ref().is_some_and(|it| it.phase == ChangePhase::Joint);
+        if !is_joint || !layouts.is_voting_member() {
+            return Step::next(Wake::EVENT);
         }
+        let is_blocked = self.cluster.change_blocks_quorum(&active);
+        let was_blocked = std::mem::replace(&mut self.was_blocked, is_blocked) && is_same_version;
+        // Add jitter, because only one member needs to roll back.
+        let step = Step::next(Wake::event_or(ROLLBACK_AFTER).jitter(Duration::from_millis(500)));
+        if !is_blocked || !was_blocked {
+            return step;
+        }
+        let result = self.cluster.update_layout(version, |layout| layout.roll_back()).await;
+        if result.is_ok() {
+            tracing::warn!(
+                version,
+                "rolled back the layout change to its copy phase because an offline node was blocking requests"
+            );
+        }
+        step.error(result.err())
+    }
+
+    async fn event(&mut self) {
+        self.cluster.coordinator.layouts().wait_for_newer(self.version).await;
+    }
+}
+
+impl ClusterControl {
+    /// Starts the task that rolls a layout change back to the copy phase if the change leaves a
+    /// stream or record without a quorum.
+    pub(super) fn start_rollback(self: Arc<Self>, tasks: &Arc<TaskRunner>) {
+        tasks.start("layout_rollback", move || Rollback {
+            cluster: self.clone(),
+            version: 0,
+            was_blocked: false,
+        });
     }
 
     /// Returns whether some quorum is unreachable only because of the change.

@@ -17,6 +17,7 @@ use super::Messaging;
 use super::receipts::Receipt;
 use super::receive::{ReceiveMode, ReceiveRequest, ReceivedMessage, saturating_i32};
 use crate::{Action, BrokerError, BrokerResult, Caller};
+use futures_util::future::BoxFuture;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
@@ -25,6 +26,7 @@ use tertulia_base::ids::RequesterId;
 use tertulia_base::limits;
 use tertulia_base::memory::Reservation;
 use tertulia_base::rules::{Rule, rule_on};
+use tertulia_base::tasks::OnStop;
 use tertulia_protocol::crdt::dot::Dot;
 use tertulia_protocol::op::{ReleaseOutcome, SettleAction};
 use tertulia_replication::operations::settle::SettleOutcome;
@@ -185,9 +187,8 @@ impl Messaging {
         });
         self.open_consumers.insert(&consumer);
         let weak = Arc::downgrade(&consumer);
-        let spawn = self.coordinator.replica().spawn();
-        spawn.task(Box::pin(renewal::run(weak.clone(), consumer.wake_renewal.clone())));
-        spawn.task(Box::pin(run_maintenance(weak)));
+        consumer.spawn(Box::pin(renewal::run(weak.clone(), consumer.wake_renewal.clone())));
+        consumer.spawn(Box::pin(run_maintenance(weak)));
         Ok(Consumer(consumer))
     }
 
@@ -236,6 +237,22 @@ impl Drop for ConsumerState {
 }
 
 impl ConsumerState {
+    /// Spawns work that the consumer depends on. If it panics, the consumer stops, so that its client
+    /// opens a new one.
+    fn spawn(self: &Arc<Self>, work: BoxFuture<'static, ()>) {
+        let tasks = self.messaging.tasks().clone();
+        let consumer = Arc::downgrade(self);
+        let watched = async move {
+            if tasks.catch(work).await.is_err()
+                && let Some(consumer) = consumer.upgrade()
+            {
+                let reason = "an internal error stopped the consumer; reconnect";
+                consumer.reject(BrokerError::Overloaded { reason });
+            }
+        };
+        self.messaging.tasks().spawn(OnStop::Ignore, Box::pin(watched));
+    }
+
     fn lock(&self) -> MutexGuard<'_, DeliveryState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -3,16 +3,17 @@
 
 use super::Messaging;
 use crate::{BrokerError, BrokerResult};
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
-use tertulia_base::boxed;
 use tertulia_base::ids::{Generation, SubscriptionId};
 use tertulia_base::rules::{Rule, rule_on};
-use tertulia_base::tasks::Task;
+use tertulia_base::tasks::{Step, Task, TaskRunner, Wake, changed};
+use tertulia_net::health::ClusterHealth;
 use tertulia_protocol::record::{Kind, Record, RecordKey, Value};
 use tertulia_replication::quorum::coordinator::StreamRef;
 use tertulia_replication::replica::settings;
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 /// The interval at which the task runs when it is not notified.
@@ -26,82 +27,95 @@ const BACKOFF_MS: u64 = 100;
 const FAILURE_GRACE: Duration = Duration::from_secs(10);
 /// The maximum number of streams whose first message is checked in one run.
 const STREAMS_PER_SCAN: usize = 1_000;
+const TASK: &str = "maintenance";
 
-/// Streams with a scheduled retry.
-type RetrySet = Arc<Mutex<BTreeSet<Generation>>>;
+/// The consecutive failures of a stream's maintenance.
+struct Failure {
+    since: Instant,
+    /// Set once they have lasted for [`FAILURE_GRACE`].
+    error: Option<String>,
+}
 
-fn lock_retries(retries: &RetrySet) -> MutexGuard<'_, BTreeSet<Generation>> {
-    retries.lock().unwrap_or_else(PoisonError::into_inner)
+struct MaintenanceTask {
+    messaging: Arc<Messaging>,
+    health: watch::Receiver<ClusterHealth>,
+    scan_at: Instant,
+    cursor: Option<(Kind, Vec<u8>)>,
+    /// Each scan retries these streams, so an entry is eventually removed or reported.
+    failures: BTreeMap<Generation, Failure>,
+}
+
+impl MaintenanceTask {
+    /// Maintains a stream, and returns whether any message could not be leased or moved.
+    async fn maintain(&mut self, generation: Generation) -> bool {
+        let work = Box::pin(self.messaging.maintain_stream(generation));
+        let result = self.messaging.tasks().isolate(TASK, generation, work).await;
+        if let Ok(Ok(has_remaining)) = result {
+            self.failures.remove(&generation);
+            return has_remaining;
+        }
+        let failure = self
+            .failures
+            .entry(generation)
+            .or_insert(Failure { since: Instant::now(), error: None });
+        if let Ok(Err(error)) = result {
+            metrics::counter!("tertulia_maintenance_errors_total").increment(1);
+            if failure.since.elapsed() >= FAILURE_GRACE {
+                tracing::warn!(stream = %generation, %error, "maintenance of a queue or topic failed; will retry");
+                failure.error = Some(error.to_string());
+            }
+        }
+        false
+    }
+}
+
+impl Task for MaintenanceTask {
+    const MOVES_MESSAGES: bool = true;
+
+    async fn step(&mut self) -> Step {
+        let queue = self.messaging.coordinator.replica().maintenance_queue().clone();
+        if self.scan_at <= Instant::now() {
+            self.scan_at = Instant::now() + RUN_INTERVAL;
+            self.failures.keys().for_each(|generation| queue.push(*generation));
+            self.cursor = self.messaging.scan_for_expired_messages(self.cursor.take()).await;
+        }
+        let mut has_remaining = false;
+        for generation in queue.take() {
+            if self.messaging.stopping.is_cancelled() {
+                return Step::DONE;
+            }
+            has_remaining |= self.maintain(generation).await;
+        }
+        let backoff = Duration::from_millis(if has_remaining { BACKOFF_MS } else { 0 });
+        let wake =
+            Wake::event_or(self.scan_at - Instant::now()).not_before(backoff).jitter(backoff);
+        let error = self.failures.values().find_map(|it| it.error.as_ref());
+        Step::next(wake).backlog(queue.len() + self.failures.len()).error(error)
+    }
+
+    async fn event(&mut self) {
+        tokio::select! {
+            () = self.messaging.coordinator.replica().maintenance_queue().signal.notified() => {}
+            // This node may have become the dispatcher of messages that were left unforwarded.
+            () = changed(&mut self.health) => self.messaging.schedule_linked_topics(),
+        }
+    }
 }
 
 impl Messaging {
-    /// Runs the maintenance task until the node stops.
-    #[boxed]
-    pub async fn run_maintenance(self: Arc<Self>, task: Task) {
-        let queue = self.coordinator.replica().maintenance_queue().clone();
-        // Start with messages whose move between two streams was interrupted by a crash.
-        self.schedule_linked_topics();
-        let mut health = self.coordinator.peers().health().subscribe();
-        let mut cursor = None;
-        let retries = RetrySet::default();
-        // Failed streams are always retried, so each entry is eventually removed or reported.
-        let mut failing_since = BTreeMap::new();
-        let mut scan_timer = tokio::time::interval(RUN_INTERVAL);
-        scan_timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        loop {
-            tokio::select! {
-                () = queue.signal.notified() => task.start_run(),
-                // This node may have become the dispatcher of messages that were left unforwarded.
-                Ok(()) = health.changed() => {
-                    task.start_run();
-                    self.schedule_linked_topics();
-                }
-                _ = scan_timer.tick() => {
-                    task.start_run();
-                    cursor = self.scan_for_expired_messages(cursor).await;
-                }
-                () = self.stopping.cancelled() => return,
+    /// Starts the maintenance task.
+    pub(super) fn start_maintenance(self: Arc<Self>, tasks: &Arc<TaskRunner>) {
+        tasks.start(TASK, move || {
+            // Start with messages whose move between two streams was interrupted by a crash.
+            self.schedule_linked_topics();
+            MaintenanceTask {
+                messaging: self.clone(),
+                health: self.coordinator.peers().health().subscribe(),
+                scan_at: Instant::now(),
+                cursor: None,
+                failures: BTreeMap::new(),
             }
-            let (mut has_remaining, mut deferred_count, mut last_error) = (false, 0, None);
-            for generation in queue.take() {
-                let result = self.maintain_stream(generation).await;
-                has_remaining |= result.as_ref().is_ok_and(|remaining| *remaining);
-                let Err(error) = result else {
-                    failing_since.remove(&generation);
-                    continue;
-                };
-                let since = failing_since.entry(generation).or_insert_with(Instant::now);
-                if since.elapsed() >= FAILURE_GRACE {
-                    tracing::warn!(stream = %generation, %error, "maintenance of a queue or topic failed; will retry");
-                    last_error = Some(error.to_string());
-                }
-                metrics::counter!("tertulia_maintenance_errors_total").increment(1);
-                deferred_count += 1;
-                self.retry_later(&retries, generation);
-            }
-            task.finish_run(queue.len() + deferred_count, last_error);
-            if has_remaining {
-                let backoff = Duration::from_millis(BACKOFF_MS + self.rng.below(BACKOFF_MS));
-                tokio::select! {
-                    () = tokio::time::sleep(backoff) => {}
-                    () = self.stopping.cancelled() => return,
-                }
-            }
-        }
-    }
-
-    /// Schedules a maintenance retry for a stream, unless one is already scheduled.
-    fn retry_later(&self, retries: &RetrySet, generation: Generation) {
-        if !lock_retries(retries).insert(generation) {
-            return;
-        }
-        let replica = self.coordinator.replica();
-        let (queue, retries) = (replica.maintenance_queue().clone(), retries.clone());
-        replica.spawn().task(Box::pin(async move {
-            tokio::time::sleep(RUN_INTERVAL).await;
-            lock_retries(&retries).remove(&generation);
-            queue.push(generation);
-        }));
+        });
     }
 
     /// Runs pending maintenance on a stream, if this node replicates it. Returns whether any
@@ -170,35 +184,41 @@ impl Messaging {
         let last = page.last().map(|(key, _)| key.name.clone());
         let is_last_page = page.len() < STREAMS_PER_SCAN;
         for (_, record) in page {
-            let Some(stream) = self.objects.live_stream(&record) else { continue };
-            if self.has_links(&record) {
-                self.coordinator.replica().maintenance_queue().push(record.generation);
+            if self.stopping.is_cancelled() {
+                break;
             }
-            match &record.value {
-                Value::Queue(queue) => {
-                    let retention_ms = settings::queue_rules(&queue.config).retention_ms;
-                    self.drop_expired_messages(&stream, SubscriptionId::QUEUE, retention_ms).await;
-                }
-                Value::Topic(topic) => {
-                    let retention_ms =
-                        u64::try_from(topic.config.retention_seconds).unwrap_or(0) * 1_000;
-                    for (_, reader) in self.catalog.subscriptions_of(record.generation) {
-                        let id = SubscriptionId::from_generation(reader.generation);
-                        self.drop_expired_messages(&stream.with_new_deadline(), id, retention_ms)
-                            .await;
-                    }
-                    if let Ok(keep_seconds @ 1..) = u64::try_from(topic.config.keep_seconds) {
-                        let (stream, id) = (stream.with_new_deadline(), SubscriptionId::HISTORY);
-                        self.drop_expired_messages(&stream, id, keep_seconds * 1_000).await;
-                    }
-                }
-                _ => {}
-            }
+            _ = self.tasks().isolate(TASK, record.generation, self.scan_stream(&record)).await;
         }
         match (is_last_page, kind) {
             (false, _) => last.map(|last| (kind, last)),
             (true, Kind::Queue) => Some((Kind::Topic, Vec::new())),
             (true, _) => None,
+        }
+    }
+
+    async fn scan_stream(&self, record: &Record) {
+        let Some(stream) = self.objects.live_stream(record) else { return };
+        if self.has_links(record) {
+            self.coordinator.replica().maintenance_queue().push(record.generation);
+        }
+        match &record.value {
+            Value::Queue(queue) => {
+                let retention_ms = settings::queue_rules(&queue.config).retention_ms;
+                self.drop_expired_messages(&stream, SubscriptionId::QUEUE, retention_ms).await;
+            }
+            Value::Topic(topic) => {
+                let retention_ms =
+                    u64::try_from(topic.config.retention_seconds).unwrap_or(0) * 1_000;
+                for (_, reader) in self.catalog.subscriptions_of(record.generation) {
+                    let id = SubscriptionId::from_generation(reader.generation);
+                    self.drop_expired_messages(&stream.with_new_deadline(), id, retention_ms).await;
+                }
+                if let Ok(keep_seconds @ 1..) = u64::try_from(topic.config.keep_seconds) {
+                    let (stream, id) = (stream.with_new_deadline(), SubscriptionId::HISTORY);
+                    self.drop_expired_messages(&stream, id, keep_seconds * 1_000).await;
+                }
+            }
+            _ => {}
         }
     }
 

@@ -179,6 +179,9 @@ impl Messaging {
         let (mut after, mut has_remaining, mut stalled_batches) = (None, false, 0);
         let mut is_retry = false;
         loop {
+            if self.stopping.is_cancelled() {
+                return Ok(false);
+            }
             let (positions, next) =
                 self.maintenance.scan_movable_messages(link, after, BATCH_SIZE).await?;
             if !positions.is_empty() {

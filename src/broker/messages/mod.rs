@@ -10,6 +10,8 @@ pub(super) mod links;
 mod maintenance_tests;
 pub mod move_tasks;
 pub mod moves;
+#[cfg(test)]
+mod panic_tests;
 pub mod publish;
 pub mod receipts;
 pub mod receive;
@@ -35,6 +37,7 @@ use tertulia_base::ids::UserId;
 use tertulia_base::limits::CONSUMERS_WAITING_MAX;
 use tertulia_base::memory::{Account, Memory};
 use tertulia_base::shares::FairPool;
+use tertulia_base::tasks::TaskRunner;
 use tertulia_metadata::{Catalog, Registers};
 use tertulia_protocol::record::Record;
 use tertulia_replication::maintenance::Maintenance;
@@ -73,6 +76,18 @@ pub struct Messaging {
 }
 
 impl Messaging {
+    /// Starts the tasks that expire, move, schedule and deliver messages.
+    pub fn start_tasks(self: &Arc<Self>) {
+        self.clone().start_maintenance(self.tasks());
+        self.clone().start_move_tasks(self.tasks());
+        self.clone().start_schedules(self.tasks());
+        self.clone().start_webhooks(self.tasks());
+    }
+
+    fn tasks(&self) -> &Arc<TaskRunner> {
+        self.coordinator.replica().tasks()
+    }
+
     pub(super) fn new(
         deps: &BrokerDeps,
         records: &Arc<Records>,

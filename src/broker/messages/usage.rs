@@ -13,6 +13,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use tertulia_base::boxed;
 use tertulia_base::ids::UserId;
 use tertulia_base::limits::USAGE_CACHE_TTL;
+use tertulia_base::tasks;
 use tertulia_protocol::op::ReplicaError;
 use tertulia_replication::operations::send::NewMessage;
 use tertulia_replication::quorum::coordinator::StreamRef;
@@ -209,7 +210,12 @@ impl Messaging {
         let (coordinator, operations) = (self.coordinator.clone(), self.operations.clone());
         let count_stream = move |generation| {
             let (stream, operations) = (coordinator.find_stream(generation), operations.clone());
-            async move { operations.totals(&stream?).await.ok().map(|it| (it.messages, it.bytes)) }
+            let tasks = coordinator.replica().tasks().clone();
+            async move {
+                let totals =
+                    tasks.isolate(tasks::OTHER, generation, operations.totals(&stream?)).await;
+                totals.ok()?.ok().map(|it| (it.messages, it.bytes))
+            }
         };
         self.coordinator.replica().spawn().task(Box::pin(async move {
             let started_at = Instant::now();

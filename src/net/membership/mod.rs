@@ -22,8 +22,10 @@ pub use transport::EncryptedTransport;
 use chitchat::{
     Chitchat, ChitchatConfig, ChitchatHandle, ChitchatId, FailureDetectorConfig, NodeState,
 };
+use futures_util::FutureExt as _;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use tertulia_base::boxed;
 use tertulia_base::env::{Clock, DatagramSocket, Spawn};
@@ -42,6 +44,7 @@ const ZONE_KEY: &str = "zone";
 const VERSION_KEY: &str = "version";
 const FORMAT_KEY: &str = "format";
 const LAYOUT_KEY: &str = "layout";
+const PANICKED_KEY: &str = "panicked";
 const RECORDS_KEY: &str = "records";
 const REPLACES_KEY: &str = "replaces";
 const HEALTH_KEY: &str = "health";
@@ -71,6 +74,8 @@ pub struct Health {
     /// Offset of the node's wall clock from the cluster clock, positive if it is ahead. Small
     /// offsets are reported as 0.
     pub clock_offset_seconds: i64,
+    /// Whether a task or a request has panicked recently.
+    pub has_recent_panic: bool,
 }
 
 /// Returns the changing part of a node's gossip state: the digest of all its metadata records, its
@@ -239,7 +244,10 @@ impl GossipMonitor {
             result = self.handle.termination_watcher() => {
                 result.err().map_or_else(|| "the gossip task exited".to_owned(), |error| error.to_string())
             }
-            () = self.publish_loop() => "the gossip task is unresponsive".to_owned(),
+            result = AssertUnwindSafe(self.publish_loop()).catch_unwind() => match result {
+                Ok(()) => "the gossip task is unresponsive".to_owned(),
+                Err(_) => "publishing the node's status panicked".to_owned(),
+            },
         };
         tracing::error!(reason, "gossip stopped");
         self.failed.cancel();
@@ -255,6 +263,7 @@ impl GossipMonitor {
             let entries = [
                 (RECORDS_KEY, to_hex(records)),
                 (HEALTH_KEY, format_health(health)),
+                (PANICKED_KEY, u8::from(health.has_recent_panic).to_string()),
                 (SECRETS_KEY, secrets.encode()),
             ];
             let update = self.handle.with_chitchat(|chitchat| {
@@ -310,7 +319,10 @@ fn parse_member(id: &ChitchatId, state: &NodeState, is_alive: bool) -> Option<(N
         layout: state.get(LAYOUT_KEY).and_then(parse_layout),
         records: state.get(RECORDS_KEY).and_then(|hex| u64::from_str_radix(hex, 16).ok()),
         replaces: state.get(REPLACES_KEY).and_then(NodeId::parse),
-        health: state.get(HEALTH_KEY).and_then(parse_health).unwrap_or_default(),
+        health: Health {
+            has_recent_panic: state.get(PANICKED_KEY) == Some("1"),
+            ..state.get(HEALTH_KEY).and_then(parse_health).unwrap_or_default()
+        },
         secrets: state.get(SECRETS_KEY).and_then(SecretReport::decode).unwrap_or_default(),
         is_alive,
     };
@@ -353,6 +365,7 @@ fn parse_health(text: &str) -> Option<Health> {
         scrub_remaining,
         last_scrub_ms,
         clock_offset_seconds,
+        has_recent_panic: false,
     })
 }
 

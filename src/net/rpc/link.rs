@@ -130,7 +130,8 @@ impl ReconnectTask {
 
 impl Drop for ReconnectTask {
     fn drop(&mut self) {
-        if self.is_peer_removed {
+        // After a panic, the next call starts a new task.
+        if self.is_peer_removed || std::thread::panicking() {
             // Return to the initial state. Set the state before clearing the flag, or it could
             // overwrite a new task's state.
             self.connection.set_failing(false);

@@ -2,15 +2,14 @@
 
 use super::contact::Contact;
 use super::handler::{JOIN_CALL, JoinRequest, JoinResponse};
-use crate::bootstrap::jittered;
 use crate::config::Settings;
 use crate::peers::PeerNetwork;
 use crate::startup::StartupState;
 use std::sync::Arc;
 use std::time::Duration;
 use tertulia_api::Readiness;
-use tertulia_base::env::Rng;
 use tertulia_base::limits;
+use tertulia_base::tasks::{Step, Task, TaskRunner, Wake};
 use tertulia_broker::cluster::admission::AdmissionError;
 use tertulia_net::rpc::Dialer;
 use tertulia_replication::quorum::coordinator::Coordinator;
@@ -49,6 +48,23 @@ pub(crate) struct Joiner {
     status: JoinStatus,
 }
 
+struct JoinTask {
+    joiner: Arc<Joiner>,
+    coordinator: Arc<Coordinator>,
+    version: u64,
+}
+
+impl Task for JoinTask {
+    async fn step(&mut self) -> Step {
+        self.version = self.coordinator.layouts().current().layout.version;
+        self.joiner.advance(&self.coordinator).await
+    }
+
+    async fn event(&mut self) {
+        self.coordinator.layouts().wait_for_newer(self.version).await;
+    }
+}
+
 impl Joiner {
     /// Returns `None` if the node is not asked to join or is already a member.
     pub(crate) fn new(
@@ -71,34 +87,41 @@ impl Joiner {
         self.status.clone()
     }
 
-    /// Background task that requests membership and reports progress. Returns once the node is a
-    /// member or its join is canceled.
-    pub(crate) async fn run(self, coordinator: Arc<Coordinator>, rng: Arc<dyn Rng>) {
-        let (node, layouts) = (self.request.node, coordinator.layouts());
-        let mut backoff = limits::BOOTSTRAP_BACKOFF_MIN;
-        loop {
-            let active = layouts.current();
-            let layout = &active.layout;
-            if layout.is_member(node) {
-                tracing::info!(%node, members = layout.len(), "joined the cluster");
-                self.status.0.send_replace(None);
-                return;
-            }
-            if layout.former_members.contains(&node) {
-                self.status.report(self.rejection(&AdmissionError::Removed.to_string()));
-                return;
-            }
-            let progress = match (layout.is_joining(node), coordinator.health().replicas_pending) {
-                (false, _) => self.request_membership().await,
-                (true, 0) => self.progress("copying data"),
-                (true, remaining) => self
-                    .progress(&format!("copying data (queues and topics remaining: {remaining})")),
-            };
-            self.status.report(progress);
-            let newer = layouts.wait_for_newer(layout.version);
-            let _ = tokio::time::timeout(jittered(backoff, &*rng), newer).await;
-            backoff = (backoff * 2).min(limits::BOOTSTRAP_BACKOFF_MAX);
+    /// Starts the task that requests membership and reports progress, until the node is a member.
+    pub(crate) fn start(self, tasks: &Arc<TaskRunner>, coordinator: Arc<Coordinator>) {
+        let joiner = Arc::new(self);
+        tasks.start("join", move || JoinTask {
+            joiner: joiner.clone(),
+            coordinator: coordinator.clone(),
+            version: 0,
+        });
+    }
+
+    async fn advance(&self, coordinator: &Coordinator) -> Step {
+        let node = self.request.node;
+        let active = coordinator.layouts().current();
+        let layout = &active.layout;
+        if layout.is_member(node) {
+            tracing::info!(%node, members = layout.len(), "joined the cluster");
+            self.status.0.send_replace(None);
+            return Step::DONE;
         }
+        if layout.former_members.contains(&node) {
+            self.status.report(self.rejection(&AdmissionError::Removed.to_string()));
+            return Step::DONE;
+        }
+        let progress = match (layout.is_joining(node), coordinator.health().replicas_pending) {
+            (false, _) => self.request_membership().await,
+            (true, 0) => self.progress("copying data"),
+            (true, remaining) => {
+                self.progress(&format!("copying data (queues and topics remaining: {remaining})"))
+            }
+        };
+        self.status.report(progress);
+        Step::next(Wake::event_or_backoff(
+            limits::BOOTSTRAP_BACKOFF_MIN,
+            limits::BOOTSTRAP_BACKOFF_MAX,
+        ))
     }
 
     async fn request_membership(&self) -> Readiness {

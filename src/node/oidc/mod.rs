@@ -21,11 +21,11 @@ use tertulia_base::env::{Rng, Spawn, SystemNet, SystemSpawn, blocking};
 use tertulia_base::files::replace_file;
 use tertulia_base::limits::{OIDC_FETCH_INTERVAL_MIN, OIDC_FETCH_TIMEOUT};
 use tertulia_base::names::UserName;
-use tertulia_base::tasks::Task;
+use tertulia_base::tasks::{Step, Task, TaskRunner, Wake};
 use tertulia_broker::access::oidc::{TokenClaims, TokenVerifier};
 use tertulia_broker::{BrokerError, BrokerResult};
 use tokio::sync::{Notify, watch};
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 /// The file in the data directory that holds the last key set.
 const SAVED_KEYS_FILE: &str = "oidc-keys.json";
@@ -57,6 +57,22 @@ pub(crate) struct Provider {
     fetch_requested: Notify,
     spawn: Arc<dyn Spawn>,
     rng: Arc<dyn Rng>,
+}
+
+struct KeyRefresh {
+    provider: Arc<Provider>,
+    /// The keys that were last written to the data directory.
+    saved: Option<Arc<KeySet>>,
+}
+
+impl Task for KeyRefresh {
+    async fn step(&mut self) -> Step {
+        self.provider.refresh_and_save(&mut self.saved).await
+    }
+
+    async fn event(&mut self) {
+        self.provider.fetch_requested.notified().await;
+    }
 }
 
 impl Provider {
@@ -96,30 +112,32 @@ impl Provider {
         self.state.borrow().keys.clone()
     }
 
-    /// Background task that fetches the keys periodically and on request.
-    pub(crate) async fn run(self: Arc<Self>, task: Task) {
-        let mut saved = None;
-        loop {
-            task.start_run();
-            let mut error = self.refresh().await.err();
-            let keys = self.keys();
-            let mut interval = self.settings.refresh;
-            if error.is_some() {
-                interval = interval.min(RETRY_INTERVAL);
-            } else if saved.as_ref() != Some(&keys.document) {
-                error = self.save(&keys).await.err();
-                saved = error.is_none().then(|| keys.document.clone());
-            }
-            if let Some(error) = &error {
-                tracing::warn!(%error, keys = keys.count(), "failed to refresh the OIDC keys; will retry");
-            }
-            metrics::gauge!("tertulia_oidc_keys").set(keys.count() as f64);
-            task.finish_run(0, error);
-            let interval = interval.mul_f64(0.75 + (*self.rng).below(250) as f64 / 1_000.0);
-            let pause = interval.min(OIDC_FETCH_INTERVAL_MIN);
-            sleep(pause).await;
-            let _ = timeout(interval - pause, self.fetch_requested.notified()).await;
+    /// Starts the task that fetches the keys periodically and on request.
+    pub(crate) fn start(self: Arc<Self>, tasks: &Arc<TaskRunner>) {
+        tasks.start("oidc_keys", move || {
+            // A fetch that a panic interrupted will never finish.
+            self.state.send_modify(|state| state.fetches_started = state.fetches_finished);
+            KeyRefresh { provider: self.clone(), saved: None }
+        });
+    }
+
+    async fn refresh_and_save(&self, saved: &mut Option<Arc<KeySet>>) -> Step {
+        let mut error = self.refresh().await.err();
+        let keys = self.keys();
+        let mut interval = self.settings.refresh;
+        if error.is_some() {
+            interval = interval.min(RETRY_INTERVAL);
+        } else if saved.as_ref().is_none_or(|saved| saved.document != keys.document) {
+            error = self.save(&keys).await.err();
+            *saved = error.is_none().then(|| keys.clone());
         }
+        if let Some(error) = &error {
+            tracing::warn!(%error, keys = keys.count(), "failed to refresh the OIDC keys; will retry");
+        }
+        metrics::gauge!("tertulia_oidc_keys").set(keys.count() as f64);
+        let interval = interval.mul_f64(0.75 + (*self.rng).below(250) as f64 / 1_000.0);
+        let pause = interval.min(OIDC_FETCH_INTERVAL_MIN);
+        Step::next(Wake::event_or(interval).not_before(pause)).error(error)
     }
 
     /// Fetches the keys and replaces the current ones, even if the provider has withdrawn them all.

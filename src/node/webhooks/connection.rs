@@ -12,6 +12,7 @@ use std::pin::{Pin, pin};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tertulia_base::env::ByteStream;
+use tertulia_base::tasks::{Step, Wake};
 use tokio::time::{Instant, timeout};
 
 /// The maximum number of idle connections, across all endpoints.
@@ -111,11 +112,9 @@ impl Pool {
         idle.push_back(Idle { host_port, since: Instant::now(), connection });
     }
 
-    /// Closes expired connections, also while no webhook sends anything. Never returns.
-    pub(super) async fn run_cleanup(&self) {
-        loop {
-            tokio::time::sleep(IDLE_TIMEOUT).await;
-            drop(self.lock());
-        }
+    /// Closes expired connections, also while no webhook sends anything.
+    pub(super) fn close_expired(&self) -> Step {
+        drop(self.lock());
+        Step::next(Wake::after(IDLE_TIMEOUT))
     }
 }

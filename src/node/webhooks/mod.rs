@@ -25,6 +25,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use tertulia_base::env::{Clock, Net, Rng, Spawn, run_cpu_bound};
 use tertulia_base::ids::UserId;
 use tertulia_base::shares::FairPool;
+use tertulia_base::tasks::{TaskRunner, Wake};
 use tertulia_broker::ReceivedMessage;
 use tertulia_broker::messages::webhooks::{Call, CallOutcome, WebhookClient};
 use tertulia_dto::messages::ReceivedMessage as MessageBody;
@@ -76,9 +77,11 @@ impl Client {
         })
     }
 
-    /// Closes idle connections until the node stops.
-    pub(crate) async fn run_cleanup(self: Arc<Self>) {
-        self.pool.run_cleanup().await;
+    /// Starts the task that closes idle connections.
+    pub(crate) fn start_cleanup(self: Arc<Self>, tasks: &Arc<TaskRunner>) {
+        tasks.start_fn("webhook_connections", Wake::NOW, self, |it| async move {
+            it.pool.close_expired()
+        });
     }
 
     /// Sends a signed request. Returns the head of the response and, unless it is too large or too

@@ -15,10 +15,11 @@ use std::sync::Arc;
 use tertulia_base::boxed;
 use tertulia_base::ids::{Generation, SubscriptionId};
 use tertulia_base::limits::{DEDUP_KEY_GC_INTERVAL, OPERATION_TIMEOUT};
-use tertulia_base::tasks::Task;
+use tertulia_base::tasks::{Step, TaskRunner, Wake};
 use tertulia_protocol::crdt::dot::{Dot, KeyedId};
 use tertulia_store::WriteClass;
 
+const TASK: &str = "dedup_key_gc";
 /// Number of keyed messages checked per request.
 const KEYS_PER_REQUEST: usize = 2_048;
 /// Maximum number of keyed messages checked in one stream before moving on to the next stream.
@@ -29,33 +30,36 @@ const KEYS_PER_STREAM_MAX: usize = 100 * KEYS_PER_REQUEST;
 const GRACE_MS: u64 = (OPERATION_TIMEOUT.as_secs() + 1) * 1_000;
 
 impl Maintenance {
-    /// Runs the background task that forgets expired keyed messages. Never returns.
-    #[boxed]
-    pub async fn run_key_gc(self: Arc<Self>, task: Task) {
-        loop {
-            tokio::time::sleep(DEDUP_KEY_GC_INTERVAL).await;
-            if !self.coordinator.layouts().is_voter() {
-                continue;
-            }
-            task.start_run();
-            self.gc_dedup_keys().await;
-            task.finish_run(0, None);
-        }
+    /// Starts the task that forgets expired keyed messages.
+    pub fn start_key_gc(self: Arc<Self>, tasks: &Arc<TaskRunner>) {
+        const NEXT: Wake = Wake::after(DEDUP_KEY_GC_INTERVAL);
+        tasks.start_fn(TASK, NEXT, self, |it| async move {
+            let failed =
+                if it.coordinator.layouts().is_voter() { it.gc_dedup_keys().await } else { 0 };
+            let error = "failed to remove expired keys: a replica is offline or overloaded";
+            Step::next(NEXT).backlog(failed).transient_error((failed > 0).then_some(error))
+        });
     }
 
     /// Forgets the keyed messages that are expired and settled on every replica, in all loaded
-    /// streams.
+    /// streams. Returns the number of streams in which that failed.
     #[boxed]
-    pub async fn gc_dedup_keys(&self) {
+    pub async fn gc_dedup_keys(&self) -> usize {
+        let mut failed = 0;
         for cell in self.replica.cells_needing_maintenance() {
-            if let Some(stream) = self.coordinator.find_stream(cell.generation) {
-                self.gc_sender_keys(&stream, &cell).await;
-                self.gc_forwarded_message_keys(&stream, &cell).await;
-            }
+            let Some(stream) = self.coordinator.find_stream(cell.generation) else { continue };
+            let collect = async {
+                self.gc_sender_keys(&stream, &cell).await
+                    & self.gc_forwarded_message_keys(&stream, &cell).await
+            };
+            let result = self.replica.tasks().isolate(TASK, cell.generation, collect).await;
+            failed += usize::from(result == Ok(false));
         }
+        failed
     }
 
-    async fn gc_sender_keys(&self, stream: &StreamRef, cell: &Arc<StreamCell>) {
+    /// Returns whether it succeeded.
+    async fn gc_sender_keys(&self, stream: &StreamRef, cell: &Arc<StreamCell>) -> bool {
         // Scan only once per round. Many of the messages may still be unsettled, so a second scan
         // would return them again.
         let ids = self.replica.with_state(cell, |state, now_ms| {
@@ -63,13 +67,15 @@ impl Maintenance {
         });
         for chunk in ids.chunks(KEYS_PER_REQUEST) {
             if self.forget_expired_keys(stream, cell, chunk).await.is_none() {
-                return;
+                return false;
             }
         }
+        true
     }
 
     /// Forgets forwarded messages whose originals are settled on every replica of the source [F17].
-    async fn gc_forwarded_message_keys(&self, stream: &StreamRef, cell: &Arc<StreamCell>) {
+    /// Returns whether it succeeded.
+    async fn gc_forwarded_message_keys(&self, stream: &StreamRef, cell: &Arc<StreamCell>) -> bool {
         let replica = &self.replica;
         // Skip an unresponsive source until the next round, so that it does not delay the other
         // sources.
@@ -99,13 +105,13 @@ impl Maintenance {
                     if !expired.is_empty()
                         && self.forget_expired_keys(stream, cell, &expired).await.is_none()
                     {
-                        return;
+                        return false;
                     }
                 }
             }
             after = next;
             if after.is_none() {
-                return;
+                return unresponsive.is_empty();
             }
         }
     }

@@ -14,13 +14,14 @@ use std::time::Duration;
 use tertulia_base::boxed;
 use tertulia_base::ids::{NodeId, RequesterId, SubscriptionId};
 use tertulia_base::limits::GRANT_CHECK_AGE;
-use tertulia_base::tasks::Task;
+use tertulia_base::tasks::{Step, TaskRunner, Wake};
 use tertulia_protocol::lease::LeaseState;
 use tertulia_protocol::op::{OpHeader, ReplicaError, Request, Response};
 use tertulia_protocol::quorum::is_read_quorum;
 use tertulia_protocol::stream::Stream;
 use tertulia_store::{Ticket, WriteClass};
 
+const TASK: &str = "orphan_leases";
 /// Number of grants checked per batch.
 const GRANTS_PER_BATCH: usize = 256;
 /// How long the other replicas have to respond.
@@ -66,32 +67,40 @@ impl Replica {
 }
 
 impl Maintenance {
-    /// Runs the background task that periodically checks old grants. Never returns.
-    #[boxed]
-    pub async fn run_grant_checks(self: Arc<Self>, task: Task) {
-        loop {
-            tokio::time::sleep(GRANT_CHECK_AGE / 2).await;
-            if !self.coordinator.layouts().is_voter() {
-                continue;
-            }
-            task.start_run();
-            self.check_grants(GRANT_CHECK_AGE).await;
-            task.finish_run(0, None);
-        }
+    /// Starts the task that periodically checks old grants.
+    pub fn start_grant_checks(self: Arc<Self>, tasks: &Arc<TaskRunner>) {
+        tasks.start_fn(TASK, Wake::after(GRANT_CHECK_AGE / 2), self, |it| async move {
+            let is_voter = it.coordinator.layouts().is_voter();
+            let undecided = if is_voter { it.check_grants(GRANT_CHECK_AGE).await } else { 0 };
+            let error = (undecided > 0).then_some("failed to check leases: a replica is offline");
+            Step::next(Wake::after(GRANT_CHECK_AGE / 2)).backlog(undecided).error(error)
+        });
     }
 
-    /// Checks the local replica's unchecked grants that are older than `age`.
+    /// Checks the local replica's unchecked grants that are older than `age`. Returns how many must be
+    /// checked again because a replica is offline.
     #[boxed]
-    pub async fn check_grants(&self, age: Duration) {
+    pub async fn check_grants(&self, age: Duration) -> usize {
+        let mut undecided = 0;
         for cell in self.replica.cells_needing_maintenance() {
-            if let Some(stream) = self.coordinator.find_stream(cell.generation) {
-                self.check_stream_grants(&stream, &cell, age).await;
+            let Some(stream) = self.coordinator.find_stream(cell.generation) else { continue };
+            let check = async {
+                let undecided = self.check_stream_grants(&stream, &cell, age).await;
                 self.check_long_leases(&stream, &cell, 3 * age).await;
-            }
+                undecided
+            };
+            undecided +=
+                self.replica.tasks().isolate(TASK, cell.generation, check).await.unwrap_or(0);
         }
+        undecided
     }
 
-    async fn check_stream_grants(&self, stream: &StreamRef, cell: &Arc<StreamCell>, age: Duration) {
+    async fn check_stream_grants(
+        &self,
+        stream: &StreamRef,
+        cell: &Arc<StreamCell>,
+        age: Duration,
+    ) -> usize {
         let replica = &self.replica;
         let now_ms = replica.service_clock().now_ms();
         let age_ms = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
@@ -100,12 +109,14 @@ impl Maintenance {
             cell.decide(|state| state.unchecked_grants(before_ms, now_ms, GRANTS_PER_BATCH));
         let readers: BTreeSet<SubscriptionId> =
             old_grants.iter().map(|(reader, ..)| *reader).collect();
+        let mut undecided = 0;
         for reader in readers {
             let reader_grants = old_grants.iter().filter(|(id, ..)| *id == reader);
             let ballots: Vec<(RequesterId, u64)> =
                 reader_grants.map(|(_, requester, counter)| (*requester, *counter)).collect();
-            self.check_ballots(stream, cell, reader, ballots).await;
+            undecided += self.check_ballots(stream, cell, reader, ballots).await;
         }
+        undecided
     }
 
     /// Queries the other replicas about leases with more than `threshold` remaining. If this
@@ -156,7 +167,7 @@ impl Maintenance {
         cell: &Arc<StreamCell>,
         reader: SubscriptionId,
         ballots: Vec<(RequesterId, u64)>,
-    ) {
+    ) -> usize {
         let replica = &self.replica;
         let local_node = replica.node();
         let request = Arc::new(Request::RejectBallots(stream.header(), reader, ballots.clone()));
@@ -175,6 +186,8 @@ impl Maintenance {
             .into_iter()
             .filter_map(parse)
             .collect();
+        let mut undecided = 0;
+        let has_offline_peer = peers.iter().any(|node| !self.coordinator.is_up(*node));
         for (i, ballot) in ballots.iter().enumerate() {
             let node_if_rejected = |(node, flags): &(NodeId, Vec<bool>)| {
                 (flags.get(i) == Some(&true)).then_some(*node)
@@ -189,8 +202,10 @@ impl Maintenance {
                 let is_conclusive = responses.len() == peers.len();
                 let recheck_ms = (!is_conclusive).then(|| replica.service_clock().now_ms());
                 cell.decide(|state| state.mark_grant_checked(reader, ballot.0, recheck_ms));
+                undecided += usize::from(!is_conclusive && has_offline_peer);
             }
         }
+        undecided
     }
 
     fn drop_orphaned_grant(

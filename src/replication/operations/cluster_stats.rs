@@ -7,6 +7,7 @@
 use super::Operations;
 use super::stats::{Kept, OLDEST_SCAN_TIMEOUT, SyncState};
 use super::wire::{ForwardRequest, ForwardResult};
+use crate::replica::stream_cell::StreamCell;
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
@@ -18,6 +19,9 @@ use tertulia_base::ids::{Generation, NodeId, SubscriptionId};
 use tertulia_base::limits::{PEER_STATS_TIMEOUT, STATS_ENTRIES_MAX};
 use tertulia_protocol::stream::Depth;
 use tokio::time::{Instant, timeout};
+
+/// The name of the background task that collects the stats.
+pub const STATS_TASK: &str = "stats";
 
 /// The stats of a queue or subscription on one replica.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -68,41 +72,48 @@ impl Operations {
     fn compute_reader_stats(&self) -> Vec<ReaderStats> {
         let mut readers = Vec::new();
         for cell in self.replica.loaded_cells() {
-            let stream = self.coordinator.find_stream(cell.generation);
-            let Some(stream) = stream.filter(|it| self.coordinator.is_replica(it)) else {
-                continue;
-            };
-            let is_lagging = |node: &NodeId| match self.sync_state(*node, cell.generation) {
-                SyncState::InSync => false,
-                SyncState::Behind => !stream.view.is_new(*node),
-                SyncState::Unreachable => true,
-            };
-            let replicas_behind =
-                stream.view.replicas().into_iter().filter(is_lagging).count() as u64;
-            let is_dispatcher = self.coordinator.is_dispatcher(&stream);
-            let ids = cell.inspect(|state| state.readers());
-            for id in ids.into_iter().filter(|id| *id != SubscriptionId::HISTORY) {
-                let (depth, arrivals, (failures, dispatched_failures)) = cell.inspect(|state| {
-                    let arrivals = state.sample_arrivals(id, is_dispatcher);
-                    (state.depth(id), arrivals, state.sample_failures(id, is_dispatcher))
-                });
-                readers.push(ReaderStats {
-                    generation: if id == SubscriptionId::QUEUE {
-                        cell.generation
-                    } else {
-                        Generation(id.0)
-                    },
-                    depth,
-                    failures,
-                    dispatched_failures,
-                    arrivals,
-                    waiting: cell.waiter_count(id) as u64,
-                    replicas_behind,
-                    is_dispatcher,
-                });
-            }
+            let count = || self.stream_reader_stats(&cell);
+            let stats = self.replica.tasks().isolate_sync(STATS_TASK, cell.generation, count);
+            readers.extend(stats.unwrap_or_default());
         }
         readers.sort_by_key(|stats| Reverse(stats.depth.total()));
+        readers
+    }
+
+    fn stream_reader_stats(&self, cell: &StreamCell) -> Vec<ReaderStats> {
+        let mut readers = Vec::new();
+        let stream = self.coordinator.find_stream(cell.generation);
+        let Some(stream) = stream.filter(|it| self.coordinator.is_replica(it)) else {
+            return readers;
+        };
+        let is_lagging = |node: &NodeId| match self.sync_state(*node, cell.generation) {
+            SyncState::InSync => false,
+            SyncState::Behind => !stream.view.is_new(*node),
+            SyncState::Unreachable => true,
+        };
+        let replicas_behind = stream.view.replicas().into_iter().filter(is_lagging).count() as u64;
+        let is_dispatcher = self.coordinator.is_dispatcher(&stream);
+        let ids = cell.inspect(|state| state.readers());
+        for id in ids.into_iter().filter(|id| *id != SubscriptionId::HISTORY) {
+            let (depth, arrivals, (failures, dispatched_failures)) = cell.inspect(|state| {
+                let arrivals = state.sample_arrivals(id, is_dispatcher);
+                (state.depth(id), arrivals, state.sample_failures(id, is_dispatcher))
+            });
+            readers.push(ReaderStats {
+                generation: if id == SubscriptionId::QUEUE {
+                    cell.generation
+                } else {
+                    Generation(id.0)
+                },
+                depth,
+                failures,
+                dispatched_failures,
+                arrivals,
+                waiting: cell.waiter_count(id) as u64,
+                replicas_behind,
+                is_dispatcher,
+            });
+        }
         readers
     }
 
@@ -134,15 +145,20 @@ impl Operations {
     /// Finds the oldest message of each loaded reader that has it only on disk.
     async fn scan_all_for_oldest(&self) {
         for cell in self.replica.loaded_cells() {
-            let readers = cell.inspect(|state| {
-                let mut readers = state.readers();
-                readers.retain(|id| *id != SubscriptionId::HISTORY && state.needs_oldest_scan(*id));
-                readers
-            });
-            for reader in readers {
-                let Some(stream) = self.coordinator.find_stream(cell.generation) else { break };
-                self.scan_for_oldest(&cell, &stream, reader).await;
-            }
+            let scan = async {
+                let readers = cell.inspect(|state| {
+                    let mut readers = state.readers();
+                    readers.retain(|id| {
+                        *id != SubscriptionId::HISTORY && state.needs_oldest_scan(*id)
+                    });
+                    readers
+                });
+                for reader in readers {
+                    let Some(stream) = self.coordinator.find_stream(cell.generation) else { break };
+                    self.scan_for_oldest(&cell, &stream, reader).await;
+                }
+            };
+            _ = self.replica.tasks().isolate(STATS_TASK, cell.generation, scan).await;
         }
     }
 

@@ -14,10 +14,11 @@
 use crate::quorum::coordinator::StreamRef;
 use futures_util::future::BoxFuture;
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use tertulia_base::env::Spawn;
 use tertulia_base::limits::{COALESCE_WAIT_MAX, COALESCED_MESSAGES_MAX, INLINE_WORK_BYTES_MAX};
+use tertulia_base::tasks::fail_if_poisoned;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 
@@ -72,7 +73,7 @@ impl<R: Coalesce> Coalescer<R> {
     }
 
     fn lanes(&self) -> MutexGuard<'_, BTreeMap<R::Lane, LaneState<R>>> {
-        self.lanes.lock().unwrap_or_else(PoisonError::into_inner)
+        self.lanes.lock().unwrap_or_else(fail_if_poisoned)
     }
 
     /// Runs a request, alone or in a batch. Returns `None` if the node is stopping, in which case

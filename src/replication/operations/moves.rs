@@ -2,8 +2,8 @@
 //! consumer [F18].
 //!
 //! A move leases, copies and then acknowledges the message [R33]. If it is interrupted after the
-//! copy, the message is in both queues. Both operations run in their own task, so a client
-//! disconnect does not interrupt them.
+//! copy, the message is in both queues. Both operations run in their own task, so neither a client
+//! disconnect nor an orderly stop interrupts them.
 
 use super::Operations;
 use super::send::{NewMessage, Sender, StoreOutcome};
@@ -17,13 +17,16 @@ use tertulia_base::boxed;
 use tertulia_base::clock::Clock as _;
 use tertulia_base::ids::SubscriptionId;
 use tertulia_base::rules::{Rule, rule_on};
+use tertulia_base::tasks::OnStop;
 use tertulia_protocol::lease::Attempt;
 use tertulia_protocol::op::{ReplicaError, SettleAction, SettleItem};
+use tertulia_protocol::quorum::is_quorum;
 use tertulia_protocol::stream::Position;
-use tokio::sync::oneshot;
 
 /// The part of a request's time that is reserved for its last copy and its response.
 const RESERVED_TIME: Duration = Duration::from_secs(3);
+/// How often a node checks whether another node's move has ended.
+const SETTLEMENT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A message to move, and the copy to store in the target.
 pub struct Move {
@@ -82,15 +85,43 @@ pub enum RescheduleOutcome {
 }
 
 impl Operations {
-    /// Runs `work` to completion, even if the caller is canceled. Returns `None` if the node is
-    /// stopping.
+    /// Runs `work` to completion, even if the caller is canceled. Returns `None` if it panics or
+    /// outlasts the shutdown deadline.
     pub(super) async fn run_to_completion<T: Send + 'static>(
         &self,
         work: impl Future<Output = T> + Send + 'static,
     ) -> Option<T> {
-        let (sender, result) = oneshot::channel();
-        self.replica.spawn().task(Box::pin(async move { _ = sender.send(work.await) }));
-        result.await.ok()
+        self.replica.tasks().spawn_to_completion(work).await.ok()
+    }
+
+    /// Makes an orderly stop wait for the leases of another node's move, if they cannot be
+    /// acknowledged without this node.
+    pub(crate) fn delay_stop_until_settled(
+        &self,
+        source: &StreamRef,
+        reader: SubscriptionId,
+        leases: &[SettleItem],
+    ) {
+        let others = source.view.replicas().into_iter().filter(|it| *it != self.replica.node());
+        if is_quorum(&source.view, &others.collect()) {
+            return;
+        }
+        let Some(cell) = self.replica.loaded_cell(source.generation) else { return };
+        let replica = self.replica.clone();
+        let mut leases = leases.to_vec();
+        let wait = async move {
+            while !leases.is_empty() {
+                tokio::time::sleep(SETTLEMENT_POLL_INTERVAL).await;
+                replica.with_state(&cell, |state, now_ms| {
+                    leases.retain(|lease| {
+                        let attempt = state.attempt(reader, lease.position.1);
+                        attempt
+                            .is_some_and(|it| it.counter == lease.counter && it.is_leased(now_ms))
+                    });
+                });
+            }
+        };
+        self.replica.tasks().spawn(OnStop::Finish, Box::pin(wait));
     }
 
     /// Moves up to 1,024 messages out of a queue. Messages in the same group move sequentially, and
@@ -164,7 +195,8 @@ impl Operations {
     }
 
     /// Moves messages in order until one fails or the time is up [F46], and withdraws the remaining
-    /// leases. The first message is always tried, so that every request makes progress.
+    /// leases. Unless the node is stopping, the first message is always tried, so that every request
+    /// makes progress.
     async fn move_in_order(
         self: &Arc<Self>,
         source: &StreamRef,
@@ -178,7 +210,9 @@ impl Operations {
                 && source.deadline.remaining() < RESERVED_TIME
                 && rule_on(Rule::MovesStopBetweenMessages);
             let outcome = match lease.filter(|_| may_move) {
-                Some(_) if is_late => MoveOutcome::Rejected(ReplicaError::Overloaded),
+                Some(_) if is_late || self.replica.tasks().is_stopping() => {
+                    MoveOutcome::Rejected(ReplicaError::Overloaded)
+                }
                 Some(lease) => Box::pin(self.copy_and_ack(source, entry, lease)).await,
                 None => MoveOutcome::Skipped,
             };

@@ -193,7 +193,7 @@ impl Drop for PickedBatch {
         let count = messages.len();
         let keep_payload = self.operations.replica.can_cache_payloads();
         let reader = self.reader;
-        self.cell.decide(|stream| {
+        self.cell.try_decide(|stream| {
             for (position, payload) in messages {
                 stream.unpick(reader, position, payload.filter(|_| keep_payload), now_ms);
             }

@@ -57,6 +57,6 @@ impl<'a> DiskReadGuard<'a> {
 
 impl Drop for DiskReadGuard<'_> {
     fn drop(&mut self) {
-        self.cell.decide(|state| state.set_reading(self.reader, false));
+        self.cell.try_decide(|state| state.set_reading(self.reader, false));
     }
 }

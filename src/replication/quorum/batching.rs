@@ -11,13 +11,14 @@ use super::peers::{CallError, Peer};
 use super::responses::ResponseSender;
 use futures_util::future::join_all;
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use tertulia_base::env::Spawn;
 use tertulia_base::ids::{Generation, NodeId};
 use tertulia_base::limits::{
     DATA_CALLS_MAX, PEER_BATCH_BYTES_MAX, PEER_BATCH_MESSAGES_MAX, SEND_QUEUE_BYTES_MAX,
 };
 use tertulia_base::rules::{Rule, rule_on};
+use tertulia_base::tasks::fail_if_poisoned;
 use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::op::{LeaseVote, ReplicaError, Request, Response, StoreOp, VoterResponse};
 
@@ -182,7 +183,7 @@ impl Batcher {
     }
 
     fn lock(&self) -> MutexGuard<'_, BatcherState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().unwrap_or_else(fail_if_poisoned)
     }
 
     /// Queues a request. Returns whether the caller must spawn another sender task for this queue.
@@ -364,7 +365,7 @@ mod tests {
         ) -> BoxFuture<'static, Result<VoterResponse, CallError>> {
             let Request::Store(op) = &*request else { panic!("expected a Store request") };
             let seqs: Vec<u64> = op.envelopes.iter().map(|it| seq_of(it)).collect();
-            self.calls.lock().unwrap_or_else(PoisonError::into_inner).push(seqs.len());
+            self.calls.lock().unwrap_or_else(fail_if_poisoned).push(seqs.len());
             let response = match seqs.iter().any(|seq| Some(*seq) == self.rejected_seq) {
                 true => Response::Rejected(ReplicaError::StaleIncarnation),
                 false => Response::Stored(seqs.into_iter().map(expected_vote).collect()),
@@ -419,7 +420,7 @@ mod tests {
         tokio::task::yield_now().await;
         let BatcherState { queues, waiting_bytes } = &*batcher.lock();
         assert!(queues.is_empty() && waiting_bytes.values().all(|bytes| *bytes == 0));
-        let calls = peer.calls.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let calls = peer.calls.lock().unwrap_or_else(fail_if_poisoned).clone();
         (responses, calls)
     }
 

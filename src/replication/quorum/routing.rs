@@ -188,7 +188,8 @@ impl Coordinator {
         let corrupt_messages = replica.budget.corrupt_messages() as u64;
         let clock_offset_seconds = self.deps.clock.offset_seconds();
         let disk_health = replica.corruption().health(replica.store());
-        Health { corrupt_messages, clock_offset_seconds, ..disk_health }
+        let has_recent_panic = replica.tasks().has_recent_panic();
+        Health { corrupt_messages, clock_offset_seconds, has_recent_panic, ..disk_health }
     }
 
     /// Returns the layouts, which determine the replicas of each stream.

@@ -19,14 +19,12 @@ const MESSAGES_PER_CALL_MAX: usize = 1_000;
 impl Repairer {
     /// Queries the other replicas about corrupt messages that repair has failed to restore for a
     /// while.
-    pub(crate) async fn check_corrupt_messages(&self) {
-        for cell in self.replica.cells_needing_maintenance() {
-            let corrupt = cell.check_persistent_corruption();
-            if !corrupt.is_empty()
-                && let Some(stream) = self.coordinator.find_stream(cell.generation)
-            {
-                self.discard_unrecoverable_messages(&stream, &cell, corrupt).await;
-            }
+    pub(crate) async fn check_corrupt_messages(&self, cell: &Arc<StreamCell>) {
+        let corrupt = cell.check_persistent_corruption();
+        if !corrupt.is_empty()
+            && let Some(stream) = self.coordinator.find_stream(cell.generation)
+        {
+            self.discard_unrecoverable_messages(&stream, cell, corrupt).await;
         }
     }
 

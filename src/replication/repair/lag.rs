@@ -5,7 +5,7 @@
 //! the peer whether it has all of that. The probes run apart from the comparisons, because a round
 //! of those takes as long as its transfers.
 
-use super::{RepairError, RepairRequest, RepairResponse, Repairer};
+use super::{NEXT_ROUND, REPAIR_TASK, RepairError, RepairRequest, RepairResponse, Repairer};
 use crate::quorum::coordinator::StreamRef;
 use crate::replica::stream_cell::StreamCell;
 use futures_util::stream::{self, StreamExt as _};
@@ -15,6 +15,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tertulia_base::ids::{Generation, NodeId};
 use tertulia_base::limits::REPLICA_LAG_THRESHOLD;
+use tertulia_base::tasks::{Step, Task, TaskRunner, Wake};
 use tertulia_protocol::crdt::dot::KeyedId;
 use tertulia_protocol::stream::Baseline;
 use tokio::time::Instant;
@@ -89,38 +90,62 @@ impl Tracker {
     }
 }
 
+struct LagProbes {
+    repairer: Arc<Repairer>,
+    peer: NodeId,
+    trackers: BTreeMap<Generation, Tracker>,
+}
+
+impl Task for LagProbes {
+    const FIRST: Wake = NEXT_ROUND;
+
+    async fn step(&mut self) -> Step {
+        if !self.repairer.coordinator.layouts().peers().contains(&self.peer) {
+            self.repairer.lagging().remove(&self.peer);
+            return Step::DONE;
+        }
+        self.repairer.probe_suspects(self.peer, &mut self.trackers).await;
+        Step::next(NEXT_ROUND).backlog(self.trackers.len())
+    }
+}
+
 impl Repairer {
     /// Returns the lagging replicas as of the last probes.
     pub(crate) fn lagging(&self) -> MutexGuard<'_, LagByPeer> {
         self.lag.lagging.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Measures a peer's lag for as long as the peer is in the layout.
-    pub(super) async fn run_lag_probes(&self, peer: NodeId) {
-        let mut trackers = BTreeMap::new();
-        while self.coordinator.layouts().peers().contains(&peer) {
-            self.sleep_with_jitter().await;
-            self.queue_changed_streams();
-            let (has_timed_out, mut probes) = (AtomicBool::new(false), Vec::new());
-            for stream in self.suspects(peer) {
-                let tracker = trackers.remove(&stream.generation);
-                probes.push(self.track(stream, peer, tracker, &has_timed_out));
-            }
-            // The remaining streams have the same digest on the peer, or are no longer shared.
-            trackers.clear();
-            let mut lagging = BTreeMap::new();
-            let mut probes = stream::iter(probes).buffer_unordered(CONCURRENT_PROBES_MAX);
-            while let Some(result) = probes.next().await {
-                let Some((stream, tracker)) = result else { continue };
-                if let Some(since) = tracker.behind_since {
-                    let is_new_replica = stream.view.is_new(peer);
-                    lagging.insert(stream.generation, Lag { since, is_new_replica });
-                }
-                trackers.insert(stream.generation, tracker);
-            }
-            self.lagging().insert(peer, lagging);
+    /// Starts measuring a peer's lag, for as long as it is in the layout.
+    pub(crate) fn start_lag_probes(self: Arc<Self>, tasks: &Arc<TaskRunner>, peer: NodeId) {
+        tasks.start(&format!("replica_lag:{peer}"), move || LagProbes {
+            repairer: self.clone(),
+            peer,
+            trackers: BTreeMap::new(),
+        });
+    }
+
+    async fn probe_suspects(&self, peer: NodeId, trackers: &mut BTreeMap<Generation, Tracker>) {
+        self.queue_changed_streams();
+        let (has_timed_out, mut probes) = (AtomicBool::new(false), Vec::new());
+        for stream in self.suspects(peer) {
+            let tracker = trackers.remove(&stream.generation);
+            let generation = stream.generation;
+            let probe = self.track(stream, peer, tracker, &has_timed_out);
+            probes.push(self.replica.tasks().isolate(REPAIR_TASK, generation, probe));
         }
-        self.lagging().remove(&peer);
+        // The remaining streams have the same digest on the peer, or are no longer shared.
+        trackers.clear();
+        let mut lagging = BTreeMap::new();
+        let mut probes = stream::iter(probes).buffer_unordered(CONCURRENT_PROBES_MAX);
+        while let Some(result) = probes.next().await {
+            let Ok(Some((stream, tracker))) = result else { continue };
+            if let Some(since) = tracker.behind_since {
+                let is_new_replica = stream.view.is_new(peer);
+                lagging.insert(stream.generation, Lag { since, is_new_replica });
+            }
+            trackers.insert(stream.generation, tracker);
+        }
+        self.lagging().insert(peer, lagging);
     }
 
     /// Returns the streams that both nodes replicate and whose digests have not matched lately.

@@ -55,7 +55,7 @@ impl<'a> KeyedPull<'a> {
 
 impl Drop for KeyedPull<'_> {
     fn drop(&mut self) {
-        self.cell.decide(|state| state.finish_pull(&self.ids));
+        self.cell.try_decide(|state| state.finish_pull(&self.ids));
     }
 }
 

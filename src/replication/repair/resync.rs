@@ -7,42 +7,62 @@ use crate::quorum::coordinator::StreamRef;
 use crate::replica::corruption::Stage;
 use crate::replica::{Replica, settings};
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 use tertulia_base::boxed;
 use tertulia_base::clock::Clock;
 use tertulia_base::ids::{Generation, NodeId};
 use tertulia_base::limits::{COMPARE_INTERVAL, OPERATION_TIMEOUT};
+use tertulia_base::tasks::{Step, Task, TaskRunner, Wake};
 use tertulia_protocol::stream::SubscriptionSet;
 
 /// The time after which all earlier operations have finished, even if a clock runs slightly fast.
 const OPERATION_DRAIN_TIME: Duration = Duration::from_secs(OPERATION_TIMEOUT.as_secs() + 1);
+const TASK: &str = "corruption_repair";
+
+struct CorruptionRepair {
+    repairer: Arc<Repairer>,
+    last_rebuild: Option<(usize, usize)>,
+}
+
+impl Task for CorruptionRepair {
+    const FIRST: Wake = Wake::after(COMPARE_INTERVAL);
+
+    async fn step(&mut self) -> Step {
+        self.repairer.rebuild_tables(&mut self.last_rebuild).await;
+        let error = self.repairer.resync_corrupt_streams().await;
+        Step::next(Self::FIRST).backlog(self.repairer.replica.corruption().len()).error(error)
+    }
+}
 
 impl Repairer {
-    /// Runs the task that repairs corrupt tables and streams. Never returns.
-    pub(crate) async fn run_resync(&self) {
-        let mut last_attempt = None;
-        loop {
-            tokio::time::sleep(COMPARE_INTERVAL).await;
-            self.rebuild_tables(&mut last_attempt).await;
-            self.resync_corrupt_streams().await;
-        }
+    /// Starts the task that repairs corrupt tables and streams.
+    pub(crate) fn start_corruption_repair(self: Arc<Self>, tasks: &Arc<TaskRunner>) {
+        tasks.start(TASK, move || CorruptionRepair { repairer: self.clone(), last_rebuild: None });
     }
 
     /// Advances the repair of each corrupt stream by one step, provided that enough replicas
-    /// respond.
+    /// respond. Returns the last error, if any.
     #[boxed]
-    pub async fn resync_corrupt_streams(&self) {
+    pub async fn resync_corrupt_streams(&self) -> Option<&'static str> {
+        let mut last_error = None;
         for (generation, stage) in self.replica.corruption().stages() {
-            let result = match self.coordinator.find_stream(generation) {
-                Some(stream) => self.resync(&stream, stage).await,
-                None if self.coordinator.has_record(generation) => Err("its secret is not listed"),
-                // The stream was deleted along with its rows.
-                None => self.clear_corruption(generation).await,
+            let repair = async {
+                match self.coordinator.find_stream(generation) {
+                    Some(stream) => self.resync(&stream, stage).await,
+                    None if self.coordinator.has_record(generation) => {
+                        Err("its secret is not listed")
+                    }
+                    // The stream was deleted along with its rows.
+                    None => self.clear_corruption(generation).await,
+                }
             };
-            if let Err(reason) = result {
+            if let Ok(Err(reason)) = self.replica.tasks().isolate(TASK, generation, repair).await {
                 tracing::debug!(reason, stream = %generation, "postponed the repair of a corrupt queue or topic");
+                last_error = Some(reason);
             }
         }
+        last_error
     }
 
     async fn resync(&self, stream: &StreamRef, stage: Stage) -> Result<(), &'static str> {

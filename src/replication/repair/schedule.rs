@@ -5,9 +5,10 @@ use super::Repairer;
 use super::pull::SourceCompleteness;
 use super::{RepairError, RepairRequest, RepairResponse};
 use crate::quorum::coordinator::StreamRef;
-use futures_util::future::{join, join_all};
+use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tertulia_base::ids::NodeId;
@@ -15,11 +16,11 @@ use tertulia_base::limits::{
     COMPARE_INTERVAL, COMPARE_SLOTS_INTERVAL, COMPARE_STREAMS_MAX, OPERATION_TIMEOUT,
 };
 use tertulia_base::rules::{Rule, rule_on};
-use tertulia_base::tasks::{Task, TaskRegistry};
+use tertulia_base::tasks::{Step, Task, TaskRunner, Wake};
 use tertulia_protocol::layout::view::View;
 use tertulia_protocol::op::ReplicaError;
 use tertulia_protocol::quorum::is_quorum;
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, Notify};
 use tokio::time::Instant;
 
 /// How long a read waits for this node to learn a layout that a peer already has.
@@ -31,73 +32,61 @@ const LAYOUT_ATTEMPTS_MAX: usize = 4;
 const COMPARE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The minimum time between two rounds.
 const ROUND_INTERVAL_MIN: Duration = Duration::from_millis(100);
+/// Rounds are about one second apart.
+pub(crate) const NEXT_ROUND: Wake =
+    Wake::event_or(COMPARE_INTERVAL.saturating_sub(Duration::from_millis(100)))
+        .jitter(Duration::from_millis(200));
+/// The task that starts the comparisons. Their panics on single streams are reported under its name.
+pub(crate) const REPAIR_TASK: &str = "repair";
+
+struct Comparisons {
+    repairer: Arc<Repairer>,
+    peer: NodeId,
+    signal: Arc<Notify>,
+    slots_compared_at: Option<Instant>,
+}
+
+impl Task for Comparisons {
+    const FIRST: Wake = NEXT_ROUND;
+
+    async fn step(&mut self) -> Step {
+        let repairer = &self.repairer;
+        let queue = repairer.replica.repair_queue();
+        if !repairer.coordinator.layouts().peers().contains(&self.peer) {
+            queue.remove_peer(self.peer);
+            return Step::DONE;
+        }
+        // Streams with waiting consumers are compared even if they have not changed [R26].
+        for generation in repairer.replica.awaited_streams() {
+            queue.mark_changed(generation);
+        }
+        repairer.queue_changed_streams();
+        let error = repairer.compare_with(self.peer).await;
+        queue.finish_round(self.peer);
+        let is_due = self.slots_compared_at.is_none_or(|at| at.elapsed() >= COMPARE_SLOTS_INTERVAL);
+        // If the peer does not respond, the slot comparison stays due and runs as soon as the peer
+        // is back.
+        if is_due && error.is_none() && repairer.compare_slots(self.peer).await {
+            self.slots_compared_at = Some(Instant::now());
+        }
+        Step::next(NEXT_ROUND).backlog(queue.due_times(self.peer).len()).error(error)
+    }
+
+    async fn event(&mut self) {
+        self.signal.notified().await;
+        tokio::time::sleep(ROUND_INTERVAL_MIN).await;
+    }
+}
 
 impl Repairer {
-    /// Runs a comparison loop for every other node in the layout, following layout changes. Never
-    /// returns.
-    pub(crate) async fn run_all_comparisons(&self, tasks: &TaskRegistry) {
-        let (layouts, replica) = (self.coordinator.layouts(), &self.replica);
-        let (mut comparisons, mut known_peers) = (FuturesUnordered::new(), BTreeSet::new());
-        // Pending comparisons do not survive a restart, so compare all streams. Streams assigned to
-        // this node later are copied, and any other differences show up in the slot digests.
-        for generation in replica.catalog().streams() {
-            replica.repair_queue().mark_changed(generation);
-        }
-        loop {
-            let peers = layouts.peers();
-            // Each peer has its own loop, so a slow or unreachable peer does not delay the rest.
-            for peer in peers.difference(&known_peers).copied() {
-                let task = tasks.register(format!("repair:{peer}"));
-                comparisons.push(async move {
-                    join(self.run_comparisons(peer, &task), self.run_lag_probes(peer)).await;
-                    replica.repair_queue().remove_peer(peer);
-                    tasks.unregister(&task);
-                });
-            }
-            known_peers = peers;
-            let next = layouts.wait_for_newer(layouts.current().layout.version);
-            tokio::pin!(next);
-            loop {
-                tokio::select! {
-                    _ = &mut next => break,
-                    Some(()) = comparisons.next() => {}
-                }
-            }
-        }
-    }
-
-    /// Compares streams with one peer for as long as the peer is in the layout.
-    async fn run_comparisons(&self, peer: NodeId, task: &Task) {
-        let replica = &self.replica;
-        let (signal, mut slots_compared_at) =
-            (replica.repair_queue().signal_for(peer), None::<Instant>);
-        while self.coordinator.layouts().peers().contains(&peer) {
-            tokio::select! {
-                () = self.sleep_with_jitter() => {}
-                () = signal.notified() => tokio::time::sleep(ROUND_INTERVAL_MIN).await,
-            }
-            // Streams with waiting consumers are compared even if they have not changed [R26].
-            for generation in replica.awaited_streams() {
-                replica.repair_queue().mark_changed(generation);
-            }
-            self.queue_changed_streams();
-            task.start_run();
-            let last_error = self.compare_with(peer).await;
-            replica.repair_queue().finish_round(peer);
-            let is_due = slots_compared_at.is_none_or(|at| at.elapsed() >= COMPARE_SLOTS_INTERVAL);
-            // If the peer does not respond, the slot comparison stays due and runs as soon as the
-            // peer is back.
-            if is_due && last_error.is_none() && self.compare_slots(peer).await {
-                slots_compared_at = Some(Instant::now());
-            }
-            task.finish_run(replica.repair_queue().due_times(peer).len(), last_error);
-        }
-    }
-
-    /// Sleeps for about one second.
-    pub(crate) async fn sleep_with_jitter(&self) {
-        let jitter = Duration::from_millis(self.coordinator.rng().below(200));
-        tokio::time::sleep(COMPARE_INTERVAL - Duration::from_millis(100) + jitter).await;
+    /// Starts comparing streams with a peer, for as long as it is in the layout.
+    pub(crate) fn start_comparisons(self: Arc<Self>, tasks: &Arc<TaskRunner>, peer: NodeId) {
+        tasks.start(&format!("{REPAIR_TASK}:{peer}"), move || Comparisons {
+            repairer: self.clone(),
+            peer,
+            signal: self.replica.repair_queue().signal_for(peer),
+            slots_compared_at: None,
+        });
     }
 
     pub(super) fn queue_changed_streams(&self) {
@@ -132,16 +121,20 @@ impl Repairer {
         }
         let (mut digests, mut with_corrupt_messages) = (Vec::with_capacity(due.len()), Vec::new());
         for (generation, since) in &due.clone() {
-            match replica.cell(*generation).await {
-                Ok(cell) => {
-                    digests.push((*generation, replica.digest(&cell)));
-                    if cell.decide(|stream| stream.corrupt_count()) > 0 {
+            let inspect = async {
+                let cell = replica.cell(*generation).await?;
+                Ok((replica.digest(&cell), cell.decide(|stream| stream.corrupt_count())))
+            };
+            match replica.tasks().isolate(REPAIR_TASK, *generation, inspect).await {
+                Ok(Ok((digest, corrupt_count))) => {
+                    digests.push((*generation, digest));
+                    if corrupt_count > 0 {
                         with_corrupt_messages.push(*generation);
                     }
                 }
                 // The stream was deleted.
-                Err(ReplicaError::Sealed) => _ = due.remove(generation),
-                Err(_) => queue.requeue(peer, [(*generation, *since)]),
+                Ok(Err(ReplicaError::Sealed)) => _ = due.remove(generation),
+                _ => queue.requeue(peer, [(*generation, *since)]),
             }
         }
         let request = RepairRequest::Compare(replica.node(), digests);
@@ -160,7 +153,10 @@ impl Repairer {
         let mut last_error = None;
         for generation in differing {
             if let Some(stream) = self.coordinator.find_stream(generation)
-                && let Err(error) = self.catch_up_in_background(&stream, peer).await
+                && let Ok(Err(error)) = replica
+                    .tasks()
+                    .isolate(REPAIR_TASK, generation, self.catch_up_in_background(&stream, peer))
+                    .await
             {
                 tracing::debug!(%error, %peer, stream = %generation, "failed to catch up with a peer");
                 // Backpressure, layout changes and deletions are not failures of this task.

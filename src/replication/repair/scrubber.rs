@@ -4,15 +4,17 @@
 
 use super::Repairer;
 use std::ops::Bound;
+use std::sync::Arc;
 use std::time::Duration;
 use tertulia_base::boxed;
 use tertulia_base::clock::Clock;
 use tertulia_base::env::blocking;
 use tertulia_base::ids::Generation;
-use tertulia_base::tasks::Task;
+use tertulia_base::tasks::{Step, Task, TaskRunner, Wake};
 use tertulia_protocol::op::ReplicaError;
 use tertulia_store::{CacheCheck, RowOp, Table, WriteClass};
 
+const TASK: &str = "scrubber";
 /// The minimum delay before the first pass, because startup already reads heavily. If the scrub
 /// interval is shorter, it is used instead.
 const START_DELAY: Duration = Duration::from_secs(60);
@@ -48,11 +50,34 @@ impl ScrubSettings {
     }
 }
 
+struct Scrubber {
+    repairer: Arc<Repairer>,
+    settings: ScrubSettings,
+    is_scheduled: bool,
+}
+
+impl Task for Scrubber {
+    async fn step(&mut self) -> Step {
+        if !std::mem::replace(&mut self.is_scheduled, true) {
+            return Step::next(Wake::after(self.repairer.first_scrub_delay(self.settings).await));
+        }
+        let skipped = self.repairer.scrub_all(self.settings).await;
+        let error = (skipped > 0).then(|| format!("skipped {skipped} corrupt queues or topics"));
+        Step::next(Wake::after(self.settings.interval)).backlog(skipped).error(error)
+    }
+}
+
 impl Repairer {
-    /// Runs the task that starts a pass after every interval. The schedule survives restarts. Never
-    /// returns.
-    #[boxed]
-    pub async fn run_scrubber(&self, settings: ScrubSettings, task: Task) {
+    /// Starts the task that makes a pass after every interval. The schedule survives restarts.
+    pub fn start_scrubber(self: Arc<Self>, tasks: &Arc<TaskRunner>, settings: ScrubSettings) {
+        tasks.start(TASK, move || Scrubber {
+            repairer: self.clone(),
+            settings,
+            is_scheduled: false,
+        });
+    }
+
+    async fn first_scrub_delay(&self, settings: ScrubSettings) -> Duration {
         let store = self.replica.store().clone();
         let row = blocking(&**self.replica.spawn(), move || store.get(Table::Node, LAST_PASS_KEY));
         let row = row.await.ok().flatten();
@@ -60,15 +85,7 @@ impl Repairer {
         self.replica.corruption().set_last_scrub(last_ms);
         let age = Duration::from_millis(self.coordinator.clock().wall_ms().saturating_sub(last_ms));
         let due_in = settings.interval.saturating_sub(age);
-        tokio::time::sleep(due_in.max(START_DELAY.min(settings.interval))).await;
-        loop {
-            task.start_run();
-            let skipped = self.scrub_all(settings).await;
-            let error =
-                (skipped > 0).then(|| format!("skipped {skipped} corrupt queues or topics"));
-            task.finish_run(skipped, error);
-            tokio::time::sleep(settings.interval).await;
-        }
+        due_in.max(START_DELAY.min(settings.interval))
     }
 
     /// Runs one pass over the metadata and all streams that this node replicates. Returns the
@@ -86,8 +103,9 @@ impl Repairer {
         let mut skipped = 0;
         while let Some(stream) = streams.pop() {
             // Other errors mean that the stream was deleted or moved during the pass.
-            let result = self.scrub_throttled(stream, settings).await;
-            skipped += usize::from(result == Err(ReplicaError::Corrupt));
+            let scrub = self.scrub_throttled(stream, settings);
+            let result = replica.tasks().isolate(TASK, stream, scrub).await;
+            skipped += usize::from(result == Ok(Err(ReplicaError::Corrupt)));
             replica.corruption().set_scrub_remaining(streams.len());
         }
         if !self.verify_cached_pages(Some(settings)).await {

@@ -143,12 +143,13 @@ impl Replica {
             if self.check_healthy(stream).is_err() {
                 continue;
             }
-            let is_same = match self.cell(stream).await {
-                Ok(cell) => self.digest(&cell) == peer_digest,
+            let digest = async { self.cell(stream).await.map(|cell| self.digest(&cell)) };
+            let is_same = match self.tasks().isolate(super::REPAIR_TASK, stream, digest).await {
+                Ok(Ok(digest)) => digest == peer_digest,
                 // This node does not have the stream's metadata record yet. Once it does, the slot
                 // digests will differ.
-                Err(ReplicaError::Sealed) => true,
-                Err(_) => false,
+                Ok(Err(ReplicaError::Sealed)) => true,
+                _ => false,
             };
             if !is_same {
                 self.repair_queue().push_for(peer, stream);

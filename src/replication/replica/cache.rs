@@ -4,6 +4,7 @@
 //! Evicting a stream is like recovering it after a crash: all of its decisions are already queued
 //! for the disk in order, and a reload waits for those commits first. A stream is evicted only if
 //! nothing else references its cell, so it has no waiting consumers and no operations in progress.
+//! A poisoned cell makes no further decisions, so it is replaced even if it is referenced.
 
 use super::stream_cell::StreamCell;
 use std::collections::BTreeMap;
@@ -23,6 +24,12 @@ struct CachedStream {
     slot: CacheSlot,
     /// Whether the stream was used since it was last considered for eviction.
     is_used: bool,
+}
+
+impl CachedStream {
+    fn cell(&self) -> Option<Arc<StreamCell>> {
+        self.slot.get().filter(|cell| !cell.is_poisoned()).cloned()
+    }
 }
 
 #[derive(Default)]
@@ -59,7 +66,14 @@ impl LoadedStreams {
         let mut entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(entry) = entries.streams.get_mut(&generation) {
             entry.is_used = true;
-            return Some(entry.slot.clone());
+            let poisoned = entry.slot.get().filter(|cell| cell.is_poisoned()).cloned();
+            if poisoned.is_some() {
+                entry.slot = CacheSlot::default();
+            }
+            let slot = entry.slot.clone();
+            poisoned.iter().for_each(|cell| entries.record_sequence(cell));
+            drop(entries);
+            return Some(slot);
         }
         if !may_create() {
             return None;
@@ -98,7 +112,7 @@ impl LoadedStreams {
     /// Returns a stream's cell if it is loaded.
     pub(crate) fn get(&self, generation: Generation) -> Option<Arc<StreamCell>> {
         let entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
-        entries.streams.get(&generation)?.slot.get().cloned()
+        entries.streams.get(&generation)?.cell()
     }
 
     /// Returns whether another stream can be loaded without an eviction.
@@ -109,7 +123,7 @@ impl LoadedStreams {
     /// Returns the cells of all loaded streams.
     pub(crate) fn cells(&self) -> Vec<Arc<StreamCell>> {
         let entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
-        entries.streams.values().filter_map(|entry| entry.slot.get().cloned()).collect()
+        entries.streams.values().filter_map(CachedStream::cell).collect()
     }
 
     /// Removes a stream whose data was deleted.
@@ -129,7 +143,7 @@ fn update_gauge(streams: usize) {
 
 impl CachedStreams {
     fn record_sequence(&mut self, cell: &StreamCell) {
-        let sequence = cell.decide(|stream| stream.last_sequence());
+        let sequence = cell.last_sequence();
         if sequence > 0 {
             self.last_sequences.insert(cell.generation, sequence);
         }
@@ -158,7 +172,8 @@ impl CachedStreams {
                 Ok(cell) => {
                     metrics::counter!("tertulia_stream_evictions_total").increment(1);
                     cell.iter().for_each(|cell| self.record_sequence(cell));
-                    let buckets = cell.as_ref().and_then(|it| it.inspect(|it| it.token_buckets()));
+                    let intact = cell.as_ref().filter(|it| !it.is_poisoned());
+                    let buckets = intact.and_then(|it| it.inspect(|it| it.token_buckets()));
                     self.token_buckets.extend(buckets.map(|it| (generation, it)));
                     evicted.extend(cell);
                 }

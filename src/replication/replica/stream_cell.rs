@@ -18,6 +18,8 @@ use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::stream::{Position, Stream};
 use tokio::sync::Notify;
 
+const POISONED: &str = "an earlier panic invalidated this copy of the queue or topic";
+
 /// Tracks the memory use of all streams, for limits and metrics.
 #[derive(Debug)]
 pub struct MemoryBudget {
@@ -225,7 +227,28 @@ impl Notifier {
     }
 }
 
+/// A stream's state, and the memory use that the budget has recorded for it.
+struct State {
+    stream: Stream,
+    accounted: MemoryUse,
+}
+
+/// Has a cell replaced if a panic poisons it. Must be dropped after the cell's lock is released.
+struct ReloadOnPanic<'a>(&'a StreamCell);
+
+impl Drop for ReloadOnPanic<'_> {
+    fn drop(&mut self) {
+        if self.0.is_poisoned() {
+            self.0.schedule_maintenance();
+            self.0.notify_all();
+        }
+    }
+}
+
 /// A loaded stream.
+///
+/// A panic during a decision poisons the cell, because the state may no longer match the disk. Every
+/// operation that still holds the cell then fails, and the next one loads the stream again.
 pub struct StreamCell {
     pub generation: Generation,
     /// The stream's owner at load time. The stream's delivery metadata counts against this user's
@@ -233,7 +256,7 @@ pub struct StreamCell {
     owner: UserId,
     /// Held for one decision and never across an await. Commits are queued under this lock, so they
     /// are in decision order.
-    state: Mutex<Stream>,
+    state: Mutex<State>,
     /// Whether the cell is listed in `active`. Both change only while `state` is locked.
     is_active: AtomicBool,
     active: Arc<ActiveCells>,
@@ -283,20 +306,20 @@ impl StreamCell {
         maintenance_queue: Arc<MaintenanceQueue>,
         active: Arc<ActiveCells>,
     ) -> Self {
-        budget.account(owner, MemoryUse::default(), memory_use(&stream));
+        let accounted = memory_use(&stream);
+        budget.account(owner, MemoryUse::default(), accounted);
         let id = (generation, active.next_id.fetch_add(1, Relaxed));
         active.cells().insert(id);
-        let (state, notifiers) = (Mutex::new(stream), Mutex::default());
         Self {
             generation,
             owner,
-            state,
+            state: Mutex::new(State { stream, accounted }),
             is_active: AtomicBool::new(true),
             active,
             id,
             budget,
             maintenance_queue,
-            notifiers,
+            notifiers: Mutex::default(),
             keyed_receives: KeyedReceives::default(),
             send_throttle: SendThrottle::default(),
             confirmed_at: tokio::sync::Mutex::default(),
@@ -355,25 +378,45 @@ impl StreamCell {
         reader_notifiers.map(|notifier| notifier.waiters.load(Relaxed)).sum()
     }
 
+    /// Returns whether a panic may have left the state half changed.
+    pub(crate) fn is_poisoned(&self) -> bool {
+        self.state.is_poisoned()
+    }
+
     /// Runs one decision under the stream's lock, and accounts for any change in memory use.
+    ///
+    /// # Panics
+    /// Panics if the cell is poisoned.
     pub fn decide<T>(&self, f: impl FnOnce(&mut Stream) -> T) -> T {
-        let mut stream = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        self.try_decide(f).expect(POISONED)
+    }
+
+    /// Like [`Self::decide`], but does nothing if the cell is poisoned. Destructors must use this.
+    pub(crate) fn try_decide<T>(&self, f: impl FnOnce(&mut Stream) -> T) -> Option<T> {
+        let _reload = ReloadOnPanic(self);
+        let mut state = self.state.lock().ok()?;
         if !self.is_active.swap(true, Relaxed) {
             self.active.cells().insert(self.id);
         }
-        let before = memory_use(&stream);
-        let result = f(&mut stream);
-        let after = memory_use(&stream);
-        if before != after {
-            self.budget.account(self.owner, before, after);
+        let result = f(&mut state.stream);
+        let usage = memory_use(&state.stream);
+        if state.accounted != usage {
+            self.budget.account(self.owner, std::mem::replace(&mut state.accounted, usage), usage);
         }
-        result
+        Some(result)
+    }
+
+    /// Returns the highest sequence number that this node has allocated. It only ever rises, so it is
+    /// valid even if the cell is poisoned.
+    pub(super) fn last_sequence(&self) -> u64 {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner).stream.last_sequence()
     }
 
     /// Reads the state for statistics without marking the cell as active. The closure must not
     /// change anything except statistics.
     pub(crate) fn inspect<T>(&self, f: impl FnOnce(&mut Stream) -> T) -> T {
-        f(&mut self.state.lock().unwrap_or_else(PoisonError::into_inner))
+        let _reload = ReloadOnPanic(self);
+        f(&mut self.state.lock().expect(POISONED).stream)
     }
 
     /// Removes the cell from [`ActiveCells`] until its next decision, unless the stream may need
@@ -381,8 +424,9 @@ impl StreamCell {
     pub(super) fn recheck_active(&self) -> bool {
         let had_corrupt =
             self.last_corrupt.lock().unwrap_or_else(PoisonError::into_inner).is_some();
-        let stream = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_needed = had_corrupt || stream.needs_maintenance() || self.has_waiters();
+        let _reload = ReloadOnPanic(self);
+        let Ok(state) = self.state.lock() else { return false };
+        let is_needed = had_corrupt || state.stream.needs_maintenance() || self.has_waiters();
         if !is_needed && self.is_active.swap(false, Relaxed) {
             self.active.cells().remove(&self.id);
         }
@@ -477,7 +521,7 @@ impl StreamCell {
 
 impl Drop for StreamCell {
     fn drop(&mut self) {
-        let usage = self.decide(|stream| memory_use(stream));
+        let usage = self.state.get_mut().unwrap_or_else(PoisonError::into_inner).accounted;
         self.budget.account(self.owner, usage, MemoryUse::default());
         self.active.cells().remove(&self.id);
     }

@@ -4,12 +4,16 @@
 
 use super::stream_cell::{MaintenanceQueue, StreamCell};
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
-use tertulia_base::boxed;
 use tertulia_base::clock::ServiceClock;
 use tertulia_base::ids::Generation;
+use tertulia_base::tasks::{Step, Task, TaskRunner, Wake, fail_if_poisoned};
 use tokio::sync::Notify;
+
+const TASK: &str = "timers";
+/// How long a timer is postponed if its stream is skipped after a panic.
+const RETRY_DELAY_MS: u64 = 1_000;
 
 #[derive(Default)]
 struct Schedule {
@@ -41,7 +45,7 @@ impl Timers {
 
     /// Schedules a wakeup of the stream at `due_ms`, unless an earlier one is already scheduled.
     pub fn set(&self, cell: &Arc<StreamCell>, due_ms: u64) {
-        let mut schedule = self.schedule.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut schedule = self.schedule.lock().unwrap_or_else(fail_if_poisoned);
         if let Some(entry) = schedule.streams.get(&cell.generation) {
             // The entry may belong to an evicted cell. It can be replaced, because the new cell has
             // all the state of the old one.
@@ -62,12 +66,12 @@ impl Timers {
     }
 
     fn next_due_ms(&self) -> Option<u64> {
-        let schedule = self.schedule.lock().unwrap_or_else(PoisonError::into_inner);
+        let schedule = self.schedule.lock().unwrap_or_else(fail_if_poisoned);
         schedule.order.first().map(|(at_ms, _)| *at_ms)
     }
 
     fn take_due(&self, now_ms: u64) -> Vec<Arc<StreamCell>> {
-        let mut schedule = self.schedule.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut schedule = self.schedule.lock().unwrap_or_else(fail_if_poisoned);
         let mut due = Vec::new();
         while let Some((at_ms, generation)) = schedule.order.first().copied()
             && at_ms <= now_ms
@@ -76,7 +80,7 @@ impl Timers {
             if let Some(Timer { cell, maintenance_queue, .. }) =
                 schedule.streams.remove(&generation)
             {
-                match cell.upgrade() {
+                match cell.upgrade().filter(|cell| !cell.is_poisoned()) {
                     Some(cell) => due.push(cell),
                     // The stream was evicted. The maintenance task reloads it, which wakes it.
                     None => maintenance_queue.push(generation),
@@ -86,29 +90,36 @@ impl Timers {
         due
     }
 
-    /// Fires timers as they become due. Never returns.
-    #[boxed]
-    pub async fn run(self: Arc<Self>) {
-        loop {
-            let wait =
-                self.next_due_ms().map(|at_ms| at_ms.saturating_sub(self.service_clock.now_ms()));
-            match wait {
-                Some(0) => {}
-                Some(ms) => tokio::select! {
-                    () = tokio::time::sleep(Duration::from_millis(ms)) => {}
-                    () = self.wakeup.notified() => continue,
-                },
-                None => {
-                    self.wakeup.notified().await;
-                    continue;
-                }
-            }
-            let now_ms = self.service_clock.now_ms();
-            for cell in self.take_due(now_ms) {
-                if let Some(at_ms) = cell.wake(now_ms) {
-                    self.set(&cell, at_ms);
-                }
+    /// Starts the task that fires timers as they become due.
+    pub fn start(self: Arc<Self>, tasks: &Arc<TaskRunner>) {
+        let runner = tasks.clone();
+        tasks.start(TASK, move || FireTimers { timers: self.clone(), tasks: runner.clone() });
+    }
+}
+
+struct FireTimers {
+    timers: Arc<Timers>,
+    tasks: Arc<TaskRunner>,
+}
+
+impl Task for FireTimers {
+    async fn step(&mut self) -> Step {
+        let timers = &self.timers;
+        let now_ms = timers.service_clock.now_ms();
+        for cell in timers.take_due(now_ms) {
+            let result = self.tasks.isolate_sync(TASK, cell.generation, || cell.wake(now_ms));
+            if let Some(at_ms) = result.unwrap_or(Some(now_ms + RETRY_DELAY_MS))
+                && !cell.is_poisoned()
+            {
+                timers.set(&cell, at_ms);
             }
         }
+        let wait_ms =
+            timers.next_due_ms().map(|at_ms| at_ms.saturating_sub(timers.service_clock.now_ms()));
+        Step::next(wait_ms.map(Duration::from_millis).map_or(Wake::EVENT, Wake::event_or))
+    }
+
+    async fn event(&mut self) {
+        self.timers.wakeup.notified().await;
     }
 }

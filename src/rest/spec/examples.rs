@@ -216,7 +216,7 @@ const STOP_CHECK: &str = r#"{"node": "5f0c1d2e3a4b5c6d", "ok_to_stop": false,
     "unavailable_count": 1, "unavailable": ["queues/orders"], "problems": []}"#;
 
 const TASK: &str = r#"{"name": "repair:5f0c1d2e3a4b5c6d", "state": "failing",
-    "backlog": 2, "last_run_at": "2026-01-02T03:04:05.678Z",
+    "backlog": 2, "panics": 0, "last_run_at": "2026-01-02T03:04:05.678Z",
     "last_error": "the node is unreachable"}"#;
 
 /// Returns the example response body for a schema name.

@@ -4,5 +4,6 @@
 mod bootstrap;
 mod metadata;
 mod slow_start;
+mod tasks;
 mod three_in_process;
 mod three_nodes;

@@ -17,7 +17,7 @@ use tokio_util::task::TaskTracker;
 #[derive(Default)]
 pub(crate) struct OpenConsumers {
     consumers: Mutex<BTreeMap<u64, Weak<ConsumerState>>>,
-    /// Tracks the tasks that release leases or call webhooks, so that a shutdown can wait for them.
+    /// Tracks the tasks that release leases, so that a shutdown can wait for them.
     tasks: TaskTracker,
 }
 
@@ -95,10 +95,7 @@ impl Messaging {
     }
 
     /// Spawns a task that [`Self::close_consumers`] waits for.
-    pub(in crate::messages) fn spawn_consumer_task(
-        &self,
-        task: impl Future<Output = ()> + Send + 'static,
-    ) {
+    pub(super) fn spawn_consumer_task(&self, task: impl Future<Output = ()> + Send + 'static) {
         let task = self.open_consumers.tasks.track_future(task);
         self.coordinator.replica().spawn().task(Box::pin(task));
     }

@@ -12,22 +12,21 @@ use crate::messages::reschedule::Skips;
 use crate::objects::record_name;
 use crate::{BrokerError, BrokerResult, RequestOrigin};
 use futures_util::FutureExt as _;
-use futures_util::stream::{FuturesUnordered, StreamExt as _};
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
-use tertulia_base::boxed;
 use tertulia_base::ids::MoveTaskId;
 use tertulia_base::rules::{Rule, rule_on};
-use tertulia_base::tasks::Task;
+use tertulia_base::tasks::{OnStop, Step, Task, TaskRunner, Wake, changed};
 use tertulia_protocol::record::{MoveTask, MoveTaskState, Queue, Record, RecordKey, RecordState};
 use tertulia_protocol::stream::Position;
 use tertulia_replication::operations::browse::{BrowseOptions, BrowsePage};
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 
+const TASK: &str = "move_tasks";
 /// How often a node checks whether it has become the dispatcher of a running task.
 const TAKEOVER_INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum number of batches that a node moves concurrently, across all tasks.
@@ -66,6 +65,8 @@ struct Run {
     waiting_since: Option<Instant>,
     /// When the first error since the last move occurred.
     failing_since: Option<Instant>,
+    /// The error of the last batch. The run ends if the receiver is dropped.
+    error: watch::Sender<Option<String>>,
 }
 
 impl Run {
@@ -74,7 +75,15 @@ impl Run {
         let audit = AuditTrail::new("run_move_task", false, address, task.id.to_string());
         audit.set_claim(Some(&task.creator.user_name), "-".to_owned());
         let origin = RequestOrigin { address, audit, is_local: false };
-        Self { key, task, origin, pass: Pass::default(), waiting_since: None, failing_since: None }
+        Self {
+            key,
+            task,
+            origin,
+            pass: Pass::default(),
+            waiting_since: None,
+            failing_since: None,
+            error: watch::Sender::default(),
+        }
     }
 
     fn batch_size(&self) -> usize {
@@ -114,37 +123,63 @@ fn running_task(record: &Record) -> Option<&MoveTask> {
     record.queue()?.move_tasks.running()
 }
 
-impl Messaging {
-    /// Runs move tasks until the node stops. Without a task, this wakes up only when a record
-    /// changes.
-    #[boxed]
-    pub async fn run_move_tasks(self: Arc<Self>, status: Task) {
-        let (mut changes, permits) = (self.catalog.watch_changes(), Semaphore::new(BATCHES_MAX));
-        let (mut runs, mut active) = (FuturesUnordered::new(), BTreeSet::new());
-        loop {
-            let queues = self.catalog.moving_queues();
-            for (key, record) in &queues {
-                let Some(task) = running_task(record) else { continue };
-                if !active.contains(&task.id) && self.dispatches(record) {
-                    active.insert(task.id);
-                    let run = Run::new(key.clone(), task.clone());
-                    runs.push(self.run_move_task(run, &permits).boxed());
-                }
+/// Starts a [`Run`] for each move task that this node is responsible for.
+struct MoveTasks {
+    messaging: Arc<Messaging>,
+    changes: watch::Receiver<u64>,
+    permits: Arc<Semaphore>,
+    /// The other end of each [`Run::error`].
+    runs: BTreeMap<MoveTaskId, watch::Receiver<Option<String>>>,
+}
+
+impl Task for MoveTasks {
+    const MOVES_MESSAGES: bool = true;
+
+    async fn step(&mut self) -> Step {
+        self.runs.retain(|_, error| error.has_changed().is_ok());
+        let queues = self.messaging.catalog.moving_queues();
+        let is_idle = queues.is_empty() && self.runs.is_empty();
+        for (key, record) in queues {
+            let Some(task) = running_task(&record) else { continue };
+            if self.runs.contains_key(&task.id) || !self.messaging.dispatches(&record) {
+                continue;
             }
-            status.finish_run(active.len(), None);
-            tokio::select! {
-                Some(id) = runs.next() => {
-                    active.remove(&id);
-                }
-                Ok(()) = changes.changed() => {}
-                () = sleep(TAKEOVER_INTERVAL), if !queues.is_empty() => {}
-                () = self.stopping.cancelled() => return,
-            }
+            let run = Run::new(key, task.clone());
+            self.runs.insert(task.id, run.error.subscribe());
+            let messaging = self.messaging.clone();
+            let permits = self.permits.clone();
+            let job = async move {
+                let work = messaging.run_move_task(run, &permits).boxed();
+                _ = messaging.tasks().isolate(TASK, record.generation, work).await;
+            };
+            self.messaging.tasks().spawn(OnStop::Finish, job.boxed());
         }
+        let wake = if is_idle { Wake::EVENT } else { Wake::event_or(TAKEOVER_INTERVAL) };
+        let error = self.runs.values().find_map(|error| error.borrow().clone());
+        Step::next(wake).backlog(self.runs.len()).error(error)
+    }
+
+    async fn event(&mut self) {
+        changed(&mut self.changes).await;
+    }
+}
+
+impl Messaging {
+    /// Starts running move tasks. Without one, this wakes up only when a record changes.
+    pub(in crate::messages) fn start_move_tasks(self: Arc<Self>, tasks: &Arc<TaskRunner>) {
+        tasks.start(TASK, move || MoveTasks {
+            messaging: self.clone(),
+            changes: self.catalog.watch_changes(),
+            permits: Arc::new(Semaphore::new(BATCHES_MAX)),
+            runs: BTreeMap::new(),
+        });
     }
 
     /// Returns whether the task is still running, and this node is still responsible for it.
     fn should_continue(&self, run: &Run) -> bool {
+        if self.stopping.is_cancelled() || run.error.is_closed() {
+            return false;
+        }
         self.catalog.live(&run.key).is_some_and(|record| {
             running_task(&record).is_some_and(|it| it.id == run.task.id) && self.dispatches(&record)
         })
@@ -154,14 +189,14 @@ impl Messaging {
         Duration::from_millis(RETRY_DELAY_MS + self.rng.below(RETRY_DELAY_MS))
     }
 
-    /// Runs a task until it ends or another node takes over.
-    async fn run_move_task(&self, mut run: Run, permits: &Semaphore) -> MoveTaskId {
+    /// Runs a task until it ends, another node takes over, or this node stops.
+    async fn run_move_task(&self, mut run: Run, permits: &Semaphore) {
         let _audit = run.origin.audit.guard();
         let (initial_count, mut saved) = (run.task.moved, (run.task.moved, Instant::now()));
         // Also wait before the first batch, or a takeover would exceed the rate limit.
         let mut due = Instant::now() + run.pace(run.batch_size() as u64);
         loop {
-            sleep_until(due).await;
+            self.stopping.run_until_cancelled(sleep_until(due)).await;
             let permit = permits.acquire().await;
             if !self.should_continue(&run) {
                 break;
@@ -184,7 +219,9 @@ impl Messaging {
             if (!has_ended && run.task.moved == saved.0) || self.save(&run).await.is_ok() {
                 break;
             }
-            sleep(self.retry_delay()).await;
+            if self.stopping.run_until_cancelled(sleep(self.retry_delay())).await.is_none() {
+                break;
+            }
         }
         let (queue, count) = (record_name(&run.key), run.task.moved - initial_count);
         if let MoveTaskState::Failed(reason) = &run.task.state {
@@ -194,7 +231,6 @@ impl Messaging {
         }
         run.origin.audit.add_change("move", ("queue", &queue), &format!("messages={count}"));
         run.origin.audit.set_outcome(AuditOutcome::Ok, "");
-        run.task.id
     }
 
     /// Stores a task's count and state. The count only rises, so repeating this is harmless.
@@ -224,8 +260,11 @@ impl Messaging {
             (run.waiting_since, run.failing_since) = (None, None);
             metrics::counter!("tertulia_move_task_messages_total").increment(moved);
         }
+        run.error.send_replace(result.as_ref().err().map(ToString::to_string));
         let due = started_at + run.pace(moved);
         match result {
+            // The batch may have been cut short, which says nothing about the task.
+            _ if self.stopping.is_cancelled() => {}
             Ok(false) if run.pass.skips.groups.len() > SKIPPED_GROUPS_MAX => {
                 return ControlFlow::Break(MoveTaskState::Failed(format!(
                     "more than {SKIPPED_GROUPS_MAX} groups have a message that cannot be moved; \

@@ -1,7 +1,7 @@
 #![allow(clippy::unwrap_used)]
 use super::*;
-use crate::testing::{broker, queue_record, user};
-use crate::{Broker, QueueChange, etag};
+use crate::testing::{broker, queue_record, stop_tasks, user};
+use crate::{Body, Broker, Durability, OutgoingMessage, QueueChange, etag};
 
 /// Creates a broker with the queues `from` and `to`. It does not run tasks.
 async fn setup() -> (Arc<Broker>, Caller) {
@@ -44,4 +44,25 @@ async fn tasks_do_not_change_the_etag() {
     let updated = broker.objects.update_queue(&ana, "from", change, Some(&before)).await.unwrap();
     assert_ne!(etag(&updated.record), before);
     assert!(updated.value.move_tasks.running().is_some());
+}
+
+#[tokio::test]
+async fn orderly_stop_leaves_no_message_in_both_queues() {
+    let (broker, ana) = setup().await;
+    let mut message = OutgoingMessage::from_body(Body::Text("x".into()));
+    message.content.group = Some("g".to_owned());
+    let messages = &broker.messages;
+    messages.send(&ana, "from", vec![message; 50], Durability::Quorum, None).await.unwrap();
+    messages.start_move_task(&ana, ("from", Some("to")), None).await.unwrap();
+    messages.start_tasks();
+    let replica = messages.coordinator.replica();
+    let count =
+        |queue| replica.loaded_message_count(queue_record(&broker, queue).generation).unwrap_or(0);
+    while count("to") == 0 {
+        tokio::task::yield_now().await;
+    }
+    stop_tasks(&broker).await;
+    assert_eq!(count("from") + count("to"), 50);
+    let task = messages.list_move_tasks(&ana, "from").await.unwrap().remove(0);
+    assert_eq!((task.state, task.moved), (MoveTaskState::Running, count("to")));
 }

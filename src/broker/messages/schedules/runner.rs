@@ -9,20 +9,22 @@ use crate::messages::Messaging;
 use crate::objects::key_name;
 use crate::{BrokerError, BrokerResult, Outcome};
 use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
 use futures_util::stream::{self, FuturesUnordered, StreamExt as _};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
-use tertulia_base::boxed;
 use tertulia_base::ids::Generation;
 use tertulia_base::rules::{Rule, rule_on};
-use tertulia_base::tasks::Task;
+use tertulia_base::tasks::{Step, Task, TaskRunner, Wake, changed};
 use tertulia_protocol::crdt::dot::{DedupKey, DedupWindow};
 use tertulia_protocol::record::{Kind, Record, RecordKey, Schedule};
 use tertulia_replication::operations::send::{Dedup, NewMessage, Sender, StoreOutcome};
-use tokio::time::{Instant, sleep_until};
+use tokio::sync::watch;
+use tokio::time::Instant;
 
+const TASK: &str = "schedules";
 /// The maximum number of queues and topics to which a node sends ticks concurrently.
 const STREAMS_MAX: usize = 64;
 /// The maximum number of ticks that are sent concurrently to one queue or topic.
@@ -114,6 +116,8 @@ struct Runner {
     waiting: VecDeque<(Generation, Vec<DueTick>)>,
     /// The queues and topics whose batch is waiting or being sent.
     busy: BTreeSet<Generation>,
+    /// Why a tick was failing at the last scan.
+    error: Option<String>,
 }
 
 fn count_tick(outcome: &'static str) {
@@ -126,36 +130,67 @@ fn report_skipped(key: &RecordKey, record: &Record, reason: &str) {
     count_tick("skipped");
 }
 
-impl Messaging {
-    /// Runs schedules until the node stops. It checks them once a second, which also detects a
-    /// takeover. Without a schedule, it wakes up only when a record changes.
-    #[boxed]
-    pub async fn run_schedules(self: Arc<Self>, status: Task) {
-        let (mut runner, mut sends) = (Runner::default(), FuturesUnordered::new());
-        let (mut changes, mut scan_at) = (self.catalog.watch_changes(), Some(Instant::now()));
-        loop {
-            tokio::select! {
-                () = sleep_until(scan_at.unwrap_or_else(Instant::now)), if scan_at.is_some() => {
-                    let streams = self.catalog.scheduled_streams();
-                    self.find_due_ticks(&mut runner, &streams);
-                    let failure = runner.timers.values().find_map(|it| it.failure.as_ref());
-                    status.finish_run(runner.busy.len(), failure.map(|it| it.error.clone()));
-                    let pause = Duration::from_millis(1_000 - self.clock.wall_ms() % 1_000);
-                    scan_at = (!streams.is_empty()).then(|| Instant::now() + pause);
-                }
-                Ok(()) = changes.changed(), if scan_at.is_none() => scan_at = Some(Instant::now()),
-                Some((stream, results)) = sends.next() => {
-                    runner.busy.remove(&stream);
-                    self.record_attempts(&mut runner, results);
-                }
-                () = self.stopping.cancelled() => return,
-            }
-            while sends.len() < STREAMS_MAX
-                && let Some((stream, ticks)) = runner.waiting.pop_front()
-            {
-                sends.push(self.send_ticks(ticks).map(move |results| (stream, results)).boxed());
-            }
+/// The results of one batch of ticks, with its queue or topic.
+type SentBatch = (Generation, Vec<(DueTick, Attempt)>);
+
+struct Schedules {
+    messaging: Arc<Messaging>,
+    runner: Runner,
+    sends: FuturesUnordered<BoxFuture<'static, SentBatch>>,
+    changes: watch::Receiver<u64>,
+    /// `None` while there is no schedule.
+    scan_at: Option<Instant>,
+}
+
+impl Task for Schedules {
+    const MOVES_MESSAGES: bool = true;
+
+    async fn step(&mut self) -> Step {
+        let Self { messaging, runner, sends, scan_at, .. } = self;
+        if scan_at.is_none_or(|at| at <= Instant::now()) {
+            let streams = messaging.catalog.scheduled_streams();
+            messaging.find_due_ticks(runner, &streams);
+            let pause = Duration::from_millis(1_000 - messaging.clock.wall_ms() % 1_000);
+            *scan_at = (!streams.is_empty()).then(|| Instant::now() + pause);
+            runner.error =
+                runner.timers.values().find_map(|it| Some(it.failure.as_ref()?.error.clone()));
         }
+        while sends.len() < STREAMS_MAX
+            && let Some((stream, ticks)) = runner.waiting.pop_front()
+        {
+            let sender = messaging.clone();
+            let results = messaging
+                .tasks()
+                .spawn_to_completion(async move { sender.send_ticks(ticks).await });
+            sends.push(results.map(move |results| (stream, results.unwrap_or_default())).boxed());
+        }
+        let wake = scan_at.map_or(Wake::EVENT, |at| Wake::event_or(at - Instant::now()));
+        Step::next(wake).backlog(runner.busy.len()).error(runner.error.as_ref())
+    }
+
+    async fn event(&mut self) {
+        tokio::select! {
+            () = changed(&mut self.changes), if self.scan_at.is_none() => {}
+            Some((stream, results)) = self.sends.next() => {
+                self.runner.busy.remove(&stream);
+                self.messaging.record_attempts(&mut self.runner, results);
+            }
+            else => std::future::pending().await,
+        }
+    }
+}
+
+impl Messaging {
+    /// Starts running schedules. The task checks them once a second, which also detects a takeover.
+    /// Without a schedule, it wakes up only when a record changes.
+    pub(in crate::messages) fn start_schedules(self: Arc<Self>, tasks: &Arc<TaskRunner>) {
+        tasks.start(TASK, move || Schedules {
+            messaging: self.clone(),
+            runner: Runner::default(),
+            sends: FuturesUnordered::new(),
+            changes: self.catalog.watch_changes(),
+            scan_at: None,
+        });
     }
 
     /// Queues the ticks that are due, and forgets the schedules that this node no longer runs.
@@ -175,7 +210,13 @@ impl Messaging {
                 if is_busy {
                     continue;
                 }
-                let due = timer.due(&record, now_ms);
+                let due = self
+                    .tasks()
+                    .isolate_sync(TASK, record.generation, || timer.due(&record, now_ms));
+                let Ok(due) = due else {
+                    *timer = Timer::default();
+                    continue;
+                };
                 if let Some(failure) = timer.failure.take_if(|it| Some(it.tick) != due) {
                     report_skipped(&key, &record, &failure.error);
                 }
@@ -213,7 +254,9 @@ impl Messaging {
 
     async fn send_ticks(&self, ticks: Vec<DueTick>) -> Vec<(DueTick, Attempt)> {
         let send = |due: DueTick| async move {
-            let result = self.send_tick(&due).boxed().await;
+            let work = self.send_tick(&due).boxed();
+            let result = self.tasks().isolate(TASK, due.record.generation, work).await;
+            let result = result.unwrap_or_else(|panic| Ok(Attempt::Failed(panic.to_string())));
             (due, result.unwrap_or_else(|error| Attempt::Failed(error.to_string())))
         };
         stream::iter(ticks).map(send).buffer_unordered(SENDS_PER_STREAM_MAX).collect().await

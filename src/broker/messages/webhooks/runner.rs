@@ -16,15 +16,16 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
-use tertulia_base::boxed;
 use tertulia_base::ids::Generation;
-use tertulia_base::limits::{DETACH_TIMEOUT, WEBHOOK_RETRY_AFTER_SECONDS_MAX};
+use tertulia_base::limits::WEBHOOK_RETRY_AFTER_SECONDS_MAX;
 use tertulia_base::rules::{Rule, rule_on};
-use tertulia_base::tasks::Task;
+use tertulia_base::tasks::{OnStop, Step, Task, TaskRunner, Wake, changed};
 use tertulia_protocol::record::{Record, RecordKey, Webhook};
+use tokio::sync::watch;
 use tokio::time::sleep;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
+const TASK: &str = "webhooks";
 /// How often a node checks whether it has become the dispatcher of a webhook.
 const TAKEOVER_INTERVAL: Duration = Duration::from_secs(1);
 /// The minimum time between two checks. Every login changes a record and so triggers one.
@@ -36,6 +37,10 @@ const PAUSE_MS: u64 = 100;
 const PAUSE_MS_MAX: u64 = 5_000;
 /// The number of attempts to record an outcome. After that, the lease expires.
 const SETTLE_ATTEMPTS: u32 = 5;
+
+/// The last error of any run since the previous scan. An endpoint's failures are not errors of the
+/// task, and are recorded with their messages.
+type ErrorSlot = watch::Sender<Option<String>>;
 
 /// One revision of a webhook that is running on this node.
 struct Run {
@@ -51,6 +56,7 @@ struct Run {
     stop: CancellationToken,
     /// The number of requests that have failed since the last success.
     failures: AtomicU32,
+    error: ErrorSlot,
 }
 
 fn source_name(key: &RecordKey) -> SourceName {
@@ -67,31 +73,56 @@ enum State {
     Suspended(&'static str),
 }
 
-impl Messaging {
-    /// Runs webhooks until the node stops. Without one, this wakes up only when a record changes.
-    #[boxed]
-    pub async fn run_webhooks(self: Arc<Self>, status: Task) {
-        let (mut changes, mut states) = (self.catalog.watch_changes(), BTreeMap::new());
-        loop {
-            let (sources, mut previous) =
-                (self.catalog.webhook_sources(), std::mem::take(&mut states));
-            for (key, record) in sources.iter().filter(|it| self.dispatches_source(&it.1)) {
-                let Some(webhook) = record.webhook() else { continue };
-                let state =
-                    self.reconcile(key, record, webhook, previous.remove(&webhook.revision));
+/// Starts a [`Run`] for each webhook that this node is responsible for.
+struct Webhooks {
+    messaging: Arc<Messaging>,
+    changes: watch::Receiver<u64>,
+    /// By revision.
+    states: BTreeMap<Generation, State>,
+    error: ErrorSlot,
+}
+
+impl Task for Webhooks {
+    const MOVES_MESSAGES: bool = true;
+
+    async fn step(&mut self) -> Step {
+        let Self { messaging, states, error, .. } = self;
+        let sources = messaging.catalog.webhook_sources();
+        let mut previous = std::mem::take(states);
+        for (key, record) in sources.iter().filter(|it| messaging.dispatches_source(&it.1)) {
+            let Some(webhook) = record.webhook() else { continue };
+            let state = previous.remove(&webhook.revision);
+            let reconcile = || messaging.reconcile(key, record, webhook, state, error);
+            if let Ok(state) = messaging.tasks().isolate_sync(TASK, record.generation, reconcile) {
                 states.insert(webhook.revision, state);
             }
-            drop(previous);
-            let suspended = states.values().filter(|it| matches!(it, State::Suspended(_))).count();
-            metrics::gauge!("tertulia_webhooks").set((states.len() - suspended) as f64);
-            metrics::gauge!("tertulia_webhooks_suspended").set(suspended as f64);
-            status.finish_run(0, None);
-            tokio::select! {
-                Ok(()) = changes.changed() => sleep(SCAN_INTERVAL_MIN).await,
-                () = sleep(TAKEOVER_INTERVAL), if !sources.is_empty() => {}
-                () = self.stopping.cancelled() => return,
-            }
         }
+        drop(previous);
+        let suspended = states.values().filter(|it| matches!(it, State::Suspended(_))).count();
+        metrics::gauge!("tertulia_webhooks").set((states.len() - suspended) as f64);
+        metrics::gauge!("tertulia_webhooks_suspended").set(suspended as f64);
+        let error = error.send_replace(None);
+        if sources.is_empty() {
+            return Step::next(Wake::EVENT);
+        }
+        Step::next(Wake::event_or(TAKEOVER_INTERVAL)).error(error)
+    }
+
+    async fn event(&mut self) {
+        changed(&mut self.changes).await;
+        sleep(SCAN_INTERVAL_MIN).await;
+    }
+}
+
+impl Messaging {
+    /// Starts running webhooks. Without one, the task wakes up only when a record changes.
+    pub(in crate::messages) fn start_webhooks(self: Arc<Self>, tasks: &Arc<TaskRunner>) {
+        tasks.start(TASK, move || Webhooks {
+            messaging: self.clone(),
+            changes: self.catalog.watch_changes(),
+            states: BTreeMap::new(),
+            error: watch::Sender::default(),
+        });
     }
 
     /// Returns whether this node is the dispatcher of a queue or subscription.
@@ -109,6 +140,7 @@ impl Messaging {
         record: &Record,
         webhook: &Webhook,
         state: Option<State>,
+        error: &ErrorSlot,
     ) -> State {
         let source = source_name(key);
         let caller = match (self.check_webhook(source.as_source(), webhook), state) {
@@ -135,8 +167,9 @@ impl Messaging {
                 caller,
                 stop: stop.clone(),
                 failures: AtomicU32::new(0),
+                error: error.clone(),
             };
-            self.spawn_consumer_task(run.run());
+            self.tasks().spawn(OnStop::Finish, Box::pin(run.run()));
         }
         State::Running(stop.clone(), stop.drop_guard())
     }
@@ -145,16 +178,11 @@ impl Messaging {
 impl Run {
     async fn run(self) {
         let _restart = self.stop.clone().drop_guard();
-        // A stopping node gives requests in progress a moment, so that few are repeated.
-        let deadline = async {
-            self.messaging.stopping.cancelled().await;
-            sleep(DETACH_TIMEOUT / 2).await;
-        };
-        tokio::select! {
-            result = self.consume() => if let Err(error) = result {
-                tracing::warn!(source = key_name(&self.key), %error, "failed to start a webhook; will retry");
-            },
-            () = deadline => {}
+        let result =
+            self.messaging.tasks().isolate(TASK, self.generation, Box::pin(self.consume()));
+        if let Ok(Err(error)) = result.await {
+            tracing::warn!(source = key_name(&self.key), %error, "failed to start a webhook; will retry");
+            self.error.send_replace(Some(format!("failed to start a webhook: {error}")));
         }
     }
 
@@ -296,6 +324,8 @@ impl Run {
                 _ => return,
             }
         }
+        let error = "failed to record a webhook's response: too few replicas accepted it";
+        self.error.send_replace(Some(error.to_owned()));
     }
 
     async fn pause(&self, exponent: u32) {

@@ -1,11 +1,9 @@
 #![allow(clippy::unwrap_used)]
 use super::*;
-use crate::testing::{broker, broker_with_webhooks, invalid_field, queue_record, user};
+use crate::testing::{broker, broker_with_webhooks, invalid_field, queue_record, stop_tasks, user};
 use crate::{Body, Broker, Durability, OutgoingMessage, QueueChange, ReceivedMessage};
 use futures_util::future::BoxFuture;
 use std::sync::Mutex;
-use tertulia_base::clock::SystemClock;
-use tertulia_base::tasks::TaskRegistry;
 use tertulia_protocol::record::Permission::{Manage, Receive};
 use tokio::sync::{mpsc, oneshot};
 
@@ -50,8 +48,7 @@ impl Fixture {
         let broker = broker_with_webhooks(client.clone());
         let (ana, eva) = (user(&broker, "ana").await, user(&broker, "eva").await);
         broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
-        let task = TaskRegistry::new(Arc::new(SystemClock)).register("webhooks");
-        tokio::spawn(broker.messages.clone().run_webhooks(task));
+        broker.messages.clone().start_webhooks(broker.messages.tasks());
         Self { broker, ana, eva, client, requests }
     }
 
@@ -165,4 +162,20 @@ fn audit_detail_has_only_the_host_of_the_url() {
     assert_eq!(host("https://a.example:8443/token?token"), "host=a.example:8443");
     assert_eq!(host("https://a.example?token"), "host=a.example");
     assert_eq!(host("https://user:password@a.example/"), "host=-");
+}
+
+#[tokio::test]
+async fn orderly_stop_waits_for_a_delivery_and_its_acknowledgment() {
+    let mut it = Fixture::new().await;
+    it.put(&it.ana, "good").await.unwrap();
+    it.send("slow").await;
+    let (_, response) = it.requests.recv().await.unwrap();
+    let respond = async {
+        it.broker.messages.stopping().await;
+        it.broker.messages.close_consumers().await;
+        response.send(CallOutcome::Processed).unwrap();
+    };
+    tokio::join!(stop_tasks(&it.broker), respond);
+    let replica = it.broker.messages.coordinator.replica();
+    assert_eq!(replica.loaded_message_count(queue_record(&it.broker, "q").generation), Some(0));
 }

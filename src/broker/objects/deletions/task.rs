@@ -3,18 +3,47 @@
 use super::{build_seal, key_from_seal_name};
 use crate::objects::{Objects, record_name};
 use crate::{BrokerError, BrokerResult};
-use std::sync::{Arc, PoisonError};
+use futures_util::future::BoxFuture;
+use std::collections::BTreeSet;
+use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Duration;
-use tertulia_base::boxed;
 use tertulia_base::env::blocking;
 use tertulia_base::ids::Generation;
-use tertulia_base::tasks::Task;
+use tertulia_base::tasks::{Step, Task, TaskRunner, Wake};
 use tertulia_protocol::op::{Seal, SealScope};
 use tertulia_protocol::record::{DeletionState, Kind, Record, RecordKey, RecordState, Value};
 use tertulia_replication::replica::scan;
 
 /// How often the deletion task runs when it is not notified.
 const RUN_INTERVAL: Duration = Duration::from_secs(10);
+const TASK: &str = "deletions";
+
+struct Deletions {
+    objects: Arc<Objects>,
+    has_scanned: bool,
+}
+
+impl Task for Deletions {
+    async fn step(&mut self) -> Step {
+        let objects = &self.objects;
+        if objects.stopping.is_cancelled() {
+            return Step::DONE;
+        }
+        if !std::mem::replace(&mut self.has_scanned, true) {
+            objects.find_pending_drops().await;
+        }
+        let error = objects.finish_deletions().await;
+        let backlog = objects.catalog.sealed_records().len() + objects.pending_drops().len();
+        Step::next(Wake::event_or(RUN_INTERVAL)).backlog(backlog).error(error)
+    }
+
+    async fn event(&mut self) {
+        tokio::select! {
+            () = self.objects.deletion_signal.notified() => {}
+            () = self.objects.catalog.wait_for_deleted_stream() => {}
+        }
+    }
+}
 
 impl Objects {
     /// Wakes the deletion task if a draining queue appears to be empty. Called after messages are
@@ -28,30 +57,32 @@ impl Objects {
         }
     }
 
-    /// Runs the deletion task, which completes pending deletions until the node stops.
-    #[boxed]
-    pub async fn run_deletions(self: Arc<Self>, task: Task) {
-        task.start_run();
-        self.find_pending_drops().await;
-        loop {
-            task.start_run();
-            let last_error = self.finish_deletions().await;
-            let pending = self.pending_drops.lock().unwrap_or_else(PoisonError::into_inner).len();
-            task.finish_run(self.catalog.sealed_records().len() + pending, last_error);
-            tokio::select! {
-                () = self.deletion_signal.notified() => {}
-                () = self.catalog.wait_for_deleted_stream() => {}
-                () = tokio::time::sleep(RUN_INTERVAL) => {}
-                () = self.stopping.cancelled() => return,
-            }
-        }
+    /// Starts the task that completes pending deletions.
+    pub fn start_deletions(self: Arc<Self>, tasks: &Arc<TaskRunner>) {
+        tasks.start(TASK, move || Deletions { objects: self.clone(), has_scanned: false });
+    }
+
+    /// Runs the task's work on one object, so that a panic does not hold up the others. The runner
+    /// reports the panic, and a later step finds the work again.
+    pub(in crate::objects) async fn isolated<T>(
+        &self,
+        object: &Record,
+        work: BoxFuture<'_, BrokerResult<T>>,
+    ) -> BrokerResult<()> {
+        let result =
+            self.coordinator.replica().tasks().isolate(TASK, object.generation, work).await;
+        result.map_or(Ok(()), |result| result.map(drop))
+    }
+
+    fn pending_drops(&self) -> MutexGuard<'_, BTreeSet<Generation>> {
+        self.pending_drops.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Completes as many pending deletions as possible. Returns the last error, if any.
     pub(crate) async fn finish_deletions(&self) -> Option<String> {
         let mut last_error = None;
-        for (key, _) in self.catalog.sealed_records() {
-            if let Err(error) = self.finish_deletion(&key).await {
+        for (key, record) in self.catalog.sealed_records() {
+            if let Err(error) = self.isolated(&record, Box::pin(self.finish_deletion(&key))).await {
                 tracing::warn!(kind = ?key.kind, name = record_name(&key), ?error, "failed to complete deletion; will retry");
                 last_error = Some(error.to_string());
             }
@@ -66,7 +97,9 @@ impl Objects {
             last_error = Some(error.to_string());
         }
         for (key, record) in self.draining_queues() {
-            if let Err(error) = self.delete_if_drained(&key, &record).await {
+            if let Err(error) =
+                self.isolated(&record, Box::pin(self.delete_if_drained(&key, &record))).await
+            {
                 tracing::warn!(
                     queue = record_name(&key),
                     ?error,
@@ -77,32 +110,31 @@ impl Objects {
         }
         // Other nodes may have freed names whose data is still stored on this node.
         let deleted_streams = self.catalog.take_deleted_streams();
-        self.pending_drops.lock().unwrap_or_else(PoisonError::into_inner).extend(deleted_streams);
-        let to_drop =
-            std::mem::take(&mut *self.pending_drops.lock().unwrap_or_else(PoisonError::into_inner));
+        self.pending_drops().extend(deleted_streams);
+        // Work on a copy, so that a panic loses no entry.
+        let to_drop = self.pending_drops().clone();
+        let tasks = self.coordinator.replica().tasks();
         for generation in to_drop {
             match self.catalog.stream_by_generation(generation) {
                 // The name is not free yet, and data may be dropped only once it is. Try again in a
                 // later run.
-                Some((_, record)) if record.state == RecordState::Sealed => {
-                    let mut pending =
-                        self.pending_drops.lock().unwrap_or_else(PoisonError::into_inner);
-                    pending.insert(generation);
-                    continue;
-                }
+                Some((_, record)) if record.state == RecordState::Sealed => continue,
                 // The deletion was canceled, so the object is live again.
-                Some(_) => continue,
-                None => {}
+                Some(_) => {}
+                None => {
+                    match tasks.isolate(TASK, generation, self.repairer.drop_rows(generation)).await
+                    {
+                        Ok(Ok(())) => self.coordinator.forget(generation),
+                        Ok(Err(reason)) => {
+                            tracing::warn!(stream = %generation, reason, "failed to remove the data of a deleted queue or topic; will retry");
+                            last_error = Some(reason.to_owned());
+                            continue;
+                        }
+                        Err(_) => continue,
+                    }
+                }
             }
-            let result = self.repairer.drop_rows(generation).await;
-            if let Err(reason) = result.map(|()| self.coordinator.forget(generation)) {
-                tracing::warn!(stream = %generation, reason, "failed to remove the data of a deleted queue or topic; will retry");
-                self.pending_drops
-                    .lock()
-                    .unwrap_or_else(PoisonError::into_inner)
-                    .insert(generation);
-                last_error = Some(reason.to_owned());
-            }
+            self.pending_drops().remove(&generation);
         }
         last_error
     }
@@ -173,7 +205,7 @@ impl Objects {
             };
             let Some((last, _)) = streams.last() else { return };
             after = Some(*last);
-            let mut pending = self.pending_drops.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut pending = self.pending_drops();
             for (generation, meta) in streams {
                 if meta.seal.is_some_and(|seal| self.is_stream_deleted(generation, &seal)) {
                     pending.insert(generation);

@@ -12,15 +12,16 @@ use futures_util::future::join_all;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
-use tertulia_base::boxed;
 use tertulia_base::ids::{Generation, SubscriptionId};
 use tertulia_base::limits::PROPOSAL_TIMEOUT;
 use tertulia_base::rules::{Rule, rule_on};
-use tertulia_base::tasks::Task;
+use tertulia_base::tasks::{Step, Task, TaskRunner, Wake, changed};
 use tertulia_metadata::{ChangeError, Draft};
 use tertulia_protocol::record::{DeletionState, Kind, Record, RecordKey, RecordState, Value};
 use tertulia_protocol::stream::replica_lease_ms;
+use tokio::sync::watch;
 
+const TASK: &str = "idle_expiry";
 const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 /// The most time that one scan counts. After a longer gap the node was probably suspended, and its
 /// consumers with it.
@@ -55,24 +56,39 @@ pub(super) struct Timers {
     scanned_ms: u64,
 }
 
-impl Objects {
-    /// Deletes idle queues and subscriptions until the node stops. Without a temporary one, it wakes
-    /// up only when a record changes.
-    #[boxed]
-    pub async fn run_idle_expiry(self: Arc<Self>, task: Task) {
-        let (mut timers, mut changes) = (Timers::default(), self.catalog.watch_changes());
-        loop {
-            task.start_run();
-            let due = self.advance_timers(&mut timers);
-            let error = self.expire_due(&mut timers, &due).await;
-            task.finish_run(due.len(), error.map(|error| error.to_string()));
-            let is_timing = !timers.by_generation.is_empty();
-            tokio::select! {
-                () = tokio::time::sleep(SCAN_INTERVAL), if is_timing => {}
-                Ok(()) = changes.changed(), if !is_timing => {}
-                () = self.stopping.cancelled() => return,
-            }
+struct IdleExpiry {
+    objects: Arc<Objects>,
+    timers: Timers,
+    changes: watch::Receiver<u64>,
+}
+
+impl Task for IdleExpiry {
+    async fn step(&mut self) -> Step {
+        // The consumers of a stopping node cannot use their queues.
+        if self.objects.stopping.is_cancelled() {
+            return Step::DONE;
         }
+        let due = self.objects.advance_timers(&mut self.timers);
+        let error = self.objects.expire_due(&mut self.timers, &due).await;
+        let is_timing = !self.timers.by_generation.is_empty();
+        let wake = if is_timing { Wake::after(SCAN_INTERVAL) } else { Wake::EVENT };
+        Step::next(wake).backlog(due.len()).error(error)
+    }
+
+    async fn event(&mut self) {
+        changed(&mut self.changes).await;
+    }
+}
+
+impl Objects {
+    /// Starts the task that deletes idle queues and subscriptions. Without a temporary one, it wakes
+    /// up only when a record changes.
+    pub fn start_idle_expiry(self: Arc<Self>, tasks: &Arc<TaskRunner>) {
+        tasks.start(TASK, move || IdleExpiry {
+            objects: self.clone(),
+            timers: Timers::default(),
+            changes: self.catalog.watch_changes(),
+        });
     }
 
     /// Counts the time since the last scan. Returns the records that this node should now delete.
@@ -116,14 +132,18 @@ impl Objects {
         let needed = self.needed_queues(due);
         let due_now = due.iter().map(|(key, record)| {
             let is_needed = needed.contains(&record.generation);
-            async move { if is_needed { Ok(()) } else { self.expire(key, record).await } }.boxed()
+            let expire =
+                async move { if is_needed { Ok(()) } else { self.expire(key, record).await } };
+            self.coordinator.replica().tasks().isolate(TASK, record.generation, expire).boxed()
         });
         let (results, mut last_error) = (join_all(due_now.collect::<Vec<_>>()).await, None);
         for ((key, record), result) in due.iter().zip(results) {
             let mut timer = Timer::start(record);
-            if let Err(error) = result {
-                tracing::warn!(kind = ?key.kind, name = key_name(key), ?error, "failed to delete an idle queue or subscription; will retry");
+            if result != Ok(Ok(())) {
                 timer.remaining_ms = RETRY_DELAY_MS + self.rng.below(RETRY_DELAY_MS);
+            }
+            if let Ok(Err(error)) = result {
+                tracing::warn!(kind = ?key.kind, name = key_name(key), ?error, "failed to delete an idle queue or subscription; will retry");
                 last_error = Some(error);
             }
             timers.by_generation.insert(record.generation, timer);

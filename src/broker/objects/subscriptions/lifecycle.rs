@@ -43,7 +43,11 @@ impl Objects {
             // If the topic is being deleted, the subscription is deleted with it.
             let is_topic_live =
                 topic.flatten().is_some_and(|(_, it)| it.state == RecordState::Live);
-            if is_topic_live && let Err(error) = self.activate_subscription(&key, &record).await {
+            if is_topic_live
+                && let Err(error) = self
+                    .isolated(&record, Box::pin(self.activate_subscription(&key, &record)))
+                    .await
+            {
                 tracing::warn!(
                     subscription = record_name(&key),
                     ?error,
