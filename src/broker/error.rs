@@ -3,6 +3,7 @@
 
 use super::access::quotas::Quota;
 use super::cluster::layout::AtRisk;
+use super::resource_names::ResourceNames;
 use tertulia_base::format::FormatLevel;
 use tertulia_base::ids::NodeId;
 use tertulia_protocol::settings::{Difference, Violation};
@@ -128,9 +129,12 @@ pub enum BrokerError {
     )]
     NotEmpty,
     #[error(
-        "the user still owns queues or topics ({count} in total); delete them first, or pass `owned=delete` or `owned=transfer`"
+        "the user still owns {0}; delete them first, or pass `owned=delete` or `owned=transfer`"
     )]
-    UserOwnsResources { count: usize },
+    UserOwnsResources(ResourceNames),
+    /// A deletion that must keep messages would delete or stop other resources.
+    #[error("{cause}: {resources}; {remedy}")]
+    InUse { cause: &'static str, resources: ResourceNames, remedy: &'static str },
     /// The queue accepts no new messages and is deleted once it is empty.
     #[error("the queue is draining and accepts no new messages; send to another queue")]
     Draining,

@@ -30,6 +30,7 @@ pub mod objects;
 #[cfg(test)]
 mod publish_tests;
 mod records;
+pub mod resource_names;
 #[cfg(test)]
 mod settings_tests;
 pub mod stats;

@@ -218,27 +218,6 @@ impl Objects {
         Draft { generation: latest.generation, state: RecordState::Live, value }
     }
 
-    /// Transfers an object to another owner. Does nothing if the object was deleted or `from` no
-    /// longer owns it.
-    pub(super) async fn transfer<T: Object>(
-        &self,
-        key: &RecordKey,
-        from: UserId,
-        to: UserId,
-    ) -> BrokerResult<()> {
-        let rule = |latest: Option<&Arc<Record>>| {
-            let (latest, object) = require_live::<T>(latest)?;
-            if object.owner() != from {
-                return Ok(Step::Keep(Arc::clone(latest)));
-            }
-            Ok(Step::Write(self.next_version_draft(latest, object.clone().with_owner(to))))
-        };
-        match self.records.update(key, rule).await {
-            Err(error) if error != T::NOT_FOUND => Err(error),
-            _ => Ok(()),
-        }
-    }
-
     /// Lists the objects on which the caller has any permission, sorted by name. `owner` (a
     /// username or `me`) restricts the list to one owner; an unknown owner yields an empty list.
     pub(super) fn list_objects<T: Object>(

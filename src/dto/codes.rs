@@ -62,7 +62,8 @@ codes! {
     CONFIG_CONFLICT = "config-conflict", 409, "The resource already exists with different settings";
     LEASE_LOST = "lease-lost", 409, "The lease is no longer valid";
     NOT_EMPTY = "not-empty", 409, "The queue or topic is not empty";
-    USER_OWNS_RESOURCES = "user-owns-resources", 409, "The user still owns queues or topics";
+    USER_OWNS_RESOURCES = "user-owns-resources", 409, "The user still owns queues, topics or subscriptions";
+    IN_USE = "in-use", 409, "Other resources depend on this one";
     DRAINING = "draining", 409, "The queue is draining";
     NOT_DELAYED = "not-delayed", 409, "The message is not delayed";
     NOT_LEASED = "not-leased", 409, "The message is not leased";

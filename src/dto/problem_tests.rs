@@ -27,7 +27,7 @@ fn errors_with_codes() -> Vec<(BrokerError, &'static str)> {
         (BrokerError::MoveTaskRunning, "move-task-running"),
         (BrokerError::LeaseLost, "lease-lost"),
         (BrokerError::NotEmpty, "not-empty"),
-        (BrokerError::UserOwnsResources { count: 2 }, "user-owns-resources"),
+        (BrokerError::UserOwnsResources(Default::default()), "user-owns-resources"),
         (BrokerError::Draining, "draining"),
         (BrokerError::LayoutChangeInProgress, "layout-change-in-progress"),
         (BrokerError::WouldLoseData(AtRisk::default()), "would-lose-data"),

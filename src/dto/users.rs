@@ -251,7 +251,7 @@ page!(
     UserPage of UserView
 );
 
-/// How to handle the queues and topics that a user owns when deleting the user.
+/// How to handle the queues, topics and subscriptions that a user owns when deleting the user.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Enum, Serialize, Deserialize)]
 #[oai(rename_all = "snake_case")]
 #[serde(rename_all = "snake_case")]

@@ -377,7 +377,7 @@ impl Catalog {
         records_of(&index, Some(&index.starting_subscriptions))
     }
 
-    /// Returns up to 500 live subscriptions whose topic, target queue or owner no longer exists.
+    /// Returns up to 500 live subscriptions whose topic or target queue no longer exists.
     #[must_use]
     pub fn orphaned_subscriptions(&self) -> Vec<(RecordKey, Arc<Record>)> {
         let index = self.read();

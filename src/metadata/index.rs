@@ -43,7 +43,7 @@ pub(super) struct Index {
     pub(super) subscriptions_by_owner: KeysBy<UserId>,
     /// Live subscriptions that are not yet in their topic's subscription set.
     pub(super) starting_subscriptions: BTreeSet<RecordKey>,
-    /// Live subscriptions whose topic, target queue or owner is deleted or not known yet.
+    /// Live subscriptions whose topic or target queue is deleted or not known yet.
     pub(super) orphans: BTreeSet<RecordKey>,
     /// Live schedules, by the generation of their queue or topic.
     pub(super) schedules_by_stream: KeysBy<Generation>,
@@ -290,7 +290,7 @@ impl Index {
         self.orphans.remove(key);
     }
 
-    /// Updates the orphan status of the subscriptions that refer to a changed user, queue or topic.
+    /// Updates the orphan status of the subscriptions that refer to a changed queue or topic.
     /// The status can change either way, because records arrive in any order.
     fn recheck_dependents(&mut self, key: &RecordKey, old: Option<&Record>, new: &Record) {
         let mut keys: BTreeSet<RecordKey> = BTreeSet::new();
@@ -298,7 +298,6 @@ impl Index {
             let dependents = match &record.value {
                 Value::Queue(_) => self.subscriptions_by_target.get(&record.generation),
                 Value::Topic(_) => self.subscriptions_by_topic.get(&record.generation),
-                Value::User(user) => self.subscriptions_by_owner.get(&user.id),
                 _ => None,
             };
             keys.extend(dependents.into_iter().flatten().cloned());
@@ -316,7 +315,6 @@ impl Index {
         let is_orphan = entry.value().subscription().is_some_and(|subscription| {
             let target = subscription.deliver_to.as_ref();
             !self.streams.contains_key(&subscription.topic)
-                || !self.users.contains_key(&subscription.owner)
                 || target.is_some_and(|target| !self.streams.contains_key(&target.generation))
         });
         if is_orphan {

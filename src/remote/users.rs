@@ -22,10 +22,10 @@ const COLUMNS: &[Column] = &[
 const FIELDS: &[&str] =
     &["username", "roles", "disabled", "quotas", "usage", "created_at", "updated_at"];
 
-/// What to do with the queues and topics of a deleted user.
+/// What to do with the queues, topics and subscriptions of a deleted user.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub(super) enum OwnedResources {
-    /// Fail if the user owns any queues or topics
+    /// Fail if the user owns any queues, topics or subscriptions
     Fail,
     /// Delete them with the user
     Delete,
@@ -82,7 +82,7 @@ pub(super) enum UserCommand {
     Delete {
         #[arg(value_parser = name)]
         name: String,
-        /// What to do with the user's queues and topics
+        /// What to do with the user's queues, topics and subscriptions
         #[arg(long, value_enum, default_value = "fail")]
         owned: OwnedResources,
         /// New owner of the queues and topics

@@ -206,6 +206,20 @@ def test_pattern_grant_follows_owner_and_grantee(node):
     send(grantee, "queues/d.again", 403)
 
 
+def test_refused_deletion_names_only_what_the_key_covers(node):
+    owner = add_user(node, "leaver")
+    grantee = add_user(node, "leaver-grantee")
+    create(owner, "topics/leaver.news", "queues/leaver.jobs")
+    grant(owner, "leaver.*", "leaver-grantee", "subscribe", "send")
+    create(grantee, "topics/leaver.news/subscriptions/link", deliver_to="leaver.jobs")
+    drain = "/v1/queues/leaver.jobs?messages=drain"
+    assert "`leaver.news/link`" in owner.expect(409, "DELETE", drain)["detail"]
+    limited = add_key(node, owner, scopes=["manage"], queues=["leaver.jobs"])
+    assert "leaver.news" not in limited.expect(409, "DELETE", drain)["detail"]
+    # The link relies on a pattern grant, which would be deleted with its owner.
+    assert "`leaver.news/link`" in node.admin.expect(409, "DELETE", "/v1/users/leaver?owned=transfer&new_owner=root")["detail"]
+
+
 def test_revoking_a_pattern_grant_stops_links_and_long_polls(node):
     owner, grantee = add_user(node, "e"), add_user(node, "e-grantee")
     create(owner, "topics/e.news", "queues/e.target", "queues/e-polled")

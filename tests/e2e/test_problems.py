@@ -521,6 +521,10 @@ def check_queues(client, alice, bob):
     client.ok(204, "DELETE", f"{grants}/*", auth=alice)
 
     client.ok(201, "PUT", "/v1/queues/drained", {}, alice)
+    client.ok(201, "PUT", "/v1/topics/feed", {}, alice)
+    client.ok(201, "PUT", "/v1/topics/feed/subscriptions/link", {"deliver_to": "drained"}, alice)
+    client.problem("in-use", "DELETE", "/v1/queues/drained?messages=drain", auth=alice)
+    client.ok(204, "DELETE", "/v1/topics/feed", auth=alice)
     client.ok(201, "POST", "/v1/queues/drained/messages", {"messages": [{"body": "a"}]}, alice)
     client.problem("not-empty", "DELETE", "/v1/queues/drained?messages=if_empty", auth=alice)
     lease = client.ok(200, "POST", "/v1/queues/drained/leases", {}, alice).json["messages"][0]

@@ -85,7 +85,7 @@ export function errorAlert(error) {
   const summary = enumLabel("problem", code, t("requestRejected"));
   const fieldErrors = errors.filter(({ message }) => !detail?.includes(message));
   // Hide details that repeat the summary or refer to a parameter that the dialog already offers.
-  const isRedundant = ["not-empty", "user-owns-resources", "message-not-found"].includes(code) ||
+  const isRedundant = ["not-empty", "message-not-found"].includes(code) ||
     `${detail}.`.toLowerCase() === summary.toLowerCase();
   return html`<div role="alert">${note("bad", html`
     <strong>${summary}</strong>

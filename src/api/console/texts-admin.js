@@ -82,7 +82,10 @@ export const ADMIN_TEXTS = {
     "Delete the user and all their sessions, API keys and permissions.",
     "Elimina el usuario y todas sus sesiones, claves de API y permisos.",
   ],
-  "user.owned": ["If the user owns queues or topics", "Si el usuario es propietario de colas o tópicos"],
+  "user.owned": [
+    "If the user owns queues, topics or subscriptions",
+    "Si el usuario es propietario de colas, tópicos o suscripciones",
+  ],
   "user.newOwner": ["New owner", "Nuevo propietario"],
   "owned.fail": ["Do not delete the user", "No eliminar el usuario"],
   "owned.delete": ["Delete them too, including their messages", "Eliminarlos también, incluidos sus mensajes"],

@@ -416,9 +416,10 @@ export const COMMON_TEXTS = {
     "La cola o el tópico todavía contiene mensajes.",
   ],
   "problem.user-owns-resources": [
-    "The user still owns queues or topics.",
-    "El usuario todavía es propietario de colas o tópicos.",
+    "The user still owns queues, topics or subscriptions.",
+    "El usuario todavía es propietario de colas, tópicos o suscripciones.",
   ],
+  "problem.in-use": ["Other resources depend on this one.", "Otros recursos dependen de este."],
   "problem.draining": [
     "The queue is being deleted and does not accept new messages.",
     "La cola se está eliminando y no acepta mensajes nuevos.",

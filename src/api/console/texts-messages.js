@@ -14,8 +14,8 @@ export const MESSAGES_TEXTS = {
   ],
   "queue.delete": ["Delete queue", "Eliminar cola"],
   "queue.deleteLead": [
-    "Delete the queue, including its settings and permissions.",
-    "Elimina la cola, incluidos su configuración y sus permisos.",
+    "Delete the queue, including its settings, its permissions and the subscriptions that deliver to it.",
+    "Elimina la cola, incluidos su configuración, sus permisos y las suscripciones que entregan en ella.",
   ],
   topic: ["Topic", "Tópico"],
   "topic.lead": [

@@ -8,7 +8,7 @@
 //! Data is dropped only when a record confirms the deletion [R40]. Subscriptions that read the
 //! topic or deliver into the queue are deleted before the name is freed. A background task
 //! completes deletions interrupted by a crash or a lost quorum, and deletes subscriptions whose
-//! topic, target queue or creator no longer exists.
+//! topic or target queue no longer exists.
 
 use super::Objects;
 use super::{Object, record_name};
@@ -22,6 +22,9 @@ use tertulia_protocol::record::{
     DeletionState, Kind, Queue, Record, RecordKey, RecordState, Topic, Value,
 };
 
+mod links;
+#[cfg(test)]
+mod policy_tests;
 mod task;
 
 /// The maximum number of deletion attempts when other requests change the record concurrently.
@@ -86,10 +89,18 @@ impl Objects {
             let object = T::from_value(&record.value).ok_or(T::NOT_FOUND)?.clone();
             let detail = self.describe_deletion(&record, policy);
             caller.audit_attempt(&detail);
+            if policy != MessagePolicy::Discard {
+                self.reject_known_links(caller, &record).await?;
+            }
             match self.try_delete_object(&key, &record, object, policy).await {
                 // Another request changed the record concurrently. Retry, which checks `If-Match`
                 // again: the progress of a move task does not change the etag.
                 Err(BrokerError::PreconditionFailed) => {}
+                Err(BrokerError::NotEmpty) => {
+                    // The cause may be a link that was created concurrently.
+                    self.reject_known_links(caller, &record).await?;
+                    return Err(BrokerError::NotEmpty);
+                }
                 Err(error) => return Err(error),
                 Ok(outcome) => {
                     let event =
@@ -137,6 +148,9 @@ impl Objects {
                 let is_draining = object.deletion() == DeletionState::Drain;
                 let seal = is_draining.then(|| build_seal(key, record, SealScope::Sends));
                 self.require_empty(record, &object, seal).await?;
+                if is_draining && self.has_links_after_sync(record).await? {
+                    return Err(BrokerError::NotEmpty);
+                }
                 if is_draining { DeletionState::Discard } else { DeletionState::IfEmpty }
             }
         };
@@ -144,16 +158,19 @@ impl Objects {
         Ok(DeletionOutcome::Deleted)
     }
 
-    /// Deletes an object whose owner is being deleted or no longer exists.
+    /// Deletes an object whose owner is being deleted or no longer exists, unless it has been
+    /// transferred since `record` was read.
     pub(crate) async fn delete_owned_object<T: Object>(
         &self,
         key: &RecordKey,
         record: &Record,
     ) -> BrokerResult<()> {
+        let owner = T::from_value(&record.value).map(T::owner);
         for _ in 0..ATTEMPTS_MAX {
             let latest = self.catalog.live(key).filter(|it| it.generation == record.generation);
             let Some(latest) = latest else { return Ok(()) };
-            let Some(object) = T::from_value(&latest.value) else { return Ok(()) };
+            let object = T::from_value(&latest.value).filter(|it| Some(it.owner()) == owner);
+            let Some(object) = object else { return Ok(()) };
             match self.seal_and_delete(key, &latest, object.clone(), DeletionState::Discard).await {
                 Err(BrokerError::PreconditionFailed) => {}
                 other => return other,
@@ -218,9 +235,14 @@ impl Objects {
         if object.deletion() == DeletionState::Drain {
             return Ok(DeletionOutcome::Draining);
         }
-        let value = object.with_deletion(DeletionState::Drain).into_value();
+        let value = object.clone().with_deletion(DeletionState::Drain).into_value();
         let updated = self.write_record(key, record, RecordState::Live, value).await?;
         self.seal_data::<T>(key, &updated, SealScope::Sends).await?;
+        if self.has_links_after_sync(&updated).await? {
+            self.cancel_deletion(key, &updated, object).await.map_err(to_unknown_outcome)?;
+            // Canceling returns an error unless another request has deleted the queue.
+            return Ok(DeletionOutcome::Deleted);
+        }
         self.deletion_signal.notify_one();
         Ok(DeletionOutcome::Draining)
     }
@@ -241,6 +263,9 @@ impl Objects {
                     return self.cancel_deletion(key, sealed, object.clone()).await;
                 }
                 other => other?,
+            }
+            if self.has_links_after_sync(sealed).await? {
+                return self.cancel_deletion(key, sealed, object.clone()).await;
             }
             // Commit the decision before deleting any subscription. Another node that counts
             // concurrently may find a message, in which case the object and all its subscriptions
@@ -306,8 +331,8 @@ impl Objects {
         }
     }
 
-    /// Makes the object live again because a message was found. The higher record version lifts the
-    /// seal.
+    /// Makes the object live again because a message or a link was found. The higher record version
+    /// lifts the seal.
     async fn cancel_deletion<T: Object>(
         &self,
         key: &RecordKey,

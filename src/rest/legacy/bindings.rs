@@ -86,33 +86,6 @@ pub(super) async fn associate(
     )
 }
 
-/// Removes a queue's associations before the queue is deleted.
-///
-/// # Errors
-/// Returns the broker's error if a deletion fails. Subscriptions that no longer exist or that the
-/// caller may not delete are skipped.
-pub(super) async fn dissociate(
-    broker: &Broker,
-    caller: &Caller,
-    queue: &Entry<Queue>,
-) -> Result<(), MomError> {
-    for (topic, name) in broker.objects.links_into(queue.record.generation) {
-        match broker.objects.delete_subscription(caller, &topic, &name, None).await {
-            // Another user's subscription is left for its owner to delete. It will show that its
-            // queue no longer exists.
-            Ok(())
-            | Err(
-                BrokerError::SubscriptionNotFound
-                | BrokerError::TopicNotFound
-                | BrokerError::NotOwner { .. }
-                | BrokerError::Forbidden { .. },
-            ) => {}
-            Err(other) => return Err(other.into()),
-        }
-    }
-    Ok(())
-}
-
 /// Returns the name of an exchange's topic, and creates the topic if needed. A new topic is owned
 /// by the caller and open to all users.
 ///

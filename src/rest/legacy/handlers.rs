@@ -362,10 +362,8 @@ impl UserCall<'_> {
     async fn delete_queue(&self) -> RouteResult {
         let name = self.queue();
         let to_error = |error| map_access_error("la cola", name, error);
-        let queue = self.broker.objects.get_queue(self.caller, name).await.map_err(to_error)?;
-        if queue.value.owner == self.caller.user || self.caller.is_admin {
-            bindings::dissociate(self.broker, self.caller, &queue).await?;
-        }
+        // A caller without any permission gets the same error as for a missing queue.
+        self.broker.objects.get_queue(self.caller, name).await.map_err(to_error)?;
         let deletion =
             self.broker.objects.delete_queue(self.caller, name, MessagePolicy::Discard, None);
         match Box::pin(deletion).await.map_err(to_error)? {

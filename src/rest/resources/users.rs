@@ -103,7 +103,7 @@ impl UserRoutes {
         auth: Auth,
         /// The username.
         username: Path<UserSegment>,
-        /// What to do with the user's queues and topics. Default: `fail`.
+        /// What to do with the user's queues, topics and subscriptions. Default: `fail`.
         owned: Query<OwnedResources>,
         /// The user who receives the resources if `owned` is `transfer`. Only administrators can
         /// transfer ownership.

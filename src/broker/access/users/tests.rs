@@ -408,10 +408,7 @@ async fn deleting_user_applies_ownership_policy_to_its_queues() {
         broker.objects.put_queue(&ana, queue, QueueChange::default()).await.unwrap();
     }
     let delete = |owned| broker.objects.delete_user(&root, "ana", owned, None);
-    assert_eq!(
-        delete(OwnershipPolicy::Fail).await,
-        Err(BrokerError::UserOwnsResources { count: 2 })
-    );
+    assert!(matches!(delete(OwnershipPolicy::Fail).await, Err(BrokerError::UserOwnsResources(_))));
     let transfer_to = |name: &str| OwnershipPolicy::Transfer(UserName::parse(name).unwrap());
     assert_eq!(
         delete(transfer_to("unknown")).await,

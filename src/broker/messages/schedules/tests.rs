@@ -92,3 +92,17 @@ async fn queue_has_a_limited_number_of_schedules() {
         assert_eq!(is_rejected, count == SCHEDULES_PER_STREAM_MAX, "{result:?}");
     }
 }
+
+#[tokio::test]
+async fn schedule_is_transferred_with_its_queue() {
+    let broker = broker();
+    let root = user(&broker, "root").await;
+    let ana = user(&broker, "ana").await;
+    broker.objects.put_queue(&ana, "q", QueueChange::default()).await.unwrap();
+    broker.messages.put_schedule(&ana, NAMES, &change("@hourly")).await.unwrap();
+    let policy = crate::OwnershipPolicy::Transfer(root.name.clone());
+    broker.objects.delete_user(&root, "ana", policy, None).await.unwrap();
+    let info = broker.messages.get_schedule(&root, NAMES).await.unwrap();
+    assert_eq!(info.entry.value.sender_name, "root");
+    assert_eq!(info.suspension, None);
+}

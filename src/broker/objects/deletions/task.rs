@@ -183,8 +183,28 @@ impl Objects {
             Err(BrokerError::NotEmpty) => return Ok(()),
             result => result?,
         }
+        if self.has_links_after_sync(record).await? {
+            return self.cancel_linked_drain(key, record).await;
+        }
         tracing::info!(queue = record_name(key), "started deleting drained queue");
         self.seal_and_delete(key, record, queue.clone(), DeletionState::Discard).await
+    }
+
+    /// Cancels a drain whose request did not get to check for links, so that they deliver again.
+    async fn cancel_linked_drain(&self, key: &RecordKey, record: &Record) -> BrokerResult<()> {
+        // A link that is still starting normally notices the drain and removes itself.
+        let links = self.catalog.links_into(record.generation);
+        let is_active = |link: &Record| link.state == RecordState::Live && !link.is_starting();
+        let has_active_link = links.iter().any(|(_, link)| is_active(link));
+        let Some(queue) = record.queue().filter(|_| has_active_link) else { return Ok(()) };
+        tracing::warn!(
+            queue = record_name(key),
+            "canceling the drain of a queue because subscriptions deliver to it; delete them and drain it again"
+        );
+        match self.cancel_deletion(key, record, queue.clone()).await {
+            Err(BrokerError::NotEmpty) => Ok(()),
+            result => result,
+        }
     }
 
     /// Finds deleted streams that still have rows on this node, because it crashed between freeing

@@ -46,9 +46,9 @@ async fn concurrent_transfer_to_user_aborts_its_deletion() {
     let mut deletion =
         Box::pin(broker.objects.delete_user(&root, "eva", OwnershipPolicy::Fail, None));
     assert!(poll!(&mut deletion).is_pending());
-    broker.objects.transfer::<Queue>(&Queue::key("q").unwrap(), root.user, eva.user).await.unwrap();
+    broker.objects.transfer(&Queue::key("q").unwrap(), root.user, eva.user).await.unwrap();
     drop(lock);
-    assert_eq!(deletion.await, Err(BrokerError::UserOwnsResources { count: 1 }));
+    assert!(matches!(deletion.await, Err(BrokerError::UserOwnsResources(_))));
     assert_eq!(broker.objects.get_queue(&eva, "q").await.unwrap().value.owner, eva.user);
 }
 
@@ -57,7 +57,7 @@ async fn transfer_to_deleted_user_is_rolled_back() {
     let (broker, root, eva) = setup().await;
     broker.objects.put_queue(&root, "q", QueueChange::default()).await.unwrap();
     broker.objects.delete_user(&root, "eva", OwnershipPolicy::Fail, None).await.unwrap();
-    let result = broker.objects.transfer_all::<Queue>(root.user, eva.user, &eva.name).await;
+    let result = broker.objects.transfer_all(root.user, eva.user, &eva.name).await;
     assert_eq!(result, Err(BrokerError::NewOwnerNotFound { name: "eva".into() }));
     assert_eq!(queue_record(&broker, "q").queue().unwrap().owner, root.user);
 }
@@ -86,7 +86,7 @@ async fn f5_queue_with_cancelable_deletion_keeps_its_owner() {
     broker.messages.send(&eva, "q", one_message(), Durability::Quorum, None).await.unwrap();
     seal::<Queue>(&broker, "q").await;
     let result = broker.objects.delete_user(&root, "eva", OwnershipPolicy::Fail, None).await;
-    assert_eq!(result, Err(BrokerError::UserOwnsResources { count: 1 }));
+    assert!(matches!(result, Err(BrokerError::UserOwnsResources(_))));
 }
 
 #[tokio::test]

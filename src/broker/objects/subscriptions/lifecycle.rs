@@ -1,6 +1,7 @@
 //! The steps of creating and deleting a subscription, and recovery when they are interrupted.
 
 use super::*;
+use crate::objects::deletions::to_unknown_outcome;
 use futures_util::future::join_all;
 
 /// The number of subscriptions that are deleted concurrently. Concurrent deletions share commits.
@@ -30,13 +31,14 @@ impl Objects {
         self.remove_subscriptions(subscriptions).await
     }
 
-    /// Deletes the subscriptions created by a deleted user.
+    /// Deletes the subscriptions of a user who is being deleted.
     pub(crate) async fn delete_subscriptions_owned_by(&self, user: UserId) -> BrokerResult<()> {
         self.remove_subscriptions(self.catalog.subscriptions_owned_by(user)).await
     }
 
-    /// Activates subscriptions that are still `Starting`, and deletes those whose topic, target
-    /// queue or creator was deleted. Called by the deletion task.
+    /// Activates subscriptions that are still `Starting`, and deletes those whose topic or target
+    /// queue was deleted. A missing owner is no reason to discard messages, and may only mean that
+    /// this node has not learned of a transfer. Called by the deletion task.
     pub(crate) async fn reconcile_subscriptions(&self) {
         for (key, record) in self.catalog.starting_subscriptions() {
             let topic = record.subscription().map(|it| self.catalog.stream_by_generation(it.topic));
@@ -64,12 +66,12 @@ impl Objects {
         if let Err(error) = self.remove_subscriptions(orphans).await {
             tracing::warn!(
                 ?error,
-                "failed to delete subscriptions whose topic, target queue or creator no longer exists; will retry"
+                "failed to delete subscriptions whose topic or target queue no longer exists; will retry"
             );
         }
     }
 
-    /// Returns whether the subscription's topic, target queue or creator was deleted.
+    /// Returns whether the subscription's topic or target queue was deleted.
     async fn is_orphan(&self, key: &RecordKey, record: &Record) -> bool {
         let Some(subscription) = record.subscription() else { return false };
         let name = record_name(key);
@@ -82,7 +84,7 @@ impl Objects {
                 return true;
             }
         }
-        self.access.is_user_deleted(subscription.owner)
+        false
     }
 
     async fn remove_subscriptions(
@@ -179,12 +181,21 @@ impl Objects {
             stream.is_some_and(|(_, record)| record.state == RecordState::Live)
         };
         let target = subscription.deliver_to.as_ref();
+        if let Some(target) = target {
+            // A deletion that must keep messages relies on this read to be current.
+            let queue_key = RecordKey::new(Kind::Queue, &*target.name);
+            self.records.confirm(&queue_key).await.map_err(to_unknown_outcome)?;
+        }
+        let queue = target.and_then(|it| self.catalog.stream_record(it.generation));
+        let deletion = queue.and_then(|it| Some(it.queue()?.deletion));
         let error = if self.catalog.user_by_id(subscription.owner).is_none() {
             BrokerError::Unauthenticated
         } else if !is_live(subscription.topic) {
             BrokerError::TopicNotFound
         } else if target.is_some_and(|target| !is_live(target.generation)) {
             BrokerError::QueueNotFound
+        } else if deletion == Some(DeletionState::Drain) {
+            BrokerError::Draining
         } else {
             return Ok(());
         };

@@ -513,12 +513,12 @@ async fn f17_recreated_topic_has_no_subscriptions() {
 }
 
 #[tokio::test]
-async fn deleting_user_deletes_its_subscriptions() {
+async fn subscriptions_of_a_deleted_user_are_deleted_only_on_request() {
     let (broker, root, ana, eva) = setup().await;
     put(&broker, &eva, "a", &defaults()).await;
     broker.objects.delete_user(&eva, "me", OwnershipPolicy::Delete, None).await.unwrap();
     assert_eq!(state(&broker, "a"), RecordState::Free);
-    // Simulate a crash between freeing the user's record and the subscription's.
+    // A missing user record does not show that anyone asked to discard the messages.
     let leo = user(&broker, "leo").await;
     put(&broker, &leo, "b", &defaults()).await;
     broker.records.free(&RecordKey::new(Kind::User, "leo")).await.unwrap();
@@ -527,8 +527,9 @@ async fn deleting_user_deletes_its_subscriptions() {
     broker.objects.finish_deletions().await;
     assert_eq!(
         (state(&broker, "b"), list_names(&broker, &root).await.as_str()),
-        (RecordState::Free, "")
+        (RecordState::Live, "b")
     );
+    broker.objects.delete_subscription(&ana, "news", "b", None).await.unwrap();
     let result = broker.objects.put_subscription(&leo, "news", "c", &defaults()).await;
     assert!(result.is_err());
 }

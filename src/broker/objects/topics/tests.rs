@@ -244,20 +244,19 @@ async fn deleting_user_handles_its_topics_and_subscriptions() {
         broker.objects.put_subscription(caller, "news", name, &change).await.unwrap();
     }
     let result = broker.objects.delete_user(&ana, "me", OwnershipPolicy::Fail, None).await;
-    assert_eq!(result, Err(BrokerError::UserOwnsResources { count: 1 }));
+    assert!(matches!(result, Err(BrokerError::UserOwnsResources(_))));
     let to_root = OwnershipPolicy::Transfer(root.name.clone());
     let result = broker.objects.delete_user(&ana, "me", to_root.clone(), None).await;
     assert_eq!(result, Err(BrokerError::Forbidden { required: "admin" }));
     broker.objects.delete_user(&root, "ana", to_root, None).await.unwrap();
     assert_eq!(broker.objects.get_topic(&root, "news").await.unwrap().value.owner, root.user);
-    // Ana's subscription was deleted with her. Other users' subscriptions are unchanged.
+    assert_eq!(broker.records.catalog.count_subscriptions_owned_by(root.user), 1);
+    let result = broker.objects.delete_user(&eva, "me", OwnershipPolicy::Fail, None).await;
+    assert!(result.unwrap_err().to_string().contains("owns subscription `news/evas`;"));
+    broker.objects.delete_user(&eva, "me", OwnershipPolicy::Delete, None).await.unwrap();
     let page = broker.objects.list_subscriptions(&root, "news", None, 10).await.unwrap();
-    assert_eq!(page.items.iter().map(|it| it.name.as_str()).collect::<Vec<_>>(), ["evas"]);
-    // Subscriptions do not count as owned resources.
-    broker.objects.delete_user(&eva, "me", OwnershipPolicy::Fail, None).await.unwrap();
-    assert!(
-        broker.objects.list_subscriptions(&root, "news", None, 10).await.unwrap().items.is_empty()
-    );
+    assert_eq!(page.items.iter().map(|it| it.name.as_str()).collect::<Vec<_>>(), ["anas"]);
+    broker.objects.delete_subscription(&root, "news", "anas", None).await.unwrap();
     let leo = user(&broker, "leo").await;
     broker.objects.put_topic(&leo, "leos", TopicChange::default()).await.unwrap();
     broker.objects.put_subscription(&root, "leos", "roots", &change).await.unwrap();

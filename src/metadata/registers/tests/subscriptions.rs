@@ -114,6 +114,8 @@ async fn subscription_is_orphaned_when_a_dependency_is_missing() {
         assert_eq!(orphan_count(), 0);
     }
     write_version(&registers, &user_key, 1, RecordState::Free, Value::Empty).await;
+    assert_eq!(orphan_count(), 0, "a subscription outlives its owner");
+    write_version(&registers, &topic_key, 2, RecordState::Free, Value::Empty).await;
     assert_eq!(orphan_count(), 1);
     write_version(
         &registers,

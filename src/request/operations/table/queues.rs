@@ -23,9 +23,11 @@ operations! {
         Changing the password or disabling the user revokes the user's other sessions. Changing \
         the password also revokes the user's API keys, unless `keep_api_keys` is true.";
     delete_user DELETE "/v1/users/{username}" users SelfOrAdmin;
-        [204 "The user was deleted."] [FORBIDDEN, USER_NOT_FOUND, USER_OWNS_RESOURCES, PRECONDITION_FAILED, QUOTA_EXCEEDED]
+        [204 "The user was deleted."] [FORBIDDEN, USER_NOT_FOUND, USER_OWNS_RESOURCES, IN_USE, PRECONDITION_FAILED, QUOTA_EXCEEDED]
         "Also deletes the user's sessions, API keys and grants. Messages that the user sent keep \
-        the sender's name.";
+        the sender's name. The `owned` parameter applies to the user's queues, topics and \
+        subscriptions. A transfer fails with `in-use` if it would suspend a subscription or end \
+        a move task.";
     list_pattern_grants GET "/v1/users/{username}/grants" users SelfOrAdmin;
         [200 "A page of the pattern grants on the user's queues and topics."] [FORBIDDEN, USER_NOT_FOUND] "";
     put_pattern_grant PUT "/v1/users/{username}/grants/{pattern}/{grantee}" users SelfOrAdmin;
@@ -99,10 +101,12 @@ operations! {
     delete_queue DELETE "/v1/queues/{queue}" queues QueueOwner;
         [202 "The queue is draining and will be deleted when its last message is settled.",
         204 "The queue and its messages were deleted."]
-        [NOT_OWNER, QUEUE_NOT_FOUND, NOT_EMPTY, PRECONDITION_FAILED]
+        [NOT_OWNER, QUEUE_NOT_FOUND, NOT_EMPTY, IN_USE, PRECONDITION_FAILED]
         "The `messages` parameter controls what happens to remaining messages. `discard` deletes \
         them immediately and permanently. `drain` rejects new messages and keeps delivering until \
-        the last message is settled. `if_empty` deletes the queue only if it is empty.";
+        the last message is settled. `if_empty` deletes the queue only if it is empty. \
+        `discard` also deletes the subscriptions that deliver to the queue, with their messages. \
+        The other two fail with `in-use` while there are such subscriptions.";
     purge_queue DELETE "/v1/queues/{queue}/messages" queues QueuePermission("manage");
         [200 "The number of messages removed."] [FORBIDDEN, QUEUE_NOT_FOUND]
         "Removes every message whose send was acknowledged before this request, including leased \

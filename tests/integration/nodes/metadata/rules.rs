@@ -289,5 +289,5 @@ async fn returning_node_syncs_ownership_before_deleting_user() {
     cluster.start_and_connect(2).await;
     let deleted =
         cluster.broker(2).objects.delete_user(&eva, "me", OwnershipPolicy::Fail, None).await;
-    assert_eq!(deleted, Err(BrokerError::UserOwnsResources { count: 1 }));
+    assert!(matches!(deleted, Err(BrokerError::UserOwnsResources(_))));
 }
