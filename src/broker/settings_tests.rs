@@ -27,6 +27,7 @@ fn extremes() -> [QueueChange; 2] {
         paused: Some(false),
         max_renewal_seconds: Some(0),
         dead_letter_expired: Some(false),
+        dead_letter_on_receive: Some(false),
         ..empty_change()
     };
     let max = QueueChange {
@@ -45,6 +46,7 @@ fn extremes() -> [QueueChange; 2] {
         paused: Some(true),
         max_renewal_seconds: Some(43_200),
         dead_letter_expired: Some(true),
+        dead_letter_on_receive: Some(true),
         ..empty_change()
     };
     [min, max]
@@ -183,6 +185,7 @@ fn differences_are_reported_per_field() {
         ("paused", "true", "false"),
         ("max_renewal_seconds", "43200", "1800"),
         ("dead_letter_expired", "true", "false"),
+        ("dead_letter_on_receive", "true", "false"),
     ];
     assert_eq!(actual, expected);
     assert_eq!(QueueChange::from_config(&defaults).differences(&defaults), []);

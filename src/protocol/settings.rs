@@ -97,6 +97,9 @@ settings! {
         33 fifo_throughput_limit: ThroughputLimit = ThroughputLimit::PerQueue, ThroughputLimit::KIND, hidden;
         /// Turns a message whose TTL or retention has expired into a dead letter instead of dropping it.
         16 dead_letter_expired: bool = false, Boolean;
+        /// Dead-letters a message whose last lease has expired at the next receive instead of at once, as Amazon SQS
+        /// does. Until then, its consumer can still acknowledge it.
+        34 dead_letter_on_receive: bool = false, Boolean;
         /// Deduplicates a message that has no deduplication id by the SHA-256 hash of its body.
         30 content_dedup: bool = false, Boolean;
         /// Which messages with the same deduplication id are duplicates: those of one sender (sender), those of

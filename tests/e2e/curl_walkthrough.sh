@@ -126,7 +126,7 @@ call GET /v1/queues/orders "${bob[@]}"; expect_problem 403 forbidden
 call GET /v1/queues/missing "${alice[@]}"; expect_problem 404 queue-not-found
 json PATCH /v1/queues/orders '{"lease_seconds":60}' "${alice[@]}" -H 'if-match: "stale"'; expect_problem 412 precondition-failed
 json PATCH /v1/queues/orders '{"lease_seconds":60}' "${alice[@]}" -H "if-match: \"$etag\""; expect_status 200; expect_field .config.lease_seconds 60
-settings='{"lease_seconds":40,"max_message_bytes":2000,"replicas":1,"retention_seconds":3600,"delay_seconds":60,"max_failures":3,"backoff_min_seconds":1,"backoff_max_seconds":8,"dedup_window_seconds":0,"max_in_flight":1,"max_bytes":1000000,"ordering":"group","paused":true,"max_renewal_seconds":60,"dead_letter_expired":true}'
+settings='{"lease_seconds":40,"max_message_bytes":2000,"replicas":1,"retention_seconds":3600,"delay_seconds":60,"max_failures":3,"backoff_min_seconds":1,"backoff_max_seconds":8,"dedup_window_seconds":0,"max_in_flight":1,"max_bytes":1000000,"ordering":"group","paused":true,"max_renewal_seconds":60,"dead_letter_on_receive":true,"dead_letter_expired":true}'
 json PUT /v1/queues/settings "$settings" "${alice[@]}"; expect_status 201
 jq -e --argjson requested "$settings" '.config + $requested == .config' <body >/dev/null || die "the settings differ from those requested: $body"
 json PUT /v1/queues/settings "$(jq -c .config <body)" "${alice[@]}"; expect_status 200

@@ -105,6 +105,14 @@ export const SETTINGS_TEXTS = {
     "Keep expired messages as dead letters instead of discarding them.",
     "Conserva los mensajes vencidos como fallidos en lugar de descartarlos.",
   ],
+  "setting.dead_letter_on_receive": [
+    "Dead-letter at the next receive",
+    "Marcar como fallido en la siguiente recepción",
+  ],
+  "hint.dead_letter_on_receive": [
+    "After its last lease expires, a message can still be acknowledged until a consumer polls the queue.",
+    "Tras agotar su último intento, un mensaje aún puede confirmarse hasta que un consumidor consulte la cola.",
+  ],
   "setting.content_dedup": ["Deduplicate by content", "Deduplicar por contenido"],
   "hint.content_dedup": [
     "A message without a deduplication ID is a duplicate if a recent one has the same body.",

@@ -53,6 +53,7 @@ pub(super) fn defaults(is_fifo: bool) -> QueueChange {
     QueueChange {
         retention_seconds: Some(345_600),
         max_failures: Some(0),
+        dead_letter_on_receive: Some(true),
         backoff_min_seconds: Some(0),
         backoff_max_seconds: Some(0),
         ordering: Some(if is_fifo { Ordering::Group } else { Ordering::Fair }),

@@ -33,10 +33,9 @@ pub(super) struct QueueUrlResponse {
 #[serde(rename_all = "PascalCase")]
 pub(super) struct CreateQueueRequest {
     queue_name: String,
-    #[serde(default)]
-    attributes: Attributes,
-    #[serde(default, rename = "tags")]
-    tags: Tags,
+    attributes: Option<Attributes>,
+    #[serde(rename = "tags")]
+    tags: Option<Tags>,
 }
 
 pub(super) async fn create_queue(
@@ -45,14 +44,14 @@ pub(super) async fn create_queue(
 ) -> Result<QueueUrlResponse, SqsError> {
     let name = request.queue_name.as_str();
     call.caller.audit_trail().set_object(("queue", name));
-    let is_fifo =
-        request.attributes.get("FifoQueue").is_some_and(|it| it.eq_ignore_ascii_case("true"));
+    let attributes = request.attributes.unwrap_or_default();
+    let is_fifo = attributes.get("FifoQueue").is_some_and(|it| it.eq_ignore_ascii_case("true"));
     check_name(name, is_fifo)?;
     let scope = is_fifo.then_some(DedupScope::Queue);
-    let change = queue_attributes::parse(call, &request.attributes, scope)?;
+    let change = queue_attributes::parse(call, &attributes, scope)?;
     check_dead_letter_type(call, &change, is_fifo).await?;
     let defaults = queue_attributes::defaults(is_fifo);
-    let declaration = QueueDeclaration { change, defaults, tags: request.tags };
+    let declaration = QueueDeclaration { change, defaults, tags: request.tags.unwrap_or_default() };
     call.broker.objects.declare_queue(call.caller, name, declaration).await.map_err(translate)?;
     Ok(QueueUrlResponse { queue_url: call.queue_url(name) })
 }
@@ -150,8 +149,7 @@ pub(super) async fn get_queue_url(
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct ListQueuesRequest {
-    #[serde(default)]
-    queue_name_prefix: String,
+    queue_name_prefix: Option<String>,
     max_results: Option<i32>,
     next_token: Option<String>,
 }
@@ -170,7 +168,7 @@ pub(super) async fn list_queues(
     request: ListQueuesRequest,
 ) -> Result<ListQueuesResponse, SqsError> {
     let (objects, caller) = (&call.broker.objects, call.caller);
-    let prefix = request.queue_name_prefix.as_str();
+    let prefix = request.queue_name_prefix.as_deref().unwrap_or_default();
     let fetch = move |cursor: Option<String>, limit: i32| async move {
         let page = objects.list_queues(caller, None, prefix, cursor.as_deref(), limit).await;
         page.map(|it| Page {
@@ -237,8 +235,7 @@ async fn list_urls<F: Future<Output = BrokerResult<Page<String>>>>(
 #[serde(rename_all = "PascalCase")]
 pub(super) struct GetAttributesRequest {
     queue_url: String,
-    #[serde(default)]
-    attribute_names: Vec<String>,
+    attribute_names: Option<Vec<String>>,
 }
 
 #[derive(Serialize)]
@@ -253,7 +250,7 @@ pub(super) async fn get_queue_attributes(
     request: GetAttributesRequest,
 ) -> Result<GetAttributesResponse, SqsError> {
     let entry = call.queue(&request.queue_url).await?;
-    let names = &request.attribute_names;
+    let names = request.attribute_names.as_deref().unwrap_or_default();
     for name in names {
         queue_attributes::check_readable(name)?;
     }

@@ -146,13 +146,17 @@ impl ReceiveMessageRequest {
         // The source may be hidden from the caller, or be a subscription, which has no ARN.
         let source = dead_letter.map(|it| it.source.as_str());
         let source = source.filter(|name| !name.is_empty() && !name.contains('/'));
+        // As in SQS. The source may still know the original id, and would drop the dead letter as a
+        // duplicate if a client sent it back.
+        let dedup_id =
+            dead_letter.map(|_| format_uuid(message.uuid)).or_else(|| content.dedup_id.clone());
         let attributes = [
             ("SenderId", Some(message.sender.clone())),
             ("SentTimestamp", Some(message.sent_ms.to_string())),
             ("ApproximateReceiveCount", Some(count.to_string())),
             ("ApproximateFirstReceiveTimestamp", Some(first_ms.to_string())),
             ("SequenceNumber", is_fifo.then(|| message.sequence_number.to_string())),
-            ("MessageDeduplicationId", content.dedup_id.clone().filter(|_| is_fifo)),
+            ("MessageDeduplicationId", dedup_id.filter(|_| is_fifo)),
             ("MessageGroupId", content.group.clone()),
             ("AWSTraceHeader", content.aws_trace_header.clone()),
             ("DeadLetterQueueSourceArn", source.map(|name| call.queue_arn(name))),

@@ -1,8 +1,8 @@
 //! DeleteMessage, ChangeMessageVisibility and their batch forms.
 //!
-//! A delete is an acknowledgment, and a visibility change is a lease extension. That includes a
-//! timeout of 0, which is not a release: the receipt stays valid until the next receive, and the
-//! expired lease counts as a failure, so every receive counts toward `maxReceiveCount`.
+//! A delete succeeds only if its message is gone. A visibility change is a lease extension. That
+//! includes a timeout of 0, which is not a release: the receipt stays valid until the next receive,
+//! and the expired lease counts as a failure, so every receive counts toward `maxReceiveCount`.
 
 use super::batch::{self, BatchResponse};
 use super::call::{Call, in_range};
@@ -118,19 +118,28 @@ async fn settle(
     settlements: Vec<Settlement>,
 ) -> Result<Vec<Result<(), SqsError>>, SqsError> {
     let is_delete = settlements.iter().all(|it| it.action == Action::Ack);
-    let source = Source::Queue(call.queue_name(queue_url)?);
-    let statuses = call.broker.messages.settle(call.caller, source, settlements).await?;
+    let queue = call.queue_name(queue_url)?;
+    let statuses = if is_delete {
+        let receipts = settlements.into_iter().map(|it| it.receipt).collect();
+        call.broker.messages.delete_received(call.caller, queue, receipts).await?
+    } else {
+        call.broker.messages.settle(call.caller, Source::Queue(queue), settlements).await?
+    };
     Ok(statuses.into_iter().map(|status| to_result(status, is_delete)).collect())
 }
 
 fn to_result(status: SettleStatus, is_delete: bool) -> Result<(), SqsError> {
     match status {
         SettleStatus::Done { .. } => Ok(()),
-        // As in SQS, an outdated receipt is accepted although it deletes nothing.
-        SettleStatus::Lost if is_delete => Ok(()),
+        // Client libraries look for the first sentence of each text, which is that of SQS.
+        SettleStatus::Lost if is_delete => Err(SqsError::invalid_parameter_value(
+            "The receipt handle has expired. The message was received again or released, and was \
+             not deleted; use its latest ReceiptHandle, or raise the VisibilityTimeout",
+        )),
         SettleStatus::Lost => Err(SqsError::invalid_parameter_value(
-            "the ReceiptHandle is outdated because the message was deleted, dead-lettered or \
-             received again; stop processing the message",
+            "Message does not exist or is not available for visibility timeout change. The \
+             ReceiptHandle is outdated because the message was deleted, dead-lettered or received \
+             again; stop extending it",
         )),
         SettleStatus::Invalid => Err(BrokerError::InvalidReceipt.into()),
         SettleStatus::Unknown => {
@@ -154,7 +163,8 @@ mod tests {
 
     #[test]
     fn delete_with_unknown_outcome_is_never_a_success() {
-        let response = delete_batch([SettleStatus::Lost, SettleStatus::Unknown]).unwrap();
+        let response =
+            delete_batch([SettleStatus::Done { lease: None }, SettleStatus::Unknown]).unwrap();
         assert_eq!(response["Successful"], json!([{"Id": "a"}]));
         assert_eq!(response["Failed"][0]["Code"], "ServiceUnavailable");
         assert_eq!(response["Failed"][0]["SenderFault"], false);

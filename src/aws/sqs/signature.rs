@@ -27,7 +27,11 @@ const SKEW_SECONDS_MAX: i64 = 900;
 const PRESIGNED_SECONDS_MAX: i64 = 7 * 86_400;
 /// The maximum number of query parameters, which are sorted before the client is authenticated.
 const QUERY_PARAMETERS_MAX: usize = 512;
-const REGION_BYTES_MAX: usize = 64;
+/// The maximum length of the region and of the service in a credential scope.
+const SCOPE_PART_BYTES_MAX: usize = 64;
+/// The services that programs use along with SQS. Any other name is taken to mean SQS, because some
+/// signers guess it from the host name. Perl's `AWS::Signature4`, for one, falls back to `s3`.
+const OTHER_SERVICES: [&str; 2] = ["sns", "sts"];
 
 /// The parts of a signature as the client wrote them. A missing part is empty.
 #[derive(Default)]
@@ -116,7 +120,7 @@ fn is_presigned(request: &Request) -> bool {
 /// A well-formed signature that has not been verified.
 pub struct Claim {
     pub(super) key: ApiKeyId,
-    /// The credential scope: `DATE/REGION/sqs/aws4_request`.
+    /// The credential scope: `DATE/REGION/SERVICE/aws4_request`.
     pub(super) scope: String,
     pub(super) signature: [u8; 32],
     /// The time of signing, as the client wrote it and in seconds since the Unix epoch.
@@ -217,12 +221,14 @@ fn parse_date(text: &str) -> Option<i64> {
 fn check_scope(scope: &str, date: &str) -> Result<(), SqsError> {
     // The region becomes a part of ARNs.
     let is_region = |region: &str| {
-        region.len() <= REGION_BYTES_MAX
+        region.len() <= SCOPE_PART_BYTES_MAX
             && region.bytes().all(|it| it.is_ascii_graphic() && it != b':')
     };
     match scope.splitn(4, '/').collect::<Vec<_>>()[..] {
         [day, region, service, "aws4_request"] if is_region(region) => {
-            if service == "sqs" && date.get(..8) == Some(day) {
+            let is_sqs =
+                service.len() <= SCOPE_PART_BYTES_MAX && !OTHER_SERVICES.contains(&service);
+            if is_sqs && date.get(..8) == Some(day) {
                 return Ok(());
             }
             Err(SqsError::signature_does_not_match(

@@ -250,6 +250,9 @@ fn explain(snapshot: &MessageSnapshot, is_paused: bool) -> String {
                 _ => format!("retrying in {duration}, after {failures}"),
             }
         }
+        MessageState::Failed if snapshot.status == Some(MessageStatus::Ready) => {
+            format!("will be dead-lettered by the next receive, after {failures}")
+        }
         MessageState::Dead | MessageState::Failed => {
             let cause = match snapshot.dead_letter.map(|record| record.reason) {
                 Some(DeadLetterReason::Poison) => {

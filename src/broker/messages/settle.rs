@@ -16,6 +16,10 @@ use tertulia_replication::operations::carried_acks::CarriedAcks;
 use tertulia_replication::operations::settle::SettleOutcome;
 use tertulia_replication::replica::settings;
 
+mod delete;
+#[cfg(test)]
+mod tests;
+
 /// A request to ack, extend or release one lease.
 #[derive(Clone, Debug)]
 pub struct Settlement {

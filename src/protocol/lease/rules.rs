@@ -8,6 +8,9 @@ use crate::settings::Ordering;
 pub struct DeliveryRules {
     /// The number of failures after which a message is dead-lettered, or 0 for no limit.
     pub max_failures: u32,
+    /// Whether a message that reaches `max_failures` because its lease expires is dead-lettered by
+    /// the next receive instead of by maintenance.
+    pub dead_letter_on_receive: bool,
     /// The backoff after the first failure, in ms. It doubles with each further failure.
     pub backoff_min_ms: u64,
     /// The maximum backoff, in ms.
@@ -31,6 +34,7 @@ impl DeliveryRules {
     /// Rules without limits or backoff, under which no message is dead-lettered or expires.
     pub const UNLIMITED: Self = Self {
         max_failures: 0,
+        dead_letter_on_receive: false,
         backoff_min_ms: 0,
         backoff_max_ms: 0,
         retention_ms: u64::MAX,

@@ -264,9 +264,11 @@ impl Reader {
         let (counts, oldest_plain) = (self.counts(), self.oldest_plain());
         let tally = &self.tally;
         let imported = tally.imports.count().saturating_sub(tally.busy_imports).min(counts.ready);
-        let ready = counts.ready - imported;
+        // These wait for a receive, so an autoscaler must see that a consumer is needed.
+        let deferred = if self.rules.dead_letter_on_receive { counts.failed } else { 0 };
+        let ready = counts.ready - imported + deferred;
         let retrying = tally.retrying.min(counts.delayed);
-        let dead_in_place = counts.dead + counts.failed;
+        let dead_in_place = counts.dead + counts.failed - deferred;
         let dead = dead_in_place + imported;
         let oldest_due_ms = earliest(
             tally.by_first_due.first().map(|(due_ms, _)| *due_ms),

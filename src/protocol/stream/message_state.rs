@@ -50,7 +50,12 @@ impl Stream {
         }
         let state = reader.state_with(position, (meta, attempt.as_ref()), now_ms);
         let failures = attempt.map_or(0, |it| it.failures(now_ms));
-        let status = MessageStatus::new(state, failures, reader.tally.imports.contains(dot));
+        let status = match state {
+            MessageState::Failed if reader.rules.dead_letter_on_receive => {
+                Some(MessageStatus::Ready)
+            }
+            _ => MessageStatus::new(state, failures, reader.tally.imports.contains(dot)),
+        };
         let due_ms =
             (state == MessageState::Delayed).then(|| reader.due_ms_with(meta, attempt.as_ref()));
         MergedState { state, status, attempt, due_ms }

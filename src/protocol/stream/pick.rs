@@ -172,9 +172,25 @@ impl Stream {
     #[must_use]
     pub fn due_for_maintenance(&self, id: SubscriptionId, max: usize) -> Vec<(Position, Purpose)> {
         let Some(reader) = self.readers.get(&id) else { return Vec::new() };
-        let failed = reader.failed.iter().map(|position| (*position, Purpose::DeadLetter));
+        let failed_max = if reader.rules.dead_letter_on_receive { 0 } else { max };
+        let failed =
+            reader.failed.iter().take(failed_max).map(|position| (*position, Purpose::DeadLetter));
         let expired = reader.expired.iter().map(|position| (*position, Purpose::Expire));
         failed.chain(expired).take(max).collect()
+    }
+
+    /// Returns whether the next receive has to dead-letter messages.
+    #[must_use]
+    pub fn has_deferred_dead_letters(&self, id: SubscriptionId) -> bool {
+        self.readers
+            .get(&id)
+            .is_some_and(|it| it.rules.dead_letter_on_receive && !it.failed.is_empty())
+    }
+
+    /// Returns up to `max` messages that have reached the failure limit and are not dead yet.
+    #[must_use]
+    pub fn exhausted_positions(&self, id: SubscriptionId, max: usize) -> Vec<Position> {
+        self.readers.get(&id).into_iter().flat_map(|it| &it.failed).take(max).copied().collect()
     }
 
     /// Re-evaluates messages that the broker could neither drop nor dead-letter.
@@ -199,7 +215,10 @@ impl Stream {
     /// Returns whether the broker has messages to drop or dead-letter.
     #[must_use]
     pub fn has_maintenance_due(&self, id: SubscriptionId) -> bool {
-        let has_due = |reader: &Reader| !reader.failed.is_empty() || !reader.expired.is_empty();
+        let has_due = |reader: &Reader| {
+            let has_failed = !reader.failed.is_empty() && !reader.rules.dead_letter_on_receive;
+            has_failed || !reader.expired.is_empty()
+        };
         self.readers.get(&id).is_some_and(has_due)
     }
 

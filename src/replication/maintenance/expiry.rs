@@ -53,8 +53,13 @@ impl Maintenance {
         // votes.
         while matches!(self.coordinator.route_to_dispatcher(stream), Route::Local) {
             let stream = &stream.with_new_deadline();
-            let dead_lettered =
-                self.operations.dead_letter_exhausted_messages(&cell, stream, reader).await?;
+            let rules = settings::reader_rules(replica.catalog(), stream.generation, reader);
+            let dead_lettered = match rules.dead_letter_on_receive {
+                true => 0,
+                false => {
+                    self.operations.dead_letter_exhausted_messages(&cell, stream, reader).await?
+                }
+            };
             let due = replica.decide(&cell, reader, |state, _| {
                 state.due_for_maintenance(reader, BATCH_MESSAGES)
             });
@@ -167,7 +172,8 @@ impl Maintenance {
         reader: SubscriptionId,
         mut positions: Vec<Position>,
     ) -> Result<u64, ReplicaError> {
-        let mut dead_lettered = 0;
+        let mut dead_lettered =
+            self.dead_letter_if_exhausted(cell, stream, reader, &mut positions).await?;
         if settings::should_dead_letter_expired(self.replica.catalog(), stream.generation) {
             let live = cell.decide(|state| {
                 let is_live = |at: &mut Position| {
@@ -175,13 +181,13 @@ impl Maintenance {
                 };
                 positions.extract_if(.., is_live).collect()
             });
-            dead_lettered = self
+            dead_lettered += self
                 .operations
                 .lease_internal(stream, reader, live, Purpose::DeadLetterExpired)
                 .await?
                 .len() as u64;
-            metrics::counter!("tertulia_messages_dead_lettered_total").increment(dead_lettered);
         }
+        metrics::counter!("tertulia_messages_dead_lettered_total").increment(dead_lettered);
         let leases =
             self.operations.lease_internal(stream, reader, positions, Purpose::Expire).await?;
         let outcomes = self.operations.settle(stream, reader, leases, false).await;
@@ -192,6 +198,26 @@ impl Maintenance {
             metrics::counter!("tertulia_messages_expired_total").increment(count);
         }
         Ok(dead_lettered + count)
+    }
+
+    /// Removes the messages that have reached the failure limit from `expired`, and dead-letters
+    /// them. They would be dead letters already, had they not been left for a receive.
+    async fn dead_letter_if_exhausted(
+        &self,
+        cell: &StreamCell,
+        stream: &StreamRef,
+        reader: SubscriptionId,
+        expired: &mut Vec<Position>,
+    ) -> Result<u64, ReplicaError> {
+        let exhausted = self.replica.with_state(cell, |state, now_ms| {
+            let is_exhausted = |at: &mut Position| {
+                state.message_state(reader, *at, now_ms) == MessageState::Failed
+            };
+            expired.extract_if(.., is_exhausted).collect()
+        });
+        let leasing =
+            self.operations.lease_internal(stream, reader, exhausted, Purpose::DeadLetter);
+        Ok(leasing.await?.len() as u64)
     }
 
     /// Deletes the rows of purged messages and removed readers, in chunks.

@@ -52,17 +52,26 @@ impl Operations {
     ) -> Result<u64, ReplicaError> {
         let _lock = cell.dead_letter_lock.lock().await;
         let replica = &self.replica;
-        let due = replica
-            .decide(cell, reader, |state, _| state.due_for_maintenance(reader, BATCH_MESSAGES));
-        let leases = self
-            .lease_internal(
-                stream,
-                reader,
-                positions_with_purpose(&due, Purpose::DeadLetter),
-                Purpose::DeadLetter,
-            )
-            .await?;
+        let exhausted = replica
+            .decide(cell, reader, |state, _| state.exhausted_positions(reader, BATCH_MESSAGES));
+        let leases = self.lease_internal(stream, reader, exhausted, Purpose::DeadLetter).await?;
         Ok(leases.len() as u64)
+    }
+
+    /// Dead-letters the messages that were waiting for a receive, within half of the time that the
+    /// receive has left. It goes on after a failure, and leaves the rest to the next one.
+    pub(super) async fn dead_letter_for_receive(
+        self: &Arc<Self>,
+        cell: &Arc<StreamCell>,
+        stream: &StreamRef,
+        reader: SubscriptionId,
+    ) {
+        let reserved = stream.deadline.remaining() / 2;
+        while stream.deadline.remaining() > reserved
+            && let Ok(count @ 1..) = self.dead_letter_exhausted_messages(cell, stream, reader).await
+        {
+            metrics::counter!("tertulia_messages_dead_lettered_total").increment(count);
+        }
     }
 
     /// Leases messages to the broker. Returns a lease handle for each message that a majority

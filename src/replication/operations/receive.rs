@@ -425,22 +425,31 @@ impl Operations {
         options: &ReceiveOptions,
     ) -> Result<PickedBatch, ReceiveError> {
         let (reader, side) = (options.reader, options.side());
-        let try_pick = || {
+        let try_pick = |may_dead_letter: bool| {
             self.replica.decide(cell, reader, |state, now_ms| {
+                if may_dead_letter && state.has_deferred_dead_letters(reader) {
+                    return None;
+                }
                 let capacity = options.in_flight_max.saturating_sub(state.in_flight(reader));
                 let max = options.max.min(capacity);
                 if side == Side::Dead {
-                    return (state.pick_dead_letters(reader, max), false);
+                    return Some((state.pick_dead_letters(reader, max), false));
                 }
                 let max = max.min(state.rate_allowance(reader, now_ms));
                 let messages = state.pick_batches(reader, max, options.max_per_group, now_ms);
                 let needs_refill =
                     max > 0 && messages.is_empty() && state.refill_after(reader).is_some();
-                (messages, needs_refill)
+                Some((messages, needs_refill))
             })
         };
+        let mut may_dead_letter = true;
         loop {
-            let (messages, needs_refill) = try_pick();
+            let Some((messages, needs_refill)) = try_pick(may_dead_letter) else {
+                // Do this before picking, because it unblocks the groups of those messages.
+                Box::pin(self.dead_letter_for_receive(cell, stream, reader)).await;
+                may_dead_letter = false;
+                continue;
+            };
             let (cell, operations) = (cell.clone(), self.clone());
             if !needs_refill {
                 return Ok(PickedBatch { cell, operations, reader, side, messages });

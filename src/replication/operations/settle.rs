@@ -87,7 +87,7 @@ impl Operations {
         let current = self.coordinator.with_current_view(stream);
         let stream = &*current;
         if !self.coordinator.is_missing_a_replica(stream)
-            || items.iter().any(|it| it.action != SettleAction::Ack)
+            || items.iter().any(|it| !matches!(it.action, SettleAction::Ack | SettleAction::Remove))
         {
             return self.settle_once(stream, reader, items, is_late, reasons).await;
         }

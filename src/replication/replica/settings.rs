@@ -30,6 +30,7 @@ fn rate_limit(messages: i32, seconds: i32) -> Option<RateLimit> {
 pub fn queue_rules(config: &QueueConfig) -> DeliveryRules {
     DeliveryRules {
         max_failures: u32::try_from(config.max_failures).unwrap_or(0),
+        dead_letter_on_receive: config.dead_letter_on_receive,
         backoff_min_ms: to_ms(config.backoff_min_seconds),
         backoff_max_ms: to_ms(config.backoff_max_seconds),
         retention_ms: to_ms(config.retention_seconds),
@@ -44,6 +45,7 @@ pub fn queue_rules(config: &QueueConfig) -> DeliveryRules {
 pub fn subscription_rules(config: &SubscriptionConfig, topic: &TopicConfig) -> DeliveryRules {
     DeliveryRules {
         max_failures: u32::try_from(config.max_failures).unwrap_or(0),
+        dead_letter_on_receive: false,
         backoff_min_ms: to_ms(config.backoff_min_seconds),
         backoff_max_ms: to_ms(config.backoff_max_seconds),
         retention_ms: to_ms(topic.retention_seconds),
@@ -145,6 +147,10 @@ pub fn reader_rules(
 ) -> DeliveryRules {
     let Some(stream) = catalog.stream_record(generation) else { return FALLBACK_RULES };
     match &stream.value {
+        // A drain must finish even if the last consumer has left.
+        Value::Queue(queue) if queue.deletion == DeletionState::Drain => {
+            DeliveryRules { dead_letter_on_receive: false, ..queue_rules(&queue.config) }
+        }
         Value::Queue(queue) => queue_rules(&queue.config),
         Value::Topic(topic) if id == SubscriptionId::HISTORY => match topic.config.keep_seconds {
             // The record may be older than the subscription set that added the reader.

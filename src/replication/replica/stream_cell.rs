@@ -193,6 +193,8 @@ impl Side {
     /// Returns whether a reader may have a message on this side, in memory or on disk.
     pub(crate) fn may_have_messages(self, stream: &Stream, id: SubscriptionId) -> bool {
         match self {
+            // A waiting receive dead-letters them, which may also unblock their groups.
+            _ if stream.has_deferred_dead_letters(id) => true,
             Self::Ready => {
                 stream.has_ready(id)
                     || (stream.unread_after(id).is_some() && stream.counts(id).ready > 0)

@@ -3,6 +3,7 @@
 import contextlib
 import functools
 import json
+import os
 import shutil
 import urllib.parse
 import uuid
@@ -53,6 +54,15 @@ def boto_client(node, key, endpoint=None, attempts=1, **config):
     return _session().client(
         "sqs", REGION, endpoint_url=endpoint or node.url, verify=str(node.ca_file), config=Config(**defaults | config),
         aws_access_key_id=key["access_key_id"], aws_secret_access_key=key["secret_access_key"])
+
+
+def client_environment(node, key, endpoint, directory):
+    """Returns the environment variables for a program that uses an AWS SDK and runs in `directory`."""
+    return {
+        "PATH": os.environ["PATH"], "HOME": str(directory), "AWS_ENDPOINT_URL_SQS": endpoint, "AWS_REGION": REGION,
+        "AWS_DEFAULT_REGION": REGION, "AWS_ACCESS_KEY_ID": key["access_key_id"], "AWS_SECRET_ACCESS_KEY": key["secret_access_key"],
+        "AWS_CA_BUNDLE": str(node.ca_file), "NODE_EXTRA_CA_CERTS": str(node.ca_file), "AWS_MAX_ATTEMPTS": "20",
+    }
 
 
 def prepare_libraries(directory, node, node_modules):

@@ -6,7 +6,6 @@ handles messages. It appends each number to `QUEUE.sent` once the send has succe
 deletes the message. The programs leave all retries to their libraries.
 """
 
-import os
 import re
 import shutil
 import sys
@@ -16,7 +15,7 @@ import pytest
 
 from harness import ROOT, wait_until
 
-from .helpers import REGION, boto_client, create_key, prepare_libraries, queue_name, unique_name
+from .helpers import boto_client, client_environment, create_key, prepare_libraries, queue_name, unique_name
 
 PROGRAMS = {
     "boto3": [sys.executable, "with_boto3.py"],
@@ -59,11 +58,7 @@ def prepare_application(sandbox, node_modules, node, key, endpoint):
     """Returns a directory from which programs can use all the libraries, and their environment variables."""
     directory = shutil.copytree(Path(__file__).with_name("programs"), sandbox.directory / "application")
     prepare_libraries(directory, node, node_modules)
-    return directory, {
-        "PATH": os.environ["PATH"], "HOME": str(directory), "AWS_ENDPOINT_URL_SQS": endpoint, "AWS_REGION": REGION,
-        "AWS_DEFAULT_REGION": REGION, "AWS_ACCESS_KEY_ID": key["access_key_id"], "AWS_SECRET_ACCESS_KEY": key["secret_access_key"],
-        "AWS_CA_BUNDLE": str(node.ca_file), "NODE_EXTRA_CA_CERTS": str(node.ca_file), "AWS_MAX_ATTEMPTS": "20",
-    }
+    return directory, client_environment(node, key, endpoint, directory)
 
 
 @pytest.mark.timeout(600)

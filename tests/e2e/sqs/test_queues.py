@@ -132,7 +132,8 @@ def test_a_dead_letter_queue_counts_its_messages_as_available(sqs, create_queue)
     target = create_queue()
     url = create_queue(RedrivePolicy=redrive_policy(target, 1))
     sqs.send_message(QueueUrl=url, MessageBody="a")
-    sqs.receive_message(QueueUrl=url, VisibilityTimeout=1, WaitTimeSeconds=20)
+    sqs.receive_message(QueueUrl=url, VisibilityTimeout=0, WaitTimeSeconds=20)
+    assert "Messages" not in sqs.receive_message(QueueUrl=url)
     wait_until("the dead letter is counted", lambda: attributes(sqs, target, *COUNTS) == dict(zip(COUNTS, "100")), 60, 0.2)
 
 

@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from .helpers import queue_arn, queue_name, raises, xml
+from .helpers import queue_arn, queue_name, raises, unique_name, xml
 
 
 def receive(sqs, url, **parameters):
@@ -78,11 +78,10 @@ def test_both_protocols_reject_bad_input_alike(signed, create_queue, action, par
     assert named in xml(response).findtext("Error/Message")
 
 
-def test_outdated_receipt_deletes_nothing_and_cannot_change_visibility(sqs, create_queue):
+def test_outdated_receipt_cannot_change_visibility(sqs, create_queue):
     url = create_queue(VisibilityTimeout=600)
     sqs.send_message(QueueUrl=url, MessageBody="a")
     outdated, current = receive(sqs, url, VisibilityTimeout=0), receive(sqs, url)
-    sqs.delete_message(QueueUrl=url, ReceiptHandle=outdated["ReceiptHandle"])
     result = sqs.change_message_visibility_batch(QueueUrl=url, Entries=[
         {"Id": "range", "ReceiptHandle": current["ReceiptHandle"], "VisibilityTimeout": -1},
         {"Id": "outdated", "ReceiptHandle": outdated["ReceiptHandle"], "VisibilityTimeout": 0},
@@ -104,6 +103,7 @@ def test_ending_a_visibility_timeout_counts_toward_max_receive_count(sqs, create
     for _ in range(2):
         seen.append(receive(sqs, url, AttributeNames=["All"]))
         sqs.change_message_visibility(QueueUrl=url, ReceiptHandle=seen[-1]["ReceiptHandle"], VisibilityTimeout=0)
+    assert is_empty(sqs, url)
     seen.append(receive(sqs, dead_letters, MessageSystemAttributeNames=["All"]))
     assert [it["Attributes"]["ApproximateReceiveCount"] for it in seen] == ["1", "2", "3"]
     assert {(it["MessageId"], it["Attributes"]["ApproximateFirstReceiveTimestamp"]) for it in seen} == {
@@ -139,3 +139,16 @@ def test_attempt_id_repeats_a_receive_only_on_a_fifo_queue(sqs, create_queue, fi
         [it["Body"] for it in sqs.receive_message(QueueUrl=url, MaxNumberOfMessages=10, ReceiveRequestAttemptId="1").get("Messages", [])]
         for _ in range(2))
     assert (first, second) == (["a", "b"], ["a", "b"] if fifo else [])
+
+
+def test_null_is_the_same_as_an_absent_parameter(signed):
+    name = unique_name()
+    for action, body in [("CreateQueue", {"QueueName": name, "Attributes": None, "tags": None}),
+                         ("ListQueues", {"QueueNamePrefix": None, "MaxResults": None, "NextToken": None}),
+                         ("GetQueueAttributes", {"QueueUrl": name, "AttributeNames": None})]:
+        assert signed.json(action, body).status == 200, action
+
+
+def test_signer_may_guess_the_service_from_the_host(signed):
+    for service in "s3", "localhost":
+        assert signed.query("ListQueues", service=service).status == 200, service

@@ -1,0 +1,74 @@
+//! Tests for messages that outlast their last lease on a queue with `dead_letter_on_receive`.
+#![allow(clippy::unwrap_used)]
+
+use super::*;
+use crate::testing::{TestClock, broker_and_clock, queue_record, user};
+use crate::{Body, Broker, Durability, MessagePolicy, OutgoingMessage, QueueChange};
+use std::sync::Arc;
+
+/// A queue `q` whose only message has outlasted its last lease.
+struct Fixture {
+    broker: Arc<Broker>,
+    clock: Arc<TestClock>,
+    ana: Caller,
+    receipt: String,
+}
+
+impl Fixture {
+    async fn new() -> Self {
+        let (broker, clock) = broker_and_clock();
+        let ana = user(&broker, "ana").await;
+        broker.objects.put_queue(&ana, "dead", QueueChange::default()).await.unwrap();
+        let change = QueueChange {
+            max_failures: Some(1),
+            retention_seconds: Some(60),
+            dead_letter_queue: Some("dead".into()),
+            dead_letter_on_receive: Some(true),
+            ..QueueChange::default()
+        };
+        broker.objects.put_queue(&ana, "q", change).await.unwrap();
+        let messages = vec![OutgoingMessage::from_body(Body::Text("slow".into()))];
+        broker.messages.send(&ana, "q", messages, Durability::Quorum, None).await.unwrap();
+        let request = ReceiveRequest { max_messages: 1, ..ReceiveRequest::default() };
+        let received = broker.messages.receive(&ana, Source::Queue("q"), request, || ()).await;
+        let receipt = received.unwrap().remove(0).receipt.unwrap();
+        clock.advance_ms(40_000);
+        let fixture = Self { broker, clock, ana, receipt };
+        assert_eq!(fixture.ready_and_moved().await, (1, 0));
+        fixture
+    }
+
+    /// Runs maintenance. Returns the number of ready messages and of those in the dead-letter queue.
+    async fn ready_and_moved(&self) -> (i64, i64) {
+        let messages = &self.broker.messages;
+        messages.scan_for_expired_messages(None).await;
+        messages.maintain_stream(queue_record(&self.broker, "q").generation).await.unwrap();
+        let entry = self.broker.objects.get_queue(&self.ana, "q").await.unwrap();
+        let stats = messages.queue_stats(&entry).await.unwrap();
+        (stats.ready, stats.in_dead_letter_queue.unwrap())
+    }
+}
+
+#[tokio::test]
+async fn finished_jobs_stay_finished() {
+    let fixture = Fixture::new().await;
+    let receipts = vec![fixture.receipt.clone()];
+    let statuses = fixture.broker.messages.delete_received(&fixture.ana, "q", receipts).await;
+    assert!(matches!(statuses.unwrap()[..], [SettleStatus::Done { .. }]));
+    assert_eq!(fixture.ready_and_moved().await, (0, 0));
+}
+
+#[tokio::test]
+async fn exhausted_message_is_dead_lettered_when_its_retention_ends() {
+    let fixture = Fixture::new().await;
+    fixture.clock.advance_ms(60_000);
+    assert_eq!(fixture.ready_and_moved().await, (0, 1));
+}
+
+#[tokio::test]
+async fn exhausted_message_does_not_block_a_drain() {
+    let fixture = Fixture::new().await;
+    let objects = &fixture.broker.objects;
+    objects.delete_queue(&fixture.ana, "q", MessagePolicy::Drain, None).await.unwrap();
+    assert_eq!(fixture.ready_and_moved().await, (0, 1));
+}
