@@ -82,6 +82,8 @@ pub struct NodeState {
     pub zone: Option<Zone>,
     pub liveness: NodeLiveness,
     pub role: NodeRole,
+    /// Whether the node was drained, removed or replaced. It cannot join again under this id.
+    pub is_former_member: bool,
     /// The node's software version. Empty if unknown.
     pub version: String,
     /// The highest format level that the software supports, or `None` if unknown.
@@ -331,6 +333,7 @@ impl ClusterControl {
             },
             liveness,
             role,
+            is_former_member: layout.former_members.contains(&node),
             version: gossiped.map_or_else(
                 || if_local(env!("CARGO_PKG_VERSION")),
                 |member| member.version.clone(),
@@ -429,6 +432,9 @@ fn node_problem(state: &NodeState) -> Option<String> {
             format!("may be behind on {streams} of its queues or topics (for up to {seconds} s)")
         }
     };
+    if state.is_former_member {
+        return Some(format!("{node} has left the cluster and is no longer needed; stop it"));
+    }
     if let Some(old) = state.replaces {
         return Some(match state.role {
             NodeRole::NonMember => format!(

@@ -223,9 +223,9 @@ pub enum BrokerError {
         quota: Quota,
         limit: u64,
     },
-    /// The operation did not reach a quorum.
+    /// The operation timed out or did not reach a quorum.
     #[error(
-        "not enough replicas confirmed the operation; check GET /v1/cluster for offline nodes and retry"
+        "the broker's storage did not confirm the operation; retry, and check GET /v1/cluster for the cause"
     )]
     NotEnoughReplicas {
         /// Whether the operation may have taken effect.

@@ -82,7 +82,7 @@ codes! {
     RATE_LIMITED = "rate-limited", 429, "Too many requests", retry;
     QUOTA_EXCEEDED = "quota-exceeded", 429, "Quota exceeded", retry;
     INTERNAL = "internal", 500, "Internal server error", retry;
-    NOT_ENOUGH_REPLICAS = "not-enough-replicas", 503, "Not enough replicas responded", retry;
+    NOT_ENOUGH_REPLICAS = "not-enough-replicas", 503, "The broker's storage did not respond", retry;
     OVERLOADED = "overloaded", 503, "The node is overloaded", retry;
     STARTING = "starting", 503, "The node is starting", retry;
     NOT_READY = "not-ready", 503, "The node is not ready", retry;

@@ -135,6 +135,8 @@ pub struct MemberView {
     /// member. `learner`: it is copying the data of a member that it will replace. `non_member`: it
     /// can serve clients but stores no replicas. New values may be added.
     pub role: String,
+    /// Whether the node was drained, removed or replaced, and can be stopped.
+    pub former_member: bool,
     /// The node's Tertulia version, or an empty string if not known yet.
     pub version: String,
     /// The number of queues and topics that have a replica on this node.
@@ -232,6 +234,7 @@ impl From<cluster::NodeState> for MemberView {
             address: state.address,
             zone: state.zone.map(|zone| zone.to_string()).unwrap_or_default(),
             state: liveness.to_owned(),
+            former_member: state.is_former_member,
             role: role.to_owned(),
             version: state.version,
             replica_count: to_i32(state.replica_count),

@@ -121,17 +121,20 @@ impl Problem {
     }
 
     /// Creates a 503 `not-enough-replicas` problem. `outcome` is `None` for reads.
+    ///
+    /// The texts name no cause. It may be a lost quorum, but also a slow disk or an overloaded node,
+    /// and a single node has no quorum to lose.
     #[must_use]
     pub fn not_enough_replicas(outcome: Option<Outcome>) -> Self {
         let detail = match outcome {
             Some(Outcome::NotStored) => {
-                "nothing was stored because not enough replicas are reachable; check GET /v1/cluster for offline nodes, or /readyz if that also fails"
+                "nothing was stored because the broker's storage is slow or unavailable; retry, and check GET /v1/cluster for the cause, or /readyz if that also fails"
             }
             Some(Outcome::Unknown) => {
-                "the operation may or may not have taken effect because a quorum did not confirm it in time; retry the request"
+                "the operation may or may not have taken effect because the broker's storage did not confirm it in time; retry the request"
             }
             None => {
-                "not enough replicas responded in time; check GET /v1/cluster for offline nodes, or /readyz if that also fails"
+                "the broker's storage did not respond in time; retry, and check GET /v1/cluster for the cause, or /readyz if that also fails"
             }
         };
         Self {

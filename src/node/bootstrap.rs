@@ -27,6 +27,9 @@ pub(super) const BOOTSTRAP_CALL: u16 = 100;
 /// The `/readyz` message of a node that is not a member.
 pub(super) const NOT_A_MEMBER: &str = "this node is not a member of the cluster: it stores no messages and does not vote (its data \
 directory is new or outdated)";
+/// The `/readyz` message of a former member.
+pub(super) const FORMER_MEMBER: &str =
+    "this node has left the cluster because it was drained, removed or replaced; it can be stopped";
 
 /// Maximum number of blockers listed in one message.
 const BLOCKERS_LISTED_MAX: usize = 8;

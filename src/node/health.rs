@@ -1,6 +1,6 @@
 //! Derives the node's readiness from its health, and reports changes in the log and the metrics.
 
-use super::bootstrap::NOT_A_MEMBER;
+use super::bootstrap::{FORMER_MEMBER, NOT_A_MEMBER};
 use super::join::JoinStatus;
 use super::lifecycle::Node;
 use super::replacement_hint;
@@ -125,6 +125,7 @@ impl HealthMonitor {
         if has_changed && self.was_ready {
             match &current {
                 Readiness::NotReady(reason) => tracing::warn!(reason, "the node is not ready"),
+                Readiness::NotAMember(reason) => tracing::info!("{reason}"),
                 Readiness::Ready => tracing::info!("the node is ready again"),
                 _ => {}
             }
@@ -143,6 +144,9 @@ impl HealthMonitor {
 
     fn readiness(&self) -> Readiness {
         let layouts = self.coordinator.layouts();
+        if layouts.current().layout.former_members.contains(&self.node) {
+            return Readiness::NotAMember(FORMER_MEMBER.to_owned());
+        }
         if layouts.is_joining() {
             return Readiness::NotReady(
                 "this node is joining the cluster and is still copying data".into(),

@@ -354,6 +354,8 @@ fn log_layout(node: NodeId, layouts: &Layouts, joins_by_itself: bool) {
             tracing::info!(%node, members = layouts.current().layout.len(), "loaded the active layout")
         }
         false if joins_by_itself => {}
+        // The start fails with an error that gives the reason.
+        false if layouts.current().layout.former_members.contains(&node) => {}
         false => tracing::warn!(%node, "{NOT_A_MEMBER}"),
     }
 }

@@ -122,8 +122,8 @@ pub enum StartError {
          `tertulia cluster recover` on the node with the most recent data to create a new single-node cluster"
     )]
     StaleData { node: NodeId },
-    /// The node has been replaced by another one.
-    #[error("node {node} has been replaced by another node, and its data is outdated")]
+    /// The node is a former member.
+    #[error("node {node} has been drained, removed or replaced, and its data is outdated")]
     Replaced { node: NodeId },
     /// TLS for peer connections cannot be set up.
     #[error("cannot set up peer TLS: {0}")]

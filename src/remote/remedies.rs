@@ -90,7 +90,7 @@ pub(super) async fn remedy(
         }
         ("would-lose-data", _) => "restart those nodes, or pass `--accept-loss`".to_owned(),
         ("not-enough-replicas" | "layout-change-in-progress", _) => {
-            "check the nodes with `tertulia cluster status`, and retry".to_owned()
+            "look for the cause with `tertulia cluster status`, and retry".to_owned()
         }
         _ => return None,
     })

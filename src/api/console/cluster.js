@@ -112,14 +112,15 @@ const openLayoutChange = (kind, member, candidates, layout) => showForm({
  * @param {LayoutView} layout
  */
 function layoutActions(member, cluster, layout) {
-  const candidates = cluster.members.filter(({ role, state }) => role === "non_member" && state === "alive");
+  const candidates = cluster.members
+    .filter((it) => it.role === "non_member" && it.state === "alive" && !it.former_member);
   const placement = layout.members.find(({ node }) => node === member.node);
   const { role } = member;
   const [isUp, isDown] = [member.state === "alive", member.state === "dead"];
   const [isMember, hasOthers] = [role === "member", layout.members.length > 1];
   /** @type {(LayoutChangeKind | false)[]} */
   const kinds = [
-    (role === "non_member" || role === "draining") && isUp && "join",
+    (role === "non_member" || role === "draining") && isUp && !member.former_member && "join",
     isMember && isUp && hasOthers && "set_weight",
     isMember && isDown && !placement?.excluded && "exclude",
     isMember && candidates.length > 0 && "replace",

@@ -31,7 +31,7 @@ function nodeIssues(member) {
   const { state: status, disk, clock_offset_seconds: offset, replicas_pending: pending } = member;
   /**
    * @param {"down" | "suspect" | "diskFull" | "diskLow" | "corrupt" | "clockAhead" | "clockBehind" | "lagging"
-   *   | "replicating" | "changing" | "nonMember"} kind
+   *   | "replicating" | "changing" | "nonMember" | "formerMember"} kind
    * @param {Issue["tone"]} tone
    * @param {number} n
    */
@@ -42,6 +42,7 @@ function nodeIssues(member) {
     href: "#/cluster",
     link: t("open.cluster"),
   });
+  if (member.former_member) return status === "alive" ? [issue("formerMember", "info")] : [];
   if (member.role === "non_member") return status === "alive" ? [issue("nonMember", "info")] : [];
   if (status === "dead") return [issue("down", "bad")];
   return [

@@ -212,6 +212,8 @@ export const COMMON_TEXTS = {
     "An administrator can add it to the cluster or use it to replace a member.",
     "Un administrador puede añadirlo al clúster o usarlo para reemplazar a un miembro.",
   ],
+  "issue.formerMember": ["Node {name} has left the cluster", "El nodo {name} ha salido del clúster"],
+  "remedy.formerMember": ["It is no longer needed. Stop it.", "Ya no es necesario. Detenlo."],
   "issue.other": ["The cluster reports a problem", "El clúster informa de un problema"],
   "remedy.other": ["See the cluster page for details.", "Consulta los detalles en la página del clúster."],
   "issue.paused": [
@@ -457,8 +459,8 @@ export const COMMON_TEXTS = {
     "Se produjo un error interno. Consulta los detalles en el registro del nodo.",
   ],
   "problem.not-enough-replicas": [
-    "Not enough replicas are available. Restart the nodes that are down.",
-    "No hay suficientes réplicas disponibles. Reinicia los nodos caídos.",
+    "Storage is slow or unavailable. See the cluster page for the cause.",
+    "El almacenamiento está lento o no está disponible. Consulta la causa en la página del clúster.",
   ],
   "problem.overloaded": [
     "The broker is overloaded or out of disk space.",

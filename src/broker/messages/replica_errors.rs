@@ -58,7 +58,7 @@ impl Messaging {
                       consume or purge messages, or add disk space",
             },
             op::ReplicaError::Overloaded => BrokerError::Overloaded {
-                reason: "the replicas of this queue or topic are busy or unreachable; retry \
+                reason: "the storage of this queue or topic is busy or unavailable; retry \
                       later, and check the cluster status if this persists",
             },
             op::ReplicaError::ContentConflict => BrokerError::IdempotencyMismatch { key: None },

@@ -20,7 +20,7 @@ use tertulia_replication::quorum::coordinator::StreamRef;
 use tertulia_security::DataKey;
 use tertulia_security::encryption::conceal_dedup_key;
 
-const UNKNOWN_OUTCOME_MESSAGE: &str = "a majority of replicas did not confirm the message in time, \
+const UNKNOWN_OUTCOME_MESSAGE: &str = "the broker's storage did not confirm the message in time, \
     so it may or may not be delivered; send it again, which may create a duplicate unless both \
     sends use the same Idempotency-Key or dedup_id";
 

@@ -2,6 +2,7 @@
 
 use super::contact::Contact;
 use super::handler::{JOIN_CALL, JoinRequest, JoinResponse};
+use crate::bootstrap::FORMER_MEMBER;
 use crate::config::Settings;
 use crate::peers::PeerNetwork;
 use crate::startup::StartupState;
@@ -10,7 +11,6 @@ use std::time::Duration;
 use tertulia_api::Readiness;
 use tertulia_base::limits;
 use tertulia_base::tasks::{Step, Task, TaskRunner, Wake};
-use tertulia_broker::cluster::admission::AdmissionError;
 use tertulia_net::rpc::Dialer;
 use tertulia_replication::quorum::coordinator::Coordinator;
 use tokio::sync::watch;
@@ -107,7 +107,7 @@ impl Joiner {
             return Step::DONE;
         }
         if layout.former_members.contains(&node) {
-            self.status.report(self.rejection(&AdmissionError::Removed.to_string()));
+            self.status.report(Readiness::NotAMember(FORMER_MEMBER.to_owned()));
             return Step::DONE;
         }
         let progress = match (layout.is_joining(node), coordinator.health().replicas_pending) {

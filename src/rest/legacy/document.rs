@@ -171,7 +171,7 @@ fn responses(op: &MomOperation) -> Value {
     statuses.push((500, "An internal error occurred."));
     statuses.push((
         503,
-        "Not enough replicas responded, or the node is overloaded. Retry the request.",
+        "The broker's storage did not respond, or the node is overloaded. Retry the request.",
     ));
     statuses.sort_by_key(|(status, _)| *status);
     statuses.dedup_by_key(|(status, _)| *status);

@@ -151,7 +151,7 @@ fn problem_message(code: &str) -> &'static str {
         "unroutable" => "Ninguna cola está vinculada.",
         "rate-limited" => "Demasiados intentos: vuelva más tarde.",
         "quota-exceeded" => "Se alcanzó un límite: vuelva más tarde.",
-        "not-enough-replicas" => "No respondieron bastantes réplicas: repita la petición.",
+        "not-enough-replicas" => "El almacenamiento no respondió a tiempo: repita la petición.",
         "overloaded" | "starting" | "not-ready" | "not-a-member" => {
             "El nodo no puede atender ahora: vuelva más tarde."
         }

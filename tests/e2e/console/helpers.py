@@ -17,7 +17,7 @@ WIDE_VIEWPORT, NARROW_VIEWPORT = {"width": 1280, "height": 860}, {"width": 390, 
 XSS_PAYLOAD = '<img src=x onerror="window.hacked=1">'
 VALIDATION_ERROR = "One or more values are invalid."
 RETRYABLE_ERROR = re.compile(
-    "Not enough replicas are available|The broker is overloaded|Another layout change must finish")
+    "Storage is slow or unavailable|The broker is overloaded|Another layout change must finish")
 
 until = functools.partial(wait_until, timeout=WAIT_SECONDS, interval=0.1)
 

@@ -269,7 +269,7 @@ def test_no_majority(tab, api, cluster):
     tab.use_session(api, "queues/orders/messages", "orders")
     tab.open_dialog("Send message", {"Body": "with one of two"})
     cluster.nodes[1].kill()
-    tab.submit_expecting_error("Send", "Not enough replicas are available.")
+    tab.submit_expecting_error("Send", "Storage is slow or unavailable.")
     tab.audit("no-majority")
 
 
