@@ -347,7 +347,8 @@ json PUT /v1/topics/recreated '{}' "${alice[@]}"; expect_status 201; expect_fiel
 json PUT /v1/queues/list-3 '{}' "${alice[@]}"; expect_status 201
 json POST /v1/queues/list-3/leases '{}' "${alice[@]}"; expect_status 200; expect_field '.messages|length' 0
 call DELETE /v1/users/alice "${alice[@]}"; [ "$status" = 409 ] || [ "$status" = 403 ] || die "a user who owns queues was deleted: $status"
-call DELETE /v1/users/bob "${alice[@]}"; expect_status 204
+call DELETE /v1/users/bob "${alice[@]}"; expect_problem 409 user-owns-resources
+call DELETE '/v1/users/bob?owned=delete' "${alice[@]}"; expect_status 204
 call GET /v1/users/me "${bob[@]}"; expect_problem 401 unauthenticated
 
 echo "8. no sensitive data is stored or logged in plaintext"
