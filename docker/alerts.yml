@@ -156,6 +156,23 @@ groups:
           next_step: Find the queue with `tertulia queue list`. Check the dead-letter reasons, fix the consumer, and redrive the messages.
           runbook: docs/alerts.md#tertulianewdeadletters
 
+      - alert: TertuliaLinkBlocked
+        expr: sum(tertulia_links_blocked) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Messages cannot be moved to a linked queue or dead-letter queue."
+          next_step: The nodes' logs name the source and the reason, such as a full queue, a quota or a full disk. So does its `status_detail`.
+          runbook: docs/alerts.md#tertulialinkblocked
+
+      - alert: TertuliaMessagesExpired
+        expr: sum(increase(tertulia_messages_expired_total[10m])) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "Messages expired and were dropped in the last ten minutes."
+          next_step: The nodes' logs name the queues and subscriptions. Add consumers, raise `retention_seconds`, or set `dead_letter_expired`.
+          runbook: docs/alerts.md#tertuliamessagesexpired
+
       - alert: TertuliaScheduleTicksSkipped
         expr: sum(increase(tertulia_schedule_ticks_total{outcome="skipped"}[1h])) > 0
         labels: { severity: warning }

@@ -180,6 +180,11 @@ pub const PRIORITY_MAX: u8 = 31;
 /// Maximum number of links that a message may traverse. Beyond that, the message is assumed to be
 /// in a loop and is not forwarded. Metric `tertulia_link_loops_total`.
 pub const LINK_HOPS_MAX: u8 = 8;
+/// Maximum number of messages that a link moves in one batch.
+pub const TRANSFER_MESSAGES_MAX: usize = 100;
+/// Maximum size of a batch that a link moves at a quota or on a full disk. One message is always
+/// allowed. Metric `tertulia_links_blocked`.
+pub const OVERDRAFT_BYTES_MAX: u64 = 1 << 20;
 /// Maximum wait time of a receive.
 pub const WAIT_SECONDS_MAX: i32 = 30;
 /// Maximum lease duration.

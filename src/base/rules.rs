@@ -258,11 +258,15 @@ rules! {
         SkippedMessagesCountAsInFlight = "F56",
     }
     /// Rules for links and moves. A simulated cluster runs with and without the rule.
-    TRANSFERS: 4 = {
+    TRANSFERS: 6 = {
         /// A move task waits for leased messages, which a failed dispatcher may have left behind.
         MoveTasksWaitForLeases = "F55",
         /// A link pins a keyed message on a majority before it copies the message.
         LinksPinKeyedMessages = "F47",
+        /// A transfer may exceed a limit while its queue has nothing ready or leased.
+        StarvedQueuesAcceptTransfers = "F93",
+        /// Retention does not run while the broker holds a message back.
+        HeldMessagesAreRetained = "F94",
         /// A move stops between two messages when it runs out of time, never during a copy.
         MovesStopBetweenMessages = "F46",
         /// The replica that stores a forwarded publish also delivers it to linked queues.

@@ -144,7 +144,7 @@ async fn g15_repeated_forwarding_stores_exactly_one_copy() {
     let record =
         broker.records.catalog.topic(&tertulia_base::names::TopicName::parse("news").unwrap());
     let record = record.unwrap();
-    broker.messages.forward_pending_messages(&record, record.topic().unwrap()).await.unwrap();
+    broker.messages.maintain_stream(record.generation).await.unwrap();
     assert!(receive(&broker, &ana, Source::Queue("inbox")).await.is_empty());
 }
 
@@ -177,7 +177,7 @@ async fn g14_dead_letters_move_to_the_dead_letter_queue() {
     );
     let stream = broker.objects.stream_ref(&record, record.topic().unwrap()).unwrap();
     for _ in 0..2 {
-        broker.messages.move_dead_letters(&key, &record, &stream).await;
+        broker.messages.run_links(&key, &record, &stream).await;
     }
     let received = receive(&broker, &ana, Source::Queue("dlq")).await;
     assert_eq!(texts(&received), ["bad"]);
@@ -270,7 +270,7 @@ async fn r33_queue_forwards_dead_letters_and_cycles_are_rejected() {
     let record = broker.records.catalog.queue(&name).unwrap();
     let key = super::objects::queues::queue_key(&name);
     let stream = broker.objects.stream_ref(&record, record.queue().unwrap()).unwrap();
-    broker.messages.move_dead_letters(&key, &record, &stream).await;
+    broker.messages.run_links(&key, &record, &stream).await;
     let received = receive(&broker, &ana, Source::Queue("dlq")).await;
     assert_eq!(texts(&received), ["bad"]);
     assert_eq!(received[0].content.dead_letter.clone().unwrap().source, "work");
@@ -312,10 +312,7 @@ async fn dead_letter_all(broker: &Arc<Broker>, caller: &Caller, queue: &str) {
     let name = tertulia_base::names::QueueName::parse(queue).unwrap();
     let record = broker.records.catalog.queue(&name).unwrap();
     let stream = broker.objects.live_stream(&record).unwrap();
-    broker
-        .messages
-        .move_dead_letters(&super::objects::queues::queue_key(&name), &record, &stream)
-        .await;
+    broker.messages.run_links(&super::objects::queues::queue_key(&name), &record, &stream).await;
 }
 
 #[tokio::test]
@@ -368,8 +365,7 @@ async fn link_moves_partial_batch_into_full_queue_in_order() {
     let record = record.unwrap();
     let mut bodies = Vec::new();
     for _ in 0..10 {
-        // The call may fail, because some messages do not fit.
-        let _ = broker.messages.forward_pending_messages(&record, record.topic().unwrap()).await;
+        broker.messages.forward_pending_messages(&record, record.topic().unwrap()).await;
         for message in receive(&broker, &ana, Source::Queue("inbox")).await {
             bodies.extend(texts(std::slice::from_ref(&message)));
             let ack = vec![Settlement::new(message.receipt.unwrap(), Action::Ack)];

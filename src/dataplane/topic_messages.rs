@@ -183,6 +183,27 @@ impl TopicMessageRoutes {
         Ok(message_response(message))
     }
 
+    /// Delete a subscription message
+    #[oai(
+        path = "/topics/:topic/subscriptions/:subscription/messages/:message_id",
+        method = "delete",
+        operation_id = "delete_subscription_message"
+    )]
+    async fn delete(
+        &self,
+        auth: Auth,
+        /// The topic name.
+        topic: Path<TopicSegment>,
+        /// The subscription name.
+        subscription: Path<SubscriptionSegment>,
+        /// The message id. Replace the example with your own.
+        message_id: Path<MessageSegment>,
+    ) -> Result<EmptyResponse, Problem> {
+        let source = source(&topic, &subscription);
+        auth.app.broker.messages.delete_message(&auth.caller, source, &message_id.0.0).await?;
+        Ok(EmptyResponse::no_content())
+    }
+
     /// Force-release a leased subscription message
     #[oai(
         path = "/topics/:topic/subscriptions/:subscription/messages/:message_id/releases",

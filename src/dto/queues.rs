@@ -64,6 +64,10 @@ pub struct QueueView {
     /// The state of the queue: `live` or `draining`. A draining queue rejects new messages and is
     /// deleted when its last message is settled. New values may be added.
     pub state: String,
+    /// A human-readable explanation of why the queue's dead letters cannot be moved to its
+    /// dead-letter queue. Only `get_queue` includes this field, and only while that is the case.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub status_detail: Option<String>,
     /// The time at which the queue was created.
     pub created_at: Time,
     /// The time at which the queue's settings, tags or grants last changed.
@@ -126,6 +130,7 @@ impl QueueView {
             tags: (!queue.tags.is_empty()).then(|| queue.tags.clone()),
             has_webhook: queue.webhook.is_some().then_some(true),
             name: entry.name,
+            status_detail: None,
             stats: None,
         }
     }

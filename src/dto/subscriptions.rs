@@ -11,7 +11,9 @@ use serde::de::{MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
+use tertulia_base::ids::SubscriptionId;
 use tertulia_base::limits;
+use tertulia_broker::BlockedLink;
 use tertulia_broker::objects::subscriptions::filter_test::FilterTest;
 use tertulia_broker::{self as broker, Broker, Caller, Entry, SubscriptionChange};
 use tertulia_protocol::message::attributes::is_attribute_key;
@@ -245,11 +247,13 @@ pub struct SubscriptionView {
     pub name: String,
     /// The username of the subscription's creator, who is its only consumer.
     pub owner: String,
-    /// The status: `active`, `starting` or `suspended`. A subscription is starting until its
-    /// creation is complete, and suspended while its creator lacks a required permission. In both
-    /// cases it delivers no messages. New values may be added.
+    /// The status: `active`, `starting`, `suspended` or `blocked`. A subscription is starting until
+    /// its creation is complete, and suspended while its creator lacks a required permission. In
+    /// both cases it delivers no messages. It is blocked while its `deliver_to` queue does not accept
+    /// its backlog. New values may be added.
     pub status: String,
-    /// A human-readable explanation of why the subscription is suspended.
+    /// A human-readable explanation of why the subscription is suspended or blocked, or else of why
+    /// its dead letters cannot be moved to its dead-letter queue.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub status_detail: Option<String>,
     /// The time at which the subscription was created.
@@ -272,13 +276,24 @@ pub struct SubscriptionView {
 
 impl SubscriptionView {
     /// Builds the view of a subscription to `topic` for `caller`, without statistics.
+    /// `blocked_links` are those of the topic.
     #[must_use]
-    pub fn new(broker: &Broker, caller: &Caller, topic: &str, entry: Entry<Subscription>) -> Self {
+    pub fn new(
+        broker: &Broker,
+        caller: &Caller,
+        topic: &str,
+        entry: Entry<Subscription>,
+        blocked_links: &[BlockedLink],
+    ) -> Self {
+        let reader = SubscriptionId::from_generation(entry.record.generation);
+        let own_links = blocked_links.iter().filter(|it| it.reader == reader);
+        let blocked = own_links.min_by_key(|it| it.moves_dead_letters);
         let mut subscription = entry.value;
         let suspension = broker.objects.suspension_reason_by_name(topic, &subscription);
         let status = match (suspension, subscription.phase) {
             (Some(_), _) => "suspended",
             (None, record::Phase::Starting) => "starting",
+            _ if blocked.is_some_and(|it| !it.moves_dead_letters) => "blocked",
             (None, record::Phase::Active) => "active",
         };
         let is_hidden = |queue: &str| !caller.covers(record::Kind::Queue, queue);
@@ -291,7 +306,7 @@ impl SubscriptionView {
             // removed.
             owner: broker.access.user_name(subscription.owner).unwrap_or_default(),
             status: status.to_owned(),
-            status_detail: suspension.map(str::to_owned),
+            status_detail: suspension.or(blocked.map(|it| it.reason.as_str())).map(str::to_owned),
             created_at: Time(subscription.created_ms),
             updated_at: Time(subscription.updated_ms),
             etag: broker::etag(&entry.record),

@@ -37,7 +37,7 @@ pub struct Attempt {
     pub redrives: u32,
     /// The wall time of the last redrive in ms, or 0 if there was none.
     pub redriven_ms: u64,
-    /// The delay that replaces the sender's, if the message was rescheduled.
+    /// The delay that replaces the sender's, if the message was rescheduled or released with one.
     pub schedule: Option<Schedule>,
     /// When the message was last dead-lettered, redriven or rescheduled, in ms on this replica's
     /// service clock. See [`Moment::service_ms`].

@@ -27,6 +27,7 @@ const FIELDS: &[&str] = &[
     "name",
     "owner",
     "state",
+    "status_detail",
     "created_at",
     "my_permissions",
     "tags",

@@ -152,6 +152,9 @@ impl Operations {
                 self.delay_stop_until_settled(&stream, reader, &leases);
                 ForwardResult::Leased(leases)
             }
+            ForwardRequest::BlockedLinks(stream) => {
+                ForwardResult::BlockedLinks(self.local_blocked_links(stream))
+            }
             ForwardRequest::ClusterStats => {
                 ForwardResult::ClusterStats(self.dispatched_reader_stats().await)
             }

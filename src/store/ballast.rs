@@ -14,6 +14,11 @@ use tertulia_base::limits::BALLAST_BYTES_MAX;
 /// The disk's allocation unit.
 const BLOCK_BYTES: u64 = 4096;
 
+/// Returns the part of the reserve that the ballast holds.
+pub(super) fn target_bytes(reserve_bytes: u64) -> u64 {
+    (reserve_bytes / 2).min(BALLAST_BYTES_MAX) / BLOCK_BYTES * BLOCK_BYTES
+}
+
 /// Disk space that the store preallocates for writes to a full disk.
 #[derive(Debug)]
 pub(super) struct Ballast {
@@ -29,7 +34,7 @@ impl Ballast {
     pub(super) fn new(disk: &dyn Disk, reserve_bytes: u64) -> Self {
         let (file, journal) = (disk.ballast(), disk.journal());
         let allocated_bytes = AtomicU64::new(file.bytes().unwrap_or(0));
-        let target_bytes = (reserve_bytes / 2).min(BALLAST_BYTES_MAX) / BLOCK_BYTES * BLOCK_BYTES;
+        let target_bytes = target_bytes(reserve_bytes);
         Self { file: Mutex::new(file), journal, target_bytes, allocated_bytes }
     }
 

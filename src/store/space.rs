@@ -3,7 +3,7 @@
 //! Every write passes this single check. It rejects writes early, so that memory stays bounded and
 //! a commit never hits a full disk [R9].
 
-use super::Flush;
+use super::{Flush, ballast};
 use std::io;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -32,6 +32,8 @@ const FULL_HOLD_MS: u64 = 10_000;
 pub enum WriteClass {
     /// Sends, which add to the stored data. These are rejected first.
     Growth,
+    /// Copies of messages on their way to a consumer, which may use part of the disk reserve.
+    Transfer,
     /// Settlements, releases, deletions and promises, which may use the memory and disk reserves.
     Reserve,
 }
@@ -109,7 +111,9 @@ impl Space {
         bytes: usize,
     ) -> Result<Admission, NoSpace> {
         let max = match class {
-            WriteClass::Growth => STORE_WAITING_BYTES_MAX - STORE_WAITING_BYTES_RESERVE,
+            WriteClass::Growth | WriteClass::Transfer => {
+                STORE_WAITING_BYTES_MAX - STORE_WAITING_BYTES_RESERVE
+            }
             WriteClass::Reserve => STORE_WAITING_BYTES_MAX,
         };
         let try_add = |waiting: usize| waiting.checked_add(bytes).filter(|sum| *sum <= max);
@@ -118,15 +122,21 @@ impl Space {
             .fetch_update(Ordering::AcqRel, Ordering::Acquire, try_add)
             .map_err(|_| NoSpace::QueueFull)?;
         let admission = Admission { space: self.clone(), bytes, flush: Flush::Now };
-        if class == WriteClass::Growth {
-            self.refresh(IDLE_REFRESH_INTERVAL);
+        let queued_bytes = (before + bytes) as u64;
+        let required_bytes = match class {
             // Account for the queued bytes and for the batch that is being written.
-            let pending_bytes = (before + bytes) as u64 + CHECKPOINT_BYTES_MAX;
-            if self.free_bytes() < self.reserve_bytes.saturating_add(pending_bytes) {
-                return Err(NoSpace::DiskFull);
+            WriteClass::Growth => {
+                self.reserve_bytes.saturating_add(queued_bytes + CHECKPOINT_BYTES_MAX)
             }
-        }
-        Ok(admission)
+            // Other programs may have taken all but the ballast. Half of that remains for
+            // settlements, even if a checkpoint relocates the queued payloads.
+            WriteClass::Transfer => {
+                ballast::target_bytes(self.reserve_bytes) / 2 + 2 * queued_bytes
+            }
+            WriteClass::Reserve => return Ok(admission),
+        };
+        self.refresh(IDLE_REFRESH_INTERVAL);
+        if self.free_bytes() < required_bytes { Err(NoSpace::DiskFull) } else { Ok(admission) }
     }
 
     /// Returns whether the disk is full, meaning that only the reserved space is left. A full disk
@@ -216,6 +226,15 @@ mod tests {
     fn space(free: u64, reserve: u64) -> (Arc<FakeDisk>, Arc<Space>) {
         let disk = Arc::new(FakeDisk(AtomicU64::new(free), AtomicUsize::new(0)));
         (disk.clone(), Arc::new(Space::new(Box::new(move || disk.free_bytes()), reserve)))
+    }
+
+    #[test]
+    fn transfers_leave_half_of_the_ballast_to_settlements() {
+        let (_, space) = space((64 << 20) + 20, 256 << 20);
+        assert_eq!(space.admit(WriteClass::Growth, 1).unwrap_err(), NoSpace::DiskFull);
+        let _transfer = space.admit(WriteClass::Transfer, 10).unwrap();
+        assert_eq!(space.admit(WriteClass::Transfer, 1).unwrap_err(), NoSpace::DiskFull);
+        let _settlement = space.admit(WriteClass::Reserve, 1).unwrap();
     }
 
     #[test]

@@ -49,6 +49,7 @@ use tertulia_protocol::settings::QueueConfig;
 use tertulia_protocol::stream::{DedupEntry, KeyedSummary, MessageId, Position, SubscriptionSet};
 use tertulia_replication::Replication;
 use tertulia_replication::maintenance::Maintenance;
+use tertulia_replication::maintenance::link_backlog::LinkBacklog;
 use tertulia_replication::maintenance::links::{Link as DeliveryLink, Provenance};
 use tertulia_replication::operations::Operations;
 use tertulia_replication::operations::browse::BrowseOptions;
@@ -1241,7 +1242,8 @@ impl ReplicaCluster {
         filter: impl Fn(Dot) -> bool,
     ) -> Result<usize, ReplicaError> {
         let (maintenance, link) = (&self.0.members[node].maintenance, self.self_link(node));
-        let (mut positions, _) = maintenance.scan_movable_messages(&link, None, 100).await?;
+        let mut positions =
+            LinkBacklog::open(maintenance, &link).await?.next_batch(u64::MAX).await?;
         positions.retain(|(_, dot)| filter(*dot));
         self.run_and_wait_idle(maintenance.forward(&link, positions)).await
     }

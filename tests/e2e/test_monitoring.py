@@ -90,6 +90,7 @@ def test_every_alert_has_a_runbook():
     ("TertuliaHighMessageAge", "tertulia_oldest_message_age_seconds", 3600, 3601),
     ("TertuliaConsumersFailing", "tertulia_queues_failing", 0, 1),
     ("TertuliaLinkCongested", "tertulia_peers_congested", 0, 1),
+    ("TertuliaLinkBlocked", "tertulia_links_blocked", 0, 1),
     ("TertuliaDiskStalled", "tertulia_disk_stalled", 0, 1),
     ("TertuliaDiskSlow", "tertulia_disk_slow", 0, 1),
     ("TertuliaGossipMissing", "tertulia_gossip_isolated", 0, 1),
@@ -101,6 +102,11 @@ def test_alert_fires_once_its_condition_has_lasted(sandbox, alert, metric, healt
 
 def test_panic_alert_fires_at_once_and_clears(sandbox):
     check_alert(sandbox, "TertuliaTaskPanicked", "tertulia_task_panics_total", "0+0x5 1+0x30", "1m", {"5m": 0, "6m": 1, "30m": 0})
+
+
+def test_one_expiry_raises_an_alert(sandbox):
+    check_alert(sandbox, "TertuliaMessagesExpired", "tertulia_messages_expired_total", "0+0x20 1+0x20", "1m",
+                {"20m": 0, "21m": 1, "40m": 0})
 
 
 def test_stale_backup_alert_survives_a_restart(sandbox):

@@ -45,6 +45,7 @@ mod spares;
 mod spawn;
 mod stall;
 mod topics;
+mod transfer_limits;
 mod upgrades;
 mod workload;
 

@@ -256,7 +256,7 @@ async fn set_latency(script: &Script, latency: Duration) {
 }
 
 /// Runs a scenario, and then again without `rule`, which must fail with `symptom`.
-fn check_rule<F: Future<Output = TestResult> + 'static>(
+pub fn check_rule<F: Future<Output = TestResult> + 'static>(
     nodes: usize,
     scenario: fn(Rc<Script>) -> F,
     rule: Rule,

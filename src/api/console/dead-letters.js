@@ -78,7 +78,7 @@ export function DeadLetters({ source }) {
   const loaded = useLoad(() => loadDeadLetters(source), [], Infinity);
   const selection = useSelection(loaded.data?.messages.map(({ id }) => id) ?? []);
   const [limit, setLimit] = useState(INITIAL_GROUPS);
-  const { queue, view: { config, stats } } = source;
+  const { config, stats } = source.view;
   const total = stats?.dead ?? 0;
   const movedLink = movedDeadLettersLink(config.dead_letter_queue, stats?.in_dead_letter_queue);
   const n = selection.ids.length;
@@ -93,8 +93,8 @@ export function DeadLetters({ source }) {
         <p>${messages.length > 0 && counts.join(" · ")}</p>
         <div class="actions">
           ${source.can("browse") && button(t("refresh"), refresh)}
-          ${n > 0 && queue &&
-            button(t("delete.selected", { n }), () => openDeleteMessages(queue, selection.ids), "danger")}
+          ${n > 0 &&
+            button(t("delete.selected", { n }), () => openDeleteMessages(source, selection.ids), "danger")}
           ${n > 0 && button(t("redrive.selected", { n }), () => openRedrive(source, selection.ids))}
           ${source.can("manage") && total + messages.length > 0 &&
             button(t("redrive.all"), () => openRedrive(source), "primary")}

@@ -4,7 +4,7 @@ import { call } from "./api.js";
 import { badge, button, note, propertyList, whenLoaded } from "./components.js";
 import { checkField, Dialog, field, fieldset, openDialog, showForm } from "./forms.js";
 import { h, html, useState } from "./lib.js";
-import { deadLetterOrigin } from "./source.js";
+import { deadLetterOrigin, targetQueue } from "./source.js";
 import { notify, refresh, useLoad } from "./state.js";
 import { enumLabel, escapeBidi, formatBytes, formatDateTime, formatRelativeTime, t } from "./text.js";
 import { openMove, openRedrive } from "./transfer.js";
@@ -154,6 +154,7 @@ function deliveryStatus(message, source) {
   }
   if (view.config.paused) return t("warning.paused");
   if ("status" in view && view.status === "suspended") return t("warning.suspended");
+  if (targetQueue(view)) return t("delivery.link");
   if (message.group_id && view.config.ordering === "group") return t("delivery.group");
   if ((view.stats?.leased ?? 0) >= (view.config.max_in_flight ?? Infinity)) return t("warning.inFlight");
   if (message.group_id && view.config.max_in_flight_per_group) return t("delivery.groupLimit");
@@ -185,19 +186,17 @@ export function openForceRelease({ calls }, id, onDone) {
 }
 
 /**
- * @param {string} queue
+ * @param {Source} source
  * @param {string[]} ids
  * @param {() => void} [onDone]
  */
-export const openDeleteMessages = (queue, ids, onDone) => showForm({
+export const openDeleteMessages = ({ calls }, ids, onDone) => showForm({
   title: t("message.deleteTitle", { n: ids.length }),
   text: t("message.deleteText"),
   confirm: t("delete"),
   danger: true,
   async run() {
-    for (const message_id of ids) {
-      await call("delete", "/v1/queues/{queue}/messages/{message_id}", { path: { queue, message_id } });
-    }
+    for (const id of ids) await calls.deleteMessage(id);
     onDone?.();
     return t("purge.done", { n: ids.length });
   },
@@ -239,7 +238,7 @@ export const retryNow = ({ calls }, id) => calls.retry({ message_ids: [id] })
 function messageActions({ id, state, dead_letter: deadLetter, receive_count: received }, source, close) {
   const { queue } = source;
   return html`<div class="bottom"><div class="actions">
-    ${queue && button(t("delete"), () => openDeleteMessages(queue, [id], close), "danger")}
+    ${button(t("delete"), () => openDeleteMessages(source, [id], close), "danger")}
     ${queue && source.can("receive") && state !== "leased" &&
       button(t("move"), () => (close(), openMove(queue, [id])))}
     ${queue && state === "delayed" && !received && button(t("reschedule"), () => openReschedule(queue, id, close))}

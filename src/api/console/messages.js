@@ -44,7 +44,7 @@ export function Messages({ source }) {
       <div class="actions">
         ${queue && n > 0 && [
           source.can("receive") && button(t("move.selected", { n }), () => openMove(queue, selection.ids), "small"),
-          button(t("delete.selected", { n }), () => openDeleteMessages(queue, selection.ids), "small danger"),
+          button(t("delete.selected", { n }), () => openDeleteMessages(source, selection.ids), "small danger"),
         ]}
         ${retryAllButton(source)}
         ${button(t("refresh"), refresh, "small")}

@@ -98,6 +98,16 @@ function DiagnosisNote({ source }) {
 }
 
 /**
+ * What the `status_detail` of a queue or subscription is about.
+ * @param {Source["view"]} view
+ */
+function statusText(view) {
+  const status = "status" in view ? view.status : undefined;
+  if (status === "suspended") return t("warning.suspended");
+  return t(status === "blocked" ? "warning.linkBlocked" : "warning.deadBlocked");
+}
+
+/**
  * Warnings about anything that is blocking delivery.
  * @param {Source} source
  */
@@ -110,8 +120,7 @@ function deliveryWarnings(source) {
   return [
     h(DiagnosisNote, { source }),
     "state" in view && view.state === "draining" && note("info", t("warning.draining")),
-    "status" in view && view.status === "suspended" &&
-      note("bad", html`${t("warning.suspended")}<p lang="en">${view.status_detail}</p>`),
+    view.status_detail && note("bad", html`${statusText(view)}<p lang="en">${view.status_detail}</p>`),
     dead > 0 && note("warn", t("warning.dead", { n: dead }), can("browse") && reviewLink(name)),
     target && moved > 0 && note("warn", t("warning.deadMoved", { n: moved, name: target }), reviewLink(target)),
   ];
@@ -157,7 +166,7 @@ function queueSettingsTab(source) {
   return html`${settingsCard(queue ? QUEUE_SETTINGS : SUBSCRIPTION_SETTINGS, view, save)}
     ${!("topic" in view) && tagsCard(view)}
     ${dangerCard([
-      can("manage") && !targetQueue(view) && [t("purge.lead"), button(t("purge"), () => openPurge(source), "danger")],
+      can("manage") && [t("purge.lead"), button(t("purge"), () => openPurge(source), "danger")],
       canDelete && [
         t(queue ? "queue.deleteLead" : "subscription.deleteText"),
         button(t(queue ? "queue.delete" : "subscription.delete"), remove, "danger"),
@@ -175,8 +184,9 @@ function sourceTabs(source, tab) {
   return tabs(sourceHref(name), tab, [
     { id: "summary", text: t("summary"), view: () => queueSummaryTab(source) },
     can("browse") && { id: "messages", text: t("messages"), view: () => h(Messages, { source }) },
-    can("browse") && { id: "consumers", text: t("consumers"), count: leased, view: () => h(Consumers, { source }) },
-    (can("browse") || can("manage")) && !targetQueue(view) && {
+    can("browse") && !targetQueue(view) &&
+      { id: "consumers", text: t("consumers"), count: leased, view: () => h(Consumers, { source }) },
+    (can("browse") || can("manage")) && {
       id: "dead",
       text: t("nav.dead"),
       count: dead + moved,

@@ -30,6 +30,9 @@ function queueCalls(queue) {
     browse: (query) => call("get", "/v1/queues/{queue}/messages", { path, query }),
     /** @param {string} message_id */
     message: (message_id) => call("get", "/v1/queues/{queue}/messages/{message_id}", { path: { queue, message_id } }),
+    /** @param {string} message_id */
+    deleteMessage: (message_id) =>
+      call("delete", "/v1/queues/{queue}/messages/{message_id}", { path: { queue, message_id } }),
     /**
      * @param {string} message_id
      * @param {ReleaseRequest} body
@@ -67,6 +70,8 @@ function subscriptionCalls(topic, subscription) {
     browse: (query) => call("get", `${base}/messages`, { path, query }),
     /** @param {string} message_id */
     message: (message_id) => call("get", `${base}/messages/{message_id}`, { path: { ...path, message_id } }),
+    /** @param {string} message_id */
+    deleteMessage: (message_id) => call("delete", `${base}/messages/{message_id}`, { path: { ...path, message_id } }),
     /**
      * @param {string} message_id
      * @param {ReleaseRequest} body
@@ -87,7 +92,7 @@ function subscriptionCalls(topic, subscription) {
 }
 
 /**
- * The target queue of a subscription, if any. Its messages are browsed in that queue.
+ * The target queue of a subscription, if any. Its messages are received from that queue.
  * @param {SourceView} view
  */
 export const targetQueue = (view) => ("topic" in view ? view.config.deliver_to : undefined);
@@ -111,7 +116,7 @@ export async function loadSource(name) {
   const calls = subscription ? subscriptionCalls(first, subscription) : queueCalls(first);
   const view = await calls.view();
   /** @param {Permission} permission */
-  const applies = (permission) => (targetQueue(view) ? permission === "manage" : permission !== "send");
+  const applies = (permission) => permission !== "send" && !(permission === "receive" && targetQueue(view));
   /** @param {Permission} permission */
   const can = (permission) =>
     ("my_permissions" in view ? view.my_permissions.includes(permission) : applies(permission) && isOwner(view));

@@ -431,8 +431,8 @@ export const COMMON_TEXTS = {
   "problem.move-task-running": ["This queue already has a running task.", "Esta cola ya tiene una tarea en ejecución."],
   "problem.not-leased": ["The message is no longer leased.", "El mensaje ya no está reservado."],
   "problem.delivers-to-queue": [
-    "This subscription delivers to a queue. Open that queue to manage its messages.",
-    "Esta suscripción entrega en una cola. Abre esa cola para administrar sus mensajes.",
+    "This subscription delivers to a queue. Receive its messages from that queue.",
+    "Esta suscripción entrega en una cola. Recibe sus mensajes desde esa cola.",
   ],
   "problem.layout-change-in-progress": [
     "Another layout change must finish first.",

@@ -102,6 +102,16 @@ export const MESSAGES_TEXTS = {
     "Delivery is suspended until the subscription's creator regains the required permission.",
     "La entrega está suspendida hasta que el creador de la suscripción recupere el permiso necesario.",
   ],
+  "subscription.blocked": ["Blocked", "Bloqueada"],
+  "warning.linkBlocked": [
+    "Messages are waiting here, because they cannot be moved to the target queue.",
+    "Hay mensajes esperando aquí porque no se pueden mover a la cola de destino.",
+  ],
+  "warning.deadBlocked": [
+    "Dead letters are waiting here, because they cannot be moved to the dead-letter queue.",
+    "Hay mensajes fallidos esperando aquí porque no se pueden mover a la cola de mensajes fallidos.",
+  ],
+  "delivery.link": ["Waiting to be moved to the target queue.", "En espera de moverse a la cola de destino."],
   "warning.inFlight": [
     "The in-flight limit has been reached. Delivery continues when leased messages are settled.",
     "Se alcanzó el límite de mensajes en proceso. La entrega continuará cuando se confirmen o liberen mensajes.",
@@ -304,7 +314,7 @@ export const MESSAGES_TEXTS = {
   ],
   "dead.hidden": ["You need the Browse permission to view them.", "Necesitas el permiso Examinar para verlos."],
   "deadReason.max_failures": ["Max failures reached", "Se alcanzó el máximo de fallos"],
-  "deadReason.poison": ["Marked as poison by a consumer", "Un consumidor lo marcó como no procesable"],
+  "deadReason.poison": ["Marked as poison", "Marcado como no procesable"],
   "deadReason.expired": ["Expired", "Vencido"],
   redrive: ["Redrive", "Reenviar"],
   "redrive.all": ["Redrive all", "Reenviar todos"],

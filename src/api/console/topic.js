@@ -93,6 +93,7 @@ function Subscriptions({ view }) {
         <a href=${sourceHref(`${topic}/${row.name}`)}>${row.name}</a>
         ${row.config.paused && badge(t("paused"), "warn")}
         ${row.status === "starting" && badge(t("subscription.starting"), "warn")}
+        ${row.status === "blocked" && badge(t("subscription.blocked"), "bad")}
         ${row.status === "suspended" && badge(t("suspended"), "bad")}</div>` },
       { head: t("filter"), style: "wide", cell: (row) => filterView(row.config.filter) },
       { head: t("deliversTo"), style: "wide", cell: ({ config: { deliver_to: to } }) =>

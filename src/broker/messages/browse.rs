@@ -199,7 +199,7 @@ impl Messaging {
     ) -> Option<BrowsedMessage> {
         let state = snapshot.status?;
         caller.redact_content(&mut snapshot.content);
-        let explanation = explain(&snapshot, info.is_paused);
+        let explanation = explain(&snapshot, info);
         let wall_ms = self.clock.wall_ms();
         let local_dead_letter = snapshot.dead_letter.map(|record| {
             info.dead_letter_info(record, snapshot.last_error.clone(), &snapshot.content)
@@ -230,7 +230,7 @@ impl Messaging {
 }
 
 /// Explains why a message can or cannot be delivered.
-fn explain(snapshot: &MessageSnapshot, is_paused: bool) -> String {
+fn explain(snapshot: &MessageSnapshot, source: &SourceInfo) -> String {
     let failures = match snapshot.failure_count {
         1 => "1 failure".to_owned(),
         count => format!("{count} failures"),
@@ -255,6 +255,9 @@ fn explain(snapshot: &MessageSnapshot, is_paused: bool) -> String {
         }
         MessageState::Dead | MessageState::Failed => {
             let cause = match snapshot.dead_letter.map(|record| record.reason) {
+                Some(DeadLetterReason::Poison) if source.is_link => {
+                    "dead-lettered because the target queue did not accept it".to_owned()
+                }
                 Some(DeadLetterReason::Poison) => {
                     "dead-lettered because a consumer released it as poison".to_owned()
                 }
@@ -263,7 +266,10 @@ fn explain(snapshot: &MessageSnapshot, is_paused: bool) -> String {
                     format!("dead-lettered after {failures}")
                 }
             };
-            format!("{cause}; redrive it, receive it with from=dead, or delete it")
+            match source.is_link {
+                true => format!("{cause}; redrive it or delete it"),
+                false => format!("{cause}; redrive it, receive it with from=dead, or delete it"),
+            }
         }
         MessageState::Ready | MessageState::Blocked
             if snapshot.status == Some(MessageStatus::Dead) =>
@@ -271,7 +277,8 @@ fn explain(snapshot: &MessageSnapshot, is_paused: bool) -> String {
             "moved here as a dead letter; redrive it, receive it, or delete it".to_owned()
         }
         MessageState::Blocked => "blocked by an older message in its group".to_owned(),
-        MessageState::Ready if is_paused => "ready, but the queue is paused".to_owned(),
+        MessageState::Ready if source.is_link => "waiting to be forwarded".to_owned(),
+        MessageState::Ready if source.is_paused => "ready, but the queue is paused".to_owned(),
         MessageState::Ready => "ready for delivery".to_owned(),
         MessageState::Settled | MessageState::Expired => "settled or expired".to_owned(),
     }

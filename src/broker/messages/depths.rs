@@ -52,6 +52,7 @@ impl Messaging {
         let kept = self.operations.dispatched_kept();
         metrics::gauge!("tertulia_kept_messages").set(kept.messages as f64);
         metrics::gauge!("tertulia_kept_bytes").set(kept.bytes as f64);
+        metrics::gauge!("tertulia_links_blocked").set(self.blocked_links.count() as f64);
         // Not limited to dispatched streams, because the dispatcher may be the one that is behind.
         let under_replicated = self.operations.under_replicated_count();
         metrics::gauge!("tertulia_queues_under_replicated").set(under_replicated as f64);

@@ -2,6 +2,7 @@
 //! deletes purged rows.
 
 use super::Messaging;
+use super::blocked_links::Obstacle;
 use crate::{BrokerError, BrokerResult};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -123,13 +124,13 @@ impl Messaging {
     pub(crate) async fn maintain_stream(&self, generation: Generation) -> BrokerResult<bool> {
         let has_published =
             self.coordinator.replica().maintenance_queue().take_published(generation);
-        let Some((key, record)) = self.catalog.stream_by_generation(generation) else {
+        let found = self.catalog.stream_by_generation(generation);
+        let stream = found.as_ref().and_then(|(_, record)| self.objects.live_stream(record));
+        let stream = stream.filter(|it| it.view.contains(self.coordinator.replica().node()));
+        let Some(((key, record), stream)) = found.zip(stream) else {
+            self.blocked_links.clear(generation);
             return Ok(false);
         };
-        let Some(stream) = self.objects.live_stream(&record) else { return Ok(false) };
-        if !stream.view.contains(self.coordinator.replica().node()) {
-            return Ok(false);
-        }
         let mut has_remaining = false;
         let to_error = |error| {
             tracing::debug!(%error, stream = %generation, "replica rejected a maintenance request");
@@ -156,14 +157,17 @@ impl Messaging {
         }
         // Messages are normally moved only by the dispatcher. If the other replicas did it too, they
         // would keep competing for messages that the dispatcher is already moving.
-        let is_dispatcher = self.coordinator.is_dispatcher(&stream);
-        if is_dispatcher {
-            has_remaining |= self.move_dead_letters(&key, &record, &stream).await;
+        if self.coordinator.is_dispatcher(&stream) {
+            let obstacles = self.run_links(&key, &record, &stream).await;
+            let has_failed = |it: &Obstacle| !it.is_limit() && *it != Obstacle::NoTarget;
+            return Ok(has_remaining || obstacles.iter().any(has_failed));
         }
-        if let Value::Topic(topic) = &record.value
-            && (is_dispatcher || has_published && rule_on(Rule::CoordinatorsRunLinks))
+        self.blocked_links.clear(generation);
+        if let Some(topic) = record.topic()
+            && has_published
+            && rule_on(Rule::CoordinatorsRunLinks)
         {
-            self.forward_pending_messages(&record, topic).await.map_err(to_error)?;
+            self.forward_pending_messages(&record, topic).await;
         }
         Ok(has_remaining)
     }
@@ -189,6 +193,7 @@ impl Messaging {
             }
             _ = self.tasks().isolate(TASK, record.generation, self.scan_stream(&record)).await;
         }
+        self.maintenance.log_expiries();
         match (is_last_page, kind) {
             (false, _) => last.map(|last| (kind, last)),
             (true, Kind::Queue) => Some((Kind::Topic, Vec::new())),

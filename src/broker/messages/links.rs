@@ -5,25 +5,30 @@
 //! checked on every forward.
 
 use super::Messaging;
+use super::blocked_links::{Blockage, Blockages, LinkKey, Obstacle};
 use crate::object::Object;
-use futures_util::future::join_all;
+use futures_util::future::{FutureExt as _, join_all};
 use sha2::{Digest as _, Sha256};
 use std::sync::Arc;
+use std::time::Duration;
+use tertulia_base::boxed;
 use tertulia_base::ids::{Generation, LinkId, SubscriptionId};
+use tertulia_base::limits::{OVERDRAFT_BYTES_MAX, RECEIVE_BYTES_MAX};
 use tertulia_base::names::QueueName;
 use tertulia_metadata::Catalog;
-use tertulia_protocol::op;
+use tertulia_protocol::admission::Load;
+use tertulia_protocol::op::ReplicaError;
 use tertulia_protocol::record::{
     Permission, Phase, Queue, Record, RecordKey, RecordState, Topic, Value,
 };
 use tertulia_protocol::stream::MessageId;
+use tertulia_replication::maintenance::link_backlog::LinkBacklog;
 use tertulia_replication::maintenance::links::{Link, Provenance};
+use tertulia_replication::operations::link_status::BlockedLink;
 use tertulia_replication::operations::send::StoreOutcome;
 use tertulia_replication::quorum::coordinator::StreamRef;
 use tertulia_replication::replica::settings;
 
-/// The maximum number of messages moved in one batch.
-const BATCH_SIZE: usize = 100;
 /// The maximum number of consecutive batches without progress. When it is reached, the remaining
 /// messages wait for a later run.
 const STALLED_BATCHES_MAX: usize = 10;
@@ -31,8 +36,6 @@ const STALLED_BATCHES_MAX: usize = 10;
 /// The way from a queue or subscription to its dead-letter queue.
 pub(crate) struct DeadLetterRoute {
     pub(crate) link: LinkId,
-    /// The reader whose dead letters are moved.
-    reader: SubscriptionId,
     /// The record of the dead-letter queue.
     pub(crate) target: Arc<Record>,
 }
@@ -52,7 +55,7 @@ impl DeadLetterRoute {
         let has_same_owner = |it: &Arc<Record>| it.queue().is_some_and(|it| it.owner == owner);
         let target = catalog.queue(&name).filter(has_same_owner)?;
         let link = dead_letter_link(stream, reader, target.generation);
-        Some(Self { link, reader, target })
+        Some(Self { link, target })
     }
 
     /// Returns the `dead_letter_queue` setting of a queue or subscription.
@@ -116,7 +119,13 @@ impl Messaging {
         topic: &Topic,
         outcomes: &[StoreOutcome],
     ) {
-        let links = self.topic_links(record, topic);
+        let mut links = self.topic_links(record, topic);
+        // New messages wait behind the backlog of a link that is at a limit.
+        let is_at_limit =
+            |link: &mut Link| self.blockage(link).is_some_and(|it| it.obstacle.is_limit());
+        if links.extract_if(.., is_at_limit).count() > 0 {
+            self.coordinator.replica().maintenance_queue().push(record.generation);
+        }
         let Some(source) = links.first().map(|link| &link.source) else { return };
         let (mut ids, mut has_remaining): (Vec<MessageId>, _) = (Vec::new(), false);
         for outcome in outcomes {
@@ -129,9 +138,10 @@ impl Messaging {
         let Ok(positions) = self.operations.positions_of(source, &ids).await else { return };
         let forwards = links.iter().map(|link| {
             let future = self.maintenance.forward(link, positions.clone());
-            (link, self.move_within_quotas(&link.target, future))
+            (link, self.move_within_quotas(link, future))
         });
-        has_remaining |= self.run_moves(forwards.collect()).await.is_err();
+        let results = self.run_moves(forwards.collect()).await;
+        has_remaining |= results.iter().any(|(_, result)| result.is_err());
         // On an ordered link, a message may be blocked by an older message in its group, so always
         // schedule a follow-up run.
         has_remaining |= links.iter().any(|link| {
@@ -142,25 +152,84 @@ impl Messaging {
         }
     }
 
-    /// Forwards the pending messages on a topic's links. An error on one link does not block the
-    /// others. Returns the first error.
+    /// Moves the pending messages and dead letters of a stream that this node dispatches. Those that
+    /// cannot be moved stay in place [R33], and are retried. A blocked link does not delay the
+    /// others. Returns the obstacles.
+    pub(crate) async fn run_links(
+        &self,
+        key: &RecordKey,
+        record: &Record,
+        source: &StreamRef,
+    ) -> Vec<Obstacle> {
+        let mut blocked = Blockages::new();
+        for (key, record) in self.readers_with_dead_letter_queue(key, record) {
+            blocked.extend(self.move_dead_letters(&key, &record, source).await);
+        }
+        if let Some(topic) = record.topic() {
+            blocked.extend(self.forward_pending_messages(record, topic).await);
+        }
+        let generation = source.generation;
+        for (key, blockage) in blocked.iter().filter(|(_, it)| it.is_persistent()) {
+            if !self.blocked_links.get(generation, *key).is_some_and(|it| it.is_persistent()) {
+                let source = settings::reader_name(&self.catalog, generation, key.reader);
+                let reason = blockage.obstacle.describe(*key);
+                tracing::warn!(
+                    source,
+                    reason,
+                    "a link is blocked; its messages stay in the source"
+                );
+            }
+        }
+        let obstacles = blocked.values().map(|it| it.obstacle).collect();
+        if let Some(delay) = self.blocked_links.replace(generation, blocked) {
+            let jitter = Duration::from_millis(self.rng.below(delay.as_millis() as u64 / 4));
+            let queue = self.coordinator.replica().maintenance_queue().clone();
+            self.coordinator.replica().spawn().task(Box::pin(async move {
+                tokio::time::sleep(delay + jitter).await;
+                queue.push(generation);
+            }));
+        }
+        obstacles
+    }
+
+    /// Returns the links of a queue or topic that cannot move their messages. The caller must
+    /// already be authorized.
+    #[boxed]
+    pub async fn blocked_links(&self, stream: Generation) -> Vec<BlockedLink> {
+        let record = self.catalog.stream_record(stream).filter(|it| self.has_links(it));
+        match record.and_then(|it| self.objects.live_stream(&it)) {
+            Some(stream) => self.operations.blocked_links(&stream).await,
+            None => Vec::new(),
+        }
+    }
+
+    fn blockage(&self, link: &Link) -> Option<Blockage> {
+        self.blocked_links.get(link.source.generation, link.into())
+    }
+
+    /// Forwards the pending messages on a topic's links. Returns the links that are blocked.
     pub(crate) async fn forward_pending_messages(
         &self,
         record: &Record,
         topic: &Topic,
-    ) -> Result<(), op::ReplicaError> {
+    ) -> Blockages {
         let links = self.topic_links(record, topic);
-        self.run_moves(links.iter().map(|link| (link, self.move_all(link))).collect()).await
+        let runs = links.iter().map(|link| (link, self.run_link(link))).collect();
+        let results = self.run_moves(runs).await;
+        results.into_iter().filter_map(|(key, blockage)| Some((key, blockage?))).collect()
     }
 
-    /// Runs the moves of several links and returns the first error. Moves that are subject to a
-    /// quota run sequentially, because concurrent moves would each see the same free capacity.
+    /// Runs the moves of several links. Moves that are subject to a quota run sequentially, because
+    /// concurrent moves would each see the same free capacity.
     async fn run_moves<T>(
         &self,
-        moves: Vec<(&Link, impl Future<Output = Result<T, op::ReplicaError>>)>,
-    ) -> Result<(), op::ReplicaError> {
-        let (mut concurrent_moves, mut sequential_moves) = (Vec::new(), Vec::new());
+        moves: Vec<(&Link, impl Future<Output = T>)>,
+    ) -> Vec<(LinkKey, T)> {
+        let mut concurrent_moves = Vec::new();
+        let mut sequential_moves = Vec::new();
         for (link, future) in moves {
+            let key = LinkKey::from(link);
+            let future = future.map(move |result| (key, result));
             match self.owner_storage_quotas(&link.target) {
                 Some(_) => sequential_moves.push(Box::pin(future)),
                 None => concurrent_moves.push(future),
@@ -170,84 +239,131 @@ impl Messaging {
         for future in sequential_moves {
             results.push(future.await);
         }
-        results.into_iter().try_for_each(|result| result.map(drop))
+        results
     }
 
-    /// Moves all messages that a link can move now. A stuck message does not block later ones.
-    /// Returns `true` if no messages remain.
-    async fn move_all(&self, link: &Link) -> Result<bool, op::ReplicaError> {
-        let (mut after, mut has_remaining, mut stalled_batches) = (None, false, 0);
-        let mut is_retry = false;
-        loop {
-            if self.stopping.is_cancelled() {
-                return Ok(false);
-            }
-            let (positions, next) =
-                self.maintenance.scan_movable_messages(link, after, BATCH_SIZE).await?;
-            if !positions.is_empty() {
-                let count = positions.len();
-                let link = link.with_new_deadline();
-                let future = self.maintenance.forward_leftovers(&link, positions);
-                let moved_count = self.move_within_quotas(&link.target, future).await?;
-                // Retry a partly moved batch once before continuing with later messages.
-                if 0 < moved_count && moved_count < count && !is_retry {
-                    is_retry = true;
-                    continue;
-                }
-                // Messages that a majority has settled may stay pending on this replica until its
-                // next repair.
-                has_remaining |= moved_count < count;
-                stalled_batches = if moved_count == 0 { stalled_batches + 1 } else { 0 };
-            }
-            if next.is_none() || stalled_batches == STALLED_BATCHES_MAX {
-                return Ok(!has_remaining);
-            }
-            (after, is_retry) = (next, false);
+    /// Moves all messages that a link can move now. Returns why any others remain.
+    async fn run_link(&self, link: &Link) -> Option<Blockage> {
+        let mut previous = self.blockage(link);
+        if previous.is_some_and(|it| it.is_backing_off()) {
+            return previous;
         }
+        let obstacle = self.move_all(link, &mut previous).await.err()?;
+        Some(Blockage::new(obstacle, previous))
     }
 
-    /// Returns the links that move a stream's dead letters to their dead-letter queues.
-    fn dead_letter_links(&self, key: &RecordKey, record: &Record, source: &StreamRef) -> Vec<Link> {
-        let to_link = |key: &RecordKey, record: &Record| {
-            let DeadLetterRoute { link, reader, target } =
-                DeadLetterRoute::of(&self.catalog, record)?;
-            let target = self.objects.stream_ref(&target, target.queue()?).ok()?;
-            let provenance = Provenance::DeadLetter(crate::objects::record_name(key));
-            Some(Link { id: link, source: source.clone(), reader, target, provenance })
+    /// Moves batches until the target rejects one. A stuck message does not block later ones.
+    /// Clears the earlier `blockage` if any message moves.
+    async fn move_all(&self, link: &Link, blockage: &mut Option<Blockage>) -> Result<(), Obstacle> {
+        let mut backlog = LinkBacklog::open(&self.maintenance, link).await?;
+        let was_blocked = blockage.is_some();
+        let mut result = Ok(());
+        let mut stalled_batches = 0;
+        while stalled_batches < STALLED_BATCHES_MAX && !self.stopping.is_cancelled() {
+            let load = if was_blocked { self.target_load(link).await } else { None };
+            let room_bytes =
+                self.target_bytes_max(link).saturating_sub(load.map_or(0, |it| it.bytes));
+            let has_disk_space = self.coordinator.has_space_for(&link.target);
+            let may_overdraw = !has_disk_space || self.owner_storage_quotas(&link.target).is_some();
+            let bytes_max =
+                if may_overdraw { OVERDRAFT_BYTES_MAX } else { RECEIVE_BYTES_MAX as u64 };
+            let positions = backlog.next_batch(bytes_max.min(room_bytes)).await?;
+            let Some(first) = positions.first() else { break };
+            // An attempt reads its messages and leases dead letters, so skip one that would fail.
+            if load.is_some_and(|it| !it.is_starved()) {
+                if backlog.size_of(*first) > room_bytes {
+                    return Err(ReplicaError::Full.into());
+                }
+                if !has_disk_space {
+                    return Err(ReplicaError::DiskFull.into());
+                }
+            }
+            let forward = async || {
+                let link = link.with_new_deadline();
+                let future = self.maintenance.forward_leftovers(&link, positions.clone());
+                self.move_within_quotas(&link, future).await
+            };
+            let mut moved = forward().await?;
+            if moved > 0 {
+                *blockage = None;
+                // Retry a partly moved batch once before continuing with later messages.
+                if moved < positions.len() {
+                    moved += forward().await?;
+                }
+            }
+            // Messages that a majority has settled may stay pending on this replica until its next
+            // repair.
+            if moved < positions.len() && backlog.has_any_of(&positions) {
+                result = Err(Obstacle::Skipped);
+            }
+            stalled_batches = if moved == 0 { stalled_batches + 1 } else { 0 };
+        }
+        result
+    }
+
+    async fn target_load(&self, link: &Link) -> Option<Load> {
+        let target = link.target.with_new_deadline();
+        let stats = self.operations.stats(&target, SubscriptionId::QUEUE).await.ok()?.stats;
+        Some(Load::from(&stats.depth))
+    }
+
+    fn target_bytes_max(&self, link: &Link) -> u64 {
+        let record = self.catalog.stream_record(link.target.generation);
+        let limit = record.and_then(|it| Some(it.queue()?.config.max_bytes.unsigned_abs()));
+        limit.filter(|bytes| *bytes > 0).unwrap_or(u64::MAX)
+    }
+
+    /// Returns the queue itself or the topic's subscriptions, if they have a dead-letter queue.
+    fn readers_with_dead_letter_queue(
+        &self,
+        key: &RecordKey,
+        record: &Record,
+    ) -> Vec<(RecordKey, Arc<Record>)> {
+        let mut readers = match record.topic() {
+            Some(_) => self.catalog.subscriptions_of(record.generation),
+            None => self.catalog.stream_by_generation(record.generation).into_iter().collect(),
         };
-        let Some(topic) = record.topic() else {
-            return to_link(key, record).into_iter().collect();
-        };
-        let name = crate::objects::record_name(key);
-        let mut subscriptions = self.catalog.subscriptions_of(record.generation);
-        // A creator who lost the subscribe permission must not get messages as dead letters either.
-        subscriptions.retain(|(_, record)| {
-            record.subscription().is_some_and(|it| {
-                self.access.user_has(it.owner, &name, topic, Permission::Subscribe)
-            })
+        readers.retain(|(_, reader)| {
+            // A creator who lost the subscribe permission must not get messages as dead letters
+            // either.
+            DeadLetterRoute::target_name(reader).is_some()
+                && record.topic().zip(reader.subscription()).is_none_or(|(topic, it)| {
+                    let name = crate::objects::key_name(key);
+                    self.access.user_has(it.owner, name, topic, Permission::Subscribe)
+                })
         });
-        subscriptions.iter().filter_map(|(key, record)| to_link(key, record)).collect()
+        readers
     }
 
-    /// Moves dead letters to their dead-letter queues. Those that cannot be moved stay in
-    /// place [R33]. Returns whether any remain. If so, the maintenance task must back off, because
-    /// each attempt notifies it again.
-    pub(crate) async fn move_dead_letters(
+    /// Moves the dead letters of a queue or subscription to its dead-letter queue.
+    async fn move_dead_letters(
         &self,
         key: &RecordKey,
         record: &Record,
         source: &StreamRef,
-    ) -> bool {
-        let mut has_remaining = false;
-        for link in self.dead_letter_links(key, record, source) {
-            let result = self.move_all(&link).await;
-            has_remaining |= !matches!(result, Ok(true));
-            if let Err(error) = result {
-                tracing::debug!(%error, stream = %source.generation, "failed to move dead letters");
-                metrics::counter!("tertulia_dead_letters_stuck_total").increment(1);
-            }
-        }
-        has_remaining
+    ) -> Option<(LinkKey, Blockage)> {
+        let reader = match record.value {
+            Value::Subscription(_) => SubscriptionId::from_generation(record.generation),
+            _ => SubscriptionId::QUEUE,
+        };
+        let link_key = LinkKey { reader, moves_dead_letters: true };
+        let Some(route) = DeadLetterRoute::of(&self.catalog, record) else {
+            let cell = self.coordinator.replica().cell(source.generation).await.ok()?;
+            let previous = self.blocked_links.get(source.generation, link_key);
+            let has_dead_letters = cell.decide(|state| state.counts(reader).dead > 0);
+            return has_dead_letters
+                .then(|| (link_key, Blockage::new(Obstacle::NoTarget, previous)));
+        };
+        let link = Link {
+            id: route.link,
+            source: source.clone(),
+            reader,
+            target: self.objects.live_stream(&route.target)?,
+            provenance: Provenance::DeadLetter(crate::objects::record_name(key)),
+        };
+        let blockage = self.run_link(&link).await?;
+        metrics::counter!("tertulia_dead_letters_stuck_total").increment(1);
+        Some((link_key, blockage))
     }
 
     /// Schedules maintenance for every topic with links, to finish moves that a crash interrupted.

@@ -1,5 +1,6 @@
 //! Message operations: send, publish, receive, settle, browse, push consumers, links and expiry.
 
+mod blocked_links;
 pub mod browse;
 pub mod consumers;
 pub mod depths;
@@ -71,6 +72,7 @@ pub struct Messaging {
     delay_permits: Semaphore,
     memory: Memory,
     meters: usage::Meters,
+    blocked_links: Arc<blocked_links::BlockedLinks>,
     webhooks: webhooks::Webhooks,
     pub(super) failure_rates: stats::FailureRates,
 }
@@ -95,6 +97,9 @@ impl Messaging {
         objects: &Arc<Objects>,
         memory: &Memory,
     ) -> Self {
+        let blocked_links = Arc::new(blocked_links::BlockedLinks::default());
+        let probe = blocked_links.clone();
+        deps.replication.operations.set_link_probe(Box::new(move |stream| probe.report(stream)));
         Self {
             records: records.clone(),
             access: access.clone(),
@@ -115,6 +120,7 @@ impl Messaging {
             delay_permits: Semaphore::new(receive::DELAYED_RECEIVES_MAX),
             memory: memory.clone(),
             meters: usage::Meters::default(),
+            blocked_links,
             webhooks: webhooks::Webhooks::new(deps.webhook_client.clone()),
             failure_rates: stats::FailureRates::default(),
         }

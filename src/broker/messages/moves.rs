@@ -11,6 +11,7 @@ use super::sources::{Source, SourceInfo};
 use crate::{BrokerError, BrokerResult, Caller};
 use tertulia_base::boxed;
 use tertulia_base::limits::{OPERATION_TIMEOUT, REDRIVE_BATCH_MAX};
+use tertulia_protocol::admission::Entrance;
 use tertulia_protocol::record::{DeletionState, Permission};
 use tertulia_replication::operations::browse::{BrowseOptions, MessageSnapshot};
 use tertulia_replication::operations::send::NewMessage;
@@ -110,7 +111,8 @@ impl Messaging {
         if queue.deletion != DeletionState::NotRequested {
             return Err(BrokerError::Draining);
         }
-        let message_bytes_max = usize::try_from(queue.config.max_message_bytes).unwrap_or(0);
+        let message_bytes_max =
+            Entrance::Move.policy().message_bytes_max(queue.config.max_message_bytes);
         Ok(Route { from, to, message_bytes_max })
     }
 
@@ -198,6 +200,6 @@ impl Messaging {
         let to = &route.to;
         let items =
             snapshots.iter().map(|snapshot| (snapshot, to, route.prepare_copy(snapshot))).collect();
-        self.move_batch(&route.from, items, true, skips, report).await
+        self.move_batch(&route.from, items, Entrance::Move, skips, report).await
     }
 }

@@ -5,11 +5,13 @@ use super::redrive::RedriveReport;
 use super::send::Due;
 use super::sources::{Source, SourceInfo};
 use crate::{BrokerError, BrokerResult, Caller, Outcome};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tertulia_base::boxed;
+use tertulia_protocol::admission::{AtLimit, Entrance, Load};
 use tertulia_protocol::message::envelope::Original;
+use tertulia_protocol::op::ReplicaError;
 use tertulia_protocol::record::Permission;
 use tertulia_protocol::stream::MessageState;
 use tertulia_replication::operations::browse::MessageSnapshot;
@@ -120,7 +122,7 @@ impl Messaging {
         &self,
         from: &SourceInfo,
         items: Vec<(&MessageSnapshot, &SourceInfo, Option<NewMessage>)>,
-        keeps_delays: bool,
+        entrance: Entrance,
         skips: &mut Skips,
         report: &mut RedriveReport,
     ) -> BrokerResult<()> {
@@ -142,13 +144,19 @@ impl Messaging {
                 target: to.stream.clone(),
                 sender,
                 copy,
-                delay_ms_max: keeps_delays.then_some(to.retention_ms),
+                delay_ms_max: (entrance == Entrance::Move).then_some(to.retention_ms),
             });
             targets.push((snapshot, to));
+        }
+        let destinations: BTreeMap<_, _> =
+            targets.iter().map(|(_, to)| ((to.stream.generation, to.reader), *to)).collect();
+        for to in destinations.values() {
+            self.translate_result(&to.address, self.check_disk_space(entrance, to).await).await?;
         }
         let outcomes = self.operations.move_all(&from.stream, moves).await;
         let outcomes = self.translate_result(&from.address, outcomes).await?;
         self.objects.notify_if_drained(from.stream.generation);
+        destinations.values().for_each(|to| self.wake_link(to));
         let mut result = Ok(());
         for ((snapshot, to), outcome) in targets.into_iter().zip(outcomes) {
             match outcome {
@@ -166,6 +174,28 @@ impl Messaging {
             }
         }
         result
+    }
+
+    /// Decides whether a batch may enter `to` if its disk is full. The replicas cannot do that,
+    /// because they get the messages one by one.
+    async fn check_disk_space(
+        &self,
+        entrance: Entrance,
+        to: &SourceInfo,
+    ) -> Result<(), ReplicaError> {
+        if entrance.policy().disk != AtLimit::Exchange || self.coordinator.has_space_for(&to.stream)
+        {
+            return Ok(());
+        }
+        let stats = self.operations.stats(&to.stream, to.reader).await?.stats;
+        if Load::from(&stats.depth).is_starved() { Ok(()) } else { Err(ReplicaError::DiskFull) }
+    }
+
+    /// Has the messages that were returned to a subscription forwarded, if it is a link.
+    pub(super) fn wake_link(&self, source: &SourceInfo) {
+        if source.is_link {
+            self.coordinator.replica().maintenance_queue().push_published(source.stream.generation);
+        }
     }
 }
 

@@ -111,6 +111,8 @@ pub struct SourceInfo {
     /// Whether the subscription is suspended because its creator lost the subscribe permission. A
     /// suspension blocks both delivery and browsing.
     pub is_suspended: bool,
+    /// Whether the source is a subscription that delivers to a queue, and so has no consumers.
+    pub is_link: bool,
     /// The number of times the queue was purged [R34]. Always 0 for a subscription.
     pub purges: u64,
 }
@@ -235,6 +237,9 @@ impl Messaging {
                 self.resolve_subscription(caller, topic, name)?
             }
         };
+        if info.is_link && permission == Permission::Receive {
+            return Err(BrokerError::DeliversToQueue);
+        }
         if permission == Permission::Browse {
             self.require_not_suspended(caller, &info)?;
         }
@@ -285,9 +290,6 @@ impl Messaging {
         let entry = self.objects.local_subscription(caller, &subscription_keys(topic, name)?)?;
         let subscription = entry.record.subscription().ok_or(BrokerError::SubscriptionNotFound)?;
         self.objects.require_creator(caller, topic, &entry.record)?;
-        if subscription.deliver_to.is_some() {
-            return Err(BrokerError::DeliversToQueue);
-        }
         let record = &entry.topic;
         let value = record.topic().ok_or(BrokerError::TopicNotFound)?;
         // A subscription delivers nothing while it is suspended or not yet in the topic's
@@ -306,6 +308,7 @@ impl Messaging {
             retention_ms: settings::subscription_rules(config, &value.config).retention_ms,
             is_paused: config.paused || !is_active || is_suspended,
             is_suspended,
+            is_link: subscription.deliver_to.is_some(),
             purges: 0,
         })
     }
@@ -329,6 +332,7 @@ impl Messaging {
             retention_ms: settings::queue_rules(&queue.config).retention_ms,
             is_paused: queue.config.paused,
             is_suspended: false,
+            is_link: false,
             purges: queue.purges,
         })
     }

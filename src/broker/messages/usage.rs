@@ -2,19 +2,22 @@
 //!
 //! Usage is counted periodically on the replicas, and each node adds the messages it has accepted
 //! since. A quota can therefore be exceeded by the messages that other nodes accept between two
-//! counts, and by the last batch that a link moved.
+//! counts, by the last batch that a link moved, and by the overdrafts of starved queues.
 
 use super::Messaging;
+use super::blocked_links::Obstacle;
 use crate::access::quotas::UserQuotas;
 use crate::{BrokerResult, Quota};
 use futures_util::stream::{self, StreamExt as _};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use tertulia_base::boxed;
-use tertulia_base::ids::UserId;
+use tertulia_base::ids::{Generation, SubscriptionId, UserId};
 use tertulia_base::limits::USAGE_CACHE_TTL;
 use tertulia_base::tasks;
+use tertulia_protocol::admission::{AtLimit, Load, Overdraft};
 use tertulia_protocol::op::ReplicaError;
+use tertulia_replication::maintenance::links::Link;
 use tertulia_replication::operations::send::NewMessage;
 use tertulia_replication::quorum::coordinator::StreamRef;
 use tokio::sync::watch;
@@ -63,9 +66,18 @@ struct Meter {
     /// The earliest time at which a send that would be rejected may trigger an early recount.
     earliest_recount: Option<Instant>,
     is_counting: bool,
+    /// The user's queues that links have fed since a quota was exhausted. Locked during such a
+    /// transfer, or concurrent ones would all find the same queue starved.
+    overdrafts: Arc<tokio::sync::Mutex<BTreeMap<Generation, Overdraft>>>,
 }
 
 impl Meter {
+    fn reset_overdrafts(&self) {
+        if let Ok(mut overdrafts) = self.overdrafts.try_lock() {
+            overdrafts.clear();
+        }
+    }
+
     fn add(&mut self, amount: Amount) {
         (self.total, self.added_since_count) =
             (sum(self.total, amount), sum(self.added_since_count, amount));
@@ -118,6 +130,9 @@ impl Messaging {
         // Boxed because few sends reach this point, but all would pay for the size of this future.
         update_silently(&*Box::pin(self.meter_for_amount(&owner, amount)).await, |meter| {
             result = check_quotas(&owner, sum(meter.total, amount)).map(|()| meter.add(amount));
+            if result.is_ok() {
+                meter.reset_overdrafts();
+            }
         });
         result
     }
@@ -133,25 +148,41 @@ impl Messaging {
         self.storage_quotas(record.queue()?.owner)
     }
 
-    /// Runs `forward`, which moves messages into `queue`, and charges them to the owner's quotas.
-    /// An empty queue always accepts the messages, because the owner could otherwise never reduce
-    /// its usage.
+    /// Runs `forward`, which moves one batch over a link, and charges it to the quotas of the
+    /// target's owner.
     ///
     /// # Errors
-    /// `Overloaded` if a quota is exhausted, in which case `forward` is not started. Otherwise the
-    /// errors of `forward`.
+    /// `Quota`, in which case `forward` is not started. Otherwise the errors of `forward`.
     pub(super) async fn move_within_quotas(
         &self,
-        queue: &StreamRef,
+        link: &Link,
         forward: impl Future<Output = Result<usize, ReplicaError>>,
-    ) -> Result<usize, ReplicaError> {
-        let Some(owner) = self.owner_storage_quotas(queue) else { return forward.await };
+    ) -> Result<usize, Obstacle> {
+        let queue = &link.target;
+        let Some(owner) = self.owner_storage_quotas(queue) else { return Ok(forward.await?) };
         let meter = self.meter_for_amount(&owner, (1, 1)).await;
         let is_full = check_quotas(&owner, sum(meter.borrow().total, (1, 1))).is_err();
+        let overdrafts = meter.borrow().overdrafts.clone();
+        let _lock = match link.entrance().policy().quotas {
+            AtLimit::Reject if is_full => return Err(Obstacle::Quota),
+            AtLimit::Overdraw if is_full => {
+                let mut overdrafts = overdrafts.try_lock().map_err(|_| Obstacle::Quota)?;
+                if !overdrafts.contains_key(&queue.generation) {
+                    overdrafts.retain(|it, _| self.catalog.stream_record(*it).is_some());
+                }
+                let stats = self.operations.stats(queue, SubscriptionId::QUEUE).await?.stats;
+                let overdraft = overdrafts.entry(queue.generation).or_default();
+                if !overdraft.allows_batch(Load::from(&stats.depth)) {
+                    return Err(Obstacle::Quota);
+                }
+                Some(overdrafts)
+            }
+            _ => {
+                meter.borrow().reset_overdrafts();
+                None
+            }
+        };
         let before = self.operations.totals(queue).await?;
-        if is_full && before.messages > 0 {
-            return Err(ReplicaError::Overloaded);
-        }
         let moved_count = forward.await?;
         let bytes = self.operations.totals(queue).await.map_or(before.bytes, |it| it.bytes);
         update_silently(&meter, |meter| {

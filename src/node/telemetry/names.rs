@@ -163,6 +163,8 @@ pub const METRICS: &[Metric] = &[
         "Total number of messages moved by move tasks."),
     metric("tertulia_move_tasks_failed_total", Counter, Count, &[],
         "Total number of move tasks that failed on this node."),
+    metric("tertulia_links_blocked", Gauge, Count, &[],
+        "Number of links that cannot move their messages to a target queue or dead-letter queue. Each is counted by one node."),
     metric("tertulia_link_loops_total", Counter, Count, &[],
         "Total number of messages not forwarded to a target queue because they reached the hop limit."),
     metric("tertulia_messages_expired_total", Counter, Count, &[],

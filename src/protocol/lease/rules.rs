@@ -17,6 +17,8 @@ pub struct DeliveryRules {
     pub backoff_max_ms: u64,
     /// How long a message is retained, in ms.
     pub retention_ms: u64,
+    /// Whether dead letters are bound for another queue.
+    pub has_dead_letter_queue: bool,
     pub ordering: Ordering,
     /// The maximum number of leases per group with [`Ordering::Fair`], or `usize::MAX` for no limit.
     pub group_limit: usize,
@@ -38,6 +40,7 @@ impl DeliveryRules {
         backoff_min_ms: 0,
         backoff_max_ms: 0,
         retention_ms: u64::MAX,
+        has_dead_letter_queue: false,
         ordering: Ordering::BestEffort,
         group_limit: usize::MAX,
         rate_limit: None,

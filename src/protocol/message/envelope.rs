@@ -213,7 +213,7 @@ pub struct Header {
     /// When the message was sent, in ms on the cluster clock.
     pub sent_ms: u64,
     /// For a message forwarded by a link, the time from the original send until it entered this
-    /// stream, in ms.
+    /// stream, in ms. In a topic, see [`Self::has_explicit_delay`].
     pub waited_ms: u64,
     /// The deduplication window, if the message was sent with a deduplication key.
     pub dedup: Option<DedupWindow>,
@@ -321,6 +321,19 @@ impl Header {
     #[must_use]
     pub fn entered_ms(&self) -> u64 {
         self.sent_ms.saturating_add(self.waited_ms)
+    }
+
+    /// Returns whether the message has a delay, TTL, group or priority.
+    #[must_use]
+    pub fn needs_delivery_meta(&self) -> bool {
+        self.delay_ms > 0 || self.ttl_ms > 0 || self.group.is_some() || self.priority > 0
+    }
+
+    /// Returns whether the publisher of a topic's message chose its delay. No link leads to a topic,
+    /// so a `waited_ms` of 1 is free to mark a chosen delay of zero.
+    #[must_use]
+    pub fn has_explicit_delay(&self) -> bool {
+        self.delay_ms > 0 || self.waited_ms > 0
     }
 
     /// Returns the number of subscriptions that the message matched.

@@ -39,7 +39,7 @@ impl Stream {
 
     /// Returns the time at which a message's TTL or retention expires for a reader, in ms on the
     /// service clock. Retention counts from the due time, or from the latest dead-lettering or
-    /// redrive [R35].
+    /// redrive [R35]. It does not run while the broker holds the message back [F94].
     #[must_use]
     pub fn expires_at_ms(
         &self,
@@ -50,8 +50,12 @@ impl Stream {
         let header = &message.envelope.header;
         let default_expiry =
             || message.entered_at().elapsed_at_ms(retention_ms.saturating_add(header.delay_ms));
-        let retention_expiry_ms =
-            self.retained_until_ms(id, header.dot, retention_ms).unwrap_or_else(default_expiry);
+        let retention_expiry_ms = self
+            .retained_until_ms(id, header.dot, retention_ms)
+            .unwrap_or_else(default_expiry)
+            .max(
+                self.held_until_ms(id, header.dot).map_or(0, |ms| ms.saturating_add(retention_ms)),
+            );
         let was_dead_lettered =
             self.attempt(id, header.dot).is_some_and(Attempt::was_dead_lettered);
         let expires_at_ms = match header.ttl_ms {
@@ -101,9 +105,63 @@ impl Stream {
         retention_ms: u64,
     ) -> Option<u64> {
         let attempt = self.attempt(id, dot)?;
-        let delay_ms =
-            attempt.schedule.filter(|_| !attempt.was_dead_lettered()).map_or(0, |it| it.delay_ms);
-        Some(attempt.last_change()?.elapsed_at_ms(retention_ms.saturating_add(delay_ms)))
+        let changed_at = attempt.last_change()?;
+        // A schedule that predates the last dead-lettering or redrive no longer applies.
+        let delay_ms = attempt.schedule.and_then(|it| {
+            Some(it.from_ms.checked_sub(changed_at.wall_ms)?.saturating_add(it.delay_ms))
+        });
+        Some(changed_at.elapsed_at_ms(retention_ms.saturating_add(delay_ms.unwrap_or(0))))
+    }
+
+    /// Returns the time until which the broker keeps a message from its consumers, for reasons
+    /// other than its own delay. It is in ms on the service clock, and may have passed [F94].
+    fn held_until_ms(&self, id: SubscriptionId, dot: Dot) -> Option<u64> {
+        let reader = self.readers.get(&id).filter(|_| rule_on(Rule::HeldMessagesAreRetained))?;
+        let rules = &reader.rules;
+        let group = self.delivery_meta.get(&dot).and_then(|it| reader.groups.get(&it.group?));
+        let behind_delay_ms = group.and_then(|it| it.delayed_until_ms);
+        let Some(attempt) = self.attempt(id, dot) else { return behind_delay_ms };
+        if attempt.dead_letter.is_some() {
+            return rules.has_dead_letter_queue.then_some(u64::MAX);
+        }
+        // A message cannot expire under a lease, so assume that the lease runs out.
+        let failures = attempt.failures(u64::MAX);
+        let has_backoff = rules.backoff_ms(failures, attempt) > 0;
+        has_backoff.then(|| attempt.due_ms(rules)).max(behind_delay_ms)
+    }
+
+    /// Returns whether a message is retained for longer than its age suggests. Such a message says
+    /// nothing about the expiry of those behind it.
+    #[must_use]
+    pub fn is_retained_longer(
+        &self,
+        id: SubscriptionId,
+        dot: Dot,
+        retention_ms: u64,
+        now_ms: u64,
+    ) -> bool {
+        let due_ms = || {
+            let meta = self.delivery_meta.get(&dot)?;
+            let is_old = meta.enqueued_at.elapsed_at_ms(retention_ms) <= now_ms;
+            is_old.then(|| meta.enqueued_at.elapsed_at_ms(meta.delay_ms))
+        };
+        let expiry = |from_ms: u64| from_ms.saturating_add(retention_ms);
+        let until_ms =
+            self.retained_until_ms(id, dot, retention_ms).or_else(|| due_ms().map(expiry));
+        until_ms.max(self.held_until_ms(id, dot).map(expiry)) > Some(now_ms)
+    }
+
+    /// Returns whether a reader has any message whose retention is running.
+    #[must_use]
+    pub fn has_expirable_messages(&self, id: SubscriptionId) -> bool {
+        self.readers.get(&id).is_some_and(|reader| {
+            let counts = reader.counts();
+            counts.ready + counts.failed > 0
+                || !reader.expired.is_empty()
+                || !reader.deferred.is_empty()
+                || (counts.dead > 0 && !reader.rules.has_dead_letter_queue)
+                || !rule_on(Rule::HeldMessagesAreRetained)
+        })
     }
 }
 

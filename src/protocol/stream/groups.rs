@@ -23,35 +23,61 @@ use tertulia_base::rules::{Rule, rule_on};
 /// The sort key of a message within its group: its [`DeliveryMeta::order_hlc`], then its dot.
 pub type OrderKey = (Hlc, Dot);
 
-/// The messages of one group in delivery order, each with the timestamp of its position.
 #[derive(Debug, Default)]
-pub(super) struct Group(BTreeMap<OrderKey, Hlc>);
+pub(super) struct Group {
+    /// The messages in delivery order, each with the timestamp of its position.
+    members: BTreeMap<OrderKey, Hlc>,
+    /// The end of the last delay or backoff at the head, for which all messages have to wait, in ms
+    /// on the service clock. Not persisted.
+    pub(super) delayed_until_ms: Option<u64>,
+}
 
 impl Group {
     pub(super) fn first_key(&self) -> Option<OrderKey> {
-        self.0.keys().next().copied()
+        self.members.keys().next().copied()
     }
 
     /// Returns the position of the first message.
     pub(super) fn head(&self) -> Option<Position> {
-        self.0.first_key_value().map(|((_, dot), hlc)| (*hlc, *dot))
+        self.members.first_key_value().map(|((_, dot), hlc)| (*hlc, *dot))
     }
 
     pub(super) fn insert(&mut self, (hlc, dot): Position, meta: &DeliveryMeta) {
-        self.0.insert((meta.order_hlc, dot), hlc);
+        self.members.insert((meta.order_hlc, dot), hlc);
     }
 
     /// Removes a message. Returns whether it was in the group.
     pub(super) fn remove(&mut self, dot: Dot, meta: &DeliveryMeta) -> bool {
-        self.0.remove(&(meta.order_hlc, dot)).is_some()
+        self.members.remove(&(meta.order_hlc, dot)).is_some()
     }
 
     pub(super) fn retain(&mut self, keep: impl Fn(Dot) -> bool) {
-        self.0.retain(|(_, dot), _| keep(*dot));
+        self.members.retain(|(_, dot), _| keep(*dot));
     }
 }
 
 impl Reader {
+    /// Records the delay or backoff of a message if it is the head of an ordered group.
+    pub(super) fn record_group_delay(
+        &mut self,
+        position: Position,
+        meta: &DeliveryMeta,
+        now_ms: u64,
+    ) {
+        let is_head = |it: &GroupHash| self.groups.get(it).and_then(Group::head) == Some(position);
+        let Some(group) = meta.group.filter(is_head) else { return };
+        let attempt = self.attempts.get(&position.1).map(|entry| &entry.attempt);
+        let was_delayed = attempt.map_or(meta.delay_ms > 0, |it| {
+            it.schedule.is_some() || self.rules.backoff_ms(it.failures(now_ms), it) > 0
+        });
+        let due_ms = self.due_ms(position.1, Some(meta));
+        if let Some(group) = self.groups.get_mut(&group).filter(|_| was_delayed) {
+            // A reschedule may have shortened the previous delay.
+            let previous_ms = group.delayed_until_ms.map_or(0, |ms| ms.min(now_ms));
+            group.delayed_until_ms = Some(due_ms.max(previous_ms));
+        }
+    }
+
     /// Returns whether the message's group has an older message, or another message under lease.
     pub(super) fn is_blocked(
         &self,
@@ -157,7 +183,7 @@ impl Stream {
         max: usize,
         now_ms: u64,
     ) -> Vec<Position> {
-        let Some(Group(members)) = self.group_of(id, head) else { return Vec::new() };
+        let Some(Group { members, .. }) = self.group_of(id, head) else { return Vec::new() };
         let Some(meta) = self.delivery_meta.get(&head) else { return Vec::new() };
         let later = members.range((Excluded((meta.order_hlc, head)), Unbounded));
         let is_waiting = |position: &Position| {
@@ -309,7 +335,7 @@ impl Stream {
 
     /// Returns the pending message that directly precedes this one in its group.
     fn predecessor(&self, id: SubscriptionId, key: OrderKey) -> Option<OrderKey> {
-        let Group(members) = self.group_of(id, key.1)?;
+        let Group { members, .. } = self.group_of(id, key.1)?;
         members.range(..key).next_back().map(|(key, _)| *key)
     }
 

@@ -5,6 +5,7 @@ use super::reader::{AttemptEntry, DeliveryMeta, GrantEntry, Reader};
 use super::sizes::Sizes;
 use super::token_bucket::TokenBucket;
 use super::{Position, ReaderMeta, Stream, StreamKind, StreamMeta, SubscriptionSet};
+use crate::admission::Overdraft;
 use crate::crdt::context::DotSet;
 use crate::crdt::dot::{Dot, KeyedId};
 use crate::lease::{Attempt, DeliveryRules, GrantRow};
@@ -86,6 +87,7 @@ impl Stream {
             offset,
             timers_offset: offset,
             max_allocated: 0,
+            overdraft: Overdraft::default(),
             sizes,
         };
         for (id, entry) in dedup_keys {

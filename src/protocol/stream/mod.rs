@@ -72,6 +72,7 @@ pub use subscriptions::{SetFingerprint, SubscriptionSet};
 
 use super::lease::{Attempt, DeliveryRules};
 use super::op::{Change, ReplicaError, Seal, SealScope};
+use crate::admission::Overdraft;
 use crate::crdt::context::DotSet;
 use crate::crdt::dot::{Dot, KeyedId};
 use crate::time::ClockOffset;
@@ -155,6 +156,8 @@ pub struct Stream {
     /// The highest sequence number that this incarnation allocated to a message that the replica no
     /// longer tracks.
     max_allocated: u64,
+    /// Not persisted.
+    overdraft: Overdraft,
 }
 
 /// The number of a reader's messages in each state.

@@ -45,11 +45,7 @@ impl DeliveryMeta {
     #[must_use]
     pub fn from_message(message: &StoredMessage) -> Option<Self> {
         let header = &message.envelope.header;
-        let is_plain = header.delay_ms == 0
-            && header.ttl_ms == 0
-            && header.group.is_none()
-            && header.priority == 0;
-        (!is_plain).then(|| Self {
+        header.needs_delivery_meta().then(|| Self {
             hlc: header.hlc,
             enqueued_at: message.entered_at(),
             delay_ms: header.delay_ms,
@@ -265,6 +261,9 @@ impl Reader {
         let dot = position.1;
         let state = self.message_state(position, meta, now_ms);
         self.count_message(position, meta, state, now_ms);
+        if let (Some(meta), MessageState::Delayed | MessageState::Ready) = (meta, state) {
+            self.record_group_delay(position, meta, now_ms);
+        }
         if let Some(class) = self.class(meta).filter(|_| state != MessageState::Ready) {
             let attempt = self.attempts.get(&dot).map(|entry| &entry.attempt);
             if attempt.is_some_and(|it| it.is_leased(now_ms) && it.dead_letter.is_none()) {

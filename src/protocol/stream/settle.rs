@@ -409,6 +409,23 @@ impl Stream {
                 attempt.is_detached = last.is_some_and(|it| it.is_detached && it.matches(item));
             }
             SettleAction::Interrupt => attempt.is_suspect = true,
+            // The schedule outlives this lease state, so retention keeps counting from the end of
+            // the delay [F94]. Its fence stays, because this is not a reschedule.
+            SettleAction::Release { delay_ms: Some(delay_ms @ 1..), .. }
+                if dead_letter.is_none()
+                    && !ctx.is_repair
+                    && rule_on(Rule::HeldMessagesAreRetained) =>
+            {
+                let meta = self.delivery_meta.get(&dot);
+                // The time must advance even if the clock was set back.
+                let earliest_ms = attempt.last_change().map_or(0, |it| it.wall_ms + 1);
+                attempt.schedule = Some(Schedule {
+                    fence: attempt.schedule.map_or(0, |it| it.fence),
+                    from_ms: ctx.wall_ms.max(earliest_ms),
+                    delay_ms,
+                    first_due_ms: first_due_ms(position, meta, last.as_ref()),
+                });
+            }
             _ => {}
         }
         if let Some(reader) = self.readers.get_mut(&id) {

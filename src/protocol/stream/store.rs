@@ -3,6 +3,7 @@
 use super::known_keys::DedupEntry;
 use super::reader::DeliveryMeta;
 use super::{Position, Stream, StreamKind, push_unique};
+use crate::admission::{AtLimit, Entrance, Load, Overdraft};
 use crate::crdt::dot::{Dot, Origin};
 use crate::message::envelope::{Envelope, Header, StoredMessage};
 use crate::op::{Change, ReplicaError, SealScope, StoreOp, StoreVote};
@@ -126,13 +127,41 @@ impl Stream {
                 keyed_count += usize::from(header.dot.key().is_some());
             }
         }
-        if limits.bytes_max > 0 && bytes > 0 && self.sizes.total() + bytes > limits.bytes_max {
+        let exceeds_limit =
+            limits.bytes_max > 0 && bytes > 0 && self.sizes.total() + bytes > limits.bytes_max;
+        if exceeds_limit && !self.may_exceed(limits.bytes_max, op) {
             return Err(ReplicaError::Full);
         }
         if keyed_count > 0 && self.dedup_keys.len() + keyed_count > limits.keys_max {
             return Err(ReplicaError::TooManyKeys);
         }
         Ok(())
+    }
+
+    /// Returns whether a batch is stored although it does not fit. A message may be larger than
+    /// the whole limit, so a link may exceed it by one message [F93].
+    fn may_exceed(&self, bytes_max: u64, op: &StoreOp) -> bool {
+        match Entrance::of_batch(&op.envelopes).policy().stream_bytes {
+            AtLimit::Reject => false,
+            AtLimit::Overdraw => {
+                op.envelopes.len() == 1
+                    && self.sizes.total() <= bytes_max
+                    && Load::from(self.counts(SubscriptionId::QUEUE)).is_starved()
+            }
+            AtLimit::Exchange | AtLimit::Admit => true,
+        }
+    }
+
+    /// Returns whether a queue may store a batch beyond the limits of its node [F93].
+    pub fn may_overdraw(&mut self, op: &StoreOp) -> bool {
+        // A repeated batch adds nothing, and its source needs the vote to settle the originals.
+        op.envelopes.iter().all(|it| self.is_known(it.header.dot))
+            || self.overdraft.allows_batch(self.counts(SubscriptionId::QUEUE).into())
+    }
+
+    /// Records that the node is within its limits.
+    pub fn reset_overdraft(&mut self) {
+        self.overdraft = Overdraft::default();
     }
 
     /// Rejects a new send that its coordinator mistook for a retry. That node knows only a later

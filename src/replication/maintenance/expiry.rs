@@ -4,6 +4,7 @@
 //! The broker follows the same steps as a consumer: lease on a majority, act, settle [F18].
 
 use super::Maintenance;
+use super::expiry_log::Expired;
 use crate::operations::internal_leases::{BATCH_MESSAGES, positions_with_purpose};
 use crate::operations::payloads::Payload;
 use crate::operations::settle::SettleOutcome;
@@ -83,7 +84,7 @@ impl Maintenance {
     }
 
     /// Drops expired messages from the head of a reader's backlog, including those behind leased
-    /// messages. Reads little from disk beyond the expired messages.
+    /// or delayed messages. Reads little from disk beyond the expired messages.
     ///
     /// # Errors
     /// Returns [`ReplicaError`] if the stream is deleted or unreadable.
@@ -99,26 +100,25 @@ impl Maintenance {
         }
         let replica = &self.replica;
         let cell = replica.cell(stream.generation).await?;
+        if !replica.decide(&cell, reader, |state, _| state.has_expirable_messages(reader)) {
+            return Ok(0);
+        }
         let (mut expired, mut after, mut limit) = (0, None, 1);
         loop {
             let stream = &stream.with_new_deadline();
             let (mut positions, next) =
                 self.operations.scan_positions(stream, reader, after, limit).await?;
-            // Skip leased messages, which cannot be expired now. Also skip dead letters that are
-            // still retained, because their age says nothing about the messages behind them.
-
+            // Skip the messages that cannot expire now although those behind them may.
             replica.decide(&cell, reader, |state, now_ms| {
                 positions.retain(|at| {
                     state.message_state(reader, *at, now_ms) != MessageState::Leased
-                        && state
-                            .retained_until_ms(reader, at.1, retention_ms)
-                            .is_none_or(|until_ms| until_ms <= now_ms)
+                        && !state.is_retained_longer(reader, at.1, retention_ms, now_ms)
                 });
             });
             let (expired_now, read_count) = self
                 .find_expired_messages((stream, &cell), &positions, (reader, retention_ms))
                 .await;
-            // One unexpired message does not end the scan, because a delayed message expires later
+            // One unexpired message does not end the scan, because a link's copy entered later
             // than those around it. The scan stops once a full chunk contains no expired message.
             if expired_now.is_empty() && !positions.is_empty() && limit == BATCH_MESSAGES {
                 return Ok(expired);
@@ -172,20 +172,23 @@ impl Maintenance {
         reader: SubscriptionId,
         mut positions: Vec<Position>,
     ) -> Result<u64, ReplicaError> {
+        let name = || settings::reader_name(self.replica.catalog(), stream.generation, reader);
         let mut dead_lettered =
             self.dead_letter_if_exhausted(cell, stream, reader, &mut positions).await?;
-        if settings::should_dead_letter_expired(self.replica.catalog(), stream.generation) {
+        if settings::should_dead_letter_expired(self.replica.catalog(), stream.generation, reader) {
             let live = cell.decide(|state| {
                 let is_live = |at: &mut Position| {
                     state.attempt(reader, at.1).is_none_or(|it| it.dead_letter.is_none())
                 };
                 positions.extract_if(.., is_live).collect()
             });
-            dead_lettered += self
+            let count = self
                 .operations
                 .lease_internal(stream, reader, live, Purpose::DeadLetterExpired)
                 .await?
                 .len() as u64;
+            dead_lettered += count;
+            self.expiry_log.record(name, Expired { dropped: 0, dead_lettered: count });
         }
         metrics::counter!("tertulia_messages_dead_lettered_total").increment(dead_lettered);
         let leases =
@@ -195,7 +198,11 @@ impl Maintenance {
             outcomes.iter().filter(|outcome| **outcome == SettleOutcome::Done).count() as u64;
         // Every kept message expires in the end, and no consumer misses it.
         if reader != SubscriptionId::HISTORY {
-            metrics::counter!("tertulia_messages_expired_total").increment(count);
+            // A majority has agreed on the expiry, so repair completes an unconfirmed settlement.
+            let unknown = outcomes.iter().filter(|it| **it == SettleOutcome::Unknown).count();
+            let dropped = count + unknown as u64;
+            metrics::counter!("tertulia_messages_expired_total").increment(dropped);
+            self.expiry_log.record(name, Expired { dropped, dead_lettered: 0 });
         }
         Ok(dead_lettered + count)
     }
@@ -218,6 +225,11 @@ impl Maintenance {
         let leasing =
             self.operations.lease_internal(stream, reader, exhausted, Purpose::DeadLetter);
         Ok(leasing.await?.len() as u64)
+    }
+
+    /// Logs the recent expiries, unless that was done a short time ago. Call it periodically.
+    pub fn log_expiries(&self) {
+        self.expiry_log.flush_if_due();
     }
 
     /// Deletes the rows of purged messages and removed readers, in chunks.

@@ -19,15 +19,17 @@ use tertulia_base::hlc::Hlc;
 use tertulia_base::ids::{LinkId, SubscriptionId};
 use tertulia_base::limits::{LINK_HOPS_MAX, RECEIVE_BYTES_MAX};
 use tertulia_base::rules::{Rule, rule_on};
+use tertulia_protocol::admission::Entrance;
 use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::crdt::dot::{Dot, KeyedId};
 use tertulia_protocol::failure::LastError;
-use tertulia_protocol::lease::DeadLetterRecord;
+use tertulia_protocol::lease::Attempt;
 use tertulia_protocol::message::envelope::{
-    Content, Envelope, GroupHash, Header, Original, StoredMessage,
+    Content, Envelope, GroupHash, Header, Original, Reason,
 };
 use tertulia_protocol::op::{
-    Purpose, ReplicaError, Request, SettleAction, SettleItem, StoreOp, StoreVote,
+    Purpose, Reasons, ReleaseOutcome, ReplicaError, Request, SettleAction, SettleItem, StoreOp,
+    StoreVote,
 };
 use tertulia_protocol::stream::{MessageState, Position};
 use tertulia_security::encryption::{copy_mac, group_hash};
@@ -47,6 +49,14 @@ pub struct Link {
 }
 
 impl Link {
+    #[must_use]
+    pub fn entrance(&self) -> Entrance {
+        match self.provenance {
+            Provenance::Topic(_) => Entrance::Link,
+            Provenance::DeadLetter(_) => Entrance::DeadLetter,
+        }
+    }
+
     /// Returns the link with fresh deadlines, for a background task's next operation.
     #[must_use]
     pub fn with_new_deadline(&self) -> Self {
@@ -71,6 +81,23 @@ pub enum Provenance {
 struct LinkCopy {
     position: Position,
     envelope: Arc<Envelope>,
+}
+
+/// What becomes of the messages of one batch.
+#[derive(Default)]
+struct Batch {
+    copies: Vec<LinkCopy>,
+    /// The messages that the target can never accept, each with the reason.
+    rejected: BTreeMap<Position, Reason>,
+}
+
+/// What a copy depends on, apart from the link and the stored message.
+struct CopySource {
+    position: Position,
+    /// See [`Stream::order_hlc`](tertulia_protocol::stream::Stream::order_hlc).
+    order_hlc: Option<Hlc>,
+    attempt: Option<Attempt>,
+    last_error: Option<LastError>,
 }
 
 /// Returns the timestamp of a copy. Unless it must keep its place in the order, the copy of a
@@ -104,8 +131,9 @@ impl Maintenance {
     }
 
     /// Copies messages from the source to the target, then settles them in the source. Only ready
-    /// messages are forwarded, or dead ones if this is a dead-letter link. Returns the number of
-    /// messages moved. Messages that fail stay in the source.
+    /// messages are forwarded, or dead ones if this is a dead-letter link. A message that is too
+    /// large for the target becomes a dead letter of the source. Returns the number of messages
+    /// that were moved or dead-lettered. The others stay as they are.
     ///
     /// # Errors
     /// Returns [`ReplicaError`] if the source is deleted or unreadable. Messages are moved in
@@ -118,23 +146,17 @@ impl Maintenance {
         positions: Vec<Position>,
     ) -> Result<usize, ReplicaError> {
         let cell = self.replica.cell(link.source.generation).await?;
-        let eligible = self.filter_movable_messages(link, &cell, &positions).await?;
-        let positions: Vec<Position> = eligible.iter().map(|(position, _)| *position).collect();
-        // Read in one step, so that a concurrent repair cannot change only some of them.
-        let order_hlcs: BTreeMap<Dot, Hlc> = cell.decide(|state| {
-            positions.iter().filter_map(|(_, dot)| Some((*dot, state.order_hlc(*dot)?))).collect()
-        });
-        let errors = match link.provenance {
-            Provenance::DeadLetter(_) => {
-                let dots = positions.iter().map(|position| position.1).collect();
-                self.operations.read_last_errors(&cell, &link.source, link.reader, dots).await
+        let mut pending = self.filter_movable_messages(link, &cell, &positions).await?;
+        if link.entrance() == Entrance::DeadLetter {
+            let dots = pending.iter().map(|it| it.position.1).collect();
+            let errors = self.operations.read_last_errors(&cell, &link.source, link.reader, dots);
+            for (source, error) in pending.iter_mut().zip(errors.await) {
+                source.last_error = error;
             }
-            Provenance::Topic(_) => vec![None; positions.len()],
-        };
-        let mut pending: Vec<_> = eligible.into_iter().zip(errors).collect();
+        }
         let (mut moved, mut result, mut blocked_groups) = (0, Ok(()), BTreeSet::new());
         while !pending.is_empty() && result.is_ok() {
-            let positions = pending.iter().map(|((position, _), _)| *position).collect();
+            let positions = pending.iter().map(|it| it.position).collect();
             // Read only as much as fits in memory.
             let payloads =
                 self.operations.read_payloads(&link.source, positions, RECEIVE_BYTES_MAX).await;
@@ -143,13 +165,13 @@ impl Maintenance {
                 break;
             }
             let rest = pending.split_off(payloads.len());
-            let copies = self.build_copies(
+            let Batch { copies, rejected } = self.build_batch(
                 link,
                 &cell,
                 pending.into_iter().zip(payloads),
-                &order_hlcs,
                 &mut blocked_groups,
             );
+            moved += self.dead_letter_rejected(link, &cell, rejected).await?;
             let count = copies.len();
             if !copies.is_empty() {
                 match self.move_copies(link, copies).await {
@@ -171,49 +193,61 @@ impl Maintenance {
         result.map(|()| moved)
     }
 
-    /// Returns the messages among `positions` that the link may move now, in order, each with its
-    /// dead-letter record if it is dead.
+    /// Returns the messages among `positions` that the link may move now, in order, without their
+    /// last errors.
     async fn filter_movable_messages(
         &self,
         link: &Link,
         cell: &Arc<StreamCell>,
         positions: &[Position],
-    ) -> Result<Vec<(Position, Option<DeadLetterRecord>)>, ReplicaError> {
-        let (replica, reader) = (&self.replica, link.reader);
-        if matches!(link.provenance, Provenance::DeadLetter(_)) {
-            return Ok(replica.decide(cell, reader, |state, now_ms| {
-                let dead = positions
-                    .iter()
-                    .filter(|at| state.message_state(reader, **at, now_ms) == MessageState::Dead);
-                dead.map(|at| (*at, state.attempt(reader, at.1).and_then(|it| it.dead_letter)))
-                    .collect()
-            }));
-        }
+    ) -> Result<Vec<CopySource>, ReplicaError> {
+        let reader = link.reader;
+        let moves_dead_letters = link.entrance() == Entrance::DeadLetter;
         // Sync before forwarding ordered messages, because this replica may have missed an older
         // message of the same group [F25].
-        let is_ordered =
-            replica.decide(cell, reader, |state, _| state.needs_group_order(reader, positions));
+        let is_ordered = !moves_dead_letters
+            && self.replica.decide(cell, reader, |it, _| it.needs_group_order(reader, positions));
         if is_ordered && !self.repairer.sync_with_quorum(&link.source, Instant::now()).await {
             return Err(ReplicaError::Behind);
         }
-        let ready = replica.decide(cell, reader, |state, now_ms| {
-            state.select_forwardable(reader, positions, now_ms)
-        });
-        Ok(ready.into_iter().map(|position| (position, None)).collect())
+        // Read in one step, so that a concurrent repair cannot change only some of the timestamps.
+        Ok(self.replica.decide(cell, reader, |state, now_ms| {
+            let is_dead =
+                |at: &Position| state.message_state(reader, *at, now_ms) == MessageState::Dead;
+            let movable = match moves_dead_letters {
+                true => positions.iter().copied().filter(is_dead).collect(),
+                false => state.select_forwardable(reader, positions, now_ms),
+            };
+            let describe = |position: Position| CopySource {
+                position,
+                order_hlc: state.order_hlc(position.1),
+                attempt: state.attempt(reader, position.1).copied(),
+                last_error: None,
+            };
+            movable.into_iter().map(describe).collect()
+        }))
     }
 
     /// Builds copies of the messages that were read. `blocked_groups` collects the groups in which
     /// a message stays behind, so that later messages of those groups stay too.
-    fn build_copies(
+    fn build_batch(
         &self,
         link: &Link,
         cell: &StreamCell,
-        read: impl Iterator<Item = (((Position, Option<DeadLetterRecord>), Option<LastError>), Payload)>,
-        order_hlcs: &BTreeMap<Dot, Hlc>,
+        read: impl Iterator<Item = (CopySource, Payload)>,
         blocked_groups: &mut BTreeSet<GroupHash>,
-    ) -> Vec<LinkCopy> {
-        let (mut copies, mut has_loop) = (Vec::new(), false);
-        for (((position, dead_letter), last_error), payload) in read {
+    ) -> Batch {
+        let mut batch = Batch::default();
+        let target = self.replica.catalog().stream_record(link.target.generation);
+        let Some(queue) = target.as_ref().and_then(|it| it.queue()) else {
+            return batch;
+        };
+        let policy = link.entrance().policy();
+        let bytes_max = policy.message_bytes_max(queue.config.max_message_bytes);
+        let delay_ms = policy.default_delay_ms(queue.config.delay_seconds);
+        let mut has_loop = false;
+        for (source, payload) in read {
+            let position = source.position;
             let group =
                 cell.decide(|state| state.delivery_meta(position.1).and_then(|meta| meta.group));
             let is_blocked = group.is_some_and(|group| blocked_groups.contains(&group));
@@ -224,23 +258,27 @@ impl Maintenance {
                 Payload::Missing => Some(None),
                 Payload::Found(_) | Payload::Skipped => None,
             };
-            let count = copies.len();
+            let count = batch.copies.len();
             match decrypted {
-                Some(Some(decrypted)) => {
-                    copies.extend(self.build_copy(
-                        link,
-                        (position, order_hlcs.get(&position.1).copied()),
-                        decrypted,
-                        (dead_letter, last_error),
-                    ));
-                    has_loop |= copies.len() == count;
+                Some(Some((content, _))) if content.size() > bytes_max => {
+                    let reason = format!(
+                        "the message has {} bytes, but the target queue's max_message_bytes is \
+                         {bytes_max}; raise it and redrive the message, or delete the message",
+                        content.size()
+                    );
+                    batch.rejected.insert(position, Reason(reason));
+                }
+                Some(Some((content, message))) => {
+                    let header = &message.envelope.header;
+                    batch.copies.extend(self.build_copy(link, source, header, content, delay_ms));
+                    has_loop |= batch.copies.len() == count;
                 }
                 // This link may be the message's only reader. Unless the corruption is recorded
                 // here, it would never be repaired.
                 Some(None) => self.replica.mark_message_corrupt(cell, position),
                 None => {}
             }
-            if copies.len() == count
+            if batch.copies.len() == count
                 && cell.decide(|state| {
                     state.needs_group_order(link.reader, &[position])
                         && state.is_pending(link.reader, position.1)
@@ -253,7 +291,42 @@ impl Maintenance {
             let stream = link.source.generation;
             tracing::warn!(%stream, limit = LINK_HOPS_MAX, "skipped messages that exceeded the link hop limit; check for a forwarding loop");
         }
-        copies
+        batch
+    }
+
+    /// Releases messages as poison, as any consumer would that cannot process them. Returns how
+    /// many were dead-lettered.
+    async fn dead_letter_rejected(
+        &self,
+        Link { source, reader, .. }: &Link,
+        cell: &Arc<StreamCell>,
+        mut rejected: BTreeMap<Position, Reason>,
+    ) -> Result<usize, ReplicaError> {
+        if rejected.is_empty() {
+            return Ok(0);
+        }
+        // The publish and the maintenance task may both have read the message.
+        let _lock = cell.dead_letter_lock.lock().await;
+        self.replica.decide(cell, *reader, |state, now_ms| {
+            rejected
+                .retain(|at, _| state.message_state(*reader, *at, now_ms) != MessageState::Dead);
+        });
+        let positions = rejected.keys().copied().collect();
+        let mut leases =
+            self.operations.lease_internal(source, *reader, positions, Purpose::Move).await?;
+        let mut reasons = Reasons::new();
+        for lease in &mut leases {
+            lease.action =
+                SettleAction::Release { outcome: ReleaseOutcome::Poison, delay_ms: None };
+            let dot = lease.position.1;
+            let reason = &rejected[&lease.position];
+            let encrypted = self.operations.encrypt_reason(source, *reader, dot, reason);
+            reasons.insert((dot, lease.counter), encrypted);
+        }
+        let outcomes = self.operations.settle_with_reasons(source, *reader, leases, false, reasons);
+        let count = outcomes.await.iter().filter(|it| **it == SettleOutcome::Done).count();
+        metrics::counter!("tertulia_messages_dead_lettered_total").increment(count as u64);
+        Ok(count)
     }
 
     /// Pins the keyed messages on a majority. Otherwise repair could replace one with an earlier
@@ -312,7 +385,8 @@ impl Maintenance {
     /// so a rejected batch is retried in smaller pieces.
     async fn store_copies(self: &Arc<Self>, link: &Link, copies: &[LinkCopy]) -> Vec<StoreOutcome> {
         let is_rejected = |it: &StoreOutcome| {
-            matches!(it, StoreOutcome::NotStored(ReplicaError::Full | ReplicaError::TooManyKeys))
+            use ReplicaError::{DiskFull, Full, TooManyKeys};
+            matches!(it, StoreOutcome::NotStored(DiskFull | Full | TooManyKeys))
         };
         let (mut results, mut batch_size) = (Vec::with_capacity(copies.len()), copies.len());
         while results.len() < copies.len() {
@@ -388,11 +462,12 @@ impl Maintenance {
     fn build_copy(
         &self,
         link: &Link,
-        (position, order_hlc): (Position, Option<Hlc>),
-        (content, message): (Content, StoredMessage),
-        (dead_letter, last_error): (Option<DeadLetterRecord>, Option<LastError>),
+        CopySource { position, order_hlc, attempt, last_error }: CopySource,
+        source: &Header,
+        content: Content,
+        default_delay_ms: u64,
     ) -> Option<LinkCopy> {
-        let source = &message.envelope.header;
+        let dead_letter = attempt.and_then(|it| it.dead_letter);
         let hop = source.hop + 1;
         if hop > LINK_HOPS_MAX {
             metrics::counter!("tertulia_link_loops_total").increment(1);
@@ -426,15 +501,16 @@ impl Maintenance {
         let now_ms = self.coordinator.clock().wall_ms();
         let ttl_ms =
             source.ttl_ms.saturating_sub(now_ms.saturating_sub(source.entered_ms())).max(1);
+        let was_dead_lettered = is_dead_letter || attempt.is_some_and(|it| it.was_dead_lettered());
         let header = Header {
             dot,
             hlc: copy_timestamp(source, order_hlc, content.group.is_some() || is_dead_letter),
             content_mac: mac,
             group: group_hash(&link.target.key, &content),
-            // The delay already elapsed in the source.
-            delay_ms: 0,
+            // The publisher's delay has already elapsed in the source.
+            delay_ms: if source.has_explicit_delay() { 0 } else { default_delay_ms },
             // The TTL no longer applies once a message is dead-lettered [R35].
-            ttl_ms: if is_dead_letter || source.ttl_ms == 0 { 0 } else { ttl_ms },
+            ttl_ms: if was_dead_lettered || source.ttl_ms == 0 { 0 } else { ttl_ms },
             waited_ms: now_ms.saturating_sub(source.sent_ms),
             dedup: None,
             hop,
@@ -445,38 +521,5 @@ impl Maintenance {
         let envelope =
             self.operations.encrypt_message(&link.target, (header, original), &plaintext);
         Some(LinkCopy { position, envelope })
-    }
-
-    /// Returns the positions after `after` that the link may move now, and a cursor to continue
-    /// from (`None` at the end).
-    ///
-    /// # Errors
-    /// Returns [`ReplicaError`] if the stream is deleted or unreadable.
-    #[boxed]
-    pub async fn scan_movable_messages(
-        &self,
-        link: &Link,
-        mut after: Option<Position>,
-        max: usize,
-    ) -> Result<(Vec<Position>, Option<Position>), ReplicaError> {
-        let replica = &self.replica;
-        let cell = replica.cell(link.source.generation).await?;
-        if matches!(link.provenance, Provenance::DeadLetter(_)) {
-            let dead = replica
-                .decide(&cell, link.reader, |s, _| s.dead_positions(link.reader, after, max));
-            let next = dead.last().copied().filter(|_| dead.len() == max);
-            return Ok((dead, next));
-        }
-        loop {
-            let (positions, next) =
-                self.operations.scan_positions(&link.source, link.reader, after, max).await?;
-            let ready = replica.decide(&cell, link.reader, |state, now_ms| {
-                state.select_forwardable(link.reader, &positions, now_ms)
-            });
-            if !ready.is_empty() || next.is_none() {
-                return Ok((ready, next));
-            }
-            after = next;
-        }
     }
 }

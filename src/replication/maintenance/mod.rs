@@ -3,7 +3,9 @@
 
 pub(super) mod close_gaps;
 pub mod expiry;
+mod expiry_log;
 pub(super) mod key_gc;
+pub mod link_backlog;
 pub mod links;
 pub(super) mod orphan_leases;
 
@@ -30,6 +32,7 @@ pub struct Maintenance {
     replica: Arc<Replica>,
     repairer: Arc<Repairer>,
     operations: Arc<Operations>,
+    expiry_log: expiry_log::ExpiryLog,
 }
 
 impl Maintenance {
@@ -39,6 +42,7 @@ impl Maintenance {
             replica: operations.replica.clone(),
             repairer: repairer.clone(),
             operations: operations.clone(),
+            expiry_log: expiry_log::ExpiryLog::default(),
         })
     }
 

@@ -14,6 +14,7 @@ mod forward;
 mod grant;
 pub(super) mod internal_leases;
 pub(super) mod keyed_receive;
+pub mod link_status;
 pub mod moves;
 pub mod node_reports;
 pub(super) mod payloads;
@@ -57,6 +58,7 @@ pub struct Operations {
     send_ids: send_ids::SendIdBudget,
     readiness_probe: OnceLock<node_reports::ReadinessProbe>,
     saturation_probe: OnceLock<throttling::SaturationProbe>,
+    link_probe: OnceLock<link_status::LinkProbe>,
     consumer_canceller: OnceLock<consumers::ConsumerCanceller>,
 }
 
@@ -74,6 +76,7 @@ impl Operations {
             send_ids: send_ids::SendIdBudget::default(),
             readiness_probe: OnceLock::new(),
             saturation_probe: OnceLock::new(),
+            link_probe: OnceLock::new(),
             consumer_canceller: OnceLock::new(),
         })
     }

@@ -20,6 +20,7 @@ use tertulia_base::env::run_cpu_bound;
 use tertulia_base::hlc::Hlc;
 use tertulia_base::ids::{SubscriptionId, UserId};
 use tertulia_base::rules::{Rule, rule_on};
+use tertulia_protocol::admission::{AtLimit, Entrance};
 use tertulia_protocol::crdt::dot::{DedupKey, DedupWindow, KeyedId};
 use tertulia_protocol::message::envelope::{Content, Envelope, Header, Original};
 use tertulia_protocol::message::format::Format;
@@ -27,7 +28,6 @@ use tertulia_protocol::op::{ReplicaError, StoreVote};
 use tertulia_protocol::quorum::is_quorum;
 use tertulia_protocol::stream::{MessageId, StreamKind};
 use tertulia_security::encryption::{encrypt_envelope, group_hash, send_mac};
-use tertulia_store::WriteClass;
 
 /// Maximum number of times that filters are evaluated when the subscriptions keep changing.
 const FILTER_ATTEMPTS_MAX: usize = 64;
@@ -73,7 +73,7 @@ pub struct NewMessage {
     /// Time from the send until the message expires. If 0, only retention applies.
     pub ttl_ms: u64,
     /// The timing options as specified in the request. Deduplication compares them along with the
-    /// content [F2].
+    /// content [F2]. The first byte is 0 if the request has no delay or delivery time.
     pub requested_times: Vec<u8>,
     /// Restricts delivery to one subscription, so that a dead letter returns only to the
     /// subscription it came from.
@@ -103,11 +103,13 @@ impl NewMessage {
         matches!(self.dedup, Some(Dedup::Key(_) | Dedup::Tick(_)))
     }
 
-    fn has_delivery_meta(&self) -> bool {
-        self.delay_ms > 0
-            || self.ttl_ms > 0
-            || self.content.group.is_some()
-            || self.content.priority > 0
+    /// Returns whether the request asked for no delay, instead of leaving that to the queue.
+    fn declines_delay(&self) -> bool {
+        self.delay_ms == 0 && self.requested_times.first().is_some_and(|kind| *kind > 0)
+    }
+
+    fn entrance(&self) -> Entrance {
+        if matches!(self.dedup, Some(Dedup::Copy(..))) { Entrance::Move } else { Entrance::Send }
     }
 
     /// Returns whether the send goes through the dispatcher, which preserves the order within a
@@ -166,7 +168,8 @@ impl Operations {
         all_replicas: bool,
     ) -> Vec<StoreOutcome> {
         self.coordinator.preload(stream).await;
-        if !self.coordinator.has_space_for(stream) {
+        let needs_space = |it: &NewMessage| it.entrance().policy().disk == AtLimit::Reject;
+        if messages.iter().any(needs_space) && !self.coordinator.has_space_for(stream) {
             return messages
                 .iter()
                 .map(|_| StoreOutcome::NotStored(ReplicaError::DiskFull))
@@ -309,11 +312,6 @@ impl Operations {
         let replica = &self.replica;
         let messages: Vec<&NewMessage> = entries.iter().map(|(_, message)| *message).collect();
         let cell = replica.cell(stream.generation).await?;
-        if messages.iter().any(|message| message.has_delivery_meta())
-            && !cell.can_store_delivery_meta()
-        {
-            return Err(ReplicaError::DeliveryMetaLimit);
-        }
         let is_topic =
             replica.bounds(stream.generation).is_some_and(|(kind, _)| kind == StreamKind::Topic);
         let is_keyed = messages.iter().any(|message| message.dedup.is_some());
@@ -345,11 +343,13 @@ impl Operations {
             )
         };
         let id_sources: Vec<_> = (0..messages.len()).map(id_source).collect();
-        let admission = replica.admit(WriteClass::Growth, bytes)?;
         run_cpu_bound(bytes, || {
-            replica.originate(&cell, stream.header(), admission, &id_sources, |i, assigned| {
+            replica.originate(&cell, stream.header(), &id_sources, |i, assigned| {
                 let (header, original) = self.build_header(stream, entries[i], macs[i], assigned);
-                let header = Header { matched: matched[i].clone(), set_version, ..header };
+                // See `Header::has_explicit_delay`.
+                let waited_ms = u64::from(is_topic && messages[i].declines_delay());
+                let header =
+                    Header { matched: matched[i].clone(), set_version, waited_ms, ..header };
                 self.encrypt_message(stream, (header, original), &plaintexts[i])
             })
         })

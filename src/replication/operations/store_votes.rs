@@ -46,7 +46,10 @@ pub(super) struct StoreTally<'a> {
 
 impl StoreTally<'_> {
     pub(super) fn reject(&mut self, node: NodeId, error: ReplicaError) {
-        self.last_error = error;
+        // An unreachable replica must not hide the limit that the others have reached.
+        if error != ReplicaError::Overloaded {
+            self.last_error = error;
+        }
         self.tally.record_no(node);
     }
 

@@ -66,6 +66,8 @@ pub enum ForwardRequest {
     Export(StreamVersion, ExportOptions),
     /// Returns the node's format levels, once the current one is durable.
     FormatReport,
+    /// Return the blocked links of a stream that the node dispatches.
+    BlockedLinks(Generation),
 }
 
 impl ForwardRequest {
@@ -108,6 +110,7 @@ pub enum ForwardResult {
     Exported(ExportPage),
     /// `None` if the node's disk has failed or stalled.
     FormatReport(Option<FormatReport>),
+    BlockedLinks(Vec<super::link_status::BlockedLink>),
 }
 
 impl StreamRef {

@@ -166,7 +166,8 @@ impl Coordinator {
 
     /// Returns whether a majority of a stream's replicas has disk space for a message. Without this
     /// check, the replicas that have space would store a message that the majority rejects.
-    pub(crate) fn has_space_for(&self, stream: &StreamRef) -> bool {
+    #[must_use]
+    pub fn has_space_for(&self, stream: &StreamRef) -> bool {
         let full = self.full_disks();
         let with_space = || stream.view.replicas().into_iter().filter(|node| !full.contains(node));
         full.is_empty() || is_quorum(&stream.view, &with_space().collect())

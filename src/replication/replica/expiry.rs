@@ -39,6 +39,7 @@ impl Replica {
         let rows = self.read_messages(cell.generation, positions).await?;
         let rejection = |row: &MessageRow| match row {
             MessageRow::Intact(message) => self.with_state(cell, |state, now_ms| {
+                state.apply_rules(op.reader, rules, now_ms);
                 let expires_at_ms = state.expires_at_ms(op.reader, message, rules.retention_ms);
                 let due_in_ms = expires_at_ms.saturating_sub(now_ms);
                 (due_in_ms > 0).then_some(LeaseVote::Ineligible { due_in_ms })

@@ -34,6 +34,7 @@ pub fn queue_rules(config: &QueueConfig) -> DeliveryRules {
         backoff_min_ms: to_ms(config.backoff_min_seconds),
         backoff_max_ms: to_ms(config.backoff_max_seconds),
         retention_ms: to_ms(config.retention_seconds),
+        has_dead_letter_queue: config.dead_letter_queue.is_some(),
         ordering: config.ordering,
         group_limit: group_limit(config.max_in_flight_per_group),
         rate_limit: rate_limit(config.rate_limit_messages, config.rate_limit_seconds),
@@ -49,6 +50,7 @@ pub fn subscription_rules(config: &SubscriptionConfig, topic: &TopicConfig) -> D
         backoff_min_ms: to_ms(config.backoff_min_seconds),
         backoff_max_ms: to_ms(config.backoff_max_seconds),
         retention_ms: to_ms(topic.retention_seconds),
+        has_dead_letter_queue: config.dead_letter_queue.is_some(),
         ordering: config.ordering,
         group_limit: group_limit(config.max_in_flight_per_group),
         rate_limit: rate_limit(config.rate_limit_messages, config.rate_limit_seconds),
@@ -102,6 +104,15 @@ pub fn name(catalog: &Catalog, generation: Generation) -> String {
     key.map(|key| String::from_utf8_lossy(&key.name).into_owned()).unwrap_or_default()
 }
 
+/// Returns the name of a reader for display: that of its queue, or `topic/subscription`.
+#[must_use]
+pub fn reader_name(catalog: &Catalog, generation: Generation, id: SubscriptionId) -> String {
+    match catalog.subscription_by_generation(Generation(id.0)) {
+        Some((key, _)) => String::from_utf8_lossy(&key.name).into_owned(),
+        None => name(catalog, generation),
+    }
+}
+
 /// Returns the latest decided subscription set of a topic that is known to this node.
 pub(crate) fn subscriptions(catalog: &Catalog, topic: Generation) -> Option<SubscriptionSet> {
     match &catalog.get(&RecordKey::new(Kind::SubscriptionSet, topic.0))?.value {
@@ -121,10 +132,17 @@ pub(crate) fn is_discarded(catalog: &Catalog, generation: Generation) -> bool {
     record.state == RecordState::Sealed && deletion == DeletionState::Discard
 }
 
-/// Returns whether a queue dead-letters its expired messages.
-pub(crate) fn should_dead_letter_expired(catalog: &Catalog, generation: Generation) -> bool {
-    let record = catalog.stream_by_generation(generation);
-    record.is_some_and(|(_, it)| it.queue().is_some_and(|queue| queue.config.dead_letter_expired))
+/// Returns whether a reader dead-letters its expired messages. A link does if its queue does.
+pub(crate) fn should_dead_letter_expired(
+    catalog: &Catalog,
+    generation: Generation,
+    id: SubscriptionId,
+) -> bool {
+    let subscription = catalog.subscription_by_generation(Generation(id.0));
+    let target =
+        subscription.and_then(|(_, it)| Some(it.subscription()?.deliver_to.as_ref()?.generation));
+    let record = catalog.stream_record(target.unwrap_or(generation));
+    record.is_some_and(|it| it.queue().is_some_and(|queue| queue.config.dead_letter_expired))
 }
 
 /// Returns the configured number of replicas of a stream, or `None` if it has no record.
@@ -170,7 +188,13 @@ pub fn reader_rules(
                         .as_ref()
                         .is_some_and(|to| is_ordered(to.generation));
                     let ordering = if feeds_ordered { Ordering::Group } else { rules.ordering };
-                    DeliveryRules { ordering, ..rules }
+                    // It holds no leases, so the limit per group does not apply to it.
+                    let group_limit = if subscription.deliver_to.is_some() {
+                        usize::MAX
+                    } else {
+                        rules.group_limit
+                    };
+                    DeliveryRules { ordering, group_limit, ..rules }
                 }
                 _ => FALLBACK_RULES,
             }

@@ -9,11 +9,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use tertulia_base::ids::SubscriptionId;
 use tertulia_base::rules::{Rule, rule_on};
+use tertulia_protocol::admission::{AtLimit, Entrance};
 use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::crdt::dot::{DedupKey, DedupWindow, Dot, KeyedId};
 use tertulia_protocol::message::envelope::Envelope;
 use tertulia_protocol::op::{OpHeader, ReplicaError, Response, StoreOp, StoreVote, VoterResponse};
-use tertulia_protocol::stream::{DeliveryMeta, Position};
+use tertulia_protocol::stream::{DeliveryMeta, Position, Stream};
 use tertulia_store::{Admission, Flush, Ticket, WriteClass};
 
 /// How a new message gets its id.
@@ -44,7 +45,50 @@ pub struct Assignment {
     pub first_attempt: Option<DeliveryMeta>,
 }
 
+/// This replica's part in storing a batch.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Role {
+    /// It stores the batch before any other replica does.
+    Coordinator,
+    Voter,
+}
+
 impl Replica {
+    /// Applies this node's limits to a batch, and reserves its disk space [R9, F93].
+    fn admit_messages(
+        &self,
+        cell: &StreamCell,
+        stream: &mut Stream,
+        op: &StoreOp,
+        role: Role,
+    ) -> Result<Admission, ReplicaError> {
+        let policy = Entrance::of_batch(&op.envelopes).policy();
+        let mut check = |at_limit, error| match at_limit {
+            AtLimit::Reject => Err(error),
+            AtLimit::Overdraw if !stream.may_overdraw(op) => Err(error),
+            AtLimit::Overdraw | AtLimit::Exchange | AtLimit::Admit => Ok(()),
+        };
+        // Rejecting a send that its coordinator has stored would only make its outcome unknown.
+        let exceeds_metadata = (role == Role::Coordinator || policy.metadata != AtLimit::Reject)
+            && op.envelopes.iter().any(|it| it.header.needs_delivery_meta())
+            && !cell.can_store_delivery_meta();
+        if exceeds_metadata {
+            check(policy.metadata, ReplicaError::DeliveryMetaLimit)?;
+        }
+        let bytes = op.envelopes.iter().map(|it| it.ciphertext.len() + ROW_BYTES).sum();
+        match self.admit(WriteClass::Growth, bytes) {
+            Err(error @ ReplicaError::DiskFull) => {
+                check(policy.disk, error)?;
+                self.admit(WriteClass::Transfer, bytes)
+            }
+            Ok(admission) if !exceeds_metadata => {
+                stream.reset_overdraft();
+                Ok(admission)
+            }
+            result => result,
+        }
+    }
+
     /// Assigns ids to messages, encrypts them and stores them in one decision. This is the
     /// coordinator's own vote. The flag beside each id source is true if the message has a group.
     ///
@@ -55,7 +99,6 @@ impl Replica {
         &self,
         cell: &Arc<StreamCell>,
         header: OpHeader,
-        admission: Admission,
         id_sources: &[(IdSource, bool)],
         mut encrypt: impl FnMut(usize, Assignment) -> Arc<Envelope>,
     ) -> Result<(StoreOp, Vec<StoreVote>, Ticket), ReplicaError> {
@@ -105,6 +148,7 @@ impl Replica {
                 envelopes.push(encrypt(i, Assignment { position, sent_ms, dedup, first_attempt }));
             }
             let op = StoreOp { header, envelopes, closed: DotSet::new() };
+            let admission = self.admit_messages(cell, stream, &op, Role::Coordinator)?;
             let (votes, changes) = stream.store(&op, bounds, now_ms, cache_payloads)?;
             let wake_at_ms = stream.next_wake_ms();
             Ok((op, votes, self.submit(admission, cell.generation, stream, changes), wake_at_ms))
@@ -163,10 +207,9 @@ impl Replica {
         let cell = self.cell(op.header.stream).await?;
         let (_, bounds) = self.bounds(cell.generation).ok_or(ReplicaError::Sealed)?;
         self.check_same_content(&cell, op).await?;
-        let bytes = op.envelopes.iter().map(|e| e.ciphertext.len() + ROW_BYTES).sum();
-        let admission = self.admit(WriteClass::Growth, bytes)?.with_flush(flush);
         let cache_payloads = self.budget.can_cache_payloads();
         let (votes, ticket, next) = self.with_state(&cell, |stream, now_ms| {
+            let admission = self.admit_messages(&cell, stream, op, Role::Voter)?.with_flush(flush);
             let (votes, changes) = stream.store(op, bounds, now_ms, cache_payloads)?;
             let next = stream.next_wake_ms();
             Ok((votes, self.submit(admission, cell.generation, stream, changes), next))

@@ -85,7 +85,10 @@ impl QueueRoutes {
         let broker = &auth.app.broker;
         let entry = broker.objects.get_queue(&auth.caller, &queue.0.0).await?;
         let stats = Some(broker.messages.queue_stats(&entry).await?.into());
-        let view = QueueView { stats, ..QueueView::new(broker, &auth.caller, entry) };
+        let blocked = broker.messages.blocked_links(entry.record.generation).await.pop();
+        let status_detail = blocked.map(|it| it.reason);
+        let view =
+            QueueView { stats, status_detail, ..QueueView::new(broker, &auth.caller, entry) };
         let etag = view.etag.clone();
         Ok(JsonResponse::ok(view).etag(&etag))
     }

@@ -64,7 +64,8 @@ impl SubscriptionRoutes {
             &auth,
             topic,
             entry,
-        ))
+        )
+        .await)
     }
 
     /// List a topic's subscriptions
@@ -87,7 +88,11 @@ impl SubscriptionRoutes {
         let caller = &auth.caller;
         let page =
             broker.objects.list_subscriptions(caller, topic, cursor.text(), limit.get()).await?;
-        let item = |entry| SubscriptionView::new(broker, caller, topic, entry);
+        let blocked = match page.items.first() {
+            Some(entry) => broker.messages.blocked_links(entry.value.topic).await,
+            None => Vec::new(),
+        };
+        let item = |entry| SubscriptionView::new(broker, caller, topic, entry, &blocked);
         Ok(JsonResponse::ok(SubscriptionPage::from_page(page, item)))
     }
 
@@ -109,8 +114,9 @@ impl SubscriptionRoutes {
         let broker = &auth.app.broker;
         let entry = broker.objects.get_subscription(&auth.caller, topic, name).await?;
         let stats = Some(broker.messages.subscription_stats(&entry).await?.into());
-        let view =
-            SubscriptionView { stats, ..SubscriptionView::new(broker, &auth.caller, topic, entry) };
+        let blocked = broker.messages.blocked_links(entry.value.topic).await;
+        let view = SubscriptionView::new(broker, &auth.caller, topic, entry, &blocked);
+        let view = SubscriptionView { stats, ..view };
         let etag = view.etag.clone();
         Ok(JsonResponse::ok(view).etag(&etag))
     }
@@ -139,7 +145,7 @@ impl SubscriptionRoutes {
             .objects
             .update_subscription(caller, topic, name, &change, if_match.etag())
             .await?;
-        Ok(subscription_response(JsonResponse::ok, &auth, topic, entry))
+        Ok(subscription_response(JsonResponse::ok, &auth, topic, entry).await)
     }
 
     /// Delete a subscription
@@ -167,13 +173,14 @@ impl SubscriptionRoutes {
 }
 
 /// Builds the response for a subscription, with its `ETag` header.
-fn subscription_response(
+async fn subscription_response(
     respond: fn(SubscriptionView) -> JsonResponse<SubscriptionView>,
     auth: &Auth,
     topic: &str,
     entry: Entry<Subscription>,
 ) -> JsonResponse<SubscriptionView> {
-    let view = SubscriptionView::new(&auth.app.broker, &auth.caller, topic, entry);
+    let blocked = auth.app.broker.messages.blocked_links(entry.value.topic).await;
+    let view = SubscriptionView::new(&auth.app.broker, &auth.caller, topic, entry, &blocked);
     let etag = view.etag.clone();
     respond(view).etag(&etag)
 }

@@ -286,7 +286,7 @@ def test_dead_letters_in_the_source_queue(admin_tab, api):
     admin_tab.press("Show more: mailbox is full")
     expect(admin_tab.rows()).to_have_count(55)
     admin_tab.open_dialog("mail 0")
-    admin_tab.expect_text("Marked as poison by a consumer. The message stays")
+    admin_tab.expect_text("Marked as poison. The message stays")
     admin_tab.press("Redrive")
     admin_tab.expect_text("Redrive this dead letter?")
     run_transfer(admin_tab, "Redrive", "1 message redriven.")

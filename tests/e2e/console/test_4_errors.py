@@ -33,20 +33,43 @@ def test_stale_messages(admin_tab, api):
 
 
 def test_stale_subscription(admin_tab, api):
-    """A subscription is recreated with a target queue, so it has no messages to show or purge."""
+    """A subscription is recreated with a target queue, so it can have no webhook."""
     feed = "topics/news/subscriptions/feed"
     api("PUT", feed, {})
-    admin_tab.go(f"{feed}/settings", "feed")
-    admin_tab.open_dialog("Purge")
+    admin_tab.go(f"{feed}/webhook", "feed")
+    admin_tab.open_dialog("Set webhook", {"URL": "https://example.com"})
     api("DELETE", feed)
     until("the name is free", lambda: api.client.request("PUT", f"/v1/{feed}", {"deliver_to": "stale"}).status < 300)
-    admin_tab.submit_expecting_error("Purge", "This subscription delivers to a queue.")
+    admin_tab.submit_expecting_error("Save", "This subscription delivers to a queue.")
     admin_tab.close_dialog("Cancel")
-    admin_tab.expect_text("Delete subscription")
-    admin_tab.expect_absent("Purge", "Messages", "Consumers", "Dead letters")
+    admin_tab.expect_absent("Webhook", "Consumers")
     admin_tab.select_tab("Summary")
     admin_tab.audit("subscription-linked")
     api("DELETE", feed)
+
+
+def test_blocked_link(admin_tab, api):
+    """The queue is full, and one message is too large for it."""
+    link = "topics/uploads/subscriptions/link"
+    api("PUT", "topics/uploads", {})
+    api("PUT", "queues/tiny", {"max_bytes": 10, "max_message_bytes": 5})
+    api("PUT", link, {"deliver_to": "tiny"})
+    api.send("topics/uploads", ["too large", "a", "b"])
+    admin_tab.go(link, "link")
+    admin_tab.expect_text("cannot be moved to the target queue", "the target queue is full")
+    admin_tab.audit("subscription-blocked")
+    admin_tab.go(f"{link}/dead", "link")
+    admin_tab.expect_text("max_message_bytes")
+    admin_tab.audit("subscription-oversized")
+    admin_tab.page.get_by_role("checkbox").last.check()
+    admin_tab.open_dialog("Delete 1 selected")
+    admin_tab.submit("Delete", "1 message deleted.")
+    assert api("GET", link)["stats"]["dead"] == 0
+    admin_tab.go("topics/uploads", "uploads")
+    admin_tab.expect_text("Blocked")
+    admin_tab.go("topics", "Topics")
+    for path in "topics/uploads", "queues/tiny":
+        api("DELETE", f"{path}?messages=discard")
 
 
 def test_move_tasks(admin_tab, api):

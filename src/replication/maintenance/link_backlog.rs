@@ -1,0 +1,105 @@
+//! Finds the messages that a link can move. It picks them from the reader's index, as a receive
+//! does, so messages that are not due cost nothing.
+
+use super::Maintenance;
+use super::links::Link;
+use crate::replica::stream_cell::StreamCell;
+use std::sync::Arc;
+use tertulia_base::boxed;
+use tertulia_base::limits::TRANSFER_MESSAGES_MAX;
+use tertulia_protocol::admission::Entrance;
+use tertulia_protocol::op::ReplicaError;
+use tertulia_protocol::stream::{Position, Stream};
+
+/// One pass over a link's backlog. A message that stays behind does not block later batches.
+pub struct LinkBacklog<'a> {
+    maintenance: &'a Maintenance,
+    link: &'a Link,
+    cell: Arc<StreamCell>,
+    /// The ready messages of earlier batches that may still be pending. They stay picked until the
+    /// pass ends.
+    picked: Vec<Position>,
+    /// The last dead letter of the previous batch.
+    last_dead: Option<Position>,
+}
+
+impl<'a> LinkBacklog<'a> {
+    /// # Errors
+    /// Returns [`ReplicaError`] if the stream is deleted or unreadable.
+    #[inline]
+    pub async fn open(maintenance: &'a Maintenance, link: &'a Link) -> Result<Self, ReplicaError> {
+        let cell = maintenance.replica.cell(link.source.generation).await?;
+        Ok(Self { maintenance, link, cell, picked: Vec::new(), last_dead: None })
+    }
+
+    /// Returns the next batch, which is empty at the end of the pass. Only a batch of one message
+    /// may exceed `bytes_max`.
+    ///
+    /// # Errors
+    /// Returns [`ReplicaError`] if the disk cannot be read.
+    #[boxed]
+    pub async fn next_batch(&mut self, bytes_max: u64) -> Result<Vec<Position>, ReplicaError> {
+        let Maintenance { replica, operations, .. } = self.maintenance;
+        let reader = self.link.reader;
+        if self.link.entrance() == Entrance::DeadLetter {
+            return Ok(replica.decide(&self.cell, reader, |state, _| {
+                let mut batch = state.dead_positions(reader, self.last_dead, TRANSFER_MESSAGES_MAX);
+                batch.truncate(count_within(state, &batch, bytes_max));
+                self.last_dead = batch.last().copied().or(self.last_dead);
+                batch
+            }));
+        }
+        loop {
+            let batch = replica.decide(&self.cell, reader, |state, now_ms| {
+                self.picked.retain(|(_, dot)| state.is_pending(reader, *dot));
+                let max = TRANSFER_MESSAGES_MAX;
+                let picked = state.pick_batches(reader, max, max, now_ms);
+                let mut batch: Vec<_> = picked.into_iter().map(|(position, _)| position).collect();
+                for position in batch.split_off(count_within(state, &batch, bytes_max)) {
+                    state.unpick(reader, position, None, now_ms);
+                }
+                batch
+            });
+            self.picked.extend(&batch);
+            if !batch.is_empty() || self.cell.decide(|it| it.refill_after(reader)).is_none() {
+                return Ok(batch);
+            }
+            operations.refill(&self.cell, &self.link.source, reader).await?;
+        }
+    }
+
+    /// Returns the stored size of a message, in bytes.
+    #[must_use]
+    pub fn size_of(&self, position: Position) -> u64 {
+        self.cell.decide(|state| state.sizes().get(position.1)).into()
+    }
+
+    /// Returns whether any of these messages is still in the source.
+    #[must_use]
+    pub fn has_any_of(&self, positions: &[Position]) -> bool {
+        self.cell
+            .decide(|state| positions.iter().any(|at| state.is_pending(self.link.reader, at.1)))
+    }
+}
+
+impl Drop for LinkBacklog<'_> {
+    fn drop(&mut self) {
+        let reader = self.link.reader;
+        if !self.picked.is_empty() {
+            self.maintenance.replica.decide(&self.cell, reader, |state, now_ms| {
+                for position in &self.picked {
+                    state.unpick(reader, state.local_position(*position), None, now_ms);
+                }
+            });
+        }
+    }
+}
+
+/// Returns how many of the first messages fit in `bytes_max`, counting the first in any case.
+fn count_within(state: &Stream, positions: &[Position], bytes_max: u64) -> usize {
+    let totals = positions.iter().scan(0, |total, (_, dot)| {
+        *total += u64::from(state.sizes().get(*dot));
+        Some(*total)
+    });
+    totals.take_while(|total| *total <= bytes_max).count().max(1).min(positions.len())
+}
