@@ -38,7 +38,7 @@ use tertulia_base::env::Spawn;
 use tertulia_base::hlc::HlcClock;
 use tertulia_base::ids::{Generation, Incarnation, NodeId, SubscriptionId};
 use tertulia_base::rules::{Rule, rule_on};
-use tertulia_base::tasks::TaskRunner;
+use tertulia_base::tasks::{self, TaskRunner};
 use tertulia_metadata::{Catalog, Layouts};
 use tertulia_protocol::op::{
     Change, OpHeader, ReplicaError, Request, Response, Seal, SettleOp, SubscriptionOp, Voter,
@@ -132,7 +132,11 @@ impl Replica {
     #[must_use]
     pub fn cells_needing_maintenance(&self) -> Vec<Arc<StreamCell>> {
         let mut cells = self.active_cells();
-        cells.retain(|cell| cell.recheck_active() && self.is_healthy(cell.generation));
+        cells.retain(|cell| {
+            let is_active =
+                self.tasks().isolate_sync(tasks::OTHER, cell.generation, || cell.recheck_active());
+            is_active == Ok(true) && self.is_healthy(cell.generation)
+        });
         cells
     }
 
