@@ -5,6 +5,7 @@
 pub use super::clock::Clock;
 pub use super::rng::Rng;
 
+use crate::tasks::TaskRunner;
 use futures_util::future::BoxFuture;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -151,6 +152,10 @@ pub trait BlockFile: Send + Sync + std::fmt::Debug {
 pub trait Spawn: Send + Sync {
     /// Spawns an asynchronous task.
     fn task(&self, task: BoxFuture<'static, ()>);
+    /// Spawns a task whose panic `runner` reports. Overriding this saves an allocation per task.
+    fn watched_task(&self, task: BoxFuture<'static, ()>, runner: Arc<TaskRunner>) {
+        self.task(Box::pin(async move { _ = runner.catch(task).await }));
+    }
     /// Runs disk-bound or CPU-bound work on the blocking thread pool.
     fn blocking(&self, work: Box<dyn FnOnce() + Send>);
     /// Runs a task on its own thread, where it is free to block.
@@ -287,6 +292,10 @@ pub struct SystemSpawn;
 impl Spawn for SystemSpawn {
     fn task(&self, task: BoxFuture<'static, ()>) {
         tokio::spawn(task);
+    }
+
+    fn watched_task(&self, task: BoxFuture<'static, ()>, runner: Arc<TaskRunner>) {
+        tokio::spawn(async move { _ = runner.catch(task).await });
     }
 
     fn blocking(&self, work: Box<dyn FnOnce() + Send>) {

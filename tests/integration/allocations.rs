@@ -11,8 +11,9 @@ use reqwest::Method;
 use serde_json::{Value, json};
 use std::net::SocketAddr;
 use std::sync::Arc;
-use tertulia_base::env::Spawn;
+use tertulia_base::env::{Spawn, SystemSpawn};
 use tertulia_base::limits::SEGMENT_BYTES;
+use tertulia_base::tasks::TaskRunner;
 use tokio::runtime::{Builder, Runtime};
 
 const SAMPLES: usize = 24;
@@ -34,6 +35,10 @@ struct SingleThread;
 impl Spawn for SingleThread {
     fn task(&self, task: BoxFuture<'static, ()>) {
         tokio::spawn(task);
+    }
+
+    fn watched_task(&self, task: BoxFuture<'static, ()>, runner: Arc<TaskRunner>) {
+        SystemSpawn.watched_task(task, runner);
     }
 
     fn blocking(&self, work: Box<dyn FnOnce() + Send>) {

@@ -24,7 +24,7 @@ impl TaskRunner {
     pub fn spawn(self: &Arc<Self>, on_stop: OnStop, work: BoxFuture<'static, ()>) {
         let runner = self.clone();
         if on_stop == OnStop::Ignore {
-            return self.spawn.task(Box::pin(async move { _ = runner.catch(work).await }));
+            return self.spawn.watched_task(work, runner);
         }
         let unfinished = (on_stop == OnStop::Finish).then(|| self.unfinished.token());
         self.spawn.task(Box::pin(self.running.track_future(async move {
