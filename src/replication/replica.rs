@@ -146,7 +146,8 @@ impl Replica {
     }
 
     /// Returns a stream's cell if it is in memory.
-    pub(super) fn loaded_cell(&self, stream: Generation) -> Option<Arc<StreamCell>> {
+    #[must_use]
+    pub fn loaded_cell(&self, stream: Generation) -> Option<Arc<StreamCell>> {
         self.loaded.get(stream)
     }
 

@@ -32,6 +32,10 @@ use tertulia_replication::replica::settings;
 /// The maximum number of consecutive batches without progress. When it is reached, the remaining
 /// messages wait for a later run.
 const STALLED_BATCHES_MAX: usize = 10;
+/// The number of batches after which a link yields to other streams, and rereads its settings.
+const BATCHES_PER_RUN: usize = 20;
+/// The age at which a replica other than the dispatcher takes a link's backlog for a blockage.
+const BLOCKED_AGE_MS: u64 = 5_000;
 
 /// The way from a queue or subscription to its dead-letter queue.
 pub(crate) struct DeadLetterRoute {
@@ -71,6 +75,12 @@ impl DeadLetterRoute {
     pub(crate) fn count_in(&self, by_link: &[(LinkId, u64)]) -> u64 {
         by_link.iter().find(|(link, _)| *link == self.link).map_or(0, |(_, count)| *count)
     }
+}
+
+/// The sizes that a link's target accepts, where `u64::MAX` means any.
+struct SizeLimits {
+    total_bytes: u64,
+    message_bytes: u64,
 }
 
 impl Messaging {
@@ -121,9 +131,7 @@ impl Messaging {
     ) {
         let mut links = self.topic_links(record, topic);
         // New messages wait behind the backlog of a link that is at a limit.
-        let is_at_limit =
-            |link: &mut Link| self.blockage(link).is_some_and(|it| it.obstacle.is_limit());
-        if links.extract_if(.., is_at_limit).count() > 0 {
+        if links.extract_if(.., |link| self.is_at_limit(link)).count() > 0 {
             self.coordinator.replica().maintenance_queue().push(record.generation);
         }
         let Some(source) = links.first().map(|link| &link.source) else { return };
@@ -203,6 +211,25 @@ impl Messaging {
         }
     }
 
+    /// Returns whether a link has a backlog that waits for room in its queue.
+    fn is_at_limit(&self, link: &Link) -> bool {
+        if let Some(blockage) = self.blockage(link) {
+            return blockage.obstacle.is_limit();
+        }
+        let has_limit = self.size_limits(link).total_bytes < u64::MAX
+            || self.owner_storage_quotas(&link.target).is_some();
+        let oldest_due_ms = || {
+            let cell = self.coordinator.replica().loaded_cell(link.source.generation)?;
+            let depth = cell.decide(|state| state.depth(link.reader));
+            // Messages may also be old because they wait for a delayed one in their group.
+            depth.oldest_due_ms.filter(|_| depth.blocked == 0)
+        };
+        // Only the dispatcher tracks blockages.
+        has_limit
+            && !self.coordinator.is_dispatcher(&link.source)
+            && oldest_due_ms().is_some_and(|ms| ms + BLOCKED_AGE_MS < self.clock.wall_ms())
+    }
+
     fn blockage(&self, link: &Link) -> Option<Blockage> {
         self.blocked_links.get(link.source.generation, link.into())
     }
@@ -256,22 +283,27 @@ impl Messaging {
     /// Clears the earlier `blockage` if any message moves.
     async fn move_all(&self, link: &Link, blockage: &mut Option<Blockage>) -> Result<(), Obstacle> {
         let mut backlog = LinkBacklog::open(&self.maintenance, link).await?;
+        let limits = self.size_limits(link);
         let was_blocked = blockage.is_some();
         let mut result = Ok(());
         let mut stalled_batches = 0;
-        while stalled_batches < STALLED_BATCHES_MAX && !self.stopping.is_cancelled() {
+        for _ in 0..BATCHES_PER_RUN {
+            if stalled_batches == STALLED_BATCHES_MAX || self.stopping.is_cancelled() {
+                return result;
+            }
             let load = if was_blocked { self.target_load(link).await } else { None };
-            let room_bytes =
-                self.target_bytes_max(link).saturating_sub(load.map_or(0, |it| it.bytes));
+            let room_bytes = limits.total_bytes.saturating_sub(load.map_or(0, |it| it.bytes));
             let has_disk_space = self.coordinator.has_space_for(&link.target);
             let may_overdraw = !has_disk_space || self.owner_storage_quotas(&link.target).is_some();
             let bytes_max =
                 if may_overdraw { OVERDRAFT_BYTES_MAX } else { RECEIVE_BYTES_MAX as u64 };
             let positions = backlog.next_batch(bytes_max.min(room_bytes)).await?;
-            let Some(first) = positions.first() else { break };
+            let Some(first) = positions.first() else { return result };
             // An attempt reads its messages and leases dead letters, so skip one that would fail.
-            if load.is_some_and(|it| !it.is_starved()) {
-                if backlog.size_of(*first) > room_bytes {
+            // An oversized message needs no room, because it is dead-lettered.
+            let size = backlog.size_of(*first);
+            if load.is_some_and(|it| !it.is_starved()) && size <= limits.message_bytes {
+                if size > room_bytes {
                     return Err(ReplicaError::Full.into());
                 }
                 if !has_disk_space {
@@ -298,6 +330,7 @@ impl Messaging {
             }
             stalled_batches = if moved == 0 { stalled_batches + 1 } else { 0 };
         }
+        self.coordinator.replica().maintenance_queue().push_published(link.source.generation);
         result
     }
 
@@ -307,10 +340,16 @@ impl Messaging {
         Some(Load::from(&stats.depth))
     }
 
-    fn target_bytes_max(&self, link: &Link) -> u64 {
+    fn size_limits(&self, link: &Link) -> SizeLimits {
         let record = self.catalog.stream_record(link.target.generation);
-        let limit = record.and_then(|it| Some(it.queue()?.config.max_bytes.unsigned_abs()));
-        limit.filter(|bytes| *bytes > 0).unwrap_or(u64::MAX)
+        let config = record.as_ref().and_then(|it| it.queue()).map(|it| &it.config);
+        let total_bytes = config.map(|it| it.max_bytes.unsigned_abs()).filter(|bytes| *bytes > 0);
+        let policy = link.entrance().policy();
+        let message_bytes = config.map(|it| policy.message_bytes_max(it.max_message_bytes) as u64);
+        SizeLimits {
+            total_bytes: total_bytes.unwrap_or(u64::MAX),
+            message_bytes: message_bytes.unwrap_or(u64::MAX),
+        }
     }
 
     /// Returns the queue itself or the topic's subscriptions, if they have a dead-letter queue.
