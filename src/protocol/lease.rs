@@ -284,6 +284,17 @@ impl Attempt {
         Some(Moment { wall_ms, service_ms: self.changed_ms })
     }
 
+    /// Returns the end of a retention that has restarted, in ms on the service clock.
+    #[must_use]
+    pub fn retained_until_ms(&self, retention_ms: u64) -> Option<u64> {
+        let changed_at = self.last_change()?;
+        // A schedule that predates the last dead-lettering or redrive no longer applies.
+        let delay_ms = self.schedule.and_then(|it| {
+            Some(it.from_ms.checked_sub(changed_at.wall_ms)?.saturating_add(it.delay_ms))
+        });
+        Some(changed_at.elapsed_at_ms(retention_ms.saturating_add(delay_ms.unwrap_or(0))))
+    }
+
     /// Returns whether the message was rescheduled or retried since its last delivery.
     #[must_use]
     pub fn is_rescheduled(&self) -> bool {

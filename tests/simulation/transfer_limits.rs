@@ -193,7 +193,10 @@ async fn held_messages(script: Rc<Script>) -> TestResult {
     expect_count(&script, JOBS, 2, "ready").await?;
     release(&script, JOBS, 2, json!({ "outcome": "requeue" })).await?;
     consume(&script, JOBS, 2).await?;
-    consume(&script, ORDERED, 3).await?;
+    // The rest of the group is still retained without its delayed head, and after a restart.
+    script.post(0, &format!("{ORDERED}/leases"), json!({ "auto_ack": true })).await?;
+    script.inject((0..script.nodes).map(|node| Fault::Kill { node, down_ms: 100 }).collect()).await;
+    consume(&script, ORDERED, 2).await?;
     consume(&script, FAILED, 10).await?;
     expect_blocked(&script, JOBS, None).await
 }

@@ -104,13 +104,7 @@ impl Stream {
         dot: Dot,
         retention_ms: u64,
     ) -> Option<u64> {
-        let attempt = self.attempt(id, dot)?;
-        let changed_at = attempt.last_change()?;
-        // A schedule that predates the last dead-lettering or redrive no longer applies.
-        let delay_ms = attempt.schedule.and_then(|it| {
-            Some(it.from_ms.checked_sub(changed_at.wall_ms)?.saturating_add(it.delay_ms))
-        });
-        Some(changed_at.elapsed_at_ms(retention_ms.saturating_add(delay_ms.unwrap_or(0))))
+        self.attempt(id, dot)?.retained_until_ms(retention_ms)
     }
 
     /// Returns the time until which the broker keeps a message from its consumers, for reasons

@@ -28,7 +28,7 @@ pub(super) struct Group {
     /// The messages in delivery order, each with the timestamp of its position.
     members: BTreeMap<OrderKey, Hlc>,
     /// The end of the last delay or backoff at the head, for which all messages have to wait, in ms
-    /// on the service clock. Not persisted.
+    /// on the service clock. See `group_delays`.
     pub(super) delayed_until_ms: Option<u64>,
 }
 
@@ -57,27 +57,6 @@ impl Group {
 }
 
 impl Reader {
-    /// Records the delay or backoff of a message if it is the head of an ordered group.
-    pub(super) fn record_group_delay(
-        &mut self,
-        position: Position,
-        meta: &DeliveryMeta,
-        now_ms: u64,
-    ) {
-        let is_head = |it: &GroupHash| self.groups.get(it).and_then(Group::head) == Some(position);
-        let Some(group) = meta.group.filter(is_head) else { return };
-        let attempt = self.attempts.get(&position.1).map(|entry| &entry.attempt);
-        let was_delayed = attempt.map_or(meta.delay_ms > 0, |it| {
-            it.schedule.is_some() || self.rules.backoff_ms(it.failures(now_ms), it) > 0
-        });
-        let due_ms = self.due_ms(position.1, Some(meta));
-        if let Some(group) = self.groups.get_mut(&group).filter(|_| was_delayed) {
-            // A reschedule may have shortened the previous delay.
-            let previous_ms = group.delayed_until_ms.map_or(0, |ms| ms.min(now_ms));
-            group.delayed_until_ms = Some(due_ms.max(previous_ms));
-        }
-    }
-
     /// Returns whether the message's group has an older message, or another message under lease.
     pub(super) fn is_blocked(
         &self,

@@ -345,6 +345,9 @@ impl Stream {
         }
         reader.lock_group(&attempt, self.delivery_meta.get(&dot));
         self.reindex(id, position, now_ms);
+        if attempt.state == LeaseState::Dead {
+            changes.extend(self.pass_on_group_delay(id, dot, now_ms));
+        }
     }
 
     /// Indexes a message again after its lease state has changed. If the message is now dead, the

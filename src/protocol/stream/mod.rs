@@ -15,6 +15,7 @@ mod delay_queue;
 mod depth;
 mod first_attempts;
 mod gaps;
+mod group_delays;
 mod groups;
 mod handoff;
 mod imports;

@@ -261,7 +261,7 @@ impl Reader {
         let dot = position.1;
         let state = self.message_state(position, meta, now_ms);
         self.count_message(position, meta, state, now_ms);
-        if let (Some(meta), MessageState::Delayed | MessageState::Ready) = (meta, state) {
+        if let Some(meta) = meta {
             self.record_group_delay(position, meta, now_ms);
         }
         if let Some(class) = self.class(meta).filter(|_| state != MessageState::Ready) {

@@ -217,6 +217,7 @@ impl Stream {
         if let Some(next) = reader.leave_group(position, meta.as_ref()) {
             reader.index(next, None, self.delivery_meta.get(&next.1), ctx.now_ms);
         }
+        ctx.changes.extend(self.pass_on_group_delay(id, dot, ctx.now_ms));
         if id != SubscriptionId::QUEUE {
             ctx.changes.push(Change::DeletePending(id, position));
         }
@@ -451,6 +452,7 @@ impl Stream {
             reader.leave_grant(grant, ctx.changes);
         }
         self.reindex(id, position, ctx.now_ms);
+        ctx.changes.extend(self.pass_on_group_delay(id, dot, ctx.now_ms));
     }
 }
 

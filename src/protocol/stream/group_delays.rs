@@ -1,0 +1,96 @@
+//! A delay or backoff at the head of an ordered group holds back the whole group, so the retention
+//! of all its messages counts from the end of that delay [F94].
+//!
+//! Groups are not stored. Each head passes the time on to the next in a schedule that has already
+//! elapsed, from which a replica restores it when it loads the stream.
+
+use super::depth::first_due_ms;
+use super::groups::Group;
+use super::reader::{AttemptEntry, Reader};
+use super::{DeliveryMeta, Position, Stream};
+use crate::crdt::dot::Dot;
+use crate::lease::{Attempt, LeaseState, Schedule};
+use crate::message::envelope::GroupHash;
+use crate::op::Change;
+use tertulia_base::ids::{RequesterId, SubscriptionId};
+
+/// A delay is not worth a write if it extends the retention by less than one part in this many.
+const NEGLIGIBLE_PARTS: u64 = 100;
+
+impl Reader {
+    /// Returns the end of a message's last delay or backoff, in ms on the service clock.
+    fn delayed_until_ms(&self, dot: Dot, meta: &DeliveryMeta, now_ms: u64) -> Option<u64> {
+        let attempt = self.attempts.get(&dot).map(|entry| &entry.attempt);
+        let sent_ms = (meta.delay_ms > 0).then(|| meta.enqueued_at.elapsed_at_ms(meta.delay_ms));
+        let scheduled = attempt.filter(|it| it.schedule.is_some());
+        let delay_ms = scheduled.and_then(|it| it.retained_until_ms(0)).or(sent_ms);
+        let retried = attempt.filter(|it| self.rules.backoff_ms(it.failures(now_ms), it) > 0);
+        // A new lease has replaced the end of the backoff.
+        let backoff_ms =
+            retried.map(|it| if it.is_leased(now_ms) { now_ms } else { it.due_ms(&self.rules) });
+        delay_ms.max(backoff_ms)
+    }
+
+    /// Records the delay or backoff of a message if it is the head of an ordered group.
+    pub(super) fn record_group_delay(
+        &mut self,
+        position: Position,
+        meta: &DeliveryMeta,
+        now_ms: u64,
+    ) {
+        let is_head = |it: &GroupHash| self.groups.get(it).and_then(Group::head) == Some(position);
+        let Some(group) = meta.group.filter(is_head) else { return };
+        let until_ms = self.delayed_until_ms(position.1, meta, now_ms);
+        if let Some(group) = self.groups.get_mut(&group) {
+            // A reschedule or deletion may have ended the previous delay early.
+            group.delayed_until_ms = group.delayed_until_ms.map(|ms| ms.min(now_ms)).max(until_ms);
+        }
+    }
+}
+
+impl Stream {
+    /// Stores a group's delay with its head. Call this after `dot` may have left the group.
+    pub(super) fn pass_on_group_delay(
+        &mut self,
+        id: SubscriptionId,
+        dot: Dot,
+        now_ms: u64,
+    ) -> Option<Change> {
+        let hash = self.delivery_meta.get(&dot)?.group?;
+        let reader = self.readers.get_mut(&id)?;
+        let group = reader.groups.get(&hash)?;
+        let until_ms = group.delayed_until_ms?.min(now_ms);
+        let head = group.head()?;
+        let meta = self.delivery_meta.get(&head.1)?;
+        let own_ms = reader.delayed_until_ms(head.1, meta, now_ms);
+        let own_ms = own_ms.unwrap_or(meta.enqueued_at.elapsed_at_ms(0));
+        if until_ms.saturating_sub(own_ms) <= reader.rules.retention_ms / NEGLIGIBLE_PARTS {
+            return None;
+        }
+        let entry = reader.attempts.entry(head.1).or_insert_with(|| AttemptEntry {
+            attempt: Attempt::new(
+                head,
+                RequesterId([0; 16]),
+                0,
+                LeaseState::Released { ready_ms: 0 },
+            ),
+            has_row: true,
+            is_extended: false,
+            has_reason: false,
+            grant: None,
+            displaced: None,
+        });
+        entry.has_row = true;
+        let attempt = &mut entry.attempt;
+        attempt.schedule = Some(Schedule {
+            fence: attempt.schedule.map_or(0, |it| it.fence),
+            from_ms: self.offset.wall_ms(until_ms),
+            delay_ms: 0,
+            first_due_ms: first_due_ms(head, Some(meta), Some(attempt)),
+        });
+        if !attempt.was_dead_lettered() {
+            attempt.changed_ms = until_ms.cast_signed();
+        }
+        Some(Change::PutAttempt(id, head.1, *attempt))
+    }
+}
