@@ -641,7 +641,10 @@ impl Cluster {
                 {
                     self.stop(sim, index, StopKind::Killed, RESTART_DELAY_MS);
                 }
-                (Process::Running, _) if now_ms.is_multiple_of(BACKUP_INTERVAL_MS) => {
+                (Process::Running, _)
+                    if now_ms.is_multiple_of(BACKUP_INTERVAL_MS)
+                        && !self.shared.skips_disk_backups =>
+                {
                     machine.disk.borrow_mut().take_backup(now_ms);
                 }
                 (Process::Running, _) => {}

@@ -180,9 +180,13 @@ impl Connection {
     }
 
     async fn try_call(&mut self, api_request: ApiRequest<'_>) -> Reply {
-        let Some(mut sender) = self.connect().await else { return Reply::NotSent };
         let timeout = RESPONSE_TIMEOUT + Duration::from_secs(api_request.wait_s);
-        let request = build_request(api_request);
+        self.send(build_request(api_request), timeout).await
+    }
+
+    /// Sends any HTTP request, without writing it to the trace.
+    pub async fn send(&mut self, request: Request<Full<Bytes>>, timeout: Duration) -> Reply {
+        let Some(mut sender) = self.connect().await else { return Reply::NotSent };
         let exchange = async {
             let response = sender.send_request(request).await.ok()?;
             let status = response.status().as_u16();

@@ -33,6 +33,21 @@ pub struct Script {
 }
 
 impl Script {
+    pub fn new(shared: Rc<Shared>, nodes: usize) -> Rc<Self> {
+        Rc::new(Self { shared, nodes, commands: RefCell::default() })
+    }
+
+    /// Steps the simulation until its clients have finished.
+    pub fn run(&self, cluster: &Cluster, sim: &mut Sim<'static>) -> TestResult {
+        while !sim.step().map_err(|error| error.to_string())? {
+            for command in self.commands.take() {
+                command(cluster, sim);
+            }
+            cluster.tick(sim);
+        }
+        Ok(())
+    }
+
     /// Returns the id of the node on a machine, as the API formats it. The node must have started.
     pub fn node_id(&self, node: usize) -> String {
         NodeId(self.shared.nodes.borrow()[node].unwrap()).to_string()
@@ -163,7 +178,7 @@ pub fn run_with_joiners<F: Future<Output = TestResult> + 'static>(
     for node in initial_members..nodes {
         cluster.inject(&mut sim, &Fault::Kill { node, down_ms: UNTIL_HEALED_MS });
     }
-    let script = Rc::new(Script { shared: shared.clone(), nodes, commands: RefCell::default() });
+    let script = Script::new(shared.clone(), nodes);
     let scenario = scenario(script.clone());
     sim.client(CLIENTS, async move {
         Client::new(&shared, SEED, 0, initial_members).register().await;
@@ -172,13 +187,7 @@ pub fn run_with_joiners<F: Future<Output = TestResult> + 'static>(
         scenario.await?;
         Ok(())
     });
-    while !sim.step().map_err(|error| error.to_string())? {
-        for command in script.commands.take() {
-            command(&cluster, &mut sim);
-        }
-        cluster.tick(&mut sim);
-    }
-    Ok(())
+    script.run(&cluster, &mut sim)
 }
 
 /// Runs a test in its own process, which makes it deterministic. `path` is the path of the test

@@ -27,6 +27,7 @@ mod endpoint;
 mod faults;
 mod joins;
 mod latent_corruption;
+mod ledger;
 mod log;
 mod message_safety;
 mod names;
@@ -203,7 +204,12 @@ fn separate_resent_message(history: &mut [Line], send: &Line) {
 
 /// Builds the simulated network and time source for a run.
 fn build_sim(seed: u64) -> turmoil::Sim<'static> {
-    turmoil::Builder::new()
+    sim_builder(seed).build()
+}
+
+fn sim_builder(seed: u64) -> turmoil::Builder {
+    let mut builder = turmoil::Builder::new();
+    builder
         .rng_seed(seed)
         .epoch(std::time::UNIX_EPOCH)
         .tick_duration(TICK)
@@ -211,8 +217,8 @@ fn build_sim(seed: u64) -> turmoil::Sim<'static> {
         .max_message_latency(Duration::from_millis(LATENCY_MAX_MS))
         .simulation_duration(Duration::from_millis(FAULT_PHASE_MS) + 3 * DRAIN_TIMEOUT)
         .tcp_capacity(4_096)
-        .enable_random_order()
-        .build()
+        .enable_random_order();
+    builder
 }
 
 fn run(seed: u64, schedule: &Schedule) -> Report {

@@ -94,6 +94,8 @@ pub struct Shared {
     /// Whether the nodes that are not initial members set `cluster.join`, instead of waiting for
     /// the operator to add them.
     pub uses_join_setting: bool,
+    /// Saves the periodic copies of the disks in a run that never restores one.
+    pub skips_disk_backups: bool,
     /// Set in directed scenarios, which may sample the nodes more often than once per second.
     pub monitor_interval: Option<Duration>,
     /// Each stream with the id of every node that was seen dispatching it, in directed scenarios.
