@@ -325,24 +325,14 @@ fn loses_permission<K: Ord>(old: &BTreeMap<K, Grant>, new: &BTreeMap<K, Grant>) 
     })
 }
 
-/// Returns the write class of a change. A change that deletes something or adds nothing may use the
+/// Returns the write class of a change. A change that deletes or updates a record may use the
 /// reserve, because it must work on a full disk [R9].
 pub(super) fn write_class(current: Option<&Record>, next: &Record) -> WriteClass {
-    let queue_grants = |record: &Record| record.queue().map_or(0, |queue| queue.grants.len());
-    let topic_grants = |record: &Record| record.topic().map_or(0, |topic| topic.grants.len());
-    let pattern_grants = |record: &Record| -> usize {
-        record.user().map_or(0, |user| user.pattern_grants.values().map(BTreeMap::len).sum())
-    };
-    let grants = |record| queue_grants(record) + topic_grants(record) + pattern_grants(record);
     let may_use_reserve = match &next.value {
         _ if next.state != RecordState::Live => true,
-        // Updating an existing record without adding a permission grant needs no new space. This
-        // covers purges, retention changes and the removal of subscriptions.
-        _ if current
-            .is_some_and(|it| it.state == RecordState::Live && grants(next) <= grants(it)) =>
-        {
-            true
-        }
+        // Emptying the broker may take a purge, a change of settings, or a grant that resumes a
+        // suspended subscription. The size of a record is bounded.
+        _ if current.is_some_and(|current| current.state == RecordState::Live) => true,
         // After a rejected deletion the queue must become live again, or no consumer can empty it.
         _ if current.is_some_and(|current| current.state == RecordState::Sealed) => true,
         // A layout change may be what adds disk space to the cluster.

@@ -424,7 +424,11 @@ fn r9_deletions_may_use_the_reserve() {
     granted.grants.insert(tertulia_protocol::record::Grantee::Everyone, grant);
     let granted = live(Value::Queue(granted));
     assert_eq!(write_class(Some(&granted), &live(queue(1, 1))), WriteClass::Reserve);
-    assert_eq!(write_class(Some(&live(queue(1, 1))), &granted), WriteClass::Growth);
+    assert_eq!(
+        write_class(Some(&live(queue(1, 1))), &granted),
+        WriteClass::Reserve,
+        "a grant may resume a subscription whose backlog fills the disk"
+    );
     assert_eq!(
         write_class(Some(&granted), &granted),
         WriteClass::Reserve,
