@@ -204,7 +204,7 @@ operations! {
         "Reads the unsettled messages of a queue, or those of a topic's subscriptions and the ones \
         that the topic keeps. The messages are not changed.";
     import_messages POST "/v1/backup/imports" backup Admin;
-        body [204 "The messages are durable."] [FORBIDDEN, QUEUE_NOT_FOUND, TOPIC_NOT_FOUND, QUOTA_EXCEEDED]
+        body [204 "The messages are durable."] [FORBIDDEN, QUEUE_NOT_FOUND, TOPIC_NOT_FOUND, DRAINING, QUOTA_EXCEEDED]
         "Stores exported messages with their original senders, times and states. Of all limits, \
         only `max_bytes` applies. The request is safe to repeat at any time.";
     complete_backup POST "/v1/backup/completions" backup Admin;
