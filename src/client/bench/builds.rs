@@ -11,18 +11,18 @@ use tertulia_base::build_info::{IS_UNOPTIMIZED, unoptimized_notice};
 
 /// Limits how long an unresponsive node delays the run.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+const BOTH_UNOPTIMIZED: &str = "the broker and the load generator are unoptimized builds; \
+    for full speed, start both with `cargo run --release`";
 
-/// Returns one warning if any endpoint is unoptimized, and another if this process is.
-pub(super) async fn build_warnings(client: &Arc<Client>, endpoint_count: usize) -> Vec<String> {
+/// Returns a warning if any endpoint or this process is unoptimized.
+pub(super) async fn build_warning(client: &Arc<Client>, endpoint_count: usize) -> Option<String> {
     let probes = (0..endpoint_count).map(|index| is_unoptimized(client.connection(index)));
-    let mut warnings = Vec::new();
-    if join_all(probes).await.contains(&true) {
-        warnings.push(unoptimized_notice("the broker"));
+    match (join_all(probes).await.contains(&true), IS_UNOPTIMIZED) {
+        (true, true) => Some(BOTH_UNOPTIMIZED.to_owned()),
+        (true, false) => Some(unoptimized_notice("the broker")),
+        (false, true) => Some(unoptimized_notice("the load generator")),
+        (false, false) => None,
     }
-    if IS_UNOPTIMIZED {
-        warnings.push(unoptimized_notice("the load generator"));
-    }
-    warnings
 }
 
 /// Asks `/livez`, which needs no permissions. A failure is left for the run itself to report.

@@ -1,7 +1,7 @@
 //! Runs a benchmark from setup to report.
 
 use super::body::run_name;
-use super::builds::build_warnings;
+use super::builds::build_warning;
 use super::consumer::consume;
 use super::history::History;
 use super::ledger::MessageLedger;
@@ -92,7 +92,7 @@ pub async fn run(deps: BenchDeps, plan: Plan) -> Result<BenchOutput, BenchError>
     let connection = client.connection(0);
     let mut fixture =
         Fixture::set_up(connection, &plan.credentials, plan.queue.as_ref(), &name, &*rng).await?;
-    let warnings = build_warnings(&client, plan.endpoints.len()).await;
+    let warning = build_warning(&client, plan.endpoints.len()).await;
     let end_ns = plan.seconds.saturating_mul(1_000_000_000);
     let run = Arc::new(Run {
         name,
@@ -109,7 +109,7 @@ pub async fn run(deps: BenchDeps, plan: Plan) -> Result<BenchOutput, BenchError>
         generate_load(&run, &spawn, &fixture.authorization, progress, &mut interrupts).await;
     fixture.tear_down().await;
     let mut report = build_report(&run, fixture.queue.as_str(), unsent);
-    report.warnings = [warnings, fixture.warnings].concat();
+    report.warnings = warning.into_iter().chain(fixture.warnings).collect();
     Ok(BenchOutput { report, history: run.history.finish() })
 }
 

@@ -97,8 +97,8 @@ async fn run_reports_no_loss_and_cleans_up() {
         let stderr = String::from_utf8(output.stderr).unwrap();
         assert!(stderr.contains("1 s  sent "), "no progress: {stderr}");
         // Alice is the administrator, so the temporary user learns this without any privileges.
-        for subject in ["the broker", "the load generator"] {
-            let count = stderr.matches(&format!("{subject} is an unoptimized build")).count();
+        for text in ["unoptimized", "the broker and the load generator are"] {
+            let count = stderr.matches(text).count();
             assert_eq!(count, usize::from(cfg!(debug_assertions)), "{stderr}");
         }
     }
