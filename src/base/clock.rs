@@ -67,6 +67,7 @@ pub struct ServiceClock {
     offset: u64,
     /// The highest value returned so far. Keeps the clock monotonic even if boottime is not.
     floor_ms: AtomicU64,
+    resumed_ms: u64,
 }
 
 impl ServiceClock {
@@ -74,15 +75,32 @@ impl ServiceClock {
     #[must_use]
     pub fn resume(clock: Arc<dyn Clock>, last: Option<ServiceStamp>) -> Self {
         let (boottime_ms, kernel_boot_id) = (clock.boottime_ms(), clock.kernel_boot_id());
+        let mut resumed_ms = 0;
         let service_ms = match last {
             Some(s) if s.kernel_boot_id == kernel_boot_id && boottime_ms >= s.boottime_ms => {
                 s.service_ms + (boottime_ms - s.boottime_ms)
             }
-            Some(s) => s.service_ms,
+            Some(s) => {
+                resumed_ms = s.service_ms;
+                s.service_ms
+            }
             None => 0,
         };
         let offset = service_ms.wrapping_sub(boottime_ms);
-        Self { clock, kernel_boot_id, offset, floor_ms: AtomicU64::new(service_ms) }
+        Self { clock, kernel_boot_id, offset, floor_ms: AtomicU64::new(service_ms), resumed_ms }
+    }
+
+    /// Takes over [`Self::resumed_ms`] from the previous process.
+    #[must_use]
+    pub fn with_resumed_ms(self, resumed_ms: u64) -> Self {
+        Self { resumed_ms: self.resumed_ms.max(resumed_ms), ..self }
+    }
+
+    /// Returns the time at which the clock resumed after the last reboot, or 0 if there was none.
+    /// It has kept pace with real time since then.
+    #[must_use]
+    pub fn resumed_ms(&self) -> u64 {
+        self.resumed_ms
     }
 
     /// Returns the current service time.
@@ -124,6 +142,7 @@ mod tests {
         assert_eq!(stamp.service_ms, 0);
         let resumed = ServiceClock::resume(Arc::new(FakeClock(900, 1)), Some(stamp));
         assert_eq!(resumed.now_ms(), 400);
+        assert_eq!(resumed.resumed_ms(), 0);
     }
 
     #[test]
@@ -132,5 +151,6 @@ mod tests {
         let resumed = ServiceClock::resume(Arc::new(FakeClock(3, 2)), Some(stamp));
         assert_eq!(resumed.now_ms(), 7_000);
         assert_eq!(resumed.stamp().service_ms, 7_000);
+        assert_eq!(resumed.with_resumed_ms(5).resumed_ms(), 7_000);
     }
 }

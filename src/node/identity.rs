@@ -1,6 +1,7 @@
 //! The rows that a node stores about itself: its identity, bootstrap state, start history and peer
 //! addresses.
 
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -11,7 +12,7 @@ use tertulia_base::ids::{Incarnation, NodeId};
 use tertulia_protocol::layout::bootstrap::BootstrapState;
 use tertulia_protocol::layout::starts::{NodeStart, StartHistory};
 use tertulia_security::{Keys, SecretId};
-use tertulia_store::{Row, RowOp, Table};
+use tertulia_store::{ReadError, Row, RowOp, Table};
 
 const FORMAT: u8 = 1;
 const IDENTITY_KEY: &[u8] = b"identity";
@@ -180,7 +181,15 @@ pub fn read_addresses(row: Option<Row>) -> Result<BTreeMap<NodeId, SocketAddr>, 
     postcard::from_bytes(&row.bytes).map_err(|_| CorruptIdentity)
 }
 
-fn put(key: &[u8], row: &impl Serialize) -> RowOp {
+/// Row key of the time at which the service clock resumed after the last reboot.
+pub(super) const CLOCK_RESUMED_KEY: &[u8] = b"clock_resumed";
+
+/// Decodes a row that the node can start without. Returns `None` if it is missing or unreadable.
+pub(super) fn read_optional<T: DeserializeOwned>(row: Result<Option<Row>, ReadError>) -> Option<T> {
+    postcard::from_bytes(&row.ok()??.bytes).ok()
+}
+
+pub(super) fn put(key: &[u8], row: &impl Serialize) -> RowOp {
     let bytes = encode_exact(row);
     RowOp::Put { table: Table::Node, key: key.to_vec(), tag: FORMAT, bytes }
 }

@@ -1,7 +1,7 @@
 //! The state that a node loads from its store at startup.
 
 use super::deps::NodeDeps;
-use super::identity::{self, NodeIdentity, Stamp};
+use super::identity::{self, CLOCK_RESUMED_KEY, NodeIdentity, Stamp};
 use super::start_error::StartError;
 use super::store_init::{check_secret_and_name, handle_corruption, initial_level, initial_state};
 use crate::config::Settings;
@@ -85,8 +85,10 @@ impl StartupState {
         let starts =
             starts.after_restart(last.as_ref().map(|last| (last.incarnation, last.commit)), start);
         rows.push(identity::put_start_history(&starts));
-        let service_clock =
-            Arc::new(ServiceClock::resume(system_clock, last.map(|stamp| stamp.service)));
+        let resumed_ms = identity::read_optional(open.get(Table::Node, CLOCK_RESUMED_KEY));
+        let service_clock = ServiceClock::resume(system_clock, last.map(|stamp| stamp.service));
+        let service_clock = Arc::new(service_clock.with_resumed_ms(resumed_ms.unwrap_or(0)));
+        rows.push(identity::put(CLOCK_RESUMED_KEY, &service_clock.resumed_ms()));
         clock.set_lower_bound(last.map_or(0, |stamp| stamp.hlc.wall_ms));
         let hlc = Arc::new(HlcClock::new(clock.clone(), identity.node, last.map(|it| it.hlc)));
         let stamp = {

@@ -46,7 +46,8 @@ pub struct Attempt {
     pub is_move: bool,
     /// The last failure that was recorded. Read it with [`Self::last_failure`].
     pub failure: Option<Failure>,
-    /// Whether a stopping node has detached this lease from its consumer [F42].
+    /// Whether this lease ends without a failure: a stopping node has detached it from its
+    /// consumer [F42] or, if it is released, the consumer has requeued the message.
     pub is_detached: bool,
     /// Whether the message may have crashed a consumer. Only a redrive clears this [R61].
     pub is_suspect: bool,

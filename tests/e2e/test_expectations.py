@@ -151,8 +151,10 @@ def test_a_failed_message_backs_off_and_then_wakes_a_long_poll(queue):
     queue.send("bad", *map(str, range(20)))
     [bad], started = queue.receive(), time.monotonic()
     queue.release(bad, "failed")
-    assert [queue.receive(auto_ack=True)[0]["body"] for _ in range(20)] == list(map(str, range(20)))
-    assert bodies(queue.receive(wait_seconds=20)) == ["bad"]
+    received = []
+    while "bad" not in received:
+        received.append(queue.receive(auto_ack=True, wait_seconds=20)[0]["body"])
+    assert received[:-1] == list(map(str, range(len(received) - 1)))
     assert time.monotonic() - started >= 0.5, "the message was redelivered without a backoff"
 
 

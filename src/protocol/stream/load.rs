@@ -21,6 +21,9 @@ use tertulia_base::rules::{Rule, rule_on};
 pub struct LoadedStream {
     /// The replica's current clock offset.
     pub offset: ClockOffset,
+    /// The time at which the service clock resumed after the last reboot, in ms. `offset` applies
+    /// only to later times.
+    pub clock_resumed_ms: u64,
     pub meta: StreamMeta,
     pub subscriptions: SubscriptionSet,
     /// The stored messages and their sizes.
@@ -64,6 +67,7 @@ impl Stream {
     ) -> Self {
         let LoadedStream {
             offset,
+            clock_resumed_ms,
             meta,
             subscriptions,
             sizes,
@@ -111,7 +115,7 @@ impl Stream {
             readers.keys().chain(stream.subscriptions.filters.keys()).copied().collect();
         for id in reader_ids {
             let loaded = readers.remove(&id).unwrap_or_default();
-            let reader = stream.load_reader(id, loaded, now_ms, rules(id));
+            let reader = stream.load_reader(id, loaded, clock_resumed_ms, now_ms, rules(id));
             stream.readers.insert(id, reader);
         }
         stream
@@ -121,10 +125,12 @@ impl Stream {
         &self,
         id: SubscriptionId,
         loaded: LoadedReader,
+        clock_resumed_ms: u64,
         now_ms: u64,
         rules: DeliveryRules,
     ) -> Reader {
         let mut reader = Reader::new(id, rules, self.timers_offset);
+        reader.clock_resumed_ms = clock_resumed_ms;
         let LoadedReader { meta, mut pending, head, read_to, grants, attempts, reasons } = loaded;
         (reader.floor, reader.max_counter, reader.purged) = (meta.floor, meta.floor, meta.purged);
         reader.moves.max_forgotten = meta.max_forgotten_move;

@@ -33,6 +33,7 @@ mod orphan_leases;
 mod pick;
 mod purge;
 mod reader;
+mod redelivery;
 mod repair;
 mod retrying;
 mod scheduler;

@@ -130,10 +130,10 @@ impl Stream {
                 continue;
             }
             // The message may be in backoff on other replicas. Their votes on the next lease report
-            // the remaining time [F11].
+            // the remaining time [F11]. The time of the release is unknown.
             let state = match remote.state {
                 LeaseState::Leased { .. } => continue,
-                LeaseState::Released { .. } => LeaseState::Released { ready_ms: now_ms },
+                LeaseState::Released { .. } => LeaseState::Released { ready_ms: 0 },
                 LeaseState::Dead => LeaseState::Dead,
             };
             let Attempt { requester, counter, receive_count, failure_count, .. } = *remote;

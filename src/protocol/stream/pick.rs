@@ -148,7 +148,6 @@ impl Stream {
         if let Some(reader) = self.readers.get_mut(&id) {
             reader.picked_dead.remove(&position);
             reader.index(position, payload, self.delivery_meta.get(&position.1), now_ms);
-            reader.window.move_to_front(position);
         }
     }
 

@@ -115,6 +115,8 @@ pub(super) struct Reader {
     pub(super) rules: DeliveryRules,
     /// The offset with which `delays` and `expiries` were computed.
     pub(super) offset: ClockOffset,
+    /// See [`super::LoadedStream::clock_resumed_ms`].
+    pub(super) clock_resumed_ms: u64,
     /// The unsettled messages. For a queue, these are the stored messages [F29].
     pub(super) pending: DotSet,
     /// The size of `pending`, cached because counting the set visits all its intervals.
@@ -181,6 +183,7 @@ impl Reader {
             id,
             rules,
             offset,
+            clock_resumed_ms: 0,
             moves: MoveTombstones::default(),
             pending: DotSet::new(),
             pending_count: 0,
@@ -267,7 +270,7 @@ impl Reader {
         if let Some(class) = self.class(meta).filter(|_| state != MessageState::Ready) {
             let attempt = self.attempts.get(&dot).map(|entry| &entry.attempt);
             if attempt.is_some_and(|it| it.is_leased(now_ms) && it.dead_letter.is_none()) {
-                self.scheduler.set((position, None), class, State::Leased, false);
+                self.scheduler.set((position, None), class, State::Leased, None);
             } else {
                 self.scheduler.remove(position);
             }
@@ -312,26 +315,17 @@ impl Reader {
         if let Some(deferral) = self.deferred.get(&dot).filter(|it| it.until_ms > now_ms) {
             self.delays.set(dot, deferral.until_ms);
             match self.class(meta).filter(|_| deferral.is_in_flight) {
-                Some(class) => self.scheduler.set((position, None), class, State::Reserved, false),
+                Some(class) => self.scheduler.set((position, None), class, State::Reserved, None),
                 None => _ = self.scheduler.remove(position),
             }
             return false;
         }
-        // A message in an ordered group keeps its position, because the rest of the group waits for
-        // it. So does one that was retried on request, which cannot starve the others.
-        let is_ordered = self.rules.is_ordered() && meta.is_some_and(|it| it.group.is_some());
-        let attempt = self.attempts.get(&dot).map(|entry| &entry.attempt);
-        let is_requeued =
-            !is_ordered && attempt.is_some_and(|it| it.receive_count > 0 && !it.is_rescheduled());
-        match self.class(meta) {
-            Some(class) => {
-                self.scheduler.set((position, payload), class, State::Ready, is_requeued)
+        match (self.class(meta), self.requeue_of(dot, meta, now_ms)) {
+            (Some(class), requeue) => {
+                self.scheduler.set((position, payload), class, State::Ready, requeue);
             }
-            None if is_requeued => {
-                let scheduled = self.scheduler.ready_count() as u64;
-                self.window.requeue(position, self.counts().ready.saturating_sub(scheduled + 1));
-            }
-            None => self.window.insert(position, payload),
+            (None, Some(requeue)) => self.window.requeue(position, requeue),
+            (None, None) => self.window.insert(position, payload),
         }
         self.ready_transitions += 1;
         true

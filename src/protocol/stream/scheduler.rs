@@ -4,6 +4,7 @@
 //! metadata is in memory anyway. All other messages stay in the disk-backed window, which competes
 //! as the ungrouped messages of priority 0. Nothing here is persisted.
 
+use super::redelivery::Requeue;
 use super::window::payload_bytes;
 use super::{MIN_DOT, PickedMessage, Position};
 use crate::crdt::dot::Dot;
@@ -114,22 +115,23 @@ impl Scheduler {
         !self.ranking.is_empty() && self.next_group(limit).is_none()
     }
 
-    /// Adds a message or changes its state. A redelivery goes behind the ready messages of its
-    /// class, so that a failing message does not starve them.
+    /// Adds a message or changes its state. A requeued message waits only for its own class.
     pub(super) fn set(
         &mut self,
         (position, payload): PickedMessage,
         class: Class,
         state: State,
-        is_redelivery: bool,
+        requeue: Option<Requeue>,
     ) {
-        let order = match self.entries.get(&position.1) {
-            Some(entry) if entry.state != State::Leased => entry.order,
-            _ if is_redelivery => {
+        let scale = |wall_ms: u64| wall_ms.saturating_mul(ORDERS_PER_MS);
+        let order = match (self.entries.get(&position.1), requeue) {
+            (Some(entry), _) if entry.state != State::Leased => entry.order,
+            (_, Some(Requeue { is_now: true, .. })) => {
                 let all = (class, 0, MIN_POSITION)..(class, u64::MAX, MIN_POSITION);
                 self.ready.range(all).next_back().map_or(0, |((_, order, _), _)| order + 1)
             }
-            _ => position.0.wall_ms.saturating_mul(ORDERS_PER_MS),
+            (_, Some(requeue)) => scale(requeue.wall_ms).saturating_add(1),
+            (_, None) => scale(position.0.wall_ms),
         };
         self.replace((position, payload), Some(Entry { class, order, state }));
     }

@@ -403,8 +403,12 @@ impl Stream {
             };
             attempt.schedule = Some(Schedule { fence: counter, from_ms, delay_ms, first_due_ms });
         }
+        attempt.is_detached = matches!(
+            item.action,
+            SettleAction::Detach { .. }
+                | SettleAction::Release { outcome: ReleaseOutcome::Requeue, .. }
+        );
         match item.action {
-            SettleAction::Detach { .. } => attempt.is_detached = true,
             // A renewal may still have been in flight when its lease was detached.
             SettleAction::Renew { .. } => {
                 attempt.is_detached = last.is_some_and(|it| it.is_detached && it.matches(item));

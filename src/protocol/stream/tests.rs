@@ -24,6 +24,7 @@ mod leases;
 mod lifecycle;
 mod link_copies;
 mod model;
+mod redelivery;
 mod repairs;
 mod replicas;
 mod scheduling;
@@ -77,7 +78,7 @@ fn r12_load_panics_on_message_missing_from_context() {
 }
 
 #[test]
-fn failed_and_expired_leases_requeue_at_the_back_in_order() {
+fn failed_and_expired_leases_count_once_and_keep_their_order() {
     let mut replica = TestReplica::new();
     let dots: Vec<Dot> = (1..=3).map(|n| replica.send(n)).collect();
     let first = replica.receive(2, 1_000, 0);
@@ -85,12 +86,9 @@ fn failed_and_expired_leases_requeue_at_the_back_in_order() {
     replica.settle(first[1], FAILED, 1);
     let expired_at = 1_025;
     let redelivered = replica.receive(9, 1_000, expired_at);
-    assert_eq!(
-        redelivered.iter().map(|i| i.position.1).collect::<Vec<_>>(),
-        [dots[2], dots[1], dots[0]]
-    );
+    assert_eq!(redelivered.iter().map(|i| i.position.1).collect::<Vec<_>>(), dots);
     let counts: Vec<_> = redelivered.iter().map(|i| (i.receive_count, i.failure_count)).collect();
-    assert_eq!(counts, [(1, 0), (2, 1), (2, 1)], "an expired lease and a failure each count once");
+    assert_eq!(counts, [(2, 1), (2, 1), (1, 0)], "an expired lease and a failure each count once");
 }
 
 #[test]

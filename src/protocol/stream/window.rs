@@ -2,6 +2,7 @@
 //! and the rest is on disk.
 
 use super::Position;
+use super::redelivery::Requeue;
 use crate::message::envelope::StoredMessage;
 use std::collections::{BTreeMap, BTreeSet};
 use tertulia_base::limits;
@@ -22,20 +23,12 @@ pub struct Window {
     missed: Option<BTreeSet<Position>>,
     /// The total encrypted size of the cached payloads.
     bytes: usize,
-    /// Ready messages that were leased before, in redelivery order. Each waits behind the messages
-    /// that were ready when it was requeued, so that a failing message does not starve the rest.
-    requeued: BTreeMap<RequeuePosition, Position>,
+    /// Ready messages that went to the back of the queue, in redelivery order. Each waits for the
+    /// messages with a timestamp up to the given one, in ms.
+    requeued: BTreeMap<(Requeue, Position), u64>,
     /// The key of each message in `requeued`.
-    requeue_positions: BTreeMap<Position, RequeuePosition>,
-    /// The number of messages taken so far.
-    taken_count: u64,
-    /// The number of messages requeued so far.
-    requeue_count: u64,
+    requeue_positions: BTreeMap<Position, Requeue>,
 }
-
-/// The sort key of a requeued message: the value of `taken_count` at which its turn comes, then
-/// `requeue_count` as a tiebreaker.
-type RequeuePosition = (u64, u64);
 
 impl Window {
     /// Returns the positions of the messages in the window.
@@ -61,30 +54,25 @@ impl Window {
     /// Returns whether a requeued message is next, because it has waited long enough or no other
     /// message is left.
     fn is_next_message_requeued(&self) -> bool {
-        let is_last = self.ready.is_empty() && self.scanned.is_none();
-        self.requeued
-            .first_key_value()
-            .is_some_and(|((due_after, _), _)| *due_after <= self.taken_count || is_last)
+        let Some((_, after_ms)) = self.requeued.first_key_value() else { return false };
+        let next = self.ready.keys().next().or(self.scanned.as_ref());
+        next.is_none_or(|(hlc, _)| hlc.wall_ms > *after_ms)
     }
 
-    /// Requeues a previously leased message behind `ahead` other messages. Does nothing if it is
-    /// already requeued.
-    pub(super) fn requeue(&mut self, position: Position, ahead: u64) {
-        if !self.requeue_positions.contains_key(&position) {
-            self.remove(position);
-            self.requeue_count += 1;
-            let key = (self.taken_count + ahead, self.requeue_count);
-            self.requeue_positions.insert(position, key);
-            self.requeued.insert(key, position);
-        }
-    }
-
-    /// Moves a requeued message to the front, because it was taken but not delivered.
-    pub(super) fn move_to_front(&mut self, position: Position) {
+    /// Requeues a previously leased message. Does nothing if it is already requeued.
+    pub(super) fn requeue(&mut self, position: Position, requeue: Requeue) {
         if self.requeue_positions.contains_key(&position) {
-            self.remove(position);
-            self.requeue(position, 0);
+            return;
         }
+        self.remove(position);
+        let after_ms = match self.scanned {
+            _ if !requeue.is_now => requeue.wall_ms,
+            // The last ready message is on disk.
+            Some((scanned, _)) => requeue.wall_ms.max(scanned.wall_ms),
+            None => self.last().map_or(0, |(hlc, _)| hlc.wall_ms),
+        };
+        self.requeue_positions.insert(position, requeue);
+        self.requeued.insert((requeue, position), after_ms);
     }
 
     /// Returns the position after which messages have yet to be read from disk, or `None` if all
@@ -143,13 +131,13 @@ impl Window {
     pub(super) fn retain(&mut self, keep: impl Fn(Position) -> bool) {
         self.ready.retain(|position, _| keep(*position));
         self.requeue_positions.retain(|position, _| keep(*position));
-        self.requeued.retain(|_, position| keep(*position));
+        self.requeued.retain(|(_, position), _| keep(*position));
         self.bytes = self.ready.values().map(|payload| payload_bytes(payload.as_ref())).sum();
     }
 
     pub(super) fn remove(&mut self, position: Position) -> Option<Option<StoredMessage>> {
-        if let Some(key) = self.requeue_positions.remove(&position) {
-            return self.requeued.remove(&key).map(|_| None);
+        if let Some(requeue) = self.requeue_positions.remove(&position) {
+            return self.requeued.remove(&(requeue, position)).map(|_| None);
         }
         let payload = self.ready.remove(&position)?;
         self.bytes -= payload_bytes(payload.as_ref());
@@ -159,11 +147,10 @@ impl Window {
     /// Takes the message at the head.
     pub(super) fn take(&mut self) -> Option<(Position, Option<StoredMessage>)> {
         let (position, payload) = match self.is_next_message_requeued() {
-            true => (self.requeued.pop_first()?.1, None),
+            true => self.requeued.pop_first().map(|((_, position), _)| (position, None))?,
             false => self.ready.pop_first()?,
         };
         self.requeue_positions.remove(&position);
-        self.taken_count += 1;
         self.bytes -= payload_bytes(payload.as_ref());
         Some((position, payload))
     }
@@ -204,6 +191,10 @@ mod tests {
         )
     }
 
+    fn requeued_at(ms: u64) -> Requeue {
+        Requeue { due_ms: ms, counter: 1, wall_ms: ms, is_now: false }
+    }
+
     fn drain(window: &mut Window) -> Vec<u64> {
         std::iter::from_fn(|| window.take()).map(|((hlc, _), _)| hlc.wall_ms).collect()
     }
@@ -212,10 +203,10 @@ mod tests {
     fn requeued_message_waits_only_for_already_ready_messages() {
         let mut window = Window::default();
         (2..4).for_each(|seq| window.push(position(seq), None));
-        window.requeue(position(1), 2);
+        window.requeue(position(1), requeued_at(3));
         window.push(position(4), None);
         assert_eq!(drain(&mut window), [2, 3, 1, 4]);
-        window.requeue(position(1), 9);
+        window.requeue(position(1), requeued_at(9));
         assert_eq!(drain(&mut window), [1], "a requeued message is next if no other is ready");
     }
 
@@ -223,7 +214,7 @@ mod tests {
     fn requeued_message_follows_messages_on_disk_and_is_not_duplicated() {
         let mut window = Window::default();
         window.finish_scan(Some(position(0)));
-        window.requeue(position(1), 1);
+        window.requeue(position(1), requeued_at(2));
         assert!(window.is_empty() && window.take().is_none());
         window.finish_scan(None);
         (1..3).for_each(|seq| window.insert(position(seq), None));

@@ -159,6 +159,12 @@ impl TestReplica {
     }
 
     pub(super) fn restart(&mut self, incarnation: Incarnation, now_ms: u64) {
+        let loaded = self.read_rows();
+        self.stream =
+            Stream::load((self.node, incarnation), self.kind, loaded, now_ms, &|_| self.rules);
+    }
+
+    pub(super) fn read_rows(&self) -> LoadedStream {
         let mut readers: BTreeMap<SubscriptionId, LoadedReader> = BTreeMap::new();
         for (id, meta) in &self.readers {
             readers.entry(*id).or_default().meta = meta.clone();
@@ -182,7 +188,7 @@ impl TestReplica {
         for (id, dot) in self.reasons.keys() {
             readers.entry(*id).or_default().reasons.push(*dot);
         }
-        let loaded = LoadedStream {
+        LoadedStream {
             meta: self.meta.clone(),
             subscriptions: self.subscriptions.clone(),
             sizes,
@@ -190,9 +196,7 @@ impl TestReplica {
             dedup_keys: self.dedup_keys.iter().map(|(id, it)| (*id, it.clone())).collect(),
             readers,
             ..LoadedStream::default()
-        };
-        let rules = self.rules;
-        self.stream = Stream::load((self.node, incarnation), self.kind, loaded, now_ms, &|_| rules);
+        }
     }
 
     pub(super) fn send(&mut self, wall_ms: u64) -> Dot {

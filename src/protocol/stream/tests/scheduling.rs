@@ -92,7 +92,9 @@ fn f57_limit_applies_within_one_request_and_to_late_extensions() {
     let positions = replica.messages.keys().copied().collect();
     let expired = replica.lease(Q, positions, Purpose::Deliver, 10, 0);
     assert_eq!(numbers(&expired), [0, 1]);
-    let active = replica.receive(4, LEASE_MS, 100);
+    replica.stream.wake(Q, 100);
+    let others = replica.messages.keys().copied().skip(2).collect();
+    let active = replica.lease(Q, others, Purpose::Deliver, LEASE_MS, 100);
     assert_eq!(numbers(&active), [2, 3]);
     let extend = SettleAction::Extend { duration_ms: LEASE_MS };
     assert_eq!(replica.settle(expired[0], extend, 100), SettleVote::LeaseLost);

@@ -67,6 +67,11 @@ fn message_that_fails_again_is_listed_last() {
 fn retried_message_keeps_its_position_until_it_fails_again() {
     let mut replica = TestReplica::new();
     let dots = [replica.send(1), replica.send(2), replica.send(3)];
+    // The first two failures cost no position anyway.
+    for now_ms in [8, 9] {
+        let lease = replica.receive(1, LEASE_MS, now_ms)[0];
+        replica.settle(lease, FAILED, now_ms);
+    }
     let first = replica.receive(1, LEASE_MS, 10)[0];
     replica.settle(first, BACKOFF, 10);
     let lease = replica.lease(Q, vec![first.position], Purpose::Move, LEASE_MS, 11)[0];

@@ -1,0 +1,94 @@
+//! Tests for the place of a redelivered message in the dispatch order.
+use super::harness::*;
+use crate::message::envelope::GroupHash;
+use crate::op::{Purpose, ReleaseOutcome, SettleAction};
+use crate::stream::*;
+
+const EXPIRE: SettleAction = SettleAction::Extend { duration_ms: 0 };
+const DETACH: SettleAction = SettleAction::Detach { duration_ms: 1 };
+const DELAY: SettleAction =
+    SettleAction::Release { outcome: ReleaseOutcome::Requeue, delay_ms: Some(50) };
+const NOW_MS: u64 = 2_000;
+
+/// Returns one queue each with plain messages, priorities and a fair group. It has messages from
+/// the times 1, 2 and 1,000. Before the last of these, message 1 was delivered once per action.
+fn queues_after(actions: &[SettleAction]) -> [TestReplica; 3] {
+    [(0, None), (5, None), (0, Some(GroupHash([1; 16])))].map(|(priority, group)| {
+        let rules = DeliveryRules {
+            ordering: Ordering::Fair,
+            backoff_min_ms: 10,
+            backoff_max_ms: 10,
+            ..rules()
+        };
+        let mut replica = TestReplica::with_rules(StreamKind::Queue, rules);
+        let send = |replica: &mut TestReplica, now_ms| {
+            replica.send_with(now_ms, now_ms, |header| {
+                header.priority = priority;
+                header.group = group;
+            });
+        };
+        send(&mut replica, 1);
+        send(&mut replica, 2);
+        let first = *replica.messages.keys().next().unwrap();
+        for (now_ms, action) in (100..).step_by(100).zip(actions) {
+            let lease = replica.lease(Q, vec![first], Purpose::Deliver, 1, now_ms)[0];
+            replica.settle(lease, *action, now_ms);
+        }
+        send(&mut replica, 1_000);
+        replica
+    })
+}
+
+fn order(replica: &mut TestReplica) -> Vec<u64> {
+    replica.stream.wake(Q, NOW_MS);
+    let picked = replica.stream.pick(Q, usize::MAX, NOW_MS);
+    for (position, _) in &picked {
+        replica.stream.unpick(Q, *position, None, NOW_MS);
+    }
+    picked.iter().map(|((hlc, _), _)| hlc.wall_ms).collect()
+}
+
+fn assert_order(actions: &[SettleAction], expected: [u64; 3]) {
+    for mut replica in queues_after(actions) {
+        assert_eq!(order(&mut replica), expected, "{actions:?}");
+        assert_eq!(order(&mut replica), expected, "{actions:?}, after a failed receive");
+        replica.restart(Incarnation(2), NOW_MS);
+        assert_eq!(order(&mut replica), expected, "{actions:?}, after a restart");
+    }
+}
+
+#[test]
+fn first_retry_keeps_its_place() {
+    for actions in [&[FAILED][..], &[EXPIRE], &[EXPIRE, FAILED], &[REQUEUE, DETACH, FAILED]] {
+        assert_order(actions, [1, 2, 1_000]);
+    }
+}
+
+#[test]
+fn message_that_keeps_failing_lets_the_backlog_pass() {
+    assert_order(&[FAILED; 3], [2, 1, 1_000]);
+    assert_order(&[EXPIRE; 3], [2, 1, 1_000]);
+}
+
+#[test]
+fn requeued_message_keeps_its_turn() {
+    for actions in [&[REQUEUE][..], &[DELAY], &[FAILED, REQUEUE]] {
+        assert_order(actions, [2, 1, 1_000]);
+    }
+}
+
+#[test]
+fn f42_detached_lease_costs_no_turn() {
+    assert_order(&[FAILED, FAILED, FAILED, DETACH], [1, 2, 1_000]);
+}
+
+#[test]
+fn reboot_costs_no_turn() {
+    for mut replica in queues_after(&[REQUEUE]) {
+        let offset = ClockOffset::between(NOW_MS, 3_600_000);
+        let loaded = LoadedStream { offset, clock_resumed_ms: 1_500, ..replica.read_rows() };
+        let identity = (NODE_ID, Incarnation(2));
+        replica.stream = Stream::load(identity, replica.kind, loaded, NOW_MS, &|_| replica.rules);
+        assert_eq!(order(&mut replica).last(), Some(&1_000));
+    }
+}
