@@ -17,6 +17,7 @@ pub mod deps;
 mod disk_monitor;
 mod disk_space;
 pub mod doctor;
+mod downtime;
 mod health;
 mod http_listener;
 pub mod identity;

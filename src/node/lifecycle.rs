@@ -10,7 +10,7 @@ use super::seeds::Addresses;
 use super::start_error::StartError;
 use super::startup::StartupState;
 use super::store_init::open_store;
-use super::{starts, wiring};
+use super::{downtime, starts, wiring};
 use crate::config::Settings;
 use futures_util::future::BoxFuture;
 use std::net::SocketAddr;
@@ -185,6 +185,7 @@ impl Node {
             starts::verify_start(&deps, &mut startup, &listener, &peers),
         )
         .await?;
+        downtime::end(&startup, &peers.layouts, &*deps.spawn).await?;
         // A single node needs no quorum, so it can create the first administrator immediately.
         let is_single_node = peers.layouts.is_single_node();
         let startup_endpoint = listener.startup_endpoint.clone();
@@ -378,6 +379,7 @@ impl Node {
     /// gives in-flight requests and transfers the grace period, and then makes the final commit.
     #[boxed]
     pub async fn stop(self) {
+        downtime::begin(self.replication.coordinator.replica());
         self.ready.send_replace(Readiness::Stopping);
         self.tasks.stopping().cancel();
         self.server.close();

@@ -11,6 +11,7 @@ use crate::failure::{Failure, FailureKind};
 use crate::message::envelope::DeadLetterReason;
 use crate::time::Moment;
 use serde::{Deserialize, Serialize};
+use std::ops::Range;
 use tertulia_base::ids::RequesterId;
 use tertulia_base::rules::{Rule, rule_on};
 
@@ -237,6 +238,14 @@ impl Attempt {
             && !self.is_move
             && !(self.is_detached && rule_on(Rule::DetachedLeasesAreNotFailures))
             && matches!(self.state, LeaseState::Leased { until_ms } if until_ms <= now_ms)
+    }
+
+    /// Detaches the lease if it was active at the start of `downtime_ms` and would count as a
+    /// failure at its end [F42]. Returns whether it did.
+    pub fn detach_if_ended_in(&mut self, downtime_ms: &Range<u64>) -> bool {
+        let has_ended = self.is_leased(downtime_ms.start) && self.is_lease_expired(downtime_ms.end);
+        self.is_detached |= has_ended;
+        has_ended
     }
 
     /// Returns the number of failures, including an expired lease [F19].

@@ -7,7 +7,8 @@
 pub(super) mod cache;
 pub(super) mod compaction;
 pub mod corruption;
-pub(super) mod eligibility;
+pub mod downtime;
+pub mod eligibility;
 mod expiry;
 mod keyed_receives;
 mod lease;
@@ -45,7 +46,7 @@ use tertulia_protocol::op::{
     VoterResponse,
 };
 use tertulia_protocol::stream::{StoreLimits, Stream, StreamKind};
-use tertulia_protocol::time::ClockOffset;
+use tertulia_protocol::time::{ClockOffset, Moment};
 use tertulia_store::{Admission, Flush, NoSpace, Store, StoreClosed, Ticket, WriteClass};
 use timers::Timers;
 
@@ -204,6 +205,12 @@ impl Replica {
     #[must_use]
     pub fn timers(&self) -> &Arc<Timers> {
         &self.deps.timers
+    }
+
+    /// Returns the current time on the cluster clock and the service clock.
+    #[must_use]
+    pub fn now(&self) -> Moment {
+        Moment::now(self.deps.hlc.wall_ms(), self.deps.service_clock.now_ms())
     }
 
     /// Returns the service clock's time in ms, and the cluster clock's offset from it.

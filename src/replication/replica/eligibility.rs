@@ -9,6 +9,7 @@ use super::stream_cell::StreamCell;
 use std::sync::Arc;
 use tertulia_base::ids::{Generation, NodeId};
 use tertulia_base::rules::{Rule, rule_on};
+use tertulia_metadata::Catalog;
 use tertulia_metadata::layouts::ActiveLayout;
 use tertulia_protocol::crdt::dot::Dot;
 use tertulia_protocol::layout::view::View;
@@ -26,7 +27,7 @@ impl Replica {
     pub(crate) fn check_replica(&self, stream: Generation) -> Result<(), ReplicaError> {
         self.check_member()?;
         let (layout, local_node) = (self.deps.layouts.current(), self.deps.node);
-        let is_replica = match self.view_in(&layout, stream) {
+        let is_replica = match view_in(&self.deps.catalog, &layout, stream) {
             Some(view) => layout.can_vote_in(&view, local_node),
             None => layout.layout.is_member(local_node),
         };
@@ -66,7 +67,7 @@ impl Replica {
             Dot::Keyed(_) | Dot::Derived { .. } => None,
         };
         let layout = self.deps.layouts.current();
-        let view = self.view_in(&layout, op.header.stream);
+        let view = view_in(&self.deps.catalog, &layout, op.header.stream);
         let is_replica = |node: NodeId| match &view {
             Some(view) => view.contains(node),
             None => layout.layout.is_member(node),
@@ -77,19 +78,26 @@ impl Replica {
 
     /// Returns `true` if no other node has a complete replica of a stream.
     pub(crate) fn is_only_replica(&self, stream: Generation) -> bool {
-        let layout = self.deps.layouts.current();
-        let view = self.view_in(&layout, stream);
-        view.map_or(layout.layout.len() == 1, |view| {
-            view.old_set_only().replicas() == [self.deps.node]
-        })
+        is_only_replica(&self.deps.catalog, &self.deps.layouts.current(), self.deps.node, stream)
     }
+}
 
-    /// Returns the view of a stream, or `None` if every member replicates it. Also returns `None`
-    /// if this node has no metadata record for the stream, which [`Replica::cell`] then rejects.
-    fn view_in(&self, layout: &ActiveLayout, stream: Generation) -> Option<View> {
-        let replication_factor = settings::replication_factor(&self.deps.catalog, stream)?;
-        let is_on_all_members =
-            replication_factor >= layout.layout.len() && layout.layout.is_stable();
-        (!is_on_all_members).then(|| layout.placement.view_of(stream, replication_factor))
-    }
+/// Returns `true` if no node other than `node` has a complete replica of a stream.
+#[must_use]
+pub fn is_only_replica(
+    catalog: &Catalog,
+    layout: &ActiveLayout,
+    node: NodeId,
+    stream: Generation,
+) -> bool {
+    let view = view_in(catalog, layout, stream);
+    view.map_or(layout.layout.len() == 1, |view| view.old_set_only().replicas() == [node])
+}
+
+/// Returns the view of a stream, or `None` if every member replicates it. Also returns `None`
+/// if this node has no metadata record for the stream, which [`Replica::cell`] then rejects.
+fn view_in(catalog: &Catalog, layout: &ActiveLayout, stream: Generation) -> Option<View> {
+    let replication_factor = settings::replication_factor(catalog, stream)?;
+    let is_on_all_members = replication_factor >= layout.layout.len() && layout.layout.is_stable();
+    (!is_on_all_members).then(|| layout.placement.view_of(stream, replication_factor))
 }

@@ -21,7 +21,7 @@ use tertulia_protocol::stream::{
 };
 use tertulia_store::{LostRange, ReadError, Row, RowOp, Store, StoreClosed, Table};
 
-const ROWS_PER_READ: usize = 1_024;
+pub(super) const ROWS_PER_READ: usize = 1_024;
 /// The number of positions read per reader when a stream is loaded.
 const HEAD_POSITIONS: usize = limits::WINDOW_MESSAGES_MAX / 8;
 

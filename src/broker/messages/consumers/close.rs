@@ -67,7 +67,11 @@ impl ConsumerState {
             CloseMode::Disconnected => SettleAction::Interrupt,
         };
         let releases = active.iter().map(|lease| (lease.receipt, action(lease)));
-        let withdrawals = prefetched.into_iter().map(PrefetchedMessage::into_release);
+        let withdrawals = prefetched.into_iter().map(|it| match is_stopping && it.is_renewed {
+            // A renewed lease cannot be withdrawn, and a requeue would cost the message its turn.
+            true => (it.receipt, SettleAction::Detach { duration_ms: 0 }),
+            false => it.into_release(),
+        });
         self.release(releases.chain(withdrawals).collect())
     }
 

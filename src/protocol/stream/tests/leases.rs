@@ -66,3 +66,19 @@ fn r27_lease_payload_repairs_corrupt_keyed_message() {
     assert!(matches!(votes[..], [LeaseVote::Granted { .. }]), "{votes:?}");
     assert_eq!(a.stream.corrupt_count(), 0);
 }
+
+#[test]
+fn f42_only_lease_that_ends_during_downtime_is_not_a_failure() {
+    for (duration_ms, failures) in [(10, 1), (20, 0), (30, 1)] {
+        let mut replica = TestReplica::new();
+        replica.send(1);
+        replica.receive(1, duration_ms, 0);
+        for grant in replica.grants.values_mut() {
+            grant.attempts[0].detach_if_ended_in(&(15..25));
+        }
+        replica.restart(Incarnation(2), 0);
+        assert!(replica.receive(1, 1, duration_ms - 1).is_empty(), "the lease ended early");
+        assert_eq!(replica.receive(1, 1, 100)[0].failure_count, failures);
+        assert_eq!(replica.receive(1, 1, 200)[0].failure_count, failures + 1);
+    }
+}
