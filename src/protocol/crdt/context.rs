@@ -135,6 +135,24 @@ impl DotSet {
             || self.is_retired(origin)
     }
 
+    /// Returns whether the set contains any sequence number of `origin` in `first..=last`.
+    #[must_use]
+    pub fn overlaps(&self, origin: Origin, first: u64, last: u64) -> bool {
+        self.numbered.get(&origin).is_some_and(|set| set.overlaps(first, last))
+            || self.is_retired(origin)
+    }
+
+    /// Returns the sequence numbers of `origin`, as ascending intervals.
+    pub fn intervals(&self, origin: Origin) -> impl Iterator<Item = (u64, u64)> + '_ {
+        self.numbered.get(&origin).into_iter().flat_map(IntervalSet::intervals)
+    }
+
+    /// Returns the number of intervals of all origins, which determines the encoded size.
+    #[must_use]
+    pub fn interval_count(&self) -> usize {
+        self.numbered.values().map(IntervalSet::interval_count).sum()
+    }
+
     /// Removes all sequence numbers of `origin`.
     pub fn remove_origin(&mut self, origin: Origin) {
         self.numbered.remove(&origin);

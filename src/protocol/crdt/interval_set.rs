@@ -97,6 +97,18 @@ impl IntervalSet {
         self.intervals.range(..=n).next_back().is_some_and(|(_, &last)| last >= n)
     }
 
+    /// Returns whether the set contains any number in `first..=last`.
+    #[must_use]
+    pub fn overlaps(&self, first: u64, last: u64) -> bool {
+        self.intervals.range(..=last).next_back().is_some_and(|(_, &end)| end >= first)
+    }
+
+    /// Returns the number of intervals.
+    #[must_use]
+    pub fn interval_count(&self) -> usize {
+        self.intervals.len()
+    }
+
     /// Returns the largest number.
     #[must_use]
     pub fn max(&self) -> Option<u64> {

@@ -4,16 +4,18 @@
 //! a topic's messages, or only dead letters, therefore leaves gaps, and the target's context would
 //! grow with each message. A gap is closed (counted as seen) when two conditions hold:
 //!
-//! - *Every* source replica has settled all messages up to it, so nothing more can be forwarded.
+//! - *Every* source replica has settled all messages in it, so none can be forwarded any more.
+//!   Earlier messages do not matter, because each copy has the number of its own original [F97].
 //! - *No* target replica has seen a message in it. A majority is not enough, because a replica that
 //!   missed a forwarded message would count it as settled.
 
-use super::Stream;
+use super::{Stream, Summary};
 use crate::crdt::context::DotSet;
 use crate::crdt::dot::Origin;
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
-use tertulia_base::ids::{Incarnation, NodeId, SubscriptionId};
+use std::collections::BTreeMap;
+use tertulia_base::ids::{Incarnation, LinkId, NodeId, SubscriptionId};
+use tertulia_base::rules::{Rule, rule_on};
 
 /// A reader's progress through the messages sequenced by one node incarnation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,39 +29,103 @@ pub struct OriginProgress {
 /// A reader's progress for each incarnation of each node.
 pub type ReaderProgress = BTreeMap<(NodeId, Incarnation), OriginProgress>;
 
-/// Returns, for each origin, the sequence number up to which the reader has settled everything,
-/// given the reports of all replicas. A number counts only after the node that allocated it has
-/// reported it, because a later message may reach the other replicas and be settled before they
-/// learn of an earlier one.
-#[must_use]
-pub fn settled_watermarks(
-    reports: &[(NodeId, ReaderProgress)],
-) -> BTreeMap<(NodeId, Incarnation), u64> {
-    let origins: BTreeSet<(NodeId, Incarnation)> =
-        reports.iter().flat_map(|(_, report)| report.keys().copied()).collect();
-    let watermark = |origin: (NodeId, Incarnation)| {
-        let reported = || reports.iter().filter_map(|(_, report)| report.get(&origin));
-        let allocated = match reports.iter().find(|(node, _)| *node == origin.0) {
-            Some((_, report)) => report.get(&origin).map_or(0, |progress| progress.max_seen),
-            // The node is no longer a replica, so it allocates no more sequence numbers.
-            None => reported().map(|progress| progress.max_seen).max().unwrap_or(0),
-        };
-        let first_pending = reported().filter_map(|progress| progress.first_pending).min();
-        (
-            origin,
-            allocated.min(
-                first_pending.map_or(u64::MAX, |first_pending| first_pending.saturating_sub(1)),
-            ),
-        )
-    };
-    origins.into_iter().map(watermark).collect()
+/// What one replica of a link's source knows about the link's reader.
+#[derive(Clone, Debug, Default)]
+pub struct SourceReport {
+    /// The highest sequence number seen for each origin.
+    max_seen: BTreeMap<Origin, u64>,
+    /// A superset of the reader's pending messages.
+    unsettled: DotSet,
+}
+
+impl SourceReport {
+    /// Creates a report in which every message from the first pending one on counts as unsettled.
+    #[must_use]
+    pub fn from_progress(progress: &ReaderProgress) -> Self {
+        let mut report = Self::default();
+        for (&(node, incarnation), progress) in progress {
+            let origin = Origin { route: None, node, incarnation };
+            report.max_seen.insert(origin, progress.max_seen);
+            if let Some(first_pending) = progress.first_pending {
+                report.unsettled.insert_range(origin, first_pending, progress.max_seen);
+            }
+        }
+        report
+    }
+
+    /// Creates an exact report. Returns `None` if the replica does not know the reader.
+    #[must_use]
+    pub fn from_summary(mut summary: Summary, id: SubscriptionId) -> Option<Self> {
+        let unsettled = summary.pending.remove(&id)?;
+        let context = &summary.context;
+        let sequenced = context.origins().filter(|origin| origin.route.is_none());
+        let max_seen = sequenced.map(|it| (it, context.max_seq(it.node, it.incarnation))).collect();
+        Some(Self { max_seen, unsettled })
+    }
+}
+
+/// The combined reports of all replicas of a link's source.
+#[derive(Debug, Default)]
+pub struct SourceState {
+    /// For each origin of copies, the sequence number up to which the reports are complete.
+    limits: BTreeMap<Origin, u64>,
+    /// The originals that may be pending on some replica.
+    unsettled: DotSet,
+}
+
+impl SourceState {
+    /// Combines the reports. A number counts only after the node that allocated it has reported it,
+    /// because a later message may reach the other replicas and be settled before they learn of an
+    /// earlier one.
+    #[must_use]
+    pub fn new(link: LinkId, reports: &BTreeMap<NodeId, SourceReport>) -> Self {
+        let mut state = Self::default();
+        for (node, report) in reports {
+            state.unsettled.merge(&report.unsettled);
+            for (origin, max_seen) in &report.max_seen {
+                // A node that is no longer a replica allocates no more sequence numbers.
+                if origin.node == *node || !reports.contains_key(&origin.node) {
+                    let copies = Origin { route: Some((link, 1)), ..*origin };
+                    let limit = state.limits.entry(copies).or_default();
+                    *limit = (*limit).max(*max_seen);
+                }
+            }
+        }
+        state
+    }
+
+    /// Returns the limits for [`Stream::gaps`] on the target.
+    #[must_use]
+    pub fn limits(&self) -> Vec<(Origin, u64)> {
+        self.limits.iter().map(|(origin, limit)| (*origin, *limit)).collect()
+    }
+
+    /// Returns those of the target's gaps that no copy can fill any more [F97]. A gap is closed
+    /// entirely or not at all, because closing parts of it would add intervals to the context.
+    #[must_use]
+    pub fn closable(&self, gaps: &DotSet) -> DotSet {
+        let mut closable = DotSet::new();
+        for (&origin, &limit) in &self.limits {
+            let originals = Origin { route: None, ..origin };
+            for (first, last) in gaps.intervals(origin) {
+                let is_awaited = self.unsettled.overlaps(originals, first, last)
+                    && rule_on(Rule::PendingMessagesKeepGapsOpen);
+                if last <= limit && !is_awaited {
+                    closable.insert_range(origin, first, last);
+                }
+            }
+        }
+        closable
+    }
 }
 
 impl Stream {
-    /// Returns a reader's progress, or `None` if the reader is unknown.
+    /// Returns a reader's progress, or `None` if the reader is unknown or may still be given
+    /// earlier messages [F70].
     #[must_use]
     pub fn reader_progress(&self, id: SubscriptionId) -> Option<ReaderProgress> {
-        let reader = self.readers.get(&id)?;
+        let reader =
+            self.readers.get(&id).filter(|_| !self.subscriptions.backfilling.contains(&id))?;
         let sequenced = self.context.origins().filter(|origin| origin.route.is_none());
         let progress = |origin: Origin| {
             let max_seen = self.context.max_seq(origin.node, origin.incarnation);
@@ -105,37 +171,42 @@ mod tests {
         entries.iter().map(entry).collect()
     }
 
-    fn watermarks(reports: &[(NodeId, ReaderProgress)]) -> Vec<(NodeId, u64)> {
-        settled_watermarks(reports).into_iter().map(|((node, _), seq)| (node, seq)).collect()
+    fn combine(reports: &[(NodeId, ReaderProgress)]) -> SourceState {
+        let reports = reports.iter().map(|(node, it)| (*node, SourceReport::from_progress(it)));
+        SourceState::new(LinkId([1; 16]), &reports.collect())
+    }
+
+    fn limits(reports: &[(NodeId, ReaderProgress)]) -> Vec<(NodeId, u64)> {
+        combine(reports).limits().into_iter().map(|(origin, seq)| (origin.node, seq)).collect()
     }
 
     #[test]
-    fn f16_watermark_stops_below_first_pending_message() {
-        let first = report(&[(NODE_1, 9, None), (REMOVED_NODE, 5, Some(3))]);
-        // This replica missed the last messages.
-        let second = report(&[(NODE_1, 7, Some(4)), (REMOVED_NODE, 8, None)]);
-        assert_eq!(
-            watermarks(&[(NODE_1, first.clone()), (NODE_2, second)]),
-            [(NODE_1, 3), (REMOVED_NODE, 2)]
-        );
-        assert_eq!(
-            watermarks(&[(NODE_1, first), (NODE_2, ReaderProgress::new())]),
-            [(NODE_1, 9), (REMOVED_NODE, 2)]
-        );
+    fn f97_gap_stays_open_if_any_replica_may_have_one_of_its_messages_pending() {
+        // The second replica missed the last messages.
+        let state = combine(&[
+            (NODE_1, report(&[(NODE_1, 9, None)])),
+            (NODE_2, report(&[(NODE_1, 7, Some(4))])),
+        ]);
+        let origin = state.limits()[0].0;
+        let mut gaps = DotSet::new();
+        for (first, last) in [(1, 1), (3, 4), (7, 7), (9, 9), (11, 11)] {
+            gaps.insert_range(origin, first, last);
+        }
+        assert_eq!(Vec::from_iter(state.closable(&gaps).intervals(origin)), [(1, 1), (9, 9)]);
     }
 
     /// Message 12 overtook message 11, which had not been sent when its node reported 10 as the
     /// latest.
     #[test]
-    fn f16_watermark_stops_at_sequence_reported_by_origin() {
+    fn f16_limit_is_the_sequence_reported_by_origin() {
         let reports =
             [(NODE_1, report(&[(NODE_1, 10, None)])), (NODE_2, report(&[(NODE_1, 12, None)]))];
-        assert_eq!(watermarks(&reports), [(NODE_1, 10)]);
+        assert_eq!(limits(&reports), [(NODE_1, 10)]);
         // A node that has lost its own sequence numbers reports none until repair restores them.
         let reports = [
             (NODE_1, ReaderProgress::new()),
             (NODE_2, report(&[(NODE_1, 12, None), (REMOVED_NODE, 4, None)])),
         ];
-        assert_eq!(watermarks(&reports), [(NODE_1, 0), (REMOVED_NODE, 4)]);
+        assert_eq!(limits(&reports), [(REMOVED_NODE, 4)]);
     }
 }

@@ -50,7 +50,7 @@ mod window;
 pub use dedup::KeyedSummary;
 pub use delay_queue::Deferral;
 pub use depth::{Depth, MessageStatus};
-pub use gaps::{OriginProgress, ReaderProgress, settled_watermarks};
+pub use gaps::{OriginProgress, ReaderProgress, SourceReport, SourceState};
 pub use groups::OrderKey;
 pub use handoff::{IdleSnapshot, LeaseSnapshot};
 pub use incarnations::{

@@ -8,17 +8,20 @@ use super::links::Link;
 use crate::quorum::coordinator::StreamRef;
 use crate::repair::{RepairRequest, RepairResponse};
 use crate::replica::stream_cell::StreamCell;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use tertulia_base::boxed;
 use tertulia_base::limits::PAST_INCARNATIONS_MAX;
 use tertulia_base::rules::{Rule, rule_on};
 use tertulia_protocol::crdt::context::DotSet;
-use tertulia_protocol::crdt::dot::Origin;
 use tertulia_protocol::op::{Request, Response, StoreOp};
 use tertulia_protocol::stream::{
-    CopyPath, IncarnationRanges, incarnations_to_forget, retirable_copy_incarnations,
-    retirable_incarnations, settled_watermarks,
+    CopyPath, IncarnationRanges, SourceReport, SourceState, incarnations_to_forget,
+    retirable_copy_incarnations, retirable_incarnations,
 };
+
+/// The number of open gaps that justifies fetching the source's summaries, which may be large.
+const OPEN_GAPS_MAX: usize = 32;
 
 impl Maintenance {
     /// Counts the messages forwarded over a link. Once enough have accumulated, closes the gaps
@@ -119,35 +122,50 @@ impl Maintenance {
     /// stream does not respond, because it may be the only one that has seen a sequence number.
     #[boxed]
     pub async fn close_gaps(&self, link: &Link) -> Option<()> {
-        let request = RepairRequest::Progress(link.source.generation, link.reader);
-        let mut reports = Vec::new();
-        for (node, response) in self.repairer.query_all_strict(&link.source, request).await? {
-            let RepairResponse::Progress(progress) = response else { return None };
-            reports.push((node, progress));
+        let source = link.source.generation;
+        let open =
+            self.close_settled_gaps(link, RepairRequest::Progress(source, link.reader)).await?;
+        if open > OPEN_GAPS_MAX {
+            // The progress ends at the first pending message, which may be delayed, leased or dead
+            // for days.
+            self.close_settled_gaps(link, RepairRequest::Summary(source)).await?;
         }
+        Some(())
+    }
+
+    /// Closes the gaps that the source's responses to `request` show to be settled. Returns the
+    /// number of gaps that stay open.
+    async fn close_settled_gaps(&self, link: &Link, request: RepairRequest) -> Option<usize> {
+        let mut reports = BTreeMap::new();
+        for (node, response) in self.repairer.query_all_strict(&link.source, request).await? {
+            let report = match response {
+                RepairResponse::Progress(progress) => SourceReport::from_progress(&progress),
+                RepairResponse::Summary(it, _) => SourceReport::from_summary(*it, link.reader)?,
+                _ => return None,
+            };
+            reports.insert(node, report);
+        }
+        let source = SourceState::new(link.id, &reports);
         // Query the target after the source, so that all messages forwarded earlier have arrived.
-        let route = Some((link.id, 1));
-        let with_origin =
-            |((node, incarnation), below)| (Origin { route, node, incarnation }, below);
-        let watermarks: Vec<(Origin, u64)> =
-            settled_watermarks(&reports).into_iter().map(with_origin).collect();
-        let request = RepairRequest::Gaps(link.target.generation, watermarks.clone());
+        let request = RepairRequest::Gaps(link.target.generation, source.limits());
         let responses = self.repairer.query_all_strict(&link.target, request).await?;
         let required =
             if rule_on(Rule::ClosingGapsRequiresAllReplicas) { responses.len() } else { 1 };
-        let mut closed: Option<DotSet> = None;
+        let mut unseen: Option<DotSet> = None;
         for (_, response) in responses.into_iter().take(required) {
             let RepairResponse::Gaps(gaps) = response else { return None };
-            closed = Some(closed.map_or(gaps.clone(), |closed| closed.intersection(&gaps)));
+            unseen = Some(unseen.map_or(gaps.clone(), |unseen| unseen.intersection(&gaps)));
         }
-        let mut closed = closed?;
+        let unseen = unseen?;
+        let mut closed = source.closable(&unseen);
+        let open = unseen.interval_count() - closed.interval_count();
         // An incarnation that sent nothing over this link needs no entry.
-        for (origin, below) in watermarks {
+        for (origin, below) in source.limits() {
             if closed.has_range(origin, 1, below) {
                 closed.remove_origin(origin);
             }
         }
         self.mark_seen(&link.target, closed).await;
-        Some(())
+        Some(open)
     }
 }

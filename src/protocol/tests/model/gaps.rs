@@ -12,12 +12,11 @@ use stateright::{Model, Property};
 use std::collections::BTreeMap;
 use tertulia_base::hlc::Hlc;
 use tertulia_base::ids::{Incarnation, LinkId, NodeId};
+use tertulia_base::rules::{Rule, without};
 use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::crdt::dot::{Dot, Origin};
 use tertulia_protocol::op::{SettleAction, SettleVote};
-use tertulia_protocol::stream::{
-    OriginProgress, Position, ReaderProgress, Stream, settled_watermarks,
-};
+use tertulia_protocol::stream::{Position, SourceReport, SourceState, Stream, Summary};
 
 const REPLICAS: u8 = 3;
 const MESSAGES: u8 = 2;
@@ -33,7 +32,8 @@ enum LinkOp {
     IsPending(u8),
     /// Records that the link has settled the message.
     Remove(u8),
-    /// Returns the link's progress: the highest number seen and the first pending number.
+    /// Returns the link's progress: the highest number seen and a bitmask of the pending ones.
+    /// A report that has only the first pending number closes a subset of the same gaps.
     Progress,
     StoreCopy(u8),
     /// Returns whether a copy is known and whether it is pending.
@@ -59,6 +59,14 @@ fn copy_origin() -> Origin {
     Origin { route: Some((LINK, 1)), node: SEQUENCER.0, incarnation: SEQUENCER.1 }
 }
 
+fn to_mask(contains: impl Fn(u8) -> bool) -> u8 {
+    (1..=MESSAGES).filter(|number| contains(*number)).map(|number| 1 << number).sum()
+}
+
+fn to_dots(mask: u8, position: fn(u8) -> Position) -> DotSet {
+    (1..=MESSAGES).filter(|number| mask >> number & 1 == 1).map(|it| position(it).1).collect()
+}
+
 impl Operation for LinkOp {
     type Output = (u8, u8);
 
@@ -79,8 +87,8 @@ impl Operation for LinkOp {
             Self::Progress => {
                 let progress = stream.reader_progress(READER).unwrap();
                 let Some(entry) = progress.get(&SEQUENCER) else { return (0, 0) };
-                let first_pending = entry.first_pending.unwrap_or(0);
-                return (entry.max_seen.try_into().unwrap(), first_pending.try_into().unwrap());
+                let pending = to_mask(|number| stream.is_pending(READER, position(number).1));
+                return (entry.max_seen.try_into().unwrap(), pending);
             }
             Self::CopyStatus(number) => {
                 let dot = copy_position(number).1;
@@ -88,17 +96,9 @@ impl Operation for LinkOp {
             }
             Self::Gaps(watermark) => {
                 let gaps = stream.gaps(&[(copy_origin(), watermark.into())], 9);
-                let is_gap = |number: &u8| gaps.contains(copy_position(*number).1);
-                return ((1..=MESSAGES).filter(is_gap).map(|number| 1 << number).sum(), 0);
+                return (to_mask(|number| gaps.contains(copy_position(number).1)), 0);
             }
-            Self::Close(numbers) => {
-                let closed = (1..=MESSAGES).filter(|number| numbers >> number & 1 == 1);
-                close_gaps(
-                    stream,
-                    closed.map(|number| copy_position(number).1).collect::<DotSet>(),
-                    now_ms,
-                );
-            }
+            Self::Close(numbers) => close_gaps(stream, to_dots(numbers, copy_position), now_ms),
         }
         (0, 0)
     }
@@ -164,6 +164,8 @@ enum Variant {
     SourceMajority,
     /// Queries the target before the source has reported what is settled.
     TargetFirst,
+    /// Closes gaps regardless of the messages that are pending in the source.
+    IgnoresPending,
 }
 
 struct Gaps {
@@ -193,29 +195,27 @@ impl Gaps {
         is_majority((0..REPLICAS).filter(has_copy).map(|node| 1 << node).sum())
     }
 
-    /// Returns the number up to which the source has settled all messages, or `None` if too few
-    /// replicas have responded.
-    fn watermark(&self, closure: &GapClosure) -> Option<u8> {
-        let mut reports = Vec::new();
+    /// Combines the reports of the source. Returns `None` if too few replicas have responded.
+    fn source_state(&self, closure: &GapClosure) -> Option<SourceState> {
+        let mut reports = BTreeMap::new();
         for (index, report) in (0..).zip(closure.reports) {
-            let Some((seen, first_pending)) = report else { continue };
-            let progress = OriginProgress {
-                max_seen: seen.into(),
-                first_pending: (first_pending > 0).then_some(u64::from(first_pending)),
+            let Some((seen, pending)) = report else { continue };
+            let summary = Summary {
+                context: to_dots(1 << seen, position),
+                pending: BTreeMap::from([(READER, to_dots(pending, position))]),
+                ..Summary::default()
             };
-            let by_origin: ReaderProgress = BTreeMap::from([(SEQUENCER, progress)]);
-            let by_origin = if seen > 0 { by_origin } else { ReaderProgress::new() };
-            reports.push((if index == 0 { SEQUENCER.0 } else { NodeId(index) }, by_origin));
+            let node = if index == 0 { SEQUENCER.0 } else { NodeId(index) };
+            reports.insert(node, SourceReport::from_summary(summary, READER)?);
         }
         let required = if self.variant == Variant::SourceMajority { 2 } else { REPLICAS.into() };
-        let watermark = settled_watermarks(&reports).get(&SEQUENCER).copied().unwrap_or(0);
-        (reports.len() >= required).then(|| watermark.try_into().unwrap())
+        (reports.len() >= required).then(|| SourceState::new(LINK, &reports))
     }
 
     fn query_target(&self, closure: &mut GapClosure, targets: &[StateId]) -> Option<()> {
         let watermark = match self.variant {
             Variant::TargetFirst => MESSAGES,
-            _ => self.watermark(closure)?,
+            _ => self.source_state(closure)?.limits().first()?.1.try_into().unwrap(),
         };
         let target = targets.get(closure.next as usize).filter(|_| !closure.is_decided)?;
         closure.gaps &= self.query(*target, LinkOp::Gaps(watermark)).0;
@@ -224,9 +224,14 @@ impl Gaps {
     }
 
     fn decide(&self, closure: &mut GapClosure) -> Option<()> {
-        let watermark = self.watermark(closure)?;
+        let source = self.source_state(closure)?;
         let required = if self.variant == Variant::OneTarget { 1 } else { REPLICAS };
-        closure.gaps &= (1 << (watermark + 1)) - 1;
+        let closable = || source.closable(&to_dots(closure.gaps, copy_position));
+        let closed = match self.variant {
+            Variant::IgnoresPending => without(Rule::PendingMessagesKeepGapsOpen, closable),
+            _ => closable(),
+        };
+        closure.gaps = to_mask(|number| closed.contains(copy_position(number).1));
         closure.is_decided = closure.next >= required;
         closure.is_decided.then_some(())
     }
@@ -314,6 +319,12 @@ impl Model for Gaps {
                     .map(|target| model.query(*target, LinkOp::CopyStatus(world.matching)))
                     .all(|(is_known, is_pending)| is_known == is_pending)
             }),
+            Property::sometimes(
+                "a gap is closed after a pending message",
+                |model: &Self, world: &World| {
+                    world.matching == 1 && model.is_leased(world, 1) && model.is_copied(world, 2)
+                },
+            ),
             Property::sometimes("a gap is closed everywhere", |model: &Self, world: &World| {
                 let other = MESSAGES + 1 - world.matching;
                 model.is_copied(world, other) && model.is_copied(world, world.matching)
@@ -352,6 +363,15 @@ fn f16_querying_target_before_source_loses_copy() {
     assert_violates(
         "closing a gap, querying the target first",
         Gaps::new(Variant::TargetFirst),
+        NO_COPY_LOST,
+    );
+}
+
+#[test]
+fn f97_closing_gap_of_pending_message_loses_copy() {
+    assert_violates(
+        "closing the gap of a pending message",
+        Gaps::new(Variant::IgnoresPending),
         NO_COPY_LOST,
     );
 }

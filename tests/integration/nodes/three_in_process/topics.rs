@@ -160,6 +160,31 @@ async fn f16_gaps_between_forwarded_messages_are_closed() {
     assert_eq!(cluster.receive(10 * forwarded, 5_000).await.unwrap().len(), forwarded);
 }
 
+/// The link forwards every second message, but the first one is held back.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn h130_f97_pending_message_keeps_only_its_gap_open() {
+    let cluster = ReplicaCluster::start().await;
+    cluster.send_batch_at(0, (0..80).map(|_| NewMessage::new(content("m"))).collect()).await;
+    let deliveries = cluster.receive(80, 600_000).await.unwrap();
+    let settle = async |index: usize, action| {
+        let item = deliveries[index].lease.to_settle_item(action);
+        assert_eq!(cluster.settle(item, true).await, SettleOutcome::Done);
+    };
+    for index in 1..80 {
+        settle(index, [SettleAction::Ack, SettleAction::Withdraw][index % 2]).await;
+    }
+    assert_eq!(cluster.forward_at(0).await, Ok(40));
+    // The range after the last forwarded message also counts as a gap.
+    let are_closed = async || {
+        cluster.close_gaps_at(0).await;
+        cluster.forwarded_gap_counts().await.iter().all(|count| *count <= 2)
+    };
+    eventually("the other gaps are closed", Duration::from_secs(20), are_closed).await;
+    settle(0, SettleAction::Withdraw).await;
+    assert_eq!(cluster.forward_at(0).await, Ok(1));
+    assert_eq!(cluster.receive(100, LEASE_MS).await.unwrap().len(), 41);
+}
+
 /// The target must remember a forwarded message while any replica of the source is unreachable.
 /// That replica may still have the message pending, and could forward it again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
