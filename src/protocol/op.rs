@@ -465,6 +465,10 @@ pub enum Change {
     DeleteReason(SubscriptionId, Dot),
     /// Stores the stream's context and seal.
     PutMeta,
+    /// Stores a numbered row of additions to a large context.
+    PutContextLog(u32, DotSet),
+    /// Deletes such a row.
+    DeleteContextLog(u32),
     /// Stores a reader's fencing token floor and purge state.
     PutReader(SubscriptionId),
     /// Deletes a reader.

@@ -36,6 +36,7 @@ use stream_cell::{ActiveCells, MaintenanceQueue, MemoryBudget, Side, StreamCell}
 use tertulia_base::boxed;
 use tertulia_base::clock::ServiceClock;
 use tertulia_base::env::Spawn;
+use tertulia_base::format::FormatLevel;
 use tertulia_base::hlc::HlcClock;
 use tertulia_base::ids::{Generation, Incarnation, NodeId, SubscriptionId};
 use tertulia_base::rules::{Rule, rule_on};
@@ -232,6 +233,9 @@ impl Replica {
         let (now_ms, offset) = self.clocks();
         cell.decide(|stream| {
             stream.set_clock(offset, now_ms);
+            if self.store().format().current() >= FormatLevel::V0_3 {
+                stream.enable_context_log();
+            }
             f(stream, now_ms)
         })
     }

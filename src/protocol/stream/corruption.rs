@@ -1,7 +1,7 @@
 //! Tracks corrupt messages, and resets the context of a replica that has lost rows [R13].
 
 use super::settle::SettleContext;
-use super::{DeliveryMeta, Position, Stream, StreamMeta, push_unique};
+use super::{DeliveryMeta, Position, Stream, StreamMeta};
 use crate::crdt::context::DotSet;
 use crate::crdt::dot::Dot;
 use crate::message::envelope::StoredMessage;
@@ -89,7 +89,7 @@ impl Stream {
                 Dot::Keyed(id) => changes.extend(self.discard(id, now_ms)),
                 Dot::Derived { .. } => {
                     self.context.remove(position.1);
-                    push_unique(&mut changes, Change::PutMeta);
+                    self.rewrite_context(&mut changes);
                 }
             }
         }

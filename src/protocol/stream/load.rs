@@ -1,5 +1,6 @@
 //! Rebuilds the state of a stream from its stored rows.
 
+use super::context_log::ContextLog;
 use super::known_keys::{DedupEntry, DedupTable, DenyList};
 use super::reader::{AttemptEntry, DeliveryMeta, GrantEntry, Reader};
 use super::sizes::Sizes;
@@ -25,6 +26,8 @@ pub struct LoadedStream {
     /// only to later times.
     pub clock_resumed_ms: u64,
     pub meta: StreamMeta,
+    /// The number of rows in the context log. `meta` includes their dots.
+    pub context_log_rows: u32,
     pub subscriptions: SubscriptionSet,
     /// The stored messages and their sizes.
     pub sizes: Sizes,
@@ -33,6 +36,14 @@ pub struct LoadedStream {
     pub dedup_keys: Vec<(KeyedId, DedupEntry)>,
     /// The readers, including removed ones whose rows have not been swept yet.
     pub readers: BTreeMap<SubscriptionId, LoadedReader>,
+}
+
+impl LoadedStream {
+    /// Adds a row of the context log. Call this after `meta` is set.
+    pub fn add_context_log_row(&mut self, index: u32, dots: &DotSet) {
+        self.meta.context.merge(dots);
+        self.context_log_rows = self.context_log_rows.max(index + 1);
+    }
 }
 
 /// The stored state of a reader, as read from disk.
@@ -69,6 +80,7 @@ impl Stream {
             offset,
             clock_resumed_ms,
             meta,
+            context_log_rows,
             subscriptions,
             sizes,
             delivery_meta,
@@ -80,6 +92,7 @@ impl Stream {
             incarnation,
             kind,
             context: meta.context,
+            context_log: ContextLog::with_rows(context_log_rows),
             dedup_keys: DedupTable::default(),
             deny_list: DenyList::default(),
             seal: meta.seal,

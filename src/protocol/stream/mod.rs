@@ -8,6 +8,7 @@
 //! subscription. A reader has settled a dot if the dot is in the context but not in the reader's
 //! `pending` set. A message is deleted once it is not pending for any reader.
 
+mod context_log;
 mod corruption;
 mod deadlines;
 mod dedup;
@@ -78,6 +79,7 @@ use crate::admission::Overdraft;
 use crate::crdt::context::DotSet;
 use crate::crdt::dot::{Dot, KeyedId};
 use crate::time::ClockOffset;
+use context_log::ContextLog;
 use known_keys::{DedupTable, DenyList};
 use reader::Reader;
 use serde::{Deserialize, Serialize};
@@ -134,6 +136,7 @@ pub struct Stream {
     /// All sequenced and derived dots seen so far. A dot is added only in the batch that stores or
     /// settles its message [R12].
     context: DotSet,
+    context_log: ContextLog,
     /// The keyed messages that this replica remembers.
     dedup_keys: DedupTable,
     /// Keyed dots that repair and lease requests are temporarily not allowed to store.

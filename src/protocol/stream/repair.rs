@@ -14,7 +14,7 @@ use super::deadlines::inherit_change_time;
 use super::reader::{AttemptEntry, Reader};
 use super::scheduler::State;
 use super::settle::SettleContext;
-use super::{Position, SetFingerprint, Stream, StreamKind, push_unique};
+use super::{Position, SetFingerprint, Stream, StreamKind};
 use crate::crdt::context::DotSet;
 use crate::crdt::dot::Dot;
 use crate::fixed::{Encode, encode, fixed_enum, fixed_struct};
@@ -168,8 +168,7 @@ impl Stream {
         }
         new_dots.subtract(&self.context);
         if !new_dots.is_empty() {
-            self.context.merge(&new_dots);
-            push_unique(&mut changes, Change::PutMeta);
+            self.extend_context(|it| it.merge(&new_dots), &mut changes);
         }
         changes
     }

@@ -2,7 +2,7 @@
 
 use super::depth::first_due_ms;
 use super::reader::Reader;
-use super::{Position, Stream, push_unique};
+use super::{Position, Stream};
 use crate::crdt::dot::Dot;
 use crate::failure::{Failure, FailureKind};
 use crate::lease::{Attempt, DeadLetterRecord, LeaseState, Schedule, decide_settle};
@@ -189,8 +189,8 @@ impl Stream {
     /// message is deleted once it is not pending for any reader.
     pub(super) fn settle_message(&mut self, position: Position, ctx: &mut SettleContext<'_>) {
         let (id, dot) = (ctx.id, position.1);
-        if !matches!(dot, Dot::Keyed(_)) && self.context.insert(dot) {
-            push_unique(ctx.changes, Change::PutMeta);
+        if !matches!(dot, Dot::Keyed(_)) && !self.context.contains(dot) {
+            self.extend_context(|it| _ = it.insert(dot), ctx.changes);
         }
         let meta = self.delivery_meta.get(&dot).copied();
         let Some(reader) = self.readers.get_mut(&id) else { return };

@@ -2,7 +2,7 @@
 
 use super::known_keys::DedupEntry;
 use super::reader::DeliveryMeta;
-use super::{Position, Stream, StreamKind, push_unique};
+use super::{Position, Stream, StreamKind};
 use crate::admission::{AtLimit, Entrance, Load, Overdraft};
 use crate::crdt::dot::{Dot, Origin};
 use crate::message::envelope::{Envelope, Header, StoredMessage};
@@ -88,8 +88,7 @@ impl Stream {
             votes.push(self.store_one(envelope, now_ms, should_cache, &mut changes));
         }
         if !op.closed.is_empty() {
-            self.context.merge(&op.closed);
-            push_unique(&mut changes, Change::PutMeta);
+            self.extend_context(|it| it.merge(&op.closed), &mut changes);
         }
         Ok((votes, changes))
     }
@@ -292,8 +291,7 @@ impl Stream {
         if let Dot::Keyed(id) = envelope.header.dot {
             self.put_dedup_entry(id, DedupEntry::from_envelope(id, envelope), changes);
         } else {
-            self.context.insert(envelope.header.dot);
-            push_unique(changes, Change::PutMeta);
+            self.extend_context(|it| _ = it.insert(envelope.header.dot), changes);
         }
         let message =
             StoredMessage { received_ms: enqueued_at.service_ms, envelope: envelope.clone() };

@@ -386,6 +386,9 @@ impl<'a> Inventory<'a> {
         rows.for_each(Table::Streams, |key, row, ops| {
             if key == stream.0 {
                 meta = row.and_then(decode).unwrap_or_default();
+            } else if rows::parse_context_log_key(key).is_some() {
+                // Its dots would make lost messages look settled [R13].
+                ops.push(delete(Table::Streams, key.to_vec()));
             } else if key != subscriptions_key(stream) {
                 ops.push(match row.and_then(decode::<ReaderMeta>) {
                     Some(reader) => {

@@ -207,6 +207,18 @@ pub fn subscriptions_key(stream: Generation) -> Vec<u8> {
     [&stream.0[..], b"set"].concat()
 }
 
+const CONTEXT_LOG_LABEL: &[u8] = b"seen";
+
+/// Returns the key of a row of a stream's context log. It sorts after the stream's metadata row.
+fn context_log_key(stream: Generation, index: u32) -> Vec<u8> {
+    [&stream.0[..], CONTEXT_LOG_LABEL, &index.to_be_bytes()].concat()
+}
+
+/// Returns the row number in a key of the context log, or `None` for any other key.
+pub fn parse_context_log_key(key: &[u8]) -> Option<u32> {
+    key.get(16..)?.strip_prefix(CONTEXT_LOG_LABEL)?.try_into().ok().map(u32::from_be_bytes)
+}
+
 /// Returns whether a queue's row must be deleted when this node becomes a replica again. This
 /// applies to the rows of leases and keyed messages, which the other replicas may have forgotten
 /// since [F1]. Rows of sequenced messages can stay, because replicas remember permanently which of
@@ -308,6 +320,12 @@ pub fn row_ops(generation: Generation, stream: &Stream, changes: Vec<Change>) ->
             delete(Table::Attempts, reason_key(generation, reader, dot))
         }
         Change::PutMeta => put(Table::Streams, generation.0.to_vec(), &stream.meta()),
+        Change::PutContextLog(index, dots) => {
+            put(Table::Streams, context_log_key(generation, index), &dots)
+        }
+        Change::DeleteContextLog(index) => {
+            delete(Table::Streams, context_log_key(generation, index))
+        }
         Change::PutReader(reader) => {
             put(Table::Streams, reader_key(generation, reader), &stream.reader_meta(reader))
         }

@@ -1,9 +1,9 @@
 //! Reads streams from disk. These functions block, so callers must run them off the async runtime.
 
 use super::rows::{
-    is_short_lived, message_key, parse_message_key, parse_meta_key, parse_reader, parse_reason_key,
-    parse_sizes_key, parse_unsettled_key, reader_range, reason_key, stream_range,
-    subscriptions_key, unsettled_key,
+    is_short_lived, message_key, parse_context_log_key, parse_message_key, parse_meta_key,
+    parse_reader, parse_reason_key, parse_sizes_key, parse_unsettled_key, reader_range, reason_key,
+    stream_range, subscriptions_key, unsettled_key,
 };
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
@@ -101,6 +101,8 @@ pub(super) fn read_rows(
     for_each_row(store, Table::Streams, stream, |key, row| {
         if key.len() == 16 {
             loaded.meta = decode::<StreamMeta>(Table::Streams, row)?;
+        } else if let Some(index) = parse_context_log_key(key) {
+            loaded.add_context_log_row(index, &decode(Table::Streams, row)?);
         } else if key == subscriptions_key(stream) {
             loaded.subscriptions = decode(Table::Streams, row)?;
         } else {
@@ -382,7 +384,7 @@ pub fn short_lived_deletions(
 ) -> Result<(Vec<RowOp>, Option<ScanCursor>), LoadError> {
     if (table_index, &after) == (0, &None) {
         for_each_row(store, Table::Streams, stream, |key, row| {
-            let is_reader = key.len() > 16 && key != subscriptions_key(stream);
+            let is_reader = parse_reader(key).is_some();
             match is_reader && decode::<ReaderMeta>(Table::Streams, row)?.purged.keyed().count() > 0
             {
                 true => Err(LoadError::Corrupt(Table::Streams)),

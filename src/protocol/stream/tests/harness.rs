@@ -81,6 +81,7 @@ pub(super) struct TestReplica {
     pub(super) kind: StreamKind,
     pub(super) rules: DeliveryRules,
     pub(super) meta: StreamMeta,
+    pub(super) context_log: BTreeMap<u32, DotSet>,
     pub(super) subscriptions: SubscriptionSet,
     pub(super) messages: BTreeMap<Position, Vec<u8>>,
     pub(super) pending: BTreeSet<(SubscriptionId, Position)>,
@@ -110,6 +111,7 @@ impl TestReplica {
             kind,
             rules,
             meta: StreamMeta::default(),
+            context_log: BTreeMap::new(),
             subscriptions: SubscriptionSet::default(),
             messages: BTreeMap::new(),
             pending: BTreeSet::new(),
@@ -147,6 +149,8 @@ impl TestReplica {
                     );
                 }
                 Change::PutMeta => self.meta = self.stream.meta(),
+                Change::PutContextLog(index, dots) => drop(self.context_log.insert(index, dots)),
+                Change::DeleteContextLog(index) => drop(self.context_log.remove(&index)),
                 Change::PutReader(id) => {
                     self.readers.insert(id, self.stream.reader_meta(id));
                 }
@@ -188,7 +192,7 @@ impl TestReplica {
         for (id, dot) in self.reasons.keys() {
             readers.entry(*id).or_default().reasons.push(*dot);
         }
-        LoadedStream {
+        let mut loaded = LoadedStream {
             meta: self.meta.clone(),
             subscriptions: self.subscriptions.clone(),
             sizes,
@@ -196,7 +200,9 @@ impl TestReplica {
             dedup_keys: self.dedup_keys.iter().map(|(id, it)| (*id, it.clone())).collect(),
             readers,
             ..LoadedStream::default()
-        }
+        };
+        self.context_log.iter().for_each(|(index, dots)| loaded.add_context_log_row(*index, dots));
+        loaded
     }
 
     pub(super) fn send(&mut self, wall_ms: u64) -> Dot {

@@ -1,0 +1,78 @@
+//! Keeps the cost of a commit independent of the size of the context.
+//!
+//! A context is normally a few intervals, and every commit that changes it rewrites it. But a link's
+//! target has a gap for each message that is held back in the source, and no gap is closed while a
+//! replica is offline [F16]. Additions to such a context go to a log of small rows instead. The
+//! stored context is the union of the stream's metadata row and that log.
+
+use super::{Stream, push_unique};
+use crate::crdt::context::DotSet;
+use crate::op::Change;
+
+/// The number of intervals at which a row is full. A smaller context needs no log.
+const ROW_INTERVALS: usize = 128;
+
+#[derive(Debug, Default)]
+pub(super) struct ContextLog {
+    is_enabled: bool,
+    /// The number of stored rows, which are numbered from 0.
+    row_count: u32,
+    /// The content of the last row, or `None` if the next addition starts a row.
+    open_row: Option<DotSet>,
+}
+
+impl ContextLog {
+    pub(super) fn with_rows(row_count: u32) -> Self {
+        Self { row_count, ..Self::default() }
+    }
+
+    /// Returns whether to append instead of rewriting the context. A rewrite is due once the log is
+    /// twice the size of the context, so its amortized cost is constant.
+    fn has_room(&self, context: &DotSet) -> bool {
+        self.is_enabled && (self.row_count as usize) < context.interval_count() / ROW_INTERVALS * 2
+    }
+
+    fn append(&mut self, add: impl Fn(&mut DotSet), changes: &mut Vec<Change>) {
+        self.row_count += u32::from(self.open_row.is_none());
+        let index = self.row_count - 1;
+        let mut row = self.open_row.take().unwrap_or_default();
+        add(&mut row);
+        let queued = changes.iter_mut().find_map(|change| match change {
+            Change::PutContextLog(queued, dots) if *queued == index => Some(dots),
+            _ => None,
+        });
+        match queued {
+            Some(dots) => add(dots),
+            None => changes.push(Change::PutContextLog(index, row.clone())),
+        }
+        self.open_row = (row.interval_count() < ROW_INTERVALS).then_some(row);
+    }
+}
+
+impl Stream {
+    /// Allows [`Change::PutContextLog`], which needs format level 0.3.
+    pub fn enable_context_log(&mut self) {
+        self.context_log.is_enabled = true;
+    }
+
+    /// Applies `add`, which must only add dots, to the context and to its stored form.
+    pub(super) fn extend_context(&mut self, add: impl Fn(&mut DotSet), changes: &mut Vec<Change>) {
+        add(&mut self.context);
+        if changes.contains(&Change::PutMeta) {
+            return;
+        }
+        if self.context_log.has_room(&self.context) {
+            self.context_log.append(add, changes);
+        } else {
+            self.rewrite_context(changes);
+        }
+    }
+
+    /// Stores the whole context and deletes the log. This must follow any removal of a dot.
+    pub(super) fn rewrite_context(&mut self, changes: &mut Vec<Change>) {
+        let row_count = std::mem::take(&mut self.context_log.row_count);
+        self.context_log.open_row = None;
+        changes.extend((0..row_count).map(Change::DeleteContextLog));
+        push_unique(changes, Change::PutMeta);
+    }
+}
