@@ -9,6 +9,7 @@ mod receives;
 mod replay;
 mod schedules;
 mod transfers;
+mod waiting;
 mod webhooks;
 
 use crate::directed::{self, Script, TestResult, UNTIL_HEALED_MS, eventually, slow_tests};
