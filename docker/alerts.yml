@@ -35,12 +35,20 @@ groups:
           runbook: docs/alerts.md#tertuliarebalanceslow
 
       - alert: TertuliaDataCorruption
-        expr: tertulia_metadata_corrupt > 0 or tertulia_streams_corrupt > 0 or tertulia_corrupt_messages > 0
+        expr: tertulia_metadata_corrupt > 0 or tertulia_streams_corrupt > 0 or tertulia_corrupt_messages > 0 or tertulia_store_repairs_total > (tertulia_store_repairs_total offset 15m or tertulia_store_repairs_total * 0)
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.instance }} has detected corrupt data on its disk."
           next_step: The node's log names the corrupt data, which a cluster repairs automatically. Check the disk, and replace it if it is failing.
           runbook: docs/alerts.md#tertuliadatacorruption
+
+      - alert: TertuliaDataLoss
+        expr: tertulia_loss_reports > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "Disk corruption on {{ $labels.instance }} has destroyed data that had no other replica."
+          next_step: Run `tertulia cluster status` as an administrator to see what was lost, then `tertulia cluster clear-losses`.
+          runbook: docs/alerts.md#tertuliadataloss
 
       - alert: TertuliaInvariantViolation
         expr: tertulia_invariant_violations_total > 0

@@ -5,6 +5,7 @@ pub(super) mod exclusion;
 mod health_issues;
 pub mod layout;
 pub(super) mod layout_changes;
+mod losses;
 pub mod ok_to_stop;
 pub(super) mod replacement;
 mod rewrap;
@@ -388,8 +389,8 @@ pub fn health_problems(health: Health) -> Vec<String> {
             "corrupt messages were found on disk ({count} in total); see the node's log for details"
         )),
     };
-    let metadata = health.had_corrupt_metadata.then(|| {
-        "the node has found corrupt metadata since it started; check its log and its disk"
+    let metadata = health.has_corrupt_metadata.then(|| {
+        "the node has found corrupt metadata that is not repaired yet; check its log and its disk"
             .to_owned()
     });
     let panic = health.has_recent_panic.then(|| {
@@ -399,7 +400,8 @@ pub fn health_problems(health: Health) -> Vec<String> {
             PANIC_REPORT_TIME.as_secs() / 60
         )
     });
-    [disk.map(str::to_owned), metadata, streams, messages, clock, panic]
+    let losses = losses::summarize(health);
+    [disk.map(str::to_owned), losses, metadata, streams, messages, clock, panic]
         .into_iter()
         .flatten()
         .collect()

@@ -159,7 +159,8 @@ pub(super) fn compact(flags: &ServeFlags) -> Result<(), CliError> {
     // Measure before opening: this fails if the store is missing, whereas opening would create one.
     let before = bytes()?;
     let store = open_disk(&settings)?;
-    Store::compact(&store, &StoreSettings { cache_bytes: COMPACT_CACHE_BYTES, ..settings.store })
+    let store_settings = StoreSettings { cache_bytes: COMPACT_CACHE_BYTES, ..settings.store };
+    Store::compact(&store, &store_settings, &tertulia_node::StreamIndexes)
         .map_err(|error| CliError::new(FAILURE, error))?;
     print(format!("{}: {before} bytes before, {} after\n", path.display(), bytes()?))
 }

@@ -161,8 +161,14 @@ pub struct MemberView {
     /// The offset of the node's clock from the cluster clock, in seconds. It is positive if the
     /// node is ahead and negative if it is behind. Small offsets are reported as 0.
     pub clock_offset_seconds: i64,
-    /// Whether corrupt data was found on the node's disk. The node's log has the details.
+    /// Whether the node has corrupt data that awaits repair, or reports a loss. The node's log has
+    /// the details.
     pub corrupt: bool,
+    /// The number of reports of data loss on the node that no administrator has cleared yet. There
+    /// is one for each affected queue or topic.
+    pub loss_reports: i32,
+    /// The number of messages that are known to be lost, according to those reports.
+    pub lost_messages: i64,
     /// The number of queues and topics that the node's scrubber has yet to verify in the current
     /// pass, or 0 between passes.
     pub scrub_remaining: i32,
@@ -249,8 +255,11 @@ impl From<cluster::NodeState> for MemberView {
             scrubbed_at: (health.last_scrub_ms > 0).then_some(Time(health.last_scrub_ms)),
             secret_ids: state.secrets.ids.iter().map(ToString::to_string).collect(),
             old_secret_records: i64::try_from(state.secrets.old_records).unwrap_or(i64::MAX),
+            loss_reports: to_i32(health.loss_reports),
+            lost_messages: i64::try_from(health.lost_messages).unwrap_or(i64::MAX),
             corrupt: state.replaces.is_some()
-                || health.had_corrupt_metadata
+                || health.has_corrupt_metadata
+                || health.loss_reports > 0
                 || health.corrupt_streams > 0
                 || health.corrupt_messages > 0,
         }

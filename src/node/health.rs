@@ -224,7 +224,9 @@ fn export_issues(issues: &BTreeSet<HealthIssue>) {
 fn export_health(health: Health) {
     metrics::gauge!("tertulia_store_full").set(u8::from(health.is_disk_full));
     metrics::gauge!("tertulia_store_low").set(u8::from(health.is_disk_low));
-    metrics::gauge!("tertulia_metadata_corrupt").set(u8::from(health.had_corrupt_metadata));
+    metrics::gauge!("tertulia_metadata_corrupt").set(u8::from(health.has_corrupt_metadata));
+    metrics::gauge!("tertulia_loss_reports").set(health.loss_reports as f64);
+    metrics::gauge!("tertulia_lost_messages").set(health.lost_messages as f64);
     metrics::gauge!("tertulia_streams_corrupt").set(health.corrupt_streams as f64);
     metrics::gauge!("tertulia_replicas_pending").set(health.replicas_pending as f64);
     metrics::gauge!("tertulia_scrub_remaining_streams").set(health.scrub_remaining as f64);

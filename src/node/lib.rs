@@ -46,4 +46,5 @@ pub use join::JoinError;
 pub use lifecycle::{MemberState, Node};
 pub use start_error::StartError;
 pub use tertulia_protocol::layout::bootstrap::replacement_hint;
+pub use tertulia_replication::replica::indexes::StreamIndexes;
 pub use wiring::certificate_warning;

@@ -38,6 +38,7 @@ use tertulia_replication::quorum::coordinator::StreamRef;
 use tertulia_replication::quorum::peers::{CallError, Peer, REPAIR_CALL};
 use tertulia_replication::repair::{RepairError, RepairResponse, Repairer};
 use tertulia_replication::replica::corruption::CorruptionTracker;
+use tertulia_replication::replica::indexes::StreamIndexes;
 use tertulia_replication::replica::timers::Timers;
 use tertulia_replication::replica::{Replica, ReplicaDeps};
 use tertulia_security::Keys;
@@ -164,7 +165,7 @@ pub fn store_owner(
     disk: Arc<dyn Disk>,
 ) -> Result<NodeId, String> {
     let keys = Keys::derive(&deps.secret, &settings.cluster.name);
-    let store = Store::open(disk, &settings.store).map_err(StartError::from);
+    let store = Store::open_with(disk, &settings.store, &StreamIndexes).map_err(StartError::from);
     let result = store.and_then(|store| read_identity(&store, &keys, settings));
     result.map(|(identity, _)| identity.node).map_err(|error| error.cause())
 }
@@ -178,8 +179,8 @@ impl StoreOpener<'_> {
         target_catalog: Arc<Catalog>,
     ) -> Result<SourceStore, StartError> {
         let Self { keys, settings, clock, spawn } = self;
-        Store::open(disk.clone(), &settings.store)?.find_corrupt_pages();
-        let open_store = Store::open(disk, &settings.store)?;
+        Store::open_with(disk.clone(), &settings.store, &StreamIndexes)?.find_corrupt_pages();
+        let open_store = Store::open_with(disk, &settings.store, &StreamIndexes)?;
         let (identity, stamp) = read_identity(&open_store, keys, settings)?;
         let records =
             Catalog::open(|table, from, to, limit| open_store.scan(table, from, to, limit));
@@ -225,7 +226,7 @@ pub async fn merge_stores(
     let keys = Keys::derive(&deps.secret, &settings.cluster.name);
     let (clock, spawn) = (deps.clock.clone(), deps.spawn.clone());
     let opener = StoreOpener { keys, settings, clock, spawn };
-    Store::open(deps.disk.clone(), &settings.store)?.find_corrupt_pages();
+    Store::open_with(deps.disk.clone(), &settings.store, &StreamIndexes)?.find_corrupt_pages();
     // Read the tombstones first, because the node garbage-collects them once it starts.
     let deleted = read_tombstones(deps.disk.clone(), &settings.store)?;
     let node = Node::start(deps, isolated_settings(settings)).await?;
@@ -268,7 +269,7 @@ fn read_tombstones(
     disk: Arc<dyn Disk>,
     settings: &StoreSettings,
 ) -> Result<Tombstones, StartError> {
-    let store = Store::open(disk, settings)?;
+    let store = Store::open_with(disk, settings, &StreamIndexes)?;
     let records = Catalog::open(|table, from, to, limit| store.scan(table, from, to, limit));
     let records = records.map_err(|error| StartError::Records(error.to_string()))?;
     let free =

@@ -19,6 +19,7 @@ use tertulia_protocol::layout::members::InitialLayout;
 use tertulia_protocol::layout::placement::Placement;
 use tertulia_protocol::layout::versions::{Layout, LayoutMember};
 use tertulia_protocol::record::Kind;
+use tertulia_replication::replica::indexes::StreamIndexes;
 use tertulia_security::{Keys, PeerTls};
 use tertulia_store::{
     OpenStore, RowOp, ScannedRow, Store, StoreOptions, Table, WriteClass, clear_data_loss,
@@ -120,7 +121,7 @@ impl SurvivorData {
     /// Returns [`RecoveryError`] if the store is unusable or there is nothing to recover.
     pub fn open(deps: &NodeDeps, settings: &Settings) -> Result<Self, RecoveryError> {
         let keys = Keys::derive(&deps.secret, &settings.cluster.name);
-        let store = Store::open(deps.disk.clone(), &settings.store);
+        let store = Store::open_with(deps.disk.clone(), &settings.store, &StreamIndexes);
         let store = store.map_err(StartError::from)?;
         let get = |key| store.get(Table::Node, key).map_err(StartError::from);
         let (Some(identity), Some(stamp)) = (get(NodeIdentity::KEY)?, get(Stamp::KEY)?) else {
@@ -295,7 +296,10 @@ impl SurvivorData {
             .map_err(|error| StartError::Records(error.to_string()))?;
         ops.push(NodeIdentity { node, ..identity }.put());
         ops.push(identity::put_bootstrap_state(&BootstrapState::single_node(node)));
-        ops.push(clear_data_loss());
+        // Lost ranges stay, so that the next start salvages the streams in them.
+        if store.lost_ranges()?.is_none() {
+            ops.push(clear_data_loss());
+        }
         // The stored starts and addresses refer to nodes that are no longer members.
         let starts = layout.former_members.iter().map(|node| identity::peer_start_key(*node));
         let stale_keys = starts.chain([ADDRESSES_KEY.to_vec(), STARTS_KEY.to_vec()]);

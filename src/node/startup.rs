@@ -101,7 +101,12 @@ impl StartupState {
         let store = open.start(&*deps.spawn, options, last.map_or(0, |stamp| stamp.commit));
         store.format().raise(level)?;
         let (is_fresh, corruption) = (last.is_none(), CorruptionTracker::open(&store)?);
-        rows.extend(corruption.record_lost(&data_loss.streams));
+        rows.extend(corruption.record_lost(
+            &store,
+            &data_loss.streams,
+            data_loss.ranges.as_deref(),
+        ));
+        rows.extend(data_loss.has_lost_records.then(|| corruption.losses().add_metadata_loss()));
         let startup = Self {
             secrets: watch::channel(SecretReport::new(keys.ids(), &identity.secret_ids)).0,
             identity,

@@ -16,9 +16,10 @@ use tertulia_metadata::Catalog;
 use tertulia_protocol::layout::bootstrap::BootstrapState;
 use tertulia_protocol::layout::members::InitialLayout;
 use tertulia_protocol::record::{RecordKey, Value};
+use tertulia_replication::replica::indexes::StreamIndexes;
 use tertulia_replication::replica::scan::has_stream_rows;
 use tertulia_security::{Keys, required_secret};
-use tertulia_store::{LostRange, OpenStore, RowOp, Store, clear_data_loss};
+use tertulia_store::{LostRange, OpenStore, RowOp, Store, Table, clear_data_loss};
 use tokio::time::{Instant, timeout};
 
 /// Interval between progress logs during a slow start.
@@ -35,7 +36,7 @@ pub(super) async fn open_store(
     let open = move || {
         let report_step = |step: &str| readiness.send_replace(Readiness::Starting(step.to_owned()));
         report_step("opening the store (step 1 of 2)");
-        let open = Store::open(disk, &settings)?;
+        let open = Store::open_with(disk, &settings, &StreamIndexes)?;
         report_step("loading users, queues and topics (step 2 of 2)");
         let catalog = Catalog::open(|table, from, to, limit| open.scan(table, from, to, limit));
         Ok((open, catalog?))
@@ -142,6 +143,10 @@ pub(super) struct DataLoss {
     /// Streams that may have lost rows. They must be marked corrupt in the same commit as the other
     /// startup rows.
     pub(super) streams: Vec<Generation>,
+    /// The ranges in which those rows were lost, or `None` if any row may be lost.
+    pub(super) ranges: Option<Vec<LostRange>>,
+    /// Whether a single node may have lost every copy of a record.
+    pub(super) has_lost_records: bool,
 }
 
 /// Handles corruption found at startup. For a single node, appends the `rows` needed to continue
@@ -180,7 +185,10 @@ pub(super) fn handle_corruption(
             affected_queues_and_topics = streams.len(),
             "disk corruption may have caused data loss, and there is no other node to restore from"
         );
-        return Ok(DataLoss { has_data_loss: false, streams });
+        let has_lost_records = [Table::Records, Table::Acceptors].into_iter().all(|table| {
+            ranges.as_ref().is_none_or(|ranges| ranges.iter().any(|range| range.is_in(table)))
+        });
+        return Ok(DataLoss { has_data_loss: false, streams, ranges, has_lost_records });
     }
     // The lost ranges identify the affected streams only if they contain nothing but stream rows
     // and the catalog is complete. Otherwise, treat the ranges as unknown.
@@ -188,11 +196,11 @@ pub(super) fn handle_corruption(
     catalog.clear_partial();
     // If this node is not a member, no other node relies on its data.
     if !has_data_loss || (ranges.is_none() && members.contains(&node)) {
-        return Ok(DataLoss { has_data_loss, streams: Vec::new() });
+        return Ok(DataLoss { has_data_loss, ..DataLoss::default() });
     }
     rows.push(clear_data_loss());
     let streams = affected_streams(catalog, ranges.as_deref());
-    Ok(DataLoss { has_data_loss: false, streams })
+    Ok(DataLoss { streams, ranges, ..DataLoss::default() })
 }
 
 /// Returns the participants of the current layout.

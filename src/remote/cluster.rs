@@ -43,6 +43,8 @@ pub(super) enum ClusterCommand {
     OkToStop(OkToStopFlags),
     /// Raise the format level once all members run a new version; this cannot be undone
     Upgrade,
+    /// Clear the reports of data loss that the status shows; this restores nothing
+    ClearLosses,
     #[command(flatten)]
     Change(ChangeCommand),
 }
@@ -245,6 +247,12 @@ pub(super) fn upgrade_request() -> CliRequest {
         }
     });
     request.retryable(true)
+}
+
+/// Returns the request of `tertulia cluster clear-losses`.
+pub(super) fn clear_losses_request() -> CliRequest {
+    let message = "cleared the reports of data loss".to_owned();
+    CliRequest::with_message(Method::DELETE, "/v1/cluster/losses".to_owned(), message)
 }
 
 /// Describes the cluster's format level, and what it takes to raise it.

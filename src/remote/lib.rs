@@ -224,6 +224,7 @@ async fn dispatch(command: RemoteCommand) -> Result<(), CliError> {
         RemoteCommand::Cluster(args) => match args.command {
             ClusterCommand::Change(command) => (command.into_request(), args.access),
             ClusterCommand::Upgrade => (cluster::upgrade_request(), args.access),
+            ClusterCommand::ClearLosses => (cluster::clear_losses_request(), args.access),
             ClusterCommand::Status => return cluster::status(&mut broker(&args.access)?).await,
             ClusterCommand::OkToStop(flags) => {
                 return cluster::ok_to_stop(&mut broker(&args.access)?, &flags).await;

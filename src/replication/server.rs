@@ -162,6 +162,10 @@ impl Operations {
             ForwardRequest::FormatReport => {
                 ForwardResult::FormatReport(self.local_format_report().await)
             }
+            ForwardRequest::LossReports => ForwardResult::LossReports(self.local_loss_reports()),
+            ForwardRequest::ClearLossReports => {
+                ForwardResult::LossReportsCleared(self.clear_local_loss_reports().await)
+            }
             ForwardRequest::CancelConsumer(number, user, names) => {
                 ForwardResult::ConsumerCancelled(self.cancel_local_consumer(
                     number,

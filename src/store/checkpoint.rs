@@ -15,7 +15,7 @@ use super::mirror;
 use super::paged_file::BLOCK_BYTES;
 use super::record::message_bytes;
 use super::relocator::{Relocator, Target};
-use super::schema::{position_row, segment_row};
+use super::schema::{mirror_position_row, position_row, segment_row};
 use redb::WriteTransaction;
 use std::collections::{BTreeMap, BTreeSet};
 use tertulia_base::limits::SPARSE_SEGMENTS_MAX;
@@ -24,7 +24,9 @@ use tertulia_base::limits::SPARSE_SEGMENTS_MAX;
 /// checkpoint adds at most one sparse segment, so their number shrinks over time.
 const EVACUATIONS_MAX: usize = 2;
 
-type OpenTable<'a> = redb::Table<'a, &'static [u8], &'static [u8]>;
+/// The closed segments, each with the size of the messages that the tables reference in it.
+pub(super) type LiveBytes = BTreeMap<SegmentNumber, u64>;
+pub(super) type OpenTable<'a> = redb::Table<'a, &'static [u8], &'static [u8]>;
 
 /// The source of a checkpoint's changes.
 #[derive(Clone, Copy, Debug)]
@@ -43,8 +45,7 @@ pub(super) enum Checkpoint {
 pub(super) struct Checkpointer {
     /// The journal position that is stored in the tables.
     pub(super) position: JournalPosition,
-    /// The closed segments, each with the size of the messages that the tables reference in it.
-    live: BTreeMap<SegmentNumber, u64>,
+    pub(super) live: LiveBytes,
     /// Segments that were evacuated. One that is still live afterwards has a corrupt pointer,
     /// payload or index, so evacuation is not attempted again.
     evacuated: BTreeSet<SegmentNumber>,
@@ -58,7 +59,7 @@ pub(super) struct Checkpointer {
 }
 
 impl Checkpointer {
-    pub(super) fn new(position: JournalPosition, live: BTreeMap<SegmentNumber, u64>) -> Self {
+    pub(super) fn new(position: JournalPosition, live: LiveBytes) -> Self {
         Self {
             position,
             live,
@@ -75,7 +76,7 @@ impl Checkpointer {
     }
 
     /// Returns the segments that are open or hold payloads.
-    fn used_segments(&self) -> BTreeSet<SegmentNumber> {
+    pub(super) fn used_segments(&self) -> BTreeSet<SegmentNumber> {
         self.closed_segments().chain(self.position.open).collect()
     }
 
@@ -91,8 +92,8 @@ impl Checkpointer {
         let moved = self.relocate(rows, changes, kind, &mut used_segments)?;
         rows.commit(|transaction| {
             for (table, table_changes) in changes {
-                if *table == Table::Node {
-                    mirror::put_rows(transaction, table_changes)?;
+                if mirror::MIRRORED.contains(table) {
+                    mirror::put_rows(transaction, *table, table_changes)?;
                     continue;
                 }
                 let is_moved = |key: &[u8]| *table == Table::Messages && moved.contains_key(key);
@@ -104,15 +105,9 @@ impl Checkpointer {
             self.evacuated.retain(|segment| self.live.contains_key(segment));
             self.target = self.target.filter(|target| self.live.contains_key(&target.segment));
             self.advance(kind);
-            let segments = live_before.keys().chain(self.live.keys());
-            let changed =
-                segments.filter(|segment| live_before.get(segment) != self.live.get(segment));
-            let segment_rows =
-                changed.map(|segment| segment_row(*segment, self.live.get(segment).copied()));
-            mirror::put_rows(
-                transaction,
-                &segment_rows.chain([position_row(&self.position)]).collect(),
-            )
+            let mut own_rows = segment_changes(&live_before, &self.live);
+            own_rows.extend([position_row(&self.position), mirror_position_row(&self.position)]);
+            mirror::put_rows(transaction, Table::Node, &own_rows)
         })?;
         let freed = &used_segments - &self.used_segments();
         if !freed.is_empty() {
@@ -244,7 +239,7 @@ impl Checkpointer {
         self.position.next_record = next_record;
     }
 
-    /// Writes rows to any table but [`Table::Node`].
+    /// Writes rows to a table that has no mirror.
     fn put_rows<'a>(
         &mut self,
         transaction: &WriteTransaction,
@@ -311,6 +306,13 @@ impl Checkpointer {
     }
 }
 
+/// Returns the changes to the rows that store the segments' live bytes.
+pub(super) fn segment_changes(before: &LiveBytes, after: &LiveBytes) -> TableChanges {
+    let segments = before.keys().chain(after.keys());
+    let changed = segments.filter(|segment| before.get(segment) != after.get(segment));
+    changed.map(|segment| segment_row(*segment, after.get(segment).copied())).collect()
+}
+
 fn is_sparse(journal: &Journal, live_bytes: u64) -> bool {
     live_bytes < journal.segment_bytes / 4
 }
@@ -327,7 +329,7 @@ fn dense_segments(journal: &Journal, changes: &Changes) -> BTreeSet<SegmentNumbe
 }
 
 /// Returns the key and extent of each message in `changes` whose payload is in the journal.
-fn journal_payloads(changes: &Changes) -> impl Iterator<Item = (&Vec<u8>, Extent)> {
+pub(super) fn journal_payloads(changes: &Changes) -> impl Iterator<Item = (&Vec<u8>, Extent)> {
     changes.get(&Table::Messages).into_iter().flatten().filter_map(|(key, value)| match value {
         Some(RowValue::InJournal(extent)) => Some((key, *extent)),
         _ => None,

@@ -11,7 +11,7 @@ use bytes::Bytes;
 /// Size of a value's header: the tag and the checksum.
 pub(super) const HEADER_BYTES: usize = 5;
 /// Size of a pointer, including its header.
-const POINTER_BYTES: usize = HEADER_BYTES + 8 + 4;
+pub(super) const POINTER_BYTES: usize = HEADER_BYTES + 8 + 4;
 
 /// The location of an encoded value in the journal file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -85,6 +85,11 @@ pub(super) fn parse_pointer(key: &[u8], stored: &[u8]) -> Option<Extent> {
         VerifiedValue::InJournal(extent) => Some(extent),
         VerifiedValue::Inline(..) => None,
     }
+}
+
+/// Returns whether a message's row is a pointer that fails its checksum. No payload is this short.
+pub(super) fn is_corrupt_pointer(key: &[u8], stored: &[u8]) -> bool {
+    stored.len() == POINTER_BYTES && parse(key, stored).is_none()
 }
 
 /// Decodes a value that was read from the journal. Returns `None` if it is corrupt or a pointer.

@@ -5,21 +5,21 @@
 //! one, which this module turns into an error. A value is trusted only if its own checksum matches.
 
 use super::codec::{self, Extent, Row};
-use super::journal::Journal;
+use super::journal::{Journal, JournalPosition};
 use super::memtable::{Changes, Memtable, TableChanges};
-use super::mirror::RowCopy;
+use super::mirror::{self, MIRRORED, RowCopy};
 use super::paged_file::{CorruptPage, PagedFile};
 use super::rebuild;
 use super::search::{self, FoundRow, KeyRange, RowView, Snapshot, TableSearch};
-use super::{OpenError, ReadError, ScannedRow, Table};
+use super::{CorruptRow, IndexRules, OpenError, ReadError, ScannedRow, Table};
 use redb::{
     Database, Durability, ReadTransaction, ReadableDatabase, TableDefinition, WriteTransaction,
 };
 
+use std::collections::BTreeSet;
 use std::ops::Bound;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tertulia_base::limits::{COMMIT_BYTES_MAX, MEMTABLE_ROWS_MAX};
 
 /// The rows of a scan, and the last key it covered if it stopped before the end of the range.
@@ -34,8 +34,9 @@ pub(super) struct Rows {
     memtable: RwLock<Memtable>,
     pub(super) file: PagedFile,
     pub(super) journal: Journal,
-    /// Whether a corrupt metadata row has been read since the store was opened.
-    pub(super) had_corrupt_metadata: AtomicBool,
+    pub(super) index_rules: &'static dyn IndexRules,
+    /// The corrupt rows of mirrored tables that have been read and not restored yet.
+    corrupt_metadata: Mutex<BTreeSet<(Table, Vec<u8>)>>,
 }
 
 pub(super) fn definition(table: Table) -> TableDefinition<'static, &'static [u8], &'static [u8]> {
@@ -55,11 +56,10 @@ impl Rows {
         database: Database,
         file: PagedFile,
         journal: Journal,
-        had_corrupt_metadata: bool,
+        index_rules: &'static dyn IndexRules,
     ) -> Self {
         let (database, memtable) = (RwLock::new(Some(database)), RwLock::default());
-        let had_corrupt_metadata = had_corrupt_metadata.into();
-        Self { database, memtable, file, journal, had_corrupt_metadata }
+        Self { database, memtable, file, journal, index_rules, corrupt_metadata: Mutex::default() }
     }
 
     pub(super) fn get(&self, table: Table, key: &[u8]) -> Result<Option<Row>, ReadError> {
@@ -71,7 +71,7 @@ impl Rows {
         }
     }
 
-    fn get_from_copy(
+    pub(super) fn get_from_copy(
         &self,
         copy: RowCopy,
         table: Table,
@@ -85,7 +85,7 @@ impl Rows {
             }
             None => {
                 let (rows, journal) = (&open_table(transaction, copy, table)?, &self.journal);
-                let row = TableSearch { table, rows, journal }.get(key)?;
+                let row = TableSearch { table, rows, journal, file: &self.file }.get(key)?;
                 Ok(row.map(|row| copy.row(row)))
             }
         })
@@ -130,8 +130,8 @@ impl Rows {
             found.extend(more);
             truncated_at = next;
         }
-        if intact < found.len() {
-            self.record_corruption(table);
+        for corrupt in found.iter().filter_map(|(_, row)| row.as_ref().err()) {
+            self.record_corruption(corrupt);
         }
         Ok(found)
     }
@@ -153,7 +153,8 @@ impl Rows {
             let last = recent.keys().next_back().filter(|_| is_truncated).cloned();
             let to = last.as_deref().map_or(to, Bound::Included);
             let (rows, journal) = (&open_table(transaction, copy, table)?, &self.journal);
-            let scanned = TableSearch { table, rows, journal }.scan((from, to), limit, &recent)?;
+            let search = TableSearch { table, rows, journal, file: &self.file };
+            let scanned = search.scan((from, to), limit, &recent)?;
             let scanned = scanned.into_iter().map(|(key, row)| (key, row.map(restore))).collect();
             Ok((search::merge(journal, table, (scanned, recent), limit)?, last))
         })
@@ -243,6 +244,17 @@ impl Rows {
         Ok(read_lock(&self.database).as_ref().ok_or(redb::Error::DatabaseClosed)?.begin_read()?)
     }
 
+    /// See [`mirror::synchronize`].
+    pub(super) fn synchronize_mirrors(
+        &self,
+        own_rows: &TableChanges,
+        position: &JournalPosition,
+    ) -> Result<(), redb::Error> {
+        let database = read_lock(&self.database);
+        let database = database.as_ref().ok_or(redb::Error::DatabaseClosed)?;
+        mirror::synchronize(database, own_rows, position)
+    }
+
     /// Moves all data to the front of the tables file and truncates the rest. This is slow, and
     /// blocks all reads and writes.
     pub(super) fn compact(&self) -> Result<(), String> {
@@ -313,18 +325,20 @@ impl Rows {
         if result.is_err() && self.journal.file.has_failed() {
             return Err(ReadError::Closed);
         }
-        if matches!(result, Err(ReadError::Corrupt(_) | ReadError::CorruptPage { .. })) {
-            self.record_corruption(table);
+        if let Err(ReadError::Corrupt(corrupt)) = &result {
+            self.record_corruption(corrupt);
         }
         result
     }
 
-    /// Sets `had_corrupt_metadata` if `table` holds metadata. Corrupt metadata is restored from its
-    /// replicas immediately, so an operator would otherwise never learn of the bad disk.
-    fn record_corruption(&self, table: Table) {
-        if matches!(table, Table::Node | Table::Records | Table::Acceptors) {
-            self.had_corrupt_metadata.store(true, Ordering::Relaxed);
+    fn record_corruption(&self, row: &CorruptRow) {
+        if MIRRORED.contains(&row.table) {
+            self.corrupt_metadata().insert((row.table, row.key.clone()));
         }
+    }
+
+    pub(super) fn corrupt_metadata(&self) -> MutexGuard<'_, BTreeSet<(Table, Vec<u8>)>> {
+        self.corrupt_metadata.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -95,12 +95,42 @@ impl Journal {
         segment: SegmentNumber,
         min_number: u64,
     ) -> io::Result<Vec<JournalRecord>> {
-        let start = self.start_of(segment);
-        let mut bytes =
-            vec![0; self.file.len()?.saturating_sub(start).min(self.segment_bytes) as usize];
+        let mut bytes = self.segment_buffer(segment)?;
         if !bytes.is_empty() {
-            self.file.read(start, &mut bytes)?;
+            self.file.read(self.start_of(segment), &mut bytes)?;
         }
+        Ok(self.parse_records(segment, min_number, &bytes))
+    }
+
+    /// Returns all records of a segment, including leftovers. Unreadable pages count as corrupt.
+    pub(super) fn surviving_records(
+        &self,
+        segment: SegmentNumber,
+    ) -> io::Result<Vec<JournalRecord>> {
+        self.records(segment, 0).or_else(|_| {
+            let mut bytes = self.segment_buffer(segment)?;
+            let offsets = (self.start_of(segment)..).step_by(PAGE_BYTES);
+            for (offset, page) in offsets.zip(bytes.chunks_mut(PAGE_BYTES)) {
+                if retry_read(|| self.file.read(offset, page)).is_err() {
+                    page.fill(0);
+                }
+            }
+            Ok(self.parse_records(segment, 0, &bytes))
+        })
+    }
+
+    fn segment_buffer(&self, segment: SegmentNumber) -> io::Result<Vec<u8>> {
+        let remaining_bytes = self.file.len()?.saturating_sub(self.start_of(segment));
+        Ok(vec![0; remaining_bytes.min(self.segment_bytes) as usize])
+    }
+
+    fn parse_records(
+        &self,
+        segment: SegmentNumber,
+        min_number: u64,
+        bytes: &[u8],
+    ) -> Vec<JournalRecord> {
+        let start = self.start_of(segment);
         let (mut offset, mut records) = (0, Vec::new());
         while offset < bytes.len() {
             let found =
@@ -108,7 +138,7 @@ impl Journal {
             offset += found.as_ref().map_or(PAGE_BYTES, |record| record.bytes);
             records.extend(found);
         }
-        Ok(records)
+        records
     }
 
     /// Writes and syncs a record of copied payloads at `offset` in a closed segment, and returns

@@ -36,6 +36,7 @@ mod reads;
 mod rebuild;
 mod reclaim;
 mod record;
+mod reindex;
 mod relocator;
 mod schema;
 mod search;
@@ -52,10 +53,11 @@ pub use online_rebuild::{CacheCheck, LossReport};
 pub use open_error::OpenError;
 pub use queue::{Flush, Ticket};
 pub use rebuild::LostRange;
+pub use reindex::{IndexRules, Lookup, SurvivingRows, UNVERIFIED_PENDING};
 pub use settings::StoreSettings;
 pub use space::{Admission, CHECKPOINT_BYTES_MAX, NoSpace, WriteClass};
 #[cfg(any(test, feature = "checks"))]
-pub use testing::{scratch, scratch_at, small_settings};
+pub use testing::{NoIndexes, scratch, scratch_at, small_settings};
 
 use checkpoint::Checkpointer;
 use database::Rows;
@@ -80,7 +82,7 @@ pub enum Table {
     /// The node's own state and the layout, each stored twice. `schema` defines the keys that the
     /// store itself uses.
     Node,
-    /// Metadata records.
+    /// Metadata records, each stored twice.
     Records,
     /// Per-stream state.
     Streams,
@@ -97,7 +99,7 @@ pub enum Table {
     DeliveryMeta,
     /// Keyed messages that are remembered for deduplication.
     DedupKeys,
-    /// This node's promises and accepted values as an acceptor of metadata records.
+    /// This node's promises and accepted values as an acceptor of records, each stored twice.
     Acceptors,
 }
 
@@ -320,8 +322,12 @@ impl Store {
     ///
     /// # Errors
     /// See [`OpenError`].
-    pub fn open(disk: Arc<dyn Disk>, settings: &StoreSettings) -> Result<OpenStore, OpenError> {
-        open::open(&*disk, settings)
+    pub fn open_with(
+        disk: Arc<dyn Disk>,
+        settings: &StoreSettings,
+        index_rules: &'static dyn IndexRules,
+    ) -> Result<OpenStore, OpenError> {
+        open::open(&*disk, settings, index_rules)
     }
 
     /// Checks that this binary supports the store's format level, without writing anything.
@@ -343,8 +349,12 @@ impl Store {
     ///
     /// # Errors
     /// See [`OpenError`].
-    pub fn compact(disk: &dyn Disk, settings: &StoreSettings) -> Result<(), OpenError> {
-        let OpenStore { rows, checkpointer, .. } = open::open(disk, settings)?;
+    pub fn compact(
+        disk: &dyn Disk,
+        settings: &StoreSettings,
+        index_rules: &'static dyn IndexRules,
+    ) -> Result<(), OpenError> {
+        let OpenStore { rows, checkpointer, .. } = open::open(disk, settings, index_rules)?;
         // Release the open segments too, because they have been fully applied.
         rows.journal.trim(checkpointer.closed_segments())?;
         rows.compact().and_then(|()| rows.close()).map_err(OpenError::Corrupt)?;
@@ -375,11 +385,11 @@ impl Store {
     }
 
     /// Returns whether a corrupt page, or a corrupt row about users, names or the node itself, has
-    /// been found since the store was opened.
+    /// been found and not repaired yet.
     #[must_use]
-    pub fn had_corrupt_metadata(&self) -> bool {
+    pub fn has_corrupt_metadata(&self) -> bool {
         let rows = &self.shared.rows;
-        rows.had_corrupt_metadata.load(Ordering::Relaxed) || rows.file.needs_rebuild()
+        rows.file.needs_rebuild() || !rows.corrupt_metadata().is_empty()
     }
 
     /// Queues ops to be committed atomically. Never waits. Submissions are committed in call order,

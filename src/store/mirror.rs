@@ -1,17 +1,23 @@
-//! A second copy of [`Table::Node`].
+//! A second copy of the tables that hold metadata.
 //!
-//! A corrupt row in another table can be restored from other nodes, or affects only one queue. But
-//! a node cannot start without its own rows, and no other node has them, so each of these rows is
-//! written twice in one transaction. A corrupt row is read from the mirror, and repaired when the
-//! store is opened [R8].
+//! A corrupt row in another table can be derived again, or affects only one queue. But a node cannot
+//! start without its own rows, and a member that has lost votes must give up its store, with any
+//! queue that has no other replica. So each of these rows is written twice in one transaction, and
+//! a corrupt copy is restored from the other [R8].
 
-use super::Table;
-use super::codec::{self, HEADER_BYTES, Row};
-use super::database::definition;
+use super::codec::{self, HEADER_BYTES, Row, VerifiedValue};
+use super::database::{Rows, begin_durable, definition};
+use super::journal::JournalPosition;
 use super::memtable::{RowValue, TableChanges};
-use redb::{TableDefinition, WriteTransaction};
+use super::rebuild::{self, Definition};
+use super::schema::mirror_position_row;
+use super::{ReadError, Table};
+use redb::{Database, ReadableDatabase, WriteTransaction};
 
-const MIRROR: TableDefinition<'static, &[u8], &[u8]> = TableDefinition::new("node_mirror");
+/// The tables that have a mirror.
+pub(super) const MIRRORED: [Table; 3] = [Table::Node, Table::Records, Table::Acceptors];
+/// The tables whose mirrors may be missing or stale, because version 0.2 does not write them.
+const RECORD_TABLES: [Table; 2] = [Table::Records, Table::Acceptors];
 
 /// One of the two copies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,24 +42,32 @@ impl RowCopy {
     }
 
     /// Returns the redb table that holds this copy of `table`.
-    pub(super) fn definition(
-        self,
-        table: Table,
-    ) -> TableDefinition<'static, &'static [u8], &'static [u8]> {
+    pub(super) fn definition(self, table: Table) -> Definition<'static> {
+        match (self, table) {
+            (Self::Table, _) => definition(table),
+            (Self::Mirror, Table::Node) => Definition::new("node_mirror"),
+            (Self::Mirror, Table::Records) => Definition::new("records_mirror"),
+            (Self::Mirror, Table::Acceptors) => Definition::new("acceptors_mirror"),
+            (Self::Mirror, _) => unreachable!("{table:?} has no mirror"),
+        }
+    }
+
+    fn other(self) -> Self {
         match self {
-            Self::Table => definition(table),
-            Self::Mirror => MIRROR,
+            Self::Table => Self::Mirror,
+            Self::Mirror => Self::Table,
         }
     }
 }
 
-/// Applies changes of the node's own rows to both copies.
+/// Applies changes to both copies of a table.
 pub(super) fn put_rows(
     transaction: &WriteTransaction,
+    table: Table,
     rows: &TableChanges,
 ) -> Result<(), redb::Error> {
     for copy in [RowCopy::Table, RowCopy::Mirror] {
-        let mut target = transaction.open_table(copy.definition(Table::Node))?;
+        let mut target = transaction.open_table(copy.definition(table))?;
         for (key, row) in rows {
             let Some(RowValue::Inline(tag, bytes)) = row else {
                 target.remove(&key[..])?;
@@ -64,4 +78,115 @@ pub(super) fn put_rows(
         }
     }
     Ok(())
+}
+
+/// The contents of a copy whose pages are all readable.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Summary {
+    /// Covers the intact rows.
+    checksum: u32,
+    corrupt_rows: u64,
+}
+
+/// Reads one copy of a table. Returns `None` if it is missing or has a corrupt page.
+fn summarize(
+    database: &Database,
+    copy: RowCopy,
+    table: Table,
+) -> Result<Option<Summary>, redb::Error> {
+    let mut summary = Summary::default();
+    let gaps = rebuild::walk(&database.begin_read()?, copy.definition(table), |key, stored| {
+        if let Some(VerifiedValue::Inline(tag, bytes)) = codec::parse(key, stored) {
+            let header = codec::header(key, copy.tag(tag), bytes);
+            summary.checksum = crc32c::crc32c_append(summary.checksum, &header);
+        } else {
+            summary.corrupt_rows += 1;
+        }
+        Ok(())
+    });
+    match gaps {
+        Err(redb::Error::TableDoesNotExist(_)) => Ok(None),
+        gaps => Ok(gaps?.is_empty().then_some(summary)),
+    }
+}
+
+/// Replaces one copy of a table with the other, whose pages must be readable.
+fn overwrite(database: &Database, target: RowCopy, table: Table) -> Result<(), redb::Error> {
+    let source = target.other();
+    let transaction = begin_durable(database)?;
+    match rebuild::is_readable(database, target.definition(table)) {
+        Ok(true) => drop(transaction.delete_table(target.definition(table))?),
+        Ok(false) => rebuild::set_aside(&transaction, target.definition(table))?,
+        Err(redb::Error::TableDoesNotExist(_)) => {}
+        Err(error) => return Err(error),
+    }
+    let mut rows = transaction.open_table(target.definition(table))?;
+    let gaps = rebuild::walk(&database.begin_read()?, source.definition(table), |key, stored| {
+        let mut copied = stored.to_vec();
+        if let Some(VerifiedValue::Inline(tag, bytes)) = codec::parse(key, stored) {
+            codec::encode_into(&mut copied, key, target.tag(source.tag(tag)), bytes);
+        }
+        rows.insert(key, &copied[..])?;
+        Ok(())
+    })?;
+    if !gaps.is_empty() {
+        return Err(redb::Error::Corrupted(format!("{table:?} became corrupt while being copied")));
+    }
+    drop(rows);
+    Ok(transaction.commit()?)
+}
+
+/// Makes both copies of the records and of the votes equal when the store is opened. A table with a
+/// corrupt page and no usable mirror is left to the rebuild, after which this must run again.
+pub(super) fn synchronize(
+    database: &Database,
+    own_rows: &TableChanges,
+    position: &JournalPosition,
+) -> Result<(), redb::Error> {
+    let (position_key, position_value) = mirror_position_row(position);
+    let are_mirrors_current = own_rows.get(&position_key) == Some(&position_value);
+    let is_intact = |copy: Option<Summary>| copy.is_some_and(|it| it.corrupt_rows == 0);
+    let mut are_copies_equal = true;
+    for table in RECORD_TABLES {
+        let primary = summarize(database, RowCopy::Table, table)?;
+        let mirror = summarize(database, RowCopy::Mirror, table)?;
+        let target = if are_mirrors_current && is_intact(mirror) && !is_intact(primary) {
+            RowCopy::Table
+        } else if primary.is_some() && primary != mirror {
+            RowCopy::Mirror
+        } else {
+            are_copies_equal &= primary.is_some();
+            continue;
+        };
+        overwrite(database, target, table)?;
+        if are_mirrors_current {
+            report_restored(table);
+        }
+    }
+    if are_copies_equal && !are_mirrors_current {
+        let transaction = begin_durable(database)?;
+        put_rows(&transaction, Table::Node, &[(position_key, position_value)].into())?;
+        transaction.commit()?;
+    }
+    Ok(())
+}
+
+/// Restores the corrupt rows that reads have found, and forgets those that were overwritten since.
+pub(super) fn restore_rows(rows: &Rows) -> Result<(), redb::Error> {
+    let corrupt = rows.corrupt_metadata().clone();
+    for (table, key) in corrupt {
+        if let Err(ReadError::Corrupt(_)) = rows.get_from_copy(RowCopy::Table, table, &key) {
+            let Ok(Some(row)) = rows.get_from_copy(RowCopy::Mirror, table, &key) else { continue };
+            let change = (key.clone(), Some(RowValue::Inline(row.tag, row.bytes.to_vec())));
+            rows.commit(|transaction| put_rows(transaction, table, &[change].into()))?;
+            report_restored(table);
+        }
+        rows.corrupt_metadata().remove(&(table, key));
+    }
+    Ok(())
+}
+
+pub(super) fn report_restored(table: Table) {
+    tracing::warn!(?table, "restored corrupt metadata from its second copy; check the disk");
+    rebuild::count_repair();
 }

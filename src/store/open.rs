@@ -2,7 +2,7 @@
 
 use super::checkpoint::{Checkpoint, Checkpointer};
 use super::codec::{self, VerifiedValue};
-use super::database::{Rows, begin_durable, definition, open_error, panic_message};
+use super::database::{Rows, begin_durable, open_error, panic_message};
 use super::disk::GuardedFile;
 use super::header::{HEADER_BYTES, Header};
 use super::journal::{Journal, Unapplied};
@@ -13,7 +13,7 @@ use super::rebuild;
 use super::schema::{
     DATA_LOSS_KEY, ensure_tables, own_row, read_journal_rows, reset_if_uninitialized,
 };
-use super::{OpenError, OpenStore, Table};
+use super::{IndexRules, OpenError, OpenStore, Table};
 use crate::StoreSettings;
 use redb::{Database, ReadableDatabase, ReadableTable, ReadableTableMetadata};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -26,7 +26,11 @@ const STARTUP_HEADROOM_BYTES: u64 = 1 << 20;
 
 /// Opens the store, or creates one if the files are empty. On return, the journal is fully applied
 /// to the tables.
-pub(super) fn open(disk: &dyn Disk, settings: &StoreSettings) -> Result<OpenStore, OpenError> {
+pub(super) fn open(
+    disk: &dyn Disk,
+    settings: &StoreSettings,
+    index_rules: &'static dyn IndexRules,
+) -> Result<OpenStore, OpenError> {
     let [tables, journal] = GuardedFile::pair(disk, settings.reserve_bytes);
     // After a failed fsync, the page cache may hold a level that is not on the disk [R56].
     journal.sync_and_drop_cache(std::iter::once(0..HEADER_BYTES))?;
@@ -37,8 +41,10 @@ pub(super) fn open(disk: &dyn Disk, settings: &StoreSettings) -> Result<OpenStor
     reset_if_uninitialized(&tables)?;
     let file = PagedFile::open(tables)?;
     let try_open = || {
-        catch_unwind(AssertUnwindSafe(|| open_tables(disk, &file, journal.clone(), settings)))
-            .unwrap_or_else(|panic| Err(OpenError::Corrupt(panic_message(&*panic))))
+        catch_unwind(AssertUnwindSafe(|| {
+            open_tables(disk, &file, journal.clone(), settings, index_rules)
+        }))
+        .unwrap_or_else(|panic| Err(OpenError::Corrupt(panic_message(&*panic))))
     };
     let was_corruption_known = file.needs_rebuild();
     match try_open() {
@@ -53,6 +59,7 @@ fn open_tables(
     file: &PagedFile,
     journal: GuardedFile,
     settings: &StoreSettings,
+    index_rules: &'static dyn IndexRules,
 ) -> Result<OpenStore, OpenError> {
     let mut builder = Database::builder();
     builder.set_cache_size(settings.cache_bytes);
@@ -62,23 +69,22 @@ fn open_tables(
     });
     let database = builder.create_with_backend(file.clone()).map_err(open_error)?;
     ensure_tables(&database, &journal, settings.segment_bytes)?;
-    let (own_rows, was_corrupt) = repair_own_rows(&database)?;
+    let own_rows = repair_own_rows(&database)?;
     let (position, live) = read_journal_rows(&own_rows)?;
     let header = Header::read(&*disk.journal(), settings.format_level_max)?
         .filter(|header| header.id == position.id)
         .ok_or(OpenError::Incomplete("its journal is missing or belongs to another store"))?;
     header.update(&journal)?;
     let journal = Journal::new(journal, &position);
-    // A node cannot start without these tables, so check them for corruption now.
-    let is_readable =
-        |table| rebuild::is_readable(&database, definition(table)).map_err(open_error);
-    let needs_rebuild =
-        file.needs_rebuild() || !is_readable(Table::Records)? || !is_readable(Table::Acceptors)?;
-    if needs_rebuild {
-        rebuild::rebuild(&database, &own_rows).map_err(open_error)?;
-    }
-    let rows = Rows::new(database, file.clone(), journal, was_corrupt || needs_rebuild);
+    let rows = Rows::new(database, file.clone(), journal, index_rules);
     let mut checkpointer = Checkpointer::new(position, live);
+    // This also detects corrupt pages in the tables that a node cannot start without.
+    rows.synchronize_mirrors(&own_rows, &position).map_err(open_error)?;
+    let needs_rebuild = file.needs_rebuild();
+    if needs_rebuild {
+        rebuild::rebuild(&rows, &mut checkpointer, &own_rows).map_err(open_error)?;
+        rows.synchronize_mirrors(&own_rows, &position).map_err(open_error)?;
+    }
     replay_journal(&rows, &mut checkpointer)?;
     if needs_rebuild {
         file.set_needs_rebuild(false)?;
@@ -141,31 +147,31 @@ fn read_own_rows(database: &Database, copy: RowCopy) -> Result<Option<TableChang
     }
 }
 
-/// Returns the node's own rows and whether a copy was corrupt. If the other copy is intact, the
-/// corrupt one is rewritten from it.
-fn repair_own_rows(database: &Database) -> Result<(TableChanges, bool), OpenError> {
+/// Returns the node's own rows. If only one copy is intact, the other is rewritten from it.
+fn repair_own_rows(database: &Database) -> Result<TableChanges, OpenError> {
     let is_intact = |rows: &TableChanges| rows.values().all(Option::is_some);
     let copies =
         (read_own_rows(database, RowCopy::Table)?, read_own_rows(database, RowCopy::Mirror)?);
     let (corrupt_copy, rows) = match copies {
         (Some(rows), Some(other)) if is_intact(&rows) && is_intact(&other) => {
-            return Ok((rows, false));
+            return Ok(rows);
         }
         (Some(rows), _) if is_intact(&rows) => (RowCopy::Mirror, rows),
         (_, Some(rows)) if is_intact(&rows) => (RowCopy::Table, rows),
         (Some(rows), Some(other)) => {
-            return merge_intact_rows(rows, other).map(|rows| (rows, true));
+            return merge_intact_rows(rows, other);
         }
         _ => return Err(OpenError::Corrupt(BOTH_COPIES_CORRUPT.to_owned())),
     };
-    tracing::warn!("one copy of the node table is corrupt; restoring it from the other");
     let repair = || -> Result<(), redb::Error> {
         let transaction = begin_durable(database)?;
         rebuild::set_aside(&transaction, corrupt_copy.definition(Table::Node))?;
-        mirror::put_rows(&transaction, &rows)?;
+        mirror::put_rows(&transaction, Table::Node, &rows)?;
         Ok(transaction.commit()?)
     };
-    repair().map(|()| (rows, true)).map_err(open_error)
+    repair().map_err(open_error)?;
+    mirror::report_restored(Table::Node);
+    Ok(rows)
 }
 
 const BOTH_COPIES_CORRUPT: &str = "both copies of the node table are corrupt";

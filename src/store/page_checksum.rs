@@ -6,6 +6,8 @@
 //! changes, a corrupt value counts as a corrupt page.
 
 use super::codec;
+use super::record::PAGE_BYTES;
+use std::ops::Range;
 
 /// Size of an encoded [`PageChecksum`].
 pub(super) const CHECKSUM_BYTES: usize = 16;
@@ -75,6 +77,17 @@ impl PageChecksum {
         is_usable
     }
 
+    /// Undoes a single flipped bit before the values of a leaf. Leaves any other page unchanged.
+    pub(super) fn correct_keys(self, offset: u64, page: &mut [u8]) {
+        for bit in 0..(self.keys.len as usize).min(PAGE_BYTES).min(page.len()) * 8 {
+            page[bit / 8] ^= 1 << (bit % 8);
+            if self.keys.matches(offset, page) {
+                return;
+            }
+            page[bit / 8] ^= 1 << (bit % 8);
+        }
+    }
+
     /// Encodes the length and CRC-32C of the used bytes, then those of the keys, each as four
     /// little-endian bytes.
     pub(super) fn to_bytes(self) -> [u8; CHECKSUM_BYTES] {
@@ -90,6 +103,17 @@ impl PageChecksum {
     }
 }
 
+/// Returns the key of each row and the position of its value, if `block` looks like the start of a
+/// leaf. Nothing is verified.
+pub(super) fn leaf_rows(block: &[u8]) -> impl Iterator<Item = (&[u8], Range<usize>)> {
+    Leaf::parse_header(block).into_iter().flat_map(|leaf| {
+        (0..leaf.count).filter_map(move |row| {
+            let value = leaf.start(leaf.count + row)?..leaf.start(leaf.count + row + 1)?;
+            Some((leaf.item(row)?, value))
+        })
+    })
+}
+
 /// A redb leaf with variable-size keys and values. It consists of the type byte, a padding byte, a
 /// two-byte row count, the four-byte end offsets of all keys and then of all values, the keys, and
 /// the values.
@@ -103,15 +127,15 @@ struct Leaf<'a> {
 
 impl<'a> Leaf<'a> {
     fn parse(page: &'a [u8]) -> Option<Self> {
+        Self::parse_header(page)
+            .filter(|leaf| leaf.keys_end <= leaf.values_end && leaf.values_end <= page.len())
+    }
+
+    fn parse_header(page: &'a [u8]) -> Option<Self> {
         let [LEAF, _, low, high] = *page.first_chunk::<4>()? else { return None };
         let count = usize::from(u16::from_le_bytes([low, high]));
         let leaf = Self { page, count, keys_end: 0, values_end: 0 };
-        let (keys_end, values_end) = (leaf.start(count)?, leaf.start(2 * count)?);
-        (keys_end <= values_end && values_end <= page.len()).then_some(Self {
-            keys_end,
-            values_end,
-            ..leaf
-        })
+        Some(Self { keys_end: leaf.start(count)?, values_end: leaf.start(2 * count)?, ..leaf })
     }
 
     /// Returns the start offset of an item. The keys are items `0..count`, and the values follow.

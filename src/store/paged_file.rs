@@ -82,11 +82,14 @@ struct Pages {
     /// Checksums that the next sync will write, about one per page of a transaction.
     unwritten: BTreeMap<u64, PageChecksum>,
     /// Pages that are not read again, because a failing disk can take seconds for each attempt.
-    corrupt: BTreeSet<u64>,
+    /// The values are their lengths.
+    corrupt: BTreeMap<u64, usize>,
     /// The lengths of the corrupt pages for which the disk returned an error, which may be
     /// transient.
     unreadable: BTreeMap<u64, usize>,
-    /// The number of pages ever added to `corrupt`.
+    /// The corrupt pages that redb has not failed to read, because they are cached or unused.
+    latent: BTreeSet<u64>,
+    /// The number of pages ever added to `corrupt`. A latent page counts again when redb reads it.
     corrupt_count: usize,
 }
 
@@ -237,9 +240,29 @@ impl PagedFile {
         self.file.write_mirrored(0, &header.encode())
     }
 
-    fn read_verified(&self, offset: u64, page: &mut [u8]) -> io::Result<()> {
+    /// Reads from the start of a block, whether or not redb can reach it.
+    pub(super) fn read_unverified(&self, offset: u64, page: &mut [u8]) -> io::Result<()> {
         split_page(offset, page.len())
-            .try_for_each(|(file_offset, part)| self.file.read(file_offset, &mut page[part]))?;
+            .try_for_each(|(file_offset, part)| self.file.read(file_offset, &mut page[part]))
+    }
+
+    /// Reads the block at `offset` without verifying it. If a corrupt leaf with a large value starts
+    /// there, tries to correct its keys, which have no other copy.
+    pub(super) fn read_leaf_start(&self, offset: u64) -> io::Result<Vec<u8>> {
+        let len = lock(&self.pages).corrupt.get(&offset).copied().unwrap_or(BLOCK_BYTES as usize);
+        let mut page = vec![0; len];
+        self.read_unverified(offset, &mut page)?;
+        if len > BLOCK_BYTES as usize {
+            let mut checksum = [0; CHECKSUM_BYTES];
+            self.file.read(checksum_position(offset, 0), &mut checksum)?;
+            PageChecksum::from_bytes(checksum).correct_keys(offset, &mut page);
+            page.truncate(BLOCK_BYTES as usize);
+        }
+        Ok(page)
+    }
+
+    fn read_verified(&self, offset: u64, page: &mut [u8]) -> io::Result<()> {
+        self.read_unverified(offset, page)?;
         let mismatch = || io::Error::new(io::ErrorKind::InvalidData, "checksum mismatch");
         let unwritten = lock(&self.pages).unwritten.get(&offset).copied();
         if let Some(checksum) = unwritten {
@@ -270,21 +293,32 @@ impl PagedFile {
         let offset = blocks.start as u64 * BLOCK_BYTES;
         // Skip pages that are known to be corrupt. redb has already tried to read them from disk,
         // so the rebuild will drop them.
-        if !lock(&self.pages).corrupt.contains(&offset) {
-            self.read_page(offset, &mut vec![0; blocks.len() * BLOCK_BYTES as usize])?;
+        if !lock(&self.pages).corrupt.contains_key(&offset) {
+            self.read_page(offset, &mut vec![0; blocks.len() * BLOCK_BYTES as usize])
+                .inspect_err(|_| _ = lock(&self.pages).latent.insert(offset))?;
         }
         Ok(Some(blocks))
     }
 
+    /// Returns the corrupt pages of which redb may still have an intact copy in its cache.
+    pub(super) fn latent_pages(&self) -> BTreeSet<u64> {
+        lock(&self.pages).latent.clone()
+    }
+
+    /// Records that no table uses these latent pages anymore.
+    pub(super) fn forget_latent_pages(&self, offsets: &BTreeSet<u64>) {
+        lock(&self.pages).latent.retain(|offset| !offsets.contains(offset));
+    }
+
     fn read_page(&self, offset: u64, page: &mut [u8]) -> Result<(), CorruptPage> {
         let corrupt_page = CorruptPage(offset);
-        if lock(&self.pages).corrupt.contains(&offset) {
+        if lock(&self.pages).corrupt.contains_key(&offset) {
             return Err(corrupt_page);
         }
         let Err(error) = retry_read(|| self.read_verified(offset, page)) else { return Ok(()) };
         tracing::error!(%error, "{corrupt_page}");
         let mut pages = lock(&self.pages);
-        pages.corrupt_count += usize::from(pages.corrupt.insert(offset));
+        pages.corrupt_count += usize::from(pages.corrupt.insert(offset, page.len()).is_none());
         if is_disk_error(&error) {
             pages.unreadable.insert(offset, page.len());
         }
@@ -345,6 +379,9 @@ impl redb::StorageBackend for PagedFile {
             lock(&self.cached).insert(blocks(offset, out.len()));
             return Ok(());
         };
+        let mut pages = lock(&self.pages);
+        pages.corrupt_count += usize::from(pages.latent.remove(&offset));
+        drop(pages);
         // If this write fails, the next process will detect the page again.
         let _ = self.set_needs_rebuild(true);
         // Unwinding a second time would abort the process.
@@ -393,6 +430,7 @@ impl redb::StorageBackend for PagedFile {
         let mut pages = lock(&self.pages);
         pages.unwritten.insert(offset, checksum);
         pages.corrupt.remove(&offset);
+        pages.latent.remove(&offset);
         pages.unreadable.remove(&offset);
         cached.insert(blocks(offset, data.len()));
         Ok(())

@@ -2,20 +2,24 @@
 //!
 //! redb can neither modify nor free a page that it cannot read. So the readable rows are copied
 //! into a new table, and the old table stays in the file under another name. The same transaction
-//! records which key ranges were lost. A missing row in such a range must be treated as unknown
-//! until the store's owner has recovered the range.
+//! restores the rows that can be derived (`reindex`), and records which key ranges were lost. A
+//! missing row in such a range must be treated as unknown until
+//! the store's owner has recovered the range.
 
 use super::Table;
-use super::database::{begin_durable, definition};
+use super::checkpoint::{Checkpointer, LiveBytes};
+use super::database::{Rows, definition};
 use super::memtable::{RowValue, TableChanges};
 use super::mirror;
 use super::paged_file::CorruptPage;
+use super::reindex::Reindexer;
 use super::schema::{DATA_LOSS_KEY, own_row};
-use super::search::Snapshot;
+use super::search::{KeyRange, Snapshot};
 use redb::{
     Database, ReadTransaction, ReadableDatabase, TableDefinition, TableHandle, WriteTransaction,
 };
 use serde::{Deserialize, Serialize};
+use std::ops::{Bound, RangeBounds};
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use tertulia_base::encode::encode;
 
@@ -23,11 +27,11 @@ use tertulia_base::encode::encode;
 /// and counted as lost if its key shares this many leading bytes with the last key of that page.
 const PROBE_BYTES: usize = 64;
 
-type Definition<'a> = TableDefinition<'a, &'static [u8], &'static [u8]>;
+pub(super) type Definition<'a> = TableDefinition<'a, &'static [u8], &'static [u8]>;
 
 /// The keys between two surviving rows. `None` means the start or end of the table.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Gap {
+pub(super) struct Gap {
     after: Option<Vec<u8>>,
     before: Option<Vec<u8>>,
 }
@@ -44,6 +48,17 @@ impl LostRange {
     #[must_use]
     pub fn is_in(&self, table: Table) -> bool {
         self.table == table.number()
+    }
+
+    /// Returns whether the range includes a row.
+    pub(super) fn contains(&self, table: Table, key: &[u8]) -> bool {
+        self.is_in(table) && RangeBounds::<&[u8]>::contains(&self.bounds(), &key)
+    }
+
+    pub(super) fn bounds(&self) -> KeyRange<'_> {
+        let from = self.gap.after.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
+        let to = self.gap.before.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
+        (from, to)
     }
 
     /// Returns whether the range can contain a key that starts with `prefix`.
@@ -88,15 +103,27 @@ pub(super) fn set_aside(
 
 /// Reads all tables and replaces those with corrupt pages. `own_rows` holds the rows of
 /// [`Table::Node`], which is repaired from its mirror instead.
-pub(super) fn rebuild(database: &Database, own_rows: &TableChanges) -> Result<(), redb::Error> {
+pub(super) fn rebuild(
+    rows: &Rows,
+    checkpointer: &mut Checkpointer,
+    own_rows: &TableChanges,
+) -> Result<(), redb::Error> {
     tracing::warn!("found a corrupt page; verifying all tables");
-    let (snapshot, transaction) = (database.begin_read()?, begin_durable(database)?);
-    let mut lost = Vec::new();
-    for table in Table::ALL {
-        if table != Table::Node && !is_readable(database, definition(table))? {
-            lost.extend(replace(&snapshot, &transaction, table)?);
-        }
-    }
+    let damaged = assess_loss(&rows.snapshot()?)?;
+    // Commit even without changes, so that corruption in redb's internal pages fails startup
+    // instead of the first checkpoint of every run.
+    rows.commit(|transaction| {
+        let (lost, live) = replace_tables(rows, transaction, checkpointer, &damaged)?;
+        checkpointer.live = live;
+        record_lost_ranges(transaction, own_rows, lost)
+    })
+}
+
+fn record_lost_ranges(
+    transaction: &WriteTransaction,
+    own_rows: &TableChanges,
+    mut lost: Vec<LostRange>,
+) -> Result<(), redb::Error> {
     let earlier = match own_rows.get(DATA_LOSS_KEY) {
         None => Some(Vec::new()),
         Some(Some(RowValue::Inline(_, bytes))) => decode_ranges(bytes),
@@ -104,16 +131,39 @@ pub(super) fn rebuild(database: &Database, own_rows: &TableChanges) -> Result<()
     };
     if let Some(earlier) = earlier.filter(|_| !lost.is_empty()) {
         lost.extend(earlier);
-        mirror::put_rows(&transaction, &[own_row(DATA_LOSS_KEY, encode(&lost, 256))].into())?;
+        let row = own_row(DATA_LOSS_KEY, encode(&lost, 256));
+        mirror::put_rows(transaction, Table::Node, &[row].into())?;
     }
-    drop(snapshot);
-    // Commit even without changes, so that corruption in redb's internal pages fails startup
-    // instead of the first checkpoint of every run.
-    Ok(transaction.commit()?)
+    Ok(())
+}
+
+/// Replaces the tables that have a `damaged` range, and restores the rows that can be derived.
+/// Returns the lost ranges, and the segments' live bytes once the transaction is committed.
+pub(super) fn replace_tables(
+    rows: &Rows,
+    transaction: &WriteTransaction,
+    checkpointer: &Checkpointer,
+    damaged: &[LostRange],
+) -> Result<(Vec<LostRange>, LiveBytes), redb::Error> {
+    let snapshot = rows.snapshot()?;
+    let mut lost = Vec::new();
+    for table in Table::ALL {
+        if table != Table::Node && damaged.iter().any(|range| range.is_in(table)) {
+            lost.extend(replace(&snapshot, transaction, table)?);
+        }
+    }
+    let reindexer = Reindexer { rows, snapshot: &snapshot, transaction, checkpointer, lost: &lost };
+    let live = reindexer.run()?;
+    Ok((lost, live))
+}
+
+/// Counts a repair, which leaves no trace in the node's health once it is complete.
+pub(super) fn count_repair() {
+    metrics::counter!("tertulia_store_repairs_total").increment(1);
 }
 
 /// Replaces a table with a new one that holds its readable rows. Returns the lost ranges.
-pub(super) fn replace(
+fn replace(
     snapshot: &ReadTransaction,
     transaction: &WriteTransaction,
     table: Table,
@@ -125,7 +175,8 @@ pub(super) fn replace(
         Ok(())
     })?;
     let lost_ranges = gaps.len();
-    tracing::error!(?table, lost_ranges, "rebuilt a table; the rows in its corrupt pages are lost");
+    tracing::error!(?table, lost_ranges, "rebuilt a table that had corrupt pages; check the disk");
+    count_repair();
     Ok(gaps.into_iter().map(|gap| LostRange { table: table.number(), gap }).collect())
 }
 
@@ -139,7 +190,7 @@ pub(super) fn assess_loss(snapshot: &ReadTransaction) -> Result<Vec<LostRange>, 
     Ok(ranges)
 }
 
-fn catch_corruption<T>(read: impl FnOnce() -> T) -> Result<T, CorruptPage> {
+pub(super) fn catch_corruption<T>(read: impl FnOnce() -> T) -> Result<T, CorruptPage> {
     catch_unwind(AssertUnwindSafe(read)).map_err(|panic| match panic.downcast::<CorruptPage>() {
         Ok(page) => *page,
         Err(other) => resume_unwind(other),
@@ -148,7 +199,7 @@ fn catch_corruption<T>(read: impl FnOnce() -> T) -> Result<T, CorruptPage> {
 
 /// Calls `visit` with the key and stored value of every readable row, and returns the gaps between
 /// them.
-fn walk(
+pub(super) fn walk(
     snapshot: &ReadTransaction,
     table: Definition,
     mut visit: impl FnMut(&[u8], &[u8]) -> Result<(), redb::Error>,

@@ -7,6 +7,7 @@
 use super::checkpoint::{Checkpoint, Checkpointer};
 use super::database::{Rows, catch_panic};
 use super::memtable::Changes;
+use super::mirror::MIRRORED;
 use super::queue::Flush;
 use super::space::CHECKPOINT_BYTES_MAX;
 use super::writer::{StoreState, WriterCommand};
@@ -92,8 +93,8 @@ fn compact_tables(rows: &Rows, slack_bytes: u64, room_bytes: u64) -> Result<(), 
 /// compaction redb verifies the whole file, and does not open it if anything is corrupt.
 fn are_small_and_intact(snapshot: &ReadTransaction, bytes_max: u64) -> Result<bool, redb::Error> {
     let names: Vec<_> = snapshot.list_tables()?.collect();
-    // Any table besides these and the mirror was set aside because it is corrupt.
-    if names.len() > Table::ALL.len() + 1 {
+    // Any table besides these and the mirrors was set aside because it is corrupt.
+    if names.len() > Table::ALL.len() + MIRRORED.len() {
         return Ok(false);
     }
     let (mut tables, mut bytes) = (Vec::new(), 0);

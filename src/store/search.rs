@@ -5,6 +5,7 @@ use super::codec::{self, Row, VerifiedValue};
 use super::database::read_error;
 use super::journal::Journal;
 use super::memtable::TableChanges;
+use super::paged_file::PagedFile;
 use super::{CorruptRow, ReadError, Table};
 use bytes::Bytes;
 use redb::ReadOnlyTable;
@@ -73,6 +74,7 @@ pub(super) struct TableSearch<'a> {
     pub(super) table: Table,
     pub(super) rows: &'a Snapshot,
     pub(super) journal: &'a Journal,
+    pub(super) file: &'a PagedFile,
 }
 
 impl TableSearch<'_> {
@@ -83,6 +85,13 @@ impl TableSearch<'_> {
     ) -> Result<Result<T, CorruptRow>, ReadError> {
         match codec::parse(key, stored) {
             Some(value) => load(self.journal, (self.table, key), value),
+            // The payload is probably intact, and a rebuild finds it again.
+            None if self.table == Table::Messages && codec::is_corrupt_pointer(key, stored) => {
+                // If this write fails, the next process will detect the pointer again.
+                let _ = self.file.set_needs_rebuild(true);
+                let reason = "a pointer into the journal fails its checksum".to_owned();
+                Err(ReadError::CorruptPage { table: self.table, reason })
+            }
             None => Ok(Err(CorruptRow { table: self.table, key: key.to_vec() })),
         }
     }

@@ -1,8 +1,35 @@
 //! Stores for tests, in this crate and others.
 
-use super::{FileDisk, RowOp, Store, StoreOptions, StoreSettings, Table};
+use super::{
+    FileDisk, IndexRules, OpenError, OpenStore, RowOp, Store, StoreOptions, StoreSettings,
+    SurvivingRows, Table,
+};
 use std::sync::Arc;
+use tertulia_base::env::Disk;
 use tertulia_base::format::FormatLevel;
+
+/// The rules for arbitrary rows, under which nothing in a corrupt page is restored.
+pub struct NoIndexes;
+
+impl IndexRules for NoIndexes {
+    fn is_stored(&self, _: &SurvivingRows, _: &[u8]) -> bool {
+        false
+    }
+
+    fn pending_keys(&self, _: &SurvivingRows, _: &[u8]) -> Vec<Vec<u8>> {
+        Vec::new()
+    }
+}
+
+impl Store {
+    /// Opens a store with [`NoIndexes`].
+    ///
+    /// # Errors
+    /// See [`OpenError`].
+    pub fn open(disk: Arc<dyn Disk>, settings: &StoreSettings) -> Result<OpenStore, OpenError> {
+        Self::open_with(disk, settings, &NoIndexes)
+    }
+}
 
 /// Returns test settings with segments so small that a few rows trigger a checkpoint.
 pub fn small_settings() -> StoreSettings {

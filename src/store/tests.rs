@@ -296,7 +296,7 @@ async fn missing_or_mismatched_file_is_rejected() {
         submit(&store, vec![put(Table::Grants, b"k", b"v")]).await.unwrap();
         store.close().await;
     }
-    Store::compact(&*dir.disk(), &small_settings()).unwrap();
+    Store::compact(&*dir.disk(), &small_settings(), &NoIndexes).unwrap();
     for (own_file, foreign) in dir.files().iter().zip(other.files()) {
         let original = std::fs::read(own_file).unwrap();
         for replacement in [Vec::new(), std::fs::read(foreign).unwrap()] {
@@ -320,7 +320,7 @@ async fn compaction_frees_the_space_of_removed_rows() {
     store.close().await;
     let allocated = || FileDisk::allocated_bytes(&dir.0.path().join("store")).unwrap();
     let before = allocated();
-    Store::compact(&*dir.disk(), &small_settings()).unwrap();
+    Store::compact(&*dir.disk(), &small_settings(), &NoIndexes).unwrap();
     assert!(allocated() < before / 2, "{before}");
     assert_eq!(value(&dir.start(21), Table::Messages, &[19]).unwrap().len(), 500_000);
 }

@@ -15,7 +15,7 @@ use super::queue::{QueueReceiver, QueueSender, queue};
 use super::reads::ActiveReads;
 use super::reclaim::ReclaimStep;
 use super::space::{Admission, CHECKPOINT_BYTES_MAX, Space, WRITER_REFRESH_INTERVAL};
-use super::{RowOp, Stamper, Table, record};
+use super::{RowOp, Stamper, Table, mirror, record};
 use metrics::{Counter, Gauge, Histogram};
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -58,6 +58,7 @@ pub(super) enum WriterCommand {
     CheckpointRemovals,
     Reclaim(ReclaimStep),
     RepairHeader,
+    RepairMetadata,
     /// Stops accepting commands, commits the pending submissions and closes the files.
     Close,
 }
@@ -349,8 +350,8 @@ impl Writer {
                 self.enqueue_job(move |shared, checkpointer| shared.sweep(checkpointer, step));
             }
             WriterCommand::Rebuild(job) => {
-                self.enqueue_job(move |shared, checkpointer| {
-                    job.run(&shared.rows)
+                self.enqueue_job(move |shared, mut checkpointer| {
+                    job.run(&shared.rows, &mut checkpointer)
                         .inspect_err(|reason| shared.fail(reason))
                         .ok()
                         .map(|()| checkpointer)
@@ -368,6 +369,10 @@ impl Writer {
                     self.shared.fail(&error.to_string());
                 }
             }
+            WriterCommand::RepairMetadata => self.enqueue_job(|shared, checkpointer| {
+                let result = catch_panic(|| mirror::restore_rows(&shared.rows));
+                result.inspect_err(|reason| shared.fail(reason)).ok().map(|()| checkpointer)
+            }),
             WriterCommand::Close => self.queue.close(),
         }
         None

@@ -266,7 +266,7 @@ def test_single_node_with_corrupt_vote_can_grow(sandbox):
     first.stop()
     flip_bit_in_vote(first, "orders")
     first.start()
-    wait_until("the corruption is reported", lambda: "corrupt metadata" in first.client().request("GET", "/readyz").text)
+    wait_until("the vote is repaired", lambda: "corrupt" not in first.client().request("GET", "/readyz").text)
     cluster.grow()
     # Changing the record now takes the votes of both nodes.
     client = cluster.nodes[1].wait_until_ready().client("alice", retry_interval=0.1)

@@ -469,6 +469,7 @@ def check_users(client, alice, bob):
     for consumer_id in "AAAA", "5f" * 16:
         client.problem("consumer-not-found", "DELETE", f"/v1/consumers/{consumer_id}", auth=alice)
     client.ok(200, "POST", "/v1/cluster/upgrade", auth=alice)
+    client.ok(204, "DELETE", "/v1/cluster/losses", auth=alice)
     client.problem("node-not-found", "GET", "/v1/cluster/nodes/0123456789abcdef/ok-to-stop", auth=alice)
     key = client.ok(201, "POST", "/v1/api-keys", {"name": "one"}, bob).json
     client.problem("session-not-found", "DELETE", "/v1/sessions/current",

@@ -55,8 +55,8 @@ class Campaign:
 
     def run(self):
         options = self.options
-        selected = [plan_round(options.seed, number) for number in options.rounds or []]
-        for plan in selected or plan_campaign(options.seed, options.faults):
+        selected = [plan_round(options.seed, number, options.single) for number in options.rounds or []]
+        for plan in selected or plan_campaign(options.seed, options.faults, options.single):
             self.plans.put(plan)
         with ThreadPoolExecutor(options.jobs) as pool:
             try:
@@ -71,7 +71,7 @@ class Campaign:
                 self._run_rounds(Deployment(sandbox, self.options.single, not self.options.no_scrub))
 
     def _run_rounds(self, deployment):
-        """Runs rounds until one fails. A single node cannot repair itself, so it is used for only one round."""
+        """Runs rounds until one fails. A single node may lose data, so it is used for only one round."""
         workload, history = Workload(deployment), []
         while len(history) < (1 if self.options.single else ROUNDS_PER_CLUSTER):
             try:
@@ -83,7 +83,8 @@ class Campaign:
             self._run_round(deployment, workload, result)
             self.results.append(result)
             outcome = f"VIOLATION: {result.violation}" if result.violation else result.outcome
-            print(f"round {result.plan.number}: {len(result.faults)} faults, {result.plan.state}, "
+            tables = "".join(f" in {fault.table}" for fault in result.faults if fault.table)
+            print(f"round {result.plan.number}: {len(result.faults)} faults{tables}, {result.plan.state}, "
                   f"{time.monotonic() - started:.0f} s: {outcome}", file=sys.stderr, flush=True)
             if result.violation:
                 self._save_artifacts(deployment, history)

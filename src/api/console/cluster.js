@@ -191,6 +191,17 @@ const confirmUpgrade = (level) => showForm({
   run: async () => t("upgrade.done", { level: (await call("post", "/v1/cluster/upgrade", {})).format_level }),
 });
 
+const confirmClearLosses = () => showForm({
+  title: t("losses.clear"),
+  text: t("losses.warning"),
+  confirm: t("losses.clear"),
+  danger: true,
+  run: async () => {
+    await call("delete", "/v1/cluster/losses", {});
+    return t("losses.cleared");
+  },
+});
+
 /** @param {PendingUpgrade} upgrade */
 const upgradeCard = ({ format_level: level, waiting_for: nodes }) => card(
   { title: t("upgrade"), lead: t("upgrade.lead") },
@@ -256,6 +267,8 @@ export function ClusterPage() {
     ${whenLoaded(loaded, ({ cluster, layout }) => html`
       ${cluster.problems.length > 0 && note("warn", html`<strong>${t("cluster.problems")}</strong>
         ${cluster.problems.map((problem) => html`<p lang="en">${problem}</p>`)}`)}
+      ${isAdmin() && cluster.members.some((member) => member.loss_reports > 0)
+        && html`<div>${button(t("losses.clear"), confirmClearLosses)}</div>`}
       ${layout?.change && changeProgressCard(layout.change)}
       ${cluster.secret_rotation && rotationCard(cluster, cluster.secret_rotation)}
       ${cluster.pending_upgrade && upgradeCard(cluster.pending_upgrade)}

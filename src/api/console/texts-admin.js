@@ -337,6 +337,12 @@ export const ADMIN_TEXTS = {
     "Las versiones anteriores a {level} ya no arrancarán en este clúster. No se puede deshacer.",
   ],
   "upgrade.done": ["The format level is now {level}.", "El nivel de formato ahora es {level}."],
+  "losses.clear": ["Clear loss reports", "Borrar los informes de pérdidas"],
+  "losses.warning": [
+    "This restores nothing. Note the affected queues and topics first.",
+    "Esto no restaura nada. Anota antes las colas y los temas afectados.",
+  ],
+  "losses.cleared": ["The loss reports were cleared.", "Se borraron los informes de pérdidas."],
   rotation: ["Secret rotation in progress", "Rotación del secreto en curso"],
   "rotation.next": ["Next step", "Siguiente paso"],
   "rotation.secrets": ["Secret IDs", "ID de los secretos"],

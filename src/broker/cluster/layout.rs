@@ -20,7 +20,7 @@ use tertulia_protocol::layout::placement::Placement;
 use tertulia_protocol::layout::versions::Layout;
 use tertulia_protocol::layout::view::View;
 use tertulia_protocol::quorum::is_read_quorum;
-use tertulia_protocol::record::{Kind as RecordKind, RecordKey, RecordState, Value};
+use tertulia_protocol::record::{RecordKey, RecordState, Value};
 
 /// How long this node may take to discover a newly started node through gossip.
 pub(super) const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(8);
@@ -298,9 +298,7 @@ impl ClusterControl {
 
     /// Returns the name of a stream as reported to operators, such as `queues/orders`.
     pub(super) fn stream_path(&self, stream: Generation) -> Option<String> {
-        let (key, _) = self.catalog.stream_by_generation(stream)?;
-        let kind = if key.kind == RecordKind::Topic { "topics" } else { "queues" };
-        Some(format!("{kind}/{}", String::from_utf8_lossy(&key.name)))
+        tertulia_replication::replica::settings::path(&self.catalog, stream)
     }
 
     /// Rejects a new node that is not discovered within [`DISCOVERY_TIMEOUT`], because its id is

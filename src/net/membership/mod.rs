@@ -57,13 +57,17 @@ pub struct Health {
     pub is_disk_full: bool,
     /// The disk is full or nearly full.
     pub is_disk_low: bool,
-    /// Corrupt rows about users, names or the node itself were found since the node started.
-    pub had_corrupt_metadata: bool,
+    /// A corrupt page, or a corrupt row about users, names or the node itself, awaits repair.
+    pub has_corrupt_metadata: bool,
     /// Number of queues and topics that are corrupt on this node's disk.
     pub corrupt_streams: u64,
     /// Number of corrupt messages found on disk. It is not gossiped, so only the node itself knows
     /// it.
     pub corrupt_messages: u64,
+    /// Number of reports of data loss that no operator has cleared yet.
+    pub loss_reports: u64,
+    /// Number of lost messages in those reports.
+    pub lost_messages: u64,
     /// Number of replicas that this node has yet to copy after the last layout change.
     pub replicas_pending: u64,
     /// Number of queues and topics that the current scrub pass has not read yet, or 0 between
@@ -338,29 +342,35 @@ fn parse_layout(text: &str) -> Option<ViewId> {
 fn format_health(health: Health) -> String {
     let Health { is_disk_full, corrupt_streams, replicas_pending, clock_offset_seconds, .. } =
         health;
-    let (full, metadata) = (u8::from(is_disk_full), u8::from(health.had_corrupt_metadata));
+    let (full, metadata) = (u8::from(is_disk_full), u8::from(health.has_corrupt_metadata));
     let low = u8::from(health.is_disk_low);
+    let losses = format!("{}/{}", health.loss_reports, health.lost_messages);
     let scrub = format!("{}/{}", health.scrub_remaining, health.last_scrub_ms);
     format!(
-        "{full}/{low}/{metadata}/{corrupt_streams}/{replicas_pending}/{scrub}/{clock_offset_seconds}"
+        "{full}/{low}/{metadata}/{corrupt_streams}/{replicas_pending}/{scrub}/{clock_offset_seconds}/{losses}"
     )
 }
 
 fn parse_health(text: &str) -> Option<Health> {
     let mut fields = text.split('/');
     let mut next = || fields.next()?.parse::<u64>().ok();
-    let (is_disk_full, is_disk_low, had_corrupt_metadata) =
+    let (is_disk_full, is_disk_low, has_corrupt_metadata) =
         (next()? == 1, next()? == 1, next()? == 1);
     let (corrupt_streams, replicas_pending) = (next()?, next()?);
     let (scrub_remaining, last_scrub_ms) = (next()?, next()?);
     let clock_offset_seconds = fields.next()?.parse().ok()?;
+    // Version 0.2 does not send these.
+    let loss_reports = fields.next().unwrap_or("0").parse().ok()?;
+    let lost_messages = fields.next().unwrap_or("0").parse().ok()?;
     let corrupt_messages = 0;
     Some(Health {
         is_disk_full,
         is_disk_low,
-        had_corrupt_metadata,
+        has_corrupt_metadata,
         corrupt_streams,
         corrupt_messages,
+        loss_reports,
+        lost_messages,
         replicas_pending,
         scrub_remaining,
         last_scrub_ms,

@@ -15,6 +15,7 @@ mod grant;
 pub(super) mod internal_leases;
 pub(super) mod keyed_receive;
 pub mod link_status;
+mod loss_reports;
 pub mod moves;
 pub mod node_reports;
 pub(super) mod payloads;

@@ -9,6 +9,7 @@ use super::settle::SettleOutcome;
 use super::stats::{Stats, Totals};
 use super::subscribe::Backfill;
 use crate::quorum::coordinator::StreamRef;
+use crate::replica::losses::LossReport;
 use crate::replica::stream_cell::Side;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -68,6 +69,11 @@ pub enum ForwardRequest {
     FormatReport,
     /// Return the blocked links of a stream that the node dispatches.
     BlockedLinks(Generation),
+    /// Return the node's loss reports. Sent only to a node that gossips that it has some, which
+    /// version 0.2 never does.
+    LossReports,
+    /// Delete the node's loss reports. The same restriction applies.
+    ClearLossReports,
 }
 
 impl ForwardRequest {
@@ -111,6 +117,9 @@ pub enum ForwardResult {
     /// `None` if the node's disk has failed or stalled.
     FormatReport(Option<FormatReport>),
     BlockedLinks(Vec<super::link_status::BlockedLink>),
+    LossReports(Vec<LossReport>),
+    /// The flag is set if the deletion is durable.
+    LossReportsCleared(bool),
 }
 
 impl StreamRef {

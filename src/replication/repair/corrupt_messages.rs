@@ -81,7 +81,11 @@ impl Repairer {
                 .replica
                 .serve_messages(cell, move || Ok((std::mem::take(&mut remaining), None)));
             let Ok(RepairResponse::Messages(messages, next)) = read.await else { return };
-            if self.store_messages(stream, cell, messages).await.is_err() || next.is_none() {
+            let mut intact: DotSet = messages.iter().map(|it| it.envelope.header.dot).collect();
+            let stored = self.store_messages(stream, cell, messages).await;
+            intact.subtract(&cell.decide(|state| state.corrupt_dots()));
+            self.replica.report_intact_messages(cell.generation, &intact);
+            if stored.is_err() || next.is_none() {
                 return;
             }
             after = next;

@@ -2,14 +2,14 @@
 //! be copied again.
 
 use super::Repairer;
-use crate::replica::corruption::marker_op;
+use crate::replica::corruption::lost_rows_marker_op;
 use crate::replica::scan::has_stream_rows;
 use tertulia_base::env::blocking;
 use tertulia_store::{RowOp, WriteClass};
 
 /// The error for unreadable pages that no other replica can restore. The disk may recover, so such
 /// pages are discarded only when an operator restarts the node.
-const ONLY_REPLICA_ERROR: &str = "cannot read disk pages whose data is not replicated on another node; fix the disk before restarting, because a restart discards that data";
+const ONLY_REPLICA_ERROR: &str = "cannot read disk pages whose data is not replicated on another node; fix the disk before restarting, because a restart discards those pages";
 
 impl Repairer {
     /// Rebuilds the tables if a corrupt page was found. `last_attempt` holds the counts of corrupt
@@ -20,6 +20,7 @@ impl Repairer {
     /// early.
     pub(super) async fn rebuild_tables(&self, last_attempt: &mut Option<(usize, usize)>) {
         let store = self.replica.store().clone();
+        store.repair_metadata();
         let Some(corrupt) = store.pending_corruption() else { return };
         let unreadable =
             blocking(&**self.replica.spawn(), move || store.retry_unreadable_pages()).await;
@@ -66,8 +67,9 @@ impl Repairer {
         for stream in &streams {
             replica.mark_corrupt(*stream, &"some of its data may be in a corrupt disk page");
         }
-        let markers: Vec<RowOp> = streams.into_iter().map(marker_op).collect();
         let store = replica.store();
+        let marker = |stream| lost_rows_marker_op(store, stream, Some(&assessment.ranges));
+        let markers: Vec<RowOp> = streams.into_iter().map(marker).collect();
         let admission = store.admit(WriteClass::Reserve, markers.iter().map(RowOp::bytes).sum());
         let ticket = store.submit(admission.map_err(|error| error.to_string())?, markers);
         ticket.await.map_err(|error| error.to_string())?;

@@ -10,6 +10,7 @@
 
 use super::Repairer;
 use crate::replica::corruption;
+use crate::replica::losses::Loss;
 use crate::replica::scan::{self, ScanCursor};
 use std::time::Duration;
 use tertulia_base::boxed;
@@ -162,7 +163,7 @@ impl Repairer {
             }
             let is_large = ops.len() >= DROP_BATCH_ROWS;
             if std::mem::take(&mut needs_marker) {
-                ops.push(corruption::marker_op(stream));
+                ops.push(corruption::marker_op(stream, Loss::unknown()));
             }
             self.delete_rows(ops).await?;
             // Sweep only now that the marker is durable. For a few rows, a commit is cheaper than a

@@ -4,7 +4,8 @@
 use super::salvage::Redundancy;
 use super::{RepairRequest, RepairResponse, Repairer, SourceCompleteness};
 use crate::quorum::coordinator::StreamRef;
-use crate::replica::corruption::Stage;
+use crate::replica::corruption::{Stage, clear_marker_op, marked_loss};
+use crate::replica::losses::Loss;
 use crate::replica::{Replica, settings};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -127,10 +128,16 @@ impl Repairer {
             Redundancy::Single
         };
         self.start_resync(stream, redundancy, BTreeMap::new()).await?;
-        self.replica.corruption().report_loss();
-        let name = settings::name(self.replica.catalog(), generation);
-        tracing::error!(name, stream = %generation,
-            "salvaged a corrupt queue or topic that has no other replica; some messages may be lost, delivered again or no longer deduplicated");
+        let loss = marked_loss(self.replica.store(), generation);
+        if loss != Loss::default() {
+            let name = settings::name(self.replica.catalog(), generation);
+            tracing::error!(name, stream = %generation, ?loss,
+                "a corrupt queue or topic that has no other replica has lost data");
+            // The marker goes in the same commit, so that the loss is reported exactly once.
+            let ticket = self.replica.report_loss(generation, loss, clear_marker_op(generation));
+            let ticket = ticket.map_err(|_| "too many writes are waiting for the disk")?;
+            ticket.await.map_err(|_| "the local store has stopped")?;
+        }
         self.finish_resync(generation).await
     }
 

@@ -9,7 +9,8 @@
 use super::Repairer;
 use crate::quorum::coordinator::StreamRef;
 use crate::replica::Replica;
-use crate::replica::corruption::marker_op;
+use crate::replica::corruption::{marked_loss, marker_op};
+use crate::replica::losses::Loss;
 use crate::replica::rows::{
     self, TAG, dedup_entry_key, delete, message_key, meta_key, parse_message_key, parse_meta_key,
     parse_reason_key, parse_sizes_key, parse_unsettled_key, put, sizes_key, subscriptions_key,
@@ -17,19 +18,21 @@ use crate::replica::rows::{
 };
 use crate::replica::scan::decode_message;
 use serde::de::DeserializeOwned;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use tertulia_base::env::blocking;
 use tertulia_base::ids::{Generation, SubscriptionId};
+use tertulia_metadata::Catalog;
 use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::crdt::dot::{Dot, KeyedId};
 use tertulia_protocol::filter::{KeyCache, Matcher};
 use tertulia_protocol::lease::{Attempt, GrantRow};
 use tertulia_protocol::message::envelope::Envelope;
+use tertulia_protocol::record::Start;
 use tertulia_protocol::stream::{
     DedupEntry, DeliveryMeta, Position, ReaderMeta, Sizes, StreamKind, StreamMeta, SubscriptionSet,
 };
-use tertulia_store::{ReadError, Row, RowOp, Store, Table, WriteClass};
+use tertulia_store::{ReadError, Row, RowOp, Store, Table, UNVERIFIED_PENDING, WriteClass};
 
 /// The number of messages read at a time, all of which are held in memory.
 const MESSAGES_PER_READ: usize = 32;
@@ -60,20 +63,24 @@ impl Repairer {
         set: SubscriptionSet,
     ) -> SalvageResult {
         let generation = stream.generation;
+        let mut loss = marked_loss(replica.store(), generation);
         // Persist the marker first, because from here on this replica may lack data that it voted
         // for.
-        replica.write_marker(marker_op(generation)).await?;
+        replica.write_marker(marker_op(generation, loss)).await?;
         let _exclusive = self.rewrite_lock.lock().await;
         let (kind, _) =
             replica.bounds(generation).ok_or("the queue or topic was deleted during the repair")?;
         replica.loaded.save_last_sequence(generation);
         let mut rows = Rewriter { replica, stream: generation, pending: Vec::new() };
         rows.commit().await?;
+        let listed = rows.survey(&mut loss).await?;
+        replica.write_marker(marker_op(generation, loss)).await?;
         let set = match kind {
             StreamKind::Queue => None,
             StreamKind::Topic => Some(rows.restore_subscriptions(set).await?),
         };
-        let mut inventory = Inventory { stream, redundancy, set, ..Inventory::new(stream) };
+        let mut inventory =
+            Inventory { redundancy, set, ..Inventory::new(stream, replica.catalog()) };
         inventory.read_indexes(&mut rows).await?;
         rows.for_each(Table::Messages, |key, row, ops| inventory.add_message(key, row, ops))
             .await?;
@@ -82,7 +89,9 @@ impl Repairer {
                 "failed to recover data: a later version wrote some messages; upgrade this node",
             );
         }
-        let lost = inventory.write_sizes(&mut rows).await?;
+        inventory.count_loss(listed, &mut loss);
+        replica.write_marker(marker_op(generation, loss)).await?;
+        inventory.write_sizes(&mut rows).await?;
         inventory.drop_stale_rows(&mut rows).await?;
         inventory.write_meta(&mut rows).await?;
         replica
@@ -90,12 +99,15 @@ impl Repairer {
             .await
             .map_err(|_| "failed to reload the queue or topic after rebuilding it")?;
         let (intact, unreadable) = (inventory.present.len(), inventory.corrupt.len());
-        tracing::warn!(stream = %generation, intact, unreadable, lost, "rebuilt a corrupt queue or topic from its intact messages");
+        tracing::warn!(stream = %generation, intact, unreadable, lost = loss.messages, "rebuilt a corrupt queue or topic from its intact messages");
         replica.corruption().mark_salvaged(generation, self.coordinator.clock());
         let cell = replica
             .cell(generation)
             .await
             .map_err(|_| "failed to load the queue or topic after rebuilding it")?;
+        let mut readable = inventory.present;
+        readable.subtract(&inventory.corrupt.iter().map(|(_, dot)| *dot).collect());
+        replica.report_intact_messages(generation, &readable);
         inventory
             .corrupt
             .into_iter()
@@ -170,6 +182,27 @@ impl Rewriter<'_> {
             .map_err(|_| "failed to write recovered data: the local store has stopped")
     }
 
+    /// Notes the corrupt rows in `loss`, and returns the messages that should be stored.
+    async fn survey(&mut self, loss: &mut Loss) -> SalvageResult<DotSet> {
+        for table in [Table::Streams, Table::Grants, Table::Attempts, Table::DedupKeys] {
+            self.for_each(table, |_, row, _| {
+                if row.is_none() {
+                    loss.note_lost_row(table);
+                }
+            })
+            .await?;
+        }
+        let mut sizes = Sizes::default();
+        self.for_each(Table::Sizes, |key, row, _| {
+            if let Some((row_id, row)) = parse_sizes_key(key).zip(row) {
+                // A malformed row lists nothing, and is rewritten later.
+                let _ = sizes.decode_row(row_id, &row.bytes);
+            }
+        })
+        .await?;
+        Ok(sizes.dots())
+    }
+
     /// Returns the topic's stored subscription set. If that is lost, stores and returns `fallback`.
     async fn restore_subscriptions(
         &mut self,
@@ -211,6 +244,10 @@ fn decode<T: DeserializeOwned>(row: &Row) -> Option<T> {
     postcard::from_bytes(&row.bytes).ok()
 }
 
+fn is_unverified(pending: &Row) -> bool {
+    pending.bytes == UNVERIFIED_PENDING
+}
+
 fn parse_dedup_entry_key(key: &[u8]) -> Option<Dot> {
     Some(Dot::Keyed(KeyedId(key.get(16..)?.try_into().ok()?)))
 }
@@ -218,6 +255,7 @@ fn parse_dedup_entry_key(key: &[u8]) -> Option<Dot> {
 /// The data found so far while salvaging a stream.
 struct Inventory<'a> {
     stream: &'a StreamRef,
+    catalog: &'a Catalog,
     redundancy: Redundancy,
     /// The subscriptions of a topic, or `None` for a queue.
     set: Option<SubscriptionSet>,
@@ -225,6 +263,14 @@ struct Inventory<'a> {
     dedup_entries: DotSet,
     /// Messages that are unsettled for at least one subscription.
     unsettled: DotSet,
+    /// Messages that are unsettled for a removed subscription, whose rows were not swept yet.
+    abandoned: DotSet,
+    /// Messages that the store has marked as unsettled because it could not rule that out.
+    unverified: BTreeMap<SubscriptionId, DotSet>,
+    /// How often a message is unsettled for a subscription that may have settled it.
+    reopened_count: u64,
+    /// Messages that were deleted because no subscription needs them.
+    unneeded: DotSet,
     /// The messages that are retained, including corrupt ones.
     present: DotSet,
     sizes: Sizes,
@@ -234,7 +280,7 @@ struct Inventory<'a> {
 }
 
 impl<'a> Inventory<'a> {
-    fn new(stream: &'a StreamRef) -> Self {
+    fn new(stream: &'a StreamRef, catalog: &'a Catalog) -> Self {
         let (dedup_entries, unsettled, present, sizes, corrupt) = Default::default();
         let (redundancy, set) = (Redundancy::Replicated, None);
         Self {
@@ -243,6 +289,11 @@ impl<'a> Inventory<'a> {
             set,
             dedup_entries,
             unsettled,
+            catalog,
+            abandoned: DotSet::new(),
+            unverified: BTreeMap::new(),
+            reopened_count: 0,
+            unneeded: DotSet::new(),
             present,
             sizes,
             corrupt,
@@ -261,16 +312,16 @@ impl<'a> Inventory<'a> {
             dot.map(|dot| self.dedup_entries.insert(dot)).is_some()
         })
         .await?;
-        rows.for_each(Table::Pending, |key, row, ops| {
-            let Some((_, position)) =
-                parse_unsettled_key(key).filter(|(id, _)| self.has_reader(*id))
-            else {
-                return ops.push(delete(Table::Pending, key.to_vec()));
-            };
+        rows.for_each(Table::Pending, |key, row, _| {
+            let Some((id, position)) = parse_unsettled_key(key) else { return };
+            if !self.has_reader(id) {
+                self.abandoned.insert(position.1);
+                return;
+            }
+            if row.is_some_and(is_unverified) {
+                self.unverified.entry(id).or_default().insert(position.1);
+            }
             self.unsettled.insert(position.1);
-            // Rewrite a corrupt row. It has no value to lose, and its key is verified along with
-            // its page.
-            ops.extend(row.is_none().then(|| put(Table::Pending, key.to_vec(), &())));
         })
         .await
     }
@@ -285,11 +336,18 @@ impl<'a> Inventory<'a> {
             return;
         };
         let stream = self.stream.generation;
-        let restored =
-            self.readers_to_restore(dot, message.as_ref().map(|message| &*message.envelope));
+        let envelope = message.as_ref().map(|message| &*message.envelope);
+        self.check_unverified_rows(position, envelope, ops);
+        let restored = self.readers_to_restore(dot, envelope);
+        self.reopened_count += restored.len() as u64;
         let is_needed = self.set.is_none() || self.unsettled.contains(dot) || !restored.is_empty();
         let id_without_entry = dot.key().filter(|_| !self.dedup_entries.contains(dot));
-        if !is_needed || (id_without_entry.is_some() && message.is_none()) {
+        if !is_needed {
+            self.unneeded.insert(dot);
+        }
+        // The store may have restored a second payload, from an attempt that was never committed.
+        let is_duplicate = self.present.contains(dot);
+        if !is_needed || is_duplicate || (id_without_entry.is_some() && message.is_none()) {
             return ops.push(delete(Table::Messages, message_key(stream, position)));
         }
         self.present.insert(dot);
@@ -314,12 +372,37 @@ impl<'a> Inventory<'a> {
         }
     }
 
+    /// Deletes a message's unverified rows for subscriptions that never had it, and counts the rest.
+    fn check_unverified_rows(
+        &mut self,
+        position: Position,
+        envelope: Option<&Envelope>,
+        ops: &mut Vec<RowOp>,
+    ) {
+        let mut possible = None;
+        for (id, _) in self.unverified.iter().filter(|(_, dots)| dots.contains(position.1)) {
+            if possible.get_or_insert_with(|| self.possible_readers(envelope)).contains(id) {
+                self.reopened_count += u64::from(*id != SubscriptionId::HISTORY);
+            } else {
+                let key = unsettled_key(self.stream.generation, *id, position);
+                ops.push(delete(Table::Pending, key));
+            }
+        }
+    }
+
     /// Returns the subscriptions for which a message must be marked as unsettled again. A lost row
     /// would look like a settlement, so this includes every subscription that may have had the
     /// message. Other replicas later report which of them have settled it.
     fn readers_to_restore(&self, dot: Dot, envelope: Option<&Envelope>) -> Vec<SubscriptionId> {
-        let is_trusted = self.redundancy == Redundancy::Single && self.unsettled.contains(dot);
-        let Some(set) = self.set.as_ref().filter(|_| !is_trusted) else { return Vec::new() };
+        // The store has restored the rows of corrupt pages, and a sole replica has no better source.
+        let is_trusted = self.redundancy == Redundancy::Single
+            && (self.unsettled.contains(dot) || self.abandoned.contains(dot));
+        if is_trusted { Vec::new() } else { self.possible_readers(envelope) }
+    }
+
+    /// Returns the subscriptions that may have had a message, which is `None` if it is corrupt.
+    fn possible_readers(&self, envelope: Option<&Envelope>) -> Vec<SubscriptionId> {
+        let Some(set) = &self.set else { return Vec::new() };
         let filters = set.filters.iter();
         let Some(envelope) = envelope else { return filters.map(|(id, _)| *id).collect() };
         // A subscription created after the publish may have been backfilled with the message.
@@ -331,19 +414,38 @@ impl<'a> Inventory<'a> {
                 !Matcher::new([filter]).matches(key, &it.attributes, key_cache).is_empty()
             })
         };
-        let matching = filters
-            .filter(|(id, filter)| envelope.header.matched.contains(id) || matches_filter(*filter));
+        let matching = filters.filter(|(id, filter)| {
+            envelope.header.matched.contains(id)
+                || (self.may_have_backfilled(**id, envelope) && matches_filter(*filter))
+        });
         matching.map(|(id, _)| *id).collect()
     }
 
-    /// Rewrites the rows of message sizes. Returns how many messages listed in the old rows are now
-    /// missing.
-    async fn write_sizes(&self, rows: &mut Rewriter<'_>) -> SalvageResult<u64> {
-        let mut old_sizes = Sizes::default();
-        rows.retain(Table::Sizes, |key, row| {
-            let row_id =
-                parse_sizes_key(key).filter(|row_id| old_sizes.decode_row(*row_id, &row.bytes));
-            row_id.is_some_and(|row_id| self.sizes.encode_row(row_id).is_some())
+    /// Returns whether a subscription starts early enough for a message that predates it.
+    fn may_have_backfilled(&self, id: SubscriptionId, envelope: &Envelope) -> bool {
+        let found = self.catalog.subscription_by_generation(Generation(id.0));
+        match found.and_then(|(_, record)| Some(record.subscription()?.start)) {
+            // Another replica may have a later attempt of a keyed message, with more readers.
+            _ if self.redundancy == Redundancy::Replicated => true,
+            Some(Start::New) => false,
+            Some(Start::At(from_ms)) => envelope.header.sent_ms >= from_ms,
+            Some(Start::Earliest) | None => true,
+        }
+    }
+
+    /// Adds the counts to `loss`, which may already have those of an interrupted salvage.
+    fn count_loss(&self, mut listed: DotSet, loss: &mut Loss) {
+        listed.subtract(&self.present);
+        listed.subtract(&self.unneeded);
+        loss.messages = loss.messages.max(listed.len());
+        loss.acknowledgments = loss.acknowledgments.max(self.reopened_count);
+        loss.has_lost_delivery_state &= !self.present.is_empty();
+    }
+
+    /// Rewrites the rows of message sizes.
+    async fn write_sizes(&self, rows: &mut Rewriter<'_>) -> SalvageResult {
+        rows.retain(Table::Sizes, |key, _| {
+            parse_sizes_key(key).is_some_and(|row_id| self.sizes.encode_row(row_id).is_some())
         })
         .await?;
         let row_ids: BTreeSet<Dot> = self.present.iter().map(Sizes::row_key).collect();
@@ -353,9 +455,7 @@ impl<'a> Inventory<'a> {
             let key = sizes_key(rows.stream, row_id);
             rows.pending.push(RowOp::Put { table: Table::Sizes, key, tag: TAG, bytes });
         }
-        let mut lost = old_sizes.dots();
-        lost.subtract(&self.present);
-        rows.commit().await.map(|()| lost.len())
+        rows.commit().await
     }
 
     /// Deletes corrupt rows, and rows that describe a missing message.
@@ -365,8 +465,14 @@ impl<'a> Inventory<'a> {
             is_present(parse_meta_key(key)) && decode::<DeliveryMeta>(row).is_some()
         })
         .await?;
-        rows.retain(Table::Pending, |key, _| {
-            is_present(parse_unsettled_key(key).map(|(_, position)| position.1))
+        rows.for_each(Table::Pending, |key, row, ops| {
+            let unsettled = parse_unsettled_key(key).filter(|(id, _)| self.has_reader(*id));
+            if !is_present(unsettled.map(|(_, position)| position.1)) {
+                ops.push(delete(Table::Pending, key.to_vec()));
+            } else if row.is_none_or(is_unverified) {
+                // A corrupt row has no value to lose, and its key is verified along with its page.
+                ops.push(put(Table::Pending, key.to_vec(), &()));
+            }
         })
         .await?;
         if self.redundancy == Redundancy::Replicated {

@@ -133,10 +133,8 @@ impl Repairer {
             match blocking(&**self.replica.spawn(), move || store.verify_cached_pages(from)).await {
                 CacheCheck::Done => return true,
                 // Do not restart a single node. Its cache may hold the only intact copy of the
-                // page.
-                CacheCheck::Corrupt if self.coordinator.layouts().is_single_node() => {
-                    self.replica.corruption().report_loss();
-                }
+                // page, which the rebuild writes back.
+                CacheCheck::Corrupt if self.coordinator.layouts().is_single_node() => {}
                 CacheCheck::Corrupt => {
                     self.replica.corruption().request_restart();
                     return false;

@@ -6,16 +6,19 @@
 //! resumes (`repair::resync`).
 
 use super::Replica;
+use super::losses::{Loss, LossReports};
+use super::rows::{delete, put};
+use super::scan::STREAM_TABLES;
 use std::collections::BTreeMap;
 use std::ops::Bound;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tertulia_base::boxed;
 use tertulia_base::clock::Clock;
 use tertulia_base::ids::Generation;
 use tertulia_base::rules::{Rule, rule_on};
 use tertulia_net::membership::Health;
-use tertulia_store::{ReadError, RowOp, Store, Table, WriteClass};
+use tertulia_store::{LostRange, ReadError, RowOp, Store, Table, WriteClass};
 use tokio_util::sync::CancellationToken;
 
 /// The key prefix in [`Table::Node`] of the markers for streams that must be copied again. It is
@@ -23,8 +26,6 @@ use tokio_util::sync::CancellationToken;
 const KEY_PREFIX: &[u8] = b"corrupt/";
 /// The exclusive end of the range of marker keys.
 const KEYS_END: &[u8] = b"corrupt0";
-/// The format tag of a marker, whose value is empty.
-const FORMAT_TAG: u8 = 1;
 /// An upper bound on the number of streams.
 const STREAMS_MAX: usize = 1 << 20;
 
@@ -49,8 +50,7 @@ pub struct CorruptionTracker {
     /// The number of other streams that this node must copy after a layout change. Reported to
     /// operators.
     replicas_pending: AtomicU64,
-    /// Whether a stream with no other replica has lost rows since the node started.
-    has_lost_data: AtomicBool,
+    losses: LossReports,
     /// The number of streams that the current scrub pass has not read yet.
     scrub_remaining: AtomicU64,
     /// When the last scrub pass finished, as Unix time in ms, or 0 if none has.
@@ -64,9 +64,39 @@ fn marker_key(stream: Generation) -> Vec<u8> {
 }
 
 /// Returns the write that marks a stream's rows as incomplete. Without the marker, a stream loaded
-/// from partial rows could look fully settled.
-pub(crate) fn marker_op(stream: Generation) -> RowOp {
-    RowOp::Put { table: Table::Node, key: marker_key(stream), tag: FORMAT_TAG, bytes: Vec::new() }
+/// from partial rows could look fully settled. It holds the `loss` found so far, because the repair
+/// destroys the evidence and may be interrupted.
+pub(crate) fn marker_op(stream: Generation, loss: Loss) -> RowOp {
+    put(Table::Node, marker_key(stream), &loss)
+}
+
+pub(crate) fn clear_marker_op(stream: Generation) -> RowOp {
+    delete(Table::Node, marker_key(stream))
+}
+
+/// Returns the loss in a stream's marker. The markers of version 0.2 are empty.
+pub(crate) fn marked_loss(store: &Store, stream: Generation) -> Loss {
+    match store.get(Table::Node, &marker_key(stream)) {
+        Ok(None) => Loss::default(),
+        Ok(Some(row)) => postcard::from_bytes(&row.bytes).unwrap_or_else(|_| Loss::unknown()),
+        Err(_) => Loss::unknown(),
+    }
+}
+
+/// Returns the marker for a stream that has lost its rows in `ranges`, or any row if that is `None`.
+pub(crate) fn lost_rows_marker_op(
+    store: &Store,
+    stream: Generation,
+    ranges: Option<&[LostRange]>,
+) -> RowOp {
+    let is_affected = |table: &Table| {
+        ranges.is_none_or(|all| all.iter().any(|it| it.is_in(*table) && it.overlaps(&stream.0)))
+    };
+    let mut loss = marked_loss(store, stream);
+    STREAM_TABLES.into_iter().filter(is_affected).for_each(|table| loss.note_lost_row(table));
+    // Each of these tables is checked against the other.
+    loss.has_unknown_extent |= [Table::Messages, Table::Sizes].iter().all(is_affected);
+    marker_op(stream, loss)
 }
 
 impl CorruptionTracker {
@@ -83,17 +113,23 @@ impl CorruptionTracker {
         let streams: BTreeMap<Generation, Stage> =
             streams.map(|stream| (stream, Stage::Unreadable)).collect();
         let count = AtomicUsize::new(streams.len());
-        Ok(Arc::new(Self { streams: Mutex::new(streams), count, ..Self::default() }))
+        let losses = LossReports::open(store)?;
+        Ok(Arc::new(Self { streams: Mutex::new(streams), count, losses, ..Self::default() }))
     }
 
     /// Records streams that lost rows while the store was being opened. Returns the writes that
     /// persist their markers.
     #[must_use]
-    pub fn record_lost(&self, streams: &[Generation]) -> Vec<RowOp> {
+    pub fn record_lost(
+        &self,
+        store: &Store,
+        streams: &[Generation],
+        ranges: Option<&[LostRange]>,
+    ) -> Vec<RowOp> {
         for stream in streams {
             self.mark_unreadable(*stream);
         }
-        streams.iter().copied().map(marker_op).collect()
+        streams.iter().map(|stream| lost_rows_marker_op(store, *stream, ranges)).collect()
     }
 
     fn update<T>(&self, update: impl FnOnce(&mut BTreeMap<Generation, Stage>) -> T) -> T {
@@ -107,11 +143,13 @@ impl CorruptionTracker {
     /// Returns this node's storage health.
     #[must_use]
     pub fn health(&self, store: &Store) -> Health {
+        let (loss_reports, lost_messages) = self.losses.totals();
         Health {
             is_disk_full: store.is_full(),
             is_disk_low: store.is_low(),
-            had_corrupt_metadata: store.had_corrupt_metadata()
-                || self.has_lost_data.load(Ordering::Relaxed),
+            has_corrupt_metadata: store.has_corrupt_metadata(),
+            loss_reports,
+            lost_messages,
             scrub_remaining: self.scrub_remaining.load(Ordering::Relaxed),
             last_scrub_ms: self.last_scrub_ms.load(Ordering::Relaxed),
             corrupt_streams: self.len() as u64,
@@ -133,9 +171,10 @@ impl CorruptionTracker {
         self.last_scrub_ms.store(wall_ms, Ordering::Relaxed);
     }
 
-    /// Reports an unrepairable data loss in the node's health until the next restart.
-    pub(crate) fn report_loss(&self) {
-        self.has_lost_data.store(true, Ordering::Relaxed);
+    /// Returns the reports of what could not be repaired.
+    #[must_use]
+    pub fn losses(&self) -> &LossReports {
+        &self.losses
     }
 
     pub(crate) fn request_restart(&self) {
@@ -235,7 +274,7 @@ impl Replica {
         &self,
         stream: Generation,
     ) -> Result<(), &'static str> {
-        self.write_marker(RowOp::Delete { table: Table::Node, key: marker_key(stream) }).await
+        self.write_marker(clear_marker_op(stream)).await
     }
 
     pub(crate) async fn write_marker(&self, op: RowOp) -> Result<(), &'static str> {

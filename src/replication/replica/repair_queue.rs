@@ -134,6 +134,9 @@ impl Replica {
             let message_id = MessageId::from_position(position).to_text(cell.generation);
             tracing::error!(name, stream = %cell.generation, message_id,
                 "found a corrupt message on this disk");
+            if self.is_only_replica(cell.generation) {
+                self.report_corrupt_message(cell.generation, position.1);
+            }
         }
     }
 }

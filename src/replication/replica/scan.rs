@@ -293,6 +293,8 @@ pub(crate) fn payload(
     position: Position,
 ) -> Result<Option<StoredMessage>, LoadError> {
     match message(store, stream, position) {
+        // The payload may be intact, so it must not be skipped while the index is being rebuilt.
+        Err(error @ LoadError::Read(ReadError::CorruptPage { .. })) => Err(error),
         Err(error) if is_only_replica && error.is_corruption() => Ok(None),
         read => read,
     }

@@ -113,6 +113,14 @@ pub fn reader_name(catalog: &Catalog, generation: Generation, id: SubscriptionId
     }
 }
 
+/// Returns `queues/NAME` or `topics/NAME`, or `None` if the stream has no record.
+#[must_use]
+pub fn path(catalog: &Catalog, generation: Generation) -> Option<String> {
+    let (key, _) = catalog.stream_by_generation(generation)?;
+    let kind = if key.kind == Kind::Topic { "topics" } else { "queues" };
+    Some(format!("{kind}/{}", String::from_utf8_lossy(&key.name)))
+}
+
 /// Returns the latest decided subscription set of a topic that is known to this node.
 pub(crate) fn subscriptions(catalog: &Catalog, topic: Generation) -> Option<SubscriptionSet> {
     match &catalog.get(&RecordKey::new(Kind::SubscriptionSet, topic.0))?.value {

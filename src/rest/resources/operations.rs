@@ -9,7 +9,7 @@ use tertulia_dto::operations::{
 };
 use tertulia_dto::problem::Problem;
 use tertulia_request::auth::Auth;
-use tertulia_request::body::{JsonBody, JsonResponse, MetricsResponse};
+use tertulia_request::body::{EmptyResponse, JsonBody, JsonResponse, MetricsResponse};
 use tertulia_request::context::RequestContext;
 use tertulia_request::params::Path;
 
@@ -21,7 +21,7 @@ impl OperatorRoutes {
     /// Get the cluster's nodes and their health
     #[oai(path = "/v1/cluster", method = "get", operation_id = "get_cluster")]
     async fn cluster(&self, auth: Auth) -> JsonResponse<ClusterView> {
-        JsonResponse::ok(auth.app.broker.cluster.state().await.into())
+        JsonResponse::ok(auth.app.broker.cluster.state_for(&auth.caller).await.into())
     }
 
     /// Get the cluster layout
@@ -50,6 +50,13 @@ impl OperatorRoutes {
     #[oai(path = "/v1/cluster/upgrade", method = "post", operation_id = "upgrade_cluster")]
     async fn upgrade(&self, auth: Auth) -> Result<JsonResponse<UpgradeResult>, Problem> {
         Ok(JsonResponse::ok(auth.app.broker.cluster.upgrade(&auth.caller).await?.into()))
+    }
+
+    /// Clear the reports of data loss
+    #[oai(path = "/v1/cluster/losses", method = "delete", operation_id = "clear_losses")]
+    async fn clear_losses(&self, auth: Auth) -> Result<EmptyResponse, Problem> {
+        auth.app.broker.cluster.clear_losses(&auth.caller).await?;
+        Ok(EmptyResponse::no_content())
     }
 
     /// Check whether a node can be stopped

@@ -192,6 +192,7 @@ const CLUSTER: &str = r#"{"cluster_id": "9c1f5a0b7e3d2846", "node": "5f0c1d2e3a4
     "under_replicated": 0, "under_replicated_seconds": 0, "disk": "ok", "replicas_pending": 0,
     "disk_io": "ok", "unreachable_nodes": [],
     "clock_offset_seconds": 0, "corrupt": false, "scrub_remaining": 0,
+    "loss_reports": 0, "lost_messages": 0,
     "secret_ids": ["42403365"], "old_secret_records": 0, "former_member": false,
     "scrubbed_at": "2026-03-01T02:00:00Z"}]}"#;
 

@@ -90,8 +90,11 @@ async fn r8_g18_g19_corrupt_rows_in_every_table_are_repaired_without_outage() {
     fill_tables(&load).await;
     let clients = load.start_clients(MIXED);
     restart_with_corrupt_rows(&mut cluster, &[Node, Records, Acceptors, Messages], 2).await;
-    wait_for_problem(&mut cluster, &load, "found corrupt metadata", "tertulia_metadata_corrupt")
-        .await;
+    eventually("the metadata is restored", TIMEOUT, async || {
+        cluster.metric(FAULTY_NODE, "tertulia_store_repairs_total").await > Some(0.0)
+            && cluster.metric(FAULTY_NODE, "tertulia_metadata_corrupt").await == Some(0.0)
+    })
+    .await;
     let mut windows = vec![
         FaultWindow::until_acknowledged(&load, "corrupt metadata".to_owned(), ACKS_PER_FAULT).await,
     ];

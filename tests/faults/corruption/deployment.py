@@ -22,8 +22,7 @@ LAST_SCRUB = "tertulia_scrub_last_pass_timestamp_seconds"
 CORRUPT_MESSAGES = "tertulia_corrupt_messages"
 CORRUPT_STREAMS = "tertulia_streams_corrupt"
 CORRUPT_METADATA = "tertulia_metadata_corrupt"
-# Identifies the health problem that reports past corruption. It remains after the repair.
-PAST_CORRUPTION = "since it started"
+LOSS_REPORTS = "tertulia_loss_reports"
 
 # When this event is set, all deployments stop at their next wait.
 interrupted = threading.Event()
@@ -120,7 +119,7 @@ class Deployment:
             lines = self.monitor.request("GET", "/metrics").text.splitlines()
         except NETWORK_ERRORS as error:
             raise Unavailable(f"GET /metrics: {error!r}") from error
-        names = (CORRUPT_MESSAGES, CORRUPT_STREAMS, CORRUPT_METADATA, LAST_SCRUB)
+        names = (CORRUPT_MESSAGES, CORRUPT_STREAMS, CORRUPT_METADATA, LOSS_REPORTS, LAST_SCRUB)
         metrics = dict.fromkeys(names, 0)
         metrics |= {line.split()[0]: float(line.split()[1]) for line in lines if line.startswith(names)}
         self.symptoms |= {name for name in names if name != LAST_SCRUB and metrics[name]}
@@ -129,6 +128,12 @@ class Deployment:
 
     def wait_until_ready(self):
         self.retry(self.victim, lambda _: self.observe())
+
+    def wait_for_queue_repairs(self):
+        def check(_):
+            if self.observe()[CORRUPT_STREAMS]:
+                raise Unavailable("a queue or topic is still corrupt")
+        self.retry(self.victim, check)
 
     def wait_for_scrub(self):
         """Waits for a scrub pass that starts after this call: the second to finish, or the first of a new process."""
@@ -152,7 +157,7 @@ class Deployment:
     def _check_view(self, node):
         call(self.clients[node], "GET", "/readyz")
         view = call(self.clients[node], "GET", "/v1/cluster")
-        problems = [problem for problem in view["problems"] if PAST_CORRUPTION not in problem]
+        problems = view["problems"]
         members = [(member["role"], member["state"], member["under_replicated"], member["replicas_pending"])
                    for member in view["members"] if member["role"] != "non_member"]
         if problems or members != [("member", "alive", 0, 0)] * len(self.nodes):

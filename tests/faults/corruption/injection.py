@@ -4,11 +4,16 @@ import os
 import struct
 from dataclasses import dataclass
 
+from harness.tables import table_pages
+
 from .plan import FLIP, JOURNAL, SWAP, TRUNCATE, ZERO
 
 PAGE_SIZE = 4096
 # The fraction of faults that may hit any byte. The remaining faults target bytes that are in use.
 UNTARGETED_FRACTION = 0.1
+# How often a fault that targets an index picks these tables, relative to each of the others.
+TABLE_WEIGHTS = {"messages": 6, "pending": 4}
+ROOT_FRACTION = 0.25
 # See src/store/record.rs: checksum, store id, record number, index size, payload size.
 RECORD_HEADER = struct.Struct("<4x16sQII")
 STORE_ID_IN_JOURNAL = slice(16, 32)
@@ -23,9 +28,10 @@ class Fault:
     offsets: list  # positions of the flipped byte, the affected pages, or the new end of the file
     bit: int | None
     hits_journal_tail: bool
+    table: str | None  # known only if the fault targeted an index
 
 
-def inject(data_dir, faults, rng):
+def inject(data_dir, faults, rng, targets_index):
     """Injects the given (kind, file) faults and returns a `Fault` for each. Skips files that are missing or empty."""
     injected = []
     for name in dict.fromkeys(file for _, file in faults):
@@ -35,13 +41,15 @@ def inject(data_dir, faults, rng):
             continue
         with file:
             if image := file.readall():
-                target = _Target(name, file.fileno(), image, rng)
+                target = (_IndexTarget if targets_index else _Target)(name, file.fileno(), image, rng)
                 injected += [target.corrupt(kind) for kind, planned in faults if planned == name]
     return injected
 
 
 class _Target:
     """An open file, with a map of the pages that were in use before the first fault."""
+
+    table = None
 
     def __init__(self, name, descriptor, image, rng):
         self.name, self.descriptor, self.image, self.rng = name, descriptor, image, rng
@@ -78,7 +86,7 @@ class _Target:
         actions = {FLIP: lambda: self._flip(bit), ZERO: self._zero, SWAP: self._swap, TRUNCATE: self._truncate}
         spans = actions[kind]()
         hits_tail = any(span.start < self.tail.stop and self.tail.start < span.stop for span in spans)
-        return Fault(kind, self.name, [span.start for span in spans], bit, hits_tail)
+        return Fault(kind, self.name, [span.start for span in spans], bit, hits_tail, self.table)
 
     def _flip(self, bit):
         offset = self._pick_byte()
@@ -102,3 +110,14 @@ class _Target:
         end = self.rng.choice([self._pick_byte, self._pick_page])()
         os.ftruncate(self.descriptor, end)
         return [range(end, len(self.image))]
+
+
+class _IndexTarget(_Target):
+    """The tables file, in which faults hit only pages that a table is using."""
+
+    def _pick_byte(self):
+        tables = table_pages(self.image)
+        [self.table] = self.rng.choices(list(tables), [TABLE_WEIGHTS.get(name, 1) for name in tables])
+        pages = tables[self.table]
+        page = pages[0] if self.rng.random() < ROOT_FRACTION else self.rng.choice(pages)
+        return page.offset + self.rng.randrange(page.used_bytes)

@@ -6,7 +6,7 @@ import time
 from dataclasses import dataclass, field
 
 from . import injection
-from .deployment import CORRUPT_MESSAGES, CORRUPT_STREAMS, PAST_CORRUPTION, TIMEOUT_SECONDS, NodeExited
+from .deployment import CORRUPT_MESSAGES, CORRUPT_STREAMS, TIMEOUT_SECONDS, NodeExited
 from .plan import JOURNAL, RUNNING, STOPPED, TABLES, Plan
 from .workload import CorruptPayload, Unavailable, Violation
 
@@ -15,7 +15,7 @@ DEGRADED_DRAIN_SECONDS = 5
 # How long the drain of one queue is retried on a single node that has not reported corruption yet.
 SINGLE_DRAIN_SECONDS = 20
 SNAPSHOT = "corrupt-data"
-CORRUPTION_IN_LOG = rf"(?m)^(?!.*{PAST_CORRUPTION}).*(WARN|ERROR|tertulia:).*corrupt"
+CORRUPTION_IN_LOG = r"(WARN|ERROR|tertulia:).*corrupt"
 CORRUPT_QUEUE_IN_LOG = r"corrupt queue or topic|queue or topic (is|marked as) corrupt"
 CORRUPT_MESSAGE_IN_LOG = r"corrupt message"
 
@@ -47,7 +47,8 @@ class Round:
         self.deployment.start_round()
         if self.plan.state != RUNNING:
             self.deployment.stop(self.victim, is_clean=self.plan.state == STOPPED)
-        self.result.faults = injection.inject(self.victim.data_dir, self.plan.faults, self.plan.random("faults"))
+        self.result.faults = injection.inject(self.victim.data_dir, self.plan.faults, self.plan.random("faults"),
+                                              self.plan.targets_index)
         self._take_snapshot()
         if self.plan.state != RUNNING:
             self.deployment.start(self.victim, scrubs=self.plan.scrubs_first)
@@ -141,6 +142,10 @@ class SingleNodeRound(Round):
     def run(self):
         for _ in range(self.rng.randint(2, 4)):
             self.workload.run(self.victim, self.rng)
+        if self.plan.targets_index:
+            # A restart moves all rows into the tables. The next ones may still be in the journal.
+            self.restart_victim()
+            self.workload.run(self.victim, self.rng)
         files = self._store_files()
         self.inject()
         try:
@@ -167,7 +172,18 @@ class SingleNodeRound(Round):
             self.restart_victim()
             self.deployment.wait_for_scrub()
             losses += self._drain()
+        if self.plan.damages_one_page:
+            self._check_index_repair(losses)
         return losses[0] if losses else None
+
+    def _check_index_repair(self, losses):
+        """No message may be missing, even if that is reported. The report of any other loss must survive a restart."""
+        for source in self.workload.sources:
+            self.deployment.retry(self.victim, source.check_nothing_is_missing)
+        if any(isinstance(loss, Violation) for loss in losses):
+            self.restart_victim()
+            self.deployment.symptoms.clear()
+            self.deployment.wait_until_ready()
 
     def _drain(self):
         losses = []
@@ -187,6 +203,8 @@ class SingleNodeRound(Round):
             self.deployment.retry(self.victim, step, timeout=0)
         except Unavailable:
             self.deployment.wait_until_ready()
+            if self.plan.damages_one_page:
+                self.deployment.wait_for_queue_repairs()
             is_explained = self.deployment.symptoms or self._hit_journal_tail()
             self.deployment.retry(self.victim, step, 0 if is_explained else SINGLE_DRAIN_SECONDS)
 

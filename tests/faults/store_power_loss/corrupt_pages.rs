@@ -9,10 +9,10 @@ use tertulia_store::{
     OpenError, OpenStore, ReadError, RowOp, Store, Table, WriteClass, clear_data_loss,
 };
 
-const PAGE_BYTES: usize = 4_096;
+pub const PAGE_BYTES: usize = 4_096;
 const ROWS: u32 = 600;
 
-fn key(n: u32) -> Vec<u8> {
+pub fn key(n: u32) -> Vec<u8> {
     format!("key {n:05}").into_bytes()
 }
 
@@ -25,7 +25,7 @@ fn rows(version: u8, step: usize) -> Vec<RowOp> {
 
 /// Commits `ops` and closes the store, which checkpoints them. Returns whether the commit was
 /// acknowledged.
-async fn write(store: OpenStore, ops: Vec<RowOp>) -> bool {
+pub async fn write(store: OpenStore, ops: Vec<RowOp>) -> bool {
     let store = start(store, 0, 0);
     let is_durable = submit(&store, WriteClass::Growth, ops).unwrap().await.is_ok();
     store.close().await;
@@ -49,7 +49,7 @@ fn pages_with(image: &[u8], bytes: &[u8]) -> Vec<usize> {
     matching.map(|(number, _)| number * PAGE_BYTES).collect()
 }
 
-fn with_changed_tables(image: &[u8], change: impl FnOnce(&mut Vec<u8>)) -> FaultDisk {
+pub fn with_changed_tables(image: &[u8], change: impl FnOnce(&mut Vec<u8>)) -> FaultDisk {
     let [tables, journal] = split_image(image);
     let mut tables = tables.to_vec();
     change(&mut tables);
@@ -192,7 +192,7 @@ async fn r8_corrupt_page_affects_only_its_own_rows() {
             break;
         }
     }
-    assert!(Store::compact(&disk, &SMALL_STORE).is_err());
+    assert!(Store::compact(&disk, &SMALL_STORE, &tertulia_store::NoIndexes).is_err());
     assert!(check_rows(&open(&disk).unwrap(), &model, "not compacted").is_some());
 }
 

@@ -92,7 +92,7 @@ async fn r9_store_starts_deletes_and_compacts_on_externally_filled_disk() {
     }
     store.close().await;
     disk.fill_up();
-    Store::compact(&disk, &settings).unwrap();
+    Store::compact(&disk, &settings, &tertulia_store::NoIndexes).unwrap();
     disk.fill_up();
     assert_eq!(contents(&open(&disk)).len(), 2_000);
     let (rejected, ballast_bytes) = (disk.rejected_writes(), disk.ballast().bytes().unwrap());

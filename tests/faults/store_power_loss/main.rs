@@ -6,6 +6,7 @@ mod corrupt_pages;
 mod faulty_disks;
 mod format_level;
 mod reclaim;
+mod reindex;
 mod segments;
 
 use common::fault_disk::{FaultDisk, SMALL_STORE, Xorshift};

@@ -242,6 +242,12 @@ operations! {
         cannot be undone: versions older than the new level no longer start. Every member, \
         including an excluded one, must confirm its support within 2 seconds. Repeating the \
         request has no effect.";
+    clear_losses DELETE "/v1/cluster/losses" operations Admin;
+        [204 "The reports were cleared."] [FORBIDDEN]
+        "If disk corruption destroys data that has no other replica, `GET /v1/cluster` lists the \
+        loss among its problems until this request clears it. Administrators also see the names \
+        of the queues and topics there. The request restores nothing, and fails if a node that is \
+        known to have reports does not respond.";
     check_ok_to_stop GET "/v1/cluster/nodes/{node}/ok-to-stop" operations Admin;
         [200 "The result of the check, whether positive or negative."] [FORBIDDEN, NODE_NOT_FOUND]
         "Reports what would be unavailable while the node is stopped: everything that it \

@@ -48,6 +48,16 @@ fn flip_bit(disk: &FaultDisk, table: Table, shift: isize) {
     }
 }
 
+/// Like [`flip_bit`] for the first vote, but also in its mirror, where only the row's header differs.
+fn flip_bit_in_both_votes(disk: &FaultDisk, shift: isize) {
+    const HEADER_BYTES: usize = 5;
+    let image = disk.image();
+    let row = &stored_rows(&image, Table::Acceptors)[0];
+    for offset in find_row_offsets(split_image(&image)[0], &row[HEADER_BYTES..]) {
+        disk.flip((offset - HEADER_BYTES).checked_add_signed(shift).unwrap(), 1);
+    }
+}
+
 /// Corrupts a page on a node and makes the node read it.
 async fn corrupt_page_and_read(cluster: &mut Cluster, node: usize, table: Table) {
     cluster.stop_node(node).await;
@@ -81,7 +91,6 @@ async fn r8_g18_queue_with_lost_page_is_resynced_after_startup_rebuild() {
 
 /// Checks that node 2 does not vote until it has all messages again.
 async fn assert_resynced(mut cluster: Cluster) {
-    assert!(cluster.node(2).replication().coordinator.health().had_corrupt_metadata);
     let replica = cluster.node(2).replication().coordinator.replica().clone();
     assert!(!replica.is_healthy(STREAM));
     eventually("the intact rows are salvaged", WAIT_TIMEOUT, async || {
@@ -91,6 +100,7 @@ async fn assert_resynced(mut cluster: Cluster) {
     cluster.clocks[2].advance_ms(2 * OPERATION_TIMEOUT.as_millis() as u64);
     eventually("the queue is resynced", WAIT_TIMEOUT, async || replica.is_healthy(STREAM)).await;
     assert_eq!(replica.loaded_message_count(STREAM), Some(MESSAGE_COUNT as u64));
+    assert!(!cluster.node(2).replication().coordinator.health().has_corrupt_metadata);
     cluster.stop_node(0).await;
     assert_eq!(cluster.receive(cluster.node(2)).await.unwrap().len(), MESSAGE_COUNT);
 }
@@ -107,7 +117,8 @@ async fn r8_single_node_with_lost_page_serves_intact_data() {
         coordinator.replica().is_healthy(STREAM)
     })
     .await;
-    assert!(coordinator.health().had_corrupt_metadata);
+    assert!(!coordinator.health().has_corrupt_metadata);
+    assert_eq!(coordinator.health().loss_reports, 0);
     cluster.send(0, "later", true).await;
     assert_eq!(cluster.receive_up_to(cluster.node(0), 20).await.unwrap().len(), MESSAGE_COUNT + 1);
 }
@@ -116,7 +127,7 @@ async fn r8_single_node_with_lost_page_serves_intact_data() {
 async fn r8_member_that_lost_votes_does_not_vote_again() {
     let mut cluster = start_with_messages(3).await;
     cluster.stop_node(2).await;
-    flip_bit(&cluster.disks[2], Table::Acceptors, -1);
+    flip_bit_in_both_votes(&cluster.disks[2], -1);
     let result =
         cluster.try_start_node(Some(2), &cluster.disks[2], cluster.clocks[2].clone()).await;
     assert!(matches!(result, Err(StartError::StaleData { .. })));
@@ -154,7 +165,7 @@ async fn r8_single_node_rewrites_corrupt_and_lost_votes_at_startup() {
         cluster.stop_node(0).await;
         let votes = |disk: &FaultDisk| stored_rows(&disk.image(), Table::Acceptors).len();
         let before = votes(&cluster.disks[0]);
-        flip_bit(&cluster.disks[0], Table::Acceptors, shift);
+        flip_bit_in_both_votes(&cluster.disks[0], shift);
         assert!(votes(&cluster.disks[0]) < before);
         cluster.start_node(0).await;
         assert!(votes(&cluster.disks[0]) >= before, "shift {shift}");
@@ -250,8 +261,12 @@ async fn g18_single_node_delivers_messages_once_they_are_readable_again() {
     cluster.disks[0].fail_journal_reads(true);
     assert!(cluster.receive(node).await.unwrap_or_default().is_empty());
     assert_eq!(corrupt_count(), MESSAGE_COUNT);
+    let lost_count = || node.replication().coordinator.health().lost_messages;
+    assert_eq!(lost_count(), MESSAGE_COUNT as u64);
     cluster.disks[0].fail_journal_reads(false);
-    eventually("the messages are readable again", WAIT_TIMEOUT, async || corrupt_count() == 0)
-        .await;
+    eventually("the messages are readable again", WAIT_TIMEOUT, async || {
+        corrupt_count() == 0 && lost_count() == 0
+    })
+    .await;
     assert_eq!(cluster.receive(node).await.unwrap().len(), MESSAGE_COUNT);
 }
