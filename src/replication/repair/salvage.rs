@@ -263,7 +263,7 @@ struct Inventory<'a> {
     dedup_entries: DotSet,
     /// Messages that are unsettled for at least one subscription.
     unsettled: DotSet,
-    /// Messages that are unsettled for a removed subscription, whose rows were not swept yet.
+    /// Messages with a pending row for a subscription that was removed or never had them.
     abandoned: DotSet,
     /// Messages that the store has marked as unsettled because it could not rule that out.
     unverified: BTreeMap<SubscriptionId, DotSet>,
@@ -320,8 +320,9 @@ impl<'a> Inventory<'a> {
             }
             if row.is_some_and(is_unverified) {
                 self.unverified.entry(id).or_default().insert(position.1);
+            } else {
+                self.unsettled.insert(position.1);
             }
-            self.unsettled.insert(position.1);
         })
         .await
     }
@@ -383,7 +384,9 @@ impl<'a> Inventory<'a> {
         for (id, _) in self.unverified.iter().filter(|(_, dots)| dots.contains(position.1)) {
             if possible.get_or_insert_with(|| self.possible_readers(envelope)).contains(id) {
                 self.reopened_count += u64::from(*id != SubscriptionId::HISTORY);
+                self.unsettled.insert(position.1);
             } else {
+                self.abandoned.insert(position.1);
                 let key = unsettled_key(self.stream.generation, *id, position);
                 ops.push(delete(Table::Pending, key));
             }
