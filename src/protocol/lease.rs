@@ -248,6 +248,13 @@ impl Attempt {
         has_ended
     }
 
+    /// Returns the expiry time of a lease that a shutdown has detached, in ms on the service clock.
+    #[must_use]
+    pub fn detached_until_ms(&self) -> Option<u64> {
+        let LeaseState::Leased { until_ms } = self.state else { return None };
+        self.is_detached.then_some(until_ms)
+    }
+
     /// Returns the number of failures, including an expired lease [F19].
     #[must_use]
     pub fn failures(&self, now_ms: u64) -> u32 {

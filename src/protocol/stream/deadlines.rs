@@ -121,7 +121,9 @@ impl Stream {
         // A message cannot expire under a lease, so assume that the lease runs out.
         let failures = attempt.failures(u64::MAX);
         let has_backoff = rules.backoff_ms(failures, attempt) > 0;
-        has_backoff.then(|| attempt.due_ms(rules)).max(behind_delay_ms)
+        let backoff_ms = has_backoff.then(|| attempt.due_ms(rules));
+        // A detached lease has no backoff, but a shutdown must not cost the message its retry [F42].
+        backoff_ms.max(attempt.detached_until_ms()).max(behind_delay_ms)
     }
 
     /// Returns whether a message is retained for longer than its age suggests. Such a message says

@@ -28,7 +28,7 @@ impl Reader {
         // A new lease has replaced the end of the backoff.
         let backoff_ms =
             retried.map(|it| if it.is_leased(now_ms) { now_ms } else { it.due_ms(&self.rules) });
-        delay_ms.max(backoff_ms)
+        delay_ms.max(backoff_ms).max(attempt.and_then(Attempt::detached_until_ms))
     }
 
     /// Records the delay or backoff of a message if it is the head of an ordered group.
