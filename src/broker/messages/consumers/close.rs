@@ -32,7 +32,16 @@ impl ConsumerState {
     pub(super) fn cancel(&self) {
         self.stop(StopReason::Cancelled);
         let prefetched = std::mem::take(&mut self.lock().prefetched);
-        drop(self.release(prefetched.into_iter().map(PrefetchedMessage::into_release).collect()));
+        drop(self.release(prefetched.into_iter().map(|it| self.withdrawal(it)).collect()));
+    }
+
+    /// Returns the settlement that gives up a message that was never delivered.
+    fn withdrawal(&self, message: PrefetchedMessage) -> (Receipt, SettleAction) {
+        match message.is_renewed && self.messaging.stopping.is_cancelled() {
+            // A renewed lease cannot be withdrawn, and a requeue would cost the message its turn.
+            true => (message.receipt, SettleAction::Detach { duration_ms: 0 }),
+            false => message.into_release(),
+        }
     }
 
     /// If the consumer is draining, waits until it has no unsettled messages.
@@ -67,11 +76,7 @@ impl ConsumerState {
             CloseMode::Disconnected => SettleAction::Interrupt,
         };
         let releases = active.iter().map(|lease| (lease.receipt, action(lease)));
-        let withdrawals = prefetched.into_iter().map(|it| match is_stopping && it.is_renewed {
-            // A renewed lease cannot be withdrawn, and a requeue would cost the message its turn.
-            true => (it.receipt, SettleAction::Detach { duration_ms: 0 }),
-            false => it.into_release(),
-        });
+        let withdrawals = prefetched.into_iter().map(|it| self.withdrawal(it));
         self.release(releases.chain(withdrawals).collect())
     }
 
