@@ -197,6 +197,10 @@ impl Gaps {
 
     /// Combines the reports of the source. Returns `None` if too few replicas have responded.
     fn source_state(&self, closure: &GapClosure) -> Option<SourceState> {
+        let required = if self.variant == Variant::SourceMajority { 2 } else { REPLICAS.into() };
+        if closure.reports.iter().flatten().count() < required {
+            return None;
+        }
         let mut reports = BTreeMap::new();
         for (index, report) in (0..).zip(closure.reports) {
             let Some((seen, pending)) = report else { continue };
@@ -208,32 +212,36 @@ impl Gaps {
             let node = if index == 0 { SEQUENCER.0 } else { NodeId(index) };
             reports.insert(node, SourceReport::from_summary(summary, READER)?);
         }
-        let required = if self.variant == Variant::SourceMajority { 2 } else { REPLICAS.into() };
-        (reports.len() >= required).then(|| SourceState::new(LINK, &reports))
+        Some(SourceState::new(LINK, &reports))
     }
 
     fn query_target(&self, closure: &mut GapClosure, targets: &[StateId]) -> Option<()> {
+        let target = targets.get(closure.next as usize).filter(|_| !closure.is_decided)?;
         let watermark = match self.variant {
             Variant::TargetFirst => MESSAGES,
             _ => self.source_state(closure)?.limits().first()?.1.try_into().unwrap(),
         };
-        let target = targets.get(closure.next as usize).filter(|_| !closure.is_decided)?;
         closure.gaps &= self.query(*target, LinkOp::Gaps(watermark)).0;
         closure.next += 1;
         Some(())
     }
 
     fn decide(&self, closure: &mut GapClosure) -> Option<()> {
-        let source = self.source_state(closure)?;
         let required = if self.variant == Variant::OneTarget { 1 } else { REPLICAS };
+        if closure.is_decided || closure.next < required {
+            return None;
+        }
+        let source = self.source_state(closure)?;
         let closable = || source.closable(&to_dots(closure.gaps, copy_position));
         let closed = match self.variant {
             Variant::IgnoresPending => without(Rule::PendingMessagesKeepGapsOpen, closable),
             _ => closable(),
         };
         closure.gaps = to_mask(|number| closed.contains(copy_position(number).1));
-        closure.is_decided = closure.next >= required;
-        closure.is_decided.then_some(())
+        closure.is_decided = true;
+        // The reports no longer matter, so merge the states that differ only in them.
+        closure.reports = [Some((0, 0)); REPLICAS as usize];
+        Some(())
     }
 }
 
