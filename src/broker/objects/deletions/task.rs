@@ -87,8 +87,8 @@ impl Objects {
                 last_error = Some(error.to_string());
             }
         }
-        self.reconcile_subscriptions().await;
-        self.reconcile_histories().await;
+        last_error = self.reconcile_subscriptions().await.or(last_error);
+        last_error = self.reconcile_histories().await.or(last_error);
         if let Err(error) = self.delete_orphaned_schedules().await {
             tracing::warn!(
                 ?error,

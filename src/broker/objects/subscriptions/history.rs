@@ -57,8 +57,9 @@ impl Objects {
         self.operations.activate_subscriptions(&stream, &set).await.map_err(|_| unknown())
     }
 
-    /// Completes the changes to `keep_seconds` that were interrupted. Called by the deletion task.
-    pub(crate) async fn reconcile_histories(&self) {
+    /// Completes the changes to `keep_seconds` that were interrupted. Returns the last error, if any.
+    pub(crate) async fn reconcile_histories(&self) -> Option<String> {
+        let mut last_error = None;
         let epoch = |record: &Record| record.topic().map_or(0, |topic| topic.keep_epoch);
         let has_kept = |_: &RecordKey, record: &Record| epoch(record) > 0;
         for (key, record) in self.catalog.page(Kind::Topic, b"", None, usize::MAX, &has_kept) {
@@ -75,8 +76,10 @@ impl Objects {
             {
                 let topic = record_name(&key);
                 tracing::warn!(topic, ?error, "failed to apply `keep_seconds`; will retry");
+                last_error = Some(error.to_string());
             }
         }
+        last_error
     }
 }
 

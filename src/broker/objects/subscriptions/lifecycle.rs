@@ -38,8 +38,9 @@ impl Objects {
 
     /// Activates subscriptions that are still `Starting`, and deletes those whose topic or target
     /// queue was deleted. A missing owner is no reason to discard messages, and may only mean that
-    /// this node has not learned of a transfer. Called by the deletion task.
-    pub(crate) async fn reconcile_subscriptions(&self) {
+    /// this node has not learned of a transfer. Returns the last error, if any.
+    pub(crate) async fn reconcile_subscriptions(&self) -> Option<String> {
+        let mut last_error = None;
         for (key, record) in self.catalog.starting_subscriptions() {
             let topic = record.subscription().map(|it| self.catalog.stream_by_generation(it.topic));
             // If the topic is being deleted, the subscription is deleted with it.
@@ -55,6 +56,7 @@ impl Objects {
                     ?error,
                     "failed to activate subscription; will retry"
                 );
+                last_error = Some(error.to_string());
             }
         }
         let mut orphans = Vec::new();
@@ -68,7 +70,9 @@ impl Objects {
                 ?error,
                 "failed to delete subscriptions whose topic or target queue no longer exists; will retry"
             );
+            last_error = Some(error.to_string());
         }
+        last_error
     }
 
     /// Returns whether the subscription's topic or target queue was deleted.
