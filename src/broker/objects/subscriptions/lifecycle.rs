@@ -102,6 +102,8 @@ impl Objects {
         Ok(())
     }
 
+    /// Deletes a subscription, unless it has been transferred since `record` was read. If its topic
+    /// or target queue is gone, the deletion task then finds it again.
     pub(super) async fn remove_subscription(
         &self,
         key: &RecordKey,
@@ -112,6 +114,9 @@ impl Objects {
             let latest = latest.filter(|it| it.generation == generation);
             let latest = latest.ok_or(BrokerError::SubscriptionNotFound)?;
             match latest.subscription() {
+                Some(live) if record.subscription().is_some_and(|it| it.owner != live.owner) => {
+                    Err(BrokerError::SubscriptionNotFound)
+                }
                 Some(live) => Ok(Step::Write(subscription_draft(
                     generation,
                     RecordState::Sealed,
