@@ -9,7 +9,7 @@ use super::call::{Call, in_range};
 use super::error::SqsError;
 use serde::Deserialize;
 use tertulia_base::limits::LEASE_SECONDS_MAX;
-use tertulia_broker::{Action, BrokerError, Outcome, SettleStatus, Settlement, Source};
+use tertulia_broker::{Action, BrokerError, Outcome, SettleStatus, Settlement};
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -123,7 +123,7 @@ async fn settle(
         let receipts = settlements.into_iter().map(|it| it.receipt).collect();
         call.broker.messages.delete_received(call.caller, queue, receipts).await?
     } else {
-        call.broker.messages.settle(call.caller, Source::Queue(queue), settlements).await?
+        call.broker.messages.extend_received(call.caller, queue, settlements).await?
     };
     Ok(statuses.into_iter().map(|status| to_result(status, is_delete)).collect())
 }

@@ -12,6 +12,7 @@ use tertulia_protocol::message::envelope::Reason;
 use tertulia_protocol::op::{self, Reasons, ReleaseOutcome, SettleAction, SettleItem};
 use tertulia_protocol::record::Permission;
 use tertulia_protocol::settings::Ordering;
+use tertulia_protocol::stream::MessageId;
 use tertulia_replication::operations::carried_acks::CarriedAcks;
 use tertulia_replication::operations::settle::SettleOutcome;
 use tertulia_replication::replica::settings;
@@ -139,6 +140,35 @@ impl Messaging {
     ) -> BrokerResult<Vec<SettleStatus>> {
         let mut pending = self.prepare_settlements(permission, caller, source, settlements).await?;
         self.run_settlements(&mut pending).await;
+        Ok(self.finish_settlements(pending).await)
+    }
+
+    /// Extends leases like [`Self::settle`], but reports `Lost` instead of `Unknown` for a message
+    /// that has left the queue. Replicas abstain on one whose key they have forgotten [F1].
+    ///
+    /// # Errors
+    /// The same as [`Self::settle`].
+    #[boxed]
+    pub async fn extend_received(
+        &self,
+        caller: &Caller,
+        queue: &str,
+        extensions: Vec<Settlement>,
+    ) -> BrokerResult<Vec<SettleStatus>> {
+        let source = Source::Queue(queue);
+        let mut pending =
+            self.prepare_settlements(Permission::Receive, caller, source, extensions).await?;
+        self.run_settlements(&mut pending).await;
+        let PendingSettlements { info, receipts, results, .. } = &mut pending;
+        for (receipt, result) in receipts.iter().zip(results) {
+            let (Ok(receipt), Some(SettleOutcome::Unknown)) = (receipt, *result) else { continue };
+            let id = MessageId::from_position(receipt.position);
+            match self.operations.find(&info.stream, info.reader, id, u64::MAX).await {
+                Ok(None) => *result = Some(SettleOutcome::Lost),
+                Ok(Some(_)) => {}
+                Err(_) => break,
+            }
+        }
         Ok(self.finish_settlements(pending).await)
     }
 
