@@ -68,6 +68,7 @@ pub struct Cluster {
     secret: String,
     spawn: Arc<dyn Spawn>,
     segment_bytes: u64,
+    configure: fn(&mut Settings),
 }
 
 /// The default number of nodes.
@@ -86,6 +87,21 @@ impl Cluster {
 
     /// Bootstraps a cluster of `count` nodes that run their tasks with `spawn`.
     pub async fn with_options(count: usize, spawn: Arc<dyn Spawn>, segment_bytes: u64) -> Self {
+        Self::bootstrap(count, spawn, segment_bytes, |_| {}).await
+    }
+
+    /// Bootstraps a three-node cluster. `configure` adjusts the settings of each node.
+    pub async fn with_settings(configure: fn(&mut Settings)) -> Self {
+        Self::bootstrap(NODE_COUNT, Arc::new(SystemSpawn), SMALL_STORE.segment_bytes, configure)
+            .await
+    }
+
+    async fn bootstrap(
+        count: usize,
+        spawn: Arc<dyn Spawn>,
+        segment_bytes: u64,
+        configure: fn(&mut Settings),
+    ) -> Self {
         let ports = Ports::reserve();
         let mut cluster = Self {
             disks: (0..count).map(|_| FaultDisk::new()).collect(),
@@ -96,6 +112,7 @@ impl Cluster {
             ports,
             spawn,
             segment_bytes,
+            configure,
             ports_used: count.into(),
             secret: ClusterSecret::generate(&SystemRng).to_base64().to_string(),
         };
@@ -148,6 +165,7 @@ impl Cluster {
         settings.cluster.seeds =
             self.peers.iter().chain([&addr]).map(ToString::to_string).collect();
         settings.cluster.bootstrap_expect = Some(settings.cluster.seeds.len() as u64);
+        (self.configure)(&mut settings);
         Node::start(deps, settings).await
     }
 

@@ -1,18 +1,38 @@
 //! Tests how the background tasks of full nodes handle panics and an orderly stop.
 
 use common::node_cluster::Cluster;
+use std::time::Duration;
 use tertulia_base::names::QueueName;
 use tertulia_broker::messages::redrive::Selection;
 use tertulia_broker::{Body, Broker, Caller, Durability, OutgoingMessage, QueueChange};
+use tertulia_node::config::{KeySource, MappedAccess, OidcSettings, Settings, WebhookSettings};
 
 const MESSAGES: u64 = 40;
 
+fn enable_optional_tasks(settings: &mut Settings) {
+    let jwks = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/simulation/scenarios/jwks.json");
+    settings.webhooks = Some(WebhookSettings { allow: Vec::new(), ca_file: None });
+    settings.auth.oidc = Some(OidcSettings {
+        issuer: "https://id.example".to_owned(),
+        audience: "tertulia".to_owned(),
+        key_source: KeySource::File(jwks.into()),
+        ca_file: None,
+        refresh: Duration::from_secs(3_600),
+        username_claim: "sub".to_owned(),
+        groups_claim: "groups".to_owned(),
+        mappings: vec![("users".to_owned(), MappedAccess::User)],
+    });
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_task_reports_a_panic_and_resumes() {
-    let cluster = Cluster::start().await;
+    let cluster = Cluster::with_settings(enable_optional_tasks).await;
     let tasks = cluster.broker(0).cluster.tasks();
     let names: Vec<_> = tasks.states().into_iter().map(|(name, _)| name).collect();
     assert!(names.len() > 30, "{names:?}");
+    for name in ["oidc_keys", "webhook_connections"] {
+        assert!(names.iter().any(|it| it == name), "{names:?}");
+    }
     names.iter().for_each(|name| tasks.inject_panic(name));
     // A panic marks a task as failing until it completes a step.
     let have_resumed = async |_: &Broker| {
