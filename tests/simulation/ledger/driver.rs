@@ -100,7 +100,7 @@ impl Driver {
         for (index, step) in steps.into_iter().enumerate() {
             match step {
                 Step::Call(call) => {
-                    if self.script.nodes > 1 && index % 3 == 0 {
+                    if self.script.nodes > 1 && index.is_multiple_of(3) {
                         self.client.switch_node();
                     }
                     if self.execute(call).await?.is_some() {
