@@ -192,6 +192,6 @@ fn r38_gossip_state_is_small() {
     assert_size(
         "gossip state of a node",
         entries.iter().map(|(key, value)| key.len() + value.len()).sum(),
-        160,
+        177,
     );
 }

@@ -307,7 +307,8 @@ fn f13_node_without_a_vote_joins_as_non_member() {
 fn golden_bytes_of_report_and_state() {
     let bytes = |state| {
         let report = report(NodeId(1), ["a:1".to_owned()].into(), state);
-        postcard::to_stdvec(&report).unwrap()
+        let format = FormatReport { current: FormatLevel::FIRST, max: FormatLevel::FIRST };
+        postcard::to_stdvec(&BootstrapReport { format, ..report }).unwrap()
     };
     let layout = || InitialLayout { version: 1, slots: 256, members: [NodeId(5)].into() };
     assert_eq!(bytes(BootstrapState::Waiting), [1, 1, 3, b'a', b':', b'1', 0, 0, 0, 0, 2, 0, 2]);
