@@ -1,4 +1,5 @@
-//! Management operations on a queue or subscription: get, list, force release, redrive and purge.
+//! Management operations on a queue or subscription: get, list, force release, redrive, delete
+//! and purge.
 //! Each source has a single sequential client, which therefore knows the state of every message
 //! unless a response was lost.
 
@@ -74,12 +75,13 @@ impl Manager {
 
     async fn run(mut self, target: &str) {
         while self.session.is_running() {
-            match self.session.random_below(24) {
+            match self.session.random_below(25) {
                 0..7 => self.send(target).await,
                 7..10 => self.get().await,
                 10..12 => self.list().await,
                 12..19 => self.consume().await,
                 19..23 => self.redrive().await,
+                23 => self.delete().await,
                 _ => self.purge().await,
             }
             self.session.0.pause(300).await;
@@ -176,7 +178,18 @@ impl Manager {
 
     async fn ack(&mut self, delivery: &Delivery) {
         let reply = self.session.ack(delivery).await;
-        let Some(message) = self.messages.get_mut(&delivery.id) else { return };
+        self.record_removal(&delivery.id, &reply);
+    }
+
+    async fn delete(&mut self) {
+        let Some(id) = self.choose(&self.ids(|_| true)) else { return };
+        let path = format!("{}/messages/{id}", self.source);
+        let reply = self.session.call(Method::DELETE, &path, None).await;
+        self.record_removal(&id, &reply);
+    }
+
+    fn record_removal(&mut self, id: &str, reply: &Reply) {
+        let Some(message) = self.messages.get_mut(id) else { return };
         match reply {
             Reply::Response(204, _) => {
                 (message.state, message.may_have_been_removed) = (State::Removed, true)
