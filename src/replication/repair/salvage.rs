@@ -93,7 +93,7 @@ impl Repairer {
         replica.write_marker(marker_op(generation, loss)).await?;
         inventory.write_sizes(&mut rows).await?;
         inventory.drop_stale_rows(&mut rows).await?;
-        inventory.write_meta(&mut rows).await?;
+        inventory.write_meta(&mut rows, loss).await?;
         replica
             .reload(generation)
             .await
@@ -490,13 +490,17 @@ impl<'a> Inventory<'a> {
     }
 
     /// Rewrites the context and the state of the readers.
-    async fn write_meta(&self, rows: &mut Rewriter<'_>) -> SalvageResult {
+    async fn write_meta(&self, rows: &mut Rewriter<'_>, loss: Loss) -> SalvageResult {
+        // If nothing is missing, the context is right. It keeps a link or a restore from storing an
+        // acknowledged message again.
+        let keeps_context =
+            self.redundancy == Redundancy::Single && loss.messages == 0 && !loss.has_unknown_extent;
         let (stream, mut meta) = (rows.stream, StreamMeta::default());
         rows.for_each(Table::Streams, |key, row, ops| {
             if key == stream.0 {
                 meta = row.and_then(decode).unwrap_or_default();
             } else if rows::parse_context_log_key(key).is_some() {
-                // Its dots would make lost messages look settled [R13].
+                meta.context.merge(&row.and_then(decode::<DotSet>).unwrap_or_default());
                 ops.push(delete(Table::Streams, key.to_vec()));
             } else if key != subscriptions_key(stream) {
                 ops.push(match row.and_then(decode::<ReaderMeta>) {
@@ -509,7 +513,11 @@ impl<'a> Inventory<'a> {
             }
         })
         .await?;
-        let meta = meta.after_corruption(&self.present);
+        if keeps_context {
+            meta.context.merge(&self.present.numbered());
+        } else {
+            meta = meta.after_corruption(&self.present);
+        }
         rows.pending.push(put(Table::Streams, stream.0.to_vec(), &meta));
         rows.commit().await
     }
