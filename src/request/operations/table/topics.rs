@@ -93,31 +93,31 @@ operations! {
         GET "/v1/topics/{topic}/subscriptions/{subscription}/messages"
         subscriptions SubscriptionCreator;
         [200 "A page of messages, in dispatch order."]
-        [NOT_OWNER, TOPIC_NOT_FOUND, SUBSCRIPTION_NOT_FOUND]
+        [NOT_OWNER, TOPIC_NOT_FOUND, SUBSCRIPTION_NOT_FOUND, DELIVERS_TO_QUEUE]
         "Works like `browse_messages` on a queue.";
     purge_subscription DELETE "/v1/topics/{topic}/subscriptions/{subscription}/messages"
         subscriptions SubscriptionCreator;
         [200 "The number of messages removed."]
-        [NOT_OWNER, TOPIC_NOT_FOUND, SUBSCRIPTION_NOT_FOUND]
+        [NOT_OWNER, TOPIC_NOT_FOUND, SUBSCRIPTION_NOT_FOUND, DELIVERS_TO_QUEUE]
         "Discards all messages published before this request, for this subscription only.";
     retry_subscription POST "/v1/topics/{topic}/subscriptions/{subscription}/retries"
         subscriptions SubscriptionCreator;
         body [200 "The number of messages retried."]
-        [NOT_OWNER, TOPIC_NOT_FOUND, SUBSCRIPTION_NOT_FOUND, MESSAGE_NOT_FOUND]
+        [NOT_OWNER, TOPIC_NOT_FOUND, SUBSCRIPTION_NOT_FOUND, MESSAGE_NOT_FOUND, DELIVERS_TO_QUEUE]
         "Makes retrying messages due now instead of at the end of their backoff. They keep their \
         ids, failure counts, last errors and positions. Other messages are not \
         affected, so the request is safe to repeat while consumers are running.";
     redrive_subscription POST "/v1/topics/{topic}/subscriptions/{subscription}/redrives"
         subscriptions SubscriptionCreator;
         body [200 "The number of dead letters redriven."]
-        [NOT_OWNER, TOPIC_NOT_FOUND, SUBSCRIPTION_NOT_FOUND, MESSAGE_NOT_FOUND]
+        [NOT_OWNER, TOPIC_NOT_FOUND, SUBSCRIPTION_NOT_FOUND, MESSAGE_NOT_FOUND, DELIVERS_TO_QUEUE]
         "Makes dead letters ready again, oldest first, and resets their failure counts. Repeat the \
         request until `remaining_count` is 0.";
     get_subscription_message
         GET "/v1/topics/{topic}/subscriptions/{subscription}/messages/{message_id}"
         subscriptions SubscriptionCreator;
         [200 "The message, including its body."]
-        [NOT_OWNER, TOPIC_NOT_FOUND, SUBSCRIPTION_NOT_FOUND, MESSAGE_NOT_FOUND]
+        [NOT_OWNER, TOPIC_NOT_FOUND, SUBSCRIPTION_NOT_FOUND, DELIVERS_TO_QUEUE, MESSAGE_NOT_FOUND]
         "Returns the message without leasing or modifying it. The `explanation` field describes \
         why it can or cannot be delivered.";
     delete_subscription_message
