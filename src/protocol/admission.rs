@@ -1,4 +1,4 @@
-//! Which limits apply to messages that enter a stream. [`Entrance::policy`] has all differences
+//! Which limits apply to messages that enter a stream. [`Ingress::policy`] has all differences
 //! between sends, transfers and restores.
 //!
 //! A transfer is often the only way for messages to reach a consumer, and thus to free what they
@@ -13,7 +13,7 @@ use tertulia_base::rules::{Rule, rule_on};
 
 /// How a message enters a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Entrance {
+pub enum Ingress {
     /// A send, a publish, or the tick of a schedule.
     Send,
     /// From a subscription with `deliver_to`.
@@ -38,7 +38,7 @@ pub enum AtLimit {
     Admit,
 }
 
-/// The settings and limits that apply at an entrance.
+/// The settings and limits that apply to one kind of ingress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Policy {
     /// Whether `max_message_bytes` applies.
@@ -55,7 +55,7 @@ pub struct Policy {
     pub disk: AtLimit,
 }
 
-impl Entrance {
+impl Ingress {
     #[must_use]
     pub const fn policy(self) -> Policy {
         use AtLimit::{Admit, Exchange, Overdraw, Reject};
@@ -72,13 +72,13 @@ impl Entrance {
         Policy { limits_size, adds_delay, stream_bytes, quotas, metadata, disk }
     }
 
-    /// Returns the entrance of a batch, as a replica sees it. A redrive looks like a move, and a
+    /// Returns the ingress of a batch, as a replica sees it. A redrive looks like a move, and a
     /// move that was coalesced with a send like a send.
     #[must_use]
     pub fn of_batch(envelopes: &[impl AsRef<Envelope>]) -> Self {
-        let mut entrances = envelopes.iter().map(|it| Self::of(it.as_ref()));
-        let first = entrances.next().unwrap_or(Self::Send);
-        if entrances.all(|it| it == first) { first } else { Self::Send }
+        let mut kinds = envelopes.iter().map(|it| Self::of(it.as_ref()));
+        let first = kinds.next().unwrap_or(Self::Send);
+        if kinds.all(|it| it == first) { first } else { Self::Send }
     }
 
     fn of(envelope: &Envelope) -> Self {

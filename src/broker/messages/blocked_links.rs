@@ -5,7 +5,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tertulia_base::ids::{Generation, SubscriptionId};
 use tertulia_base::limits::LINK_HOPS_MAX;
-use tertulia_protocol::admission::Entrance;
+use tertulia_protocol::admission::Ingress;
 use tertulia_protocol::op::ReplicaError;
 use tertulia_replication::maintenance::links::Link;
 use tertulia_replication::operations::link_status::BlockedLink;
@@ -15,15 +15,15 @@ use tokio::time::Instant;
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(20);
 /// The same pause, once they have stopped.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(2);
-/// The longest pause after any other obstacle.
+/// The longest pause after any other cause.
 const FAILURE_DELAY_MAX: Duration = Duration::from_secs(5);
-/// How long a link must have moved nothing before that is logged. Obstacles that usually pass by
+/// How long a link must have moved nothing before that is logged. Causes that usually pass by
 /// themselves are not reported at all until then.
 const GRACE: Duration = Duration::from_secs(10);
 
 /// What keeps a link from moving its messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Obstacle {
+pub(crate) enum BlockCause {
     /// The owner of the target has exhausted a quota.
     Quota,
     /// The dead-letter queue does not exist, or has another owner.
@@ -33,13 +33,13 @@ pub(crate) enum Obstacle {
     Replica(ReplicaError),
 }
 
-impl From<ReplicaError> for Obstacle {
+impl From<ReplicaError> for BlockCause {
     fn from(error: ReplicaError) -> Self {
         Self::Replica(error)
     }
 }
 
-impl Obstacle {
+impl BlockCause {
     /// Returns whether the target refuses more messages, as opposed to having failed.
     pub(super) fn is_limit(self) -> bool {
         use ReplicaError::{DeliveryMetaLimit, DiskFull, Full, Sealed, TooManyKeys};
@@ -101,14 +101,14 @@ pub(crate) struct LinkKey {
 
 impl From<&Link> for LinkKey {
     fn from(link: &Link) -> Self {
-        Self { reader: link.reader, moves_dead_letters: link.entrance() == Entrance::DeadLetter }
+        Self { reader: link.reader, moves_dead_letters: link.ingress() == Ingress::DeadLetter }
     }
 }
 
 /// The state of a blocked link.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Blockage {
-    pub(super) obstacle: Obstacle,
+    pub(super) cause: BlockCause,
     /// When the link last moved a message, or else when it became blocked.
     since: Instant,
     checked_at: Instant,
@@ -116,10 +116,10 @@ pub(crate) struct Blockage {
 
 impl Blockage {
     /// Records a failed attempt. `previous` is the link's blockage if it has moved nothing since.
-    pub(super) fn new(obstacle: Obstacle, previous: Option<Self>) -> Self {
+    pub(super) fn new(cause: BlockCause, previous: Option<Self>) -> Self {
         let now = Instant::now();
         let since = previous.map_or(now, |it| it.since);
-        Self { obstacle, since, checked_at: now }
+        Self { cause, since, checked_at: now }
     }
 
     /// Returns whether the link has moved nothing for longer than a brief failure explains.
@@ -129,16 +129,16 @@ impl Blockage {
 
     /// Returns whether it is too early to try again.
     pub(super) fn is_backing_off(&self) -> bool {
-        self.obstacle.is_limit() && self.checked_at.elapsed() < self.retry_delay()
+        self.cause.is_limit() && self.checked_at.elapsed() < self.retry_delay()
     }
 
     fn retry_delay(&self) -> Duration {
-        let max = if self.obstacle.is_limit() { RETRY_DELAY_MAX } else { FAILURE_DELAY_MAX };
+        let max = if self.cause.is_limit() { RETRY_DELAY_MAX } else { FAILURE_DELAY_MAX };
         ((self.checked_at - self.since) / 4).clamp(RETRY_DELAY_MIN, max)
     }
 
     fn is_reported(&self) -> bool {
-        self.obstacle.is_limit() || self.obstacle == Obstacle::NoTarget || self.is_persistent()
+        self.cause.is_limit() || self.cause == BlockCause::NoTarget || self.is_persistent()
     }
 }
 
@@ -187,7 +187,7 @@ impl BlockedLinks {
         let describe = |(key, blockage): (&LinkKey, &Blockage)| BlockedLink {
             reader: key.reader,
             moves_dead_letters: key.moves_dead_letters,
-            reason: blockage.obstacle.describe(*key),
+            reason: blockage.cause.describe(*key),
         };
         links.filter(|(_, it)| it.is_reported()).map(describe).collect()
     }

@@ -2,7 +2,7 @@
 //! deletes purged rows.
 
 use super::Messaging;
-use super::blocked_links::Obstacle;
+use super::blocked_links::BlockCause;
 use crate::{BrokerError, BrokerResult};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -158,9 +158,9 @@ impl Messaging {
         // Messages are normally moved only by the dispatcher. If the other replicas did it too, they
         // would keep competing for messages that the dispatcher is already moving.
         if self.coordinator.is_dispatcher(&stream) {
-            let obstacles = self.run_links(&key, &record, &stream).await;
-            let has_failed = |it: &Obstacle| !it.is_limit() && *it != Obstacle::NoTarget;
-            return Ok(has_remaining || obstacles.iter().any(has_failed));
+            let causes = self.run_links(&key, &record, &stream).await;
+            let has_failed = |it: &BlockCause| !it.is_limit() && *it != BlockCause::NoTarget;
+            return Ok(has_remaining || causes.iter().any(has_failed));
         }
         self.blocked_links.clear(generation);
         if let Some(topic) = record.topic()

@@ -5,7 +5,7 @@
 //! checked on every forward.
 
 use super::Messaging;
-use super::blocked_links::{Blockage, Blockages, LinkKey, Obstacle};
+use super::blocked_links::{BlockCause, Blockage, Blockages, LinkKey};
 use crate::object::Object;
 use futures_util::future::{FutureExt as _, join_all};
 use sha2::{Digest as _, Sha256};
@@ -162,13 +162,13 @@ impl Messaging {
 
     /// Moves the pending messages and dead letters of a stream that this node dispatches. Those that
     /// cannot be moved stay in place [R33], and are retried. A blocked link does not delay the
-    /// others. Returns the obstacles.
+    /// others. Returns the causes.
     pub(crate) async fn run_links(
         &self,
         key: &RecordKey,
         record: &Record,
         source: &StreamRef,
-    ) -> Vec<Obstacle> {
+    ) -> Vec<BlockCause> {
         let mut blocked = Blockages::new();
         for (key, record) in self.readers_with_dead_letter_queue(key, record) {
             blocked.extend(self.move_dead_letters(&key, &record, source).await);
@@ -180,7 +180,7 @@ impl Messaging {
         for (key, blockage) in blocked.iter().filter(|(_, it)| it.is_persistent()) {
             if !self.blocked_links.get(generation, *key).is_some_and(|it| it.is_persistent()) {
                 let source = settings::reader_name(&self.catalog, generation, key.reader);
-                let reason = blockage.obstacle.describe(*key);
+                let reason = blockage.cause.describe(*key);
                 tracing::warn!(
                     source,
                     reason,
@@ -188,7 +188,7 @@ impl Messaging {
                 );
             }
         }
-        let obstacles = blocked.values().map(|it| it.obstacle).collect();
+        let causes = blocked.values().map(|it| it.cause).collect();
         if let Some(delay) = self.blocked_links.replace(generation, blocked) {
             let jitter = Duration::from_millis(self.rng.below(delay.as_millis() as u64 / 4));
             let queue = self.coordinator.replica().maintenance_queue().clone();
@@ -197,7 +197,7 @@ impl Messaging {
                 queue.push(generation);
             }));
         }
-        obstacles
+        causes
     }
 
     /// Returns the links of a queue or topic that cannot move their messages. The caller must
@@ -214,7 +214,7 @@ impl Messaging {
     /// Returns whether a link has a backlog that waits for room in its queue.
     fn is_at_limit(&self, link: &Link) -> bool {
         if let Some(blockage) = self.blockage(link) {
-            return blockage.obstacle.is_limit();
+            return blockage.cause.is_limit();
         }
         let has_limit = self.size_limits(link).total_bytes < u64::MAX
             || self.owner_storage_quotas(&link.target).is_some();
@@ -275,13 +275,17 @@ impl Messaging {
         if previous.is_some_and(|it| it.is_backing_off()) {
             return previous;
         }
-        let obstacle = self.move_all(link, &mut previous).await.err()?;
-        Some(Blockage::new(obstacle, previous))
+        let cause = self.move_all(link, &mut previous).await.err()?;
+        Some(Blockage::new(cause, previous))
     }
 
     /// Moves batches until the target rejects one. A stuck message does not block later ones.
     /// Clears the earlier `blockage` if any message moves.
-    async fn move_all(&self, link: &Link, blockage: &mut Option<Blockage>) -> Result<(), Obstacle> {
+    async fn move_all(
+        &self,
+        link: &Link,
+        blockage: &mut Option<Blockage>,
+    ) -> Result<(), BlockCause> {
         let mut backlog = LinkBacklog::open(&self.maintenance, link).await?;
         let limits = self.size_limits(link);
         let was_blocked = blockage.is_some();
@@ -326,7 +330,7 @@ impl Messaging {
             // Messages that a majority has settled may stay pending on this replica until its next
             // repair.
             if moved < positions.len() && backlog.has_any_of(&positions) {
-                result = Err(Obstacle::Skipped);
+                result = Err(BlockCause::Skipped);
             }
             stalled_batches = if moved == 0 { stalled_batches + 1 } else { 0 };
         }
@@ -344,7 +348,7 @@ impl Messaging {
         let record = self.catalog.stream_record(link.target.generation);
         let config = record.as_ref().and_then(|it| it.queue()).map(|it| &it.config);
         let total_bytes = config.map(|it| it.max_bytes.unsigned_abs()).filter(|bytes| *bytes > 0);
-        let policy = link.entrance().policy();
+        let policy = link.ingress().policy();
         let message_bytes = config.map(|it| policy.message_bytes_max(it.max_message_bytes) as u64);
         SizeLimits {
             total_bytes: total_bytes.unwrap_or(u64::MAX),
@@ -391,7 +395,7 @@ impl Messaging {
             let previous = self.blocked_links.get(source.generation, link_key);
             let has_dead_letters = cell.decide(|state| state.counts(reader).dead > 0);
             return has_dead_letters
-                .then(|| (link_key, Blockage::new(Obstacle::NoTarget, previous)));
+                .then(|| (link_key, Blockage::new(BlockCause::NoTarget, previous)));
         };
         let link = Link {
             id: route.link,

@@ -11,7 +11,7 @@ use super::sources::{Source, SourceInfo};
 use crate::{BrokerError, BrokerResult, Caller};
 use tertulia_base::boxed;
 use tertulia_base::limits::{OPERATION_TIMEOUT, REDRIVE_BATCH_MAX};
-use tertulia_protocol::admission::Entrance;
+use tertulia_protocol::admission::Ingress;
 use tertulia_protocol::record::{DeletionState, Permission};
 use tertulia_replication::operations::browse::{BrowseOptions, MessageSnapshot};
 use tertulia_replication::operations::send::NewMessage;
@@ -112,7 +112,7 @@ impl Messaging {
             return Err(BrokerError::Draining);
         }
         let message_bytes_max =
-            Entrance::Move.policy().message_bytes_max(queue.config.max_message_bytes);
+            Ingress::Move.policy().message_bytes_max(queue.config.max_message_bytes);
         Ok(Route { from, to, message_bytes_max })
     }
 
@@ -200,6 +200,6 @@ impl Messaging {
         let to = &route.to;
         let items =
             snapshots.iter().map(|snapshot| (snapshot, to, route.prepare_copy(snapshot))).collect();
-        self.move_batch(&route.from, items, Entrance::Move, skips, report).await
+        self.move_batch(&route.from, items, Ingress::Move, skips, report).await
     }
 }

@@ -9,7 +9,7 @@ use crate::{BrokerError, BrokerResult, Caller, Outcome};
 use std::collections::BTreeMap;
 use tertulia_base::boxed;
 use tertulia_base::limits::{OPERATION_TIMEOUT, REDRIVE_BATCH_MAX};
-use tertulia_protocol::admission::Entrance;
+use tertulia_protocol::admission::Ingress;
 use tertulia_protocol::record::{DeletionState, Permission};
 use tertulia_protocol::stream::{MessageId, MessageState};
 use tertulia_replication::operations::browse::{BrowseOptions, MessageSnapshot};
@@ -289,7 +289,7 @@ impl Messaging {
                     Some(NewMessage { only_subscription, ..copy_for_move(from, snapshot, to) }),
                 ));
             }
-            self.move_batch(from, moves, Entrance::Redrive, skips, report).await?;
+            self.move_batch(from, moves, Ingress::Redrive, skips, report).await?;
             messages = rest;
         }
     }

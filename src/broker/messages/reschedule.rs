@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tertulia_base::boxed;
-use tertulia_protocol::admission::{AtLimit, Entrance, Load};
+use tertulia_protocol::admission::{AtLimit, Ingress, Load};
 use tertulia_protocol::message::envelope::Original;
 use tertulia_protocol::op::ReplicaError;
 use tertulia_protocol::record::Permission;
@@ -122,7 +122,7 @@ impl Messaging {
         &self,
         from: &SourceInfo,
         items: Vec<(&MessageSnapshot, &SourceInfo, Option<NewMessage>)>,
-        entrance: Entrance,
+        ingress: Ingress,
         skips: &mut Skips,
         report: &mut RedriveReport,
     ) -> BrokerResult<()> {
@@ -144,14 +144,14 @@ impl Messaging {
                 target: to.stream.clone(),
                 sender,
                 copy,
-                delay_ms_max: (entrance == Entrance::Move).then_some(to.retention_ms),
+                delay_ms_max: (ingress == Ingress::Move).then_some(to.retention_ms),
             });
             targets.push((snapshot, to));
         }
         let destinations: BTreeMap<_, _> =
             targets.iter().map(|(_, to)| ((to.stream.generation, to.reader), *to)).collect();
         for to in destinations.values() {
-            self.translate_result(&to.address, self.check_disk_space(entrance, to).await).await?;
+            self.translate_result(&to.address, self.check_disk_space(ingress, to).await).await?;
         }
         let outcomes = self.operations.move_all(&from.stream, moves).await;
         let outcomes = self.translate_result(&from.address, outcomes).await?;
@@ -180,10 +180,10 @@ impl Messaging {
     /// because they get the messages one by one.
     async fn check_disk_space(
         &self,
-        entrance: Entrance,
+        ingress: Ingress,
         to: &SourceInfo,
     ) -> Result<(), ReplicaError> {
-        if entrance.policy().disk != AtLimit::Exchange || self.coordinator.has_space_for(&to.stream)
+        if ingress.policy().disk != AtLimit::Exchange || self.coordinator.has_space_for(&to.stream)
         {
             return Ok(());
         }

@@ -10,7 +10,7 @@ use tertulia_base::env::run_cpu_bound;
 use tertulia_base::ids::{Generation, UserId};
 use tertulia_base::limits;
 use tertulia_base::names::TopicName;
-use tertulia_protocol::admission::Entrance;
+use tertulia_protocol::admission::Ingress;
 use tertulia_protocol::crdt::dot::{DedupKey, SendKey};
 use tertulia_protocol::message::envelope::{Body, Content};
 use tertulia_protocol::op;
@@ -215,7 +215,7 @@ impl Messaging {
         messages.iter_mut().for_each(|message| target.apply_dedup_settings(message));
         check_unique_dedup_ids(&messages)?;
         let limit = target.config.max_message_bytes;
-        let max = Entrance::Send.policy().message_bytes_max(limit);
+        let max = Ingress::Send.policy().message_bytes_max(limit);
         let (mut accepted, mut validations) =
             (Vec::with_capacity(messages.len()), Vec::with_capacity(messages.len()));
         for (index, message) in (0u32..).zip(messages) {
@@ -242,7 +242,7 @@ impl Messaging {
     ) -> NewMessage {
         let ms = |seconds: i32| u64::try_from(seconds).unwrap_or(0) * 1_000;
         let delay_ms = match message.due {
-            Due::Default => Entrance::Send.policy().default_delay_ms(target.delay_seconds),
+            Due::Default => Ingress::Send.policy().default_delay_ms(target.delay_seconds),
             Due::After(seconds) => ms(seconds),
             Due::At(at_ms) => at_ms.saturating_sub(self.clock.wall_ms()),
         };

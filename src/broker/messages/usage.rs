@@ -5,7 +5,7 @@
 //! counts, by the last batch that a link moved, and by the overdrafts of starved queues.
 
 use super::Messaging;
-use super::blocked_links::Obstacle;
+use super::blocked_links::BlockCause;
 use crate::access::quotas::UserQuotas;
 use crate::{BrokerResult, Quota};
 use futures_util::stream::{self, StreamExt as _};
@@ -157,23 +157,23 @@ impl Messaging {
         &self,
         link: &Link,
         forward: impl Future<Output = Result<usize, ReplicaError>>,
-    ) -> Result<usize, Obstacle> {
+    ) -> Result<usize, BlockCause> {
         let queue = &link.target;
         let Some(owner) = self.owner_storage_quotas(queue) else { return Ok(forward.await?) };
         let meter = self.meter_for_amount(&owner, (1, 1)).await;
         let is_full = check_quotas(&owner, sum(meter.borrow().total, (1, 1))).is_err();
         let overdrafts = meter.borrow().overdrafts.clone();
-        let _lock = match link.entrance().policy().quotas {
-            AtLimit::Reject if is_full => return Err(Obstacle::Quota),
+        let _lock = match link.ingress().policy().quotas {
+            AtLimit::Reject if is_full => return Err(BlockCause::Quota),
             AtLimit::Overdraw if is_full => {
-                let mut overdrafts = overdrafts.try_lock().map_err(|_| Obstacle::Quota)?;
+                let mut overdrafts = overdrafts.try_lock().map_err(|_| BlockCause::Quota)?;
                 if !overdrafts.contains_key(&queue.generation) {
                     overdrafts.retain(|it, _| self.catalog.stream_record(*it).is_some());
                 }
                 let stats = self.operations.stats(queue, SubscriptionId::QUEUE).await?.stats;
                 let overdraft = overdrafts.entry(queue.generation).or_default();
                 if !overdraft.allows_batch(Load::from(&stats.depth)) {
-                    return Err(Obstacle::Quota);
+                    return Err(BlockCause::Quota);
                 }
                 Some(overdrafts)
             }

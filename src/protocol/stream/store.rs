@@ -3,7 +3,7 @@
 use super::known_keys::DedupEntry;
 use super::reader::DeliveryMeta;
 use super::{Position, Stream, StreamKind};
-use crate::admission::{AtLimit, Entrance, Load, Overdraft};
+use crate::admission::{AtLimit, Ingress, Load, Overdraft};
 use crate::crdt::dot::{Dot, Origin};
 use crate::message::envelope::{Envelope, Header, StoredMessage};
 use crate::op::{Change, ReplicaError, SealScope, StoreOp, StoreVote};
@@ -140,7 +140,7 @@ impl Stream {
     /// Returns whether a batch is stored although it does not fit. A message may be larger than
     /// the whole limit, so a link may exceed it by one message [F93].
     fn may_exceed(&self, bytes_max: u64, op: &StoreOp) -> bool {
-        match Entrance::of_batch(&op.envelopes).policy().stream_bytes {
+        match Ingress::of_batch(&op.envelopes).policy().stream_bytes {
             AtLimit::Reject => false,
             AtLimit::Overdraw => {
                 op.envelopes.len() == 1

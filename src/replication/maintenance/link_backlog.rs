@@ -7,7 +7,7 @@ use crate::replica::stream_cell::StreamCell;
 use std::sync::Arc;
 use tertulia_base::boxed;
 use tertulia_base::limits::TRANSFER_MESSAGES_MAX;
-use tertulia_protocol::admission::Entrance;
+use tertulia_protocol::admission::Ingress;
 use tertulia_protocol::op::ReplicaError;
 use tertulia_protocol::stream::{Position, Stream};
 
@@ -41,7 +41,7 @@ impl<'a> LinkBacklog<'a> {
     pub async fn next_batch(&mut self, bytes_max: u64) -> Result<Vec<Position>, ReplicaError> {
         let Maintenance { replica, operations, .. } = self.maintenance;
         let reader = self.link.reader;
-        if self.link.entrance() == Entrance::DeadLetter {
+        if self.link.ingress() == Ingress::DeadLetter {
             return Ok(replica.decide(&self.cell, reader, |state, _| {
                 let mut batch = state.dead_positions(reader, self.last_dead, TRANSFER_MESSAGES_MAX);
                 batch.truncate(count_within(state, &batch, bytes_max));

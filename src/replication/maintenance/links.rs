@@ -19,7 +19,7 @@ use tertulia_base::hlc::Hlc;
 use tertulia_base::ids::{LinkId, SubscriptionId};
 use tertulia_base::limits::{LINK_HOPS_MAX, RECEIVE_BYTES_MAX};
 use tertulia_base::rules::{Rule, rule_on};
-use tertulia_protocol::admission::Entrance;
+use tertulia_protocol::admission::Ingress;
 use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::crdt::dot::{Dot, KeyedId};
 use tertulia_protocol::failure::LastError;
@@ -50,10 +50,10 @@ pub struct Link {
 
 impl Link {
     #[must_use]
-    pub fn entrance(&self) -> Entrance {
+    pub fn ingress(&self) -> Ingress {
         match self.provenance {
-            Provenance::Topic(_) => Entrance::Link,
-            Provenance::DeadLetter(_) => Entrance::DeadLetter,
+            Provenance::Topic(_) => Ingress::Link,
+            Provenance::DeadLetter(_) => Ingress::DeadLetter,
         }
     }
 
@@ -147,7 +147,7 @@ impl Maintenance {
     ) -> Result<usize, ReplicaError> {
         let cell = self.replica.cell(link.source.generation).await?;
         let mut pending = self.filter_movable_messages(link, &cell, &positions).await?;
-        if link.entrance() == Entrance::DeadLetter {
+        if link.ingress() == Ingress::DeadLetter {
             let dots = pending.iter().map(|it| it.position.1).collect();
             let errors = self.operations.read_last_errors(&cell, &link.source, link.reader, dots);
             for (source, error) in pending.iter_mut().zip(errors.await) {
@@ -202,7 +202,7 @@ impl Maintenance {
         positions: &[Position],
     ) -> Result<Vec<CopySource>, ReplicaError> {
         let reader = link.reader;
-        let moves_dead_letters = link.entrance() == Entrance::DeadLetter;
+        let moves_dead_letters = link.ingress() == Ingress::DeadLetter;
         // Sync before forwarding ordered messages, because this replica may have missed an older
         // message of the same group [F25].
         let is_ordered = !moves_dead_letters
@@ -242,7 +242,7 @@ impl Maintenance {
         let Some(queue) = target.as_ref().and_then(|it| it.queue()) else {
             return batch;
         };
-        let policy = link.entrance().policy();
+        let policy = link.ingress().policy();
         let bytes_max = policy.message_bytes_max(queue.config.max_message_bytes);
         let delay_ms = policy.default_delay_ms(queue.config.delay_seconds);
         let mut has_loop = false;

@@ -20,7 +20,7 @@ use tertulia_base::env::run_cpu_bound;
 use tertulia_base::hlc::Hlc;
 use tertulia_base::ids::{SubscriptionId, UserId};
 use tertulia_base::rules::{Rule, rule_on};
-use tertulia_protocol::admission::{AtLimit, Entrance};
+use tertulia_protocol::admission::{AtLimit, Ingress};
 use tertulia_protocol::crdt::dot::{DedupKey, DedupWindow, KeyedId};
 use tertulia_protocol::message::envelope::{Content, Envelope, Header, Original};
 use tertulia_protocol::message::format::Format;
@@ -108,8 +108,8 @@ impl NewMessage {
         self.delay_ms == 0 && self.requested_times.first().is_some_and(|kind| *kind > 0)
     }
 
-    fn entrance(&self) -> Entrance {
-        if matches!(self.dedup, Some(Dedup::Copy(..))) { Entrance::Move } else { Entrance::Send }
+    fn ingress(&self) -> Ingress {
+        if matches!(self.dedup, Some(Dedup::Copy(..))) { Ingress::Move } else { Ingress::Send }
     }
 
     /// Returns whether the send goes through the dispatcher, which preserves the order within a
@@ -168,7 +168,7 @@ impl Operations {
         all_replicas: bool,
     ) -> Vec<StoreOutcome> {
         self.coordinator.preload(stream).await;
-        let needs_space = |it: &NewMessage| it.entrance().policy().disk == AtLimit::Reject;
+        let needs_space = |it: &NewMessage| it.ingress().policy().disk == AtLimit::Reject;
         if messages.iter().any(needs_space) && !self.coordinator.has_space_for(stream) {
             return messages
                 .iter()

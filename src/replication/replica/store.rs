@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use tertulia_base::ids::SubscriptionId;
 use tertulia_base::rules::{Rule, rule_on};
-use tertulia_protocol::admission::{AtLimit, Entrance};
+use tertulia_protocol::admission::{AtLimit, Ingress};
 use tertulia_protocol::crdt::context::DotSet;
 use tertulia_protocol::crdt::dot::{DedupKey, DedupWindow, Dot, KeyedId};
 use tertulia_protocol::message::envelope::Envelope;
@@ -62,7 +62,7 @@ impl Replica {
         op: &StoreOp,
         role: Role,
     ) -> Result<Admission, ReplicaError> {
-        let policy = Entrance::of_batch(&op.envelopes).policy();
+        let policy = Ingress::of_batch(&op.envelopes).policy();
         let mut check = |at_limit, error| match at_limit {
             AtLimit::Reject => Err(error),
             AtLimit::Overdraw if !stream.may_overdraw(op) => Err(error),
