@@ -169,7 +169,7 @@ plain_build() { build_binary "${CI_PLAIN_BINARY-}" target/debug/tertulia "$plain
 # no_test_switches BINARY: looking in the test build too proves that the search works.
 no_test_switches() {
   local switch
-  for switch in TERTULIA_TEST_WITHOUT TEST_CHEAP_PASSWORDS TEST_FORMAT_LEVEL TEST_PORTABLE_OS; do
+  for switch in TERTULIA_TEST_WITHOUT TEST_CHEAP_PASSWORDS TEST_FORMAT_LEVEL TEST_PORTABLE_OS TEST_TASK_PANICS; do
     grep -qa $switch "$test_binary" || { echo "the test build lacks $switch"; return 1; }
     ! grep -qa $switch "$1" || { echo "$1 contains $switch"; return 1; }
   done

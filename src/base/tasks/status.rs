@@ -37,6 +37,13 @@ impl Status {
     pub(super) fn new(name: &str) -> Self {
         // An alert sees the first increase only if the series already exists.
         panics::counter(name).increment(0);
+        #[cfg(any(test, feature = "checks"))]
+        let injected_panic = tokio::sync::Notify::new();
+        // This also reaches the tasks that end before a test could find them.
+        #[cfg(feature = "checks")]
+        if std::env::var_os("TEST_TASK_PANICS").is_some() {
+            injected_panic.notify_one();
+        }
         Self {
             name: name.to_owned(),
             state: Mutex::default(),
@@ -44,7 +51,7 @@ impl Status {
             runs: metrics::counter!("tertulia_task_runs_total", "task" => metric_label(name)),
             errors: metrics::counter!("tertulia_task_errors_total", "task" => metric_label(name)),
             #[cfg(any(test, feature = "checks"))]
-            injected_panic: tokio::sync::Notify::new(),
+            injected_panic,
         }
     }
 
