@@ -240,7 +240,7 @@ fn build_deps(settings: &Settings) -> Result<NodeDeps, CliError> {
     let metrics = telemetry::install().map_err(|error| CliError::new(FAILURE, error))?;
     let handle = metrics.clone();
     let mut deps = NodeDeps::system(Arc::new(disk), secret, Arc::new(move || handle.render()));
-    // The metrics belong to the process, so their upkeep is not one of the node's tasks.
+    // The metrics belong to the process, so their maintenance is not one of the node's tasks.
     TaskRunner::system().start_fn("metrics", Wake::NOW, metrics, |metrics| async move {
         metrics.run_maintenance();
         Step::next(Wake::after(METRICS_INTERVAL))

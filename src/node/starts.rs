@@ -357,7 +357,8 @@ impl StartReporter {
         let current = NodeStart { commit: self.store.last_external_commit(), ..self.start };
         // A slow member must not delay the next report to the others. A restored backup goes
         // undetected if it is newer than the last report.
-        let (interval, started_at) = (limits::COMMIT_REPORT_INTERVAL, Instant::now());
+        let interval = limits::COMMIT_REPORT_INTERVAL;
+        let started_at = Instant::now();
         let cluster = (clients, layouts);
         let should_query = |peer: &NodeId| verified.contains(peer);
         let (responses, unverified_responses) = tokio::join!(

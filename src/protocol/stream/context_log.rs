@@ -28,7 +28,7 @@ impl ContextLog {
 
     /// Returns whether to append instead of rewriting the context. A rewrite is due once the log is
     /// twice the size of the context, so its amortized cost is constant.
-    fn has_room(&self, context: &DotSet) -> bool {
+    fn should_append(&self, context: &DotSet) -> bool {
         self.is_enabled && (self.row_count as usize) < context.interval_count() / ROW_INTERVALS * 2
     }
 
@@ -61,7 +61,7 @@ impl Stream {
         if changes.contains(&Change::PutMeta) {
             return;
         }
-        if self.context_log.has_room(&self.context) {
+        if self.context_log.should_append(&self.context) {
             self.context_log.append(add, changes);
         } else {
             self.rewrite_context(changes);

@@ -126,7 +126,8 @@ impl Repairer {
 
     async fn probe_suspects(&self, peer: NodeId, trackers: &mut BTreeMap<Generation, Tracker>) {
         self.queue_changed_streams();
-        let (has_timed_out, mut probes) = (AtomicBool::new(false), Vec::new());
+        let has_timed_out = AtomicBool::new(false);
+        let mut probes = Vec::new();
         for stream in self.suspects(peer) {
             let tracker = trackers.remove(&stream.generation);
             let generation = stream.generation;

@@ -2,7 +2,7 @@
 //! neither acknowledge nor extend them, so they must not count as failures.
 //!
 //! The rows are rewritten at startup, before any stream is loaded. A stream may not be loaded until
-//! several restarts later, when these leases could no longer be told apart from others.
+//! several restarts later, when these leases could no longer be distinguished from others.
 
 use super::rows::{parse_reason_key, put};
 use super::scan::ROWS_PER_READ;

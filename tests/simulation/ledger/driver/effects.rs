@@ -394,8 +394,8 @@ impl Driver {
     fn record_sqs_delete(&mut self, exchange: &Exchange) {
         let place = &exchange.call.place;
         for (entry, is_done) in exchange.sqs_entries() {
-            let is_refusal = |it: &Value| it["Id"] == entry["Id"] && it["SenderFault"] == true;
-            if items(&exchange.response["Failed"]).iter().any(is_refusal) {
+            let is_rejected = |it: &Value| it["Id"] == entry["Id"] && it["SenderFault"] == true;
+            if items(&exchange.response["Failed"]).iter().any(is_rejected) {
                 continue;
             }
             let delivery = self.delivery(&entry["ReceiptHandle"]);

@@ -233,8 +233,8 @@ impl Generator {
     pub(super) fn delete_user(&mut self) {
         let is_owner = self.chance(if self.has(Feature::Grants) { 50 } else { 85 });
         let user = if is_owner { self.owner } else { self.guest };
-        let heir = if is_owner { self.guest } else { self.owner };
-        let transfer = format!("?owned=transfer&new_owner={heir}");
+        let new_owner = if is_owner { self.guest } else { self.owner };
+        let transfer = format!("?owned=transfer&new_owner={new_owner}");
         let query = self.pick(&["", "?owned=fail", "?owned=delete", &transfer, &transfer]);
         self.call("DELETE", &format!("users/{user}"), query, Value::Null);
         if is_owner && query == transfer {
