@@ -94,6 +94,9 @@ pub struct Ledger {
     confirmed: BTreeSet<Label>,
     /// The places in which each message was acknowledged or deleted.
     settled: BTreeMap<Label, BTreeSet<Place>>,
+    /// The originals whose copies have already arrived. A crash can interrupt a transfer there, and
+    /// the copy may expire before the transfer is repeated.
+    copied: BTreeSet<(Label, Location)>,
     /// Each allowance ends with the first audit that starts after its time.
     allowances: BTreeMap<Allowance, u64>,
     /// The start of the last successful audit.
@@ -209,7 +212,8 @@ impl Ledger {
         for (label, entries) in &self.entries {
             let copies: Vec<_> = (0..stored.len()).filter(|i| stored[*i].label == *label).collect();
             for entry in entries {
-                let mut is_explained = false;
+                let mut is_explained =
+                    self.copied.contains(&(label.clone(), entry.location.clone()));
                 for (location, lifetime) in self.reachable(entry) {
                     for &i in copies.iter().filter(|i| stored[**i].location == *location) {
                         lifetimes[i] = Some(lifetimes[i].unwrap_or(lifetime).earliest(lifetime));
@@ -239,6 +243,18 @@ impl Ledger {
             next.entry(message.label.clone()).or_default().push(entry);
         }
         self.entries = next;
+        let keys = stored.iter().map(|it| (it.label.clone(), it.location.clone()));
+        let is_copied =
+            |key: &(Label, Location)| self.copied.contains(key) || self.has_copy(&key.0, &key.1);
+        self.copied = keys.filter(is_copied).collect();
+    }
+
+    /// Returns whether a message is also in another place to which `from` transfers it.
+    fn has_copy(&self, label: &str, from: &Location) -> bool {
+        self.entries[label].iter().filter(|it| it.missing_since_ms.is_none()).any(|it| {
+            let transfer = Allowance::Transfer { from: from.clone(), to: it.location.clone() };
+            it.location.place != from.place && self.allowances.contains_key(&transfer)
+        })
     }
 
     /// Checks that every missing message was due to expire, and that the broker has counted it.
