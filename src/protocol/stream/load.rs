@@ -174,6 +174,8 @@ impl Stream {
             load_grant(&mut reader, requester, &row, now_ms);
         }
         for attempt in attempts.into_iter().filter(is_current) {
+            let meta = self.delivery_meta.get(&attempt.position.1);
+            let attempt = reader.with_release_schedule(attempt, meta, now_ms);
             load_attempt(&mut reader, attempt, now_ms);
         }
         // The level of the bucket is not stored, so assume that earlier deliveries have emptied it.

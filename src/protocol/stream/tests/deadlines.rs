@@ -5,6 +5,7 @@ use crate::lease::LeaseState;
 use crate::message::envelope::{Header, StoredMessage};
 use crate::stream::*;
 use crate::time::{ClockOffset, SKEW_MS};
+use tertulia_base::rules::{Rule, without};
 
 const HOUR_MS: u64 = 3_600_000;
 const SKEW_MARGIN_MS: u64 = SKEW_MS.unsigned_abs();
@@ -137,7 +138,6 @@ fn f11_clock_step_never_shortens_retention() {
 #[test]
 fn h106_f75_retry_through_node_with_slow_clock_does_not_expire_the_message() {
     use crate::op::{Purpose, SettleAction};
-    use tertulia_base::rules::{Rule, without};
     let run = || {
         let mut replica = replica_with(message_header(DOT, SENT_MS));
         let position = (message_header(DOT, SENT_MS).hlc, DOT);
@@ -188,4 +188,16 @@ fn remotely_leased_message_is_deferred_then_picked() {
     replica.stream.defer(Q, deferral, 3_000);
     assert_eq!(replica.stream.wake(Q, 3_000), 1);
     assert_eq!(replica.stream.pick(Q, 2, 3_000)[0].0.1, first);
+}
+
+#[test]
+fn f94_delay_that_an_older_version_accepted_extends_retention() {
+    let mut replica = replica_with(message_header(DOT, SENT_MS));
+    let lease = replica.receive(1, 100, 0)[0];
+    let outcome = crate::op::ReleaseOutcome::Requeue;
+    let release = crate::op::SettleAction::Release { outcome, delay_ms: Some(50) };
+    without(Rule::HeldMessagesAreRetained, || replica.settle(lease, release, 20));
+    assert_eq!(replica.retained_until_ms(60), 60);
+    replica.restart(INCARNATION, 30);
+    assert_eq!(replica.retained_until_ms(60), 130);
 }
