@@ -28,6 +28,7 @@ slow_tests! {
     h127_held_messages_outlast_retention_on_3_nodes: directed::run(3, MONITOR_INTERVAL, held_messages);
     link_delivers_at_quota_with_bounded_excess: directed::run(1, MONITOR_INTERVAL, exhausted_quota);
     link_applies_the_settings_of_its_queue: directed::run(3, MONITOR_INTERVAL, queue_settings);
+    draining_queue_takes_no_dead_letters: directed::run(1, MONITOR_INTERVAL, draining_target);
     delayed_messages_do_not_block_expiry: directed::run(1, MONITOR_INTERVAL, expiry_behind_delays);
 }
 
@@ -199,6 +200,22 @@ async fn held_messages(script: Rc<Script>) -> TestResult {
     consume(&script, ORDERED, 2).await?;
     consume(&script, FAILED, 10).await?;
     expect_blocked(&script, JOBS, None).await
+}
+
+async fn draining_target(script: Rc<Script>) -> TestResult {
+    script.put(0, FAILED, json!({})).await?;
+    script.put(0, JOBS, json!({ "dead_letter_queue": "failed" })).await?;
+    for path in [FAILED, JOBS] {
+        send(&script, path, 1, json!({})).await?;
+    }
+    script.call(0, Method::DELETE, &format!("{FAILED}?messages=drain"), None, None).await?;
+    patch(&script, FAILED, json!({ "lease_seconds": 7 })).await?;
+    release(&script, JOBS, 1, json!({ "outcome": "poison" })).await?;
+    expect_blocked(&script, JOBS, Some("being deleted")).await?;
+    consume(&script, FAILED, 1).await?;
+    expect_blocked(&script, JOBS, Some("does not exist")).await?;
+    script.put(0, FAILED, json!({})).await?;
+    consume(&script, FAILED, 1).await
 }
 
 async fn expiry_behind_delays(script: Rc<Script>) -> TestResult {

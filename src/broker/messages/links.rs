@@ -19,7 +19,7 @@ use tertulia_metadata::Catalog;
 use tertulia_protocol::admission::Load;
 use tertulia_protocol::op::ReplicaError;
 use tertulia_protocol::record::{
-    Permission, Phase, Queue, Record, RecordKey, RecordState, Topic, Value,
+    DeletionState, Permission, Phase, Queue, Record, RecordKey, RecordState, Topic, Value,
 };
 use tertulia_protocol::stream::MessageId;
 use tertulia_replication::maintenance::link_backlog::LinkBacklog;
@@ -77,8 +77,9 @@ impl DeadLetterRoute {
     }
 }
 
-/// The sizes that a link's target accepts, where `u64::MAX` means any.
-struct SizeLimits {
+/// What a link's target accepts. A size of `u64::MAX` means any.
+struct TargetLimits {
+    is_draining: bool,
     total_bytes: u64,
     message_bytes: u64,
 }
@@ -216,7 +217,7 @@ impl Messaging {
         if let Some(blockage) = self.blockage(link) {
             return blockage.cause.is_limit();
         }
-        let has_limit = self.size_limits(link).total_bytes < u64::MAX
+        let has_limit = self.target_limits(link).total_bytes < u64::MAX
             || self.owner_storage_quotas(&link.target).is_some();
         let oldest_due_ms = || {
             let cell = self.coordinator.replica().loaded_cell(link.source.generation)?;
@@ -287,7 +288,7 @@ impl Messaging {
         blockage: &mut Option<Blockage>,
     ) -> Result<(), BlockCause> {
         let mut backlog = LinkBacklog::open(&self.maintenance, link).await?;
-        let limits = self.size_limits(link);
+        let limits = self.target_limits(link);
         let was_blocked = blockage.is_some();
         let mut result = Ok(());
         let mut stalled_batches = 0;
@@ -303,6 +304,10 @@ impl Messaging {
                 if may_overdraw { OVERDRAFT_BYTES_MAX } else { RECEIVE_BYTES_MAX as u64 };
             let positions = backlog.next_batch(bytes_max.min(room_bytes)).await?;
             let Some(first) = positions.first() else { return result };
+            // The replicas do not reject the batch if the record has changed since it was sealed.
+            if limits.is_draining {
+                return Err(ReplicaError::Sealed.into());
+            }
             // An attempt reads its messages and leases dead letters, so skip one that would fail.
             // An oversized message needs no room, because it is dead-lettered.
             let size = backlog.size_of(*first);
@@ -344,13 +349,15 @@ impl Messaging {
         Some(Load::from(&stats.depth))
     }
 
-    fn size_limits(&self, link: &Link) -> SizeLimits {
+    fn target_limits(&self, link: &Link) -> TargetLimits {
         let record = self.catalog.stream_record(link.target.generation);
-        let config = record.as_ref().and_then(|it| it.queue()).map(|it| &it.config);
+        let queue = record.as_ref().and_then(|it| it.queue());
+        let config = queue.map(|it| &it.config);
         let total_bytes = config.map(|it| it.max_bytes.unsigned_abs()).filter(|bytes| *bytes > 0);
         let policy = link.ingress().policy();
         let message_bytes = config.map(|it| policy.message_bytes_max(it.max_message_bytes) as u64);
-        SizeLimits {
+        TargetLimits {
+            is_draining: queue.is_some_and(|it| it.deletion == DeletionState::Drain),
             total_bytes: total_bytes.unwrap_or(u64::MAX),
             message_bytes: message_bytes.unwrap_or(u64::MAX),
         }
