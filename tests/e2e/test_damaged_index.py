@@ -1,10 +1,12 @@
 """Checks that one damaged page of any table loses no message whose only copy has an intact body."""
 
+import contextlib
 import os
 import subprocess
 
 import pytest
 
+from console.helpers import ApiClient, ConsoleTab
 from harness import MIB, wait_until
 from harness.tables import BLOCK_SIZE, table_pages
 
@@ -181,7 +183,7 @@ def test_cached_page_is_written_back(node):
     assert problems(node) == []
 
 
-def test_corrupt_body_is_reported_after_a_restart(node):
+def test_corrupt_body_is_reported_until_the_console_clears_it(node, pytestconfig, browser, node_modules):
     create(node, QUEUE)
     send(node, QUEUE, 1, lambda _: {"body": LARGE_BODY})
     node.stop()
@@ -190,6 +192,16 @@ def test_corrupt_body_is_reported_after_a_restart(node):
     call(node, "DELETE", f"{QUEUE}/messages")
     node.stop()
     assert problems(node.start())[-1].endswith("queues/orders: 1 message was lost")
+
+    tab = ConsoleTab(browser, node, pytestconfig.option, (node_modules / "axe-core/axe.min.js").read_text(), [])
+    with contextlib.closing(tab.context):
+        tab.use_session(ApiClient(node, "alice"), "cluster", "Cluster")
+        tab.expect_text("queues/orders: 1 message was lost")
+        tab.audit("cluster-loss-report")
+        tab.open_dialog("Clear loss reports")
+        tab.submit("Clear loss reports", "The loss reports were cleared.")
+        tab.assert_no_errors()
+    wait_until("the node is healthy", lambda: not problems(node))
 
 
 def test_loss_is_reported_until_it_is_cleared(sandbox):
