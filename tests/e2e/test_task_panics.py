@@ -18,12 +18,12 @@ def test_cluster_bootstraps_and_grows_although_every_task_panics(sandbox):
         node.extra_env = {"TEST_TASK_PANICS": "1", "RUST_BACKTRACE": "0"}
     cluster.start()
     joiner.spawn().wait_until_ready(timeout=120)
-    wait_until("the administrator exists", lambda: "first_admin" in "".join(
-        line for log in sandbox.logs().values() for line in log.splitlines() if "panicked" not in line))
-    first.log_in("root", retry_interval=0.1)
+    credentials = {"username": "root", "password": PASSWORD}
+    wait_until("the administrator exists", lambda: first.client().request("POST", "/v1/sessions", credentials).status == 201, 60, 2)
+    first.tokens["root"] = first.log_in("root", retry_interval=0.1)
     admin = first.client("root", retry_interval=0.1)
 
-    assert len(admin.expect(200, "GET", "/v1/cluster/layout")["members"]) == 4
+    wait_until("the join is complete", lambda: len(admin.expect(200, "GET", "/v1/cluster/layout")["members"]) == 4)
     assert not admin.expect(200, "GET", "/v1/cluster")["healthy"]
     for task in ("join", "first_admin", "layout_propagation", "maintenance"):
         assert any(task in line for line in sandbox.panics()), task
