@@ -21,6 +21,7 @@ impl Fixture {
         broker.objects.put_queue(&ana, "dead", QueueChange::default()).await.unwrap();
         let change = QueueChange {
             max_failures: Some(1),
+            ordering: Some(Ordering::Group),
             retention_seconds: Some(60),
             dead_letter_queue: Some("dead".into()),
             dead_letter_on_receive: Some(true),
@@ -71,4 +72,14 @@ async fn exhausted_message_does_not_block_a_drain() {
     let objects = &fixture.broker.objects;
     objects.delete_queue(&fixture.ana, "q", MessagePolicy::Drain, None).await.unwrap();
     assert_eq!(fixture.ready_and_moved().await, (0, 1));
+}
+
+#[tokio::test]
+async fn late_delete_succeeds_while_the_dead_letter_is_leased() {
+    let Fixture { broker, ana, receipt, .. } = Fixture::new().await;
+    let request = ReceiveRequest { max_messages: 1, from_dead: true, ..ReceiveRequest::default() };
+    let received = broker.messages.receive(&ana, Source::Queue("q"), request, || ()).await;
+    assert_eq!(received.unwrap().len(), 1);
+    let statuses = broker.messages.delete_received(&ana, "q", vec![receipt]).await;
+    assert!(matches!(statuses.unwrap()[..], [SettleStatus::Done { .. }]));
 }
