@@ -24,7 +24,6 @@ const EXPOSED_HEADERS: &str = "etag, retry-after, x-consumer-id, x-request-id";
 const MAX_AGE_SECONDS: &str = "600";
 
 /// Returns the request's `Origin` header if that origin is allowed.
-#[must_use]
 pub fn allowed_origin(allowed: &[String], request: &Request) -> Option<HeaderValue> {
     if allowed.is_empty() {
         return None;
@@ -36,7 +35,6 @@ pub fn allowed_origin(allowed: &[String], request: &Request) -> Option<HeaderVal
 /// Returns an error if the request comes from an origin that is not allowed, unless it only reads
 /// public data. Relying on the browser is not enough: it hides the response from such a page, but
 /// still attaches credentials to the page's form submissions and image requests.
-#[must_use]
 pub fn check_origin(request: &Request, ctx: &RequestContext) -> Option<Problem> {
     let is_harmless =
         !ctx.requires_auth() && !ctx.has_side_effects() && request.uri().path() != WEBSOCKET_PATH;
@@ -53,7 +51,6 @@ pub fn check_origin(request: &Request, ctx: &RequestContext) -> Option<Problem> 
 
 /// Returns the response to a preflight request, or `None` if this is not a preflight request for a
 /// known route from an allowed origin.
-#[must_use]
 pub fn preflight(
     origin: Option<&HeaderValue>,
     request: &Request,

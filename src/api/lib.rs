@@ -73,7 +73,6 @@ pub fn prepare_routes() {
 
 /// Builds the endpoint that serves the whole API. The endpoint converts every error to a response,
 /// so it never returns `Err`.
-#[must_use]
 pub fn endpoint(deps: ApiDeps) -> BoxEndpoint<'static> {
     let handlers = HandlerTable::shared();
     endpoint_with(deps, Box::new(|request, route| handlers.call(request, route)))

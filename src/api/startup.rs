@@ -41,7 +41,6 @@ pub struct StartupEndpoint {
 
 impl StartupEndpoint {
     /// Returns this endpoint as an app for the HTTP server.
-    #[must_use]
     pub fn app(self: &Arc<Self>) -> App {
         self.clone()
     }

@@ -5,7 +5,6 @@
 pub const IS_UNOPTIMIZED: bool = cfg!(debug_assertions);
 
 /// Returns the one-line notice that `subject`, such as "the broker", is a development build.
-#[must_use]
 pub fn unoptimized_notice(subject: &str) -> String {
     format!("{subject} is an unoptimized build; for full speed, use `cargo run --release`")
 }

@@ -72,7 +72,6 @@ pub struct ServiceClock {
 
 impl ServiceClock {
     /// Resumes from the last persisted stamp, or starts at 0 if there is none.
-    #[must_use]
     pub fn resume(clock: Arc<dyn Clock>, last: Option<ServiceStamp>) -> Self {
         let (boottime_ms, kernel_boot_id) = (clock.boottime_ms(), clock.kernel_boot_id());
         let mut resumed_ms = 0;
@@ -91,27 +90,23 @@ impl ServiceClock {
     }
 
     /// Takes over [`Self::resumed_ms`] from the previous process.
-    #[must_use]
     pub fn with_resumed_ms(self, resumed_ms: u64) -> Self {
         Self { resumed_ms: self.resumed_ms.max(resumed_ms), ..self }
     }
 
     /// Returns the time at which the clock resumed after the last reboot, or 0 if there was none.
     /// It has kept pace with real time since then.
-    #[must_use]
     pub fn resumed_ms(&self) -> u64 {
         self.resumed_ms
     }
 
     /// Returns the current service time.
-    #[must_use]
     pub fn now_ms(&self) -> u64 {
         let now = self.clock.boottime_ms().wrapping_add(self.offset);
         now.max(self.floor_ms.fetch_max(now, Ordering::Relaxed))
     }
 
     /// Returns the state to persist.
-    #[must_use]
     pub fn stamp(&self) -> ServiceStamp {
         let boottime_ms = self.clock.boottime_ms();
         let service_ms = boottime_ms.wrapping_add(self.offset);

@@ -113,7 +113,6 @@ impl State {
 
 impl ClusterClock {
     /// Creates a clock that follows the local wall clock until a peer's clock is observed.
-    #[must_use]
     pub fn new(local: Arc<dyn Clock>) -> Arc<Self> {
         Arc::new(Self { local, state: Mutex::default() })
     }
@@ -123,7 +122,6 @@ impl ClusterClock {
     }
 
     /// Returns the wall time that this node reports to other members, in ms, or 0 if it abstains.
-    #[must_use]
     pub fn vote_ms(&self) -> u64 {
         let (boottime_ms, wall_ms) = (self.boottime_ms(), self.local.wall_ms());
         let mut state = self.state();
@@ -142,7 +140,6 @@ impl ClusterClock {
 
     /// Returns false if this node has other members and has not read any of their clocks since
     /// [`Self::set_lower_bound`] was called at startup. The cluster time is then only a guess.
-    #[must_use]
     pub fn is_synchronized(&self) -> bool {
         let state = self.state();
         state.lower_bound.is_none() || !state.peers.is_empty()
@@ -176,7 +173,6 @@ impl ClusterClock {
     }
 
     /// Returns the vote of each other member that has reported one.
-    #[must_use]
     pub fn peer_reports(&self) -> Vec<ClockReport> {
         let boottime_ms = self.boottime_ms();
         let to_report = |(member, vote): (&NodeId, &PeerVote)| ClockReport {
@@ -206,7 +202,6 @@ impl ClusterClock {
 
     /// Returns how far the local wall clock is ahead of the cluster clock, or 0 if they differ by
     /// less than five seconds.
-    #[must_use]
     pub fn offset_seconds(&self) -> i64 {
         let offset = diff_ms(self.local.wall_ms(), self.wall_ms()) / 1_000;
         if offset.unsigned_abs() < SKEW_SECONDS_MIN { 0 } else { offset }

@@ -62,7 +62,6 @@ pub struct RequestGuard(Arc<Activity>);
 
 impl Connections {
     /// Creates a table for up to `capacity` connections.
-    #[must_use]
     pub fn new(capacity: usize) -> Self {
         let table = ConnectionTable { capacity, count: 0, last_id: 0, by_network: BTreeMap::new() };
         Self(Arc::new(Mutex::new(table)))
@@ -75,7 +74,6 @@ impl Connections {
     /// Admits a new connection, evicting an idle one if necessary. A proxy represents many clients,
     /// so it may use all free capacity. Returns `None` if the limit is reached and no connection
     /// can be evicted.
-    #[must_use]
     pub fn admit(&self, address: IpAddr, is_proxy: bool) -> Option<ConnectionPermit> {
         let (network, mut table) = (network_of(address), self.lock());
         let network_count = table.by_network.get(&network).map_or(0, BTreeMap::len);
@@ -151,7 +149,6 @@ impl ConnectionPermit {
     }
 
     /// Marks the connection as busy until the returned guard is dropped.
-    #[must_use]
     pub fn start_request(&self) -> RequestGuard {
         self.activity.state().0 += 1;
         RequestGuard(self.activity.clone())

@@ -9,7 +9,6 @@ use serde::Serialize;
 ///
 /// # Panics
 /// Panics if the value contains a sequence of unknown length, which postcard does not support.
-#[must_use]
 pub fn encode<T: Serialize + ?Sized>(value: &T, capacity: usize) -> Vec<u8> {
     postcard::serialize_with_flavor(value, OutputBuffer(Vec::with_capacity(capacity)))
         .expect("all sequences have a known length")
@@ -17,7 +16,6 @@ pub fn encode<T: Serialize + ?Sized>(value: &T, capacity: usize) -> Vec<u8> {
 
 /// Like [`encode`], for a value of unknown size. Measuring it first is cheaper than moving its
 /// payloads each time that the buffer grows.
-#[must_use]
 pub fn encode_exact<T: Serialize + ?Sized>(value: &T) -> Vec<u8> {
     encode(value, postcard::serialize_with_flavor(value, Size::default()).unwrap_or(0))
 }

@@ -31,7 +31,6 @@ impl FormatLevel {
     pub const TEST: Self = Self { major: 99, minor: 0 };
 
     /// Returns the highest level that this process supports.
-    #[must_use]
     pub fn supported() -> Self {
         #[cfg(feature = "checks")]
         if std::env::var_os("TEST_FORMAT_LEVEL").is_some() {
@@ -41,14 +40,12 @@ impl FormatLevel {
     }
 
     /// Parses a level such as `0.2`.
-    #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let (major, minor) = text.split_once('.')?;
         Some(Self { major: major.parse().ok()?, minor: minor.parse().ok()? })
     }
 
     /// Returns the value for metrics: 1000 times the major version plus the minor version.
-    #[must_use]
     pub fn gauge_value(self) -> f64 {
         f64::from(self.major) * 1_000.0 + f64::from(self.minor)
     }
@@ -112,19 +109,16 @@ impl Default for FormatTracker {
 }
 
 impl FormatTracker {
-    #[must_use]
     pub fn new(FormatReport { current, max }: FormatReport) -> Self {
         Self { current: Arc::new(current.to_bits().into()), max, unsupported: Arc::default() }
     }
 
     /// Returns the level in which to encode new data.
-    #[must_use]
     pub fn current(&self) -> FormatLevel {
         let [major, minor] = self.current.load(Ordering::Acquire).to_be_bytes();
         FormatLevel { major, minor }
     }
 
-    #[must_use]
     pub fn report(&self) -> FormatReport {
         FormatReport { current: self.current(), max: self.max }
     }

@@ -22,7 +22,6 @@ pub struct Hlc {
 
 impl Hlc {
     /// Returns the timestamp, without its node, as one number that sorts in the same order.
-    #[must_use]
     pub fn sequence_number(self) -> u128 {
         (u128::from(self.wall_ms) << 32) | u128::from(self.logical)
     }
@@ -54,7 +53,6 @@ struct State {
 impl HlcClock {
     /// Resumes from a stored timestamp. If it is more than 500 ms ahead, only [`Self::monotonic`]
     /// takes it into account [F24].
-    #[must_use]
     pub fn new(clock: Arc<dyn Clock>, node: NodeId, stored: Option<Hlc>) -> Self {
         let floor = stored.map_or((0, 0), |it| (it.wall_ms, it.logical));
         let mut last = floor;
@@ -106,13 +104,11 @@ impl HlcClock {
     }
 
     /// Returns the wall time of the underlying clock.
-    #[must_use]
     pub fn wall_ms(&self) -> u64 {
         self.clock.wall_ms()
     }
 
     /// Returns the highest timestamp generated or merged, which is the one to persist.
-    #[must_use]
     pub fn last(&self) -> Hlc {
         let state = self.state();
         self.stamp(state.last.max(state.floor))

@@ -14,7 +14,6 @@ pub struct NodeId(pub u64);
 
 impl NodeId {
     /// Parses the `Display` format: 16 lowercase hex digits.
-    #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let is_digit = |c: u8| matches!(c, b'0'..=b'9' | b'a'..=b'f');
         let is_valid = text.len() == 16 && text.bytes().all(is_digit);
@@ -48,13 +47,11 @@ macro_rules! random_id {
 
         impl $name {
             /// Generates an id of 128 random bits.
-            #[must_use]
             pub fn random(rng: &dyn Rng) -> Self {
                 Self(rng.bytes())
             }
 
             /// Parses the `Display` format: 22 characters of base64url.
-            #[must_use]
             pub fn parse(text: &str) -> Option<Self> {
                 URL_SAFE_NO_PAD.decode(text).ok()?.try_into().ok().map(Self)
             }
@@ -95,13 +92,11 @@ random_id!(
 
 impl ApiKeyId {
     /// Formats the id as an access key id of the SQS API: `TK` and 32 upper-case hex digits.
-    #[must_use]
     pub fn to_access_key_id(self) -> String {
         format!("TK{:032X}", u128::from_be_bytes(self.0))
     }
 
     /// Reverses [`Self::to_access_key_id`].
-    #[must_use]
     pub fn from_access_key_id(text: &str) -> Option<Self> {
         let is_digit = |byte: u8| matches!(byte, b'0'..=b'9' | b'A'..=b'F');
         let hex =
@@ -134,7 +129,6 @@ impl LinkId {
     const DEAD_LETTERS: [u8; 4] = *b"dead";
 
     /// Builds the id of a link to a dead-letter queue from a hash of its source and target.
-    #[must_use]
     pub fn for_dead_letters(mut hash: [u8; 16]) -> Self {
         hash[..Self::DEAD_LETTERS.len()].copy_from_slice(&Self::DEAD_LETTERS);
         Self(hash)
@@ -142,7 +136,6 @@ impl LinkId {
 
     /// Returns whether this may be a link to a dead-letter queue. The false positive rate is 1 in
     /// 2^32.
-    #[must_use]
     pub fn may_carry_dead_letters(self) -> bool {
         self.0.starts_with(&Self::DEAD_LETTERS)
     }
@@ -155,7 +148,6 @@ impl RequesterId {
     /// Returns the id for another attempt of this request, which may go through a different node.
     /// Two attempts must not share a ballot, because each replica remembers only the leases that it
     /// granted itself [F26, R24].
-    #[must_use]
     pub fn new_attempt(self, rng: &dyn Rng) -> Self {
         let Self(mut bytes) = Self::random(rng);
         bytes[..REQUEST_BYTES].copy_from_slice(&self.0[..REQUEST_BYTES]);
@@ -163,7 +155,6 @@ impl RequesterId {
     }
 
     /// Returns the range of ids that attempts of this request can have.
-    #[must_use]
     pub fn attempts(self) -> std::ops::RangeInclusive<Self> {
         let (mut first, mut last) = (self, self);
         first.0[REQUEST_BYTES..].fill(0);
@@ -172,7 +163,6 @@ impl RequesterId {
     }
 
     /// Returns whether both ids belong to attempts of the same request.
-    #[must_use]
     pub fn is_attempt_of(self, request: Self) -> bool {
         self.0[..REQUEST_BYTES] == request.0[..REQUEST_BYTES]
     }
@@ -186,7 +176,6 @@ impl SubscriptionId {
     pub const HISTORY: Self = Self([u8::MAX; 16]);
 
     /// Returns the reader id of the subscription with this generation.
-    #[must_use]
     pub fn from_generation(subscription: Generation) -> Self {
         Self(subscription.0)
     }

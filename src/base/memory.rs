@@ -42,7 +42,6 @@ impl MemoryPlan {
     /// Returns the plan for a process with a memory limit of `limit` bytes. Limits below 256 MiB
     /// are treated as 256 MiB. With 2,240 MiB or more, or without a limit, every pool has its full
     /// size.
-    #[must_use]
     pub fn for_limit(limit: Option<usize>) -> Self {
         let available = limit.unwrap_or(usize::MAX).saturating_sub(BASELINE_BYTES).max(64 << 20);
         Self {
@@ -56,7 +55,6 @@ impl MemoryPlan {
 
     /// Returns the largest body size that fits in one user's share. A larger body would always be
     /// rejected as `overloaded`, which wrongly invites the client to retry.
-    #[must_use]
     pub fn body_bytes_max(&self) -> usize {
         self.users / 2 / (BODY_COST_FACTOR + 1)
     }
@@ -109,13 +107,11 @@ impl Default for Memory {
 impl Memory {
     /// Creates pools with the given sizes, in bytes, for users and anonymous clients.
     #[cfg(any(test, feature = "checks"))]
-    #[must_use]
     pub fn new(users: usize, anonymous: usize) -> Self {
         Self::with_plan(MemoryPlan { users, anonymous, ..MemoryPlan::for_limit(None) })
     }
 
     /// Creates pools with the sizes in `plan`.
-    #[must_use]
     pub fn with_plan(plan: MemoryPlan) -> Self {
         Self(Arc::new(Mutex::new(Pools {
             users: Ledger::new(plan.users),
@@ -130,46 +126,39 @@ impl Memory {
     }
 
     /// Returns the account of a user at an address.
-    #[must_use]
     pub fn user_account(&self, user: UserId, address: IpAddr) -> Account {
         self.account(PoolKind::User(user), address)
     }
 
     /// Returns the account of a client without valid credentials.
-    #[must_use]
     pub fn anonymous_account(&self, address: IpAddr) -> Account {
         self.account(PoolKind::Anonymous, address)
     }
 
     /// Returns the account for error responses. It is separate because the client's own account may
     /// be exhausted.
-    #[must_use]
     pub fn error_account(&self, address: IpAddr) -> Account {
         self.account(PoolKind::ErrorResponse, address)
     }
 
     /// Returns the account for an address's connection buffers, which belong to no user. A proxy
     /// represents many clients, so it may use up to seven eighths of the pool.
-    #[must_use]
     pub fn connection_account(&self, address: IpAddr, is_proxy: bool) -> Account {
         self.account(PoolKind::Connection { is_proxy }, address)
     }
 
     /// Returns the maximum total size of the messages that a receive or browse request reads, so
     /// that its response fits in the user's share.
-    #[must_use]
     pub fn page_bytes_max(&self) -> usize {
         RECEIVE_BYTES_MAX.min(self.lock().plan.users / 16)
     }
 
     /// Returns the largest body that fits in an address's anonymous share, next to its headers.
-    #[must_use]
     pub fn anonymous_body_bytes_max(&self) -> usize {
         (self.lock().plan.anonymous / 2).saturating_sub(256 << 10)
     }
 
     /// Returns the total bytes charged to all accounts.
-    #[must_use]
     pub fn used_bytes(&self) -> usize {
         let pools = self.lock();
         let by_address = [&pools.anonymous, &pools.errors, &pools.connections];
@@ -216,7 +205,6 @@ impl Pools {
 
 impl Account {
     /// Returns the user, or `None` if this is not a user's account.
-    #[must_use]
     pub fn user(&self) -> Option<UserId> {
         match self.pool {
             PoolKind::User(user) => Some(user),
@@ -225,7 +213,6 @@ impl Account {
     }
 
     /// Returns an empty reservation that can grow later.
-    #[must_use]
     pub fn empty_reservation(&self) -> Reservation {
         Reservation { account: self.clone(), bytes: 0 }
     }

@@ -57,7 +57,6 @@ macro_rules! name {
                 Ok(Self(text.into()))
             }
 
-            #[must_use]
             pub fn as_str(&self) -> &str {
                 &self.0
             }
@@ -129,7 +128,6 @@ impl NamePattern {
 
     /// Returns whether the pattern matches `name`. If `name` is the text of another pattern, this
     /// returns whether the pattern matches every name that the other one does.
-    #[must_use]
     pub fn matches(&self, name: &str) -> bool {
         match self.0.strip_suffix('*') {
             Some(prefix) => name.starts_with(prefix),
@@ -137,7 +135,6 @@ impl NamePattern {
         }
     }
 
-    #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -186,7 +183,6 @@ impl Zone {
         Ok(Self { bytes })
     }
 
-    #[must_use]
     pub fn as_str(&self) -> &str {
         let end = self.bytes.iter().position(|byte| *byte == 0).unwrap_or(ZONE_BYTES_MAX);
         std::str::from_utf8(&self.bytes[..end]).unwrap_or_default()

@@ -73,7 +73,6 @@ pub trait Os: Sync {
 }
 
 /// Returns the implementation that this process uses.
-#[must_use]
 pub fn current() -> &'static dyn Os {
     cfg_select! {
         not(target_os = "linux") => { &portable::Portable }
@@ -85,7 +84,6 @@ pub fn current() -> &'static dyn Os {
 }
 
 /// Returns whether [`current`] is the Linux implementation, which supports every method.
-#[must_use]
 pub fn is_linux() -> bool {
     #[cfg(any(test, feature = "checks"))]
     {

@@ -12,7 +12,6 @@ pub trait Rng: Send + Sync {
 
 impl dyn Rng + '_ {
     /// Returns an array of random bytes.
-    #[must_use]
     pub fn bytes<const N: usize>(&self) -> [u8; N] {
         let mut out = [0; N];
         self.fill(&mut out);
@@ -20,14 +19,12 @@ impl dyn Rng + '_ {
     }
 
     /// Returns 64 random bits.
-    #[must_use]
     pub fn u64(&self) -> u64 {
         u64::from_le_bytes(self.bytes())
     }
 
     /// Returns a number below `bound`, or 0 if `bound` is 0. Intended for jitter: the modulo bias
     /// is negligible for small bounds.
-    #[must_use]
     pub fn below(&self, bound: u64) -> u64 {
         self.u64() % bound.max(1)
     }

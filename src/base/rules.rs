@@ -19,7 +19,6 @@ macro_rules! rules {
             $($(#[$list_doc])+ pub const $list: [Self; $count] = [$(Self::$name),+];)+
 
             /// Returns the id that comments, test names and `docs/protocol.md` use for this rule.
-            #[must_use]
             pub const fn id(self) -> &'static str {
                 match self {
                     $($(Self::$name => $id,)+)+
@@ -342,7 +341,6 @@ rules! {
 
 /// Returns whether a rule is enabled, which is always the case without the `checks` feature.
 #[cfg(not(feature = "checks"))]
-#[must_use]
 pub const fn rule_on(_: Rule) -> bool {
     true
 }
@@ -350,7 +348,6 @@ pub const fn rule_on(_: Rule) -> bool {
 /// Returns whether a rule is enabled. A test can disable a rule for one thread or for a whole
 /// process.
 #[cfg(feature = "checks")]
-#[must_use]
 pub fn rule_on(rule: Rule) -> bool {
     switches::DISABLED_IN_THREAD.get() != Some(rule) && *switches::DISABLED_IN_PROCESS != Some(rule)
 }

@@ -11,7 +11,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// Returns whether a holder that has `allocated` units may get `additional` more. `total` is the
 /// number of units in use across the pool.
-#[must_use]
 pub fn is_fair(capacity: usize, total: usize, allocated: usize, additional: usize) -> bool {
     let free = capacity.saturating_sub(total);
     total.saturating_add(additional) <= capacity / 2
@@ -20,7 +19,6 @@ pub fn is_fair(capacity: usize, total: usize, allocated: usize, additional: usiz
 
 /// Returns the address under which a client's share is counted. An IPv6 client controls a whole
 /// /64, which counts as one address.
-#[must_use]
 pub fn network_of(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(v6) => IpAddr::V6((u128::from(v6) & !u128::from(u64::MAX)).into()),
@@ -40,19 +38,16 @@ pub struct Ledger<K> {
 
 impl<K: Ord + Copy> Ledger<K> {
     /// Creates a ledger for an unused pool.
-    #[must_use]
     pub fn new(capacity: usize) -> Self {
         Self { capacity, total: 0, allocated: BTreeMap::new() }
     }
 
     /// Returns the amount allocated to all holders.
-    #[must_use]
     pub fn total(&self) -> usize {
         self.total
     }
 
     /// Returns whether `holder` may allocate `additional` units.
-    #[must_use]
     pub fn allows(&self, holder: K, additional: usize) -> bool {
         is_fair(
             self.capacity,
@@ -87,7 +82,6 @@ pub struct FairPermit<K: Ord + Copy> {
 
 impl<K: Ord + Copy> FairPool<K> {
     /// Creates a pool of `capacity` permits.
-    #[must_use]
     pub fn new(capacity: usize) -> Self {
         Self(Arc::new(Mutex::new(Ledger::new(capacity))))
     }
@@ -97,7 +91,6 @@ impl<K: Ord + Copy> FairPool<K> {
     }
 
     /// Acquires a permit, or returns `None` if the holder has used up its share.
-    #[must_use]
     pub fn try_acquire(&self, holder: K) -> Option<FairPermit<K>> {
         let mut ledger = self.lock();
         ledger.allows(holder, 1).then(|| {

@@ -68,7 +68,6 @@ pub struct TaskRunner {
 
 impl TaskRunner {
     /// Creates a runner without tasks.
-    #[must_use]
     pub fn new(clock: Arc<dyn Clock>, rng: Arc<dyn Rng>, spawn: Arc<dyn Spawn>) -> Arc<Self> {
         panics::counter(OTHER).increment(0);
         Arc::new(Self {
@@ -86,7 +85,6 @@ impl TaskRunner {
     }
 
     /// Creates a runner for use outside a node.
-    #[must_use]
     pub fn system() -> Arc<Self> {
         Self::new(Arc::new(SystemClock), Arc::new(SystemRng), Arc::new(SystemSpawn))
     }
@@ -176,7 +174,6 @@ impl TaskRunner {
     }
 
     /// Returns the state of each task, sorted by name.
-    #[must_use]
     pub fn states(&self) -> Vec<(String, TaskState)> {
         let panics = lock(&self.panics);
         let state = |(name, registration): (&String, &Registration)| {
@@ -188,32 +185,27 @@ impl TaskRunner {
     }
 
     /// Returns the token whose cancellation begins an orderly stop.
-    #[must_use]
     pub fn stopping(&self) -> &CancellationToken {
         &self.stopping
     }
 
     /// Returns whether an orderly stop has begun. No transfer of messages may start after that.
-    #[must_use]
     pub fn is_stopping(&self) -> bool {
         self.stopping.is_cancelled()
     }
 
     /// Returns the token whose cancellation ends all tasks, even in the middle of a step.
-    #[must_use]
     pub fn canceled(&self) -> &CancellationToken {
         &self.canceled
     }
 
     /// Returns a token that is canceled after a panic from which the node cannot recover.
-    #[must_use]
     pub fn failed(&self) -> &CancellationToken {
         &self.failed
     }
 
     /// Returns a token that makes an orderly stop wait until it is dropped, or `None` if the stop has
     /// already begun.
-    #[must_use]
     pub fn delay_stop(&self) -> Option<TaskTrackerToken> {
         // Take the token first, so that a stop either waits for the work or prevents it.
         let token = self.unfinished.token();

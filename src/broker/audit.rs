@@ -86,7 +86,6 @@ impl Drop for AuditGuard {
 impl AuditTrail {
     /// Creates the trail of a request. Unless `is_always_recorded` is set, the request is recorded
     /// only if it is denied, changes something or is a read that needs the administrator role.
-    #[must_use]
     pub fn new(
         operation: &'static str,
         is_always_recorded: bool,
@@ -111,7 +110,6 @@ impl AuditTrail {
 
     /// Returns false if dropping one guard will certainly not lead to a record, in which case the
     /// request need not be described.
-    #[must_use]
     pub fn may_be_recorded(&self) -> bool {
         let state = self.state();
         state.guards > 1 || self.is_relevant(&state)
@@ -297,7 +295,6 @@ impl ChangeEntry {
 
 impl Credential {
     /// Returns the kind and the public id of the credential, which do not reveal it.
-    #[must_use]
     pub fn audit_id(&self) -> String {
         match self {
             Self::Session { id, .. } => format!("session/{id}"),

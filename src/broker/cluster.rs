@@ -174,7 +174,6 @@ impl ClusterControl {
     }
 
     /// Returns the runner of this node's background tasks.
-    #[must_use]
     pub fn tasks(&self) -> &Arc<TaskRunner> {
         &self.tasks
     }
@@ -190,7 +189,6 @@ impl ClusterControl {
     }
 
     /// Returns the problems of this node's disk, clock, gossip and tasks.
-    #[must_use]
     pub fn local_problems(&self) -> Vec<String> {
         let mut problems = describe_issues(&self.issues_of(self.cluster.node));
         problems.extend(health_problems(self.coordinator.health()));
@@ -198,7 +196,6 @@ impl ClusterControl {
     }
 
     /// Returns the issues of a node that have lasted long enough to be reported to operators.
-    #[must_use]
     pub fn issues_of(&self, node: NodeId) -> BTreeSet<HealthIssue> {
         let mut issues = confirmed_issues(&self.coordinator.peers().health().current(), node);
         let active = self.coordinator.layouts().current();
@@ -230,7 +227,6 @@ impl ClusterControl {
     }
 
     /// Returns the other members that are not responding.
-    #[must_use]
     pub fn offline_peers(&self) -> Vec<NodeId> {
         let peers = self.coordinator.layouts().peers().into_iter();
         peers.filter(|node| !self.coordinator.is_up(*node)).collect()
@@ -363,7 +359,6 @@ impl ClusterControl {
 }
 
 /// Returns human-readable descriptions of the problems that a node reports.
-#[must_use]
 pub fn health_problems(health: Health) -> Vec<String> {
     let Health { is_disk_full, corrupt_streams, corrupt_messages, .. } = health;
     let clock = clock_problem(health.clock_offset_seconds);

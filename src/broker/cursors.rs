@@ -21,7 +21,6 @@ pub struct Paginator<'a> {
 
 impl<'a> Paginator<'a> {
     /// Creates a paginator from the list's name, followed by the value of each filter.
-    #[must_use]
     pub fn new(parts: &'a [&'a [u8]]) -> Self {
         Self { parts }
     }
@@ -34,7 +33,6 @@ impl<'a> Paginator<'a> {
     }
 
     /// Returns the cursor for the page that follows the item with the sort key `last`.
-    #[must_use]
     pub fn encode_cursor(&self, keys: &Keys, last: &[u8]) -> String {
         URL_SAFE_NO_PAD.encode([keys.cursor_mac(&self.mac_input(last)).as_slice(), last].concat())
     }

@@ -164,7 +164,6 @@ pub struct Broker {
 
 impl Broker {
     /// Creates the components in dependency order.
-    #[must_use]
     pub fn new(deps: &BrokerDeps) -> Self {
         let records = Arc::new(Records::new(deps));
         let access = Arc::new(Access::new(deps, &records));
@@ -220,7 +219,6 @@ pub struct Caller {
 impl Caller {
     /// Returns the scopes of the caller's API key, or `None` if the caller is not restricted by
     /// scopes.
-    #[must_use]
     pub fn scopes(&self) -> Option<&BTreeSet<Permission>> {
         match &self.credential {
             Credential::ApiKey { scopes, .. } => scopes.as_ref(),
@@ -307,7 +305,6 @@ pub struct Entry<T> {
 /// Returns a record's etag: 22 characters of `[A-Za-z0-9_-]` that change with every version and
 /// generation, except for versions that only note a use or change a queue's move tasks. The etag is
 /// a hash, so it reveals nothing else.
-#[must_use]
 pub fn etag(record: &Record) -> String {
     let hidden_writes = match record.queue() {
         Some(queue) => queue.move_tasks.writes + queue.renewals,

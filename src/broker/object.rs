@@ -50,13 +50,10 @@ pub trait Object: Clone + Send + Sync {
     /// Returns the configured number of replicas.
     fn replicas(&self) -> i32;
     /// Returns the object with a new owner.
-    #[must_use]
     fn with_owner(self, owner: UserId) -> Self;
     /// Returns the object with a new deletion state.
-    #[must_use]
     fn with_deletion(self, deletion: DeletionState) -> Self;
     /// Returns the object with its modification time set to `now_ms` (wall clock).
-    #[must_use]
     fn with_updated_ms(self, now_ms: u64) -> Self;
 }
 

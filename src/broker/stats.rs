@@ -75,7 +75,6 @@ impl Sample {
     }
 
     /// Returns the oldest age at the time of the sample. See [`age_seconds`].
-    #[must_use]
     pub fn oldest_age_seconds(&self) -> u64 {
         age_seconds(self.level.oldest_due_ms, self.at_ms)
     }

@@ -87,7 +87,6 @@ enum Command {
 }
 
 /// Runs the command given on the command line and returns its exit code.
-#[must_use]
 pub fn run() -> u8 {
     let args = expand_alias(move_command_first(std::env::args_os().collect()));
     let matches = Cli::command().get_matches_from(args);

@@ -56,14 +56,12 @@ impl fmt::Display for Endpoint {
 
 impl Endpoint {
     /// Returns whether the host is `localhost` or a loopback address.
-    #[must_use]
     pub fn is_loopback(&self) -> bool {
         self.host == "localhost"
             || self.host.parse().is_ok_and(|ip: std::net::IpAddr| ip.is_loopback())
     }
 
     /// Returns whether the endpoint uses plain HTTP, so that the server is not authenticated.
-    #[must_use]
     pub fn is_plain_http(&self) -> bool {
         self.tls_name.is_none()
     }

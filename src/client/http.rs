@@ -51,7 +51,6 @@ pub struct Call<'a> {
 
 impl<'a> Call<'a> {
     /// Creates a request without an idempotency key.
-    #[must_use]
     pub fn new(method: Method, path: &'a str, body: Bytes) -> Self {
         Self { method, path, body, idempotency_key: None }
     }
@@ -95,7 +94,6 @@ impl Client {
 
     /// Returns a lazily opened connection to the endpoint at `index`, modulo the number of
     /// endpoints.
-    #[must_use]
     pub fn connection(self: &Arc<Self>, index: usize) -> Connection {
         let endpoint = index % self.endpoints.len();
         Connection { client: self.clone(), endpoint, sender: None, authorization: None }
@@ -117,7 +115,6 @@ pub struct Authorization(HeaderValue);
 impl Authorization {
     /// Builds the header from a session token or an API key secret. Returns `None` if the token has
     /// invalid characters.
-    #[must_use]
     pub fn bearer(token: &str) -> Option<Self> {
         let mut value = HeaderValue::from_str(&format!("Bearer {token}")).ok()?;
         value.set_sensitive(true);
@@ -132,13 +129,11 @@ impl Connection {
     }
 
     /// Returns another lazily opened connection with the same endpoint and authorization.
-    #[must_use]
     pub fn fork(&self) -> Self {
         Self { authorization: self.authorization.clone(), ..self.client.connection(self.endpoint) }
     }
 
     /// Returns the endpoint for the next request.
-    #[must_use]
     pub fn endpoint(&self) -> &Endpoint {
         &self.client.endpoints[self.endpoint]
     }

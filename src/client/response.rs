@@ -65,7 +65,6 @@ pub enum TransportError {
 
 impl TransportError {
     /// Returns the label used in benchmark reports.
-    #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Connect(_) => "connect",
@@ -88,7 +87,6 @@ pub struct Response {
 
 impl Response {
     /// Returns the delay before a retry for a 429 or 503, and `None` for any other status.
-    #[must_use]
     pub fn retry_after(&self) -> Option<Duration> {
         let requested = self.retry_after_seconds.map_or(RETRY_DELAY_MIN, Duration::from_secs);
         matches!(self.status, 429 | 503).then(|| requested.clamp(RETRY_DELAY_MIN, RETRY_DELAY_MAX))
@@ -130,13 +128,11 @@ pub struct FieldError<'a> {
 
 impl<'a> Problem<'a> {
     /// Parses an error response. Returns an empty `Problem` if the body cannot be parsed.
-    #[must_use]
     pub fn parse(response: &'a Response) -> Self {
         serde_json::from_slice(&response.body).unwrap_or_default()
     }
 
     /// Returns whether the outcome is unknown, meaning that the request may have taken effect.
-    #[must_use]
     pub fn is_outcome_unknown(&self) -> bool {
         self.outcome == "unknown"
     }
@@ -144,7 +140,6 @@ impl<'a> Problem<'a> {
 
 /// Returns the delay before a retry, or `None` if the request must not be retried. A request that
 /// may have taken effect is retried only if `is_idempotent` is set.
-#[must_use]
 pub fn retry_delay(
     result: &Result<Response, TransportError>,
     is_idempotent: bool,

@@ -42,7 +42,6 @@ pub struct ApiKeyRequest {
 
 impl ApiKeyRequest {
     /// Returns the names that the key is limited to, or `None` if neither list is present.
-    #[must_use]
     pub fn name_limits(&self) -> Option<NameLimits> {
         let to_set = |list: &Option<Vec<Pattern>>| -> BTreeSet<NamePattern> {
             list.iter().flatten().map(|pattern| pattern.0.clone()).collect()
@@ -107,7 +106,6 @@ pub struct ApiKeyCreated {
 
 impl ApiKeyCreated {
     /// Builds the response for a new key and its secrets.
-    #[must_use]
     pub fn new(secret: Secret, secret_access_key: Secret, key: ApiKey) -> Self {
         let view = ApiKeyView::from(key);
         Self {

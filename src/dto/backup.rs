@@ -151,7 +151,6 @@ pub enum StreamKind {
 }
 
 impl StreamKind {
-    #[must_use]
     pub fn with_name(self, name: &str) -> ParentName<'_> {
         match self {
             Self::Queue => ParentName::Queue(name),

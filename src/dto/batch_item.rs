@@ -63,7 +63,6 @@ impl<T: DeserializeOwned + Validate> BatchItem<T> {
     }
 
     /// Returns a string field, even if the item is invalid.
-    #[must_use]
     pub fn string_field(&self, name: &str) -> Option<String> {
         let item: Value = serde_json::from_str(&self.0.to_string()).ok()?;
         Some(item.get(name)?.as_str()?.to_owned())

@@ -137,7 +137,6 @@ pub struct BrowsedMessage {
 
 impl BrowsedMessage {
     /// Converts a message from the broker, omitting the body unless `include_body` is set.
-    #[must_use]
     pub fn new(message: browse::BrowsedMessage, include_body: bool) -> Self {
         let content = message.content;
         let (body, body_base64) =

@@ -15,7 +15,6 @@ pub struct Code {
 
 impl Code {
     /// Returns whether responses with this code include a `Retry-After` header.
-    #[must_use]
     pub fn has_retry_after(&self) -> bool {
         matches!(self.status, 429 | 503)
     }

@@ -56,7 +56,6 @@ impl From<Permission> for record::Permission {
 
 /// Returns the permissions in the order that the API documents, which differs from the stored
 /// order.
-#[must_use]
 pub fn sorted_permissions(permissions: BTreeSet<record::Permission>) -> Vec<Permission> {
     let sorted: BTreeSet<Permission> = permissions.into_iter().map(Permission::from).collect();
     sorted.into_iter().collect()

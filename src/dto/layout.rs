@@ -142,7 +142,6 @@ impl Validate for LayoutChangeRequest {
 
 impl LayoutChangeRequest {
     /// Converts the request to the broker's type. The node ids must already be validated.
-    #[must_use]
     pub fn to_change_request(&self) -> ChangeRequest {
         let parse_id = |text| NodeId::parse(text).unwrap_or(NodeId(0));
         let (node, new_id) =

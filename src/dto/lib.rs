@@ -57,7 +57,6 @@ pub fn non_null<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
 }
 
 /// Returns the schema name and field constraints of every request type that has constraints.
-#[must_use]
 pub fn bounds() -> Vec<(String, &'static [Bound])> {
     fn entry<T: Validate + Type>() -> (String, &'static [Bound]) {
         (T::name().into_owned(), T::BOUNDS)

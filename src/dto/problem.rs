@@ -70,7 +70,6 @@ pub struct FieldError {
 
 impl Problem {
     /// Creates a problem. The request id and node are filled in when the response is sent.
-    #[must_use]
     pub fn new(code: Code, detail: impl Into<String>) -> Self {
         Self {
             kind: format!("{TYPE_BASE}{}", code.id),
@@ -88,7 +87,6 @@ impl Problem {
     }
 
     /// Creates a 422 `validation-failed` problem for one field.
-    #[must_use]
     pub fn invalid(
         field: impl Into<String>,
         message: impl Into<String>,
@@ -102,7 +100,6 @@ impl Problem {
     }
 
     /// Creates a 422 `validation-failed` problem for several fields.
-    #[must_use]
     pub fn from_violations(mut violations: Vec<FieldViolation>) -> Self {
         // Limit how much client input is echoed back.
         for violation in &mut violations {
@@ -124,7 +121,6 @@ impl Problem {
     ///
     /// The texts name no cause. It may be a lost quorum, but also a slow disk or an overloaded node,
     /// and a single node has no quorum to lose.
-    #[must_use]
     pub fn not_enough_replicas(outcome: Option<Outcome>) -> Self {
         let detail = match outcome {
             Some(Outcome::NotStored) => {
@@ -144,14 +140,12 @@ impl Problem {
     }
 
     /// Overrides the default retry delay. The minimum is one second.
-    #[must_use]
     pub fn retry_after(mut self, seconds: i32) -> Self {
         self.retry_after_seconds = Some(seconds.max(1));
         self
     }
 
     /// Builds the HTTP response, including the headers that its status requires.
-    #[must_use]
     pub fn to_response(&self) -> Response {
         let json = serde_json::to_string(self).expect("a problem always serializes");
         let body = redact_tokens(&json);
@@ -311,7 +305,6 @@ fn error_code(error: &BrokerError) -> Code {
 }
 
 /// Converts an error from the framework or a handler to a problem.
-#[must_use]
 pub fn from_error(error: &poem::Error) -> Problem {
     if let Some(problem) = error.downcast_ref::<Problem>() {
         return problem.clone();
@@ -342,7 +335,6 @@ pub fn from_error(error: &poem::Error) -> Problem {
 
 /// Creates a problem from a status code, for errors from the HTTP layer and any remaining framework
 /// errors.
-#[must_use]
 pub fn from_status(status: StatusCode, detail: &str) -> Problem {
     let (code, default_detail) = match status.as_u16() {
         400 => (codes::MALFORMED_REQUEST, "the request body could not be read"),

@@ -13,7 +13,6 @@ const NAME_CHARS_MAX: usize = 200;
 
 impl Problem {
     /// Names the objects in the request's `path`, which matches `template`.
-    #[must_use]
     pub fn with_path_names(mut self, template: &str, path: &str) -> Self {
         // The path of a pattern grant names two users, and an error could concern either.
         if template.ends_with("{grantee}") {
@@ -31,7 +30,6 @@ impl Problem {
     }
 
     /// Names an object in the request body.
-    #[must_use]
     pub fn with_name(self, kind: &str, name: &str) -> Self {
         self.with_names(&[(kind, name)])
     }

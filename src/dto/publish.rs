@@ -42,7 +42,6 @@ pub struct PublishResult {
 
 impl PublishResponse {
     /// Combines the result of each message with the number of subscriptions that it matched.
-    #[must_use]
     pub fn new(response: SendResponse, matches: Vec<i32>) -> Self {
         let to_result = |(result, match_count): (SendResult, i32)| PublishResult {
             index: result.index,

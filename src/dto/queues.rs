@@ -103,7 +103,6 @@ pub struct LinkView {
 
 impl QueueView {
     /// Builds the view of a queue for `caller`, without statistics.
-    #[must_use]
     pub fn new(broker: &Broker, caller: &Caller, entry: Entry<Queue>) -> Self {
         let queue = &entry.value;
         let links = broker.objects.links_into(entry.record.generation).into_iter();

@@ -157,7 +157,6 @@ impl<'de> Deserialize<'de> for Base64 {
 }
 
 /// Returns the text form of a UUID.
-#[must_use]
 pub fn format_uuid(bytes: [u8; 16]) -> String {
     let mut buffer = [0; 32];
     let hex = base16ct::lower::encode_str(&bytes, &mut buffer).expect("each byte has two digits");
@@ -171,13 +170,11 @@ scalar!(Secret, MetaSchema::new_with_format("string", "password"));
 
 impl Secret {
     /// Copies `text` into a new secret.
-    #[must_use]
     pub fn new(text: &str) -> Self {
         Self(Zeroizing::new(text.to_owned()))
     }
 
     /// Returns the secret as plain text.
-    #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
     }

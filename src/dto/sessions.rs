@@ -31,7 +31,6 @@ pub struct SessionRequest {
 
 impl SessionRequest {
     /// Returns the requested session lifetime in seconds, or the default.
-    #[must_use]
     pub fn ttl_or_default(&self) -> i32 {
         self.ttl_seconds.unwrap_or(limits::SESSION_SECONDS_DEFAULT)
     }
@@ -100,7 +99,6 @@ pub struct SessionView {
 impl SessionView {
     /// Builds the view of a session. `current` is the session that authenticated the request, if
     /// any.
-    #[must_use]
     pub fn new(session: Session, current: Option<SessionId>) -> Self {
         Self {
             session_id: session.id.to_string(),

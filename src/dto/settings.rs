@@ -114,7 +114,6 @@ fn to_json(value: Value) -> serde_json::Value {
 }
 
 /// Returns the constraint on a setting's value, or `None` if any value of its type is valid.
-#[must_use]
 pub fn constraint(setting: &Setting) -> Option<Constraint> {
     match setting.kind {
         Kind::Integer { min, max, .. } => Some(Constraint::Number(min, max)),
@@ -124,7 +123,6 @@ pub fn constraint(setting: &Setting) -> Option<Constraint> {
 }
 
 /// Returns the keywords of a setting's schema, in document order.
-#[must_use]
 pub fn keywords(setting: &Setting) -> Vec<(&'static str, serde_json::Value)> {
     let mut keywords = match setting.kind {
         Kind::Integer { .. } => {

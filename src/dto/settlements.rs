@@ -49,7 +49,6 @@ pub struct LeaseView {
 
 impl LeaseView {
     /// Builds the view of an extended lease.
-    #[must_use]
     pub fn new(receipt: String, lease: &ExtendedLease) -> Self {
         Self {
             receipt,
@@ -103,7 +102,6 @@ impl Validate for ReleaseRequest {
 }
 
 /// Builds the broker settlement that releases the lease identified by `receipt`.
-#[must_use]
 pub fn release_settlement(
     receipt: String,
     outcome: Option<ReleaseOutcome>,
@@ -221,7 +219,6 @@ impl Validate for SettlementRequest {
 impl SettlementRequest {
     /// Returns the position of each item, and its settlement or the reason why it is invalid: acks
     /// first, then extensions, then releases. Errors name each field after `prefix`.
-    #[must_use]
     pub fn into_items(self, prefix: &str) -> Vec<(ReceiptPosition, Result<Settlement, Problem>)> {
         let mut items = Vec::with_capacity(self.ack.as_ref().map_or(0, Vec::len));
         for (index, item) in self.ack.into_iter().flatten().enumerate() {
@@ -281,7 +278,6 @@ pub enum SettlementAction {
 
 impl SettlementAction {
     /// Returns the name of the request field that holds this action's list.
-    #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Ack => "ack",
@@ -349,7 +345,6 @@ pub fn to_settle_result(
 impl SettlementResult {
     /// Returns the result for the receipt at `position`, and the error if the action did not
     /// succeed. `outcome` is an error if the item failed validation.
-    #[must_use]
     pub fn new(
         position: ReceiptPosition,
         outcome: Result<SettleStatus, Problem>,

@@ -136,7 +136,6 @@ fn to_i64(number: u64) -> i64 {
 
 impl StatsPage {
     /// Converts a page returned by the broker.
-    #[must_use]
     pub fn new(broker: &Broker, stats_page: stats::StatsPage) -> Self {
         Self {
             items: stats_page

@@ -277,7 +277,6 @@ pub struct SubscriptionView {
 impl SubscriptionView {
     /// Builds the view of a subscription to `topic` for `caller`, without statistics.
     /// `blocked_links` are those of the topic.
-    #[must_use]
     pub fn new(
         broker: &Broker,
         caller: &Caller,

@@ -83,7 +83,6 @@ impl From<broker::messages::stats::TopicStats> for TopicStats {
 
 impl TopicView {
     /// Builds the view of a topic for `caller`, without statistics.
-    #[must_use]
     pub fn new(broker: &Broker, caller: &Caller, entry: Entry<Topic>) -> Self {
         let topic = &entry.value;
         let count = broker.objects.count_subscriptions(&entry.record);

@@ -213,7 +213,6 @@ pub struct UserView {
 
 impl UserView {
     /// Adds what depends on the credential to the caller's own user.
-    #[must_use]
     pub fn with_credential(mut self, caller: &Caller) -> Self {
         let kind = match &caller.credential {
             Credential::Password { .. } | Credential::Delegated => "password",

@@ -67,7 +67,6 @@ pub struct Bound {
 }
 
 /// Builds an entry of `BOUNDS`.
-#[must_use]
 pub const fn bound(field: &'static str, constraint: Constraint) -> Bound {
     Bound { field, constraint }
 }
@@ -262,7 +261,6 @@ fn constraint_for<T: Validate>(field: &str) -> Constraint {
 
 impl Constraint {
     /// Returns the JSON Schema keywords that express this constraint.
-    #[must_use]
     pub fn keywords(&self) -> Vec<(&'static str, serde_json::Value)> {
         match *self {
             Self::Number(min, max) => vec![("minimum", min.into()), ("maximum", max.into())],

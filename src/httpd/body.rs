@@ -102,7 +102,6 @@ pub struct BodyReader {
 
 impl BodyReader {
     /// Creates a reader with the given limits.
-    #[must_use]
     pub fn new(options: BodyOptions, spawn: Arc<dyn Spawn>) -> Self {
         Self { options, spawn }
     }

@@ -27,7 +27,6 @@ pub struct RequestSlots(FairPool<Option<UserId>>);
 
 impl RequestSlots {
     /// Creates a pool of `slots_max` slots.
-    #[must_use]
     pub fn new(slots_max: usize) -> Self {
         Self(FairPool::new(slots_max))
     }

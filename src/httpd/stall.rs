@@ -19,7 +19,6 @@ pub type BusyProbe = Arc<dyn Fn() -> bool + Send + Sync>;
 pub struct StallExemption(Weak<dyn Fn() -> bool + Send + Sync>);
 
 impl StallExemption {
-    #[must_use]
     pub fn new(probe: &BusyProbe) -> Self {
         Self(Arc::downgrade(probe))
     }

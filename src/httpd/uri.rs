@@ -4,7 +4,6 @@ use std::borrow::Cow;
 
 /// Percent-decodes a path segment. Returns `None` if an escape is malformed or the result is not
 /// UTF-8.
-#[must_use]
 pub fn percent_decode(segment: &str) -> Option<Cow<'_, str>> {
     if !segment.contains('%') {
         return Some(Cow::Borrowed(segment));

@@ -96,13 +96,11 @@ impl Catalog {
     }
 
     /// Returns whether records may be permanently missing because no other node has them.
-    #[must_use]
     pub fn is_partial(&self) -> bool {
         self.is_partial.load(Ordering::Relaxed)
     }
 
     /// Returns the keys whose rows were unreadable at startup.
-    #[must_use]
     pub fn corrupt_keys(&self) -> &[RecordKey] {
         &self.corrupt_keys
     }
@@ -131,25 +129,21 @@ impl Catalog {
     }
 
     /// Returns the record for a key, in any state.
-    #[must_use]
     pub fn get(&self, key: &RecordKey) -> Option<Arc<Record>> {
         self.read().records.get(key).map(|entry| Arc::clone(entry.value()))
     }
 
     /// Returns the record for a key if it is live.
-    #[must_use]
     pub fn live(&self, key: &RecordKey) -> Option<Arc<Record>> {
         self.get(key).filter(|record| record.state == RecordState::Live)
     }
 
     /// Looks up a live user by name.
-    #[must_use]
     pub fn user(&self, name: &UserName) -> Option<Arc<Record>> {
         self.live(&RecordKey::new(Kind::User, name.as_str()))
     }
 
     /// Looks up a live user by id.
-    #[must_use]
     pub fn user_by_id(&self, id: UserId) -> Option<(UserName, Arc<Record>)> {
         let index = self.read();
         let (name, key) = index.users.get(&id)?;
@@ -158,7 +152,6 @@ impl Catalog {
     }
 
     /// Looks up the live user with the lowest id that starts with `prefix`.
-    #[must_use]
     pub fn user_by_id_prefix(&self, prefix: &[u8]) -> Option<(UserName, Arc<Record>)> {
         let lowest = UserId(std::array::from_fn(|at| prefix.get(at).copied().unwrap_or(0)));
         let id = self.read().users.range(lowest..).next().map(|(id, _)| *id)?;
@@ -166,20 +159,17 @@ impl Catalog {
     }
 
     /// Looks up a live queue by name.
-    #[must_use]
     pub fn queue(&self, name: &QueueName) -> Option<Arc<Record>> {
         self.live(&RecordKey::new(Kind::Queue, name.as_str()))
     }
 
     /// Looks up a live topic by name.
-    #[must_use]
     pub fn topic(&self, name: &TopicName) -> Option<Arc<Record>> {
         self.live(&RecordKey::new(Kind::Topic, name.as_str()))
     }
 
     /// Looks up a live subscription of a live topic by name. Subscriptions of an earlier topic with
     /// the same name are ignored.
-    #[must_use]
     pub fn subscription(&self, topic: &TopicName, name: &SubscriptionName) -> Option<Arc<Record>> {
         let topic_record = self.topic(topic)?;
         let record = self.live(&RecordKey::subscription(topic.as_str(), name.as_str()))?;
@@ -187,7 +177,6 @@ impl Catalog {
     }
 
     /// Looks up a live or sealed queue or topic by its generation.
-    #[must_use]
     pub fn stream_by_generation(&self, generation: Generation) -> Option<(RecordKey, Arc<Record>)> {
         let index = self.read();
         let key = index.streams.get(&generation)?;
@@ -195,7 +184,6 @@ impl Catalog {
     }
 
     /// Like [`Self::stream_by_generation`], but without the key, so it does not allocate.
-    #[must_use]
     pub fn stream_record(&self, generation: Generation) -> Option<Arc<Record>> {
         let index = self.read();
         Some(Arc::clone(index.records.get(index.streams.get(&generation)?)?.value()))
@@ -203,7 +191,6 @@ impl Catalog {
 
     /// Returns whether the catalog can be discarded safely: it has no user, queue or topic, and no
     /// layout that other nodes use.
-    #[must_use]
     pub fn is_unused(&self) -> bool {
         let index = self.read();
         let has_layout = index.records.contains_key(&RecordKey::layout());
@@ -211,7 +198,6 @@ impl Catalog {
     }
 
     /// Returns all records, in any state.
-    #[must_use]
     pub fn all_records(&self) -> Vec<(RecordKey, Arc<Record>)> {
         let index = self.read();
         let entries = index.records.iter();
@@ -219,7 +205,6 @@ impl Catalog {
     }
 
     /// Returns a single digest of all records. Equal digests imply equal records.
-    #[must_use]
     pub fn digest(&self) -> u64 {
         self.digests().into_iter().fold(0, |digest, bucket| digest ^ bucket)
     }
@@ -279,7 +264,6 @@ impl Catalog {
 
     /// Returns the queues and topics deleted since the last call. The caller must delete their
     /// local data.
-    #[must_use]
     pub fn take_deleted_streams(&self) -> Vec<Generation> {
         let mut index = self.index.write().unwrap_or_else(fail_if_poisoned);
         std::mem::take(&mut index.deleted_streams)
@@ -294,13 +278,11 @@ impl Catalog {
     }
 
     /// Returns all queues and topics that have data, live or sealed.
-    #[must_use]
     pub fn streams(&self) -> Vec<Generation> {
         self.read().streams.keys().copied().collect()
     }
 
     /// Returns all queues and topics that have data, each with its configured number of replicas.
-    #[must_use]
     pub fn replication_factors(&self) -> Vec<(Generation, usize)> {
         let index = self.read();
         let replication_factor = |(generation, key): (&Generation, &RecordKey)| {
@@ -315,7 +297,6 @@ impl Catalog {
     }
 
     /// Looks up a live or sealed subscription by its own generation.
-    #[must_use]
     pub fn subscription_by_generation(
         &self,
         generation: Generation,
@@ -327,20 +308,17 @@ impl Catalog {
 
     /// Returns the live and sealed subscriptions of a topic generation, in name order. The limit
     /// per topic bounds the result to about 1,000.
-    #[must_use]
     pub fn subscriptions_of(&self, topic: Generation) -> Vec<(RecordKey, Arc<Record>)> {
         let index = self.read();
         records_of(&index, index.subscriptions_by_topic.get(&topic))
     }
 
     /// Counts the subscriptions of a topic generation, including sealed ones.
-    #[must_use]
     pub fn count_subscriptions_of(&self, topic: Generation) -> usize {
         self.read().subscriptions_by_topic.get(&topic).map_or(0, BTreeSet::len)
     }
 
     /// Returns the live and sealed subscriptions that deliver into any queue.
-    #[must_use]
     pub fn linked_subscriptions(&self) -> Vec<(RecordKey, Arc<Record>)> {
         let index = self.read();
         index
@@ -351,34 +329,29 @@ impl Catalog {
     }
 
     /// Returns the live and sealed subscriptions that deliver into a queue generation.
-    #[must_use]
     pub fn links_into(&self, queue: Generation) -> Vec<(RecordKey, Arc<Record>)> {
         let index = self.read();
         records_of(&index, index.subscriptions_by_target.get(&queue))
     }
 
     /// Returns the live and sealed subscriptions that a user created.
-    #[must_use]
     pub fn subscriptions_owned_by(&self, user: UserId) -> Vec<(RecordKey, Arc<Record>)> {
         let index = self.read();
         records_of(&index, index.subscriptions_by_owner.get(&user))
     }
 
     /// Counts the live and sealed subscriptions that a user created.
-    #[must_use]
     pub fn count_subscriptions_owned_by(&self, user: UserId) -> usize {
         self.read().subscriptions_by_owner.get(&user).map_or(0, BTreeSet::len)
     }
 
     /// Returns the live subscriptions that are not yet in their topic's subscription set.
-    #[must_use]
     pub fn starting_subscriptions(&self) -> Vec<(RecordKey, Arc<Record>)> {
         let index = self.read();
         records_of(&index, Some(&index.starting_subscriptions))
     }
 
     /// Returns up to 500 live subscriptions whose topic or target queue no longer exists.
-    #[must_use]
     pub fn orphaned_subscriptions(&self) -> Vec<(RecordKey, Arc<Record>)> {
         let index = self.read();
         let get_record =
@@ -387,21 +360,18 @@ impl Catalog {
     }
 
     /// Returns a user's sessions, oldest first. The limit per user bounds the result to about 100.
-    #[must_use]
     pub fn sessions_of(&self, user: UserId) -> Vec<(RecordKey, Arc<Record>)> {
         let index = self.read();
         records_of_user(&index, &index.sessions, user)
     }
 
     /// Returns a user's API keys, oldest first.
-    #[must_use]
     pub fn api_keys_of(&self, user: UserId) -> Vec<(RecordKey, Arc<Record>)> {
         let index = self.read();
         records_of_user(&index, &index.api_keys, user)
     }
 
     /// Returns the live queues that a user owns, in name order.
-    #[must_use]
     pub fn queues_of(&self, user: UserId) -> Vec<(QueueName, Arc<Record>)> {
         let index = self.read();
         let names = index.owned_queues.get(&user).into_iter().flatten();
@@ -413,13 +383,11 @@ impl Catalog {
     }
 
     /// Counts the live queues that a user owns.
-    #[must_use]
     pub fn count_queues_of(&self, user: UserId) -> usize {
         self.read().owned_queues.get(&user).map_or(0, BTreeSet::len)
     }
 
     /// Returns the live topics that a user owns, in name order.
-    #[must_use]
     pub fn topics_of(&self, user: UserId) -> Vec<(TopicName, Arc<Record>)> {
         let index = self.read();
         let names = index.owned_topics.get(&user).into_iter().flatten();
@@ -431,32 +399,27 @@ impl Catalog {
     }
 
     /// Counts the live topics that a user owns.
-    #[must_use]
     pub fn count_topics_of(&self, user: UserId) -> usize {
         self.read().owned_topics.get(&user).map_or(0, BTreeSet::len)
     }
 
     /// Counts the live users.
-    #[must_use]
     pub fn count_users(&self) -> usize {
         self.read().users.len()
     }
 
     /// Counts the live administrators that are not disabled.
-    #[must_use]
     pub fn count_admins(&self) -> usize {
         self.read().admins.len()
     }
 
     /// Returns the names of the live administrators that are not disabled.
-    #[must_use]
     pub fn admins(&self) -> Vec<UserName> {
         let index = self.read();
         index.admins.iter().filter_map(|id| Some(index.users.get(id)?.0.clone())).collect()
     }
 
     /// Returns the records that are being deleted.
-    #[must_use]
     pub fn sealed_records(&self) -> Vec<(RecordKey, Arc<Record>)> {
         let index = self.read();
         records_of(&index, Some(&index.sealed_records))
@@ -464,7 +427,6 @@ impl Catalog {
 
     /// Returns up to 500 sessions and API keys that have expired by wall time `now_ms`, or whose
     /// user no longer exists.
-    #[must_use]
     pub fn expired_credentials(&self, now_ms: u64) -> Vec<RecordKey> {
         let index = self.read();
         let expired =
@@ -474,7 +436,6 @@ impl Catalog {
 
     /// Subscribes to a counter of published changes. Tasks that depend on records use it to wake
     /// up.
-    #[must_use]
     pub fn watch_changes(&self) -> watch::Receiver<u64> {
         self.change_count.subscribe()
     }

@@ -50,7 +50,6 @@ pub struct ActiveLayout {
 
 impl ActiveLayout {
     /// Returns whether this node may vote in a view. `node` must be this node's id.
-    #[must_use]
     pub fn can_vote_in(&self, view: &View, node: NodeId) -> bool {
         view.contains(node)
             && self.voting_view != ViewId::NONE
@@ -94,7 +93,6 @@ pub struct Layouts {
 
 impl Layouts {
     /// Creates the state of a node that knows only the initial layout.
-    #[must_use]
     pub fn initial(node: NodeId, layout: &InitialLayout, is_member: bool) -> Arc<Self> {
         Self::new(node, Layout::initial(layout), is_member, CopyProgress::default())
     }
@@ -143,19 +141,16 @@ impl Layouts {
     }
 
     /// Returns the active layout.
-    #[must_use]
     pub fn current(&self) -> Arc<ActiveLayout> {
         self.current.borrow().active.clone()
     }
 
     /// Admits a request. The caller must check the request's view after this call, not before.
-    #[must_use]
     pub fn start_request(&self) -> RequestGuard {
         RequestGuard(self.current.borrow().guard.clone())
     }
 
     /// Returns whether all requests admitted under an earlier version have finished.
-    #[must_use]
     pub fn has_finished_old_requests(&self) -> bool {
         let mut old_guards = self.old_guards.lock().unwrap_or_else(fail_if_poisoned);
         old_guards.retain(|guard| guard.strong_count() > 0);
@@ -163,20 +158,17 @@ impl Layouts {
     }
 
     /// Returns whether this node votes in any view.
-    #[must_use]
     pub fn is_voter(&self) -> bool {
         self.current.borrow().active.voting_view != ViewId::NONE
     }
 
     /// Returns whether this node is a member of the layout and votes.
-    #[must_use]
     pub fn is_voting_member(&self) -> bool {
         let active = self.current();
         active.voting_view != ViewId::NONE && active.layout.is_member(self.node)
     }
 
     /// Returns whether this node's data directory is a stale copy from before the node joined [R4].
-    #[must_use]
     pub fn is_data_dir_stale(&self) -> bool {
         let active = self.current();
         let has_joined = active.layout.member(self.node).is_some_and(|member| member.since > 1);
@@ -185,26 +177,22 @@ impl Layouts {
 
     /// Returns whether this node is a majority by itself: it is the only member, and no node is
     /// joining.
-    #[must_use]
     pub fn is_single_node(&self) -> bool {
         let active = self.current();
         active.voting_view != ViewId::NONE && active.peers.is_empty()
     }
 
     /// Returns whether this node is about to become a member.
-    #[must_use]
     pub fn is_joining(&self) -> bool {
         self.current().layout.is_joining(self.node)
     }
 
     /// Returns whether this node has finished copying for a layout version.
-    #[must_use]
     pub fn has_copied(&self, version: u64) -> bool {
         self.progress().copied_version == version
     }
 
     /// Returns all other nodes that must learn decided records.
-    #[must_use]
     pub fn peers(&self) -> BTreeSet<NodeId> {
         self.current().peers.clone()
     }

@@ -115,7 +115,6 @@ pub fn recover_as_single_node(
 /// because this node has assigned its own versions since recovery, both to user changes and to
 /// records merged from other stores. If the versions are equal, the later update wins, because
 /// rewrapping a key raises the version but not the update time.
-#[must_use]
 pub fn is_newer(other: &Record, local: &Record) -> bool {
     let times = updated_ms(other).zip(updated_ms(local));
     let version = local.version.checked_sub(VERSION_JUMP).unwrap_or(local.version);

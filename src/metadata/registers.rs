@@ -96,7 +96,6 @@ impl Registers {
     }
 
     /// Returns the RPC handler for metadata requests from other nodes.
-    #[must_use]
     pub fn handler(&self) -> Handler {
         server::handler(Arc::clone(&self.client))
     }
@@ -146,13 +145,11 @@ impl Registers {
 
     /// Returns whether this node knows the current layout, and so can locate acceptors and serve
     /// requests. If a record's acceptors do not respond, only the requests for that record fail.
-    #[must_use]
     pub fn knows_layout(&self) -> bool {
         self.client.is_layout_fresh()
     }
 
     /// Returns whether all records in the local catalog can be trusted without a quorum read.
-    #[must_use]
     pub fn is_fresh(&self) -> bool {
         self.client.are_all_records_fresh()
     }
@@ -172,27 +169,23 @@ impl Registers {
 
     /// Returns whether this node has tried to contact every other member since it started. From
     /// then on, the reachable members no longer back off from this node [F37].
-    #[must_use]
     pub fn has_contacted_peers(&self) -> bool {
         self.client.uncontacted.borrow().is_disjoint(&self.client.deps.layouts.peers())
     }
 
     /// Returns whether this node is behind, but enough other members appear to be up for it to
     /// catch up.
-    #[must_use]
     pub fn is_catching_up(&self) -> bool {
         !self.client.is_layout_fresh() && self.client.can_reach_quorum()
     }
 
     /// Returns whether this node is responsible for cleaning up a record. That is the job of the
     /// record's first acceptor that appears to be up.
-    #[must_use]
     pub fn is_cleanup_owner(&self, key: &RecordKey) -> bool {
         self.client.is_cleanup_owner(key)
     }
 
     /// Returns this node's copy of the decided records.
-    #[must_use]
     pub fn catalog(&self) -> &Arc<Catalog> {
         &self.client.deps.catalog
     }

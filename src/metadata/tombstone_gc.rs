@@ -104,7 +104,6 @@ impl Registers {
     }
 
     /// Returns the highest version of any tombstone garbage-collected on this node.
-    #[must_use]
     pub fn floor_version(&self) -> u64 {
         self.client.floor.get().version
     }

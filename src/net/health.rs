@@ -35,7 +35,6 @@ pub struct ClusterHealth(BTreeMap<(NodeId, HealthIssue), Instant>);
 
 impl ClusterHealth {
     /// Returns whether a node has reported an issue.
-    #[must_use]
     pub fn has(&self, node: NodeId, issue: HealthIssue) -> bool {
         self.0.contains_key(&(node, issue))
     }
@@ -46,7 +45,6 @@ impl ClusterHealth {
     }
 
     /// Returns the issues that have lasted for at least `duration`.
-    #[must_use]
     pub fn lasting(&self, duration: Duration) -> Self {
         let mut issues = self.0.clone();
         issues.retain(|_, since| since.elapsed() >= duration);
@@ -54,14 +52,12 @@ impl ClusterHealth {
     }
 
     /// Returns whether `from` can expect `to` to vote on its requests.
-    #[must_use]
     pub fn can_call(&self, from: NodeId, to: NodeId) -> bool {
         !self.has(from, HealthIssue::Unreachable(to)) && !self.has(to, HealthIssue::StalledDisk)
     }
 
     /// Returns whether a node and the nodes that it is connected to in both directions form a
     /// quorum of a view.
-    #[must_use]
     pub fn has_quorum(&self, node: NodeId, view: &View) -> bool {
         let is_connected = |other: &NodeId| {
             *other == node
@@ -88,7 +84,6 @@ impl ClusterHealth {
 
     /// Returns whether a node can run the operations of a view without delay, because its disk and
     /// its network keep up and it [has a quorum](Self::has_quorum).
-    #[must_use]
     pub fn can_serve(&self, node: NodeId, view: &View) -> bool {
         !self.has(node, HealthIssue::SlowDisk)
             && !self.is_congested(node)
@@ -96,7 +91,6 @@ impl ClusterHealth {
     }
 
     /// Returns the issues of one node.
-    #[must_use]
     pub fn issues_of(&self, node: NodeId) -> BTreeSet<HealthIssue> {
         self.issues().filter(|(reporter, _)| *reporter == node).map(|(_, issue)| issue).collect()
     }
@@ -118,19 +112,16 @@ impl Default for HealthTracker {
 
 impl HealthTracker {
     /// Creates the tracker of a node, without any issues.
-    #[must_use]
     pub fn new(local_node: NodeId) -> Self {
         Self { local_node, health: watch::Sender::default() }
     }
 
     /// Returns the current health. Updates block until the returned guard is dropped.
-    #[must_use]
     pub fn current(&self) -> watch::Ref<'_, ClusterHealth> {
         self.health.borrow()
     }
 
     /// Returns a receiver that is notified of every later change.
-    #[must_use]
     pub fn subscribe(&self) -> watch::Receiver<ClusterHealth> {
         self.health.subscribe()
     }
@@ -143,7 +134,6 @@ impl HealthTracker {
     }
 
     /// Returns this node's own issues.
-    #[must_use]
     pub fn local_issues(&self) -> BTreeSet<HealthIssue> {
         self.current().issues_of(self.local_node)
     }

@@ -127,7 +127,6 @@ pub fn write_info_file(path: &Path, text: &str, mode: u32) -> Result<(), DataDir
 }
 
 /// Returns whether the directory contains a non-empty store.
-#[must_use]
 pub fn has_data(dir: &Path) -> bool {
     let has_bytes =
         |name| dir.join(STORE_DIR).join(name).metadata().is_ok_and(|file| file.len() > 0);

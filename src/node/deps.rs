@@ -66,7 +66,6 @@ pub type BeforeServingHook = Box<dyn FnOnce(bool) -> Result<(), String> + Send +
 
 impl NodeDeps {
     /// Creates dependencies backed by the operating system, with the given disk and secret.
-    #[must_use]
     pub fn system(
         disk: Arc<dyn Disk>,
         secret: ClusterSecret,

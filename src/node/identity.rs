@@ -55,13 +55,11 @@ impl NodeIdentity {
     pub const KEY: &'static [u8] = IDENTITY_KEY;
 
     /// Creates the identity for a new data directory.
-    #[must_use]
     pub fn new(node: NodeId, keys: &Keys, cluster_name: &str) -> Self {
         Self { node, secret_ids: keys.ids(), cluster_name: cluster_name.to_owned() }
     }
 
     /// Returns whether a secret of the last start is still listed.
-    #[must_use]
     pub fn shares_secret(&self, keys: &Keys) -> bool {
         keys.ids().iter().any(|id| self.secret_ids.contains(id))
     }
@@ -75,7 +73,6 @@ impl NodeIdentity {
     }
 
     /// Returns the write that stores this identity.
-    #[must_use]
     pub fn put(&self) -> RowOp {
         put(IDENTITY_KEY, self)
     }
@@ -94,7 +91,6 @@ impl Stamp {
     pub const KEY: &'static [u8] = STAMP_KEY;
 
     /// Returns the write that stores this stamp.
-    #[must_use]
     pub fn put(&self) -> RowOp {
         put(STAMP_KEY, self)
     }
@@ -112,7 +108,6 @@ impl Stamp {
 pub const BOOTSTRAP_STATE_KEY: &[u8] = b"bootstrap";
 
 /// Returns the write that stores the bootstrap state.
-#[must_use]
 pub fn put_bootstrap_state(state: &BootstrapState) -> RowOp {
     put(BOOTSTRAP_STATE_KEY, state)
 }
@@ -129,7 +124,6 @@ pub fn read_bootstrap_state(row: &Row) -> Result<BootstrapState, CorruptIdentity
 pub const STARTS_KEY: &[u8] = b"starts";
 
 /// Returns the write that stores this node's start history.
-#[must_use]
 pub fn put_start_history(starts: &StartHistory) -> RowOp {
     put(STARTS_KEY, starts)
 }
@@ -144,13 +138,11 @@ pub fn read_start_history(row: Option<Row>) -> Result<StartHistory, CorruptIdent
 }
 
 /// Returns the row key of a peer's last start.
-#[must_use]
 pub fn peer_start_key(node: NodeId) -> Vec<u8> {
     [b"start/".as_slice(), &node.0.to_be_bytes()].concat()
 }
 
 /// Returns the write that stores a peer's last start.
-#[must_use]
 pub fn put_peer_start(node: NodeId, start: &NodeStart) -> RowOp {
     put(&peer_start_key(node), start)
 }
@@ -167,7 +159,6 @@ pub fn read_peer_start(row: &Row) -> Result<NodeStart, CorruptIdentity> {
 pub const ADDRESSES_KEY: &[u8] = b"addresses";
 
 /// Returns the write that stores the other members' addresses.
-#[must_use]
 pub fn put_addresses(addresses: &BTreeMap<NodeId, SocketAddr>) -> RowOp {
     put(ADDRESSES_KEY, addresses)
 }

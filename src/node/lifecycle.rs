@@ -212,25 +212,21 @@ impl Node {
     }
 
     /// Returns the node id.
-    #[must_use]
     pub fn id(&self) -> NodeId {
         self.id
     }
 
     /// Returns the incarnation, which increases with every start.
-    #[must_use]
     pub fn incarnation(&self) -> Incarnation {
         self.incarnation
     }
 
     /// Returns the address of the HTTP listener.
-    #[must_use]
     pub fn local_addr(&self) -> SocketAddr {
         self.local_addr
     }
 
     /// Returns whether the node is ready to serve requests, and if not, why.
-    #[must_use]
     pub fn readiness(&self) -> Readiness {
         self.ready.borrow().clone()
     }
@@ -247,7 +243,6 @@ impl Node {
     }
 
     /// Returns whether the cluster has no administrator yet, as far as this node knows.
-    #[must_use]
     pub fn needs_first_admin(&self) -> bool {
         self.broker.access.needs_first_admin()
     }
@@ -265,7 +260,6 @@ impl Node {
     }
 
     /// Returns a flag that becomes true when the store fails. The process must then exit [R7].
-    #[must_use]
     pub fn failed(&self) -> watch::Receiver<bool> {
         self.store.failed()
     }
@@ -298,13 +292,11 @@ impl Node {
     }
 
     /// Returns whether the tables have corrupt pages, which the next start repairs.
-    #[must_use]
     pub fn has_corrupt_pages(&self) -> bool {
         self.store.pending_corruption().is_some()
     }
 
     /// Returns the state to record in the `member` file.
-    #[must_use]
     pub fn member_state(&self) -> MemberState {
         let current = self.replication.coordinator.layouts().current();
         let (layout, addresses) = (&current.layout, self.addresses.borrow());
@@ -322,31 +314,26 @@ impl Node {
     }
 
     /// Returns the nodes known through gossip.
-    #[must_use]
     pub fn members(&self) -> watch::Receiver<Members> {
         self.gossip.members()
     }
 
     /// Returns the broker, for code that uses a node without HTTP.
-    #[must_use]
     pub fn broker(&self) -> &Arc<Broker> {
         &self.broker
     }
 
     /// Returns the metadata registers, for code that uses a node without HTTP.
-    #[must_use]
     pub fn registers(&self) -> &Arc<Registers> {
         &self.registers
     }
 
     /// Returns the stream replication layer, for code that uses a node without HTTP.
-    #[must_use]
     pub fn replication(&self) -> &Replication {
         &self.replication
     }
 
     /// Returns the peer listener's address, or `None` if the port was not bound at startup.
-    #[must_use]
     pub fn peer_listen_addr(&self) -> Option<SocketAddr> {
         self.peer_listen_addr
     }

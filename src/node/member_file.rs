@@ -25,7 +25,6 @@ pub struct MemberFile {
 
 impl MemberFile {
     /// Reads the file. Returns `None` if it is missing or corrupt.
-    #[must_use]
     pub fn read(data_dir: &Path) -> Option<Self> {
         let text = fs::read_to_string(data_dir.join(FILE_NAME)).ok()?;
         let mut lines = text.lines();
@@ -55,14 +54,12 @@ impl MemberFile {
     }
 
     /// Returns the path that this member's store is moved to if it becomes unusable.
-    #[must_use]
     pub fn corrupt_store_path(&self, data_dir: &Path) -> PathBuf {
         data_dir.join(format!("{}.corrupt-{}", data_dir::STORE_DIR, self.node))
     }
 
     /// Returns the member whose store was set aside in this directory, unless a new node has
     /// already replaced it.
-    #[must_use]
     pub fn awaiting_replacement(data_dir: &Path) -> Option<Self> {
         Self::read(data_dir).filter(|member| member.corrupt_store_path(data_dir).exists())
     }

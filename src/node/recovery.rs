@@ -174,13 +174,11 @@ impl SurvivorData {
     }
 
     /// Returns whether `node` is a current or former member of the old cluster.
-    #[must_use]
     pub fn knows_member(&self, node: NodeId) -> bool {
         self.layout.is_participant(node) || self.layout.former_members.contains(&node)
     }
 
     /// Summarizes which data this member has and which it may have missed.
-    #[must_use]
     pub fn summary(&self) -> SurvivorSummary {
         let local = self.identity.node;
         let with_address = |node: NodeId| (node, self.addresses.get(&node).copied());

@@ -167,7 +167,6 @@ impl From<RegistersOpenError> for StartError {
 
 impl StartError {
     /// Returns whether the store has lost data that only other members can supply.
-    #[must_use]
     pub fn is_data_loss(&self) -> bool {
         matches!(
             self,
@@ -183,7 +182,6 @@ impl StartError {
     }
 
     /// Returns the error message without the remedy, which follows the first semicolon.
-    #[must_use]
     pub fn cause(&self) -> String {
         let text = self.to_string();
         text.split(';').next().unwrap_or(&text).to_owned()

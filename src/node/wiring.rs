@@ -63,7 +63,6 @@ pub(super) fn certificate_hosts(settings: &Settings) -> Vec<String> {
 
 /// Returns a warning for the operator if the certificate is not valid for the host that clients
 /// connect to.
-#[must_use]
 pub fn certificate_warning(settings: &Settings) -> Option<String> {
     let http = &settings.http;
     let host =

@@ -56,7 +56,6 @@ pub struct Policy {
 }
 
 impl Ingress {
-    #[must_use]
     pub const fn policy(self) -> Policy {
         use AtLimit::{Admit, Exchange, Overdraw, Reject};
         #[rustfmt::skip]
@@ -74,7 +73,6 @@ impl Ingress {
 
     /// Returns the ingress of a batch, as a replica sees it. A redrive looks like a move, and a
     /// move that was coalesced with a send like a send.
-    #[must_use]
     pub fn of_batch(envelopes: &[impl AsRef<Envelope>]) -> Self {
         let mut kinds = envelopes.iter().map(|it| Self::of(it.as_ref()));
         let first = kinds.next().unwrap_or(Self::Send);
@@ -96,13 +94,11 @@ impl Ingress {
 
 impl Policy {
     /// Returns the size of the largest message that may enter, given the stream's setting.
-    #[must_use]
     pub fn message_bytes_max(self, max_message_bytes: i32) -> usize {
         if self.limits_size { usize::try_from(max_message_bytes).unwrap_or(0) } else { usize::MAX }
     }
 
     /// Returns the delay of a message that has none of its own, given the stream's setting.
-    #[must_use]
     pub fn default_delay_ms(self, delay_seconds: i32) -> u64 {
         if self.adds_delay { u64::try_from(delay_seconds).unwrap_or(0) * 1_000 } else { 0 }
     }
@@ -119,7 +115,6 @@ pub struct Load {
 
 impl Load {
     /// Returns whether the queue's consumers have nothing to work on, and so cannot make room.
-    #[must_use]
     pub fn is_starved(self) -> bool {
         self.active == 0 && rule_on(Rule::StarvedQueuesAcceptTransfers)
     }

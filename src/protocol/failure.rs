@@ -37,7 +37,6 @@ pub struct LastError {
 impl DeadLetterRecord {
     /// Describes this dead-lettering for consumers. `earlier` is the one that moved the message
     /// into `source`, if any. Its receives are included.
-    #[must_use]
     pub fn to_info(
         self,
         source: String,
@@ -61,7 +60,6 @@ impl Reason {
     /// Returns the first non-blank line, with every word that contains a digit replaced by `#`.
     /// Errors that differ only in ids, addresses or times therefore have the same group. A word
     /// consists of letters, digits, `_` and `-`.
-    #[must_use]
     pub fn error_group(&self) -> String {
         let is_separator = |c: char| !(c.is_alphanumeric() || matches!(c, '_' | '-'));
         let line = self.0.trim_start().lines().next().unwrap_or_default().trim_end();

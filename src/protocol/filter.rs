@@ -49,7 +49,6 @@ pub enum FilterError {
 
 impl FilterError {
     /// Returns the name of the invalid filter field.
-    #[must_use]
     pub fn field(&self) -> &'static str {
         match self {
             Self::PatternLength

@@ -120,7 +120,6 @@ pub struct GrantRow {
 
 impl Attempt {
     /// Creates the lease state of a message without history.
-    #[must_use]
     pub fn new(
         position: Position,
         requester: RequesterId,
@@ -149,7 +148,6 @@ impl Attempt {
 
     /// Returns this lease state with the redrive history, the schedule, the suspect mark and the
     /// first receive time copied from `last`.
-    #[must_use]
     pub fn with_history(self, last: Option<&Self>) -> Self {
         let Self { redrives, redriven_ms, schedule, is_suspect, first_received_ms, .. } =
             *last.unwrap_or(&self);
@@ -157,26 +155,22 @@ impl Attempt {
     }
 
     /// Returns the message's [`DeadLetterState`].
-    #[must_use]
     pub fn dead_letter_state(&self) -> DeadLetterState {
         (self.redrives, self.dead_letter.is_some(), self.schedule.map_or(0, |it| it.fence))
     }
 
     /// Returns whether the message may continue to exist in another queue once it is settled under
     /// this lease [R58].
-    #[must_use]
     pub fn may_be_moved(&self) -> bool {
         self.is_move || self.dead_letter.is_some()
     }
 
     /// Returns whether the lease is active.
-    #[must_use]
     pub fn is_leased(&self, now_ms: u64) -> bool {
         matches!(self.state, LeaseState::Leased { until_ms } if until_ms > now_ms)
     }
 
     /// Returns whether a settlement refers to this lease.
-    #[must_use]
     pub fn matches(&self, item: &SettleItem) -> bool {
         self.requester == item.requester && self.counter == item.counter
     }
@@ -185,14 +179,12 @@ impl Attempt {
     /// when it releases a message on its own initiative. If it stored the original ballot as
     /// released, other replicas would see that and end a lease that its holder never
     /// released [R29].
-    #[must_use]
     pub fn without_holder(self) -> Self {
         Self { requester: RequesterId([0; 16]), ..self }
     }
 
     /// Returns whether this state proves that `lease` is over, because a holder has released that
     /// lease or a later one. Only a lease that a majority granted has a holder [R60].
-    #[must_use]
     pub fn supersedes(&self, lease: &Self) -> bool {
         let is_released =
             !matches!(self.state, LeaseState::Leased { .. }) && *self != self.without_holder();
@@ -207,7 +199,6 @@ impl Attempt {
 
     /// Returns this lease state with the deliveries and failures that only `other` has counted. The
     /// replica that granted this lease may have missed them [F77].
-    #[must_use]
     pub fn with_counts_of(self, other: &Self, now_ms: u64) -> Self {
         // A redrive resets the failure count, and a release carries the counts of a majority.
         let is_outdated = other.redrives != self.redrives || self.supersedes(other);
@@ -232,7 +223,6 @@ impl Attempt {
     }
 
     /// Returns whether a consumer's lease has expired in a way that counts as a failure.
-    #[must_use]
     pub fn is_lease_expired(&self, now_ms: u64) -> bool {
         rule_on(Rule::ExpiredLeasesCountAsFailures)
             && !self.is_move
@@ -249,21 +239,18 @@ impl Attempt {
     }
 
     /// Returns the expiry time of a lease that a shutdown has detached, in ms on the service clock.
-    #[must_use]
     pub fn detached_until_ms(&self) -> Option<u64> {
         let LeaseState::Leased { until_ms } = self.state else { return None };
         self.is_detached.then_some(until_ms)
     }
 
     /// Returns the number of failures, including an expired lease [F19].
-    #[must_use]
     pub fn failures(&self, now_ms: u64) -> u32 {
         self.failure_count + u32::from(self.is_lease_expired(now_ms))
     }
 
     /// Returns the most recent failure, or `None` if the message has not failed. For a dead letter,
     /// it is the last failure before the message was dead-lettered.
-    #[must_use]
     pub fn last_failure(&self, now_ms: u64) -> Option<Failure> {
         let number = self.failures(now_ms);
         let kind = match self.failure {
@@ -277,21 +264,18 @@ impl Attempt {
 
     /// Returns whether the message is dead. A dead message that is leased becomes dead again when
     /// the lease ends.
-    #[must_use]
     pub fn is_dead(&self, now_ms: u64) -> bool {
         self.dead_letter.is_some() && !self.is_leased(now_ms)
     }
 
     /// Returns whether the message was ever dead-lettered, in which case its TTL no longer
     /// applies [R35].
-    #[must_use]
     pub fn was_dead_lettered(&self) -> bool {
         (self.dead_letter.is_some() || self.redrives > 0) && rule_on(Rule::DeadLetteringClearsTtl)
     }
 
     /// Returns the moment at which the message was last dead-lettered, redriven or rescheduled.
     /// Retention restarts at that moment [R35].
-    #[must_use]
     pub fn last_change(&self) -> Option<Moment> {
         let wall_ms = match self.dead_letter {
             _ if !self.was_dead_lettered() => self.schedule?.from_ms,
@@ -302,7 +286,6 @@ impl Attempt {
     }
 
     /// Returns the end of a retention that has restarted, in ms on the service clock.
-    #[must_use]
     pub fn retained_until_ms(&self, retention_ms: u64) -> Option<u64> {
         let changed_at = self.last_change()?;
         // A schedule that predates the last dead-lettering or redrive no longer applies.
@@ -313,14 +296,12 @@ impl Attempt {
     }
 
     /// Returns whether the message was rescheduled or retried since its last delivery.
-    #[must_use]
     pub fn is_rescheduled(&self) -> bool {
         self.schedule.is_some_and(|it| it.fence >= self.counter)
     }
 
     /// Returns the time at which the lease and its backoff are over, in ms on the service clock. A
     /// schedule that was set under this lease or a later one replaces the backoff [R63].
-    #[must_use]
     pub fn due_ms(&self, rules: &DeliveryRules) -> u64 {
         let is_rescheduled = rule_on(Rule::ScheduleReplacesBackoff) && self.is_rescheduled();
         match self.state {
@@ -342,7 +323,6 @@ impl Attempt {
 /// Decides whether the requester may lease the message. `last` is the replica's latest lease state
 /// for the message. `counter` is the requested fencing token, which must exceed both `floor` and
 /// the token in `last`.
-#[must_use]
 pub fn decide_lease(
     last: Option<&Attempt>,
     floor: u64,
@@ -383,7 +363,6 @@ pub fn decide_lease(
 
 /// Decides whether the lease holder may settle, extend or release the message. `is_pending` means
 /// that the message is stored on this replica and unsettled.
-#[must_use]
 pub fn decide_settle(
     last: Option<&Attempt>,
     is_pending: bool,
@@ -460,7 +439,6 @@ pub fn decide_settle(
 /// If only one side knows that the message was dead-lettered or redriven, an active lease on the
 /// other side inherits that change. The lease may come from a replica that missed its release, and
 /// a dead message must not become ready when that stale lease expires.
-#[must_use]
 pub fn merge_attempts(local: Option<Attempt>, remote: Attempt, now_ms: u64) -> Option<Attempt> {
     let Some(local) = local else { return Some(remote) };
     let (next, schedule) =

@@ -109,13 +109,11 @@ pub enum Purpose {
 
 impl Purpose {
     /// Returns whether the lease is for a consumer rather than for the broker.
-    #[must_use]
     pub fn is_delivery(self) -> bool {
         matches!(self, Self::Deliver | Self::DeliverDead)
     }
 
     /// Returns whether a replica must read the messages to verify that they have expired.
-    #[must_use]
     pub fn needs_expiry_check(self) -> bool {
         matches!(self, Self::Expire | Self::DeadLetterExpired)
     }
@@ -138,7 +136,6 @@ pub struct LeaseDot {
 
 impl LeaseDot {
     /// Creates an entry for a message that every replica should already have.
-    #[must_use]
     pub fn without_payload(position: Position) -> Self {
         Self { position, envelope: None, pending: Vec::new(), retained_from_ms: 0 }
     }
@@ -235,7 +232,6 @@ pub enum Request {
 
 impl Request {
     /// Returns the approximate encoded size, in bytes.
-    #[must_use]
     pub fn size_hint(&self) -> usize {
         /// The overhead per request and per message, excluding payloads.
         const OVERHEAD_BYTES: usize = 128;

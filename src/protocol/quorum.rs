@@ -9,7 +9,6 @@ use tertulia_base::ids::NodeId;
 use tertulia_base::rules::{Rule, rule_on};
 
 /// Returns whether the voters are a majority of *each* deciding replica set [R48].
-#[must_use]
 pub fn is_quorum(view: &View, voters: &BTreeSet<NodeId>) -> bool {
     is_majority(view, |node| voters.contains(&node))
 }
@@ -23,7 +22,6 @@ fn is_majority(view: &View, is_voter: impl Fn(NodeId) -> bool) -> bool {
 
 /// Returns how many replicas must respond before any outcome can be certain. That takes either a
 /// majority of successes or enough failures to rule out a majority.
-#[must_use]
 pub fn min_responses(view: &View) -> usize {
     view.deciding_sets().iter().map(|set| set.len() - set.len() / 2).min().unwrap_or(1)
 }
@@ -31,7 +29,6 @@ pub fn min_responses(view: &View) -> usize {
 /// Returns whether the voters are a read quorum of *each* deciding replica set, which is N−M+1
 /// nodes for a set of size N with majority M. Every majority then includes one of the voters, so
 /// together they know everything that a majority has stored.
-#[must_use]
 pub fn is_read_quorum(view: &View, voters: &BTreeSet<NodeId>) -> bool {
     view.deciding_sets().iter().all(|set| {
         let votes = set.iter().filter(|node| voters.contains(node)).count();
@@ -60,7 +57,6 @@ pub struct Tally {
 
 impl Tally {
     /// Creates an empty tally.
-    #[must_use]
     pub fn new(view: View) -> Self {
         Self { view, votes: SmallVec::new() }
     }
@@ -96,25 +92,21 @@ impl Tally {
     }
 
     /// Returns the number of replicas that have applied the operation so far.
-    #[must_use]
     pub fn yes_count(&self) -> usize {
         self.votes.iter().filter(|(_, vote)| *vote == Vote::Yes).count()
     }
 
     /// Returns whether a majority has applied the operation.
-    #[must_use]
     pub fn has_quorum(&self) -> bool {
         is_majority(&self.view, |node| self.vote_of(node) == Some(Vote::Yes))
     }
 
     /// Returns whether a majority has rejected the operation.
-    #[must_use]
     pub fn is_rejected(&self) -> bool {
         is_majority(&self.view, |node| self.vote_of(node) == Some(Vote::No))
     }
 
     /// Returns whether every replica has voted or been recorded as lost.
-    #[must_use]
     pub fn is_complete(&self) -> bool {
         self.view.sets().iter().flatten().all(|node| self.vote_of(*node).is_some())
     }
@@ -122,7 +114,6 @@ impl Tally {
     /// Returns the outcome of a write as soon as it is certain, or `None` while further votes may
     /// change it. The outcome is three-valued [R30]: it is `NotStored` only if *every* replica
     /// rejected the write before storing anything.
-    #[must_use]
     pub fn outcome(&self) -> Option<QuorumOutcome> {
         if self.has_quorum() {
             return Some(QuorumOutcome::Done);

@@ -57,19 +57,16 @@ pub struct RecordKey {
 
 impl RecordKey {
     /// Returns the key of a topic's subscription.
-    #[must_use]
     pub fn subscription(topic: &str, name: &str) -> Self {
         Self::new(Kind::Subscription, format!("{topic}/{name}"))
     }
 
     /// Returns the key of the layout.
-    #[must_use]
     pub fn layout() -> Self {
         Self::new(Kind::Layout, "")
     }
 
     /// Creates a key from a kind and a name.
-    #[must_use]
     pub fn new(kind: Kind, name: impl Into<Vec<u8>>) -> Self {
         Self { kind, name: name.into() }
     }
@@ -99,7 +96,6 @@ pub struct Record {
 
 impl Record {
     /// Returns the user, if this is a live user record.
-    #[must_use]
     pub fn user(&self) -> Option<&User> {
         match (self.state, &self.value) {
             (RecordState::Live, Value::User(user)) => Some(user),
@@ -108,7 +104,6 @@ impl Record {
     }
 
     /// Returns the session, if this is a live session record.
-    #[must_use]
     pub fn session(&self) -> Option<&Session> {
         match (self.state, &self.value) {
             (RecordState::Live, Value::Session(session)) => Some(session),
@@ -117,7 +112,6 @@ impl Record {
     }
 
     /// Returns the API key, if this is a live API key record.
-    #[must_use]
     pub fn api_key(&self) -> Option<&ApiKey> {
         match (self.state, &self.value) {
             (RecordState::Live, Value::ApiKey(key)) => Some(key),
@@ -126,7 +120,6 @@ impl Record {
     }
 
     /// Returns the topic, if this is a live topic record.
-    #[must_use]
     pub fn topic(&self) -> Option<&Topic> {
         match (self.state, &self.value) {
             (RecordState::Live, Value::Topic(topic)) => Some(topic),
@@ -135,7 +128,6 @@ impl Record {
     }
 
     /// Returns the subscription, if this is a live subscription record.
-    #[must_use]
     pub fn subscription(&self) -> Option<&Subscription> {
         match (self.state, &self.value) {
             (RecordState::Live, Value::Subscription(subscription)) => Some(subscription),
@@ -144,7 +136,6 @@ impl Record {
     }
 
     /// Returns the queue, if this is a live queue record.
-    #[must_use]
     pub fn queue(&self) -> Option<&Queue> {
         match (self.state, &self.value) {
             (RecordState::Live, Value::Queue(queue)) => Some(queue),
@@ -153,13 +144,11 @@ impl Record {
     }
 
     /// Returns whether this is a live subscription whose creation is not complete.
-    #[must_use]
     pub fn is_starting(&self) -> bool {
         self.subscription().is_some_and(|it| it.phase == Phase::Starting)
     }
 
     /// Returns `idle_seconds`, if this is a live or sealed queue or subscription that can expire.
-    #[must_use]
     pub fn idle_seconds(&self) -> Option<u64> {
         let seconds = match &self.value {
             // Messages must also be able to wait for a webhook that is suspended.

@@ -30,7 +30,6 @@ pub struct Ballot {
 
 impl Ballot {
     /// Returns the next ballot for a proposer that has seen this one.
-    #[must_use]
     pub fn next(self, proposer: NodeId) -> Self {
         Self { counter: self.counter + 1, proposer: proposer.0 }
     }
@@ -90,7 +89,6 @@ impl Acceptor {
     /// ballot is at least the locally promised one, just as if a proposer had sent it. Returns
     /// `false` if a newer record was skipped for that reason, in which case this node cannot
     /// determine whether a majority has decided it.
-    #[must_use]
     pub fn join(&mut self, other: &Self) -> bool {
         let ballot = |it: &Self| it.accepted.as_ref().map(|accepted| accepted.ballot);
         let is_newer = ballot(other) > ballot(self);
@@ -123,14 +121,12 @@ pub struct Floor {
 
 impl Floor {
     /// Returns the lowest floor that covers both floors.
-    #[must_use]
     pub fn join(self, other: Self) -> Self {
         let version = self.version.max(other.version);
         Self { version, ballot: self.ballot.max(other.ballot) }
     }
 
     /// Returns the acceptor state for a register that has no stored state.
-    #[must_use]
     pub fn acceptor(&self) -> Acceptor {
         Acceptor { promised: self.ballot, accepted: None }
     }
@@ -138,7 +134,6 @@ impl Floor {
 
 /// Returns the record to build on: the one with the highest ballot among those that a majority
 /// reported.
-#[must_use]
 pub fn latest(reported: impl IntoIterator<Item = Accepted>) -> Option<Accepted> {
     reported.into_iter().max_by_key(|accepted| accepted.ballot)
 }
@@ -160,7 +155,6 @@ pub enum ProposerAction {
 
 /// Returns the proposer's action after a majority has promised. The proposal builds on version
 /// `proposal.version - 1`.
-#[must_use]
 pub fn plan_update(latest: Option<&Accepted>, proposal: &Arc<Record>) -> ProposerAction {
     let current = latest.map_or(0, |accepted| accepted.record.version);
     match latest {
@@ -176,7 +170,6 @@ pub fn plan_update(latest: Option<&Accepted>, proposal: &Arc<Record>) -> Propose
 /// Returns the action of a proposer that claims a free or unknown name. The new version may skip
 /// numbers, but it must exceed `floor`, the highest version that an acceptor has
 /// garbage-collected [F8].
-#[must_use]
 pub fn plan_create(
     latest: Option<&Accepted>,
     proposal: &Arc<Record>,

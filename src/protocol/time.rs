@@ -15,19 +15,16 @@ pub struct ClockOffset(i64);
 
 impl ClockOffset {
     /// Returns the offset between two simultaneous readings, both in ms.
-    #[must_use]
     pub fn between(service_ms: u64, wall_ms: u64) -> Self {
         Self(wall_ms.cast_signed().saturating_sub(service_ms.cast_signed()))
     }
 
     /// Converts a service clock reading to cluster time, in ms.
-    #[must_use]
     pub fn wall_ms(self, service_ms: u64) -> u64 {
         service_ms.saturating_add_signed(self.0)
     }
 
     /// Returns whether deadlines computed with `other` are still accurate enough.
-    #[must_use]
     pub fn is_close_to(self, other: Self) -> bool {
         self.0.abs_diff(other.0) <= SKEW_MS.unsigned_abs() / 2
     }
@@ -50,20 +47,17 @@ pub struct Moment {
 
 impl Moment {
     /// Returns the current moment.
-    #[must_use]
     pub fn now(wall_ms: u64, now_ms: u64) -> Self {
         Self { wall_ms, service_ms: now_ms.cast_signed() }
     }
 
     /// Returns the moment of a past event that this replica learns of only now.
-    #[must_use]
     pub fn from_past(wall_ms: u64, now_ms: u64, offset: ClockOffset) -> Self {
         Self { wall_ms, service_ms: offset.service_ms(wall_ms).min(now_ms.cast_signed()) }
     }
 
     /// Returns a moment received from another replica. `retained_from_ms` is the value of
     /// [`Self::retained_from_ms`] at the sending replica.
-    #[must_use]
     pub fn from_replica(
         wall_ms: u64,
         retained_from_ms: u64,
@@ -76,7 +70,6 @@ impl Moment {
     /// Returns the cluster time from which this replica measures retention. If the cluster clock
     /// has jumped forward since [`Self::wall_ms`], the result is later by the same amount, so that
     /// the jump does not expire the message on replicas that copy it.
-    #[must_use]
     pub fn retained_from_ms(self, offset: ClockOffset) -> u64 {
         let from_ms = self.service_ms.saturating_add(offset.0).saturating_sub(SKEW_MS);
         self.wall_ms.max(u64::try_from(from_ms).unwrap_or(0))
@@ -85,7 +78,6 @@ impl Moment {
     /// Returns the service clock reading at which `duration_ms` has passed on whichever clock gets
     /// there first. Downtime therefore counts, and setting the wall clock back does not postpone
     /// the deadline. Delays and TTLs use this.
-    #[must_use]
     pub fn deadline_ms(self, duration_ms: u64, offset: ClockOffset) -> u64 {
         let service_ms = self.service_ms.min(offset.service_ms(self.wall_ms));
         duration_ms.saturating_add_signed(service_ms)
@@ -93,7 +85,6 @@ impl Moment {
 
     /// Returns the service clock reading at which `duration_ms` has certainly passed, regardless of
     /// any wall clock. Retention uses this.
-    #[must_use]
     pub fn elapsed_at_ms(self, duration_ms: u64) -> u64 {
         duration_ms.saturating_add_signed(self.service_ms)
     }

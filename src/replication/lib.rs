@@ -49,7 +49,6 @@ pub struct Replication {
 
 impl Replication {
     /// Creates the components in dependency order.
-    #[must_use]
     pub fn new(deps: CoordinatorDeps) -> Self {
         let coordinator = Coordinator::new(deps);
         let repairer = Repairer::new(&coordinator);

@@ -100,7 +100,6 @@ pub struct Replica {
 
 impl Replica {
     /// Creates a replica on a running store.
-    #[must_use]
     pub fn new(deps: ReplicaDeps) -> Arc<Self> {
         let (budget, maintenance_queue, active) = Default::default();
         let (loaded, repair_queue) = (LoadedStreams::new(deps.streams_max), RepairQueue::default());
@@ -113,19 +112,16 @@ impl Replica {
     }
 
     /// Returns the queue of streams to compare with other replicas.
-    #[must_use]
     pub fn repair_queue(&self) -> &RepairQueue {
         &self.repair_queue
     }
 
     /// Returns the catalog of decided records.
-    #[must_use]
     pub fn catalog(&self) -> &Arc<Catalog> {
         &self.deps.catalog
     }
 
     /// Returns the streams in memory, except those whose rows are corrupt on this disk.
-    #[must_use]
     pub fn loaded_cells(&self) -> Vec<Arc<StreamCell>> {
         let mut cells = self.loaded.cells();
         cells.retain(|cell| self.is_healthy(cell.generation));
@@ -133,7 +129,6 @@ impl Replica {
     }
 
     /// Returns the [`Self::loaded_cells`] that may need maintenance or have a waiting consumer.
-    #[must_use]
     pub fn cells_needing_maintenance(&self) -> Vec<Arc<StreamCell>> {
         let mut cells = self.active_cells();
         cells.retain(|cell| {
@@ -150,13 +145,11 @@ impl Replica {
     }
 
     /// Returns a stream's cell if it is in memory.
-    #[must_use]
     pub fn loaded_cell(&self, stream: Generation) -> Option<Arc<StreamCell>> {
         self.loaded.get(stream)
     }
 
     /// Returns the streams that have a consumer waiting on this node.
-    #[must_use]
     pub fn awaited_streams(&self) -> Vec<Generation> {
         let is_awaited = |cell: &Arc<StreamCell>| cell.has_waiters().then_some(cell.generation);
         self.active_cells().iter().filter_map(is_awaited).collect()
@@ -164,54 +157,45 @@ impl Replica {
 
     /// Returns the highest sequence number that this node has allocated for a stream, or 0 if the
     /// stream is not in memory.
-    #[must_use]
     pub fn last_sequence(&self, stream: Generation) -> u64 {
         self.loaded.get(stream).map_or(0, |cell| cell.decide(|state| state.last_sequence()))
     }
 
     /// Returns this node's id.
-    #[must_use]
     pub fn node(&self) -> NodeId {
         self.deps.node
     }
 
     /// Returns the durable clock for leases and retention.
-    #[must_use]
     pub fn service_clock(&self) -> &ServiceClock {
         &self.deps.service_clock
     }
 
-    #[must_use]
     pub fn store(&self) -> &Store {
         &self.deps.store
     }
 
     /// Returns the spawner that runs disk reads.
-    #[must_use]
     pub fn spawn(&self) -> &Arc<dyn Spawn> {
         &self.deps.spawn
     }
 
     /// Returns the runner of the node's background tasks.
-    #[must_use]
     pub fn tasks(&self) -> &Arc<TaskRunner> {
         &self.deps.tasks
     }
 
     /// Returns the queue of streams with pending maintenance.
-    #[must_use]
     pub fn maintenance_queue(&self) -> &Arc<MaintenanceQueue> {
         &self.maintenance_queue
     }
 
     /// Returns the timers for leases, backoffs and delays.
-    #[must_use]
     pub fn timers(&self) -> &Arc<Timers> {
         &self.deps.timers
     }
 
     /// Returns the current time on the cluster clock and the service clock.
-    #[must_use]
     pub fn now(&self) -> Moment {
         Moment::now(self.deps.hlc.wall_ms(), self.deps.service_clock.now_ms())
     }
@@ -294,13 +278,11 @@ impl Replica {
     }
 
     /// Returns whether the memory budget allows caching more payloads.
-    #[must_use]
     pub fn can_cache_payloads(&self) -> bool {
         self.budget.can_cache_payloads()
     }
 
     /// Returns the number of messages in a stream, or `None` if the stream is not in memory.
-    #[must_use]
     pub fn loaded_message_count(&self, generation: Generation) -> Option<u64> {
         Some(self.loaded.get(generation)?.decide(|stream| stream.count()))
     }
@@ -360,7 +342,6 @@ impl Replica {
     }
 
     /// Builds the reply to a request that was rejected without any effect.
-    #[must_use]
     pub fn reject(&self, error: ReplicaError) -> VoterResponse {
         let commit = self.deps.store.commit_number();
         let voter = Voter { node: self.deps.node, incarnation: self.deps.incarnation, commit };

@@ -185,7 +185,6 @@ impl Operations {
 }
 
 /// Returns the handler for operations that other nodes forward.
-#[must_use]
 pub fn forward_handler(operations: Arc<Operations>) -> Handler {
     Arc::new(move |body: Bytes, time_left: Duration| {
         let operations = operations.clone();
@@ -201,7 +200,6 @@ pub fn forward_handler(operations: Arc<Operations>) -> Handler {
 }
 
 /// Returns the handler for repair requests from other replicas.
-#[must_use]
 pub fn repair_handler(replica: Arc<Replica>) -> Handler {
     Arc::new(move |body: Bytes, _time_left| {
         let replica = replica.clone();
@@ -217,7 +215,6 @@ pub fn repair_handler(replica: Arc<Replica>) -> Handler {
 }
 
 /// Returns the handlers for requests from other coordinators, each with its RPC kind.
-#[must_use]
 pub fn replica_handlers(replica: &Arc<Replica>) -> [(u16, Handler); 2] {
     let kinds = [(REPLICA_CALL, Flush::Now), (SPARE_CALL, Flush::Within(SPARE_SYNC_DELAY))];
     kinds.map(|(kind, flush)| (kind, replica_handler(replica.clone(), flush)))

@@ -46,7 +46,6 @@ pub enum Protocol {
 
 impl Protocol {
     /// Returns the protocol of a request with these headers.
-    #[must_use]
     pub fn of(headers: &HeaderMap) -> Self {
         match headers.get(header::ACCEPT) {
             _ if headers.contains_key(TARGET) => Self::Json,

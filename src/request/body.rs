@@ -120,7 +120,6 @@ impl<T> JsonResponse<T> {
     }
 
     /// Sets the `ETag` header.
-    #[must_use]
     pub fn etag(mut self, etag: &str) -> Self {
         self.etag = Some(format!("\"{etag}\""));
         self
@@ -164,13 +163,11 @@ pub struct EmptyResponse(StatusCode);
 
 impl EmptyResponse {
     /// Creates a 204 response.
-    #[must_use]
     pub fn no_content() -> Self {
         Self(StatusCode::NO_CONTENT)
     }
 
     /// Creates a 202 response, for an operation that continues in the background.
-    #[must_use]
     pub fn accepted() -> Self {
         Self(StatusCode::ACCEPTED)
     }
@@ -214,7 +211,6 @@ pub struct EventStream(pub Response);
 impl EventStream {
     pub const CONTENT_TYPE: &'static str = "text/event-stream";
 
-    #[must_use]
     pub fn new(events: poem::Body) -> Self {
         let response = Response::builder()
             .content_type(Self::CONTENT_TYPE)

@@ -60,7 +60,6 @@ impl RequestContext {
     ///
     /// # Panics
     /// Panics if the request did not pass through the middleware.
-    #[must_use]
     pub fn from_extensions(request: &Request) -> Self {
         request.data::<Self>().expect("the middleware attaches a context to every request").clone()
     }
@@ -68,7 +67,6 @@ impl RequestContext {
 
 impl RequestInfo {
     /// Returns whether the request is a write operation.
-    #[must_use]
     pub fn is_write(&self) -> bool {
         self.operation.is_some_and(|op| !op.is_read())
             || self.mom.is_some_and(MomCall::is_write)
@@ -76,20 +74,17 @@ impl RequestInfo {
     }
 
     /// Returns whether the request is a write, or a legacy `GET` that consumes a message.
-    #[must_use]
     pub fn has_side_effects(&self) -> bool {
         self.is_write() || self.mom_operation().is_some_and(|op| !op.is_safe())
     }
 
     /// Returns whether the request is a liveness or readiness probe. Probes are served even under
     /// overload.
-    #[must_use]
     pub fn is_probe(&self) -> bool {
         self.operation.is_some_and(|op| matches!(op.id, "get_liveness" | "get_readiness"))
     }
 
     /// Returns whether the request requires authentication.
-    #[must_use]
     pub fn requires_auth(&self) -> bool {
         self.operation.is_some_and(Operation::requires_auth)
             || self.mom_operation().is_some_and(MomOperation::requires_auth)
@@ -97,7 +92,6 @@ impl RequestInfo {
     }
 
     /// Returns the route's body size limit in bytes, or `None` if only the node-wide limit applies.
-    #[must_use]
     pub fn body_bytes_max(&self) -> Option<usize> {
         match self.operation {
             Some(op) => op.body_bytes_max(),
@@ -109,7 +103,6 @@ impl RequestInfo {
     }
 
     /// Returns whether this is a high-volume operation that clients call for every message.
-    #[must_use]
     pub fn is_message_operation(&self) -> bool {
         self.operation.is_some_and(|op| op.tag == "messages")
             || self.mom_operation().is_some_and(MomOperation::is_message_operation)
@@ -134,7 +127,6 @@ impl RequestInfo {
     }
 
     /// Returns the request's origin in the form that the broker expects.
-    #[must_use]
     pub fn origin(&self) -> RequestOrigin {
         RequestOrigin {
             address: self.address,

@@ -14,7 +14,6 @@ pub struct MomCall {
 
 impl MomCall {
     /// Matches a request against the legacy routes. Returns `None` if its path is not one of them.
-    #[must_use]
     pub fn from_request(request: &Request) -> Option<Self> {
         let path = request.uri().path();
         if !MOM_OPERATIONS.iter().any(|op| op.path == path) {
@@ -29,7 +28,6 @@ impl MomCall {
     }
 
     /// Returns whether the route uses a method other than GET.
-    #[must_use]
     pub fn is_write(self) -> bool {
         self.op.is_some_and(|op| op.method != "GET")
     }
@@ -61,19 +59,16 @@ pub struct MomOperation {
 
 impl MomOperation {
     /// Returns whether the route requires a session or other credentials.
-    #[must_use]
     pub fn requires_auth(&self) -> bool {
         matches!(self.route, MomRoute::User(_))
     }
 
     /// Returns whether the route has no side effects. Only such routes support HEAD.
-    #[must_use]
     pub fn is_safe(&self) -> bool {
         self.method == "GET" && self.route != MomRoute::User(UserRoute::ConsumeMessage)
     }
 
     /// Returns whether the route is called once per message.
-    #[must_use]
     pub fn is_message_operation(&self) -> bool {
         matches!(
             self.route,
@@ -336,7 +331,6 @@ pub static MOM_OPERATIONS: &[MomOperation] = &[
 ];
 
 /// Returns the operation for a method and path. HEAD is treated as GET.
-#[must_use]
 pub fn find_operation(method: &str, path: &str) -> Option<&'static MomOperation> {
     let method = if method == "HEAD" { "GET" } else { method };
     MOM_OPERATIONS.iter().find(|op| op.path == path && op.method == method)

@@ -41,7 +41,6 @@ pub enum AccessRule {
 
 impl AccessRule {
     /// Returns the description of this rule for the OpenAPI document.
-    #[must_use]
     pub fn description(self) -> String {
         match self {
             Self::Public => "Does not require authentication.".to_owned(),
@@ -79,7 +78,6 @@ impl AccessRule {
     }
 
     /// Returns whether a request without credentials can succeed.
-    #[must_use]
     pub fn is_public(self) -> bool {
         matches!(self, Self::Public | Self::OpenRegistration)
     }
@@ -113,13 +111,11 @@ pub struct Operation {
 
 impl Operation {
     /// Returns whether the operation responds with server-sent events.
-    #[must_use]
     pub fn is_event_stream(&self) -> bool {
         self.id.starts_with("stream_")
     }
 
     /// Returns every error code that the operation can return, sorted by status.
-    #[must_use]
     pub fn codes(&self) -> Vec<Code> {
         codes::ALL.iter().copied().filter(|code| self.may_fail_with(*code)).collect()
     }
@@ -139,21 +135,18 @@ impl Operation {
 
     /// Returns whether the table allows this error code for the operation. Request body errors are
     /// always allowed, because the transport can return them for any operation.
-    #[must_use]
     pub fn declares_code(&self, name: &str) -> bool {
         let found = codes::ALL.iter().find(|code| code.id == name);
         found.is_some_and(|code| self.may_fail_with(*code) || BODY_CODES.contains(code))
     }
 
     /// Returns whether the path is under `/v1`.
-    #[must_use]
     pub fn is_versioned(&self) -> bool {
         self.path.starts_with("/v1/")
     }
 
     /// Returns the maximum size of the request body in bytes, or `None` if only the node's global
     /// limit applies.
-    #[must_use]
     pub fn body_bytes_max(&self) -> Option<usize> {
         match self.access {
             AccessRule::Public | AccessRule::OpenRegistration => {
@@ -169,7 +162,6 @@ impl Operation {
     }
 
     /// Returns whether the operation always requires credentials.
-    #[must_use]
     pub fn requires_auth(&self) -> bool {
         !matches!(self.access, AccessRule::Public | AccessRule::OpenRegistration)
     }
@@ -177,7 +169,6 @@ impl Operation {
     /// Returns whether a scoped API key can call the operation. Messaging operations accept scoped
     /// keys, while account and cluster administration operations do not. An operation with a new
     /// tag rejects them until the tag is listed here.
-    #[must_use]
     pub fn accepts_scoped_keys(&self) -> bool {
         matches!(self.tag, "queues" | "messages" | "topics" | "subscriptions" | "stats")
     }
@@ -195,7 +186,6 @@ impl Operation {
     /// Returns whether every request gets an audit record. That is the default for a write. Reads
     /// and the operations that clients call for each message are recorded only if they are denied
     /// or need the administrator role.
-    #[must_use]
     pub fn is_always_audited(&self) -> bool {
         !self.is_read()
             && !matches!(
@@ -217,7 +207,6 @@ impl Operation {
     }
 
     /// Returns whether the operation is read-only.
-    #[must_use]
     pub fn is_read(&self) -> bool {
         self.method == "GET"
     }
@@ -268,7 +257,6 @@ pub const EXTRA_PATHS: &[&str] = &[
 ];
 
 /// Returns the operation with the given id.
-#[must_use]
 pub fn by_id(id: &str) -> Option<&'static Operation> {
     OPERATIONS.iter().find(|operation| operation.id == id)
 }

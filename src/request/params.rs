@@ -32,7 +32,6 @@ const ID_CHARS_MAX: usize = 128;
 const CURSOR_CHARS_MAX: usize = 1_024;
 
 /// Returns whether `text` consists of 1 to `chars_max` characters from `[A-Za-z0-9_-]`.
-#[must_use]
 pub fn is_opaque(text: &str, chars_max: usize) -> bool {
     let allowed = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'_' | b'-');
     !text.is_empty() && text.len() <= chars_max && text.bytes().all(allowed)
@@ -218,7 +217,6 @@ macro_rules! numbers {
         pub struct $name(i32);
 
         impl $name {
-            #[must_use]
             pub fn get(&self) -> i32 {
                 self.0
             }
@@ -326,7 +324,6 @@ impl QueryValue for RequireRoute {
 
 impl Query<RequireRoute> {
     /// Returns the value, or `false` if the parameter is absent.
-    #[must_use]
     pub fn get(&self) -> bool {
         self.0.as_ref().is_some_and(|required| required.0)
     }
@@ -354,7 +351,6 @@ impl QueryValue for Limit {
 
 impl Query<Limit> {
     /// Returns the limit, or the default page size if the parameter is absent.
-    #[must_use]
     pub fn get(&self) -> i32 {
         self.0.as_ref().map_or(limits::PAGE_SIZE_DEFAULT, |limit| limit.0)
     }
@@ -378,7 +374,6 @@ macro_rules! text_values {
 
         impl Query<$name> {
             /// Returns the value, or `None` if the parameter is absent.
-            #[must_use]
             pub fn text(&self) -> Option<&str> {
                 self.0.as_ref().map(|value| value.0.as_str())
             }
@@ -440,7 +435,6 @@ enum_values!(
 pub struct IfMatch(pub Option<String>);
 
 impl IfMatch {
-    #[must_use]
     pub fn etag(&self) -> Option<&str> {
         self.0.as_deref()
     }

@@ -26,7 +26,6 @@ impl Default for Readiness {
 
 impl Readiness {
     /// Returns the problem that describes this state, or `None` if the node is ready.
-    #[must_use]
     pub fn problem(&self) -> Option<Problem> {
         match self {
             Self::Ready => None,

@@ -66,7 +66,6 @@ fn matches_template(template: &Template, path: &str) -> bool {
 }
 
 /// Returns the route that matches a request. A HEAD request is routed like a GET request.
-#[must_use]
 pub fn route(method: &str, path: &str) -> Option<MatchedPath> {
     let template =
         TEMPLATES.get(segment_count(path))?.iter().find(|t| matches_template(t, path))?;
@@ -77,14 +76,12 @@ pub fn route(method: &str, path: &str) -> Option<MatchedPath> {
 
 /// Returns the decoded value of the path parameter at the zero-based `index`. `path` must match
 /// `template`.
-#[must_use]
 pub fn parameter<'a>(template: &str, path: &'a str, index: usize) -> Option<Cow<'a, str>> {
     let pairs = template.split('/').zip(path.split('/'));
     percent_decode(pairs.filter(|(expected, _)| expected.starts_with('{')).nth(index)?.1)
 }
 
 /// Returns the methods that a template supports, formatted for the `Allow` header.
-#[must_use]
 pub fn allowed_methods(template: &str) -> String {
     let operations = OPERATIONS.iter().filter(|op| op.path == template);
     let legacy_routes =

@@ -168,7 +168,6 @@ impl<R: Read> Reader<R> {
     }
 
     /// Returns the number of bytes that have been read and authenticated.
-    #[must_use]
     pub fn offset(&self) -> u64 {
         self.offset
     }

@@ -41,7 +41,6 @@ impl CertificateNames {
     }
 
     /// Returns whether a DNS name or IP address is permitted.
-    #[must_use]
     pub fn contains(&self, host: &str) -> bool {
         if let Ok(address) = host.parse::<IpAddr>() {
             return self.networks.iter().any(|network| network.contains(&address));
@@ -55,7 +54,6 @@ impl CertificateNames {
 }
 
 /// Returns whether `text` is a valid DNS host name (RFC 1123).
-#[must_use]
 pub fn is_host_name(text: &str) -> bool {
     let is_label = |label: &str| {
         !label.is_empty()

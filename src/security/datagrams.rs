@@ -59,7 +59,6 @@ pub struct DatagramCipher {
 
 impl DatagramCipher {
     /// Creates a cipher for this incarnation of the node.
-    #[must_use]
     pub fn new(keys: &Keys, node: NodeId, incarnation: Incarnation, rng: &dyn Rng) -> Self {
         let local = DatagramSender { node, incarnation, salt: rng.u64() };
         let (keys, senders) = (keys.clone(), BTreeMap::new());
@@ -67,7 +66,6 @@ impl DatagramCipher {
     }
 
     /// Encrypts a datagram. The result is [`DATAGRAM_OVERHEAD_BYTES`] longer than `plaintext`.
-    #[must_use]
     pub fn encrypt(&mut self, plaintext: &[u8]) -> Vec<u8> {
         let counter = self.counter;
         self.counter += 1;
@@ -92,7 +90,6 @@ impl DatagramCipher {
 
     /// Decrypts a datagram from another node of this cluster. Returns `None` if the datagram is not
     /// authentic, is a replay or is older than the replay window.
-    #[must_use]
     pub fn decrypt(&mut self, bytes: &[u8]) -> Option<(DatagramSender, Vec<u8>)> {
         let (header, ciphertext) = bytes.split_first_chunk::<HEADER_BYTES>()?;
         let (key_id, sender, counter) = read_header(header)?;

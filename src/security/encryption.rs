@@ -38,7 +38,6 @@ pub(super) struct SubkeyId {
 
 /// Encrypts a message for the stream with this key and generation. `plaintext` is the output of
 /// [`Content::to_bytes`], and `original` is set if the message is a keyed copy.
-#[must_use]
 pub fn encrypt_envelope(
     format: Format,
     (key, generation): (&DataKey, Generation),
@@ -55,7 +54,6 @@ pub fn encrypt_envelope(
 
 /// Reverses [`encrypt_envelope`]. Returns `None` if authentication fails, which callers must treat
 /// as corruption, never as a missing message [R8].
-#[must_use]
 pub fn decrypt_envelope(
     (key, generation): (&DataKey, Generation),
     envelope: &Envelope,
@@ -95,7 +93,6 @@ fn decrypt_message(
 /// Encrypts a message's failure reason, and returns the nonce followed by the ciphertext. Each
 /// message has its own subkey for reasons, separate from the one for its content. `aad` identifies
 /// the stream and reader that the reason belongs to.
-#[must_use]
 pub fn encrypt_reason(
     key: &DataKey,
     dot: &Dot,
@@ -107,14 +104,12 @@ pub fn encrypt_reason(
 }
 
 /// Reverses [`encrypt_reason`]. Returns `None` if authentication fails.
-#[must_use]
 pub fn decrypt_reason(key: &DataKey, dot: &Dot, aad: &[u8], encrypted: &[u8]) -> Option<Vec<u8>> {
     decrypt_with_nonce(&reason_cipher(key, dot), aad, encrypted)
 }
 
 /// Encrypts the message of the schedule with this generation, and returns the nonce followed by the
 /// ciphertext. Each schedule has its own subkey.
-#[must_use]
 pub fn encrypt_schedule(
     key: &DataKey,
     schedule: Generation,
@@ -125,19 +120,16 @@ pub fn encrypt_schedule(
 }
 
 /// Reverses [`encrypt_schedule`]. Returns `None` if authentication fails.
-#[must_use]
 pub fn decrypt_schedule(key: &DataKey, schedule: Generation, encrypted: &[u8]) -> Option<Vec<u8>> {
     decrypt_with_nonce(&record_cipher(key, SCHEDULE_LABEL, schedule), &[], encrypted)
 }
 
 /// Like [`encrypt_schedule`], for the URL and secret of the webhook with this revision.
-#[must_use]
 pub fn encrypt_webhook(key: &DataKey, id: Generation, plaintext: &[u8], rng: &dyn Rng) -> Vec<u8> {
     encrypt_with_nonce(&record_cipher(key, WEBHOOK_LABEL, id), &[], plaintext, rng)
 }
 
 /// Reverses [`encrypt_webhook`]. Returns `None` if authentication fails.
-#[must_use]
 pub fn decrypt_webhook(key: &DataKey, id: Generation, encrypted: &[u8]) -> Option<Vec<u8>> {
     decrypt_with_nonce(&record_cipher(key, WEBHOOK_LABEL, id), &[], encrypted)
 }
@@ -164,21 +156,18 @@ fn reason_cipher(key: &DataKey, dot: &Dot) -> Aes256Gcm {
 
 /// Returns the content hash of a send. `content` is the output of [`Content::dedup_bytes`], and
 /// `times` encodes the delay and TTL that the sender requested.
-#[must_use]
 pub fn send_mac(key: &DataKey, content: &[u8], sender: UserId, times: &[u8]) -> [u8; 32] {
     content_mac(key, &[content, &sender.0, times])
 }
 
 /// Returns the content hash of a message that is forwarded over a link. It covers the content, and
 /// the sender and TTL of the source message.
-#[must_use]
 pub fn copy_mac(key: &DataKey, content: &Content, source: &Header) -> [u8; 32] {
     let ttl = source.ttl_ms.to_le_bytes();
     content_mac(key, &[b"copy", &content.copy_bytes(), &source.sender.0, &ttl])
 }
 
 /// Returns the hash of the content's group id, if it has one.
-#[must_use]
 pub fn group_hash(key: &DataKey, content: &Content) -> Option<GroupHash> {
     let hash = content_mac(key, &[b"group", content.group.as_ref()?.as_bytes()]);
     Some(GroupHash(hash[..16].try_into().expect("the slice is 16 bytes long")))
@@ -186,7 +175,6 @@ pub fn group_hash(key: &DataKey, content: &Content) -> Option<GroupHash> {
 
 /// Returns the form in which a deduplication key is stored. The header is not encrypted, so the
 /// plain hash would confirm a guess of the `dedup_id`, or of the body that it was derived from.
-#[must_use]
 pub fn conceal_dedup_key(key: &DataKey, dedup_key: DedupKey) -> DedupKey {
     let hash = content_mac(key, &[b"dedup", &dedup_key.0]);
     DedupKey(hash[..16].try_into().expect("the slice is 16 bytes long"))

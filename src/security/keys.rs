@@ -78,19 +78,16 @@ pub struct Keys(Arc<[KeySet]>);
 
 impl Keys {
     /// Derives all keys of the named cluster.
-    #[must_use]
     pub fn derive(secret: &ClusterSecret, cluster_name: &str) -> Self {
         Self(secret.0.iter().map(|bytes| KeySet::derive(bytes, cluster_name)).collect())
     }
 
     /// Returns the id of the first secret.
-    #[must_use]
     pub fn id(&self) -> SecretId {
         self.first().id
     }
 
     /// Returns the ids of all secrets, in the order in which they are listed.
-    #[must_use]
     pub fn ids(&self) -> Vec<SecretId> {
         self.0.iter().map(|set| set.id).collect()
     }
@@ -109,13 +106,11 @@ impl Keys {
 
     /// Returns the token for registering the first administrator. It is the same on every node and
     /// does not reveal the secret.
-    #[must_use]
     pub fn setup_token(&self) -> Zeroizing<String> {
         self.first().setup_token()
     }
 
     /// Returns whether `text` is the setup token of a listed secret, comparing in constant time.
-    #[must_use]
     pub fn is_setup_token(&self, text: &str) -> bool {
         let bytes = text.trim().as_bytes();
         self.0.iter().any(|set| bool::from(bytes.ct_eq(set.setup_token().as_bytes())))
@@ -123,7 +118,6 @@ impl Keys {
 
     /// Wraps a stream's data key with the first secret, for storage in its record. The result has
     /// 65 bytes: format byte, secret id, nonce and encrypted key.
-    #[must_use]
     pub fn wrap(&self, generation: Generation, key: &DataKey, rng: &dyn Rng) -> Vec<u8> {
         let (set, nonce) = (self.first(), rng.bytes());
         let mut out = Vec::with_capacity(WRAPPED_BYTES);
@@ -137,7 +131,6 @@ impl Keys {
 
     /// Reverses [`Keys::wrap`]. Returns `None` unless the key was wrapped for the same generation
     /// with a listed secret.
-    #[must_use]
     pub fn unwrap(&self, generation: Generation, wrapped: &[u8]) -> Option<DataKey> {
         let (id, rest) = split_wrapped(wrapped)?;
         let (nonce, ciphertext) = rest.split_first_chunk::<NONCE_BYTES>()?;
@@ -154,14 +147,12 @@ impl Keys {
 
     /// Computes a MAC over the parts of a cursor, so that clients cannot forge one. The MAC covers
     /// the boundaries between the parts.
-    #[must_use]
     pub fn cursor_mac(&self, parts: &[&[u8]]) -> [u8; 16] {
         self.first().cursor_mac(parts)
     }
 
     /// Returns whether `mac` is the MAC of `parts` under a listed secret, comparing in constant
     /// time.
-    #[must_use]
     pub fn is_cursor_mac(&self, parts: &[&[u8]], mac: &[u8]) -> bool {
         self.0.iter().any(|set| bool::from(mac.ct_eq(set.cursor_mac(parts).as_slice())))
     }
@@ -171,7 +162,6 @@ const WRAP_FORMAT: u8 = 1;
 const WRAPPED_BYTES: usize = 1 + 4 + NONCE_BYTES + 32 + ciphers::TAG_BYTES;
 
 /// Returns the id of the secret that a record depends on, or `None` if it has no wrapped key.
-#[must_use]
 pub fn required_secret(record: &Record) -> Option<SecretId> {
     split_wrapped(record.wrapped_key()?).map(|(id, _)| id)
 }
@@ -204,7 +194,6 @@ struct DataKeyInner {
 
 impl DataKey {
     /// Generates a random key.
-    #[must_use]
     pub fn generate(rng: &dyn Rng) -> Self {
         let mut bytes = Zeroizing::new([0; 32]);
         rng.fill(&mut *bytes);
@@ -212,14 +201,12 @@ impl DataKey {
     }
 
     /// Reverses [`Self::expose`].
-    #[must_use]
     pub fn from_bytes(bytes: Zeroizing<[u8; 32]>) -> Self {
         let mac = MacKey::new(&subkey(&bytes, &[b"tertulia/1 content"]));
         Self(Arc::new(DataKeyInner { bytes, mac, subkeys: CipherCache::new() }))
     }
 
     /// Returns the raw key for a backup, which must not depend on the cluster secret.
-    #[must_use]
     pub fn expose(&self) -> &[u8; 32] {
         self.bytes()
     }

@@ -52,7 +52,6 @@ impl Passwords {
     ///
     /// # Panics
     /// Panics if these parameters need more than 512 MiB.
-    #[must_use]
     pub fn new(cost_log2: u8, spawn: Arc<dyn Spawn>, rng: Arc<dyn Rng>) -> Self {
         let params = Params::new(cost_log2, BLOCK_SIZE, PARALLELISM)
             .expect("r = 8 and p = 3 are valid for every practical cost");
@@ -70,7 +69,6 @@ impl Passwords {
     }
 
     /// Sets the number of concurrent hashes, overriding [`PASSWORD_HASH_CONCURRENCY`].
-    #[must_use]
     pub fn with_concurrency(self, concurrency: usize) -> Self {
         Self { running: Arc::new(Semaphore::new(concurrency)), ..self }
     }
@@ -111,7 +109,6 @@ impl Passwords {
     }
 
     /// Returns how many times scrypt has run.
-    #[must_use]
     pub fn hash_count(&self) -> u64 {
         self.hash_count.load(Ordering::Relaxed)
     }

@@ -51,7 +51,6 @@ pub struct ReceiptCipher {
 
 impl ReceiptCipher {
     /// Creates a cipher for this incarnation of the node.
-    #[must_use]
     pub fn new(keys: &Keys, node: NodeId, incarnation: Incarnation, rng: &dyn Rng) -> Self {
         Self {
             keys: keys.clone(),
@@ -69,7 +68,6 @@ impl ReceiptCipher {
     /// # Panics
     /// Panics if `plaintext` is longer than [`RECEIPT_BYTES_MAX`], because the API would reject
     /// such a receipt.
-    #[must_use]
     pub fn encrypt(&self, plaintext: &[u8]) -> String {
         invariant!(
             plaintext.len() <= RECEIPT_BYTES_MAX,
@@ -105,7 +103,6 @@ impl ReceiptCipher {
 
     /// Decrypts a receipt. Returns `None` unless a node of this cluster issued it with a secret
     /// that is still listed.
-    #[must_use]
     pub fn decrypt(&self, text: &str) -> Option<Vec<u8>> {
         if text.len() > RECEIPT_CHARS_MAX {
             return None;

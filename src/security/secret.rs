@@ -106,7 +106,6 @@ impl ClusterSecret {
     }
 
     /// Generates a single random secret.
-    #[must_use]
     pub fn generate(rng: &dyn Rng) -> Self {
         let mut bytes = Zeroizing::new(vec![0; SECRET_BYTES_MIN]);
         rng.fill(&mut bytes);
@@ -114,7 +113,6 @@ impl ClusterSecret {
     }
 
     /// Encodes the secrets, one per line, without a trailing newline.
-    #[must_use]
     pub fn to_base64(&self) -> Zeroizing<String> {
         // Preallocate, because reallocating would leave a copy of the secrets in memory.
         let capacity = self.0.iter().map(|bytes| 2 * bytes.len()).sum();

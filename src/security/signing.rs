@@ -16,7 +16,6 @@ pub struct SecretAccessKey(Zeroizing<String>);
 
 impl SecretAccessKey {
     /// Derives the secret from the key in an API key's record.
-    #[must_use]
     pub fn derive(key: &DataKey) -> Self {
         let bytes = subkey(key.bytes(), &[b"tertulia/1 secret access key"]);
         let mut text = Zeroizing::new(String::with_capacity(SECRET_CHARS));
@@ -30,13 +29,11 @@ impl SecretAccessKey {
         Self(text)
     }
 
-    #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
     /// Derives the signing key for a credential scope: `DATE/REGION/SERVICE/aws4_request`.
-    #[must_use]
     pub fn signing_key(&self, scope: &str) -> SigningKey {
         let first = Zeroizing::new(["AWS4", self.as_str()].concat());
         let next = |key: hmac::Key, part: &str| {
@@ -51,7 +48,6 @@ pub struct SigningKey(hmac::Key);
 
 impl SigningKey {
     /// Returns whether `signature` was made for `string_to_sign`, comparing in constant time.
-    #[must_use]
     pub fn verify(&self, string_to_sign: &str, signature: &[u8; 32]) -> bool {
         hmac::verify(&self.0, string_to_sign.as_bytes(), signature).is_ok()
     }
@@ -59,7 +55,6 @@ impl SigningKey {
 
 /// Computes a SHA-256 hash with the TLS library, which is twice as fast as pure Rust on CPUs
 /// without SHA instructions.
-#[must_use]
 pub fn sha256(bytes: &[u8]) -> [u8; 32] {
     let mut hash = [0; 32];
     hash.copy_from_slice(digest::digest(&digest::SHA256, bytes).as_ref());

@@ -87,7 +87,6 @@ pub struct IssuedCert {
 impl ClientCa {
     /// Derives the CA's P-256 key from the first secret, and creates its certificate with fixed
     /// dates.
-    #[must_use]
     pub fn derive(keys: &Keys, cluster_name: &str, names: &CertificateNames) -> Self {
         let name = format!("Tertulia client CA {cluster_name}");
         let (issuer, certificate) = build_ca(&keys.first().client_ca, &name, Some(names));
@@ -99,7 +98,6 @@ impl ClientCa {
     }
 
     /// Returns the CA certificates that clients should trust, one per listed secret, as PEM.
-    #[must_use]
     pub fn pem(&self) -> String {
         self.pem.clone()
     }

@@ -42,7 +42,6 @@ impl TokenKind {
 pub struct Token(Zeroizing<String>);
 
 impl Token {
-    #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -50,7 +49,6 @@ impl Token {
 
 /// Redacts the session tokens and API keys in `text`. Errors quote client input, in which a client
 /// may have passed a token by mistake.
-#[must_use]
 pub fn redact_tokens(text: &str) -> String {
     let is_token_char = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
     let mut redacted = String::with_capacity(text.len());
@@ -69,7 +67,6 @@ pub fn redact_tokens(text: &str) -> String {
 }
 
 /// Generates a token and returns it with the hash under which it is stored.
-#[must_use]
 pub fn generate_token(kind: TokenKind, rng: &dyn Rng) -> (Token, [u8; HASH_BYTES]) {
     let mut random = Zeroizing::new([0; RANDOM_BYTES]);
     rng.fill(&mut *random);
@@ -83,7 +80,6 @@ pub fn generate_token(kind: TokenKind, rng: &dyn Rng) -> (Token, [u8; HASH_BYTES
 
 /// Returns the kind and hash of a token, or `None` if it is malformed. Does not check that the
 /// token exists.
-#[must_use]
 pub fn token_hash(text: &str) -> Option<(TokenKind, [u8; HASH_BYTES])> {
     let kind = TokenKind::ALL.into_iter().find(|kind| text.starts_with(kind.prefix()))?;
     if text.len() != TOKEN_CHARS {

@@ -23,20 +23,17 @@ impl std::fmt::Debug for WebhookSecret {
 
 impl WebhookSecret {
     /// Generates a key of 32 bytes.
-    #[must_use]
     pub fn generate(rng: &dyn Rng) -> Self {
         Self(Zeroizing::new(rng.bytes::<32>().to_vec()))
     }
 
     /// Parses `whsec_` followed by 24 to 64 bytes in standard, padded base64.
-    #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let key = Zeroizing::new(STANDARD.decode(text.strip_prefix(PREFIX)?).ok()?);
         KEY_BYTES.contains(&key.len()).then_some(Self(key))
     }
 
     /// Reverses [`Self::parse`].
-    #[must_use]
     pub fn to_text(&self) -> Zeroizing<String> {
         let mut text = Zeroizing::new(PREFIX.to_owned());
         STANDARD.encode_string(&*self.0, &mut text);
@@ -45,7 +42,6 @@ impl WebhookSecret {
 
     /// Returns the `webhook-signature` header for a request whose `webhook-id` is `id` and whose
     /// `webhook-timestamp` is `unix_seconds`.
-    #[must_use]
     pub fn sign(&self, id: &str, unix_seconds: u64, body: &[u8]) -> String {
         let mut context = hmac::Context::with_key(&hmac::Key::new(hmac::HMAC_SHA256, &self.0));
         context.update(format!("{id}.{unix_seconds}.").as_bytes());

@@ -97,7 +97,6 @@ impl Ballast {
 
 /// Returns whether the error means that the disk or the user's quota has run out of blocks or
 /// inodes.
-#[must_use]
 pub fn is_out_of_space(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
 }

@@ -159,7 +159,6 @@ pub enum RowOp {
 
 impl RowOp {
     /// Returns the op's size in bytes, for [`Store::admit`].
-    #[must_use]
     pub fn bytes(&self) -> usize {
         match self {
             Self::Put { key, bytes, .. } => codec::HEADER_BYTES + key.len() + bytes.len(),
@@ -169,7 +168,6 @@ impl RowOp {
 }
 
 /// Returns the op that clears the marker that [`OpenStore::has_data_loss`] reports.
-#[must_use]
 pub fn clear_data_loss() -> RowOp {
     RowOp::Delete { table: Table::Node, key: schema::DATA_LOSS_KEY.to_vec() }
 }
@@ -240,7 +238,6 @@ pub struct OpenStore {
 
 impl OpenStore {
     /// Returns the store's format level, and the highest one that this binary supports.
-    #[must_use]
     pub fn format(&self) -> FormatReport {
         self.format
     }
@@ -287,7 +284,6 @@ impl OpenStore {
     }
 
     /// Starts the writer. The next commit is numbered `last_commit + 1`.
-    #[must_use]
     pub fn start(self, spawn: &dyn Spawn, options: StoreOptions, last_commit: u64) -> Store {
         let ballast = self.rows.journal.file.ballast.clone();
         let query_free = Box::new(move || ballast.usable_bytes());
@@ -340,7 +336,6 @@ impl Store {
     }
 
     /// Returns the node's format level. A raised level is durable after the next commit or barrier.
-    #[must_use]
     pub fn format(&self) -> &FormatTracker {
         &self.shared.format
     }
@@ -373,20 +368,17 @@ impl Store {
 
     /// Returns whether free disk space has dropped to the reserve (`store.reserve_bytes`), in which
     /// case `Growth` writes are rejected.
-    #[must_use]
     pub fn is_full(&self) -> bool {
         self.shared.space.is_full()
     }
 
     /// Returns whether disk space is so low that an operator should free some.
-    #[must_use]
     pub fn is_low(&self) -> bool {
         self.shared.space.is_low()
     }
 
     /// Returns whether a corrupt page, or a corrupt row about users, names or the node itself, has
     /// been found and not repaired yet.
-    #[must_use]
     pub fn has_corrupt_metadata(&self) -> bool {
         let rows = &self.shared.rows;
         rows.file.needs_rebuild() || !rows.corrupt_metadata().is_empty()
@@ -463,21 +455,18 @@ impl Store {
     }
 
     /// Returns the number of the last durable commit.
-    #[must_use]
     pub fn commit_number(&self) -> u64 {
         self.shared.last_commit.load(Ordering::Acquire)
     }
 
     /// Returns the number of the last durable commit that a response may depend on, which excludes
     /// commits with only [internal writes](Store::submit_internal).
-    #[must_use]
     pub fn last_external_commit(&self) -> u64 {
         self.shared.last_external_commit.load(Ordering::Acquire)
     }
 
     /// Returns a flag that becomes true when a write or fsync fails. The process must then
     /// exit [R7].
-    #[must_use]
     pub fn failed(&self) -> watch::Receiver<bool> {
         self.shared.failed.subscribe()
     }

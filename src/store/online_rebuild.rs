@@ -160,7 +160,6 @@ impl OpenStore {
 impl Store {
     /// Returns how many corrupt pages this process has found, or `None` if the tables need no
     /// rebuild.
-    #[must_use]
     pub fn pending_corruption(&self) -> Option<usize> {
         let file = &self.shared.rows.file;
         file.needs_rebuild().then(|| file.corrupt_page_count())
@@ -168,14 +167,12 @@ impl Store {
 
     /// Retries the pages for which the disk returned errors, and returns how many still fail.
     /// Blocks on disk I/O.
-    #[must_use]
     pub fn retry_unreadable_pages(&self) -> usize {
         self.shared.rows.file.retry_unreadable_pages()
     }
 
     /// Verifies the on-disk copies of a batch of pages that reads may be serving from the cache.
     /// Start with `from` = 0. Blocks on disk I/O.
-    #[must_use]
     pub fn verify_cached_pages(&self, from: usize) -> CacheCheck {
         let (file, mut next, mut blocks) = (&self.shared.rows.file, from, 0);
         for _ in 0..PAGES_PER_STEP {

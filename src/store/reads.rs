@@ -79,7 +79,6 @@ impl Store {
 
     /// Returns a number that identifies the oldest read in progress. If it stays the same for a long
     /// time, that read is stuck.
-    #[must_use]
     pub fn oldest_read(&self) -> Option<u64> {
         self.shared.reads.lock().1.first().copied()
     }

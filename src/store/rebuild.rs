@@ -45,7 +45,6 @@ pub struct LostRange {
 
 impl LostRange {
     /// Returns whether the range belongs to `table`.
-    #[must_use]
     pub fn is_in(&self, table: Table) -> bool {
         self.table == table.number()
     }
@@ -62,7 +61,6 @@ impl LostRange {
     }
 
     /// Returns whether the range can contain a key that starts with `prefix`.
-    #[must_use]
     pub fn overlaps(&self, prefix: &[u8]) -> bool {
         let Gap { after, before } = &self.gap;
         after.as_deref().is_none_or(|after| after < prefix || after.starts_with(prefix))

@@ -60,7 +60,6 @@ pub struct SurvivingRows<'a> {
 
 impl SurvivingRows<'_> {
     /// Reads a row as of the last checkpoint.
-    #[must_use]
     pub fn get(&self, table: Table, key: &[u8]) -> Lookup {
         match self.tables.get(&table).map(|rows| rows.get(key)) {
             Some(Ok(Some(stored))) => codec::parse(key, stored.value())
@@ -72,7 +71,6 @@ impl SurvivingRows<'_> {
     }
 
     /// Returns whether a table may have lost a row whose key starts with `prefix`.
-    #[must_use]
     pub fn has_lost_rows(&self, table: Table, prefix: &[u8]) -> bool {
         self.lost.iter().any(|range| range.is_in(table) && range.overlaps(prefix))
     }

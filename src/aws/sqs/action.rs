@@ -15,7 +15,6 @@ macro_rules! actions {
             pub const ALL: &'static [Self] = &[$(Self::$name),*];
 
             /// Returns the action's name in the API, such as `SendMessage`.
-            #[must_use]
             pub const fn name(self) -> &'static str {
                 match self {
                     $(Self::$name => stringify!($name)),*
@@ -60,7 +59,6 @@ actions![
 
 impl Action {
     /// Returns the action with this name, which is case-sensitive.
-    #[must_use]
     pub fn parse(name: &str) -> Option<Self> {
         Self::ALL.iter().copied().find(|action| action.name() == name)
     }

@@ -23,7 +23,6 @@ const REQUEST_ID: HeaderName = HeaderName::from_static("x-amzn-requestid");
 const QUERY_ERROR: HeaderName = HeaderName::from_static("x-amzn-query-error");
 
 /// Builds the response for an error.
-#[must_use]
 pub fn error_response(protocol: Protocol, error: &SqsError, request_id: &str) -> Response {
     // SQS ignores `Accept` if there is no action.
     let protocol = match protocol {

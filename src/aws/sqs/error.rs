@@ -29,7 +29,6 @@ macro_rules! errors {
         impl SqsError {
             $(
                 #[doc = concat!("Creates an error with the code `", $code, "`.")]
-                #[must_use]
                 pub fn $name(message: impl Into<String>) -> Self {
                     Self::new(StatusCode::$status, $code, $kind, &message.into())
                 }
@@ -92,13 +91,11 @@ impl SqsError {
     }
 
     /// Creates the error for a required parameter that is absent or empty.
-    #[must_use]
     pub fn required(parameter: &str) -> Self {
         Self::missing_parameter(format!("the parameter {parameter} is required; add it"))
     }
 
     /// Returns whether the client is at fault, as opposed to the broker.
-    #[must_use]
     pub fn is_sender_fault(&self) -> bool {
         !self.status.is_server_error()
     }

@@ -171,7 +171,6 @@ impl TaskRunner {
     }
 
     /// Returns whether anything has panicked within [`PANIC_REPORT_TIME`].
-    #[must_use]
     pub fn has_recent_panic(&self) -> bool {
         lock(&self.panics).last_at.is_some_and(|at| at.elapsed() < PANIC_REPORT_TIME)
     }

@@ -70,7 +70,6 @@ impl TaskRunner {
     }
 
     /// Returns a spawner that passes its tasks to [`Self::spawn`].
-    #[must_use]
     pub fn spawner(self: &Arc<Self>, on_stop: OnStop) -> Arc<dyn Spawn> {
         Arc::new(Spawner { runner: self.clone(), on_stop })
     }

@@ -21,7 +21,6 @@ const INTERNAL_ADDRESS: IpAddr = IpAddr::V6(Ipv6Addr::UNSPECIFIED);
 
 impl Access {
     /// Returns whether, as far as this node knows, the cluster still needs its first administrator.
-    #[must_use]
     pub fn needs_first_admin(&self) -> bool {
         self.catalog.count_admins() == 0
             && !self.settings.has_configured_admin

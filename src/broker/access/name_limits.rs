@@ -6,7 +6,6 @@ use tertulia_protocol::record::{Kind, NameLimits};
 
 impl Caller {
     /// Returns the names that the caller's API key is limited to, if it is.
-    #[must_use]
     pub fn name_limits(&self) -> Option<&NameLimits> {
         let Credential::ApiKey { names, .. } = &self.credential else { return None };
         names.as_deref()
@@ -14,7 +13,6 @@ impl Caller {
 
     /// Returns whether the caller's credential extends to the queue, topic or subscription with
     /// this name. The caller still needs a permission to use it.
-    #[must_use]
     pub fn covers(&self, kind: Kind, name: &str) -> bool {
         self.name_limits().is_none_or(|limits| limits.covers(kind, name))
     }

@@ -71,7 +71,6 @@ pub struct MappedGrant {
 }
 
 /// Returns whether a name is reserved for OIDC users.
-#[must_use]
 pub fn is_oidc_username(name: &str) -> bool {
     name.get(..USERNAME_PREFIX.len()).is_some_and(|it| it.eq_ignore_ascii_case(USERNAME_PREFIX))
 }
@@ -102,7 +101,6 @@ impl TokenClaims {
 
 impl Caller {
     /// Returns the claims of the caller's OIDC token, or `None` for any other credential.
-    #[must_use]
     pub fn token(&self) -> Option<&TokenClaims> {
         match &self.credential {
             Credential::Token { claims } => Some(claims),

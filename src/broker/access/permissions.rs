@@ -13,7 +13,6 @@ use tertulia_base::rules::{Rule, rule_on};
 use tertulia_protocol::record::{Grantee, Kind, Permission, RecordKey, Session, User};
 
 /// Returns a permission's name in the API.
-#[must_use]
 pub fn permission_name(permission: Permission) -> &'static str {
     match permission {
         Permission::Send => "send",
@@ -93,7 +92,6 @@ impl Access {
     }
 
     /// Returns the caller's permissions on the queue or topic called `name`.
-    #[must_use]
     pub fn permissions_on<T: Object>(
         &self,
         caller: &Caller,
@@ -148,7 +146,6 @@ impl Access {
 
     /// Returns whether the caller's credential is still valid. A long poll may outlast the
     /// credential [R45].
-    #[must_use]
     pub fn is_credential_valid(&self, caller: &Caller) -> bool {
         if !rule_on(Rule::LongPollsAreReauthorized) {
             return true;

@@ -24,7 +24,6 @@ impl Quota {
     pub const ALL: [Self; 4] = [Self::Messages, Self::Bytes, Self::Queues, Self::RequestsPerSecond];
 
     /// Returns the quota's name in the API.
-    #[must_use]
     pub fn name(self) -> &'static str {
         match self {
             Self::Messages => "messages",
@@ -35,7 +34,6 @@ impl Quota {
     }
 
     /// Returns the limit, or `None` if this quota is not set.
-    #[must_use]
     pub fn limit_in(self, quotas: &Quotas) -> Option<u64> {
         let value = match self {
             Self::Messages => quotas.messages,
@@ -105,7 +103,6 @@ impl Access {
     }
 
     /// Lists all users that have quotas. The list is empty unless the caller is an administrator.
-    #[must_use]
     pub fn list_user_quotas(&self, caller: &Caller) -> Vec<UserQuotas> {
         if !self.is_admin(caller) {
             return Vec::new();

@@ -56,7 +56,6 @@ pub(crate) enum InitialRole {
 
 impl Access {
     /// Returns the name of a user, or `None` if the user does not exist.
-    #[must_use]
     pub fn user_name(&self, id: UserId) -> Option<String> {
         self.catalog.user_by_id(id).map(|(name, _)| name.to_string())
     }

@@ -65,7 +65,6 @@ impl AuditClass {
     }
 
     /// Returns the class of a log event, or `None` if it is not an audit record.
-    #[must_use]
     pub fn of(metadata: &tracing::Metadata<'_>) -> Option<Self> {
         let mut all = [Self::Change, Self::AdminRead, Self::Repeatable, Self::Count].into_iter();
         all.find(|it| metadata.target() == AUDIT_TARGET && metadata.name() == it.event_name())

@@ -83,7 +83,6 @@ impl Backups {
     }
 
     /// Returns the cluster time in ms.
-    #[must_use]
     pub fn now_ms(&self) -> u64 {
         self.clock.wall_ms()
     }

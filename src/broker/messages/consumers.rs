@@ -419,12 +419,10 @@ impl Consumer {
     }
 
     /// Returns the id that [`Messaging::cancel_consumer`] accepts on any node.
-    #[must_use]
     pub fn id(&self) -> String {
         registry::format_id(self.0.messaging.coordinator.replica().node(), self.0.number)
     }
 
-    #[must_use]
     pub fn handle(&self) -> Handle {
         Handle(self.0.clone())
     }
@@ -484,7 +482,6 @@ impl Handle {
     }
 
     /// Returns the number of unsettled messages known to this node.
-    #[must_use]
     pub fn unsettled(&self) -> usize {
         self.0.lock().unsettled.len()
     }

@@ -14,7 +14,6 @@ use tertulia_replication::operations::cluster_stats::ReaderStats;
 
 /// Returns the oldest age that all APIs and metrics report: the time since the oldest unsettled
 /// message that is not a dead letter first became due, or 0 if there is none.
-#[must_use]
 pub fn age_seconds(oldest_due_ms: Option<u64>, wall_ms: u64) -> u64 {
     oldest_due_ms.map_or(0, |due_ms| wall_ms.saturating_sub(due_ms) / 1_000)
 }
@@ -60,7 +59,6 @@ impl Messaging {
 
     /// Returns up to [`METRICS_QUEUES_MAX`] of the deepest queues and subscriptions that the caller
     /// can see. Also returns how many were omitted because of that limit.
-    #[must_use]
     pub fn visible_depths(&self, caller: &Caller) -> (Vec<Depth>, usize) {
         let has_permission = self.access.access_filter::<Queue>(caller);
         let is_visible = |name: &str, record: &Record| match (&record.value, name.split_once('/')) {

@@ -46,13 +46,11 @@ pub struct Receipt {
 
 impl Receipt {
     /// Returns the opaque string that is sent to the client.
-    #[must_use]
     pub fn encrypt(&self, cipher: &ReceiptCipher) -> String {
         cipher.encrypt(&encode(self, ENCODED_BYTES_HINT))
     }
 
     /// Decrypts a receipt issued by any node of this cluster. Returns `None` for any other string.
-    #[must_use]
     pub fn decrypt(cipher: &ReceiptCipher, text: &str) -> Option<Self> {
         postcard::from_bytes(&cipher.decrypt(text)?).ok()
     }

@@ -54,7 +54,6 @@ pub enum Due {
 
 impl OutgoingMessage {
     /// Creates a message with only a body.
-    #[must_use]
     pub fn from_body(body: Body) -> Self {
         Self {
             content: Content::new(body),

@@ -33,7 +33,6 @@ pub struct Settlement {
 
 impl Settlement {
     /// Creates a settlement without a reason.
-    #[must_use]
     pub fn new(receipt: String, action: Action) -> Self {
         Self { receipt, action, reason: None }
     }

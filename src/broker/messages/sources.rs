@@ -74,7 +74,6 @@ pub enum Address {
 
 impl Address {
     /// Returns the object kind used in the audit log.
-    #[must_use]
     pub fn kind(&self) -> &'static str {
         match self {
             Self::Queue(_) => "queue",
@@ -144,7 +143,6 @@ impl SourceInfo {
 impl Messaging {
     /// Returns how long a receive waits if its request does not say: the queue's `wait_seconds`
     /// according to this node's records, or 0 for a subscription or an unknown queue.
-    #[must_use]
     pub fn default_wait_seconds(&self, source: Source<'_>) -> i32 {
         let Source::Queue(name) = source else { return 0 };
         let record = self.catalog.live(&RecordKey::new(Kind::Queue, name));

@@ -39,7 +39,6 @@ pub struct Usage {
 
 impl Usage {
     /// Returns the usage that counts toward `quota`, or `None` for a rate limit.
-    #[must_use]
     pub fn for_quota(&self, quota: Quota) -> Option<u64> {
         match quota {
             Quota::Messages => Some(self.messages),

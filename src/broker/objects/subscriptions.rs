@@ -297,7 +297,6 @@ impl Objects {
 
     /// Returns the topic and subscription names of the live subscriptions that deliver into a
     /// queue.
-    #[must_use]
     pub fn links_into(&self, queue: Generation) -> Vec<(String, String)> {
         let to_names = |(key, record): (RecordKey, Arc<Record>)| {
             record.subscription()?;

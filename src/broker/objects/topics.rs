@@ -150,7 +150,6 @@ impl Objects {
     }
 
     /// Returns the number of live subscriptions of a topic.
-    #[must_use]
     pub fn count_subscriptions(&self, topic: &Record) -> usize {
         let subscriptions = self.catalog.subscriptions_of(topic.generation);
         subscriptions.iter().filter(|(_, record)| record.state == RecordState::Live).count()

@@ -37,13 +37,11 @@ pub struct Level {
 
 impl Level {
     /// Returns the number of messages in one state.
-    #[must_use]
     pub fn count(&self, status: MessageStatus) -> u64 {
         self.messages[status as usize]
     }
 
     /// Returns the number of messages in all states.
-    #[must_use]
     pub fn total(&self) -> u64 {
         self.messages.iter().sum()
     }

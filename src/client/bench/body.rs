@@ -28,7 +28,6 @@ pub struct BodyTemplate {
 }
 
 /// Builds a run name from 32 random bits.
-#[must_use]
 pub fn run_name(random: u32) -> String {
     format!("{random:08x}")
 }
@@ -36,7 +35,6 @@ pub fn run_name(random: u32) -> String {
 impl BodyTemplate {
     /// Creates a producer's template for `batch` messages of `size_bytes` each, which must be at
     /// least [`SIZE_BYTES_MIN`].
-    #[must_use]
     pub fn new(run: &str, producer: usize, batch: usize, size_bytes: usize) -> Self {
         let mut text = format!("{run}.{producer:05}.{:012} {:016}", 0, 0);
         if text.len() < size_bytes {
@@ -74,14 +72,12 @@ fn write_digits(out: &mut [u8], mut number: u64) {
 }
 
 /// Returns the label that identifies a message in the history: `<run>.<producer>.<seq>`.
-#[must_use]
 pub fn message_label(run: &str, number: MessageNumber) -> String {
     format!("{run}.{:05}.{:012}", number.producer, number.seq)
 }
 
 /// Parses the message number and the scheduled time from a body. Returns `None` if the body is not
 /// from this run.
-#[must_use]
 pub fn parse(run: &str, body: &str) -> Option<(MessageNumber, u64)> {
     let is_well_formed = body.get(..RUN_CHARS) == Some(run)
         && body.get(RUN_CHARS..PRODUCER_RANGE.start) == Some(".")

@@ -53,7 +53,6 @@ pub struct History(Option<Mutex<Sink>>);
 
 impl History {
     /// Creates a history that writes to `out`, which should be buffered. `None` disables it.
-    #[must_use]
     pub fn new(out: Option<Box<dyn Write + Send>>) -> Self {
         Self(out.map(|out| Mutex::new(Sink { out, error: None, line: String::new() })))
     }

@@ -29,7 +29,6 @@ pub enum SendOutcome {
 
 impl SendOutcome {
     /// Returns the label used in the history.
-    #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Stored => "stored",
@@ -125,7 +124,6 @@ pub struct MessageLedger {
 
 impl MessageLedger {
     /// Creates an empty ledger.
-    #[must_use]
     pub fn new(producer_count: usize) -> Self {
         let producers = (0..producer_count).map(|_| Mutex::default()).collect();
         Self { producers, missing: AtomicI64::new(0), all_received: Notify::new() }
@@ -179,7 +177,6 @@ impl MessageLedger {
     }
 
     /// Returns the number of messages that are stored but not yet received.
-    #[must_use]
     pub fn missing(&self) -> u64 {
         u64::try_from(self.missing.load(Ordering::Acquire)).unwrap_or(0)
     }
@@ -197,7 +194,6 @@ impl MessageLedger {
     }
 
     /// Returns the totals over all producers.
-    #[must_use]
     pub fn totals(&self) -> Totals {
         let mut sum = Totals::default();
         for producer in 0..self.producers.len() {

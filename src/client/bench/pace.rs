@@ -30,7 +30,6 @@ pub struct Schedule {
 
 impl Schedule {
     /// Returns the time at which request `n` is due. Requests are numbered from 0.
-    #[must_use]
     pub fn due_ns(&self, n: u64) -> u64 {
         let ns = u128::from(n) * u128::from(self.batch) * 1_000_000_000 / u128::from(self.rate);
         u64::try_from(ns).unwrap_or(u64::MAX)
@@ -42,7 +41,6 @@ impl Schedule {
     }
 
     /// Returns how many requests of the run are due at or before `now_ns`.
-    #[must_use]
     pub fn count_due(&self, now_ns: u64) -> u64 {
         let end_ns = self.seconds.saturating_mul(1_000_000_000);
         if end_ns == 0 {
@@ -63,19 +61,16 @@ pub struct RunClock(Instant);
 
 impl RunClock {
     /// Starts the clock.
-    #[must_use]
     pub fn start() -> Self {
         Self(Instant::now())
     }
 
     /// Returns the nanoseconds since the start.
-    #[must_use]
     pub fn now_ns(&self) -> u64 {
         u64::try_from(self.0.elapsed().as_nanos()).unwrap_or(u64::MAX)
     }
 
     /// Converts a clock reading to an instant.
-    #[must_use]
     pub fn instant_at(&self, ns: u64) -> Instant {
         self.0 + Duration::from_nanos(ns)
     }
@@ -95,7 +90,6 @@ pub struct Pacer {
 
 impl Pacer {
     /// Creates a pacer, which releases nothing until [`Pacer::drive`] runs.
-    #[must_use]
     pub fn new(schedule: Schedule) -> Self {
         let (released, taken) = (AtomicU64::new(0), AtomicU64::new(0));
         Self { schedule, due: Semaphore::new(0), released, taken }
@@ -113,7 +107,6 @@ impl Pacer {
     }
 
     /// Returns the number of requests that were due but never sent.
-    #[must_use]
     pub fn unsent(&self) -> u64 {
         let taken = self.taken.load(Ordering::Relaxed);
         self.released.load(Ordering::Relaxed).saturating_sub(taken)

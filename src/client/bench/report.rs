@@ -33,7 +33,6 @@ impl Latencies {
 
 impl Quantiles {
     /// Computes the quantiles of a histogram. All are 0 if it is empty.
-    #[must_use]
     pub fn from_histogram(Latencies(histogram): &Latencies) -> Self {
         // Round up to microseconds, because more digits would overstate the precision.
         let ms = |ns: u64| ns.div_ceil(1_000) as f64 / 1_000.0;
@@ -142,7 +141,6 @@ impl ConsumerReport {
 }
 
 /// Returns the rate rounded to one decimal, or 0 if no time has passed.
-#[must_use]
 pub fn per_second(count: u64, seconds: f64) -> f64 {
     if seconds > 0.0 { (count as f64 / seconds * 10.0).round() / 10.0 } else { 0.0 }
 }
@@ -157,13 +155,11 @@ impl Report {
     }
 
     /// Returns whether the broker upheld its delivery guarantees.
-    #[must_use]
     pub fn guarantees_held(&self) -> bool {
         self.received.as_ref().is_none_or(|r| r.lost == 0 && r.delivered_after_rejection == 0)
     }
 
     /// Formats the report as one line of JSON.
-    #[must_use]
     pub fn to_json(&self) -> String {
         let mut text = serde_json::to_string(self).expect("the report serializes to JSON");
         text.push('\n');
@@ -171,7 +167,6 @@ impl Report {
     }
 
     /// Formats the report as aligned text.
-    #[must_use]
     pub fn to_text(&self) -> String {
         let mut text = String::new();
         let mut row = |label: &str, value: String| {

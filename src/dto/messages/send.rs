@@ -255,7 +255,6 @@ pub struct SendResult {
 impl SendResult {
     /// Returns the result for the message at `index`, and the error if the message is not known to
     /// be stored.
-    #[must_use]
     pub fn new(index: usize, status: SendStatus) -> (Self, Option<Problem>) {
         let (status_name, problem) = match status {
             SendStatus::Stored { id, uuid, sequence_number, replicas, is_duplicate } => {

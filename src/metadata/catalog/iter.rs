@@ -11,21 +11,18 @@ const BATCH_SIZE: usize = 256;
 
 impl Catalog {
     /// Returns the live queues that have a running move task.
-    #[must_use]
     pub fn moving_queues(&self) -> Vec<(RecordKey, Arc<Record>)> {
         let index = self.read();
         super::records_of(&index, Some(&index.moving_queues))
     }
 
     /// Returns the live queues and subscriptions that have `idle_seconds` set.
-    #[must_use]
     pub fn temporary_sources(&self) -> Vec<(RecordKey, Arc<Record>)> {
         let index = self.read();
         super::records_of(&index, Some(&index.temporary_sources))
     }
 
     /// Returns the live and sealed records that have a wrapped key and match `filter`.
-    #[must_use]
     pub fn with_wrapped_key(
         &self,
         filter: impl Fn(&Record) -> bool,
@@ -47,7 +44,6 @@ impl Catalog {
     /// Returns up to `limit` live records of a kind that match `filter` and whose names start with
     /// `prefix` and sort after `after`, in name order. `filter` runs without the lock, so it may
     /// read the catalog.
-    #[must_use]
     pub fn page(
         &self,
         kind: Kind,

@@ -6,7 +6,6 @@ use tertulia_protocol::record::{Record, RecordKey};
 
 impl Catalog {
     /// Returns the live queues and subscriptions that have a webhook.
-    #[must_use]
     pub fn webhook_sources(&self) -> Vec<(RecordKey, Arc<Record>)> {
         let index = self.read();
         records_of(&index, Some(&index.webhook_sources))

@@ -119,7 +119,6 @@ pub type Members = BTreeMap<NodeId, Member>;
 
 /// Returns the nodes whose disks are full. Uses `is_full` for the local node and gossip for all
 /// others.
-#[must_use]
 pub fn full_disks(members: &Members, local_node: NodeId, is_full: bool) -> BTreeSet<NodeId> {
     let full =
         members.iter().filter(|(node, member)| **node != local_node && member.health.is_disk_full);
@@ -192,14 +191,12 @@ impl Membership {
     }
 
     /// Returns a receiver that gets a new snapshot of all known nodes on every change.
-    #[must_use]
     pub fn members(&self) -> watch::Receiver<Members> {
         self.members_tx.subscribe()
     }
 
     /// Returns a token that is cancelled if gossip stops unexpectedly. The node must then exit,
     /// because its peers would consider it dead while it is still running.
-    #[must_use]
     pub fn failed(&self) -> CancellationToken {
         self.failed.clone()
     }

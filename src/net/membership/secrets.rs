@@ -20,7 +20,6 @@ pub struct SecretReport {
 impl SecretReport {
     /// Creates the report of a node that has not counted yet. `by_age` has the same secrets as
     /// `ids`, oldest first.
-    #[must_use]
     pub fn new(ids: Vec<SecretId>, by_age: &[SecretId]) -> Self {
         Self { has_switched: ids.first() != by_age.first(), ids, ..Self::default() }
     }

@@ -21,7 +21,6 @@ pub struct EncryptedTransport(Mutex<Option<EncryptedSocket>>);
 impl EncryptedTransport {
     /// Wraps `socket`, encrypting and decrypting its datagrams with `cipher`. Replies to pings
     /// report the time of `clock`.
-    #[must_use]
     pub fn new(
         socket: Box<dyn DatagramSocket>,
         cipher: DatagramCipher,

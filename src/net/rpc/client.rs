@@ -129,7 +129,6 @@ impl Drop for ConnectionGuard {
 
 impl PeerClient {
     /// Creates a client for one class of calls on a connected stream.
-    #[must_use]
     pub fn new(
         stream: Box<dyn ByteStream>,
         class: Class,
@@ -153,7 +152,6 @@ impl PeerClient {
     }
 
     /// Returns whether the connection is still open.
-    #[must_use]
     pub fn is_open(&self) -> bool {
         !self.connection.closed.is_cancelled()
     }
@@ -166,7 +164,6 @@ impl PeerClient {
 
     /// Returns whether the connection is closed, or calls have been waiting for
     /// [`limits::PEER_UNRESPONSIVE_AFTER`] without any data being received.
-    #[must_use]
     pub fn is_silent(&self) -> bool {
         self.connection.with(|state| state.liveness.is_silent()).unwrap_or(true)
     }

@@ -31,7 +31,6 @@ pub enum DialError {
 
 impl DialError {
     /// Returns whether one of the two nodes does not list the other's first secret.
-    #[must_use]
     pub fn is_secret_mismatch(&self) -> bool {
         match self {
             // With TLS 1.3, the server rejects a client's certificate after the TLS handshake.

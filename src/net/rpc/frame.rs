@@ -75,7 +75,6 @@ impl Frame {
 
     /// Decodes a frame, or returns `None` if it is malformed. The body is a slice of `bytes`, not a
     /// copy.
-    #[must_use]
     pub fn decode(bytes: &Bytes) -> Option<Self> {
         let slice = |body| bytes.slice_ref(body);
         Some(match postcard::from_bytes::<Frame<&[u8]>>(bytes).ok()? {

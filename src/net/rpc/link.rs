@@ -42,7 +42,6 @@ pub struct PeerLink {
 
 impl PeerLink {
     /// Creates a link, which connects on the first call.
-    #[must_use]
     pub fn new(deps: &LinkDeps) -> Arc<Self> {
         let issues = Arc::<Mutex<_>>::default();
         let connection = |class| ClassConnection::new(deps.clone(), class, issues.clone());

@@ -73,7 +73,6 @@ impl Class {
     pub const ALL: [Self; 3] = [Self::Control, Self::Data, Self::Repair];
 
     /// Returns the name used in metric labels.
-    #[must_use]
     pub fn name(self) -> &'static str {
         match self {
             Self::Control => "control",
@@ -88,7 +87,6 @@ impl Class {
     }
 
     /// Returns the maximum number of concurrent calls on one connection of this class.
-    #[must_use]
     pub fn calls_max(self) -> usize {
         match self {
             Self::Control => limits::CONTROL_CALLS_MAX,

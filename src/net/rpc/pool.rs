@@ -20,13 +20,11 @@ struct PoolInner {
 
 impl ClientPool {
     /// Creates an empty pool. `factory` creates a node's client on first use.
-    #[must_use]
     pub fn new(factory: impl Fn(NodeId) -> Arc<dyn RpcClient> + Send + Sync + 'static) -> Self {
         Self::with_health(HealthTracker::default(), factory)
     }
 
     /// Like [`Self::new`], for clients that record what they observe in `health`.
-    #[must_use]
     pub fn with_health(
         health: HealthTracker,
         factory: impl Fn(NodeId) -> Arc<dyn RpcClient> + Send + Sync + 'static,
@@ -35,7 +33,6 @@ impl ClientPool {
     }
 
     /// Returns the health of this node and its peers.
-    #[must_use]
     pub fn health(&self) -> &HealthTracker {
         &self.0.health
     }
@@ -49,7 +46,6 @@ impl ClientPool {
     }
 
     /// Returns the client for a node, creating it if necessary.
-    #[must_use]
     pub fn get(&self, node: NodeId) -> Arc<dyn RpcClient> {
         let clients = self.0.clients.read().unwrap_or_else(PoisonError::into_inner);
         if let Some(client) = clients.get(&node) {

@@ -46,7 +46,6 @@ impl Default for ClusterSettings {
 impl Settings {
     /// Returns the listen address for peers: `cluster.listen` if set, otherwise `http.listen` with
     /// the next port. Port 0 means any free port.
-    #[must_use]
     pub fn cluster_listen(&self) -> SocketAddr {
         let http = self.http.listen;
         let default_addr = SocketAddr::new(
@@ -60,7 +59,6 @@ impl Settings {
     }
 
     /// Returns the host and port advertised to peers, in the form used in `cluster.seeds`.
-    #[must_use]
     pub fn advertised_peer_addr(&self) -> String {
         let listen = self.cluster_listen();
         let address = match (&self.cluster.advertise, &self.http.advertise) {
@@ -74,7 +72,6 @@ impl Settings {
     }
 
     /// Returns the seeds and `cluster.join`, without this node's own address.
-    #[must_use]
     pub fn other_seeds(&self) -> BTreeSet<String> {
         let mut seeds = self.cluster.seeds.clone();
         seeds.extend(self.cluster.join.clone());

@@ -69,13 +69,11 @@ pub struct HttpSettings {
 
 impl HttpSettings {
     /// Returns whether the listener accepts only local connections.
-    #[must_use]
     pub fn is_loopback(&self) -> bool {
         self.listen.ip().is_loopback()
     }
 
     /// Returns a warning that names the networks in `http.plain_from`, if there are any.
-    #[must_use]
     pub fn plain_http_warning(&self) -> Option<String> {
         let networks: Vec<String> = self.plain_from.iter().map(ToString::to_string).collect();
         let networks = networks.join(", ");
@@ -233,7 +231,6 @@ pub(super) fn invalid<T>(
 impl Settings {
     /// Returns whether the first administrator can register from this machine without the setup
     /// token.
-    #[must_use]
     pub fn allows_local_admin(&self) -> bool {
         let address = self.http.listen.ip();
         self.http.is_loopback()

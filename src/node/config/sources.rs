@@ -80,7 +80,6 @@ const KEYS: &[(&str, ValueType)] = &[
 ];
 
 /// Returns the names of all settings.
-#[must_use]
 pub fn known_keys() -> Vec<&'static str> {
     KEYS.iter().map(|(key, _)| *key).collect()
 }

@@ -24,7 +24,6 @@ pub struct Metrics {
 
 impl Metrics {
     /// Renders all metrics in the Prometheus text format.
-    #[must_use]
     pub fn render(&self) -> String {
         self.handle.render()
     }

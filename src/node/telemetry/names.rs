@@ -15,7 +15,6 @@ pub enum MetricKind {
 
 impl MetricKind {
     /// Returns the type name used by Prometheus.
-    #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Counter => "counter",

@@ -30,7 +30,6 @@ fixed_struct!(Encode for DotSet { numbered, keyed });
 
 impl DotSet {
     /// Creates an empty set.
-    #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
@@ -64,7 +63,6 @@ impl DotSet {
     }
 
     /// Returns whether the set contains `dot`.
-    #[must_use]
     pub fn contains(&self, dot: Dot) -> bool {
         match (dot.origin(), dot) {
             (Some((origin, seq)), _) => {
@@ -95,13 +93,11 @@ impl DotSet {
     }
 
     /// Returns whether any origin is retired.
-    #[must_use]
     pub fn has_retired(&self) -> bool {
         self.numbered.values().any(IntervalSet::is_all)
     }
 
     /// Returns whether `origin` is retired.
-    #[must_use]
     pub fn is_retired(&self, origin: Origin) -> bool {
         self.last_retired(origin).is_some_and(|retired| retired.incarnation >= origin.incarnation)
     }
@@ -128,7 +124,6 @@ impl DotSet {
     }
 
     /// Returns whether the set contains all sequence numbers of `origin` in `first..=last`.
-    #[must_use]
     pub fn has_range(&self, origin: Origin, first: u64, last: u64) -> bool {
         let covers = |(f, l): (u64, u64)| f <= first && last <= l;
         self.numbered.get(&origin).is_some_and(|set| set.intervals().any(covers))
@@ -136,7 +131,6 @@ impl DotSet {
     }
 
     /// Returns whether the set contains any sequence number of `origin` in `first..=last`.
-    #[must_use]
     pub fn overlaps(&self, origin: Origin, first: u64, last: u64) -> bool {
         self.numbered.get(&origin).is_some_and(|set| set.overlaps(first, last))
             || self.is_retired(origin)
@@ -148,7 +142,6 @@ impl DotSet {
     }
 
     /// Returns the number of intervals of all origins, which determines the encoded size.
-    #[must_use]
     pub fn interval_count(&self) -> usize {
         self.numbered.values().map(IntervalSet::interval_count).sum()
     }
@@ -166,14 +159,12 @@ impl DotSet {
     }
 
     /// Returns the lowest sequence number of `origin` in the set.
-    #[must_use]
     pub fn min_seq(&self, origin: Origin) -> Option<u64> {
         self.numbered.get(&origin)?.intervals().next().map(|(first, _)| first)
     }
 
     /// Returns the highest sequence number among the sequenced dots of a node's incarnation, or 0
     /// if it has none or is retired.
-    #[must_use]
     pub fn max_seq(&self, node: NodeId, incarnation: Incarnation) -> u64 {
         let set = self.numbered.get(&Origin { route: None, node, incarnation });
         set.filter(|set| !set.is_all()).and_then(IntervalSet::max).unwrap_or(0)
@@ -181,7 +172,6 @@ impl DotSet {
 
     /// Returns the highest incarnation seen for `node`. Store requests from a lower one are
     /// rejected [R17].
-    #[must_use]
     pub fn max_incarnation(&self, node: NodeId) -> Option<Incarnation> {
         let origin =
             |incarnation| Origin { route: None, node, incarnation: Incarnation(incarnation) };
@@ -203,19 +193,16 @@ impl DotSet {
     }
 
     /// Returns the number of dots, excluding those of retired origins.
-    #[must_use]
     pub fn len(&self) -> u64 {
         self.numbered.values().map(dot_count).sum::<u64>() + self.keyed.len() as u64
     }
 
     /// Returns the number of dots of one origin, or 0 if it is retired.
-    #[must_use]
     pub fn len_of(&self, origin: Origin) -> u64 {
         self.numbered.get(&origin).map_or(0, dot_count)
     }
 
     /// Returns whether the set is empty.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.numbered.is_empty() && self.keyed.is_empty()
     }
@@ -259,7 +246,6 @@ impl DotSet {
     }
 
     /// Returns the dots that are in both sets.
-    #[must_use]
     pub fn intersection(&self, other: &Self) -> Self {
         let mut result = Self::new();
         for (origin, set) in &self.numbered {
@@ -289,7 +275,6 @@ impl DotSet {
     }
 
     /// Returns a copy of the set without its keyed dots.
-    #[must_use]
     pub fn numbered(&self) -> Self {
         Self { numbered: self.numbered.clone(), keyed: BTreeSet::new() }
     }

@@ -35,7 +35,6 @@ pub struct DedupKey(pub [u8; 16]);
 impl DedupKey {
     /// Hashes a sender's key for one generation of a queue or topic. The hash includes the number
     /// of `purges`, so each purge frees all keys [R34].
-    #[must_use]
     pub fn new(stream: Generation, purges: u64, sender: UserId, key: SendKey<'_>) -> Self {
         let hash = Sha256::new().chain_update(b"tertulia/1 key").chain_update(stream.0);
         let sender = if matches!(key, SendKey::Shared(..)) { [0; 16] } else { sender.0 };
@@ -54,7 +53,6 @@ impl DedupKey {
 
     /// Returns the key of the tick at `at_ms` of the schedule with this generation. A purge does
     /// not change it, or the tick could be sent again [F60].
-    #[must_use]
     pub fn for_tick(schedule: Generation, at_ms: u64) -> Self {
         let hash = Sha256::new().chain_update(b"tertulia/1 tick").chain_update(schedule.0);
         Self(truncate_hash(hash.chain_update(at_ms.to_be_bytes())))
@@ -74,7 +72,6 @@ pub struct DedupWindow {
 
 impl DedupWindow {
     /// Creates a window that lasts `duration_ms`, but at least 1 ms.
-    #[must_use]
     pub fn new(key: DedupKey, from_ms: u64, duration_ms: u64) -> Self {
         Self { key, from_ms, until_ms: from_ms.saturating_add(duration_ms.max(1)) }
     }
@@ -84,14 +81,12 @@ impl DedupWindow {
     }
 
     /// Returns whether both windows have the same key and overlap in time.
-    #[must_use]
     pub fn overlaps(&self, other: &Self) -> bool {
         self.key == other.key && self.from_ms < other.until_ms && other.from_ms < self.until_ms
     }
 
     /// Returns whether no send at cluster time `wall_ms` can overlap this window, either because
     /// the window has expired or because the clock was set back to long before it.
-    #[must_use]
     pub fn is_expired(&self, wall_ms: u64) -> bool {
         wall_ms >= self.until_ms || wall_ms.saturating_add(self.duration_ms()) <= self.from_ms
     }
@@ -102,7 +97,6 @@ impl DedupWindow {
     /// attempts with the same id therefore have the same content and overlapping windows, so they
     /// are the same send. A retry whose coordinator missed the first attempt also gets the same id,
     /// unless a period ended in between.
-    #[must_use]
     pub fn message_id(&self, content_mac: &[u8; 32]) -> KeyedId {
         let mut hash = Sha256::new().chain_update(b"tertulia/1 keyed").chain_update(self.key.0);
         if rule_on(Rule::KeyedIdsAreUniquePerSend) {
@@ -176,7 +170,6 @@ fixed_struct!(Encode for Origin { route, node, incarnation });
 impl Dot {
     /// Returns the dot of the copy that `link` makes of this message. The result is deterministic,
     /// so copying twice stores only one message [F17].
-    #[must_use]
     pub fn derive_copy(self, link: LinkId, hop: u8) -> Self {
         if let Self::Sequenced { node, incarnation, seq } = self {
             return Self::Derived { link, hop, node, incarnation, seq };
@@ -188,7 +181,6 @@ impl Dot {
     /// Returns the id that this message gets when it is moved from `source` to a queue that has
     /// been purged `purges` times. The id is deterministic, so a repeated move creates no
     /// duplicate. A purge changes the id, so that the message can be moved again [R34].
-    #[must_use]
     pub fn moved_id(self, source: Generation, purges: u64) -> KeyedId {
         let hash = Sha256::new().chain_update(b"tertulia/1 moved").chain_update(source.0);
         KeyedId(truncate_hash(
@@ -197,7 +189,6 @@ impl Dot {
     }
 
     /// Returns a hash of the stream and the dot, in the layout of a random UUID (RFC 9562).
-    #[must_use]
     pub fn uuid(self, stream: Generation) -> [u8; 16] {
         let hash = Sha256::new().chain_update(b"tertulia/1 uuid").chain_update(stream.0);
         let mut id = truncate_hash(hash.chain_update(self.to_bytes()));
@@ -207,7 +198,6 @@ impl Dot {
     }
 
     /// Returns the id of a keyed dot, or `None` for a sequenced or derived dot.
-    #[must_use]
     pub fn key(self) -> Option<KeyedId> {
         match self {
             Self::Keyed(id) => Some(id),
@@ -216,7 +206,6 @@ impl Dot {
     }
 
     /// Returns the origin and sequence number, or `None` for a keyed dot.
-    #[must_use]
     pub fn origin(self) -> Option<(Origin, u64)> {
         match self {
             Self::Sequenced { node, incarnation, seq } => {
@@ -230,7 +219,6 @@ impl Dot {
     }
 
     /// Parses the `Display` form.
-    #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let bytes = URL_SAFE_NO_PAD.decode(text).ok()?;
         let dot: Self = postcard::from_bytes(&bytes).ok()?;
@@ -240,7 +228,6 @@ impl Dot {
     }
 
     /// Returns the canonical encoding.
-    #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
         encode(&[self], DOT_BYTES)
     }

@@ -18,20 +18,17 @@ fixed_struct!(Encode for IntervalSet { intervals });
 
 impl IntervalSet {
     /// Creates an empty set.
-    #[must_use]
     pub const fn new() -> Self {
         Self { intervals: BTreeMap::new() }
     }
 
     /// Returns the set of all valid sequence numbers plus 0. No message uses 0, so it distinguishes
     /// this set from any set of allocated numbers.
-    #[must_use]
     pub fn all() -> Self {
         Self { intervals: BTreeMap::from([(0, SEQ_MAX)]) }
     }
 
     /// Returns whether this set is [`IntervalSet::all`].
-    #[must_use]
     pub fn is_all(&self) -> bool {
         self.intervals.get(&0) == Some(&SEQ_MAX)
     }
@@ -92,37 +89,31 @@ impl IntervalSet {
     }
 
     /// Returns whether the set contains `n`.
-    #[must_use]
     pub fn contains(&self, n: u64) -> bool {
         self.intervals.range(..=n).next_back().is_some_and(|(_, &last)| last >= n)
     }
 
     /// Returns whether the set contains any number in `first..=last`.
-    #[must_use]
     pub fn overlaps(&self, first: u64, last: u64) -> bool {
         self.intervals.range(..=last).next_back().is_some_and(|(_, &end)| end >= first)
     }
 
     /// Returns the number of intervals.
-    #[must_use]
     pub fn interval_count(&self) -> usize {
         self.intervals.len()
     }
 
     /// Returns the largest number.
-    #[must_use]
     pub fn max(&self) -> Option<u64> {
         self.intervals.last_key_value().map(|(_, &last)| last)
     }
 
     /// Returns whether the set is empty.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.intervals.is_empty()
     }
 
     /// Returns the number of elements, saturating at `u64::MAX`.
-    #[must_use]
     pub fn len(&self) -> u64 {
         let lens = self.intervals.iter().map(|(first, last)| (last - first).saturating_add(1));
         lens.fold(0, u64::saturating_add)
@@ -147,7 +138,6 @@ impl IntervalSet {
     }
 
     /// Returns the numbers that are in both sets.
-    #[must_use]
     pub fn intersection(&self, other: &Self) -> Self {
         let mut result = Self::new();
         let (mut left, mut right) = (self.intervals().peekable(), other.intervals().peekable());

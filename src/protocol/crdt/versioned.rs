@@ -19,17 +19,14 @@ pub struct VersionConflict {
 
 impl<V: PartialEq> Versioned<V> {
     /// Creates a value with the given version.
-    #[must_use]
     pub fn new(version: u64, value: V) -> Self {
         Self { register: LWWReg { val: value, marker: version } }
     }
 
-    #[must_use]
     pub fn version(&self) -> u64 {
         self.register.marker
     }
 
-    #[must_use]
     pub fn value(&self) -> &V {
         &self.register.val
     }

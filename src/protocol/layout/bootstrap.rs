@@ -34,7 +34,6 @@ pub enum BootstrapState {
 
 impl BootstrapState {
     /// Returns the state of a single-node cluster.
-    #[must_use]
     pub fn single_node(node: NodeId) -> Self {
         Self::Active { layout: InitialLayout::single_node(node), is_member: true }
     }
@@ -185,7 +184,6 @@ impl fmt::Display for Blocker {
 
 /// Returns the message that a node reports at `/readyz` after it has quarantined the corrupt store
 /// of member `old`, while it waits to replace that member.
-#[must_use]
 pub fn replacement_hint(old: NodeId) -> String {
     format!(
         "The store of member {old} was corrupt or outdated and has been moved to `store.corrupt-{old}`. This node replaces \
@@ -212,7 +210,6 @@ pub struct Bootstrap {
 
 impl Bootstrap {
     /// Creates the state machine from a node's persisted state. See [`BootstrapReport`].
-    #[must_use]
     pub fn new(report: BootstrapReport) -> Self {
         let BootstrapReport { node, seeds, state, version, has_data, format } = report;
         Self {
@@ -229,13 +226,11 @@ impl Bootstrap {
 
     /// Sets the member whose corrupt store this node has quarantined, if any. Such a node only
     /// joins an existing cluster.
-    #[must_use]
     pub fn with_replaced_member(self, replaces: Option<NodeId>) -> Self {
         Self { replaces, ..self }
     }
 
     /// Returns the state that this node advertises to its peers.
-    #[must_use]
     pub fn report(&self) -> BootstrapReport {
         let (seeds, state) = (self.seeds.clone(), self.state.clone());
         BootstrapReport {
@@ -250,7 +245,6 @@ impl Bootstrap {
 
     /// Returns the format level with which to activate `layout` after `round`: that of the nodes that
     /// are already active, or else the highest one that all initial members support.
-    #[must_use]
     pub fn format_level(&self, layout: &InitialLayout, round: &BootstrapRound) -> FormatLevel {
         let active = round.values().flatten().filter(|peer| {
             matches!(&peer.state, BootstrapState::Active { layout: other, .. } if other == layout)
@@ -261,7 +255,6 @@ impl Bootstrap {
 
     /// Evaluates a round for a single-node cluster. An empty cluster that no other node has joined
     /// yields to any cluster that has data, more nodes or a member with a lower node id.
-    #[must_use]
     pub fn classify_peers(&self, round: &BootstrapRound) -> DiscoveredPeers {
         let own_layout = InitialLayout::single_node(self.node);
         let reports: Vec<(&BootstrapReport, &InitialLayout, bool)> = round
@@ -291,7 +284,6 @@ impl Bootstrap {
         if should_yield { DiscoveredPeers::PreferredCluster } else { DiscoveredPeers::None }
     }
 
-    #[must_use]
     pub fn state(&self) -> &BootstrapState {
         &self.state
     }
@@ -302,7 +294,6 @@ impl Bootstrap {
     }
 
     /// Evaluates a round of responses. `round` contains every seed except this node's own.
-    #[must_use]
     pub fn process_round(&mut self, round: &BootstrapRound) -> BootstrapStep {
         match self.state.clone() {
             BootstrapState::Active { layout, is_member } => {

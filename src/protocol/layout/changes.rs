@@ -131,7 +131,6 @@ pub enum InvalidChange {
 
 impl LayoutCommand {
     /// Returns the kind of change that this command requests.
-    #[must_use]
     pub fn kind(&self) -> ChangeKind {
         match self {
             Self::Replace { .. } => ChangeKind::Replace,
@@ -144,7 +143,6 @@ impl LayoutCommand {
     }
 
     /// Returns the node that this command applies to.
-    #[must_use]
     pub fn node(&self) -> NodeId {
         match *self {
             Self::Replace { old, .. } => old,
@@ -158,7 +156,6 @@ impl LayoutCommand {
     }
 
     /// Returns the node that this command adds, if any.
-    #[must_use]
     pub fn joining_node(&self) -> Option<NodeId> {
         match *self {
             Self::Replace { new, .. } => Some(new),
@@ -397,7 +394,6 @@ impl Layout {
 
     /// Returns the layout after `node` has finished copying in this phase. That is the next version
     /// if `node` was the last to finish. Returns `None` if no change is in progress.
-    #[must_use]
     pub fn mark_copied(&self, node: NodeId) -> Option<Self> {
         let mut next = self.clone();
         next.change.as_mut()?.copied.insert(node);
@@ -432,7 +428,6 @@ impl Layout {
 
     /// Returns the next version, in which the old replicas decide alone again, or `None` if they
     /// already do.
-    #[must_use]
     pub fn roll_back(&self) -> Option<Self> {
         let change = self.change.as_ref().filter(|change| change.phase == ChangePhase::Joint)?;
         let change = LayoutTransition {

@@ -22,19 +22,16 @@ fixed_struct!(Encode for InitialLayout { version, slots, members });
 
 impl InitialLayout {
     /// Creates the initial layout of a single-node cluster.
-    #[must_use]
     pub fn single_node(node: NodeId) -> Self {
         Self::new(BTreeSet::from([node]))
     }
 
     /// Creates the initial layout of a cluster with these members.
-    #[must_use]
     pub fn new(members: BTreeSet<NodeId>) -> Self {
         Self { version: 1, slots: limits::SLOTS, members }
     }
 
     /// Returns the id that identifies this layout on the wire.
-    #[must_use]
     pub fn id(&self) -> ViewId {
         let hash = self.hash();
         let hash = u64::from_be_bytes(
@@ -44,7 +41,6 @@ impl InitialLayout {
     }
 
     /// Returns a hash of the entire layout. The hash of version 1 is the cluster id.
-    #[must_use]
     pub fn hash(&self) -> [u8; 32] {
         Sha256::digest(encode(&[self], 64)).into()
     }

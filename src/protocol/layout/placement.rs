@@ -45,7 +45,6 @@ pub struct Placement {
 
 impl Placement {
     /// Computes the placement for a layout version.
-    #[must_use]
     pub fn new(layout: &Layout) -> Self {
         let next = layout.change.as_ref().map(|change| &change.members);
         let orders = |slot, with_excluded: bool| {
@@ -99,7 +98,6 @@ impl Placement {
     }
 
     /// Returns the slot of a stream.
-    #[must_use]
     pub fn slot_of(&self, stream: Generation) -> u16 {
         let digest = Sha256::digest(stream.0);
         let slots =
@@ -109,19 +107,16 @@ impl Placement {
 
     /// Returns the view of a stream with the given replication factor, which is capped at the
     /// number of members.
-    #[must_use]
     pub fn view_of(&self, stream: Generation, replica_count: usize) -> View {
         self.view_of_slot(self.slot_of(stream), replica_count)
     }
 
     /// Returns the view shared by all streams in a slot that have the given replication factor.
-    #[must_use]
     pub fn view_of_slot(&self, slot: u16, replica_count: usize) -> View {
         self.build_view((&self.stream_orders, self.rejoining), slot, |_| replica_count)
     }
 
     /// Returns the acceptors of the record whose name hashes to `name`.
-    #[must_use]
     pub fn acceptors_of(&self, name: Generation) -> View {
         self.acceptors_of_slot(self.slot_of(name))
     }
@@ -135,7 +130,6 @@ impl Placement {
     /// Returns the view that decides the next layout: the current members and, during a change, the
     /// target members. In the joint phase a node must query both sets, because the next layout may
     /// be known in only one of them.
-    #[must_use]
     pub fn members(&self) -> &View {
         &self.members
     }
@@ -200,7 +194,6 @@ impl Placement {
     /// Returns the nodes that must copy data before the change in progress can complete. This
     /// includes every joining node, even one without a slot, because it will vote on future
     /// layouts.
-    #[must_use]
     pub fn copiers(&self) -> BTreeSet<NodeId> {
         let max_replicas = usize::try_from(REPLICAS_MAX).expect("the replica limit is small");
         let views = (1..=max_replicas)

@@ -29,7 +29,6 @@ pub struct NodeStart {
 
 impl NodeStart {
     /// Returns whether both values describe the same start, regardless of their commit counts.
-    #[must_use]
     pub fn is_same_start(&self, other: &Self) -> bool {
         (self.incarnation, self.nonce) == (other.incarnation, other.nonce)
     }
@@ -37,7 +36,6 @@ impl NodeStart {
     /// Returns the start that a member should record after a node has sent `reported`: the later
     /// start, with its highest commit. If two different starts have the same incarnation, the one
     /// reported first is retained.
-    #[must_use]
     pub fn merge(known: Option<Self>, reported: Self) -> Self {
         match known {
             Some(known) if known.is_same_start(&reported) => {
@@ -69,7 +67,6 @@ impl StartHistory {
     /// Returns the history to persist when the node starts. `last` holds the incarnation and final
     /// commit of the previous start, which are recorded. If the node has never started before,
     /// `start` is appended instead.
-    #[must_use]
     pub fn after_restart(mut self, last: Option<(Incarnation, u64)>, start: NodeStart) -> Self {
         match last {
             Some((incarnation, commit)) => self.record_last_commit(incarnation, commit),
@@ -87,14 +84,12 @@ impl StartHistory {
     }
 
     /// Returns whether `start` is in the history, in which case other members may know about it.
-    #[must_use]
     pub fn contains(&self, start: &NodeStart) -> bool {
         self.0.iter().any(|known| known.is_same_start(start))
     }
 
     /// Returns whether another member has observed a start or commit of this node that is missing
     /// from the history. If so, the data directory is outdated and the node must not vote.
-    #[must_use]
     pub fn is_behind(&self, observed: &NodeStart) -> bool {
         match self.0.iter().find(|start| start.incarnation == observed.incarnation) {
             Some(start) => !start.is_same_start(observed) || observed.commit > start.commit,

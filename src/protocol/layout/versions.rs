@@ -48,7 +48,6 @@ pub struct LayoutMember {
 
 impl LayoutMember {
     /// Creates a member that is not excluded.
-    #[must_use]
     pub fn new(node: NodeId, since: u64, weight: u8, zone: Option<Zone>) -> Self {
         Self { node, since, weight, is_excluded: false, rejoining_since: 0, zone }
     }
@@ -98,7 +97,6 @@ const COUNTERS_PER_VERSION: u64 = 1 << 32;
 
 impl Layout {
     /// Returns the first version, with which the cluster bootstrapped.
-    #[must_use]
     pub fn initial(layout: &InitialLayout) -> Self {
         let member = |node: &NodeId| (*node, LayoutMember::new(*node, 1, 1, None));
         Self {
@@ -113,7 +111,6 @@ impl Layout {
 
     /// Returns the id that identifies this layout on the wire. The id does not depend on which
     /// nodes have finished copying.
-    #[must_use]
     pub fn id(&self) -> ViewId {
         if self.version == 1 {
             // The first version is identified by the hash of its `InitialLayout`.
@@ -130,7 +127,6 @@ impl Layout {
     /// Returns the lowest fencing token that a new lease may get. The minimum jumps after members
     /// are lost, because they may have granted tokens that no other replica knows of, and fencing
     /// tokens must only increase [R24].
-    #[must_use]
     pub fn min_counter(&self) -> u64 {
         self.last_loss_version.saturating_mul(COUNTERS_PER_VERSION).max(1)
     }
@@ -141,37 +137,31 @@ impl Layout {
     }
 
     /// Returns the number of members.
-    #[must_use]
     pub fn len(&self) -> usize {
         self.members.len()
     }
 
     /// Returns whether the member list is empty, which is never the case for a valid layout.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.members.is_empty()
     }
 
     /// Returns the member entry for `node`.
-    #[must_use]
     pub fn member(&self, node: NodeId) -> Option<&LayoutMember> {
         self.members.values().find(|member| member.node == node)
     }
 
     /// Returns whether `node` is a member.
-    #[must_use]
     pub fn is_member(&self, node: NodeId) -> bool {
         self.member(node).is_some()
     }
 
     /// Returns whether no change is in progress and no member is excluded.
-    #[must_use]
     pub fn is_stable(&self) -> bool {
         self.change.is_none() && !self.members.values().any(|member| member.is_excluded)
     }
 
     /// Returns the excluded members, which currently replicate no streams.
-    #[must_use]
     pub fn excluded(&self) -> BTreeSet<NodeId> {
         self.members
             .values()
@@ -181,14 +171,12 @@ impl Layout {
     }
 
     /// Returns the excluded member that is back online and still has to copy its data.
-    #[must_use]
     pub fn rejoining(&self) -> Option<NodeId> {
         self.members.values().find(|member| member.rejoining_since > 0).map(|member| member.node)
     }
 
     /// Returns the members after the change in progress, or the current members if there is no
     /// change.
-    #[must_use]
     pub fn target_members(&self) -> &BTreeMap<NodeId, LayoutMember> {
         self.change.as_ref().map_or(&self.members, |change| &change.members)
     }
@@ -202,7 +190,6 @@ impl Layout {
     }
 
     /// Returns whether `node` is about to become a member.
-    #[must_use]
     pub fn is_joining(&self, node: NodeId) -> bool {
         self.joining_nodes().any(|joining| joining == node)
     }
@@ -213,21 +200,18 @@ impl Layout {
     }
 
     /// Returns whether `node` will be a member once the change in progress completes.
-    #[must_use]
     pub fn is_target_member(&self, node: NodeId) -> bool {
         self.target_members().values().any(|member| member.node == node)
     }
 
     /// Returns whether `node` is a member or about to become one. Such a node must learn every
     /// decided layout.
-    #[must_use]
     pub fn is_participant(&self, node: NodeId) -> bool {
         self.is_member(node) || self.is_target_member(node)
     }
 
     /// Returns whether `node` may request to rejoin, because it is excluded or about to be. A
     /// member that is already excluded must wait for any other change to complete.
-    #[must_use]
     pub fn may_rejoin(&self, node: NodeId) -> bool {
         let is_excluded_in = |members: &BTreeMap<NodeId, LayoutMember>| {
             members.values().any(|member| member.node == node && member.is_excluded)
@@ -242,7 +226,6 @@ impl Layout {
     }
 
     /// Returns the members and the nodes that are about to become members.
-    #[must_use]
     pub fn participants(&self) -> BTreeSet<NodeId> {
         self.member_ids().chain(self.joining_nodes()).collect()
     }

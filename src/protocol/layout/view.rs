@@ -40,7 +40,6 @@ impl View {
     ///
     /// # Panics
     /// Panics if there are no sets or if a set is empty.
-    #[must_use]
     pub fn new(id: ViewId, sets: Vec<Vec<NodeId>>) -> Self {
         assert!(
             !sets.is_empty() && sets.iter().all(|s| !s.is_empty()),
@@ -51,44 +50,37 @@ impl View {
 
     /// Marks `node` as rejoining. If `will_stay` is set, the node still has to copy data from the
     /// other replicas.
-    #[must_use]
     pub fn with_rejoining(self, node: NodeId, will_stay: bool) -> Self {
         Self { rejoining: Some((node, will_stay)), ..self }
     }
 
     /// Returns the view in which only the old set decides. New replicas still get requests, but no
     /// quorum needs them.
-    #[must_use]
     pub fn decided_by_old_set(self) -> Self {
         Self { deciding_count: 1, ..self }
     }
 
     /// Returns the view in which all sets decide.
-    #[must_use]
     pub fn decided_by_all(self) -> Self {
         Self { deciding_count: self.sets.len(), ..self }
     }
 
     /// Returns the id that identifies this view on the wire.
-    #[must_use]
     pub fn id(&self) -> ViewId {
         self.id
     }
 
     /// Returns the current replica set and, during a change, the next one if it differs.
-    #[must_use]
     pub fn sets(&self) -> &[Vec<NodeId>] {
         &self.sets
     }
 
     /// Returns the replica sets that decide. A quorum needs a majority of each one.
-    #[must_use]
     pub fn deciding_sets(&self) -> &[Vec<NodeId>] {
         &self.sets[..self.deciding_count]
     }
 
     /// Returns all distinct replicas in preference order, starting with the current set.
-    #[must_use]
     pub fn replicas(&self) -> Vec<NodeId> {
         let mut replicas = self.sets[0].clone();
         for node in self.sets[1..].iter().flatten() {
@@ -101,25 +93,21 @@ impl View {
 
     /// Returns the view with only the old set. A read quorum of that set knows everything decided
     /// before the change.
-    #[must_use]
     pub fn old_set_only(&self) -> Self {
         Self { sets: Arc::new([self.sets[0].clone()]), deciding_count: 1, ..self.clone() }
     }
 
     /// Returns whether `node` is a replica in the old or the new set.
-    #[must_use]
     pub fn contains(&self, node: NodeId) -> bool {
         self.sets.iter().any(|set| set.contains(&node))
     }
 
     /// Returns whether `node` becomes a replica only through the change in progress.
-    #[must_use]
     pub fn is_new(&self, node: NodeId) -> bool {
         !self.sets[0].contains(&node) && self.contains(node)
     }
 
     /// Returns whether `node` is a replica that is rejoining after exclusion.
-    #[must_use]
     pub fn is_rejoining(&self, node: NodeId) -> bool {
         self.rejoining.is_some_and(|(rejoining, _)| rejoining == node)
     }
@@ -127,7 +115,6 @@ impl View {
     /// Returns whether `node` must copy data before the change in progress can complete. That is
     /// the case if the node is new or rejoining, or if it remains in a replica set that shrinks. If
     /// the remaining nodes did not copy, a message could end up on a single replica.
-    #[must_use]
     pub fn must_copy(&self, node: NodeId) -> bool {
         let next = self.sets.last().filter(|_| self.sets.len() > 1);
         let shrinks = |next: &Vec<NodeId>| next.len() < self.sets[0].len() && next.contains(&node);

@@ -47,7 +47,6 @@ impl DeliveryRules {
     };
 
     /// Returns whether the messages of a group are delivered in order, to one receive at a time.
-    #[must_use]
     pub fn is_ordered(&self) -> bool {
         self.ordering == Ordering::Group
     }
@@ -56,7 +55,6 @@ impl DeliveryRules {
     /// configured, and jitter adds up to 10% so that messages that failed together are not
     /// redelivered together. The jitter is derived from `attempt`, so all replicas compute the same
     /// value.
-    #[must_use]
     pub fn backoff_ms(&self, failures: u32, attempt: &Attempt) -> u64 {
         if self.backoff_min_ms == 0 || failures == 0 {
             return 0;
@@ -71,7 +69,6 @@ impl DeliveryRules {
     }
 
     /// Returns whether `failures` has reached the limit.
-    #[must_use]
     pub fn is_exhausted(&self, failures: u32) -> bool {
         self.max_failures > 0 && failures >= self.max_failures
     }

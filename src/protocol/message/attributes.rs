@@ -25,14 +25,12 @@ pub enum TypeError {
 }
 
 /// Returns whether `key` consists of letters, digits, `.`, `_` and `-`, and has 1 to 256 bytes.
-#[must_use]
 pub fn is_attribute_key(key: &str) -> bool {
     let is_allowed = |c: char| c.is_alphanumeric() || matches!(c, '.' | '_' | '-');
     (1..=ATTRIBUTE_KEY_BYTES_MAX).contains(&key.len()) && key.chars().all(is_allowed)
 }
 
 /// Returns whether values of this type are binary.
-#[must_use]
 pub fn is_binary(type_name: &str) -> bool {
     type_name.split('.').next() == Some("Binary")
 }
@@ -56,7 +54,6 @@ pub fn check_type(type_name: &str, value: &str) -> Result<(), TypeError> {
 }
 
 /// Returns the size of a value in bytes. A binary value counts with its decoded size.
-#[must_use]
 pub fn value_size(type_name: &str, value: &str) -> usize {
     if is_binary(type_name) { value.trim_end_matches('=').len() * 3 / 4 } else { value.len() }
 }

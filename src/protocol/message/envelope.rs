@@ -31,7 +31,6 @@ pub enum Body {
 
 impl Body {
     /// Returns the size of the body in bytes.
-    #[must_use]
     pub fn len(&self) -> usize {
         match self {
             Self::Text(text) => text.len(),
@@ -40,13 +39,11 @@ impl Body {
     }
 
     /// Returns whether the body is empty.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
     /// Returns the media type that applies if the sender specifies none.
-    #[must_use]
     pub fn default_content_type(&self) -> &'static str {
         match self {
             Self::Text(_) => "text/plain;charset=utf-8",
@@ -139,7 +136,6 @@ pub struct GroupHash(pub [u8; 16]);
 
 impl Content {
     /// Creates content with only a body and the default media type for text or binary data.
-    #[must_use]
     pub fn new(body: Body) -> Self {
         Self {
             content_type: body.default_content_type().to_owned(),
@@ -160,21 +156,18 @@ impl Content {
     }
 
     /// Returns the type of the attribute `key`.
-    #[must_use]
     pub fn attribute_type(&self, key: &str) -> &str {
         self.attribute_types.get(key).map_or(DEFAULT_TYPE, String::as_str)
     }
 
     /// Returns the id that the message keeps when it is dead-lettered, moved or redriven, given its
     /// current stream and dot.
-    #[must_use]
     pub fn uuid(&self, stream: Generation, dot: Dot) -> [u8; 16] {
         self.first_id.unwrap_or_else(|| dot.uuid(stream))
     }
 
     /// Returns the size in bytes that counts against a queue's `max_message_bytes`: the body, the
     /// key, type and value of each attribute, and the content type unless it is the default.
-    #[must_use]
     pub fn size(&self) -> usize {
         let attributes = self.attributes.iter().map(|(key, value)| {
             let type_name = self.attribute_type(key);
@@ -187,7 +180,6 @@ impl Content {
 
     /// Returns the size in bytes of the sender's data as it is held in memory, where binary
     /// attributes are a third larger than [`Self::size`] counts them.
-    #[must_use]
     pub fn memory_size(&self) -> usize {
         let pairs = self.attributes.iter().chain(&self.attribute_types);
         let texts = [&self.routing_key, &self.group, &self.dedup_id, &self.aws_trace_header];
@@ -243,7 +235,6 @@ pub struct Header {
 impl Header {
     /// Creates a header at the given position in the dispatch order, without delivery metadata or
     /// subscriptions.
-    #[must_use]
     pub fn new((hlc, dot): (Hlc, Dot), sender: UserId, content_mac: [u8; 32]) -> Self {
         Self {
             dot,
@@ -276,13 +267,11 @@ pub struct StoredMessage {
 
 impl StoredMessage {
     /// Returns the moment at which the message entered the stream.
-    #[must_use]
     pub fn entered_at(&self) -> Moment {
         Moment { wall_ms: self.envelope.header.entered_ms(), service_ms: self.received_ms }
     }
 
     /// Returns how long the message has been in the stream at service clock time `now_ms`, in ms.
-    #[must_use]
     pub fn age_ms(&self, now_ms: u64) -> u64 {
         now_ms.saturating_add_signed(self.received_ms.saturating_neg())
     }
@@ -318,26 +307,22 @@ pub struct Original {
 
 impl Header {
     /// Returns the time at which the message entered this stream, in ms on the cluster clock.
-    #[must_use]
     pub fn entered_ms(&self) -> u64 {
         self.sent_ms.saturating_add(self.waited_ms)
     }
 
     /// Returns whether the message has a delay, TTL, group or priority.
-    #[must_use]
     pub fn needs_delivery_meta(&self) -> bool {
         self.delay_ms > 0 || self.ttl_ms > 0 || self.group.is_some() || self.priority > 0
     }
 
     /// Returns whether the publisher of a topic's message chose its delay. No link leads to a topic,
     /// so a `waited_ms` of 1 is free to mark a chosen delay of zero.
-    #[must_use]
     pub fn has_explicit_delay(&self) -> bool {
         self.delay_ms > 0 || self.waited_ms > 0
     }
 
     /// Returns the number of subscriptions that the message matched.
-    #[must_use]
     pub fn subscription_count(&self) -> usize {
         self.matched.strip_suffix(&[SubscriptionId::HISTORY]).unwrap_or(&self.matched).len()
     }
@@ -350,7 +335,6 @@ impl Header {
 
 impl Envelope {
     /// Returns an upper estimate of the encoded size, in bytes.
-    #[must_use]
     pub fn size_hint(&self) -> usize {
         let original = if self.original.is_some() { ORIGINAL_BYTES } else { 1 };
         self.header.size_hint() + original + self.ciphertext.len()

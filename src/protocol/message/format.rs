@@ -29,7 +29,6 @@ pub enum Format {
 
 impl Format {
     /// Returns the format of new messages at a format level.
-    #[must_use]
     pub fn for_level(level: FormatLevel) -> Self {
         match level {
             #[cfg(feature = "checks")]
@@ -80,13 +79,11 @@ fixed_newtypes!(GroupHash, Reason);
 
 impl Content {
     /// Returns the plaintext. Attributes are sorted, so equal contents have equal bytes.
-    #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
         encode(&[self], self.memory_size() + CONTENT_BYTES)
     }
 
     /// Decodes the plaintext of an envelope in the given format.
-    #[must_use]
     pub fn from_bytes(format: Format, mut bytes: &[u8]) -> Option<Self> {
         match format {
             Format::V1 => Self::read_from(&mut bytes),
@@ -98,7 +95,6 @@ impl Content {
     /// Returns the prefix of `bytes`, the output of `to_bytes`, that deduplication compares. It
     /// omits the trace context, which differs for each retry [F2]. A later format must yield the
     /// same bytes for content that format 1 can hold, or a retry would conflict with its original.
-    #[must_use]
     pub fn dedup_bytes<'a>(&self, bytes: &'a [u8]) -> &'a [u8] {
         let traces = encode(&[&self.traceparent, &self.aws_trace_header], CONTENT_BYTES);
         &bytes[..bytes.len() - traces.len()]
@@ -107,7 +103,6 @@ impl Content {
     /// Returns the bytes that identify the content of a link's copy, in every format. They omit the
     /// trace context, and the time and reason of a dead-lettering. Replicas may disagree on those,
     /// and must still produce the same copy [F2].
-    #[must_use]
     pub fn copy_bytes(&self) -> Vec<u8> {
         let Self {
             body,
@@ -149,7 +144,6 @@ impl Envelope {
     /// Returns the associated data for encryption: the format, the generation and every plaintext
     /// field. An envelope that is moved to another stream or has any field changed fails to
     /// decrypt.
-    #[must_use]
     pub fn associated_data(&self, generation: Generation) -> Vec<u8> {
         let Self { format, header, nonce: _, ciphertext, original } = self;
         let capacity = self.size_hint() - ciphertext.len();
@@ -159,7 +153,6 @@ impl Envelope {
 
 impl StoredMessage {
     /// Returns the stored encoding, which starts with the format byte.
-    #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
         let Self { received_ms, envelope } = self;
         let Envelope { format, header, nonce, ciphertext, original } = &**envelope;

@@ -2,7 +2,6 @@
 
 /// Returns whether `text` is a well-formed `traceparent`. The standard requires that a malformed
 /// one is ignored.
-#[must_use]
 pub fn is_traceparent(text: &str) -> bool {
     let is_hex = |part: &str| part.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
     let lengths = text.split('-').map(|part| if is_hex(part) { part.len() } else { 0 });

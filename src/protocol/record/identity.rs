@@ -54,7 +54,6 @@ pub struct Quotas {
 
 impl User {
     /// Creates an enabled user with no password, role, quotas or grants.
-    #[must_use]
     pub fn new(id: UserId, now_ms: u64) -> Self {
         Self {
             id,
@@ -74,7 +73,6 @@ impl User {
     }
 
     /// Returns whether the user authenticates with OIDC tokens, and therefore has no password.
-    #[must_use]
     pub fn is_oidc(&self) -> bool {
         self.password.is_empty()
     }
@@ -82,7 +80,6 @@ impl User {
     /// Returns whether the session belongs to this user and was not revoked by a change to the
     /// user. A session from a later epoch is valid: it only means that the local user record is
     /// outdated.
-    #[must_use]
     pub fn is_session_valid(&self, session: &Session) -> bool {
         let is_current =
             session.epoch >= self.sessions_epoch || self.exempt_session == Some(session.id);
@@ -91,7 +88,6 @@ impl User {
 
     /// Returns whether the API key belongs to this user and was not revoked by a change to the
     /// user.
-    #[must_use]
     pub fn is_api_key_valid(&self, key: &ApiKey) -> bool {
         key.user == self.id && key.epoch >= self.keys_epoch
     }
@@ -167,7 +163,6 @@ pub struct NameLimits {
 impl NameLimits {
     /// Returns whether a pattern matches the object. A subscription, named `topic/name`, is covered
     /// by its topic.
-    #[must_use]
     pub fn covers(&self, kind: Kind, name: &str) -> bool {
         let (patterns, name) = match (kind, name.split_once('/')) {
             (Kind::Queue, _) => (&self.queues, name),

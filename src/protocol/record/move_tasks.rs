@@ -17,7 +17,6 @@ pub struct MoveTasks {
 
 impl MoveTasks {
     /// Returns the running task, if there is one.
-    #[must_use]
     pub fn running(&self) -> Option<&MoveTask> {
         self.recent.first().filter(|task| task.state == MoveTaskState::Running)
     }
@@ -55,7 +54,6 @@ pub enum MoveTaskState {
 
 impl MoveTaskState {
     /// Returns the name that the API and the metrics use.
-    #[must_use]
     pub fn as_str(&self) -> &'static str {
         match self {
             Self::Running => "running",

@@ -41,7 +41,6 @@ pub struct Timing {
 impl RecordKey {
     /// Returns the key of a schedule. It contains the generation of the queue or topic, so a later
     /// one with the same name has no schedules.
-    #[must_use]
     pub fn schedule(stream: Generation, name: &str) -> Self {
         Self::new(Kind::Schedule, format!("{stream}/{name}"))
     }
@@ -49,7 +48,6 @@ impl RecordKey {
 
 impl Record {
     /// Returns the schedule, if this is a live schedule record.
-    #[must_use]
     pub fn schedule(&self) -> Option<&Schedule> {
         match (self.state, &self.value) {
             (RecordState::Live, Value::Schedule(schedule)) => Some(schedule),

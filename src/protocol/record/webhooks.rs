@@ -24,7 +24,6 @@ pub struct Webhook {
 
 impl Record {
     /// Returns the webhook, if this is a live queue or subscription that has one.
-    #[must_use]
     pub fn webhook(&self) -> Option<&Webhook> {
         match (self.state, &self.value) {
             (RecordState::Live, Value::Queue(queue)) => queue.webhook.as_deref(),
@@ -36,7 +35,6 @@ impl Record {
 
 impl Value {
     /// Replaces the webhook, if this kind of value can have one, and changes nothing else.
-    #[must_use]
     pub fn with_webhook(mut self, webhook: Option<Webhook>) -> Self {
         match &mut self {
             Self::Queue(queue) => queue.webhook = webhook.map(Box::new),

@@ -12,7 +12,6 @@ impl Kind {
 impl Record {
     /// Returns the record's wrapped key. A sealed record still needs its key, because the deletion
     /// can be canceled. A free one never does.
-    #[must_use]
     pub fn wrapped_key(&self) -> Option<&[u8]> {
         match &self.value {
             _ if self.state == RecordState::Free => None,
@@ -26,7 +25,6 @@ impl Record {
 
 impl Value {
     /// Replaces the wrapped key, if this kind of value has one, and changes nothing else.
-    #[must_use]
     pub fn with_wrapped_key(mut self, wrapped: Vec<u8>) -> Self {
         match &mut self {
             Self::Queue(queue) => queue.data_key = wrapped,

@@ -249,7 +249,6 @@ macro_rules! settings {
     }) => {
         impl QueueConfig {
             #[doc = concat!("The settings that a queue shares with a [`", stringify!($config), "`].")]
-            #[must_use]
             pub fn $method(&self) -> $config {
                 $config { $($name: Clone::clone(&self.$name),)+ ..$config::default() }
             }

@@ -112,14 +112,12 @@ pub struct Difference {
 
 impl Setting {
     /// Returns the user-facing description, without the default.
-    #[must_use]
     pub fn description(&self) -> String {
         let immutable = if self.immutable { " Cannot be changed after creation." } else { "" };
         format!("{}{immutable}", self.doc.trim())
     }
 
     /// Returns the default, or `None` if the setting is unset by default.
-    #[must_use]
     pub fn default_value(&self) -> Option<Value> {
         Some((self.default)()).filter(|value| !value.is_unset())
     }
@@ -140,7 +138,6 @@ impl Setting {
 
 impl Value {
     /// Returns whether this is the empty string, which means "not set".
-    #[must_use]
     pub fn is_unset(&self) -> bool {
         matches!(self, Self::Text(text) if text.is_empty())
     }

@@ -13,7 +13,6 @@ impl StreamMeta {
     /// Returns the metadata row for a replica that has lost rows and still has the messages in
     /// `present`. A dot that is in the context without its message counts as settled, so the
     /// context is reset to `present`.
-    #[must_use]
     pub fn after_corruption(self, present: &DotSet) -> Self {
         let mut context = present.numbered();
         if !rule_on(Rule::CorruptReplicasGiveNoEvidence) {
@@ -25,7 +24,6 @@ impl StreamMeta {
 
 impl Stream {
     /// Returns the dots of the stored messages whose payload is unreadable.
-    #[must_use]
     pub fn corrupt_dots(&self) -> DotSet {
         self.corrupt.iter().map(|(_, dot)| *dot).collect()
     }
@@ -97,7 +95,6 @@ impl Stream {
     }
 
     /// Returns whether a message is known to this replica and not pending for the reader.
-    #[must_use]
     pub fn is_settled(&self, reader: SubscriptionId, dot: Dot) -> bool {
         self.is_known(dot) && !self.is_pending(reader, dot)
     }

@@ -41,7 +41,6 @@ impl Stream {
     /// Returns the time at which a message's TTL or retention expires for a reader, in ms on the
     /// service clock. Retention counts from the due time, or from the latest dead-lettering or
     /// redrive [R35]. It does not run while the broker holds the message back [F94].
-    #[must_use]
     pub fn expires_at_ms(
         &self,
         id: SubscriptionId,
@@ -91,14 +90,12 @@ impl Stream {
 
     /// Returns the start time of the message's retention period. This value is sent to other
     /// replicas along with the message. See [`Moment::retained_from_ms`].
-    #[must_use]
     pub fn retained_from_ms(&self, message: &StoredMessage) -> u64 {
         message.entered_at().retained_from_ms(self.offset)
     }
 
     /// Returns the time at which the retention of a dead-lettered, redriven or rescheduled message
     /// expires, in ms on the service clock. Returns `None` for other messages.
-    #[must_use]
     pub fn retained_until_ms(
         &self,
         id: SubscriptionId,
@@ -129,7 +126,6 @@ impl Stream {
 
     /// Returns whether a message is retained for longer than its age suggests. Such a message says
     /// nothing about the expiry of those behind it.
-    #[must_use]
     pub fn is_retained_longer(
         &self,
         id: SubscriptionId,
@@ -149,7 +145,6 @@ impl Stream {
     }
 
     /// Returns whether a reader has any message whose retention is running.
-    #[must_use]
     pub fn has_expirable_messages(&self, id: SubscriptionId) -> bool {
         self.readers.get(&id).is_some_and(|reader| {
             let counts = reader.counts();

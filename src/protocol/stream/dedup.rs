@@ -29,7 +29,6 @@ pub struct KeyedSummary {
 
 impl Stream {
     /// Returns the known message that a send with this window and content duplicates, if any.
-    #[must_use]
     pub fn find_original(
         &self,
         window: DedupWindow,
@@ -39,7 +38,6 @@ impl Stream {
     }
 
     /// Returns whether a deduplication key is in use during a window.
-    #[must_use]
     pub fn is_key_taken(&self, window: DedupWindow) -> bool {
         self.dedup_keys.overlapping(window).next().is_some()
     }
@@ -63,7 +61,6 @@ impl Stream {
 
     /// Returns one digest per non-empty bucket. Omits settled messages whose window has expired,
     /// because replicas forget them at different times.
-    #[must_use]
     pub fn keyed_digests(&self, now_ms: u64) -> BTreeMap<u8, u64> {
         let mut buckets: BTreeMap<u8, u64> = BTreeMap::new();
         for (id, entry) in self.dedup_keys.iter() {
@@ -105,7 +102,6 @@ impl Stream {
 
     /// Returns the number of subscriptions that a keyed message matched, or `None` if it is
     /// unknown.
-    #[must_use]
     pub fn matched_count(&self, dot: Dot) -> Option<usize> {
         self.dedup_keys.get(dot.key()?).map(|entry| entry.matched_count)
     }
@@ -113,7 +109,6 @@ impl Stream {
     /// Returns up to `max` keyed messages of a bucket after the given id, in ascending order. Must
     /// not be called on a replica that has lost rows, because a message that was lost with a
     /// corrupt row would be reported as settled [R13].
-    #[must_use]
     pub fn keyed_summaries(
         &self,
         bucket: u8,
@@ -131,7 +126,6 @@ impl Stream {
     }
 
     /// Returns the keyed messages in `summaries` that this replica is missing and may store.
-    #[must_use]
     pub fn missing_keyed_ids(&self, summaries: &[KeyedSummary]) -> Vec<KeyedId> {
         let is_missing = |summary: &&KeyedSummary| {
             !summary.pending.is_empty()
@@ -142,14 +136,12 @@ impl Stream {
     }
 
     /// Returns the positions of the known messages among `ids`, in the given order.
-    #[must_use]
     pub fn keyed_positions(&self, ids: &[KeyedId]) -> Vec<Position> {
         let position = |id: &KeyedId| Some((self.dedup_keys.get(*id)?.hlc, Dot::Keyed(*id)));
         ids.iter().filter_map(position).collect()
     }
 
     /// Returns the deduplication windows of the known messages among `ids`, in the given order.
-    #[must_use]
     pub fn dedup_windows(&self, ids: &[KeyedId]) -> Vec<(KeyedId, DedupWindow)> {
         ids.iter().filter_map(|id| Some((*id, self.dedup_keys.get(*id)?.window))).collect()
     }
@@ -208,14 +200,12 @@ impl Stream {
     }
 
     /// Returns the number of keyed messages that this replica remembers.
-    #[must_use]
     pub fn dedup_key_count(&self) -> usize {
         self.dedup_keys.len()
     }
 
     /// Returns up to `max` keyed messages that can be forgotten unless another replica has them
     /// pending [F1]. Their windows expired at least `grace_ms` ago.
-    #[must_use]
     pub fn retirable_keys(&self, now_ms: u64, grace_ms: u64, max: usize) -> Vec<KeyedId> {
         let expired = self.dedup_keys.expired_at(self.offset.wall_ms(now_ms), grace_ms);
         expired.filter(|id| !self.sizes.contains(Dot::Keyed(*id))).take(max).collect()
@@ -274,7 +264,6 @@ impl Stream {
 
     /// Returns, for each keyed message, whether it is settled on this replica and its payload is
     /// deleted.
-    #[must_use]
     pub fn are_settled(&self, ids: &[KeyedId]) -> Vec<bool> {
         ids.iter().map(|id| !self.sizes.contains(Dot::Keyed(*id))).collect()
     }

@@ -36,7 +36,6 @@ impl MessageStatus {
         [Self::Ready, Self::Leased, Self::Delayed, Self::Retrying, Self::Dead];
 
     /// Returns the name that the API and the metrics use.
-    #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Ready => "ready",
@@ -81,13 +80,11 @@ pub struct Depth {
 
 impl Depth {
     /// Returns the number of messages in one state.
-    #[must_use]
     pub fn count(&self, status: MessageStatus) -> u64 {
         self.messages[status as usize]
     }
 
     /// Returns the number of messages in all states.
-    #[must_use]
     pub fn total(&self) -> u64 {
         self.messages.iter().sum()
     }

@@ -12,7 +12,6 @@ use tertulia_base::rules::{Rule, rule_on};
 impl DeliveryMeta {
     /// Returns whether a retry at the cluster time `sent_ms` gets the deadlines of this attempt. An
     /// expired attempt may never have reached a majority, and must not expire a confirmed retry.
-    #[must_use]
     pub fn applies_to_retry_at(&self, sent_ms: u64) -> bool {
         let age_ms = sent_ms.saturating_sub(self.enqueued_at.wall_ms);
         age_ms > 0 && (self.ttl_ms == 0 || age_ms < self.ttl_ms)
@@ -21,7 +20,6 @@ impl DeliveryMeta {
 
 impl Stream {
     /// Returns the delivery metadata of a keyed message, if it is pending and has a delay or a TTL.
-    #[must_use]
     pub fn keyed_deadlines(&self, id: KeyedId) -> Option<DeliveryMeta> {
         let meta = *self.delivery_meta.get(&Dot::Keyed(id))?;
         let applies = (meta.delay_ms > 0 || meta.ttl_ms > 0) && self.is_keyed_id_pending(id);
@@ -30,7 +28,6 @@ impl Stream {
 
     /// Returns the messages with deadlines of which another replica has an earlier attempt. Pull them
     /// before merging `summaries`, which makes the attempts indistinguishable.
-    #[must_use]
     pub fn earlier_attempts(&self, summaries: &[KeyedSummary]) -> Vec<KeyedId> {
         let is_earlier = |KeyedSummary { id, entry, pending, .. }: &&KeyedSummary| {
             !pending.is_empty()

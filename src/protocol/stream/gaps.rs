@@ -40,7 +40,6 @@ pub struct SourceReport {
 
 impl SourceReport {
     /// Creates a report in which every message from the first pending one on counts as unsettled.
-    #[must_use]
     pub fn from_progress(progress: &ReaderProgress) -> Self {
         let mut report = Self::default();
         for (&(node, incarnation), progress) in progress {
@@ -54,7 +53,6 @@ impl SourceReport {
     }
 
     /// Creates an exact report. Returns `None` if the replica does not know the reader.
-    #[must_use]
     pub fn from_summary(mut summary: Summary, id: SubscriptionId) -> Option<Self> {
         let unsettled = summary.pending.remove(&id)?;
         let context = &summary.context;
@@ -77,7 +75,6 @@ impl SourceState {
     /// Combines the reports. A number counts only after the node that allocated it has reported it,
     /// because a later message may reach the other replicas and be settled before they learn of an
     /// earlier one.
-    #[must_use]
     pub fn new(link: LinkId, reports: &BTreeMap<NodeId, SourceReport>) -> Self {
         let mut state = Self::default();
         for (node, report) in reports {
@@ -95,14 +92,12 @@ impl SourceState {
     }
 
     /// Returns the limits for [`Stream::gaps`] on the target.
-    #[must_use]
     pub fn limits(&self) -> Vec<(Origin, u64)> {
         self.limits.iter().map(|(origin, limit)| (*origin, *limit)).collect()
     }
 
     /// Returns those of the target's gaps that no copy can fill any more [F97]. A gap is closed
     /// entirely or not at all, because closing parts of it would add intervals to the context.
-    #[must_use]
     pub fn closable(&self, gaps: &DotSet) -> DotSet {
         let mut closable = DotSet::new();
         for (&origin, &limit) in &self.limits {
@@ -122,7 +117,6 @@ impl SourceState {
 impl Stream {
     /// Returns a reader's progress, or `None` if the reader is unknown or may still be given
     /// earlier messages [F70].
-    #[must_use]
     pub fn reader_progress(&self, id: SubscriptionId) -> Option<ReaderProgress> {
         let reader =
             self.readers.get(&id).filter(|_| !self.subscriptions.backfilling.contains(&id))?;
@@ -139,7 +133,6 @@ impl Stream {
 
     /// Returns the first `max` intervals of sequence numbers that this replica has not seen.
     /// `limits` gives the highest sequence number to consider for each origin.
-    #[must_use]
     pub fn gaps(&self, limits: &[(Origin, u64)], max: usize) -> DotSet {
         let origin_gaps = |(origin, up_to): &(Origin, u64)| {
             let origin = *origin;

@@ -174,7 +174,6 @@ impl Stream {
 
     /// Returns, in order, the messages in `positions` that may be delivered together: those whose
     /// groups have no older message that is left out [F50].
-    #[must_use]
     pub fn select_gapless(&self, id: SubscriptionId, positions: &[Position]) -> Vec<Position> {
         let mut selected = BTreeMap::new();
         for (key, position) in self.in_group_order(positions) {
@@ -194,7 +193,6 @@ impl Stream {
 
     /// Returns the timestamp that orders a message within its group, or `None` if the message has
     /// no group or is not pending for any reader.
-    #[must_use]
     pub fn order_hlc(&self, dot: Dot) -> Option<Hlc> {
         let meta = self.delivery_meta.get(&dot).filter(|meta| meta.group.is_some())?;
         self.readers.values().any(|reader| reader.pending.contains(dot)).then_some(meta.order_hlc)
@@ -202,14 +200,12 @@ impl Stream {
 
     /// Returns the keys in `summaries` that are earlier than the local ones, and those of missing
     /// messages, whose envelopes may arrive with a later timestamp.
-    #[must_use]
     pub fn earlier_order_keys(&self, summaries: &[KeyedSummary]) -> Vec<OrderKey> {
         let keys = summaries.iter().filter_map(|it| Some((it.order_hlc?, Dot::Keyed(it.id))));
         keys.filter(|key| !self.is_known(key.1) || self.is_earlier_order_key(*key)).collect()
     }
 
     /// Returns whether `key` would move a pending message forward in its group.
-    #[must_use]
     pub fn is_earlier_order_key(&self, (hlc, dot): OrderKey) -> bool {
         self.order_hlc(dot).is_some_and(|local| hlc < local)
     }
@@ -280,7 +276,6 @@ impl Stream {
 
     /// Returns whether the reader enforces group order and any of these messages belongs to a
     /// group.
-    #[must_use]
     pub fn needs_group_order(&self, id: SubscriptionId, positions: &[Position]) -> bool {
         let has_group = |position: &Position| {
             self.delivery_meta.get(&position.1).is_some_and(|it| it.group.is_some())
@@ -291,7 +286,6 @@ impl Stream {
 
     /// Returns, in order, the messages in `positions` that a link may forward together: those that
     /// are ready, and those that are blocked only by other selected messages.
-    #[must_use]
     pub fn select_forwardable(
         &self,
         id: SubscriptionId,

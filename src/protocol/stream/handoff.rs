@@ -27,7 +27,6 @@ pub struct IdleSnapshot {
 
 impl IdleSnapshot {
     /// Returns whether the stream has never been used.
-    #[must_use]
     pub fn is_unused(&self) -> bool {
         let Summary { context, seal, subscriptions: fingerprint, .. } = &self.summary;
         let is_empty = context.is_empty() && self.max_counters.is_empty();
@@ -60,7 +59,6 @@ impl Stream {
     }
 
     /// Returns the complete state of the stream, or `None` if the stream is not idle.
-    #[must_use]
     pub fn idle_snapshot(&self, now_ms: u64) -> Option<IdleSnapshot> {
         let highest = |(id, reader): (&SubscriptionId, &Reader)| {
             (*id, (reader.max_counter.max(reader.floor), reader.moves.max_fence()))
@@ -94,7 +92,6 @@ impl Stream {
     }
 
     /// Returns up to `max` lease states after the given dot.
-    #[must_use]
     pub fn lease_snapshot(
         &self,
         id: SubscriptionId,
@@ -337,7 +334,6 @@ impl Reader {
 
 impl LeaseSnapshot {
     /// Returns the lease state of a message.
-    #[must_use]
     pub fn attempt(&self, dot: Dot) -> Option<&Attempt> {
         self.attempts.get(self.attempts.binary_search_by_key(&dot, |it| it.position.1).ok()?)
     }

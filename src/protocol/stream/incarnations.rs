@@ -35,7 +35,6 @@ pub type IncarnationRanges = BTreeMap<NodeId, IncarnationRange>;
 
 /// Returns each node's latest incarnation that can be retired because none of its messages remains
 /// or can arrive. `reports` must contain the report of every replica.
-#[must_use]
 pub fn retirable_incarnations(reports: &[IncarnationRanges]) -> BTreeMap<NodeId, Incarnation> {
     let nodes: BTreeSet<NodeId> =
         reports.iter().flat_map(|ranges| ranges.keys().copied()).collect();
@@ -53,7 +52,6 @@ pub fn retirable_incarnations(reports: &[IncarnationRanges]) -> BTreeMap<NodeId,
 /// Returns, for each node, the latest incarnation that the target of a link can retire. `retired`
 /// contains the incarnations retired in the link's source, from which no more messages are
 /// forwarded.
-#[must_use]
 pub fn retirable_copy_incarnations(
     retired: &BTreeMap<NodeId, Incarnation>,
     reports: &[IncarnationRanges],
@@ -74,7 +72,6 @@ fn previous_incarnation(incarnation: Incarnation) -> Option<Incarnation> {
 }
 
 /// Returns the retired incarnations whose sequence numbers some replica still tracks.
-#[must_use]
 pub fn incarnations_to_forget(
     route: CopyPath,
     retired: &BTreeMap<NodeId, Incarnation>,
@@ -92,7 +89,6 @@ pub fn incarnations_to_forget(
 
 impl Stream {
     /// Returns the incarnations that this replica tracks for each node.
-    #[must_use]
     pub fn incarnation_ranges(&self, route: CopyPath) -> IncarnationRanges {
         let mut ranges = IncarnationRanges::new();
         for Origin { node, incarnation, .. } in
@@ -120,13 +116,11 @@ impl Stream {
     }
 
     /// Returns whether any incarnation has been retired.
-    #[must_use]
     pub fn has_retired_incarnations(&self) -> bool {
         self.context.has_retired()
     }
 
     /// Returns the number of incarnations that could be retired, based on local state only.
-    #[must_use]
     pub fn count_retirable_incarnations(&self) -> usize {
         let sequenced = || self.context.origins().filter(|origin| origin.route.is_none());
         // Usually each node has a single tracked incarnation, so none can be retired.

@@ -75,14 +75,12 @@ pub type KeyOccupants = BTreeMap<NodeId, KeyOccupant>;
 impl Conflict {
     /// Returns a conflict that names no message. Its occupant is [`KeyOccupant::Vacant`] if the key
     /// is free during `window`.
-    #[must_use]
     pub fn probe(window: DedupWindow) -> Self {
         let none = KeyedId([0; 16]);
         Self { local: none, remote: none, window, fallback: Resolution::KeepLocal }
     }
 
     /// Chooses a resolution according to the table in the module documentation.
-    #[must_use]
     pub fn resolve(&self, view: &View, occupants: &KeyOccupants) -> Resolution {
         let nodes_with = |expected| {
             occupants
@@ -123,7 +121,6 @@ impl Stream {
     }
 
     /// Returns whether this replica has pinned a message [F47].
-    #[must_use]
     pub fn is_pinned(&self, dot: Dot) -> bool {
         dot.key().and_then(|id| self.dedup_keys.get(id)).is_some_and(|it| it.is_pinned)
     }
@@ -143,7 +140,6 @@ impl Stream {
 
     /// Returns which message this replica stores under the key of `conflict`. The conflict may have
     /// been found by another replica.
-    #[must_use]
     pub fn key_occupant(&self, conflict: &Conflict) -> KeyOccupant {
         match (self.dedup_keys.contains(conflict.local), self.dedup_keys.contains(conflict.remote))
         {
@@ -156,7 +152,6 @@ impl Stream {
     }
 
     /// Returns the conflicts between the local messages and those of another replica.
-    #[must_use]
     pub fn find_conflicts(&self, summaries: &[KeyedSummary]) -> Vec<Conflict> {
         let find_conflict = |summary: &KeyedSummary| {
             let local = self.conflicting_message(summary.id, summary.entry.window)?;

@@ -31,7 +31,6 @@ pub struct DedupEntry {
 
 impl DedupEntry {
     /// Builds the entry for the message with this id.
-    #[must_use]
     pub fn from_envelope(id: KeyedId, envelope: &Envelope) -> Self {
         let header = &envelope.header;
         let copy_window =
@@ -47,7 +46,6 @@ impl DedupEntry {
     }
 
     /// Decodes a stored row. Returns `None` if it is malformed.
-    #[must_use]
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
         postcard::from_bytes(bytes).ok()
     }

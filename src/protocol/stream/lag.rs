@@ -27,7 +27,6 @@ pub struct Baseline {
 
 impl Stream {
     /// Records what this replica has now, for a later comparison with another replica.
-    #[must_use]
     pub fn baseline(&self) -> Baseline {
         let readers = self.readers.iter();
         Baseline {
@@ -56,14 +55,12 @@ impl Stream {
 
     /// Returns the keyed messages of `baseline` that are still pending, and that every replica must
     /// therefore know. A summary does not list them, so the caller has to ask for them by id.
-    #[must_use]
     pub fn expected_keyed_ids(&self, baseline: &Baseline) -> Vec<KeyedId> {
         baseline.keyed.iter().copied().filter(|id| self.is_keyed_id_pending(*id)).collect()
     }
 
     /// Returns whether `remote` lacks a message, settlement, dead-letter state or subscription of
     /// `baseline`. A message that has been settled since then is no longer needed.
-    #[must_use]
     pub fn is_ahead_of(&self, remote: &Summary, baseline: &Baseline) -> bool {
         if remote.subscriptions.0 < baseline.subscriptions.0 {
             return true;

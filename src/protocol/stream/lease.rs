@@ -13,7 +13,6 @@ use tertulia_base::rules::{Rule, rule_on};
 
 /// Returns how long a replica enforces a lease of this duration: 2.5% longer than the lease holder
 /// assumes, so that two clocks that each drift by 1% never allow a second lease holder [R20, R22].
-#[must_use]
 pub fn replica_lease_ms(duration_ms: u64) -> u64 {
     if rule_on(Rule::ReplicasAddLeaseMargin) { duration_ms + duration_ms / 40 } else { duration_ms }
 }
@@ -40,7 +39,6 @@ impl Stream {
     }
 
     /// Returns a fencing token higher than any that this replica has granted [R24].
-    #[must_use]
     pub fn next_counter(&self, id: SubscriptionId) -> u64 {
         self.readers.get(&id).map_or(1, |reader| reader.max_counter.max(reader.floor) + 1)
     }
@@ -371,7 +369,6 @@ impl Stream {
 
     /// Returns the lease states of the messages that are still leased to a request. A receive that
     /// is retried with the same idempotency key returns these messages [F26].
-    #[must_use]
     pub fn leased_to(
         &self,
         id: SubscriptionId,

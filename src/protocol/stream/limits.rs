@@ -13,7 +13,6 @@ pub struct TokenBuckets(Vec<(SubscriptionId, TokenBucket)>);
 
 impl Stream {
     /// Returns the readers' token buckets, or `None` if no reader has a rate limit.
-    #[must_use]
     pub fn token_buckets(&self) -> Option<TokenBuckets> {
         let buckets = self.readers.iter().filter_map(|(id, reader)| Some((*id, reader.bucket?)));
         Some(TokenBuckets(buckets.collect())).filter(|it| !it.0.is_empty())
@@ -39,7 +38,6 @@ impl Stream {
     }
 
     /// Returns whether groups have ready messages, but all of those groups are at their limit.
-    #[must_use]
     pub fn is_group_limited(&self, id: SubscriptionId) -> bool {
         self.readers.get(&id).is_some_and(|it| it.scheduler.is_limited(it.rules.group_limit))
     }

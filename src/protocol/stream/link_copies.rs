@@ -23,7 +23,6 @@ const SCAN_BATCH_SIZE: usize = 4_096;
 impl Stream {
     /// Returns the locally settled copies after `after` whose originals are due for a check, and
     /// the cursor for the next call. The cursor is `None` at the end.
-    #[must_use]
     pub fn copies_to_check(
         &self,
         after: Option<KeyedId>,
@@ -71,19 +70,16 @@ impl Stream {
 
     /// Returns whether a pending message may be a dead letter that a link moved into this stream.
     /// Does not read the payload.
-    #[must_use]
     pub fn may_be_dead_letter(&self, dot: Dot) -> bool {
         self.readers.values().any(|reader| reader.tally.imports.contains(dot))
     }
 
     /// Returns whether [`Self::may_be_dead_letter`] is true for any of a reader's pending messages.
-    #[must_use]
     pub fn may_have_dead_letters(&self, id: SubscriptionId) -> bool {
         self.readers.get(&id).is_some_and(|reader| reader.tally.imports.count() > 0)
     }
 
     /// Returns `true` for each message that is not pending for the reader on this replica.
-    #[must_use]
     pub fn are_not_pending(&self, reader: SubscriptionId, dots: &[Dot]) -> Vec<bool> {
         dots.iter().map(|dot| !self.is_pending(reader, *dot)).collect()
     }

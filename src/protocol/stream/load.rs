@@ -68,7 +68,6 @@ impl Stream {
     ///
     /// # Panics
     /// Panics if a stored message is missing from the context [R12].
-    #[must_use]
     pub fn load(
         (node_id, incarnation): (NodeId, Incarnation),
         kind: StreamKind,

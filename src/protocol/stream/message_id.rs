@@ -23,7 +23,6 @@ pub enum MessageId {
 
 impl MessageId {
     /// Returns the id of the message at a position.
-    #[must_use]
     pub fn from_position(position: Position) -> Self {
         if matches!(position.1, Dot::Keyed(_)) {
             Self::Keyed(position.1)
@@ -32,7 +31,6 @@ impl MessageId {
         }
     }
 
-    #[must_use]
     pub fn dot(self) -> Dot {
         match self {
             Self::Keyed(dot) | Self::At((_, dot)) => dot,
@@ -43,7 +41,6 @@ impl MessageId {
     /// generation, which clients do not know. The checksum rejects an id from another queue, which
     /// could otherwise match because every stream starts at the same sequence numbers. It also
     /// rejects an altered timestamp, which would make the payload appear to be lost.
-    #[must_use]
     pub fn to_text(self, stream: Generation) -> String {
         let mut bytes = self.to_bytes();
         let hash = Sha256::new().chain_update(stream.0).chain_update(&bytes).finalize();
@@ -59,13 +56,11 @@ impl MessageId {
     }
 
     /// Parses a string that [`MessageId::to_text`] produced for the same stream.
-    #[must_use]
     pub fn parse(text: &str, stream: Generation) -> Option<Self> {
         Self::decode_unchecked(text).filter(|id| id.to_text(stream) == text)
     }
 
     /// Returns whether a string could be the output of [`MessageId::to_text`] for another stream.
-    #[must_use]
     pub fn is_foreign(text: &str, stream: Generation) -> bool {
         Self::decode_unchecked(text).is_some_and(|id| id.to_text(stream) != text)
     }

@@ -22,7 +22,6 @@ pub struct MergedState {
 impl Stream {
     /// Returns a message's state, including the changes that only `peers` know of [F87]. Stores
     /// nothing.
-    #[must_use]
     pub fn merged_state(
         &self,
         id: SubscriptionId,

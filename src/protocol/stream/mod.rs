@@ -185,13 +185,11 @@ pub struct Counts {
 
 impl Stream {
     /// Returns the stream's metadata row.
-    #[must_use]
     pub fn meta(&self) -> StreamMeta {
         StreamMeta { context: self.context.clone(), seal: self.seal.clone() }
     }
 
     /// Returns a reader's metadata row.
-    #[must_use]
     pub fn reader_meta(&self, id: SubscriptionId) -> ReaderMeta {
         let to_meta = |reader: &Reader| ReaderMeta {
             floor: reader.floor,
@@ -202,29 +200,24 @@ impl Stream {
     }
 
     /// Returns the current subscription set.
-    #[must_use]
     pub fn subscriptions(&self) -> &Arc<SubscriptionSet> {
         &self.subscriptions
     }
 
-    #[must_use]
     pub fn is_topic(&self) -> bool {
         self.kind == StreamKind::Topic
     }
 
     /// Returns the ids of all readers.
-    #[must_use]
     pub fn readers(&self) -> Vec<SubscriptionId> {
         self.readers.keys().copied().collect()
     }
 
-    #[must_use]
     pub fn has_reader(&self, id: SubscriptionId) -> bool {
         self.readers.contains_key(&id)
     }
 
     /// Returns the number of stored messages, including leased ones.
-    #[must_use]
     pub fn count(&self) -> u64 {
         match self.kind {
             StreamKind::Queue => self.readers.values().map(|r| r.pending_count).sum(),
@@ -233,25 +226,21 @@ impl Stream {
     }
 
     /// Returns the total encrypted size of all messages.
-    #[must_use]
     pub fn bytes(&self) -> u64 {
         self.sizes.total()
     }
 
     /// Returns the size of each stored message.
-    #[must_use]
     pub fn sizes(&self) -> &Sizes {
         &self.sizes
     }
 
     /// Returns the number of messages that have a delay, TTL, group or priority.
-    #[must_use]
     pub fn delivery_meta_count(&self) -> usize {
         self.delivery_meta.len()
     }
 
     /// Returns a reader's message counts as of the last [`Stream::wake`].
-    #[must_use]
     pub fn counts(&self, id: SubscriptionId) -> Counts {
         self.readers.get(&id).map(Reader::counts).unwrap_or_default()
     }
@@ -268,19 +257,16 @@ impl Stream {
     }
 
     /// Returns whether a message is stored on this replica.
-    #[must_use]
     pub fn is_present(&self, dot: Dot) -> bool {
         self.sizes.contains(dot)
     }
 
     /// Returns whether a reader has yet to settle a message.
-    #[must_use]
     pub fn is_pending(&self, id: SubscriptionId, dot: Dot) -> bool {
         self.readers.get(&id).is_some_and(|reader| reader.pending.contains(dot))
     }
 
     /// Returns whether this replica has seen a dot and still remembers it.
-    #[must_use]
     pub fn is_known(&self, dot: Dot) -> bool {
         match dot {
             Dot::Keyed(id) => self.dedup_keys.contains(id),
@@ -290,7 +276,6 @@ impl Stream {
 
     /// Returns the dots that a purge settles: the whole context, plus the keyed messages that are
     /// still stored.
-    #[must_use]
     pub fn seen_dots(&self) -> DotSet {
         let mut seen_dots = self.context.clone();
         for id in self.dedup_keys.ids().filter(|id| self.sizes.contains(Dot::Keyed(*id))) {
@@ -300,7 +285,6 @@ impl Stream {
     }
 
     /// Returns the position of a message, or `None` for an unknown keyed message.
-    #[must_use]
     pub fn position_of(&self, id: MessageId) -> Option<Position> {
         match id {
             MessageId::At(position) => Some(position),
@@ -313,7 +297,6 @@ impl Stream {
 
     /// Translates a position to the one used on this replica. Two coordinators may have timestamped
     /// the same keyed message, and each replica stores it under the timestamp that it saw first.
-    #[must_use]
     pub fn local_position(&self, position: Position) -> Position {
         match position.1 {
             Dot::Keyed(key) => self.dedup_keys.get(key).map_or(position, |it| (it.hlc, position.1)),
@@ -322,26 +305,22 @@ impl Stream {
     }
 
     /// Returns the number of messages under an active lease, as of the last [`Stream::wake`].
-    #[must_use]
     pub fn in_flight(&self, id: SubscriptionId) -> usize {
         self.readers.get(&id).map_or(0, |reader| reader.leases.len())
     }
 
     /// Returns the time at which the next lease, delay or TTL expires or a rate limit allows another
     /// delivery, in ms on the service clock.
-    #[must_use]
     pub fn next_wake_ms(&self) -> Option<u64> {
         self.readers.values().filter_map(Reader::next_wake_ms).min()
     }
 
     /// Returns the seal, if the stream is closed to sends or to all operations.
-    #[must_use]
     pub fn seal(&self) -> Option<&Seal> {
         self.seal.as_ref()
     }
 
     /// Returns whether a reader has a ready message in memory.
-    #[must_use]
     pub fn has_ready(&self, id: SubscriptionId) -> bool {
         self.readers
             .get(&id)
@@ -350,7 +329,6 @@ impl Stream {
 
     /// Returns the position after which a reader's messages have yet to be read from disk, or
     /// `None` if all have been read.
-    #[must_use]
     pub fn unread_after(&self, id: SubscriptionId) -> Option<Position> {
         self.readers.get(&id).and_then(|reader| reader.window.unread_after())
     }
@@ -358,7 +336,6 @@ impl Stream {
     /// Returns whether maintenance may have work to do, now or later, even if the stream does not
     /// change: messages to drop or dead-letter, leases or grants to check, keys or incarnations to
     /// forget, or corruption to repair.
-    #[must_use]
     pub fn needs_maintenance(&self) -> bool {
         let is_busy = |(id, reader): (&SubscriptionId, &Reader)| {
             self.has_maintenance_due(*id) || !reader.leases.is_empty() || !reader.grants.is_empty()
@@ -370,7 +347,6 @@ impl Stream {
     }
 
     /// Returns the total size of the payloads cached in memory.
-    #[must_use]
     pub fn payload_bytes(&self) -> usize {
         self.readers.values().map(|reader| reader.window.bytes() + reader.scheduler.bytes()).sum()
     }
@@ -398,20 +374,17 @@ impl Stream {
     }
 
     /// Returns the latest lease state recorded for a message.
-    #[must_use]
     pub fn attempt(&self, id: SubscriptionId, dot: Dot) -> Option<&Attempt> {
         self.readers.get(&id)?.attempts.get(&dot).map(|entry| &entry.attempt)
     }
 
     /// Returns whether a reason is stored for a message's last failure.
-    #[must_use]
     pub fn has_reason(&self, id: SubscriptionId, dot: Dot) -> bool {
         let entry = self.readers.get(&id).and_then(|reader| reader.attempts.get(&dot));
         entry.is_some_and(|entry| entry.has_reason)
     }
 
     /// Returns the name of the user who holds the lease on a message.
-    #[must_use]
     pub fn lease_holder(&self, id: SubscriptionId, dot: Dot) -> Option<&str> {
         let reader = self.readers.get(&id)?;
         let grant = reader.attempts.get(&dot)?.grant?;
@@ -419,19 +392,16 @@ impl Stream {
     }
 
     /// Returns a message's delivery metadata, or `None` if it has no delay, TTL, group or priority.
-    #[must_use]
     pub fn delivery_meta(&self, dot: Dot) -> Option<&DeliveryMeta> {
         self.delivery_meta.get(&dot)
     }
 
     /// Returns the time at which a message is due for a reader, in ms on the service clock.
-    #[must_use]
     pub fn due_ms(&self, id: SubscriptionId, dot: Dot) -> u64 {
         self.readers.get(&id).map_or(0, |reader| reader.due_ms(dot, self.delivery_meta.get(&dot)))
     }
 
     /// Returns the state of a message for a reader at `now_ms`.
-    #[must_use]
     pub fn message_state(
         &self,
         id: SubscriptionId,

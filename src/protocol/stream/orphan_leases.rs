@@ -25,7 +25,6 @@ const WITHDRAWN_TTL_MS: u64 = 2 * OPERATION_TIMEOUT.as_secs() * 1_000;
 
 impl Stream {
     /// Returns up to `max` active grants that have been unchecked since `before_ms` or earlier.
-    #[must_use]
     pub fn unchecked_grants(
         &self,
         before_ms: u64,

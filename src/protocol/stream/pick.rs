@@ -71,7 +71,6 @@ impl Stream {
     /// Returns how many times a stored message has become ready for a reader since the stream was
     /// loaded. This includes a message that its group stops blocking, which [`Stream::counts`]
     /// reports as ready both before and after.
-    #[must_use]
     pub fn ready_transitions(&self, id: SubscriptionId) -> u64 {
         self.readers.get(&id).map_or(0, |reader| reader.ready_transitions)
     }
@@ -168,7 +167,6 @@ impl Stream {
 
     /// Returns up to `max` messages that the broker must drop or dead-letter, each with the action
     /// to take.
-    #[must_use]
     pub fn due_for_maintenance(&self, id: SubscriptionId, max: usize) -> Vec<(Position, Purpose)> {
         let Some(reader) = self.readers.get(&id) else { return Vec::new() };
         let failed_max = if reader.rules.dead_letter_on_receive { 0 } else { max };
@@ -179,7 +177,6 @@ impl Stream {
     }
 
     /// Returns whether the next receive has to dead-letter messages.
-    #[must_use]
     pub fn has_deferred_dead_letters(&self, id: SubscriptionId) -> bool {
         self.readers
             .get(&id)
@@ -187,7 +184,6 @@ impl Stream {
     }
 
     /// Returns up to `max` messages that have reached the failure limit and are not dead yet.
-    #[must_use]
     pub fn exhausted_positions(&self, id: SubscriptionId, max: usize) -> Vec<Position> {
         self.readers.get(&id).into_iter().flat_map(|it| &it.failed).take(max).copied().collect()
     }
@@ -205,14 +201,12 @@ impl Stream {
     }
 
     /// Returns a message's redrive count and its failures since the last redrive.
-    #[must_use]
     pub fn failures(&self, id: SubscriptionId, dot: Dot, now_ms: u64) -> Failures {
         let failures = |attempt: &Attempt| (attempt.redrives, attempt.failures(now_ms));
         self.attempt(id, dot).map(failures).unwrap_or_default()
     }
 
     /// Returns whether the broker has messages to drop or dead-letter.
-    #[must_use]
     pub fn has_maintenance_due(&self, id: SubscriptionId) -> bool {
         let has_due = |reader: &Reader| {
             let has_failed = !reader.failed.is_empty() && !reader.rules.dead_letter_on_receive;
@@ -222,7 +216,6 @@ impl Stream {
     }
 
     /// Returns up to `max` dead messages after the given position, in ascending order.
-    #[must_use]
     pub fn dead_positions(
         &self,
         id: SubscriptionId,
@@ -236,7 +229,6 @@ impl Stream {
     }
 
     /// Returns the position after which to scan the disk, if a reader's window has run empty.
-    #[must_use]
     pub fn refill_after(&self, id: SubscriptionId) -> Option<Position> {
         self.readers.get(&id).filter(|it| it.window.is_empty())?.window.unread_after()
     }

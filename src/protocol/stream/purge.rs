@@ -82,7 +82,6 @@ impl Stream {
     }
 
     /// Returns the readers that still have rows to sweep.
-    #[must_use]
     pub fn unswept_readers(&self) -> Vec<SubscriptionId> {
         let needs_sweep = |(id, reader): (&SubscriptionId, &Reader)| {
             let is_removed = self.is_topic() && !self.subscriptions.filters.contains_key(id);
@@ -110,7 +109,6 @@ impl Stream {
 
     /// Returns the messages that a reader's next sweep deletes. Messages purged during that sweep
     /// are left to the following one.
-    #[must_use]
     pub fn dots_to_sweep(&self, id: SubscriptionId) -> DotSet {
         self.readers.get(&id).map(|reader| reader.purged.clone()).unwrap_or_default()
     }

@@ -42,7 +42,6 @@ pub struct DeliveryMeta {
 
 impl DeliveryMeta {
     /// Returns the delivery metadata of a message, or `None` if it needs none.
-    #[must_use]
     pub fn from_message(message: &StoredMessage) -> Option<Self> {
         let header = &message.envelope.header;
         header.needs_delivery_meta().then(|| Self {

@@ -71,13 +71,11 @@ pub struct RepairMessage {
 
 impl Summary {
     /// Returns whether a dot is pending for any reader.
-    #[must_use]
     pub fn is_pending(&self, dot: Dot) -> bool {
         self.pending.values().any(|pending| pending.contains(dot))
     }
 
     /// Returns all dots that are pending for any reader.
-    #[must_use]
     pub fn all_pending(&self) -> DotSet {
         let mut dots = DotSet::new();
         self.pending.values().for_each(|pending| dots.merge(pending));
@@ -86,7 +84,6 @@ impl Summary {
 
     /// Returns a digest of everything except the corrupt messages. Two replicas that are in sync
     /// have equal digests.
-    #[must_use]
     pub fn digest(mut self) -> u64 {
         // A reader without pending messages is equivalent to an unknown reader.
         self.pending.retain(|_, pending| !pending.is_empty());
@@ -103,7 +100,6 @@ pub(super) fn fnv(value: &dyn Encode) -> u64 {
 
 impl Stream {
     /// Returns a summary of this replica's state.
-    #[must_use]
     pub fn summary(&self, now_ms: u64) -> Summary {
         let reader_pending =
             |(id, reader): (&SubscriptionId, &Reader)| (*id, reader.pending.numbered());
@@ -121,7 +117,6 @@ impl Stream {
     }
 
     /// Returns the readers for which a message is pending.
-    #[must_use]
     pub fn pending_readers(&self, dot: Dot) -> Vec<SubscriptionId> {
         let id_if_pending =
             |(id, reader): (&SubscriptionId, &Reader)| reader.pending.contains(dot).then_some(*id);
@@ -130,7 +125,6 @@ impl Stream {
 
     /// Returns the messages to fetch from another replica: those that this replica is missing, and
     /// the corrupt ones that the other replica can supply.
-    #[must_use]
     pub fn missing_messages(&self, remote: &Summary) -> DotSet {
         let mut missing = remote.all_pending();
         missing.subtract(&self.context);
@@ -311,20 +305,17 @@ impl Stream {
     }
 
     /// Returns the number of stored messages whose payload is unreadable.
-    #[must_use]
     pub fn corrupt_count(&self) -> usize {
         self.corrupt.len()
     }
 
     /// Returns whether the payload of a stored message is known to be unreadable.
-    #[must_use]
     pub fn is_corrupt(&self, position: Position) -> bool {
         !self.corrupt.is_empty() && self.corrupt.contains(&position)
     }
 
     /// Returns the messages for which another replica has a later dead-lettering, redrive or
     /// schedule.
-    #[must_use]
     pub fn outdated_dead_letter_states(
         &self,
         remote: &Summary,
@@ -345,7 +336,6 @@ impl Stream {
 
     /// Returns up to `max` lease states of the given messages, converted for sending to another
     /// replica.
-    #[must_use]
     pub fn export_attempts(&self, id: SubscriptionId, dots: &DotSet, max: usize) -> Vec<Attempt> {
         let Some(reader) = self.readers.get(&id) else { return Vec::new() };
         let export =

@@ -11,7 +11,6 @@ impl Stream {
     ///
     /// Each message comes with the fencing token of its last lease, and the lowest tokens come
     /// first. A message that is retried and fails again therefore goes behind all the others.
-    #[must_use]
     pub fn list_retrying(
         &self,
         id: SubscriptionId,

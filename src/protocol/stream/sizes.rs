@@ -47,7 +47,6 @@ impl Sizes {
     }
 
     /// Returns the size of a message in bytes, or 0 if it is not stored.
-    #[must_use]
     pub fn get(&self, dot: Dot) -> u32 {
         match (Self::slot(dot), dot) {
             (Some((block, index)), _) => self.blocks.get(&block).map_or(0, |b| b.sizes[index]),
@@ -108,7 +107,6 @@ impl Sizes {
     }
 
     /// Returns the dots of all messages.
-    #[must_use]
     pub fn dots(&self) -> DotSet {
         let mut dots = DotSet::new();
         for ((origin, number), block) in &self.blocks {
@@ -134,7 +132,6 @@ impl Sizes {
     /// Returns the key of the row that contains a message's size. For a keyed message, this is its
     /// own dot. For other messages, it is a dot of the same origin with the block number as its
     /// sequence number.
-    #[must_use]
     pub fn row_key(dot: Dot) -> Dot {
         match dot {
             Dot::Sequenced { node, incarnation, seq } => {
@@ -150,7 +147,6 @@ impl Sizes {
     /// Encodes a row, or returns `None` if none of its messages is stored. The row starts with the
     /// block index of the first stored message, followed by the sizes from that message to the last
     /// stored one, with 0 for each gap.
-    #[must_use]
     pub fn encode_row(&self, key: Dot) -> Option<Vec<u8>> {
         let sizes = match (key.origin(), key) {
             (Some(block), _) => &self.blocks.get(&block)?.sizes[..],
@@ -166,7 +162,6 @@ impl Sizes {
     }
 
     /// Decodes a row and adds its sizes. Returns `false` if the row is malformed.
-    #[must_use]
     pub fn decode_row(&mut self, key: Dot, bytes: &[u8]) -> bool {
         let Some((first, sizes)) = bytes.split_first() else { return false };
         let (sizes, rest) = sizes.as_chunks::<SIZE_BYTES>();

@@ -37,7 +37,6 @@ impl Stream {
     /// Returns the dot for the message at `index` in this replica's next batch. A sequence number
     /// is allocated in the same decision that stores its message, so the sequence of a running node
     /// has no gaps [R10].
-    #[must_use]
     pub fn next_dot(&self, index: u64) -> Dot {
         let seq = self.last_sequence() + 1 + index;
         let incarnation =
@@ -46,7 +45,6 @@ impl Stream {
     }
 
     /// Returns the highest sequence number that this incarnation has allocated or skipped.
-    #[must_use]
     pub fn last_sequence(&self) -> u64 {
         self.context.max_seq(self.node_id, self.incarnation).max(self.max_allocated)
     }

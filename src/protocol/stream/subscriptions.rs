@@ -32,7 +32,6 @@ pub type SetFingerprint = (u64, u64);
 impl SubscriptionSet {
     /// Returns the version and hash of the subscription set. Equal versions with different hashes
     /// mean that two sets were decided under one version, which violates [R36].
-    #[must_use]
     pub fn fingerprint(&self) -> SetFingerprint {
         (self.version, fnv(self))
     }

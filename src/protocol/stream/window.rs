@@ -46,7 +46,6 @@ impl Window {
     }
 
     /// Returns `true` if no message can be taken without reading the disk.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.ready.is_empty() && !self.is_next_message_requeued()
     }
@@ -77,13 +76,11 @@ impl Window {
 
     /// Returns the position after which messages have yet to be read from disk, or `None` if all
     /// have been read.
-    #[must_use]
     pub fn unread_after(&self) -> Option<Position> {
         self.scanned
     }
 
     /// Returns the total encrypted size of the cached payloads.
-    #[must_use]
     pub fn bytes(&self) -> usize {
         self.bytes
     }

@@ -69,13 +69,11 @@ impl<'a> LinkBacklog<'a> {
     }
 
     /// Returns the stored size of a message, in bytes.
-    #[must_use]
     pub fn size_of(&self, position: Position) -> u64 {
         self.cell.decide(|state| state.sizes().get(position.1)).into()
     }
 
     /// Returns whether any of these messages is still in the source.
-    #[must_use]
     pub fn has_any_of(&self, positions: &[Position]) -> bool {
         self.cell
             .decide(|state| positions.iter().any(|at| state.is_pending(self.link.reader, at.1)))

@@ -49,7 +49,6 @@ pub struct Link {
 }
 
 impl Link {
-    #[must_use]
     pub fn ingress(&self) -> Ingress {
         match self.provenance {
             Provenance::Topic(_) => Ingress::Link,
@@ -58,7 +57,6 @@ impl Link {
     }
 
     /// Returns the link with fresh deadlines, for a background task's next operation.
-    #[must_use]
     pub fn with_new_deadline(&self) -> Self {
         Self {
             source: self.source.with_new_deadline(),

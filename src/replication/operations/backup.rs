@@ -104,7 +104,6 @@ type Pending = (Position, Hlc, Vec<ReaderState>);
 
 impl ReaderState {
     /// Returns the state of a message that has never been leased.
-    #[must_use]
     pub fn new(reader: SubscriptionId) -> Self {
         Self {
             reader,

@@ -169,7 +169,6 @@ impl Operations {
     /// Returns the remaining time of each lease in milliseconds, according to the local replica
     /// only. The value is 0 for a settled or released lease, and `None` if the replica does not
     /// know.
-    #[must_use]
     pub fn remaining_lease_ms(
         &self,
         (stream, reader): (Generation, SubscriptionId),

@@ -20,14 +20,12 @@ pub struct CarriedAcks {
 
 impl CarriedAcks {
     /// Wraps acknowledgments that have not been sent anywhere yet.
-    #[must_use]
     pub fn new(items: Vec<SettleItem>) -> Self {
         let outcomes = vec![SettleOutcome::Rejected(ReplicaError::Overloaded); items.len()];
         Self { items, outcomes }
     }
 
     /// Returns one outcome per acknowledgment, in order.
-    #[must_use]
     pub fn into_outcomes(self) -> Vec<SettleOutcome> {
         self.outcomes
     }

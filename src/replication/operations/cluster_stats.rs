@@ -51,7 +51,6 @@ pub(super) struct StatsCache(Mutex<Option<(Instant, Arc<[ReaderStats]>)>>);
 impl Operations {
     /// Returns the stats of all loaded readers, largest backlog first. The result is cached long
     /// enough that counting uses at most 5% of a core.
-    #[must_use]
     pub fn loaded_reader_stats(&self) -> Arc<[ReaderStats]> {
         let mut cache = self.stats_cache.0.lock().unwrap_or_else(PoisonError::into_inner);
         let started_at = Instant::now();
@@ -118,7 +117,6 @@ impl Operations {
     }
 
     /// Returns the sum of what the loaded topics that this node dispatches keep for replay.
-    #[must_use]
     pub fn dispatched_kept(&self) -> Kept {
         let mut total = Kept::default();
         for cell in self.replica.loaded_cells() {

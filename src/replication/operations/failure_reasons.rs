@@ -25,7 +25,6 @@ fn associated_data(stream: &StreamRef, reader: SubscriptionId) -> [u8; 32] {
 
 impl Operations {
     /// Encrypts a failure reason for a settlement.
-    #[must_use]
     pub fn encrypt_reason(
         &self,
         stream: &StreamRef,

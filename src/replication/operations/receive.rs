@@ -80,7 +80,6 @@ pub struct ReceiveOptions {
 
 impl ReceiveOptions {
     /// Returns whether the receive is for ready or for dead messages.
-    #[must_use]
     pub fn side(&self) -> Side {
         if self.from_dead { Side::Dead } else { Side::Ready }
     }
@@ -106,7 +105,6 @@ pub struct Lease {
 
 impl Lease {
     /// Returns whether the holder can still rely on the lease at the given `CLOCK_BOOTTIME`.
-    #[must_use]
     pub fn is_active_at(&self, boottime_ms: u64) -> bool {
         boottime_ms.saturating_sub(self.started_ms) < self.duration_ms
     }
@@ -124,7 +122,6 @@ impl Lease {
     }
 
     /// Builds a settlement for this lease.
-    #[must_use]
     pub fn to_settle_item(&self, action: SettleAction) -> SettleItem {
         let Self { position, requester, counter, receive_count, failure_count, .. } = *self;
         SettleItem { position, requester, counter, receive_count, failure_count, action }
@@ -217,7 +214,6 @@ pub struct LeasedBatch {
 
 impl LeasedBatch {
     /// Takes the messages for delivery to the client. Their leases stay active.
-    #[must_use]
     pub fn into_deliveries(mut self) -> Vec<Delivery> {
         std::mem::take(&mut self.deliveries)
     }

@@ -85,7 +85,6 @@ pub struct NewMessage {
 
 impl NewMessage {
     /// Creates a message with no deduplication, delay or TTL.
-    #[must_use]
     pub fn new(content: Content) -> Self {
         Self {
             content,

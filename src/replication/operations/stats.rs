@@ -33,7 +33,6 @@ pub struct Stats {
 
 impl Stats {
     /// Returns the number of messages in one state.
-    #[must_use]
     pub fn count(&self, status: MessageStatus) -> u64 {
         self.depth.count(status)
     }
@@ -245,7 +244,6 @@ impl Operations {
 
     /// Returns the observed state of a stream's replica on `node`. If this node does not replicate
     /// the stream, the state only reflects whether `node` is reachable.
-    #[must_use]
     pub fn sync_state(&self, node: NodeId, stream: Generation) -> SyncState {
         if !self.coordinator.is_up(node) {
             return SyncState::Unreachable;
@@ -258,7 +256,6 @@ impl Operations {
 
     /// Returns how far `node` lags behind this node, on the streams that both replicate. Replicas
     /// that the layout change in progress adds are not counted.
-    #[must_use]
     pub fn lag_of(&self, node: NodeId) -> NodeLag {
         let lagging = self.repairer.lagging();
         let lags = lagging.get(&node).into_iter().flat_map(BTreeMap::values);
@@ -270,7 +267,6 @@ impl Operations {
 
     /// Returns the number of streams that have a replica on an unreachable node, or that count
     /// toward [`Self::lag_of`] for some node. Scans the catalog if a node is unreachable.
-    #[must_use]
     pub fn under_replicated_count(&self) -> usize {
         let layouts = self.coordinator.layouts();
         let mut streams = BTreeSet::new();

@@ -93,7 +93,6 @@ impl Operations {
     }
 
     /// Returns the `keep_epoch` of a topic's subscription set on this replica, if it is loaded.
-    #[must_use]
     pub fn loaded_keep_epoch(&self, topic: Generation) -> Option<u64> {
         Some(self.replica.loaded_cell(topic)?.inspect(|state| state.subscriptions().keep_epoch))
     }

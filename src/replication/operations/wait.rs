@@ -34,7 +34,6 @@ pub struct MessageListener {
 
 impl MessageListener {
     /// Returns the `Notify` that is signaled when messages become ready.
-    #[must_use]
     pub fn signal(&self) -> &tokio::sync::Notify {
         &self.notifier.signal
     }
@@ -59,7 +58,6 @@ impl MessageListener {
 
     /// Returns whether the local replica has no message for the consumer. Other replicas may have
     /// one.
-    #[must_use]
     pub fn is_locally_empty(&self) -> bool {
         let is_empty = |stream: &mut Stream| {
             !stream.has_ready(self.reader) && stream.unread_after(self.reader).is_none()
@@ -69,7 +67,6 @@ impl MessageListener {
 
     /// Returns whether notifications may have stopped, because they come from the local replica and
     /// new messages now go to other replicas.
-    #[must_use]
     pub fn is_stale(&self, stream: &StreamRef) -> bool {
         self.cell.is_some()
             && matches!(self.operations.coordinator.route_to_replica(stream), Route::Remote(_))

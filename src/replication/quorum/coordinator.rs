@@ -60,14 +60,12 @@ pub struct StreamRef {
 
 impl StreamRef {
     /// Returns the header for requests about this stream.
-    #[must_use]
     pub fn header(&self) -> OpHeader {
         let (stream, record_version) = (self.generation, self.record_version);
         OpHeader { stream, record_version, view: self.view.id() }
     }
 
     /// Decrypts a stored message. Returns `None` if it cannot be decrypted or decoded.
-    #[must_use]
     pub fn decrypt(&self, envelope: &Envelope) -> Option<Content> {
         let decrypt = || decrypt_envelope((&self.key, self.generation), envelope);
         run_cpu_bound(envelope.ciphertext.len(), decrypt)
@@ -126,14 +124,12 @@ pub struct Coordinator {
 
 impl Coordinator {
     /// Creates a coordinator for this node's replica.
-    #[must_use]
     pub fn new(deps: CoordinatorDeps) -> Arc<Self> {
         let (streams, batcher, spares) = Default::default();
         Arc::new(Self { deps, streams, batcher, spares })
     }
 
     /// Returns this node's replica.
-    #[must_use]
     pub fn replica(&self) -> &Arc<Replica> {
         &self.deps.replica
     }
@@ -148,14 +144,12 @@ impl Coordinator {
     }
 
     /// Returns the replicas on other nodes.
-    #[must_use]
     pub fn peers(&self) -> &Peers {
         &self.deps.peers
     }
 
     /// Builds a [`StreamRef`] from the fields of a stream's record. Returns `None` if the cluster
     /// secret cannot unwrap the key.
-    #[must_use]
     pub fn stream(
         &self,
         generation: Generation,
@@ -186,7 +180,6 @@ impl Coordinator {
 
     /// Looks up a stream by its generation, using its current record. Returns `None` if there is no
     /// such record or the key cannot be unwrapped.
-    #[must_use]
     pub fn find_stream(&self, generation: Generation) -> Option<StreamRef> {
         let record = self.deps.replica.catalog().stream_record(generation)?;
         let (key, replicas) = match &record.value {
@@ -200,7 +193,6 @@ impl Coordinator {
 
     /// Returns whether a stream has a record. Unlike [`Self::find_stream`], this does not mistake a
     /// stream whose secret this node lacks for a deleted one.
-    #[must_use]
     pub fn has_record(&self, generation: Generation) -> bool {
         self.deps.replica.catalog().stream_record(generation).is_some()
     }

@@ -22,7 +22,6 @@ pub struct Deadline {
 
 impl Deadline {
     /// Returns the deadline for an operation that starts now.
-    #[must_use]
     pub fn start() -> Self {
         Self {
             expires_at: Instant::now() + OPERATION_TIMEOUT - RESPONSE_MARGIN,
@@ -32,21 +31,18 @@ impl Deadline {
 
     /// Returns the deadline for an operation that another node forwarded with `time_left`
     /// remaining.
-    #[must_use]
     pub fn forwarded(time_left: Duration) -> Self {
         let full = Self::start();
         Self { expires_at: full.expires_at.min(Instant::now() + time_left), is_forwarded: true }
     }
 
     /// Returns the remaining time, or zero after the deadline.
-    #[must_use]
     pub fn remaining(&self) -> Duration {
         self.expires_at.saturating_duration_since(Instant::now())
     }
 
     /// Returns whether another node forwarded the operation. An operation is forwarded at most
     /// once.
-    #[must_use]
     pub fn is_forwarded(&self) -> bool {
         self.is_forwarded
     }
@@ -55,7 +51,6 @@ impl Deadline {
 impl StreamRef {
     /// Returns a copy with a fresh deadline, for a consumer's next operation or for background
     /// work.
-    #[must_use]
     pub fn with_new_deadline(&self) -> Self {
         Self { deadline: Deadline::start(), ..self.clone() }
     }

@@ -92,25 +92,21 @@ pub struct Peers {
 
 impl Peers {
     /// Creates an empty set of peers.
-    #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
     /// Creates a set that contains every node reachable through `clients`.
-    #[must_use]
     pub fn with_clients(clients: ClientPool) -> Self {
         Self { cache: Arc::default(), health: clients.health().clone(), clients: Some(clients) }
     }
 
     /// Creates an empty set of peers whose health is tracked in `health`.
-    #[must_use]
     pub fn with_health(health: HealthTracker) -> Self {
         Self { health, ..Self::default() }
     }
 
     /// Returns the health of this node and its peers.
-    #[must_use]
     pub fn health(&self) -> &HealthTracker {
         &self.health
     }
@@ -121,7 +117,6 @@ impl Peers {
     }
 
     /// Returns the replica on a node, creating its peer on first use.
-    #[must_use]
     pub fn get(&self, node: NodeId) -> Option<Arc<dyn Peer>> {
         let cache = self.cache.read().unwrap_or_else(PoisonError::into_inner);
         if let Some(peer) = cache.get(&node) {
@@ -135,7 +130,6 @@ impl Peers {
 
     /// Returns whether a node appears to be up. Used to choose among the nodes that can run an
     /// operation.
-    #[must_use]
     pub fn is_up(&self, node: NodeId) -> bool {
         self.get(node).is_some_and(|peer| peer.is_up())
     }
@@ -148,13 +142,11 @@ pub struct RemotePeer {
 
 impl RemotePeer {
     /// Creates a peer that sends its requests through `client`.
-    #[must_use]
     pub fn new(client: impl RpcClient + 'static) -> Self {
         Self::from_arc(Arc::new(client))
     }
 
     /// Creates a peer from a client that is shared with other components.
-    #[must_use]
     pub fn from_arc(client: Arc<dyn RpcClient>) -> Self {
         Self { client }
     }

@@ -58,7 +58,6 @@ impl Coordinator {
     }
 
     /// Returns whether this node has a quorum for a stream, but cannot use all of its replicas.
-    #[must_use]
     pub fn is_missing_a_replica(&self, stream: &StreamRef) -> bool {
         let (local_node, health) = (self.deps.replica.node(), self.deps.peers.health().current());
         let is_missing = |node: &NodeId| !health.can_call(local_node, *node);
@@ -89,7 +88,6 @@ impl Coordinator {
     }
 
     /// Returns whether this node has a replica of the stream that is neither stale nor corrupt.
-    #[must_use]
     pub fn is_replica(&self, stream: &StreamRef) -> bool {
         let replica = &self.deps.replica;
         self.deps.layouts.current().can_vote_in(&stream.view, replica.node())
@@ -97,7 +95,6 @@ impl Coordinator {
     }
 
     /// Returns whether a node is expected to respond.
-    #[must_use]
     pub fn is_up(&self, node: NodeId) -> bool {
         node == self.deps.replica.node() || self.deps.peers.is_up(node)
     }
@@ -137,7 +134,6 @@ impl Coordinator {
     }
 
     /// Returns whether this node is the dispatcher of a stream.
-    #[must_use]
     pub fn is_dispatcher(&self, stream: &StreamRef) -> bool {
         matches!(self.route_to_dispatcher(stream), Route::Local)
     }
@@ -166,7 +162,6 @@ impl Coordinator {
 
     /// Returns whether a majority of a stream's replicas has disk space for a message. Without this
     /// check, the replicas that have space would store a message that the majority rejects.
-    #[must_use]
     pub fn has_space_for(&self, stream: &StreamRef) -> bool {
         let full = self.full_disks();
         let with_space = || stream.view.replicas().into_iter().filter(|node| !full.contains(node));
@@ -183,7 +178,6 @@ impl Coordinator {
     }
 
     /// Returns this node's health.
-    #[must_use]
     pub fn health(&self) -> Health {
         let replica = &self.deps.replica;
         let corrupt_messages = replica.budget.corrupt_messages() as u64;
@@ -194,7 +188,6 @@ impl Coordinator {
     }
 
     /// Returns the layouts, which determine the replicas of each stream.
-    #[must_use]
     pub fn layouts(&self) -> &Arc<Layouts> {
         &self.deps.layouts
     }

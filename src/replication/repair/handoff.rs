@@ -45,7 +45,6 @@ impl Replica {
 impl Repairer {
     /// Returns whether `nodes` together hold everything that the stream's old replicas decided
     /// before a layout change. Replicas that were declared lost are not required.
-    #[must_use]
     pub fn is_covered_by(&self, view: &View, nodes: &BTreeSet<NodeId>) -> bool {
         is_read_quorum(&view.old_set_only(), nodes)
             || self.all_queried_or_lost(view, |node| nodes.contains(node))
@@ -54,7 +53,6 @@ impl Repairer {
     /// Returns whether this node, having copied from `sources`, holds everything that the stream's
     /// old replicas decided before a layout change. A corrupt replica may lack data that it voted
     /// for, so it counts only if no other replica is left to query [R13].
-    #[must_use]
     pub fn is_fully_copied(
         &self,
         stream: &StreamRef,

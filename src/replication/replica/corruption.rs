@@ -119,7 +119,6 @@ impl CorruptionTracker {
 
     /// Records streams that lost rows while the store was being opened. Returns the writes that
     /// persist their markers.
-    #[must_use]
     pub fn record_lost(
         &self,
         store: &Store,
@@ -141,7 +140,6 @@ impl CorruptionTracker {
     }
 
     /// Returns this node's storage health.
-    #[must_use]
     pub fn health(&self, store: &Store) -> Health {
         let (loss_reports, lost_messages) = self.losses.totals();
         Health {
@@ -172,7 +170,6 @@ impl CorruptionTracker {
     }
 
     /// Returns the reports of what could not be repaired.
-    #[must_use]
     pub fn losses(&self) -> &LossReports {
         &self.losses
     }
@@ -188,25 +185,21 @@ impl CorruptionTracker {
     }
 
     /// Returns the corrupt streams.
-    #[must_use]
     pub fn streams(&self) -> Vec<Generation> {
         self.stages().into_iter().map(|(stream, _)| stream).collect()
     }
 
     /// Returns the number of corrupt streams.
-    #[must_use]
     pub fn len(&self) -> usize {
         self.count.load(Ordering::Acquire)
     }
 
     /// Returns `true` if no stream is corrupt.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
     /// Returns whether a stream is corrupt.
-    #[must_use]
     pub fn contains(&self, stream: Generation) -> bool {
         !self.is_empty() && self.update(|streams| streams.contains_key(&stream))
     }
@@ -251,13 +244,11 @@ impl CorruptionTracker {
 
 impl Replica {
     /// Returns the tracker of corrupt streams.
-    #[must_use]
     pub fn corruption(&self) -> &CorruptionTracker {
         &self.deps.corruption
     }
 
     /// Returns whether this replica still has everything that it has voted for in a stream.
-    #[must_use]
     pub fn is_healthy(&self, stream: Generation) -> bool {
         !rule_on(Rule::CorruptReplicasDoNotVote) || !self.deps.corruption.contains(stream)
     }

@@ -83,7 +83,6 @@ impl Replica {
 }
 
 /// Returns `true` if no node other than `node` has a complete replica of a stream.
-#[must_use]
 pub fn is_only_replica(
     catalog: &Catalog,
     layout: &ActiveLayout,

@@ -70,7 +70,6 @@ pub struct LossReport {
 
 impl LossReport {
     /// Returns the number of messages that are gone or corrupt.
-    #[must_use]
     pub fn lost_messages(&self) -> u64 {
         self.loss.messages + self.corrupt.len()
     }
@@ -115,7 +114,6 @@ impl LossReports {
     }
 
     /// Reports at startup that records may be missing, and returns the write that persists that.
-    #[must_use]
     pub fn add_metadata_loss(&self) -> RowOp {
         let resource = "metadata".to_owned();
         let report = LossReport { resource, loss: Loss::unknown(), corrupt: DotSet::new() };

@@ -96,7 +96,6 @@ impl RepairQueue {
     }
 
     /// Returns, for each stream that is due for comparison with a peer, when it became due.
-    #[must_use]
     pub fn due_times(&self, peer: NodeId) -> BTreeMap<Generation, Instant> {
         let peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(due) = peers.get(&peer) else { return BTreeMap::new() };
@@ -110,14 +109,12 @@ impl RepairQueue {
     }
 
     /// Returns the number of queued comparisons across all peers.
-    #[must_use]
     pub fn len(&self) -> usize {
         let peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
         peers.values().map(|due| due.streams.len()).sum()
     }
 
     /// Returns `true` if no comparison is queued.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }

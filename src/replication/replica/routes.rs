@@ -20,14 +20,12 @@ pub struct Routes {
 
 impl Routes {
     /// Compiles the filters of a subscription set.
-    #[must_use]
     pub fn compile(set: Arc<SubscriptionSet>) -> Self {
         let (readers, matcher) = (set.filters.keys().copied(), Matcher::new(set.filters.values()));
         Self { readers: readers.collect(), matcher, set }
     }
 
     /// Returns the subscription set from which the filters were compiled.
-    #[must_use]
     pub fn subscriptions(&self) -> &Arc<SubscriptionSet> {
         &self.set
     }

@@ -42,7 +42,6 @@ pub enum LoadError {
 impl LoadError {
     /// Returns whether the error is due to the disk, as opposed to a closed store or an unknown
     /// format.
-    #[must_use]
     pub fn is_corruption(&self) -> bool {
         !matches!(self, Self::Read(ReadError::Closed) | Self::UnknownFormat(_))
     }
@@ -319,7 +318,6 @@ pub fn reason(
 }
 
 /// Returns whether a lost range is in a table that holds stream rows.
-#[must_use]
 pub fn has_stream_rows(range: &LostRange) -> bool {
     STREAM_TABLES.iter().any(|table| range.is_in(*table))
 }

@@ -26,7 +26,6 @@ fn rate_limit(messages: i32, seconds: i32) -> Option<RateLimit> {
 }
 
 /// Returns the rules for a queue's settings.
-#[must_use]
 pub fn queue_rules(config: &QueueConfig) -> DeliveryRules {
     DeliveryRules {
         max_failures: u32::try_from(config.max_failures).unwrap_or(0),
@@ -42,7 +41,6 @@ pub fn queue_rules(config: &QueueConfig) -> DeliveryRules {
 }
 
 /// Returns the rules for a subscription's settings, combined with those of its topic.
-#[must_use]
 pub fn subscription_rules(config: &SubscriptionConfig, topic: &TopicConfig) -> DeliveryRules {
     DeliveryRules {
         max_failures: u32::try_from(config.max_failures).unwrap_or(0),
@@ -98,14 +96,12 @@ pub(crate) fn kind_and_bounds(
 
 /// Returns the name of a stream's queue or topic for display, or an empty string if it has no
 /// record.
-#[must_use]
 pub fn name(catalog: &Catalog, generation: Generation) -> String {
     let (key, _) = catalog.stream_by_generation(generation).unzip();
     key.map(|key| String::from_utf8_lossy(&key.name).into_owned()).unwrap_or_default()
 }
 
 /// Returns the name of a reader for display: that of its queue, or `topic/subscription`.
-#[must_use]
 pub fn reader_name(catalog: &Catalog, generation: Generation, id: SubscriptionId) -> String {
     match catalog.subscription_by_generation(Generation(id.0)) {
         Some((key, _)) => String::from_utf8_lossy(&key.name).into_owned(),
@@ -114,7 +110,6 @@ pub fn reader_name(catalog: &Catalog, generation: Generation, id: SubscriptionId
 }
 
 /// Returns `queues/NAME` or `topics/NAME`, or `None` if the stream has no record.
-#[must_use]
 pub fn path(catalog: &Catalog, generation: Generation) -> Option<String> {
     let (key, _) = catalog.stream_by_generation(generation)?;
     let kind = if key.kind == Kind::Topic { "topics" } else { "queues" };
@@ -165,7 +160,6 @@ pub(crate) fn replication_factor(catalog: &Catalog, generation: Generation) -> O
 }
 
 /// Returns the rules from a reader's record.
-#[must_use]
 pub fn reader_rules(
     catalog: &Catalog,
     generation: Generation,

@@ -57,7 +57,6 @@ fn memory_use(stream: &Stream) -> MemoryUse {
 
 impl MemoryBudget {
     /// Returns whether the payload cache is below its limit.
-    #[must_use]
     pub fn can_cache_payloads(&self) -> bool {
         self.payload_bytes.load(Relaxed) < limits::PAYLOAD_CACHE_BYTES_MAX
     }
@@ -136,19 +135,16 @@ impl MaintenanceQueue {
     }
 
     /// Returns the number of queued streams.
-    #[must_use]
     pub fn len(&self) -> usize {
         self.streams.lock().unwrap_or_else(PoisonError::into_inner).len()
     }
 
     /// Returns `true` if no stream is queued.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
     /// Removes and returns all queued streams.
-    #[must_use]
     pub fn take(&self) -> BTreeSet<Generation> {
         std::mem::take(&mut *self.streams.lock().unwrap_or_else(PoisonError::into_inner))
     }
@@ -299,7 +295,6 @@ impl StreamCell {
     }
 
     /// Creates the cell for a loaded stream.
-    #[must_use]
     pub fn new(
         generation: Generation,
         owner: UserId,
@@ -362,7 +357,6 @@ impl StreamCell {
     }
 
     /// Returns whether the owner's share allows storing delivery metadata for another message.
-    #[must_use]
     pub fn can_store_delivery_meta(&self) -> bool {
         self.budget.delivery_meta().allows(self.owner, 1)
     }

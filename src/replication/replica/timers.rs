@@ -38,7 +38,6 @@ pub struct Timers {
 
 impl Timers {
     /// Creates an empty set of timers.
-    #[must_use]
     pub fn new(service_clock: Arc<ServiceClock>) -> Arc<Self> {
         Arc::new(Self { service_clock, schedule: Mutex::default(), wakeup: Notify::new() })
     }

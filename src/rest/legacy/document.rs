@@ -23,13 +23,11 @@ precedence over all other errors.";
 static DOCUMENT: LazyLock<Value> = LazyLock::new(document);
 
 /// Returns the document as JSON.
-#[must_use]
 pub fn json() -> String {
     spec::to_json(&DOCUMENT)
 }
 
 /// Returns the document as YAML.
-#[must_use]
 pub fn yaml() -> String {
     spec::to_yaml(&DOCUMENT)
 }

@@ -100,7 +100,6 @@ async fn read_body(
 }
 
 /// Parses a form body. Returns `None` if it has more than [`PARAMETERS_MAX`] fields.
-#[must_use]
 pub fn read_form(bytes: &[u8]) -> Option<Pairs> {
     let pairs: Pairs =
         form_urlencoded::parse(bytes).into_owned().take(PARAMETERS_MAX + 1).collect();
@@ -110,7 +109,6 @@ pub fn read_form(bytes: &[u8]) -> Option<Pairs> {
 /// Extracts the route's parameters from a JSON object and skips other fields without buffering
 /// them. Returns `None` if the body is not an object, a parameter is not a string, or there are
 /// more than [`PARAMETERS_MAX`] parameters.
-#[must_use]
 pub fn read_json(op: &MomOperation, bytes: &[u8]) -> Option<Pairs> {
     let mut reader = serde_json::Deserializer::from_slice(bytes);
     let pairs = reader.deserialize_map(FieldsVisitor(op)).ok()?;

@@ -31,7 +31,6 @@ const INTRODUCTION: &str = "A leaderless replicated message broker. You can send
     [its own reference](/docs/websocket).";
 
 /// Builds the complete OpenAPI document.
-#[must_use]
 pub fn document() -> Value {
     let text = OpenApiService::new(RESOURCES, TITLE, VERSION).spec();
     let mut generated: Value =

@@ -15,7 +15,6 @@ const REQUEST_ID: &str = "Zm9vYmFyYmF6cXV4MTIzNA";
 const NODE: &str = "5f0c1d2e3a4b5c6d";
 
 /// Returns the example request body for an operation id.
-#[must_use]
 pub fn request(operation: &str) -> Option<&'static str> {
     Some(match operation {
         "register_user" => r#"{"username": "alice", "password": "correct horse"}"#,
@@ -79,7 +78,6 @@ pub fn request(operation: &str) -> Option<&'static str> {
 
 /// Returns additional example request bodies for an operation id, each as a name, a summary and the
 /// JSON text.
-#[must_use]
 pub fn request_variants(operation: &str) -> &'static [(&'static str, &'static str, &'static str)] {
     match operation {
         "send_messages" | "publish_messages" => &[
@@ -110,7 +108,6 @@ pub fn request_variants(operation: &str) -> &'static [(&'static str, &'static st
 }
 
 /// Returns the example value of an operation's path parameter.
-#[must_use]
 pub fn path_parameter(operation: &str, name: &str) -> Option<&'static str> {
     Some(match (operation, name) {
         // Grant to all users, because a new node has no other user yet.
@@ -221,7 +218,6 @@ const TASK: &str = r#"{"name": "repair:5f0c1d2e3a4b5c6d", "state": "failing",
     "last_error": "the node is unreachable"}"#;
 
 /// Returns the example response body for a schema name.
-#[must_use]
 pub fn response(schema: &str) -> Option<String> {
     let page = |item: &str| format!(r#"{{"items": [{item}]}}"#);
     Some(match schema {
@@ -315,7 +311,6 @@ fn message_or_status_response(schema: &str) -> Option<String> {
 }
 
 /// Returns an example error response for an error code.
-#[must_use]
 pub fn problem(code: Code) -> Problem {
     let problem = match code {
         codes::VALIDATION_FAILED => Problem::from_violations(vec![FieldViolation {

@@ -26,7 +26,6 @@ static NO_PARAMETERS: BTreeSet<String> = BTreeSet::new();
 ///
 /// # Panics
 /// Never panics, because the document is always serializable.
-#[must_use]
 pub fn json() -> String {
     to_json(&DOCUMENT)
 }
@@ -42,7 +41,6 @@ pub(super) fn to_json(document: &Value) -> String {
 ///
 /// # Panics
 /// Never panics, because the document is always serializable.
-#[must_use]
 pub fn yaml() -> String {
     to_yaml(&DOCUMENT)
 }
@@ -69,7 +67,6 @@ fn is_timestamp(text: &str) -> bool {
 }
 
 /// Returns the names of the query parameters that an operation accepts.
-#[must_use]
 pub fn query_parameters(operation: &str) -> &'static BTreeSet<String> {
     QUERY_PARAMETERS.get(operation).unwrap_or(&NO_PARAMETERS)
 }

@@ -63,20 +63,17 @@ impl PeerTls {
 
     /// Returns the configuration for outbound connections. It presents this node's certificate and
     /// verifies the peer's.
-    #[must_use]
     pub fn client_config(&self) -> Arc<ClientConfig> {
         self.client.clone()
     }
 
     /// Returns the configuration for inbound connections. It presents this node's certificate and
     /// requires the peer's.
-    #[must_use]
     pub fn server_config(&self) -> Arc<ServerConfig> {
         self.server.clone()
     }
 
     /// Returns the server name to use when connecting to a peer.
-    #[must_use]
     pub fn host() -> ServerName<'static> {
         ServerName::try_from(HOST).expect("the constant is a valid server name")
     }
@@ -84,7 +81,6 @@ impl PeerTls {
 
 /// Extracts the node id from a certificate that the handshake has verified. Returns `None` unless
 /// the certificate identifies exactly one node.
-#[must_use]
 pub fn node_id_of(certificate: &CertificateDer<'_>) -> Option<NodeId> {
     let (_, certificate) = X509Certificate::from_der(certificate).ok()?;
     let names = certificate.subject_alternative_name().ok()??;

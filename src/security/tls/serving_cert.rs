@@ -35,7 +35,6 @@ impl Certificate {
     }
 
     /// Returns the expiry time, in ms since the Unix epoch.
-    #[must_use]
     pub fn not_after_ms(&self) -> u64 {
         self.not_after_ms
     }
@@ -47,7 +46,6 @@ pub struct ServingCert(RwLock<Arc<CertifiedKey>>);
 
 impl ServingCert {
     /// Creates a resolver that serves `certificate`.
-    #[must_use]
     pub fn new(certificate: &Certificate) -> Arc<Self> {
         Arc::new(Self(RwLock::new(certificate.certified.clone())))
     }

@@ -11,7 +11,6 @@ pub enum SourceName {
 }
 
 impl SourceName {
-    #[must_use]
     pub fn as_source(&self) -> Source<'_> {
         match self {
             Self::Queue(name) => Source::Queue(name),

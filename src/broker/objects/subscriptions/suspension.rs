@@ -9,7 +9,6 @@ impl Objects {
     /// Returns the human-readable reason why delivery is suspended, or `None` if the subscription
     /// is active. The result depends on the creator's current permissions, not on those at creation
     /// time.
-    #[must_use]
     pub fn suspension_reason(
         &self,
         topic_name: &str,
@@ -67,7 +66,6 @@ impl Objects {
     }
 
     /// Like [`Self::suspension_reason`], but looks up the topic by name.
-    #[must_use]
     pub fn suspension_reason_by_name(
         &self,
         topic: &str,
